@@ -1,87 +1,78 @@
-//! Change capture: keeps each table's triggers in step with its definition, and copies its existing rows.
-//!
-//! Every table and trigger of a pipeline has a name that starts with `headwater:PIPELINE:`. The table `changes` is the
-//! outbox. Its value columns have no type, so they keep each value as it is. The table `layouts` has every definition
-//! that a captured table has had, so a change is always read with the columns that it was written with.
-//!
-//! A snapshot is a series of short transactions that copy rows into `changes`, in key order. SQLite orders them among
-//! the application's transactions, so a row's last event always has its current values, whichever of them wrote it.
-//! The snapshot needs no long lock, and continues after a restart.
+//! Change capture: keeps each table's triggers in step with its definition, and puts its snapshots among its changes.
 
 use std::collections::HashMap;
 
-use rusqlite::OptionalExtension;
-
 use crate::broker::pipeline_status::SnapshotProgress;
-use crate::common::sorted::SortedMap;
+use crate::common::sorted::{SortedMap, SortedSet};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::identifier::Quoted;
+use crate::connect::sql::notice::Notice;
+use crate::connect::sql::table_state::TableState;
 use crate::connect::sqlite::database::{Database, Failure};
-use crate::connect::sqlite::layout::{EventWriter, FIXED_COLUMNS, Layout};
-use crate::connect::sqlite::message::Message;
-use crate::connect::sqlite::outbox::{Outbox, STEP_ROWS};
+use crate::connect::sqlite::installation::{Installation, check_suspects};
+use crate::connect::sqlite::layout::{EventWriter, Layout};
+use crate::connect::sqlite::message::{Budget, Message};
+use crate::connect::sqlite::migration::{Resend, Step};
+use crate::connect::sqlite::outbox::{START_AGAIN, STEP_ROWS};
 use crate::connect::sqlite::own_triggers::OwnTriggers;
+use crate::connect::sqlite::snapshot::{Chunk, Copied, copy_step};
 use crate::connect::sqlite::syntax::tokenize;
-use crate::connect::sqlite::triggers::Statements;
+use crate::connect::sqlite::table_states::{TableStates, qualified};
 use crate::platform::time::Deadline;
-
-/// The events that sinks need when a table gets new triggers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Resend {
-    Nothing,
-    /// Sinks have no wrong rows, but lack some rows or columns.
-    Rows,
-    TruncateAndRows,
-}
 
 /// The captured tables of a pipeline.
 #[derive(Debug)]
 pub(super) struct Capture {
+    pub(super) installation: Installation,
     pipeline: String,
     /// The database's name in events.
     db: String,
     /// The database's ID in events.
     origin: String,
-    prefix: String,
     tables: Vec<String>,
-    /// The version of the schema that the triggers were last compared with.
-    schema_version: Option<i64>,
-    writers: HashMap<i64, EventWriter>,
-    /// The statements that [check the suspects](Statements::check_suspects) of each table.
-    suspect_checks: Vec<[String; 2]>,
-    /// Whether the last check has run out of time.
-    has_suspects: bool,
-    /// The layouts whose snapshots are not complete.
-    copying: SortedMap<i64, Layout>,
+    /// The writer of each layout, and the name that its table has now.
+    writers: HashMap<i64, (EventWriter, String)>,
+    /// The layouts that should have triggers.
+    current: SortedMap<i64, Layout>,
+    /// The query of each that [finds suspects](super::triggers::Statements::has_urgent_suspects) which cannot wait.
+    suspect_queries: Vec<String>,
+    /// Those of them that have a table `cursor`.
+    with_cursor: SortedSet<i64>,
+    /// The entries of `tables` that were captured once and are missing now.
+    missing: Vec<String>,
+    /// Those that can no longer be captured, each with the cause.
+    refused: Vec<(String, String)>,
+    /// Whether the last review has found that the triggers must change.
+    pub(super) is_outdated: bool,
+    /// The tables that were set aside in an earlier session. They get another try, since the user may have raised a limit.
+    pub(super) retries: Vec<String>,
+    pub(super) states: TableStates,
+    pub(super) copied: Copied,
     copied_rows: u64,
 }
 
 impl Capture {
     pub(super) fn new(pipeline: &str, db: &str, tables: &[String]) -> Self {
-        let (prefix, tables) = (format!("headwater:{pipeline}:"), tables.to_vec());
-        let (writers, copying) = Default::default();
         Self {
+            installation: Installation::new(pipeline),
             pipeline: pipeline.into(),
             db: db.into(),
             origin: String::new(),
-            prefix,
-            tables,
-            schema_version: None,
-            writers,
-            suspect_checks: Vec::new(),
-            has_suspects: false,
-            copying,
+            tables: tables.to_vec(),
+            writers: HashMap::new(),
+            current: SortedMap::new(),
+            suspect_queries: Vec::new(),
+            with_cursor: SortedSet::new(),
+            missing: Vec::new(),
+            refused: Vec::new(),
+            is_outdated: true,
+            retries: Vec::new(),
+            states: TableStates::default(),
+            copied: Copied::default(),
             copied_rows: 0,
         }
-    }
-
-    /// Returns the table of changes.
-    pub(super) fn outbox(&self) -> Outbox {
-        Outbox::new(&format!("{}changes", self.prefix))
-    }
-
-    fn layouts(&self) -> String {
-        Quoted(&format!("{}layouts", self.prefix)).to_string()
     }
 
     /// Checks that each table can be captured.
@@ -102,204 +93,274 @@ impl Capture {
         self.tables.iter().any(|table| is_request_for(request, table))
     }
 
-    /// Creates the pipeline's own tables, in place of any that an earlier pipeline of its name has left.
-    pub(super) fn create_tables(&self, database: &Database) -> rusqlite::Result<()> {
-        self.drop_all(database)?;
-        database.connection.execute_batch(&format!(
-            "CREATE TABLE {} (id INTEGER PRIMARY KEY AUTOINCREMENT, layout INTEGER, op TEXT,
-                time INTEGER DEFAULT (CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)));
-             CREATE TABLE {} (id INTEGER PRIMARY KEY, layout TEXT NOT NULL, is_current INTEGER NOT NULL)",
-            self.outbox().quoted,
-            self.layouts()
-        ))
-    }
-
-    /// Drops all tables and triggers of the pipeline.
-    pub(super) fn drop_all(&self, database: &Database) -> rusqlite::Result<()> {
-        drop_objects(database, &self.prefix)
-    }
-
-    /// Returns whether the schema has changed since [`install`](Self::install).
-    pub(super) fn is_stale(&self, database: &Database) -> rusqlite::Result<bool> {
-        Ok(self.schema_version != Some(database.integer("PRAGMA schema_version")?))
-    }
-
     /// Prepares to read the changes that the database has.
-    pub(super) fn open(&mut self, database: &Database) -> Result<(), Failure> {
-        self.origin = database.origin()?;
-        self.load(database).map(drop)
+    pub(super) fn open(&mut self, database: &Database, copied: Copied, states: TableStates) -> Result<(), Failure> {
+        (self.origin, self.copied, self.states) = (database.origin()?, copied, states);
+        self.load(database)?;
+        let tables = self.current.values().map(|layout| &layout.table);
+        self.retries = tables.filter(|table| self.states.is_set_aside(table)).cloned().collect();
+        Ok(())
     }
 
-    /// Reads all layouts, and returns those that should have triggers.
-    fn load(&mut self, database: &Database) -> Result<SortedMap<i64, Layout>, Failure> {
-        let (connection, layouts) = (&database.connection, self.layouts());
-        let mut current = SortedMap::new();
-        let mut query = connection.prepare(&format!("SELECT id, layout, is_current FROM {layouts}"))?;
-        for row in query.query_map([], |row| <(i64, String, bool)>::try_from(row))? {
-            let (id, json, is_current) = row?;
-            let invalid =
-                |error| Failure::Setup(format!("row {id} of {layouts} is invalid ({error}); drop the pipeline"));
-            let layout: Layout = serde_json::from_str(&json).map_err(invalid)?;
-            self.writers.insert(id, EventWriter::new(&layout, &self.pipeline, &self.db, &self.origin));
-            current.extend(is_current.then_some((id, layout)));
+    /// Reads all layouts.
+    fn load(&mut self, database: &Database) -> Result<(), Failure> {
+        (self.writers, self.current, self.with_cursor, self.suspect_queries) = Default::default();
+        let mut renames = SortedSet::new();
+        for (id, layout, is_current) in self.installation.read(database)? {
+            if let Some((former, _)) = layout.renames.table.as_ref().filter(|(_, it)| renames.insert(it.clone())) {
+                let names = self.writers.values_mut().map(|(_, name)| name);
+                names.filter(|name| *name == former).for_each(|name| name.clone_from(&layout.table));
+            }
+            let writer = EventWriter::new(&layout, &self.pipeline, &self.db, &self.origin);
+            self.writers.insert(id, (writer, layout.table.clone()));
+            if is_current {
+                let statements = self.installation.statements(id, &layout);
+                self.with_cursor.extend(database.has_table(&statements.name("cursor"))?.then_some(id));
+                self.suspect_queries.push(statements.has_urgent_suspects());
+                self.current.insert(id, layout);
+            }
         }
-        Ok(current)
+        if self.copied.layout > 0 && !self.writers.contains_key(&self.copied.layout) {
+            return Err(Failure::Setup(format!(
+                "the database was restored from a backup that is older than the last snapshot; {START_AGAIN}"
+            )));
+        }
+        self.states.has_news = true;
+        Ok(())
+    }
+
+    /// Finds out whether the triggers [are outdated](Self::is_outdated), without writing.
+    pub(super) fn review(&mut self, database: &Database) -> Result<(), Failure> {
+        let steps = self.plan(database, &[])?;
+        self.is_outdated = steps.len() != self.current.len() || !steps.iter().all(|step| matches!(step, Step::Keep(_)));
+        Ok(())
+    }
+
+    /// Returns the step for each table that can be captured, and notes the others.
+    fn plan(&mut self, database: &Database, requests: &[String]) -> Result<Vec<Step>, Failure> {
+        self.load(database)?;
+        let triggers = OwnTriggers::read(database)?;
+        let (mut steps, mut seen, mut missing, mut refused) = (Vec::new(), SortedSet::new(), Vec::new(), Vec::new());
+        for name in self.tables.iter().filter(|name| seen.insert(name.to_ascii_lowercase())) {
+            let is_requested = requests.iter().chain(&self.retries).any(|request| is_request_for(request, name));
+            // A table that has never been captured is a mistake in the options, and not the work of a migration.
+            let is_known = || self.writers.values().any(|(writer, _)| writer.table.eq_ignore_ascii_case(name));
+            match self.step(database, name, &triggers, is_requested) {
+                Ok(Some(step)) => steps.push(step),
+                Ok(None) if is_known() => missing.push(name.clone()),
+                Ok(None) => return Err(Failure::Setup(no_table(name))),
+                Err(Failure::Setup(cause)) if is_known() => refused.push((name.clone(), cause)),
+                Err(failure) => return Err(failure),
+            }
+        }
+        (self.missing, self.refused) = (missing, refused);
+        Ok(steps)
+    }
+
+    /// Returns the step for the table `name`, or `None` if there is no such table.
+    fn step(
+        &self,
+        database: &Database,
+        name: &str,
+        triggers: &OwnTriggers,
+        is_requested: bool,
+    ) -> Result<Option<Step>, Failure> {
+        let Some(mut layout) = Layout::read(database, name, triggers)? else { return Ok(None) };
+        if !self.states.are_stored {
+            // A node of an earlier release would not recognise the triggers.
+            layout.optional.clear();
+        }
+        let old = match self.current.iter().find(|(_, old)| old.table.eq_ignore_ascii_case(name)) {
+            None => self.former_layout(database, name)?,
+            old => old,
+        };
+        let step = match old.filter(|_| !is_requested) {
+            Some((id, old)) => {
+                let may_rename = self.states.are_stored && *self.states.get(&old.table) == TableState::Current;
+                Step::between(database, &self.installation.statements(*id, old), layout, triggers, may_rename)?
+            }
+            None => Step::snapshot(layout),
+        };
+        if let Step::Replace { layout, resend: Resend::TruncateAndRows, .. } = &step {
+            layout.check_keys(database)?;
+        }
+        Ok(Some(step))
+    }
+
+    /// Returns the layout whose triggers have moved to the table `name`, and whose own table no longer exists.
+    fn former_layout(&self, database: &Database, name: &str) -> rusqlite::Result<Option<(&i64, &Layout)>> {
+        let sql = "SELECT name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE";
+        let mut query = database.connection.prepare_cached(sql)?;
+        let triggers = query.query_map([name], |row| row.get(0))?.collect::<rusqlite::Result<Vec<String>>>()?;
+        let has_moved = |(id, old): &(&i64, &Layout)| {
+            triggers.contains(&self.installation.statements(**id, old).name("after_delete"))
+        };
+        match self.current.iter().find(has_moved) {
+            Some((_, old)) if database.has_table(&old.table)? => Ok(None),
+            found => Ok(found),
+        }
     }
 
     /// Gives each table the triggers for its present definition, and drops all others. A table also gets a snapshot if its
     /// old triggers may have missed something, or if one of the `requests` names it. Call it in a write transaction.
     pub(super) fn install(&mut self, database: &Database, requests: &[String]) -> Result<(), Failure> {
-        let (current, connection, layouts) = (self.load(database)?, &database.connection, self.layouts());
-        let triggers = OwnTriggers::read(database)?;
-        let mut wanted = SortedMap::new();
-        for name in &self.tables {
-            let old = current.iter().find(|(_, old)| old.table.eq_ignore_ascii_case(name));
-            let layout = Layout::read(database, name, &triggers)?.ok_or_else(|| match old {
-                // A migration may be about to create it again.
-                Some(_) => ConnectorError::retry(no_table(name)).into(),
-                None => Failure::Setup(no_table(name)),
-            })?;
-            if wanted.values().any(|other| *other == layout) {
-                continue;
+        let mut kept = SortedSet::new();
+        for step in self.plan(database, requests)? {
+            match step {
+                Step::Keep(id) => _ = kept.insert(id),
+                Step::Replace { layout, resend, suspects } => {
+                    suspects.map_or(Ok(true), |suspects| check_suspects(database, &suspects, Deadline::never()))?;
+                    self.installation.add(database, &layout, resend)?;
+                }
             }
-            let id = match old.filter(|_| !requests.iter().any(|request| is_request_for(request, name))) {
-                Some((id, old)) => self.update(database, &self.statements(*id, old), &layout, &triggers)?,
-                None => self.add(database, &layout, Resend::TruncateAndRows)?,
-            };
-            wanted.insert(id, layout);
         }
-        for (id, layout) in current.iter().filter(|(id, _)| !wanted.contains_key(id)) {
-            drop_objects(database, &self.statements(*id, layout).name(""))?;
-            connection.execute(&format!("UPDATE {layouts} SET is_current = 0 WHERE id = ?"), [id])?;
-        }
+        let mut retired = self.current.keys().filter(|id| !kept.contains(*id));
+        retired.try_for_each(|id| self.installation.retire(database, *id))?;
+        (self.is_outdated, self.retries) = (false, Vec::new());
+        self.load(database)
+    }
 
-        self.copying.clear();
-        self.suspect_checks = wanted.iter().map(|(id, layout)| self.statements(*id, layout).check_suspects()).collect();
-        for (id, layout) in wanted {
-            self.writers.insert(id, EventWriter::new(&layout, &self.pipeline, &self.db, &self.origin));
-            if database.has_table(&self.statements(id, &layout).name("cursor"))? {
-                self.copying.insert(id, layout);
+    /// Drops the tables `cursor` of the snapshots that the log has `durably`. Call it in a write transaction.
+    pub(super) fn drop_cursors(&mut self, database: &Database, durably: &Copied) -> rusqlite::Result<()> {
+        for (id, layout) in self.current.iter().filter(|(id, _)| durably.has(**id)) {
+            if self.with_cursor.remove(id) {
+                let cursor = self.installation.statements(*id, layout).name("cursor");
+                database.connection.execute_batch(&format!("DROP TABLE IF EXISTS {}", Quoted(&cursor)))?;
             }
         }
-        self.schema_version = Some(database.integer("PRAGMA schema_version")?);
         Ok(())
     }
 
-    fn statements<'a>(&'a self, id: i64, layout: &'a Layout) -> Statements<'a> {
-        Statements { layout, id, prefix: &self.prefix }
-    }
-
-    /// Keeps or replaces the `old` triggers of a table, and returns the ID of its layout.
-    fn update(
-        &self,
-        database: &Database,
-        old: &Statements<'_>,
-        layout: &Layout,
-        triggers: &OwnTriggers,
-    ) -> Result<i64, Failure> {
-        let position = if layout.extends(old.layout) { position_in_schema(database, old)? } else { None };
-        let resend = match position.map(|position| triggers.run_before(&layout.table, position)) {
-            None | Some(true) => return self.add(database, layout, Resend::TruncateAndRows),
-            _ if layout == old.layout => return Ok(old.id),
-            _ if layout.columns == old.layout.columns && !database.has_table(&old.name("cursor"))? => Resend::Nothing,
-            _ if database.connection.prepare(&format!("SELECT 1 FROM {}", Quoted(&layout.table)))?.exists([])? => {
-                Resend::Rows
-            }
-            // No row would bring the new columns to the sinks.
-            _ => Resend::TruncateAndRows,
-        };
-        check_suspects(database, &old.check_suspects(), Deadline::never())?;
-        self.add(database, layout, resend)
-    }
-
-    /// Creates the triggers for `layout`, starts its snapshot, and returns its ID.
-    fn add(&self, database: &Database, layout: &Layout, resend: Resend) -> Result<i64, Failure> {
-        if resend == Resend::TruncateAndRows {
-            layout.check_keys(database)?;
-        }
-        let (connection, changes) = (&database.connection, self.outbox().quoted);
-        let width = connection.prepare(&format!("SELECT * FROM {changes}"))?.column_count() - FIXED_COLUMNS;
-        (width..layout.width())
-            .try_for_each(|at| connection.execute_batch(&format!("ALTER TABLE {changes} ADD v{at}")))?;
-        let json = serde_json::to_string(layout).expect("a layout is valid JSON");
-        connection.execute(&format!("INSERT INTO {} VALUES (NULL, ?, 1)", self.layouts()), [json])?;
-        let statements = self.statements(connection.last_insert_rowid(), layout);
-        let mut all = statements.definitions();
-        all.extend((resend != Resend::Nothing).then(|| statements.create_key_table("cursor")));
-        all.extend((resend == Resend::TruncateAndRows).then(|| statements.log_truncate()));
-        all.iter().try_for_each(|sql| connection.execute_batch(sql))?;
-        Ok(statements.id)
+    /// Returns whether the suspects must be checked before more changes are read.
+    pub(super) fn has_urgent_suspects(&self, database: &Database) -> rusqlite::Result<bool> {
+        self.suspect_queries.iter().try_fold(false, |has_any, sql| Ok(has_any || database.integer(sql)? != 0))
     }
 
     /// Logs the deletes that the triggers have left to the source, until `deadline`. Call it in a write transaction.
-    pub(super) fn check_suspects(&mut self, database: &Database, deadline: Deadline) -> rusqlite::Result<()> {
-        self.has_suspects = false;
-        for statements in &self.suspect_checks {
-            self.has_suspects |= !check_suspects(database, statements, deadline)?;
-        }
-        Ok(())
+    pub(super) fn check_suspects(&self, database: &Database, deadline: Deadline) -> rusqlite::Result<()> {
+        self.current.iter().try_for_each(|(id, layout)| {
+            check_suspects(database, &self.installation.statements(*id, layout).check_suspects(), deadline).map(drop)
+        })
     }
 
-    /// Returns whether there are rows to copy or suspects to check.
-    pub(super) fn has_work(&self) -> bool {
-        self.has_suspects || !self.copying.is_empty()
+    /// Returns the layouts whose snapshots have not ended.
+    fn pending(&self) -> impl Iterator<Item = (i64, &Layout)> {
+        self.with_cursor.iter().filter(|id| !self.copied.has(**id)).filter_map(|id| Some((*id, self.current.get(id)?)))
     }
 
-    /// Continues the snapshots until `deadline`, by at least one step. Call it in a write transaction.
-    pub(super) fn copy(&mut self, database: &Database, deadline: Deadline) -> rusqlite::Result<()> {
-        while let Some((id, layout)) = self.copying.first_key_value() {
-            let statements = self.statements(*id, layout);
-            let cursor = Quoted(&statements.name("cursor")).to_string();
-            let has_cursor = database.integer(&format!("SELECT count(*) FROM {cursor}"))? > 0;
-            let rows = database.connection.prepare_cached(&statements.copy(has_cursor))?.execute([])?;
-            if rows as i64 == STEP_ROWS {
-                statements.move_cursor().iter().try_for_each(|sql| database.run(sql))?;
-            } else {
-                database.connection.execute_batch(&format!("DROP TABLE {cursor}"))?;
-                self.copying.pop_first();
-            }
-            self.copied_rows += rows as u64;
-            if deadline.left().is_none() {
+    pub(super) fn is_copying(&self) -> bool {
+        self.pending().next().is_some()
+    }
+
+    /// Returns whether sinks may be loading an announced snapshot of `layout`. One that was given up never ends, or a sink
+    /// would show its part.
+    fn is_loading(&self, layout: i64) -> bool {
+        self.states.are_stored
+            && !self.copied.has(layout)
+            && (self.with_cursor.contains(&layout) || !self.current.contains_key(&layout))
+    }
+
+    /// Reads the next rows of the snapshots. See [`Chunk::read`] for `at`.
+    pub(super) fn read_chunks(&self, database: &Database, at: (i64, i64)) -> Result<Vec<Chunk>, Failure> {
+        let (mut chunks, mut budget) = (Vec::new(), Budget::default());
+        for (id, layout) in self.pending() {
+            let table = (&self.installation.statements(id, layout), &self.writer(id)?.0);
+            chunks.push(Chunk::read(database, table, &self.copied, at, &mut budget)?);
+            if budget.is_spent() {
                 break;
             }
         }
-        Ok(())
+        Ok(chunks)
+    }
+
+    /// Continues the snapshots in the table of changes until `deadline`, by at least one step. Call it in a write transaction.
+    pub(super) fn copy(&mut self, database: &Database, deadline: Deadline) -> rusqlite::Result<()> {
+        loop {
+            let Some((id, layout)) = self.pending().next() else { return Ok(()) };
+            let rows = copy_step(database, &self.installation.statements(id, layout))?;
+            if rows < STEP_ROWS {
+                self.with_cursor.remove(&id);
+            }
+            self.copied_rows += rows.unsigned_abs();
+            if deadline.left().is_none() {
+                return Ok(());
+            }
+        }
     }
 
     /// Returns the progress of the snapshots, or `None` if they are complete.
     pub(super) fn snapshot(&self) -> Option<SnapshotProgress> {
-        let (_, layout) = self.copying.first_key_value()?;
+        let (_, layout) = self.pending().next()?;
         Some(SnapshotProgress { table: layout.table.clone(), rows: self.copied_rows, estimated_rows: None })
+    }
+
+    fn writer(&self, layout: i64) -> Result<&(EventWriter, String), Failure> {
+        self.writers.get(&layout).ok_or_else(|| {
+            Failure::Setup(format!("{} lacks the layout of a change; drop the pipeline", self.installation.layouts()))
+        })
     }
 
     /// Converts a row of the table of changes. `now` is the time in milliseconds.
     pub(super) fn message(&self, change: &rusqlite::Row<'_>, now: i64) -> Result<Message, Failure> {
-        let unknown = || Failure::Setup(format!("{} lacks the layout of a change; drop the pipeline", self.layouts()));
-        Ok(self.writers.get(&change.get(1)?).ok_or_else(unknown)?.message(change, now)?)
+        let layout = change.get(1)?;
+        Ok(self.writer(layout)?.0.message(change, now, self.is_loading(layout))?)
     }
-}
 
-/// Returns the row ID in `sqlite_schema` of the last trigger of `statements`, or `None` if any part is missing or changed.
-fn position_in_schema(database: &Database, statements: &Statements<'_>) -> rusqlite::Result<Option<i64>> {
-    let mut query = database.connection.prepare_cached("SELECT rowid FROM sqlite_schema WHERE sql = ?")?;
-    let mut position = None;
-    for sql in statements.definitions() {
-        position = query.query_row([sql], |row| row.get(0)).optional()?;
-        if position.is_none() {
-            break;
+    /// Emits a [`message`](Self::message), which precedes `chunks`. Returns whether that has put its table in trouble.
+    pub(super) fn emit_change(
+        &mut self,
+        out: &mut Emitter<'_>,
+        (message, stream): (Message, u64),
+        chunks: &mut [Chunk],
+    ) -> Result<bool, ConnectorError> {
+        let ((writer, table), mut notice) = (&self.writers[&message.layout], None);
+        if message.is_truncate {
+            self.states.set(table, TableState::BeingCopied);
         }
+        if message.is_truncate && self.is_loading(message.layout) {
+            // The truncate of an empty table is also the end of its snapshot.
+            let chunk = chunks.iter_mut().find(|chunk| chunk.copied.layout == message.layout);
+            let end = chunk.and_then(|chunk| chunk.messages.pop_if(|last| last.is_truncate));
+            let id = qualified(&writer.table);
+            notice = Some(Notice { end: end.map(|_| id.clone()), ..Notice::begin(id) });
+        }
+        self.states.emit(out, table, (message, notice), Some(stream))
     }
-    Ok(position)
-}
 
-/// Checks a table's suspects until `deadline`, by at least one step. Returns whether none is left.
-fn check_suspects(database: &Database, [log, remove]: &[String; 2], deadline: Deadline) -> rusqlite::Result<bool> {
-    loop {
-        database.run(log)?;
-        let is_done = (database.connection.prepare_cached(remove)?.execute([])? as i64) < STEP_ROWS;
-        if is_done || deadline.left().is_none() {
-            return Ok(is_done);
+    /// Emits the events of a chunk. They have no positions, because a second reading would find other rows.
+    pub(super) fn emit_chunk(&mut self, out: &mut Emitter<'_>, chunk: Chunk) -> Result<(), ConnectorError> {
+        let Chunk { messages, mut copied } = chunk;
+        let ((_, table), count) = (&self.writers[&copied.layout], messages.len());
+        for (at, message) in messages.into_iter().enumerate() {
+            self.copied_rows += u64::from(!message.is_truncate);
+            let notice = (copied.key.is_none() && at + 1 == count).then(|| Notice::end(qualified(table)));
+            self.states.emit(out, table, (message, notice), None)?;
         }
+        copied.key.take_if(|_| self.states.is_set_aside(table));
+        self.copied = copied;
+        Ok(())
+    }
+
+    /// Notes the tables that have no triggers, and shows all problems in the status. Call it between two source transactions.
+    pub(super) fn report(&mut self, context: &Context) {
+        context.set_snapshot(self.snapshot());
+        if self.is_outdated || !self.states.has_news {
+            return;
+        }
+        let captured = SortedSet::from_iter(self.current.values().map(|layout| &layout.table));
+        for table in self.writers.values().map(|(writer, _)| &writer.table) {
+            let state = match self.refused.iter().find(|(name, _)| name.eq_ignore_ascii_case(table)) {
+                Some((_, cause)) => TableState::SetAside(cause.clone()),
+                None if !captured.contains(&table) => TableState::Gone,
+                None if *self.states.get(table) == TableState::Gone => TableState::Current,
+                None => continue,
+            };
+            self.states.set(table, state);
+        }
+        let refused = self.refused.iter().map(|(name, cause)| format!("{name:?} is set aside: {cause}"));
+        let problems = captured.iter().filter_map(|table| self.states.problem(table)).chain(refused);
+        context.control.set_problems("tables", problems.chain(self.missing.iter().map(|name| no_table(name))));
+        self.states.has_news = false;
     }
 }
 
@@ -315,15 +376,4 @@ fn is_request_for(request: &str, table: &str) -> bool {
 
 fn no_table(name: &str) -> String {
     format!("there is no table {name:?} to capture; create it, or remove it from `tables`")
-}
-
-/// Drops the triggers and tables whose names start with `prefix`.
-fn drop_objects(database: &Database, prefix: &str) -> rusqlite::Result<()> {
-    let sql = "SELECT type, name FROM sqlite_schema WHERE type IN ('trigger', 'table') AND instr(name, ?) = 1
-         ORDER BY type DESC";
-    let objects: rusqlite::Result<Vec<(String, String)>> =
-        database.connection.prepare(sql)?.query_map([prefix], |row| row.try_into())?.collect();
-    objects?
-        .iter()
-        .try_for_each(|(kind, name)| database.connection.execute_batch(&format!("DROP {kind} {}", Quoted(name))))
 }

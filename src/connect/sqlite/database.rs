@@ -3,6 +3,8 @@
 #![expect(clippy::disallowed_methods, reason = "SQLite uses real files and locks, which no test can simulate")]
 
 use std::borrow::Cow;
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -142,6 +144,38 @@ impl Database {
 
     fn wal_id(&self) -> Option<(u64, u64)> {
         file_id(format!("{}-wal", self.connection.path()?).as_ref())
+    }
+
+    /// Makes the commits that this connection has seen durable, without a write. With `synchronous = NORMAL`, the application
+    /// has not fsynced them.
+    ///
+    /// It must not open the database file itself, because closing that would release SQLite's POSIX locks. SQLite locks
+    /// neither the WAL nor the journal.
+    pub(super) fn sync_commits(&self) -> Result<(), Failure> {
+        let sync = || {
+            let path = self.path.canonicalize()?;
+            let sync_beside = |suffix: &str| {
+                let mut name = path.clone().into_os_string();
+                name.push(suffix);
+                match File::options().write(true).open(name) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+                    file => file?.sync_data().map(|()| true),
+                }
+            };
+            if sync_beside("-wal")? {
+                return Ok(());
+            }
+            // Without a WAL, the commit is the deletion or the truncation of the journal.
+            sync_beside("-journal")?;
+            path.parent().filter(|_| cfg!(unix)).map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        };
+        sync().map_err(|error: io::Error| {
+            let path = &self.path;
+            ConnectorError::retry(format!(
+                "SQLite database {path:?}: cannot fsync its journal: {error}; check the disk"
+            ))
+            .into()
+        })
     }
 
     /// Runs a statement without parameters, and keeps it prepared.

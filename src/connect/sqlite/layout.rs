@@ -18,6 +18,18 @@ pub(super) const FIXED_COLUMNS: usize = 4;
 /// The version of the triggers. Those of version 0 could miss a row that `OR REPLACE` deleted.
 const VERSION: u32 = 1;
 
+/// The most optional columns. Each adds a level to an expression of the triggers, and SQLite allows 1,000.
+const OPTIONAL_MAX: usize = 500;
+
+/// The former names of a table and its columns, since its last snapshot.
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub(super) struct Renames {
+    /// The former and the present name of each column that was renamed.
+    pub(super) columns: Vec<(String, String)>,
+    /// The table's former name, and a text that tells this rename from others.
+    pub(super) table: Option<(String, String)>,
+}
+
 /// A table's definition at the time when its triggers were created. It is stored in the database as JSON.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(super) struct Layout {
@@ -33,6 +45,14 @@ pub(super) struct Layout {
     /// Whether a trigger or a foreign key may write to the table in the middle of another write to it.
     #[serde(default)]
     pub(super) has_nested_writes: bool,
+    /// The positions of the columns without which the triggers still work.
+    #[serde(default)]
+    pub(super) optional: Vec<usize>,
+    /// Whether it has a view `seal`, which shows that its triggers were not created again.
+    #[serde(default)]
+    pub(super) is_sealed: bool,
+    #[serde(default)]
+    pub(super) renames: Renames,
 }
 
 impl Layout {
@@ -74,7 +94,25 @@ impl Layout {
         let sql = "SELECT 1 FROM pragma_foreign_key_list(?)
                    WHERE on_delete GLOB 'SET *' OR on_update GLOB 'SET *' OR on_update = 'CASCADE'";
         let has_nested_writes = triggers.mention(&table) || connection.prepare(sql)?.exists([name])?;
-        let layout = Self { version: VERSION, table, columns, key, uniqueness, has_nested_writes };
+        let mut optional = Vec::new();
+        for (at, (column, _)) in columns.iter().enumerate().take(OPTIONAL_MAX) {
+            // The triggers compare an optional column, and not every connection has the application's collations.
+            let (_, collation, ..) = connection.column_metadata(Some("main"), &*table, &**column)?;
+            let collation = collation.map_or("BINARY".into(), |name| name.to_string_lossy().to_ascii_uppercase());
+            let is_indexed = uniqueness.inputs.iter().any(|input| input.name == *column);
+            optional.extend((!is_indexed && matches!(&*collation, "BINARY" | "NOCASE" | "RTRIM")).then_some(at));
+        }
+        let layout = Self {
+            version: VERSION,
+            table,
+            columns,
+            key,
+            uniqueness,
+            has_nested_writes,
+            optional,
+            is_sealed: true,
+            renames: Renames::default(),
+        };
         if FIXED_COLUMNS + layout.width() > COLUMNS_MAX {
             return refuse("it has more than 1,996 columns, if those of the key are counted twice");
         }
@@ -116,7 +154,9 @@ pub(super) struct EventWriter {
     old_key: Vec<Field>,
     new_key: Vec<Field>,
     row: Vec<Field>,
-    header: String,
+    /// The header `hw-columns`, without and with `copying`.
+    headers: [String; 2],
+    pub(super) table: String,
     pipeline: String,
     /// The fields `db`, `schema` and `table`.
     place: String,
@@ -140,15 +180,24 @@ impl EventWriter {
             "origin": format!("sqlite:{origin}"),
         });
         // A sink did not note the truncates of version 0. An upgrade sends a new one.
-        if layout.version > 0 {
+        if !layout.renames.columns.is_empty() {
+            header["renamed"] = serde_json::json!(layout.renames.columns);
+        } else if layout.version > 0 {
             header["snapshot"] = true.into();
         }
+        if let Some((former, id)) = &layout.renames.table {
+            header["renamed_from"] = serde_json::json!(["main", former, id]);
+        }
+        let plain = header.to_string();
+        header["copying"] = true.into();
+        let (headers, table) = ([plain, header.to_string()], layout.table.clone());
         let place = format!(r#""db":{},"schema":"main","table":{}"#, json_string(db), json_string(&layout.table));
-        Self { old_key, new_key, row, header: header.to_string(), pipeline: json_string(pipeline), place }
+        Self { old_key, new_key, row, headers, table, pipeline: json_string(pipeline), place }
     }
 
-    /// Converts a row of the table of changes. `now` is the time in milliseconds.
-    pub(super) fn message(&self, change: &rusqlite::Row<'_>, now: i64) -> rusqlite::Result<Message> {
+    /// Converts a row of the table of changes. `now` is the time in milliseconds. `is_copying` says that the table's
+    /// snapshot is under way.
+    pub(super) fn message(&self, change: &rusqlite::Row<'_>, now: i64, is_copying: bool) -> rusqlite::Result<Message> {
         let object = |fields: &[Field]| -> rusqlite::Result<String> {
             let mut json = String::with_capacity(32 * fields.len());
             for (name, kind, at) in fields {
@@ -175,7 +224,16 @@ impl EventWriter {
             write!(value, r#"{{"before":{before},"after":{after},"source":{{"connector":"sqlite","name":{pipeline},"#);
         let _ = write!(value, r#""ts_ms":{time},"snapshot":"{is_snapshot}",{place},"txId":null,"lsn":{id}}},"#);
         let _ = write!(value, r#""op":"{op}","ts_ms":{now}}}"#);
-        let headers = vec![(COLUMNS_HEADER.into(), self.header.clone().into())];
-        Ok(Message { id, key: Some(key.into()), headers, value: Some(value.into()), ..Message::default() })
+        let headers = vec![(COLUMNS_HEADER.into(), self.headers[usize::from(is_copying)].clone().into())];
+        let (layout, is_truncate) = (change.get(1)?, op == "t");
+        Ok(Message {
+            id,
+            layout,
+            is_truncate,
+            key: Some(key.into()),
+            headers,
+            value: Some(value.into()),
+            ..Message::default()
+        })
     }
 }

@@ -23,6 +23,30 @@ pub(super) struct Message {
     pub(super) value: Option<Vec<u8>>,
     /// The reason why the row is a bad record.
     pub(super) fault: Option<String>,
+    /// The ID of the layout of a change event.
+    pub(super) layout: i64,
+    pub(super) is_truncate: bool,
+}
+
+/// The amount that one read transaction has read. It is limited, because a reader can block the application's commits.
+#[derive(Debug, Default)]
+pub(super) struct Budget {
+    rows: usize,
+    bytes: usize,
+}
+
+impl Budget {
+    pub(super) const ROWS: usize = 2048;
+    const BYTES: usize = 1 << 20;
+
+    pub(super) fn spend(&mut self, message: Message) -> Message {
+        (self.rows, self.bytes) = (self.rows + 1, self.bytes + message.size());
+        message
+    }
+
+    pub(super) fn is_spent(&self) -> bool {
+        self.rows >= Self::ROWS || self.bytes >= Self::BYTES
+    }
 }
 
 impl Message {
@@ -94,9 +118,9 @@ impl Message {
         self.key.iter().chain(&self.value).chain(self.headers.iter().map(|(_, value)| value)).map(Vec::len).sum()
     }
 
-    /// Emits the record, or rejects it.
-    pub(super) fn emit(&self, out: &mut Emitter<'_>, stream: u64) -> Result<(), ConnectorError> {
-        let position = SourcePosition { stream, at: self.id.cast_unsigned().into() };
+    /// Emits the record, or rejects it. Without a `stream`, it has no position.
+    pub(super) fn emit(&self, out: &mut Emitter<'_>, stream: Option<u64>) -> Result<(), ConnectorError> {
+        let position = stream.map(|stream| SourcePosition { stream, at: self.id.cast_unsigned().into() });
         let record = match (&self.key, &self.value) {
             (Some(key), None) => Record::tombstone(key),
             (Some(key), Some(value)) => Record::new(value).key(key),

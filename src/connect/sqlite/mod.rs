@@ -17,7 +17,14 @@ mod uniqueness;
 mod own_triggers;
 mod layout;
 mod triggers;
+mod migration;
+mod installation;
+mod snapshot;
+mod table_states;
 mod capture;
+mod checkpoint;
+mod schedule;
+mod reader;
 mod source;
 mod verify;
 

@@ -1,13 +1,18 @@
 //! A table that is read in the order of its row IDs, and emptied as the log confirms the rows.
 //!
-//! Its row in `headwater_sources` says how far it was *claimed* and how far it was deleted. The source reads only rows
-//! that it has claimed, in a commit that it fsyncs. That commit also makes the application's earlier ones durable, so a
-//! power cut cannot take back a row that is in the log, even with `synchronous = NORMAL`. It follows that a database
-//! whose claim is behind the checkpoint was restored from a backup, however many rows it has received since.
+//! Its row in `headwater_sources` says how far it was *claimed* and how far it was deleted. Each write of the source claims
+//! all rows, in a commit that it fsyncs. A database whose claim has reached the checkpoint therefore has the history that
+//! the log has.
+//!
+//! The source seldom writes, so it also reads rows that it has not claimed. They stay in the table until the next claim, and
+//! the checkpoint has their digest. A database in which they differ was restored from a backup, however many rows it has
+//! received since.
+
+use std::hash::Hasher;
 
 use rusqlite::OptionalExtension;
+use rusqlite::types::ValueRef;
 
-use crate::connect::runtime::position::Checkpoint;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::platform::time::Deadline;
@@ -15,8 +20,7 @@ use crate::platform::time::Deadline;
 /// The rows that one statement deletes or copies, between two looks at the clock.
 pub(super) const STEP_ROWS: i64 = 256;
 
-const CHECKPOINT_VERSION: u8 = 1;
-const START_AGAIN: &str = "drop the pipeline and start it again, which reads what the database has now";
+pub(super) const START_AGAIN: &str = "drop the pipeline and start it again, which reads what the database has now";
 
 /// How far an outbox has been read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,23 +31,39 @@ pub(super) struct Progress {
     pub(super) id: i64,
     /// The number of rows up to it.
     pub(super) rows: i64,
+    /// The sum of the [hashes](hash_row) of those among them that are not claimed, or 0 if all are.
+    pub(super) digest: i64,
 }
 
 impl Progress {
-    pub(super) fn encode(self) -> Checkpoint {
-        let numbers = [self.identity, self.id, self.rows].into_iter().flat_map(i64::to_le_bytes);
-        Checkpoint([CHECKPOINT_VERSION].into_iter().chain(numbers).collect())
+    /// Returns the progress after the next row, whose `hash` is 0 if it is claimed.
+    pub(super) fn after_row(self, id: i64, hash: i64) -> Self {
+        Self { id, rows: self.rows + 1, digest: self.digest.wrapping_add(hash), ..self }
     }
 
-    pub(super) fn decode(checkpoint: &Checkpoint) -> Result<Self, Failure> {
-        match checkpoint.0.strip_prefix(&[CHECKPOINT_VERSION]).map(<[u8]>::as_chunks) {
-            Some((&[identity, id, rows], [])) => {
-                let [identity, id, rows] = [identity, id, rows].map(i64::from_le_bytes);
-                Ok(Self { identity, id, rows })
-            }
-            _ => Err(Failure::Setup(format!("the pipeline's checkpoint has an unknown format; {START_AGAIN}"))),
+    /// Returns the progress once the rows up to `claimed` are claimed.
+    pub(super) fn after_claim(self, claimed: i64) -> Self {
+        Self { digest: if claimed < self.id { self.digest } else { 0 }, ..self }
+    }
+}
+
+/// Returns the hash of a row of [`Outbox::select`]. It is stored, so it must not change. A column that is NULL does not count.
+pub(super) fn hash_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<i64> {
+    let mut hasher = siphasher::sip::SipHasher13::new();
+    for at in 0..row.as_ref().column_count() {
+        let mut write = |kind: u64, bytes: &[u8]| {
+            hasher.write(&(kind << 56 | (at as u64) << 32 | bytes.len() as u64).to_le_bytes());
+            hasher.write(bytes);
+        };
+        match row.get_ref(at)? {
+            ValueRef::Null => {}
+            ValueRef::Integer(integer) => write(1, &integer.to_le_bytes()),
+            ValueRef::Real(real) => write(2, &real.to_le_bytes()),
+            ValueRef::Text(text) => write(3, text),
+            ValueRef::Blob(blob) => write(4, blob),
         }
     }
+    Ok(hasher.finish().cast_signed())
 }
 
 /// What the database says about an outbox.
@@ -65,6 +85,11 @@ pub(super) struct Outbox {
 impl Outbox {
     pub(super) fn new(name: &str) -> Self {
         Self { name: name.into(), quoted: Quoted(name).to_string() }
+    }
+
+    /// Returns the query for `columns` of the rows after one ID and up to another.
+    pub(super) fn select(&self, columns: &str) -> String {
+        format!("SELECT {columns} FROM {} WHERE id > ? AND id <= ? ORDER BY id", self.quoted)
     }
 
     /// Returns the outboxes that `pipeline` has registered.
@@ -101,7 +126,7 @@ impl Outbox {
         )?;
         let sql = "INSERT OR REPLACE INTO headwater_sources VALUES (?, ?, random(), 0, 0, 0) RETURNING identity";
         let identity = database.connection.query_row(sql, [&self.name, pipeline], |row| row.get(0))?;
-        Ok(Progress { identity, id: 0, rows: 0 })
+        Ok(Progress { identity, id: 0, rows: 0, digest: 0 })
     }
 
     pub(super) fn unregister(&self, database: &Database) -> rusqlite::Result<()> {
@@ -132,12 +157,8 @@ impl Outbox {
         }
         let (claimed, id, rows, first, head, last_given): (i64, i64, i64, Option<i64>, Option<i64>, Option<i64>) =
             found?.ok_or_else(replaced)?;
-        if claimed < read.id {
-            return Err(stop(&format!(
-                "was restored from a backup: the pipeline has read it up to row {}, but the database knows only of row \
-                 {claimed}, and would give those IDs to other rows",
-                read.id
-            )));
+        if claimed < read.id && (read.digest == 0 || head.unwrap_or(0) < read.id) {
+            return Err(self.restored(read));
         }
         if id > read.id {
             return Err(stop(&format!(
@@ -150,6 +171,35 @@ impl Outbox {
             return Err(self.reused());
         }
         Ok(State { head: head.unwrap_or(0), claimed, deleted: Progress { id, rows, ..read } })
+    }
+
+    /// Does what [`state`](Self::state) does, and also checks that the rows between the claim and `read` are still those that
+    /// were read with the query `select`. Call it in a transaction.
+    pub(super) fn check_unclaimed(&self, database: &Database, select: &str, read: Progress) -> Result<State, Failure> {
+        let state = self.state(database, read)?;
+        if read.id <= state.claimed {
+            return Ok(state);
+        }
+        let mut query = database.connection.prepare_cached(select)?;
+        let mut hashes = query.query_map([state.claimed, read.id], hash_row)?;
+        if hashes.try_fold(0, |sum: i64, hash| hash.map(|hash| sum.wrapping_add(hash)))? == read.digest {
+            return Ok(state);
+        }
+        let has_more = self.count_up_to(database, read.id)? > read.rows - state.deleted.rows;
+        Err(if has_more { self.reused() } else { self.restored(read) })
+    }
+
+    fn count_up_to(&self, database: &Database, id: i64) -> rusqlite::Result<i64> {
+        let sql = format!("SELECT count(*) FROM {} WHERE id <= ?", self.quoted);
+        database.connection.prepare_cached(&sql)?.query_row([id], |row| row.get(0))
+    }
+
+    fn restored(&self, read: Progress) -> Failure {
+        Failure::Setup(format!(
+            "the table {:?} was restored from a backup, or its rows were changed: the pipeline has read it up to row {}, \
+             but the database does not have those rows, and would give their IDs to others; {START_AGAIN}",
+            self.name, read.id
+        ))
     }
 
     fn reused(&self) -> Failure {
@@ -192,11 +242,8 @@ impl Outbox {
         }
         let (connection, table, expected) = (&database.connection, &self.quoted, durable.rows - deleted.rows);
         // Where the IDs have a gap, a row may have been put into it after the source had passed.
-        if durable.id - deleted.id != expected {
-            let mut count = connection.prepare_cached(&format!("SELECT count(*) FROM {table} WHERE id <= ?"))?;
-            if count.query_row([durable.id], |row| row.get::<_, i64>(0))? > expected {
-                return Err(self.reused());
-            }
+        if durable.id - deleted.id != expected && self.count_up_to(database, durable.id)? > expected {
+            return Err(self.reused());
         }
         let step = format!("SELECT id FROM {table} WHERE id < ? ORDER BY id LIMIT 1 OFFSET {STEP_ROWS}");
         loop {

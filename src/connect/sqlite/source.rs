@@ -9,21 +9,21 @@ use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::Checkpoint;
 use crate::connect::runtime::source::Source;
 use crate::connect::sqlite::capture::Capture;
+use crate::connect::sqlite::checkpoint::Resume;
 use crate::connect::sqlite::database::{Database, Failure, check_directory, database_name, is_missing};
+use crate::connect::sqlite::installation::Installation;
 use crate::connect::sqlite::message::Message;
-use crate::connect::sqlite::outbox::{Outbox, Progress, State};
+use crate::connect::sqlite::outbox::{Outbox, Progress};
+use crate::connect::sqlite::reader::Reader;
 use crate::connect::sqlite::table::check_table_name;
-use crate::platform::time::{Deadline, Stopwatch};
+use crate::platform::time::Deadline;
 
-/// The pause between two looks at an idle outbox.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The time that one write transaction spends on deleting rows, and on copying them.
-const WRITE_SLICE: Duration = Duration::from_millis(10);
-/// How many times as long as it has held the write lock the source then leaves it to the application.
-const REST_FACTOR: u64 = 2;
-/// The most rows, and about the most bytes, of one read transaction.
-const READ_ROWS: usize = 2048;
-const READ_BYTES: usize = 1 << 20;
+const SECOND_WRITER: &str = "the source writes to the database about every 10 seconds while it has changes, and after \
+    a migration; the application needs a busy timeout, and a transaction that reads and then writes can fail at such a \
+    moment unless it starts with BEGIN IMMEDIATE";
+const GUARDED_COLUMN: &str = "the source's triggers block ALTER TABLE ... DROP COLUMN for the last column of a captured \
+    table, and for one with a custom collation; drop the table's `headwater:` triggers in the same transaction, or \
+    rebuild the table";
 
 /// A source that reads an outbox table of a SQLite database, or captures the changes of its tables, exactly once.
 ///
@@ -36,7 +36,7 @@ const READ_BYTES: usize = 1 << 20;
 ///
 /// Only `id` and `value` must exist. A NULL `topic` is the pipeline's topic, `headers` is a JSON object whose null
 /// fields are left out, a number becomes its text, and a NULL `value` with a key is a tombstone. Let SQLite choose
-/// `id`, and do not update the rows.
+/// `id`, and do not update or delete the rows.
 ///
 /// ```
 /// use headwater::Broker;
@@ -57,9 +57,16 @@ const READ_BYTES: usize = 1 << 20;
 /// ```
 ///
 /// # Sharing the database
-/// The source is a second writer. It takes the write lock for about 20 ms and an fsync at a time, and for at most a
-/// third of the time. The application's connections need a busy timeout, and `BEGIN IMMEDIATE` for a transaction that
-/// reads before it writes. The source keeps the journal mode; WAL is the faster one.
+/// The source reads rows and snapshots without the write lock. It writes to delete what the log has: every 10 seconds, after
+/// 50,000 rows or 64 MiB, and when it is asked to catch up or to stop. It also writes to replace its triggers, once a series
+/// of migrations has paused for a second. A write takes about 20 ms and an fsync, and at most a third of the time.
+///
+/// The application's connections need a busy timeout. A transaction that starts with a plain `BEGIN`, reads and then writes
+/// fails if a write of the source falls in between: about one in 1,000 that take 10 ms. `BEGIN IMMEDIATE` rules that out.
+/// The source keeps the journal mode; WAL is the faster one.
+///
+/// The source fsyncs the WAL or the journal before it emits a row, so a power cut cannot take back a row that is in the log,
+/// even with `synchronous = NORMAL`.
 ///
 /// The pipeline stops if the database is replaced or restored from a backup, or if a row ID is used again. It keeps its
 /// marks in the table `headwater_sources`, and the database's ID for change events in `headwater_origin`. An outbox has one
@@ -71,12 +78,14 @@ pub struct SqliteSource {
     outbox: Option<String>,
     pub(super) tables: Option<Vec<String>>,
     reader: Option<Reader>,
+    /// Whether alerts have told of the [cautions](Self::cautions).
+    has_warned: bool,
 }
 
 impl SqliteSource {
     /// Returns a source that reads the outbox of the database at `path`. The file must exist.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), outbox: None, tables: None, reader: None }
+        Self { path: path.into(), outbox: None, tables: None, reader: None, has_warned: false }
     }
 
     /// Sets the name of the outbox table. Default: `headwater_outbox`.
@@ -90,16 +99,21 @@ impl SqliteSource {
     /// change events, which [`SqliteSink`](super::SqliteSink) applies with each value's type and bits intact. A table
     /// needs a primary key without NULLs. Dropping the pipeline drops the triggers; until then they fill the database.
     ///
-    /// Each table starts with a truncate and a snapshot, which runs in short steps among the application's writes.
-    /// Apart from that, a sink never shows a part of a transaction. A table is copied again when its definition changes
-    /// or its triggers are lost, without a truncate if it has only gained columns. A compacted topic takes only one table.
-    /// A change of its unique indexes and a new `AFTER` trigger count as changes of its definition.
+    /// Each table starts with a truncate and a snapshot, which runs in short steps among the application's writes. A sink
+    /// loads it beside the old rows, and never shows a part of a transaction. A table is copied again when it is rebuilt, its
+    /// definition changes or its triggers were dropped, without a truncate if it has only gained columns. A change of its
+    /// unique indexes and a new `AFTER` trigger count as changes of its definition. Renaming a column copies nothing, and
+    /// neither does renaming a table while the pipeline is stopped. A compacted topic takes only one table.
     ///
-    /// A row that is written during the snapshot can have a snapshot event too, and an update can precede it.
+    /// Trouble with one table does not stop the others, and the status names it. That goes for a table that was dropped or
+    /// has lost its key, and for one with an event that the topic refuses. The latter is set aside until a snapshot is
+    /// requested or the pipeline restarts. With a dead-letter topic, it is incomplete until its next snapshot instead.
+    ///
+    /// A row that is written during the snapshot can have a snapshot event too, and an update can precede it. After a
+    /// crash, snapshot events can be repeated.
     ///
     /// Triggers cannot see:
     /// - writes with `sqlite3_blob_write`, or by a connection that has turned triggers off;
-    /// - writes while they are dropped, if the application then creates the same triggers again;
     /// - a row that `OR REPLACE` deletes through an index that is dropped again before the source has seen it.
     ///
     /// Apart from that, a row that `OR REPLACE` deletes gets a delete event. To find it, the triggers compute the
@@ -109,12 +123,18 @@ impl SqliteSource {
     ///
     /// An event must fit into a record of the topic, with its BLOBs in base64.
     ///
-    /// SQLite refuses to drop a column that a trigger uses. Drop the table's `headwater:…` triggers in the same
-    /// transaction, and the source creates new ones.
+    /// The triggers let the application drop a column, which is NULL in the events until the source has replaced them. They
+    /// block that for the table's last column, for one with a custom collation, and beyond the 500th. Drop the table's
+    /// `headwater:…` triggers in the same transaction then, and the source creates new ones.
     #[must_use]
     pub fn tables<I: IntoIterator<Item: Into<String>>>(mut self, names: I) -> Self {
         self.tables = Some(names.into_iter().map(Into::into).collect());
         self
+    }
+
+    /// Returns what the owner of the database should know before the pipeline starts.
+    pub(crate) fn cautions(&self) -> impl Iterator<Item = String> {
+        [SECOND_WRITER].into_iter().chain(self.tables.is_some().then_some(GUARDED_COLUMN)).map(String::from)
     }
 
     /// Opens the database and checks the options, without writing.
@@ -127,7 +147,7 @@ impl SqliteSource {
             (None, Some([])) => return Err(Failure::Setup("`tables` is empty; name the tables to capture".into())),
             (None, Some(tables)) => {
                 let capture = Capture::new(pipeline, &db, tables);
-                (capture.outbox(), Some(capture))
+                (capture.installation.outbox(), Some(capture))
             }
             (name, None) => {
                 let name = name.as_deref().unwrap_or("headwater_outbox");
@@ -163,11 +183,15 @@ impl Source for SqliteSource {
     fn open(&mut self, context: &Context, from: Option<&Checkpoint>) -> Result<(), ConnectorError> {
         self.explained(|source| {
             let (database, outbox, capture) = source.connect(context.pipeline())?;
-            let read = match from {
-                Some(checkpoint) => Progress::decode(checkpoint)?,
-                None => register(&database, &outbox, capture.as_ref(), context.pipeline())?,
+            let is_shared = context.knows_table_states()?;
+            let resume = match from {
+                Some(checkpoint) => Resume::decode(checkpoint)?,
+                None => Resume::at(register(&database, &outbox, capture.as_ref(), context.pipeline())?),
             };
-            source.reader = Some(Reader::new(database, outbox, capture, read, from.is_some())?);
+            source.reader = Some(Reader::new((database, outbox, capture), resume, from.is_some(), is_shared)?);
+            if from.is_none() && source.tables.is_some() && !std::mem::replace(&mut source.has_warned, true) {
+                context.control.warn(source.cautions());
+            }
             Ok(())
         })
     }
@@ -177,22 +201,18 @@ impl Source for SqliteSource {
     }
 
     fn is_behind(&self) -> bool {
-        self.reader.as_ref().is_some_and(|reader| reader.has_news || reader.read.id < reader.state.claimed)
+        self.reader.as_ref().is_some_and(Reader::is_behind)
     }
 
     fn confirm(&mut self, durable: &Checkpoint) -> Result<(), ConnectorError> {
         self.explained(|source| {
-            source.reader()?.durable = Progress::decode(durable)?;
+            source.reader()?.durable = Resume::decode(durable)?;
             Ok(())
         })
     }
 
     fn close(&mut self) {
-        let Some(mut reader) = self.reader.take() else { return };
-        if reader.state.deleted.id < reader.durable.id && reader.database.connection.is_autocommit() {
-            // What this leaves behind is deleted after the next start.
-            let _ = reader.write(false, &[]);
-        }
+        self.reader.take().into_iter().for_each(Reader::close);
     }
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {
@@ -210,15 +230,17 @@ impl Source for SqliteSource {
             if is_missing(&source.path) {
                 return Ok(());
             }
-            let (database, capture) = (Database::open(&source.path)?, Capture::new(pipeline, "", &[]));
+            let database = Database::open(&source.path)?;
             database.run("BEGIN IMMEDIATE")?;
-            capture.drop_all(&database)?;
+            Installation::new(pipeline).drop_all(&database)?;
             for outbox in Outbox::of_pipeline(&database, pipeline)? {
                 // The next reader must not repeat what is in the log. If the checkpoint is not for these rows, they
                 // stay.
                 let deleted = last.map(|last| {
-                    let last = Progress::decode(last)?;
-                    outbox.delete(&database, outbox.state(&database, last)?.deleted, last, Deadline::never())
+                    let (last, select) =
+                        (Resume::decode(last)?.read, outbox.select(&Message::columns(&database, &outbox)?));
+                    let state = outbox.check_unclaimed(&database, &select, last)?;
+                    outbox.delete(&database, state.deleted, last, Deadline::never())
                 });
                 if let Some(Err(failure @ Failure::Sqlite(_))) = deleted {
                     return Err(failure);
@@ -241,7 +263,7 @@ fn register(
     database.run("BEGIN IMMEDIATE")?;
     outbox.check_owner(database, pipeline)?;
     match capture {
-        Some(capture) => capture.create_tables(database)?,
+        Some(capture) => capture.installation.create_tables(database)?,
         None => {
             Message::create_table(database, outbox)?;
             Message::columns(database, outbox)?;
@@ -250,167 +272,4 @@ fn register(
     let progress = outbox.register(database, pipeline)?;
     database.run("COMMIT")?;
     Ok(progress)
-}
-
-/// The state of an open source.
-#[derive(Debug)]
-struct Reader {
-    database: Database,
-    outbox: Outbox,
-    capture: Option<Capture>,
-    /// The query for the rows in a range of IDs.
-    select: String,
-    state: State,
-    read: Progress,
-    durable: Progress,
-    /// Whether the pipeline's checkpoint has the outbox's identity.
-    is_known: bool,
-    /// Whether there are rows to claim or to copy, or triggers to check.
-    has_news: bool,
-    /// The end of the application's turn to write.
-    resting_until: Deadline,
-}
-
-impl Reader {
-    fn new(
-        database: Database,
-        outbox: Outbox,
-        mut capture: Option<Capture>,
-        read: Progress,
-        is_known: bool,
-    ) -> Result<Self, Failure> {
-        let state = outbox.state(&database, read)?;
-        let columns = match &mut capture {
-            Some(capture) => capture.open(&database).map(|()| "*".into())?,
-            None => Message::columns(&database, &outbox)?,
-        };
-        let select = format!("SELECT {columns} FROM {} WHERE id > ? AND id <= ? ORDER BY id", outbox.quoted);
-        let (durable, resting_until) = (read, Deadline::after(Duration::ZERO));
-        Ok(Self { database, outbox, capture, select, state, read, durable, is_known, has_news: true, resting_until })
-    }
-
-    fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, Failure> {
-        if !std::mem::replace(&mut self.is_known, true) {
-            out.commit(self.read.encode())?;
-        }
-        if self.capture.as_ref().is_some_and(Capture::has_several_tables) && out.is_topic_compacted()? {
-            return Err(Failure::Setup(format!(
-                "the topic {:?} is compacted, so a row would replace one with the same key in another table; turn \
-                 compaction off, or give each table its own pipeline and topic",
-                out.topic()
-            )));
-        }
-        let deadline = Deadline::after(wait);
-        loop {
-            self.database.check_same_file()?;
-            // A claim ends where a transaction of the application ends. It is read whole before the next is made.
-            let is_between_claims = self.read.id == self.state.claimed;
-            let mut requests = Vec::new();
-            if is_between_claims {
-                self.look()?;
-                requests.extend(out.context().control.snapshot_requests().into_iter().map(|request| request.table));
-                self.has_news |= !requests.is_empty();
-            }
-            let claims = is_between_claims && self.has_news;
-            // A sink on the same database may hold the write lock until the source transaction ends.
-            let deletes = self.state.deleted.id < self.durable.id && (is_between_claims || self.capture.is_none());
-            if (claims || deletes) && self.resting_until.left().is_none() {
-                self.write(claims, &requests)?;
-                self.accept(out.context(), &requests);
-                out.context().set_snapshot(self.capture.as_ref().and_then(Capture::snapshot));
-            }
-            out.context().set_lag((self.state.head.max(self.state.claimed) - self.read.id).unsigned_abs());
-            if self.read.id < self.state.claimed {
-                return self.emit(out);
-            }
-            let pause = self.resting_until.earlier(deadline).left().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL);
-            if deadline.left().is_none() || !out.context().wait(pause) {
-                return Ok(None);
-            }
-        }
-    }
-
-    /// Reports that the database has durably recorded the snapshots that `requests` ask for.
-    fn accept(&self, context: &Context, requests: &[String]) {
-        let unknown = requests.iter().filter(|it| !self.capture.as_ref().is_some_and(|capture| capture.can_serve(it)));
-        context.control.answer_snapshot_requests(requests.len(), unknown.cloned());
-    }
-
-    /// Finds out whether there is anything new, without taking the write lock.
-    fn look(&mut self) -> Result<(), Failure> {
-        self.state = self.outbox.state(&self.database, self.read)?;
-        self.has_news = self.state.head > self.state.claimed;
-        if let Some(capture) = &self.capture {
-            self.has_news |= capture.has_work() || capture.is_stale(&self.database)?;
-        }
-        Ok(())
-    }
-
-    /// Deletes confirmed rows and, if it `claims`, updates the triggers, continues the snapshot and claims all rows.
-    fn write(&mut self, claims: bool, snapshot_requests: &[String]) -> Result<(), Failure> {
-        let Self { database, outbox, state, .. } = self;
-        database.check_same_file()?;
-        database.run("BEGIN IMMEDIATE")?;
-        let held = Stopwatch::start();
-        *state = outbox.state(database, self.read)?;
-        state.deleted = outbox.delete(database, state.deleted, self.durable, Deadline::after(WRITE_SLICE))?;
-        if claims {
-            if let Some(capture) = &mut self.capture {
-                if !snapshot_requests.is_empty() || capture.is_stale(database)? {
-                    capture.install(database, snapshot_requests)?;
-                }
-                capture.check_suspects(database, Deadline::after(WRITE_SLICE))?;
-                capture.copy(database, Deadline::after(WRITE_SLICE))?;
-            }
-            state.claimed = outbox.claim(database)?;
-        }
-        database.run("COMMIT")?;
-        self.resting_until = Deadline::after(Duration::from_nanos(held.elapsed_ns().saturating_mul(REST_FACTOR)));
-        Ok(())
-    }
-
-    /// Emits the next claimed rows. The changes of one claim are one source transaction.
-    fn emit(&mut self, out: &mut Emitter<'_>) -> Result<Option<Checkpoint>, Failure> {
-        let (messages, is_last) = self.fetch(out.context().now().0)?;
-        let is_transaction = self.capture.is_some();
-        if is_transaction {
-            out.begin_transaction();
-        }
-        for message in &messages {
-            if let Err(error) = message.emit(out, self.read.identity.cast_unsigned()) {
-                if !is_transaction {
-                    // The log keeps the rows before a bad one. Only a checkpoint would show that they were then
-                    // restored.
-                    out.commit(self.read.encode())?;
-                }
-                return Err(error.into());
-            }
-            (self.read.id, self.read.rows) = (message.id, self.read.rows + 1);
-        }
-        if is_last {
-            self.read.id = self.state.claimed;
-            out.end_transaction()?;
-        }
-        Ok((is_last || !is_transaction).then(|| self.read.encode()))
-    }
-
-    /// Reads the next claimed rows, and returns whether they are the last.
-    fn fetch(&self, now: i64) -> Result<(Vec<Message>, bool), Failure> {
-        let _snapshot = self.database.connection.unchecked_transaction()?;
-        self.outbox.state(&self.database, self.read)?;
-        let mut query = self.database.connection.prepare_cached(&self.select)?;
-        let (mut rows, mut messages, mut bytes) = (query.query([self.read.id, self.state.claimed])?, Vec::new(), 0);
-        while let Some(row) = rows.next()? {
-            if messages.len() == READ_ROWS || bytes >= READ_BYTES {
-                return Ok((messages, false));
-            }
-            let message = match &self.capture {
-                Some(capture) => capture.message(row, now)?,
-                None => Message::read(row, &self.outbox)?,
-            };
-            bytes += message.size();
-            messages.push(message);
-        }
-        Ok((messages, true))
-    }
 }

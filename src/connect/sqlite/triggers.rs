@@ -16,12 +16,20 @@
 //!   cannot afford to check all: `OR IGNORE` and upserts leave many that are alive.
 //! - A nested write can bring a row into conflict after the BEFORE trigger has run. Where nested writes are possible, every
 //!   written row is therefore a suspect, at the old end of the table.
-//! - The source checks the remaining suspects before it claims changes.
+//! - The source checks the remaining suspects before it reads changes.
+//!
+//! A migration may drop a column while the source is stopped, and the application's writes must go on. The triggers
+//! therefore read the optional columns from a natural join with the empty table `nulls`, which has columns of the same
+//! names. If the table loses one, its name refers to that of `nulls`. The last column has a guard that keeps it from being
+//! dropped: if it were added again, nothing would show that its values are gone. Any other would come back in a new place.
 
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sqlite::layout::Layout;
 use crate::connect::sqlite::outbox::STEP_ROWS;
 use crate::connect::sqlite::uniqueness::{Input, Term, UniqueIndex};
+
+/// The most suspects of a table that the source checks again and again, instead of removing them with a write.
+const SUSPECTS_MAX: i64 = 4096;
 
 /// The statements for one layout.
 #[derive(Debug)]
@@ -89,7 +97,8 @@ impl Statements<'_> {
         // A nested write may have given the old key to another row, which a sink must not move.
         let moved =
             old.iter().zip(&current).map(|(old, new)| format!("CASE WHEN {is_old_gone} THEN {old} ELSE {new} END"));
-        let [log_insert, log_update] = [self.log_rows("c", &current), self.log_rows("u", &moved.collect::<Vec<_>>())];
+        let [log_insert, log_update] = [self.log_row("c", &current), self.log_row("u", &moved.collect::<Vec<_>>())];
+        all.extend(self.guard());
         all.push(self.trigger("AFTER INSERT", "", &format!("{report} {log_insert} WHERE {is_new}; {suspect_new}")));
         let after_update = format!(
             "{forget_old} {report} {log_replaced}; {log_update} WHERE {is_new}; {log_old} AND {is_new_gone}; {suspect_new}"
@@ -97,6 +106,28 @@ impl Statements<'_> {
         all.push(self.trigger("AFTER UPDATE", "", &after_update));
         all.push(self.trigger("AFTER DELETE", "", &format!("{forget_old} {log_old};")));
         all
+    }
+
+    /// Returns the trigger that keeps the last column from being dropped. It never runs. SQLite's error shows its name.
+    fn guard(&self) -> Option<String> {
+        let (last, _) = self.layout.columns.last().filter(|_| !self.layout.optional.is_empty())?;
+        let (name, table) = (self.quoted("drop this trigger first"), Quoted(&self.layout.table));
+        Some(format!(
+            r#"CREATE TRIGGER {name} AFTER UPDATE OF "headwater:" ON {table} BEGIN SELECT NEW.{}; END"#,
+            Quoted(last)
+        ))
+    }
+
+    /// Returns the statement that creates the table `nulls`, if the triggers need it. It does not follow a rename.
+    pub(super) fn create_nulls_table(&self) -> Option<String> {
+        let columns = self.layout.optional.iter().filter_map(|at| self.layout.columns.get(*at));
+        let columns = Vec::from_iter(columns.map(|(name, _)| Quoted(name).to_string()));
+        (!columns.is_empty()).then(|| format!("CREATE TABLE {} ({})", self.quoted("nulls"), columns.join(", ")))
+    }
+
+    /// Returns the statement that creates the view whose place in `sqlite_schema` is behind the triggers.
+    pub(super) fn create_seal(&self) -> String {
+        format!("CREATE VIEW {} AS SELECT 1", self.quoted("seal"))
     }
 
     fn trigger(&self, event: &str, when: &str, body: &str) -> String {
@@ -201,6 +232,15 @@ impl Statements<'_> {
         [self.log_suspects(&format!("{oldest} AND {is_gone}")), format!("DELETE FROM {suspects} WHERE {oldest}")]
     }
 
+    /// Returns the query that tells whether a suspect is gone, or whether there are too many.
+    pub(super) fn has_urgent_suspects(&self) -> String {
+        let (suspects, is_gone) = (self.quoted("suspects"), self.is_gone(&self.suspect_key()));
+        format!(
+            "SELECT count(*) = {SUSPECTS_MAX} OR total(is_gone) > 0 \
+             FROM (SELECT {is_gone} AS is_gone FROM {suspects} LIMIT {SUSPECTS_MAX})"
+        )
+    }
+
     /// Returns the statement that creates a table with a column for each of the key's.
     pub(super) fn create_key_table(&self, part: &str) -> String {
         format!("CREATE TABLE {} ({})", self.quoted(part), value_columns(self.layout.key.len()))
@@ -211,21 +251,43 @@ impl Statements<'_> {
         format!("INSERT INTO {} (layout, op) VALUES ({}, 't')", self.changes(), self.id)
     }
 
+    /// Returns the query for a truncate, in the shape of [`select_rows`](Self::select_rows).
+    pub(super) fn select_truncate(&self) -> String {
+        format!("SELECT ?1, {}, 't', ?2", self.id)
+    }
+
+    /// Returns the query for the next rows of the snapshot, in the shape of the table of changes. Its parameters are the ID
+    /// and the time of these changes, and the key that they follow if it `has_key`.
+    pub(super) fn select_rows(&self, has_key: bool, limit: usize) -> String {
+        let after = has_key.then(|| (0..self.layout.key.len()).map(|at| format!("?{}", at + 3)).collect());
+        let values = [self.key_of("t"), self.row()].concat().join(", ");
+        format!("SELECT ?1, {}, 'r', ?2, {values} {} LIMIT {limit}", self.id, self.rows_after(after))
+    }
+
     /// Returns the statement that copies the next rows of the snapshot: the first, or those after the table `cursor`.
-    pub(super) fn copy(&self, has_cursor: bool) -> String {
-        let (key, cursor) = (self.key_of("t"), self.quoted("cursor"));
-        let collated = |values: Vec<String>| {
+    pub(super) fn copy(&self, has_cursor: bool, limit: i64) -> String {
+        // The `+` removes the column's affinity, with which SQLite would seek only the key's first column.
+        let last = (0..self.layout.key.len()).map(|at| format!("(SELECT +v{at} FROM {})", self.quoted("cursor")));
+        let log = self.log("r", &[self.key_of("t"), self.row()].concat());
+        format!("{log} {} LIMIT {limit}", self.rows_after(has_cursor.then(|| last.collect())))
+    }
+
+    /// Returns the clauses that select the rows after the key `last`, or all rows, in key order.
+    fn rows_after(&self, last: Option<Vec<String>>) -> String {
+        let key = self.key_of("t");
+        let collated = |values: &[String]| {
             let pairs = values.iter().zip(&self.layout.key);
-            pairs.map(|(value, (_, collation))| format!("{value} COLLATE {}", Quoted(collation))).collect::<Vec<_>>()
+            let values = pairs.map(|(value, (_, collation))| format!("{value} COLLATE {}", Quoted(collation)));
+            values.collect::<Vec<_>>().join(", ")
         };
-        let mut conditions: Vec<_> = key.iter().map(|column| format!("{column} IS NOT NULL")).collect();
-        if has_cursor {
-            // The `+` removes the column's affinity, with which SQLite would seek only the key's first column.
-            let last = collated((0..key.len()).map(|at| format!("(SELECT +v{at} FROM {cursor})")).collect());
-            conditions.insert(0, format!("({}) > ({})", key.join(", "), last.join(", ")));
-        }
-        let (rows, conditions, order) = (self.log_rows("r", &key), conditions.join(" AND "), collated(key).join(", "));
-        format!("{rows} WHERE {conditions} ORDER BY {order} LIMIT {STEP_ROWS}")
+        let is_later = last.map(|last| format!("({}) > ({})", key.join(", "), collated(&last)));
+        let conditions = Vec::from_iter(is_later.into_iter().chain(key.iter().map(|it| format!("{it} IS NOT NULL"))));
+        format!(
+            "FROM {} AS t WHERE {} ORDER BY {}",
+            Quoted(&self.layout.table),
+            conditions.join(" AND "),
+            collated(&key)
+        )
     }
 
     /// Returns the statements that set the table `cursor` to the key that [`copy`](Self::copy) has copied last.
@@ -243,11 +305,23 @@ impl Statements<'_> {
         format!("INSERT INTO {changes} (layout, op, {columns}) SELECT {id}, '{op}', {}", values.join(", "))
     }
 
-    /// Returns the start of a statement that logs `old_key` and the rows of the table, which it calls `t`.
-    fn log_rows(&self, op: &str, old_key: &[String]) -> String {
-        let row = self.layout.columns.iter().map(|(name, _)| format!("t.{}", Quoted(name)));
-        let values: Vec<_> = old_key.iter().cloned().chain(row).collect();
-        format!("{} FROM {} AS t", self.log(op, &values), Quoted(&self.layout.table))
+    /// Returns the start of a trigger's statement that logs `old_key` and a row of the table, which it calls `t`.
+    fn log_row(&self, op: &str, old_key: &[String]) -> String {
+        let Layout { table, columns, optional, .. } = self.layout;
+        let row = self.row().into_iter().zip(columns).enumerate();
+        let row =
+            row.map(|(at, (value, (name, _)))| if optional.contains(&at) { Quoted(name).to_string() } else { value });
+        let join =
+            if optional.is_empty() { String::new() } else { format!(" NATURAL LEFT JOIN {}", self.quoted("nulls")) };
+        format!(
+            "{} FROM {} AS t{join}",
+            self.log(op, &Vec::from_iter(old_key.iter().cloned().chain(row))),
+            Quoted(table)
+        )
+    }
+
+    fn row(&self) -> Vec<String> {
+        self.layout.columns.iter().map(|(name, _)| format!("t.{}", Quoted(name))).collect()
     }
 
     fn key_of(&self, row: &str) -> Vec<String> {
@@ -295,8 +369,11 @@ mod tests {
         let tables = "CREATE TABLE t (a TEXT, b INT, PRIMARY KEY (a COLLATE NOCASE, b));
                       CREATE TABLE changes (layout, op, v0, v1);";
         database.execute_batch(&(tables.to_owned() + &statements.create_key_table("cursor"))).unwrap();
-        let explain = format!("EXPLAIN QUERY PLAN {}", statements.copy(true));
+        let explain = format!("EXPLAIN QUERY PLAN {}", statements.copy(true, STEP_ROWS));
         let plan: String = database.query_row(&explain, [], |row| row.get(3)).unwrap();
+        assert!(plan.contains("((a,b)>(?,?))"), "{plan}");
+        let explain = format!("EXPLAIN QUERY PLAN {}", statements.select_rows(true, 1));
+        let plan: String = database.query_row(&explain, (0, 0, "a", 1), |row| row.get(3)).unwrap();
         assert!(plan.contains("((a,b)>(?,?))"), "{plan}");
     }
 }

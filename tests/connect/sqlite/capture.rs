@@ -5,12 +5,12 @@ use std::process::{Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use headwater::connect::sqlite::{SqliteSink, SqliteSource};
-use headwater::connect::{CONTINUES_HEADER, Pipeline, SourceBuilder};
+use headwater::connect::{CONTINUES_HEADER, OnBadRecord, Pipeline, SourceBuilder};
 use headwater::{Broker, CleanupPolicy, Start};
 use rusqlite::Connection;
 
 use super::{Site, assert_contains, catch_up, connect, finish, query, run, until_retrying};
-use crate::support::{LONG, Random, failure, header, records, until, values};
+use crate::support::{LONG, Random, failure, header, records, until, until_error, values};
 
 impl Site {
     pub(super) fn capture(&self, tables: &[&str]) -> SourceBuilder {
@@ -35,6 +35,14 @@ impl Site {
         found.extend((found.len() < expected.len()).then(|| "no more rows".into()));
         assert_eq!(expected.iter().zip(&found).find(|(expected, found)| expected != found), None);
         assert_eq!(expected.len(), found.len());
+    }
+
+    /// Does the same with a source of `table` that runs only during the call.
+    #[track_caller]
+    fn assert_equal_after_start(&self, table: &str, sql: &str) {
+        let source = self.capture(&[table]).start().expect("started");
+        self.assert_equal(&source, sql);
+        source.stop(LONG).expect("stopped");
     }
 }
 
@@ -212,7 +220,7 @@ fn migrations_are_followed() {
     until_retrying(&source, "no table \"t\"");
     run(&app, "ALTER TABLE u RENAME TO t");
     site.assert_equal(&source, "SELECT id, b, c FROM t");
-    assert_eq!(truncates(), 3);
+    assert_eq!(truncates(), 2);
 
     run(&app, "BEGIN IMMEDIATE");
     for name in query(&app, "SELECT name FROM sqlite_schema WHERE type = 'trigger'") {
@@ -365,18 +373,200 @@ fn snapshot_lets_the_application_write_and_resumes_after_a_stop() {
 }
 
 #[test]
-fn claimed_changes_are_read_without_the_write_lock() {
+fn changes_are_read_without_the_write_lock() {
     let site = Site::new();
     let app = site.database("app", "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY)");
     finish(site.capture(&["t"]).start().unwrap());
     fill(&app, 5000, "INSERT INTO t SELECT i");
-    let failing = site.capture(&["t"]).transform(|_, _| Err("stop after the claim".into()));
-    failure(&failing.start().unwrap());
+    run(&app, "ALTER TABLE t ADD needs_new_triggers");
     // A sink on the same database does this until it has the end of the transaction.
     run(&app, "BEGIN IMMEDIATE");
     let source = site.capture(&["t"]).start().unwrap();
-    until("the transaction", || source.status().records == 5000);
+    until("the transaction", || source.status().records >= 5000);
     run(&app, "COMMIT");
+}
+
+/// Returns the operation of each event from the index `from` on, with `<` if it begins a snapshot and `>` if it ends one.
+fn operations(site: &Site, from: usize) -> String {
+    let describe = |record: &headwater::OwnedRecord| {
+        let event: serde_json::Value = serde_json::from_slice(record.value.as_ref().expect("a value")).expect("JSON");
+        let notice = header(record, "hw-table").unwrap_or_default();
+        let mark = |field, mark| if notice.contains(field) { mark } else { "" };
+        format!("{}{}{}", mark("begin", "<"), event["op"].as_str().expect("text"), mark("end", ">"))
+    };
+    records(&site.broker, "in")[from..].iter().map(describe).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn changes_and_snapshots_leave_an_open_transaction_able_to_write() {
+    let site = Site::new();
+    let app = site.database("app", "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, n)");
+    fill(&app, 10_000, "INSERT INTO t SELECT i, 0");
+    let (writer, (sender, written)) = (connect(&site.path("app")), std::sync::mpsc::channel());
+    // Each transaction reads, stays open for a quarter of the snapshot, and then writes.
+    let mut events = 0;
+    let builder = site.capture(&["t"]).map(move |record| {
+        events += 1;
+        if events % 2500 == 1 {
+            let updated = writer.execute_batch("UPDATE t SET n = n + 1 WHERE id = 1");
+            run(&writer, if events > 1 { "COMMIT" } else { "" });
+            run(&writer, if events < 10_000 { "BEGIN; SELECT max(id) FROM t" } else { "" });
+            sender.send(updated).unwrap();
+        }
+        record
+    });
+    let source = builder.start().unwrap();
+    let failures = (0..5).filter(|_| written.recv_timeout(LONG).unwrap().is_err()).count();
+    // On a slow machine, a regular cleanup can fall into one of them.
+    assert!(failures <= 1, "{failures} transactions have failed");
+    site.assert_equal(&source, "SELECT * FROM t");
+}
+
+#[test]
+fn rebuild_that_restores_the_triggers_is_noticed() {
+    let site = Site::new();
+    let app = site.database(
+        "app",
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, a, b); INSERT INTO t VALUES (1, 1, 1), (2, 2, 2), (3, 3, 3)",
+    );
+    let with_saved_triggers = |migration: &str| {
+        let saved = query(&app, "SELECT sql FROM sqlite_schema WHERE tbl_name = 't' AND type = 'trigger'");
+        let drops = query(&app, r#"SELECT 'DROP TRIGGER "' || name || '"' FROM sqlite_schema WHERE type = 'trigger'"#);
+        let [saved, drops] =
+            [saved, drops].map(|all| Vec::from_iter(all.iter().map(|it| it.trim_matches('\''))).join(";"));
+        run(&app, &format!("BEGIN IMMEDIATE; {drops}; {migration}; {saved}; COMMIT; VACUUM"));
+    };
+    let rebuild = |columns: &str, values: &str| {
+        with_saved_triggers(&format!(
+            "CREATE TABLE u (id INTEGER PRIMARY KEY, {columns}); INSERT INTO u SELECT id, {values} FROM t WHERE id <> 2;
+             DROP TABLE t; ALTER TABLE u RENAME TO t"
+        ));
+    };
+    let source = site.capture(&["t"]).start().unwrap();
+    catch_up(&source);
+    rebuild("a, b", "a + 1, b");
+    site.assert_equal(&source, "SELECT * FROM t");
+    with_saved_triggers("UPDATE t SET b = 0");
+    site.assert_equal(&source, "SELECT * FROM t");
+    source.stop(LONG).unwrap();
+
+    rebuild("a, b", "a + 1, b");
+    site.assert_equal_after_start("t", "SELECT * FROM t");
+    rebuild("a", "a + 1");
+    run(&app, "INSERT INTO t VALUES (4, 4); UPDATE t SET a = a + 1");
+    site.assert_equal(&site.capture(&["t"]).start().unwrap(), "SELECT * FROM t");
+}
+
+#[test]
+fn column_can_be_dropped_unless_it_is_the_last() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY, a, b); INSERT INTO t VALUES (1, 1, 1)");
+    finish(site.capture(&["t"]).start().unwrap());
+    assert_contains(app.execute_batch("ALTER TABLE t DROP b").unwrap_err(), "drop this trigger first");
+    run(&app, "ALTER TABLE t DROP a; INSERT INTO t VALUES (2, 2); ALTER TABLE t ADD a DEFAULT 9");
+    site.assert_equal(&site.capture(&["t"]).start().unwrap(), "SELECT id, a, b FROM t");
+}
+
+#[test]
+fn snapshots_announce_their_begin_and_end() {
+    let site = Site::new();
+    site.database(
+        "app",
+        "CREATE TABLE t (id INTEGER PRIMARY KEY); CREATE TABLE empty (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1), (2)",
+    );
+    finish(site.capture(&["t", "empty"]).start().unwrap());
+    assert_eq!(operations(&site, 0), "<t <t> r r>");
+}
+
+#[test]
+fn snapshot_ends_although_its_remaining_rows_are_deleted() {
+    for (condition, last) in [("id > 1", "d r>"), ("1", "d t>")] {
+        let site = Site::new();
+        fill(&site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY)"), 3000, "INSERT INTO t SELECT i");
+        let mut writer = Some(connect(&site.path("app")));
+        let builder = site.capture(&["t"]).map(move |record| {
+            writer.take().into_iter().for_each(|app| run(&app, &format!("DELETE FROM t WHERE {condition}")));
+            record
+        });
+        finish(builder.start().unwrap());
+        let events = records(&site.broker, "in");
+        assert_eq!(operations(&site, events.len() - 2), last);
+        assert!(events.iter().all(|event| header(event, "hw-columns").unwrap().contains(r#""copying":true"#)));
+    }
+}
+
+#[test]
+fn renames_copy_nothing_unless_a_name_is_reused() {
+    let site = Site::new();
+    let app = site
+        .database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY, a, b); INSERT INTO t VALUES (1, 1, 2), (2, 3, 4)");
+    site.assert_equal_after_start("t", "SELECT * FROM t");
+    for (migration, table, expected) in [
+        ("ALTER TABLE t RENAME a TO c; ALTER TABLE t RENAME id TO k", "t", "r"),
+        ("ALTER TABLE t RENAME TO u; ALTER TABLE u RENAME c TO d", "u", "r"),
+        ("ALTER TABLE u RENAME b TO x; ALTER TABLE u RENAME d TO b; ALTER TABLE u RENAME x TO d", "u", "<t r r>"),
+    ] {
+        let before = records(&site.broker, "in").len();
+        run(&app, migration);
+        let columns = query(&app, &format!("SELECT group_concat(name) FROM pragma_table_info('{table}')"));
+        let select = format!("SELECT {} FROM {table}", columns[0].trim_matches('\''));
+        site.assert_equal_after_start(table, &select);
+        assert_eq!(operations(&site, before), expected, "{migration}");
+    }
+}
+
+const TWO_TABLES: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, body); CREATE TABLE u (id INTEGER PRIMARY KEY)";
+
+#[test]
+fn row_that_is_too_large_sets_only_its_table_aside() {
+    let site = Site::new();
+    let app = site.database("app", TWO_TABLES);
+    let source = site.capture(&["t", "u"]).start().unwrap();
+    catch_up(&source);
+    run(&app, "INSERT INTO t VALUES (1, zeroblob(2000000)), (2, 0); INSERT INTO u VALUES (1)");
+    site.assert_equal(&source, "SELECT * FROM u");
+    until_error(&source, r#""t" is set aside"#);
+    source.stop(LONG).unwrap();
+
+    let source = site.capture(&["t", "u"]).start().unwrap();
+    catch_up(&source);
+    until_error(&source, r#"the row {"id":1}"#);
+    run(&app, "UPDATE t SET body = 0");
+    source.snapshot("t").unwrap();
+    site.assert_equal(&source, "SELECT * FROM t");
+    assert_eq!(source.status().error, None);
+}
+
+#[test]
+fn dead_letter_makes_its_table_incomplete_until_a_snapshot() {
+    let site = Site::new();
+    let app = site.database("app", TWO_TABLES);
+    let start = || site.capture(&["t", "u"]).on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().unwrap();
+    finish(start());
+    run(&app, "INSERT INTO t VALUES (1, zeroblob(2000000)); UPDATE t SET body = 0");
+    finish(start());
+    let source = start();
+    until_error(&source, r#"copies of "t" are incomplete"#);
+    source.snapshot("t").unwrap();
+    site.assert_equal(&source, "SELECT * FROM t");
+    assert_eq!(source.status().error, None);
+}
+
+#[test]
+fn dropped_table_is_gone_and_the_others_go_on() {
+    let site = Site::new();
+    let app = site.database("app", TWO_TABLES);
+    let source = site.capture(&["t", "u"]).start().unwrap();
+    catch_up(&source);
+    run(&app, "DROP TABLE t; INSERT INTO u VALUES (1)");
+    site.assert_equal(&source, "SELECT * FROM u");
+    until_error(&source, r#"no table "t""#);
+    let sink = site.apply();
+    until_error(&sink, "is left over");
+    sink.stop(LONG).unwrap();
+    run(&app, "CREATE TABLE t (keyless); INSERT INTO u VALUES (2)");
+    site.assert_equal(&source, "SELECT * FROM u");
+    until_error(&source, "no primary key");
 }
 
 fn change_a_row(app: &Connection, random: &mut Random, step: u64) {
@@ -442,15 +632,17 @@ fn copy_is_exact_after_kills() {
          BEGIN INSERT INTO headwater_outbox (value) VALUES (json_object('n', NEW.n)); END",
     );
     fill(&app, 3000, "INSERT INTO t SELECT i, i, 0");
-    let claimed =
-        || app.query_row("SELECT total(claimed_id) FROM headwater_sources", [], |row| row.get(0)).unwrap_or(0.0);
+    let sent = || {
+        let copy = site.path("copy").exists().then(|| connect(&site.path("copy")));
+        copy.and_then(|copy| copy.query_row("SELECT count(*) FROM sent", [], |row| row.get(0)).ok()).unwrap_or(0_i64)
+    };
     for _ in 0..std::env::var("HEADWATER_SQLITE_KILLS").map_or(10, |kills| kills.parse().unwrap()) {
-        let before = claimed();
+        let before = sent();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.arg("copy_is_exact_after_kills").env("HEADWATER_SQLITE_TEST_DIR", site.dir.path());
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         run(&app, "INSERT INTO sent VALUES (random())");
-        until("a claim", || claimed() > before);
+        until("a delivery", || sent() > before);
         for step in 0..random.below(500) {
             change_a_row(&app, &mut random, step);
             run(&app, "INSERT INTO sent VALUES (random())");

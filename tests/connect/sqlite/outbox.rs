@@ -104,6 +104,25 @@ fn restored_database_stops_the_pipeline_although_its_ids_have_caught_up() {
     assert_eq!(values(&site.broker, "out"), ["0", "1", "2", "3", "4", "5", "6", "7"]);
 }
 
+/// The backup has the same claim and the same last row as the database that was read.
+#[test]
+fn restore_is_noticed_among_rows_that_were_read_without_a_write() {
+    let site = Site::new();
+    let app = site.database("app", &format!("PRAGMA journal_mode = WAL; {OUTBOX}"));
+    finish(site.read_outbox());
+    run(&app, &format!("VACUUM INTO '{}'", site.path("backup").display()));
+    insert(&app, 0..3);
+    run(&app, "BEGIN IMMEDIATE");
+    finish(site.read_outbox());
+    finish(site.read_outbox());
+    assert_eq!(values(&site.broker, "out"), ["0", "1", "2"]);
+    drop(app);
+
+    std::fs::rename(site.path("backup"), site.path("app")).unwrap();
+    site.database("app", "INSERT INTO headwater_outbox (value) VALUES (0), ('other'), (2)");
+    assert_contains(failure(&site.read_outbox()), "restored from a backup");
+}
+
 #[cfg(unix)]
 #[test]
 fn replaced_database_stops_the_pipeline() {

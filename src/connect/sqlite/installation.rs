@@ -1,0 +1,124 @@
+//! The tables and triggers that a pipeline has in the application's database.
+//!
+//! Each has a name that starts with `headwater:PIPELINE:`. The table `changes` is the outbox. Its value columns have no type,
+//! so they keep each value as it is. The table `layouts` has every definition that a captured table has had, so a change is
+//! always read with the columns that it was written with. A layout has a table `cursor` until the log has its snapshot.
+
+use crate::connect::sql::identifier::Quoted;
+use crate::connect::sqlite::database::{Database, Failure};
+use crate::connect::sqlite::layout::{FIXED_COLUMNS, Layout};
+use crate::connect::sqlite::migration::Resend;
+use crate::connect::sqlite::outbox::{Outbox, STEP_ROWS};
+use crate::connect::sqlite::triggers::Statements;
+use crate::platform::time::Deadline;
+
+/// The objects of one pipeline.
+#[derive(Debug)]
+pub(super) struct Installation {
+    prefix: String,
+}
+
+impl Installation {
+    pub(super) fn new(pipeline: &str) -> Self {
+        Self { prefix: format!("headwater:{pipeline}:") }
+    }
+
+    /// Returns the table of changes.
+    pub(super) fn outbox(&self) -> Outbox {
+        Outbox::new(&format!("{}changes", self.prefix))
+    }
+
+    pub(super) fn layouts(&self) -> String {
+        Quoted(&format!("{}layouts", self.prefix)).to_string()
+    }
+
+    pub(super) fn statements<'a>(&'a self, id: i64, layout: &'a Layout) -> Statements<'a> {
+        Statements { layout, id, prefix: &self.prefix }
+    }
+
+    /// Creates the pipeline's own tables, in place of any that an earlier pipeline of its name has left.
+    pub(super) fn create_tables(&self, database: &Database) -> rusqlite::Result<()> {
+        self.drop_all(database)?;
+        database.connection.execute_batch(&format!(
+            "CREATE TABLE {} (id INTEGER PRIMARY KEY AUTOINCREMENT, layout INTEGER, op TEXT,
+                time INTEGER DEFAULT (CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)));
+             CREATE TABLE {} (id INTEGER PRIMARY KEY, layout TEXT NOT NULL, is_current INTEGER NOT NULL)",
+            self.outbox().quoted,
+            self.layouts()
+        ))
+    }
+
+    /// Drops all objects of the pipeline.
+    pub(super) fn drop_all(&self, database: &Database) -> rusqlite::Result<()> {
+        drop_objects(database, &self.prefix)
+    }
+
+    /// Returns all layouts from the oldest, each with its ID and with whether it should have triggers.
+    pub(super) fn read(&self, database: &Database) -> Result<Vec<(i64, Layout, bool)>, Failure> {
+        let layouts = self.layouts();
+        let mut query =
+            database.connection.prepare(&format!("SELECT id, layout, is_current FROM {layouts} ORDER BY id"))?;
+        let parse = |row: rusqlite::Result<(i64, String, bool)>| {
+            let (id, json, is_current) = row?;
+            let invalid =
+                |error| Failure::Setup(format!("row {id} of {layouts} is invalid ({error}); drop the pipeline"));
+            Ok((id, serde_json::from_str(&json).map_err(invalid)?, is_current))
+        };
+        query.query_map([], |row| row.try_into())?.map(parse).collect()
+    }
+
+    /// Creates the triggers for `layout`, and prepares what it must `resend`.
+    pub(super) fn add(&self, database: &Database, layout: &Layout, resend: Resend) -> rusqlite::Result<()> {
+        let (connection, changes) = (&database.connection, self.outbox().quoted);
+        let width = connection.prepare(&format!("SELECT * FROM {changes}"))?.column_count() - FIXED_COLUMNS;
+        (width..layout.width())
+            .try_for_each(|at| connection.execute_batch(&format!("ALTER TABLE {changes} ADD v{at}")))?;
+        let json = serde_json::to_string(layout).expect("a layout is valid JSON");
+        connection.execute(&format!("INSERT INTO {} VALUES (NULL, ?, 1)", self.layouts()), [json])?;
+        let statements = self.statements(connection.last_insert_rowid(), layout);
+        let mut all = Vec::from_iter(statements.create_nulls_table());
+        all.extend(statements.definitions());
+        all.push(statements.create_seal());
+        all.extend(match resend {
+            Resend::Nothing => Vec::new(),
+            Resend::OneRow => vec![statements.copy(false, 1)],
+            Resend::Rows => vec![statements.create_key_table("cursor")],
+            Resend::TruncateAndRows => vec![statements.create_key_table("cursor"), statements.log_truncate()],
+        });
+        all.iter().try_for_each(|sql| connection.execute_batch(sql))
+    }
+
+    /// Drops the triggers and tables of a layout.
+    pub(super) fn retire(&self, database: &Database, id: i64) -> rusqlite::Result<()> {
+        drop_objects(database, &format!("{}{id}:", self.prefix))?;
+        database
+            .connection
+            .execute(&format!("UPDATE {} SET is_current = 0 WHERE id = ?", self.layouts()), [id])
+            .map(drop)
+    }
+}
+
+/// Checks a table's suspects until `deadline`, by at least one step. Returns whether none is left.
+pub(super) fn check_suspects(
+    database: &Database,
+    [log, remove]: &[String; 2],
+    deadline: Deadline,
+) -> rusqlite::Result<bool> {
+    loop {
+        database.run(log)?;
+        let is_done = (database.connection.prepare_cached(remove)?.execute([])? as i64) < STEP_ROWS;
+        if is_done || deadline.left().is_none() {
+            return Ok(is_done);
+        }
+    }
+}
+
+/// Drops the views, triggers and tables whose names start with `prefix`.
+fn drop_objects(database: &Database, prefix: &str) -> rusqlite::Result<()> {
+    let sql = "SELECT type, name FROM sqlite_schema WHERE type <> 'index' AND instr(name, ?) = 1 ORDER BY type DESC";
+    let objects: rusqlite::Result<Vec<(String, String)>> =
+        database.connection.prepare(sql)?.query_map([prefix], |row| row.try_into())?.collect();
+    objects?
+        .iter()
+        .try_for_each(|(kind, name)| database.connection.execute_batch(&format!("DROP {kind} {}", Quoted(name))))
+}

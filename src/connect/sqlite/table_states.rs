@@ -1,0 +1,100 @@
+//! Emits change events, and keeps the state of each table whose events the log has refused.
+
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::TABLE_HEADER;
+use crate::connect::sql::identifier::Quoted;
+use crate::connect::sql::notice::Notice;
+use crate::connect::sql::table_state::{SourceNotes, TableState, table_key};
+use crate::connect::sqlite::message::Message;
+
+/// The states of a pipeline's tables, by the tables' names.
+#[derive(Debug, Default)]
+pub(super) struct TableStates {
+    notes: SourceNotes,
+    /// Whether every node that may run the pipeline can read the notes.
+    pub(super) are_stored: bool,
+    /// Whether a state has changed since the last report.
+    pub(super) has_news: bool,
+}
+
+impl TableStates {
+    pub(super) fn new(notes: SourceNotes, are_stored: bool) -> Self {
+        Self { notes, are_stored, has_news: true }
+    }
+
+    /// Returns the notes for a checkpoint.
+    pub(super) fn notes(&self) -> SourceNotes {
+        if self.are_stored { self.notes.clone() } else { SourceNotes::default() }
+    }
+
+    pub(super) fn get(&self, table: &str) -> &TableState {
+        match self.notes == SourceNotes::default() {
+            true => &TableState::Current,
+            false => self.notes.get(table_key(&qualified(table))),
+        }
+    }
+
+    pub(super) fn set(&mut self, table: &str, state: TableState) {
+        self.notes.set(table_key(&qualified(table)), state);
+        self.has_news = true;
+    }
+
+    pub(super) fn is_set_aside(&self, table: &str) -> bool {
+        matches!(self.get(table), TableState::SetAside(_))
+    }
+
+    /// Emits an event of `table`, unless that is set aside. An event without a `stream` has no position. Returns whether the
+    /// log has refused the event, and the table has a new state because of that.
+    pub(super) fn emit(
+        &mut self,
+        out: &mut Emitter<'_>,
+        table: &str,
+        (mut message, notice): (Message, Option<Notice>),
+        stream: Option<u64>,
+    ) -> Result<bool, ConnectorError> {
+        if self.is_set_aside(table) {
+            return Ok(false);
+        }
+        let rejected = out.rejected();
+        let emitted = match notice.map(|notice| notice.encode()) {
+            Some(notice) => {
+                message.headers.push((TABLE_HEADER.into(), notice.clone()));
+                out.with_notice(None, &notice, |out| message.emit(out, stream))
+            }
+            None => message.emit(out, stream),
+        };
+        let row = || format!("the row {:.200}", String::from_utf8_lossy(message.key.as_deref().unwrap_or_default()));
+        let state = match emitted {
+            Ok(()) if out.rejected() == rejected || matches!(self.get(table), TableState::Incomplete(_)) => {
+                return Ok(false);
+            }
+            Ok(()) => TableState::Incomplete(format!("{} has become a dead letter", row())),
+            Err(ConnectorError::BadRecord(reason)) if self.are_stored => {
+                TableState::SetAside(format!("{}: {reason}", row()))
+            }
+            Err(error) => return Err(error),
+        };
+        self.set(table, state);
+        Ok(true)
+    }
+
+    /// Returns what the status says about a captured table.
+    pub(super) fn problem(&self, table: &str) -> Option<String> {
+        let advice = "correct that, and then request a snapshot of it";
+        match self.get(table) {
+            TableState::SetAside(cause) => {
+                Some(format!("{table:?} is set aside, and its changes are skipped: {cause}; {advice}"))
+            }
+            TableState::Incomplete(cause) => {
+                Some(format!("copies of {table:?} are incomplete, because {cause}; {advice}"))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Returns the name by which sinks know a table.
+pub(super) fn qualified(table: &str) -> String {
+    format!("\"main\".{}", Quoted(table))
+}
