@@ -664,7 +664,7 @@ fn table_is_not_its_own_target() {
     rig.send([source("items", ITEMS).truncate()]);
     assert_contains(&rig.failure(sink()), "source of its own changes");
     assert_eq!(rig.server.sql("shop", "TABLE items"), "1|precious");
-    rig.deliver(sink().rename_table("items", "items"), []);
+    rig.deliver(sink().rename_table("items", "items").replace_tables(["items"]), []);
     assert_eq!(rig.server.sql("shop", "TABLE items"), "");
 }
 

@@ -289,6 +289,7 @@ schema = "copy"
 replica_role = true
 schema_from = "shop"
 rename_tables = { "archive.orders" = "old_orders" }
+replace_tables = ["orders"]
 topics_matching = ["shop.*"]
 start = 2013-06-01T08:30:00Z
 
@@ -705,6 +706,7 @@ fn verify_finds_a_difference_that_a_snapshot_repairs_whether_or_not_serve_runs()
         "sink": "copy", "source": "shop", "table": "b", "target": "c", "verdict": "different", "rows": 1, "changed": 1,
         "missing": 0, "extra": 0, "undecided": 0, "is_table_missing": false, "missing_columns": [], "is_complete": true,
         "examples": [{"difference": "changed", "key": "(id)=(7)"}], "reason": null, "repair": "accepted",
+        "is_table_extra": false, "extra_columns": [], "state": "current", "cause": null,
     });
     assert_eq!((code, serde_json::from_str::<Value>(&shown).unwrap()), (5, expected));
     assert_equal();

@@ -220,7 +220,10 @@ fn bytes_that_are_not_utf8_make_a_bad_record() {
     let mut shop = Shop::new("CREATE DATABASE raw ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0");
     shop.database = "raw";
     shop.sql(&format!(r"{ITEMS}; INSERT INTO items VALUES (1, E'\xe9'), (2, 'é')"));
-    shop.assert_refused(shop.source(&["items"]), r#"the row {"id":1} of public.items: "#);
+    let pipeline = shop.start(shop.source(&["items"]));
+    super::await_problem(&pipeline, r#"public.items is set aside, and its changes are skipped: the row {"id":1}: "#);
+    pipeline.stop(LONG).unwrap();
+    shop.until_true("SELECT NOT active FROM pg_replication_slots");
     let builder = shop.broker.source("shop", shop.source(&["items"]));
     let pipeline = builder.on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().unwrap();
     pipeline.wait_until_caught_up(LONG).unwrap();

@@ -52,7 +52,7 @@ const MIGRATIONS: &[(&str, &str, Needs)] = &[
         "ALTER TABLE t ADD x int DEFAULT 1; INSERT INTO t VALUES (3); ALTER TABLE t DROP x, ADD x int DEFAULT 2",
         Always,
     ),
-    (PLAIN, "ALTER TABLE t RENAME n TO m", Always),
+    (PLAIN, "ALTER TABLE t RENAME n TO m", IfStopped),
     (PLAIN, "ALTER TABLE t RENAME n TO m; INSERT INTO t VALUES (3, 3); ALTER TABLE t RENAME m TO n", Always),
     (
         PLAIN,
@@ -87,7 +87,14 @@ const MIGRATIONS: &[(&str, &str, Needs)] = &[
         Never,
     ),
     (PARTED, "TRUNCATE a", Always),
-    (PARTED, "DROP TABLE b", Always),
+    (PARTED, "DROP TABLE b", IfStopped),
+    (
+        PARTED,
+        "DROP TABLE b; CREATE TABLE n PARTITION OF t FOR VALUES FROM (5 + 5) TO (15); INSERT INTO t VALUES (12, 2)",
+        Always,
+    ),
+    (PLAIN, "UPDATE t SET n = 7 WHERE id = 2; ALTER TABLE t RENAME id TO k; DELETE FROM t WHERE k = 1", IfStopped),
+    (PLAIN, "ALTER TABLE t ADD x int; ALTER TABLE t RENAME n TO m; ALTER TABLE t RENAME x TO n", Always),
     (TYPED, "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z')", Never),
     (TYPED, "ALTER TYPE e RENAME VALUE 'x' TO 'w'", Always),
     (TYPED, "ALTER TYPE f RENAME VALUE 'x' TO 'w'", Always),
@@ -319,7 +326,7 @@ fn partition_whose_detach_was_interrupted_leaves_the_copy() {
     shop.sql("ALTER ROLE postgres RESET lock_timeout");
     reader.sql("COMMIT");
     pipeline.wait_until_caught_up(LONG).unwrap();
-    assert_eq!(shop.assert_copy_is_equal("public.t"), 2);
+    assert_eq!(shop.assert_copy_is_equal("public.t"), 1);
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod migrations;
 mod recovery;
 mod setup;
 mod snapshots;
+mod trouble;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -151,9 +152,19 @@ impl Shop {
                 let names = names.map(|column| column[0].as_str().expect("a name").to_owned()).collect();
                 let has_changed = std::mem::replace(&mut columns, names) != columns;
                 for row in rows.values_mut().filter(|_| has_changed) {
-                    let value = |name: &String| row.get(name).unwrap_or(&described["fill"][name]).clone();
+                    let renames = described["renamed"].as_array().into_iter().flatten();
+                    let former = |name: &String| {
+                        renames.clone().filter(|pair| pair[1] == **name).find_map(|pair| row.get(pair[0].as_str()?))
+                    };
+                    let value =
+                        |name: &String| row.get(name).or(former(name)).unwrap_or(&described["fill"][name]).clone();
                     *row = columns.iter().map(|name| (name.clone(), value(name))).collect();
                 }
+            }
+            let notice = header(&record, "hw-table").map_or(Value::Null, |text| json(Some(text.as_bytes())));
+            for range in notice["removed"].as_array().into_iter().flatten().map(|conditions| &conditions[0]) {
+                let [from, to] = ["from", "to"].map(|bound| range[bound].as_i64().expect("a bound"));
+                rows.retain(|key, _| !(from..to).contains(key));
             }
             if event["op"] == "t" {
                 rows.clear();

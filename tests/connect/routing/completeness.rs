@@ -51,7 +51,7 @@ fn second_server_with_the_same_names_is_refused(rig: &mut Rig) {
         "in the database postgresql:1:1, so it cannot also copy the table of that name in postgresql:2:1",
     );
     assert_eq!(rig.rows("t"), "1|eu");
-    rig.sql("DELETE FROM headwater_tables");
+    rig.sql("DROP TABLE t");
     rig.deliver([]);
     assert_eq!(rig.rows("t"), "101|us");
 }

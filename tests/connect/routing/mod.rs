@@ -25,3 +25,6 @@ mod shapes;
 mod completeness;
 mod postgres_target;
 mod repairs;
+mod loads;
+mod ownership;
+mod migrations;

@@ -52,7 +52,7 @@ fn table_with_the_servers_own_identity_is_refused_until_confirmed() {
     rig.sql("REVOKE EXECUTE ON FUNCTION pg_control_system FROM PUBLIC; CREATE PUBLICATION p FOR TABLE t");
     rig.sql("SELECT pg_create_logical_replication_slot('s', 'pgoutput')");
     assert_contains(&failure(&rig.run_sink(rig.sink_as("loader"))), "source of its own changes");
-    assert_eq!(finish(&rig.run_sink(rig.sink_as("loader").rename_table("t", "t"))), "");
+    assert_eq!(finish(&rig.run_sink(rig.sink_as("loader").rename_table("t", "t").replace_tables(["t"]))), "");
     assert_eq!(rig.rows("t"), "");
 }
 
@@ -65,6 +65,7 @@ fn promoted_clone_is_not_its_source() {
     std::fs::write(rig.server().directory().join("data/standby.signal"), "").unwrap();
     rig.server_mut().start_again();
     rig.sql("SELECT pg_promote()");
+    rig.replaced.push("*");
     rig.deliver(rig.own_table().snapshot([r#"{"id":2}"#]));
     assert_eq!(rig.rows("t"), "2");
 }

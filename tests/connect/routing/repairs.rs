@@ -203,10 +203,11 @@ fn late_sink_asks_every_source_of_its_topic() {
 
 #[test]
 fn clone_of_a_source_does_not_empty_its_copy() {
-    let rig = Rig::sqlite();
+    let mut rig = Rig::sqlite();
     let _sources = [capture_sqlite(&rig, "eu", "t"), capture_sqlite(&rig, "us", "t")];
     assert_contains(&rig.failure([]), "may read a clone of the server");
     assert_eq!(rig.rows("t"), "1");
     rig.sql("DELETE FROM headwater_tables");
+    rig.replaced.push("t");
     rig.deliver([]);
 }

@@ -22,6 +22,7 @@ enum Target {
 pub(super) struct Rig {
     pub(super) broker: Broker,
     pub(super) renames: Vec<(&'static str, &'static str)>,
+    pub(super) replaced: Vec<&'static str>,
     pub(super) start: Start,
     target: Target,
 }
@@ -38,7 +39,7 @@ impl Rig {
     fn new(target: Target) -> Self {
         let broker = Broker::in_memory().expect("a broker");
         broker.topic("in").create().expect("a topic");
-        Self { broker, renames: Vec::new(), start: Start::Earliest, target }
+        Self { broker, renames: Vec::new(), replaced: Vec::new(), start: Start::Earliest, target }
     }
 
     /// Continues with another broker that has the same names, and returns the first.
@@ -108,11 +109,12 @@ impl Rig {
         let renames = self.renames.iter();
         let sink: Box<dyn Sink> = match &self.target {
             Target::Postgres(server) => {
-                let sink = PostgresSink::new(server.url("postgres")).schema("public");
+                let sink =
+                    PostgresSink::new(server.url("postgres")).schema("public").replace_tables(self.replaced.clone());
                 Box::new(renames.fold(sink, |sink, (from, to)| sink.rename_table(*from, *to)))
             }
             Target::Sqlite(directory) => {
-                let sink = SqliteSink::new(directory.path().join("copy"));
+                let sink = SqliteSink::new(directory.path().join("copy")).replace_tables(self.replaced.clone());
                 Box::new(renames.fold(sink, |sink, (from, to)| sink.rename_table(*from, *to)))
             }
         };
@@ -197,6 +199,14 @@ impl Table {
     /// Returns the events of a snapshot. Only the `t` has the header.
     pub(super) fn snapshot<const N: usize>(&self, rows: [&str; N]) -> impl Iterator<Item = OwnedRecord> + use<N> {
         [self.truncate()].into_iter().chain(rows.map(|row| self.without_header().event("r", "null", row)))
+    }
+
+    /// Returns the events of a snapshot that announces its beginning and its end. It must have a row.
+    pub(super) fn announced<const N: usize>(&self, rows: [&str; N]) -> Vec<OwnedRecord> {
+        let (mut events, id) = (Vec::from_iter(self.snapshot(rows)), &self.source["table"]);
+        events[0].headers.push(("hw-table".into(), Some(json!({ "begin": id }).to_string().into())));
+        events[N].headers.push(("hw-table".into(), Some(json!({ "end": id }).to_string().into())));
+        events
     }
 
     /// Returns an event. `after` may be followed by more fields of the envelope.

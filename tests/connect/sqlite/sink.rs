@@ -349,7 +349,7 @@ fn existing_tables_keep_their_definition_and_do_not_cascade() {
             ("u", r#""after":{"id":7,"title":"b","body":"ignored","new":"007"}"#),
         ],
     );
-    finish(site.start(site.sink()));
+    finish(site.start(site.sink().replace_tables(["t"])));
     assert_eq!(site.copied("SELECT * FROM T, child"), ["1 7 'b' 'B' '007' 1"]);
     assert_contains(site.copied("EXPLAIN QUERY PLAN SELECT * FROM T WHERE id = 7").concat(), "USING INDEX");
 }

@@ -278,7 +278,8 @@ impl Job {
             is_empty = is_empty && watch::is_empty(sql, member)?;
         }
         let id = table.oid.to_string();
-        let first_notice = sinks_follow.then(|| Notice { end: is_empty.then(|| id.clone()), ..Notice::begin(&id) }.encode());
+        let first_notice =
+            sinks_follow.then(|| Notice { end: is_empty.then(|| id.clone()), ..Notice::begin(&id) }.encode());
         let last_notice = match method {
             Method::Header if removed.is_empty() => None,
             Method::Header => Some(encoder.removal_notice(sql, &table, &removed)?.encode()),

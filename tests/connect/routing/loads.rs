@@ -1,0 +1,132 @@
+//! Snapshots that are loaded beside their targets, and trouble that concerns one table.
+
+use super::rig::{Rig, Table, assert_contains, finish};
+use crate::support::{LONG, until};
+
+for_both_sinks!(
+    reader_sees_the_old_rows_until_the_snapshot_has_ended,
+    first_copy_appears_whole,
+    snapshot_ends_although_a_transform_drops_its_last_row,
+    target_keeps_its_view_and_index_across_a_snapshot,
+    bad_value_sets_aside_only_its_table,
+);
+
+fn t() -> Table {
+    Table::captured("shop.public.t", "*id integer; v text")
+}
+
+fn u() -> Table {
+    Table::captured("shop.public.u", "*id integer")
+}
+
+fn staging_tables(rig: &Rig) -> String {
+    let tables = rig.pick("(SELECT relname AS name FROM pg_class) c", "sqlite_schema");
+    rig.sql(&format!("SELECT count(*) FROM {tables} WHERE name LIKE '%headwater_staging%'"))
+}
+
+fn reader_sees_the_old_rows_until_the_snapshot_has_ended(rig: &mut Rig) {
+    rig.deliver(t().announced([r#"{"id":1,"v":"old"}"#, r#"{"id":2,"v":"old"}"#]));
+    let new = Table::captured("shop.public.t", "*id integer; v integer").with("copying", true);
+    let mut events = new.announced([r#"{"id":1,"v":10}"#, r#"{"id":3,"v":30}"#]);
+    events.insert(2, new.update("null", r#"{"id":1,"v":11}"#));
+    let last = events.pop();
+    // Each call is a new instance of the pipeline.
+    for event in events {
+        rig.deliver([event]);
+        assert_eq!(rig.rows("t"), "1|old\n2|old");
+    }
+    rig.deliver(last);
+    assert_eq!([rig.rows("t"), staging_tables(rig)], ["1|11\n3|30", "0"]);
+}
+
+fn first_copy_appears_whole(rig: &mut Rig) {
+    let mut events = t().announced([r#"{"id":1,"v":"a"}"#, r#"{"id":2,"v":"b"}"#]);
+    let (last, tables) = (events.pop(), rig.pick("pg_class WHERE relname", "sqlite_schema WHERE name"));
+    rig.deliver(events);
+    assert_eq!(rig.sql(&format!("SELECT count(*) FROM {tables} = 't'")), "0");
+    rig.deliver(last.into_iter().chain([t().insert(r#"{"id":3,"v":"c"}"#)]));
+    assert_eq!([rig.rows("t"), staging_tables(rig)], ["1|a\n2|b\n3|c", "0"]);
+}
+
+fn snapshot_ends_although_a_transform_drops_its_last_row(rig: &mut Rig) {
+    rig.send(t().announced([r#"{"id":1,"v":"kept"}"#, r#"{"id":2,"v":"dropped"}"#]));
+    let pipeline = rig.pipeline("copy").topics(["in"]).transform(|_, record| {
+        let is_kept = !String::from_utf8_lossy(record.value.as_deref().expect("no tombstone")).contains("dropped");
+        Ok(is_kept.then_some(record))
+    });
+    assert_eq!([finish(&pipeline.start().expect("started")), rig.rows("t")], ["", "1|kept"]);
+}
+
+fn target_keeps_its_view_and_index_across_a_snapshot(rig: &mut Rig) {
+    rig.deliver(t().announced([r#"{"id":1,"v":"old"}"#]));
+    rig.sql("CREATE VIEW names AS SELECT v FROM t");
+    rig.sql("CREATE INDEX by_name ON t (v)");
+    rig.deliver(t().announced([r#"{"id":2,"v":"new"}"#]));
+    assert_eq!(rig.rows("names"), "new");
+    rig.sql("DROP INDEX by_name");
+}
+
+fn bad_value_sets_aside_only_its_table(rig: &mut Rig) {
+    rig.sql("CREATE TABLE t (id integer PRIMARY KEY, v text CHECK (v <> 'bad'))");
+    rig.deliver(t().announced([r#"{"id":1,"v":"a"}"#]).into_iter().chain(u().announced([r#"{"id":1}"#])));
+    let changes = [t().insert(r#"{"id":2,"v":"bad"}"#), t().insert(r#"{"id":3,"v":"c"}"#), u().insert(r#"{"id":2}"#)];
+    assert_contains(&rig.problem(changes), "is out of date");
+    assert_eq!([rig.rows("t"), rig.rows("u")], ["1|a", "1\n2"]);
+
+    let refused = t().announced([r#"{"id":2,"v":"bad"}"#, r#"{"id":3,"v":"c"}"#]);
+    assert_contains(&rig.problem(refused), "correct the row or the target");
+    assert_eq!([rig.rows("t"), staging_tables(rig)], ["1|a", "0"]);
+    rig.deliver(t().announced([r#"{"id":3,"v":"c"}"#]));
+    assert_eq!(rig.rows("t"), "3|c");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_under_a_view_keeps_its_rows_and_follows_once_the_view_is_dropped() {
+    let rig = Rig::postgres();
+    let [short, long] =
+        [3, 9].map(|n| Table::captured("shop.public.t", &format!("*id integer; v character varying({n})")));
+    rig.deliver(short.announced([r#"{"id":1,"v":"a"}"#]).into_iter().chain(u().announced([r#"{"id":1}"#])));
+    rig.sql("CREATE VIEW names AS SELECT v FROM t");
+    assert_contains(
+        &rig.problem([long.insert(r#"{"id":2,"v":"longer"}"#), u().insert(r#"{"id":2}"#)]),
+        "used by a view",
+    );
+    assert_contains(&rig.problem(long.announced([r#"{"id":2,"v":"longer"}"#])), "cannot replace its rows");
+    assert_contains(&rig.problem([long.insert(r#"{"id":3,"v":"later"}"#)]), "used by a view");
+    assert_eq!([rig.rows("t"), rig.rows("u")], ["1|a", "1\n2"]);
+
+    let pipeline = rig.run();
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    rig.sql("DROP VIEW names");
+    until("the new rows", || rig.rows("t") == "2|longer\n3|later");
+    assert_eq!(finish(&pipeline), "");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn lock_on_one_table_sets_aside_only_that_table() {
+    let rig = Rig::postgres();
+    rig.deliver(t().announced([r#"{"id":1,"v":"a"}"#]).into_iter().chain(u().announced([r#"{"id":1}"#])));
+    let mut other = rig.server().session("postgres");
+    other.sql("BEGIN; LOCK t IN SHARE MODE");
+    assert_contains(&rig.problem([t().insert(r#"{"id":2,"v":"b"}"#), u().insert(r#"{"id":2}"#)]), "kept it locked");
+    assert_eq!([rig.rows("t"), rig.rows("u")], ["1|a", "1\n2"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn change_of_a_table_without_a_key_uses_a_unique_index_of_the_target() {
+    let (rig, keyless) =
+        (Rig::postgres(), Table::captured("shop.public.t", "id integer; v text").with("keyless", true));
+    rig.deliver(keyless.announced([r#"{"id":1,"v":"a"}"#, r#"{"id":null,"v":"b"}"#]));
+    rig.sql("CREATE UNIQUE INDEX by_id ON t (id)");
+    rig.deliver([
+        keyless.update(r#"{"id":1,"v":"a"}"#, r#"{"id":1,"v":"new"}"#),
+        keyless.update(r#"{"id":null,"v":"b"}"#, r#"{"id":2,"v":"b"}"#),
+    ]);
+    assert_eq!(rig.rows("t"), "1|new\n2|b");
+    until("the statistics", || {
+        rig.sql("SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'by_id'") != "0"
+    });
+}
