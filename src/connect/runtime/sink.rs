@@ -174,6 +174,10 @@ impl<S: Sink + ?Sized> Sink for Box<S> {
         (**self).keeps_transactions()
     }
 
+    fn wants_table_notices(&self) -> bool {
+        (**self).wants_table_notices()
+    }
+
     fn idle(&mut self, start: Start) -> Result<(), ConnectorError> {
         (**self).idle(start)
     }

@@ -122,6 +122,11 @@ pub trait Source: Send {
         Ok(())
     }
 
+    /// Returns what the owner of the other system should know before the pipeline starts. `pipelines check` shows it.
+    fn cautions(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Deletes what the source has created in the other system, such as a replication slot, because the pipeline is
     /// dropped. Succeeds if there is nothing to delete.
     ///
@@ -172,6 +177,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {
         (**self).check(pipeline)
+    }
+
+    fn cautions(&self) -> Vec<String> {
+        (**self).cautions()
     }
 
     fn remove(&mut self, pipeline: &str, last: Option<&Checkpoint>) -> Result<(), ConnectorError> {

@@ -55,8 +55,10 @@ impl Registry {
             entry.state.skip_from(&record.position(), cause);
         }
         // The event that announces the end may have been skipped or compacted away.
-        let is_later =
-            event.heirs.is_none() && !event.is_snapshot_row && columns.is_some_and(|it| !it.copying && !it.stale);
+        let is_later = snapshot.is_none()
+            && event.heirs.is_none()
+            && !event.is_snapshot_row
+            && columns.is_some_and(|it| !it.copying && !it.stale);
         entry.state.load.iter_mut().for_each(|load| load.is_complete |= is_later);
         Ok(true)
     }

@@ -210,10 +210,10 @@ impl Outbox {
         ))
     }
 
-    /// Claims all rows, and returns the last ID.
+    /// Claims all rows, also those that have just been deleted, and returns the last ID.
     pub(super) fn claim(&self, database: &Database) -> rusqlite::Result<i64> {
         let sql = format!(
-            "UPDATE headwater_sources SET claimed_id = max(claimed_id, (SELECT coalesce(max(id), 0) FROM {}))
+            "UPDATE headwater_sources SET claimed_id = max(claimed_id, deleted_id, (SELECT coalesce(max(id), 0) FROM {}))
              WHERE outbox = ? RETURNING claimed_id",
             self.quoted
         );

@@ -78,14 +78,12 @@ pub struct SqliteSource {
     outbox: Option<String>,
     pub(super) tables: Option<Vec<String>>,
     reader: Option<Reader>,
-    /// Whether alerts have told of the [cautions](Self::cautions).
-    has_warned: bool,
 }
 
 impl SqliteSource {
     /// Returns a source that reads the outbox of the database at `path`. The file must exist.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), outbox: None, tables: None, reader: None, has_warned: false }
+        Self { path: path.into(), outbox: None, tables: None, reader: None }
     }
 
     /// Sets the name of the outbox table. Default: `headwater_outbox`.
@@ -130,11 +128,6 @@ impl SqliteSource {
     pub fn tables<I: IntoIterator<Item: Into<String>>>(mut self, names: I) -> Self {
         self.tables = Some(names.into_iter().map(Into::into).collect());
         self
-    }
-
-    /// Returns what the owner of the database should know before the pipeline starts.
-    pub(crate) fn cautions(&self) -> impl Iterator<Item = String> {
-        [SECOND_WRITER].into_iter().chain(self.tables.is_some().then_some(GUARDED_COLUMN)).map(String::from)
     }
 
     /// Opens the database and checks the options, without writing.
@@ -189,9 +182,6 @@ impl Source for SqliteSource {
                 None => Resume::at(register(&database, &outbox, capture.as_ref(), context.pipeline())?),
             };
             source.reader = Some(Reader::new((database, outbox, capture), resume, from.is_some(), is_shared)?);
-            if from.is_none() && source.tables.is_some() && !std::mem::replace(&mut source.has_warned, true) {
-                context.control.warn(source.cautions());
-            }
             Ok(())
         })
     }
@@ -213,6 +203,10 @@ impl Source for SqliteSource {
 
     fn close(&mut self) {
         self.reader.take().into_iter().for_each(Reader::close);
+    }
+
+    fn cautions(&self) -> Vec<String> {
+        [SECOND_WRITER].into_iter().chain(self.tables.is_some().then_some(GUARDED_COLUMN)).map(String::from).collect()
     }
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {

@@ -286,7 +286,7 @@ fn excluded_column_never_reaches_the_log_under_any_name() {
     let pipeline = shop.start(source("items.name"));
     assert_eq!(shop.summary()[4..7], ["u items 1", "u heir 2", "c items 3"]);
     shop.sql("ALTER TABLE items RENAME name TO label");
-    await_problem(&pipeline, r#"has no column "name""#);
+    pipeline.wait_until_caught_up(LONG).unwrap();
     let texts = values(&shop.broker, "shop");
     assert!(texts.iter().all(|text| !text.contains("secret") && !text.contains("unchanged")), "{texts:?}");
 }

@@ -150,6 +150,11 @@ impl Definition {
         matches!(self.role, Role::Source { tables: Some(Captured { takes_snapshots: true, .. }), .. })
     }
 
+    /// Returns what the owner of a source's system should know before the pipeline starts.
+    pub(crate) fn cautions(&self) -> Vec<String> {
+        if let Role::Source { source, .. } = &self.role { source.cautions() } else { Vec::new() }
+    }
+
     /// Returns the position at which a sink starts.
     pub(crate) fn start(&self) -> Option<Start> {
         match self.role {

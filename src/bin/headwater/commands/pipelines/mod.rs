@@ -112,6 +112,8 @@ struct CheckRow {
     result: &'static str,
     error: Option<String>,
     warning: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    cautions: Vec<String>,
 }
 
 impl Row for CheckRow {
@@ -138,13 +140,15 @@ fn check(file: &Path, output: &mut Output) -> Result<(), Failure> {
             result,
             error,
             warning: definition.retention_warning(&all),
+            cautions: definition.cautions(),
         }
     };
     let rows = Vec::from_iter(all.iter().zip(pipeline_check::check(&all, |_| true, || false)?).map(row));
     output.table(&rows)?;
     output.flush()?;
-    for CheckRow { pipeline, warning, .. } in rows.iter().filter(|_| !output.is_json()) {
+    for CheckRow { pipeline, warning, cautions, .. } in rows.iter().filter(|_| !output.is_json()) {
         warning.iter().for_each(|warning| print_stderr(format_args!("warning: source {pipeline}: {warning}")));
+        cautions.iter().for_each(|caution| print_stderr(format_args!("note: source {pipeline}: {caution}")));
     }
 
     let failed = rows.iter().filter(|row| row.error.is_some()).count();
