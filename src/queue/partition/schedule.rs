@@ -167,9 +167,11 @@ impl Schedule {
         Some(rank)
     }
 
-    /// Returns whether the job that was added with `rank` has yet to become ready.
+    /// Returns whether the job that was added with `rank`, and is still in the schedule, has yet to become ready.
     pub(crate) fn is_waiting(&self, rank: Rank) -> bool {
-        self.retries.get(rank.offset).is_some() || self.by_wall_clock.get(Timer::by_wall_clock(rank)).is_some()
+        // Ready jobs are usually few, so that their set is in the processor's cache.
+        self.ready.get(rank).or_else(|| self.ready.get(rank.foremost())).is_none()
+            && !self.loading.contains(&rank.offset)
     }
 
     /// Returns the uptime at which the retry delay of the job at `offset` ends, if it has one.
