@@ -173,14 +173,10 @@ impl Delivery {
         }
     }
 
-    pub(super) async fn drop_duplicates_async(&self) {
-        if let Origin::Local { shared, line } = &self.origin
-            && frees_id(&self.taken.record)
-            && !shared.queue.unscanned(line).is_empty()
-        {
-            let (queue, line) = (Arc::clone(&shared.queue), Arc::clone(line));
-            shared.threads().if_task_has_waker().await.unblock(move || queue.drop_duplicates(&line)).await;
-        }
+    /// Returns whether an ack has to [read records](Self::drop_duplicates) first.
+    pub(super) fn has_duplicates_to_drop(&self) -> bool {
+        matches!(&self.origin, Origin::Local { shared, line }
+            if frees_id(&self.taken.record) && !shared.queue.unscanned(line).is_empty())
     }
 
     /// Emits the event for a delivery that has failed. `outcome` says how.
@@ -232,8 +228,11 @@ impl Delivery {
     /// As [`ack`](Self::ack).
     pub async fn ack_async(mut self) -> Result<()> {
         match &self.origin {
+            // The pool goes on with the ack if this future is cancelled.
+            Origin::Local { shared, .. } if self.has_duplicates_to_drop() => {
+                shared.threads().if_task_has_waker().await.unblock(move || self.ack()).await
+            }
             Origin::Local { shared, line } => {
-                self.drop_duplicates_async().await;
                 let end = shared.ack(line, self.taken.id())?;
                 self.is_settled = true;
                 shared.wait_for_async(end).await

@@ -71,7 +71,7 @@ use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
 use crate::queue::access::Access;
 use crate::queue::delivery::Origin;
-use crate::queue::partition::state::DeliveryId;
+use crate::queue::partition::state::{DeliveryId, frees_id};
 use crate::queue::remote::call::{Call, Pending, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Settings, Shared, to_be_synced};
@@ -499,11 +499,12 @@ impl Queue {
     pub async fn ack_all_async(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
         let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
         match &self.backend {
+            // The pool goes on with the acks if this future is cancelled.
+            Backend::Local(shared) if jobs.iter().any(Delivery::has_duplicates_to_drop) => {
+                let queue = self.clone();
+                return shared.threads().if_task_has_waker().await.unblock(move || queue.ack_all(jobs)).await;
+            }
             Backend::Local(shared) => {
-                // This leaves the acks next to nothing to read.
-                for job in &jobs {
-                    job.drop_duplicates_async().await;
-                }
                 let end = append_acks(shared, jobs, |_, error| _ = problem.get_or_insert(error));
                 shared.wait_for_async(end).await?;
             }
@@ -571,7 +572,11 @@ impl Queue {
 /// Writes the acks of `jobs`, which come from `shared`, to the queue's internal state topic without an fsync. Returns the
 /// offset up to which the caller must fsync that topic. `fail` gets the index and the error of each job that is not acked.
 pub(crate) fn append_acks(shared: &Shared, jobs: Vec<Delivery>, mut fail: impl FnMut(usize, Error)) -> Offset {
-    jobs.iter().for_each(Delivery::drop_duplicates);
+    // One scan serves all jobs of a topic.
+    let freeing = jobs.iter().filter(|job| frees_id(&job.taken.record));
+    SortedMap::from_iter(freeing.map(|job| (&job.topic_partition().topic, job)))
+        .into_values()
+        .for_each(Delivery::drop_duplicates);
     let mut by_line = SortedMap::new();
     for (index, job) in jobs.into_iter().enumerate() {
         let Origin::Local { line, .. } = &job.origin else { continue };

@@ -48,13 +48,17 @@ impl Control<'_> {
             .check_steering()
             .or_else(|error| if matches!(error, Error::Unsupported { .. }) { Ok(()) } else { Err(error) })?;
         self.wait_for_quota()?;
-        let (mut rivals, mut is_full) = (0, false);
+        let (mut rivals, mut is_full, limit) = (0, false, self.queue.context.queue_state_limit);
         let mut count = self.remove_letters(max, |letters| {
             let mut staying = self.send_back(letters)?;
             staying.retain(|(_, obstacle)| *obstacle != Obstacle::Offset);
             rivals += staying.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Id).count();
             is_full |= staying.iter().any(|(_, obstacle)| *obstacle == Obstacle::Room);
-            Ok(staying.into_iter().map(|(index, _)| index).collect())
+            // A job takes up to two entries.
+            let room =
+                |line: &QueuePartition| line.table.read(|state| limit.saturating_sub(state.entries_in_topic(line.row)));
+            let goes_on = !is_full || self.firsts().any(|line| room(line) >= 2);
+            Ok((staying.into_iter().map(|(index, _)| index).collect(), goes_on))
         })?;
         for line in self.lines {
             let failed = Vec::from_iter(line.jobs.lock().parking.failed().iter());
@@ -84,12 +88,16 @@ impl Control<'_> {
     /// Passes over all dead letters, so that no redrive brings them back, and returns their number.
     #[cfg(feature = "network")]
     pub(crate) fn purge_letters(&self) -> Result<u64> {
-        self.remove_letters(u64::MAX, |_| Ok(Vec::new()))
+        self.remove_letters(u64::MAX, |_| Ok((Vec::new(), true)))
     }
 
     /// Calls `handle` with up to `max` dead letters, and stores that they are dealt with, except for those whose indexes it
-    /// returns. Returns their number.
-    fn remove_letters(&self, max: u64, mut handle: impl FnMut(&[JobRecord]) -> Result<Vec<usize>>) -> Result<u64> {
+    /// returns. It also returns whether to go on in that topic. Returns the number of the letters that are dealt with.
+    fn remove_letters(
+        &self,
+        max: u64,
+        mut handle: impl FnMut(&[JobRecord]) -> Result<(Vec<usize>, bool)>,
+    ) -> Result<u64> {
         let (table, mut count) = (&self.queue.table, 0);
         let _one_at_a_time = table.redriving.lock();
         let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
@@ -98,7 +106,7 @@ impl Control<'_> {
             topic.scan(most(count), |Letters { row, mut records, end }| {
                 let before = records.len();
                 records.retain(|letter| !self.is_of_other_handle(letter));
-                let (staying, mut indexes) = (handle(&records)?, 0..);
+                let ((staying, goes_on), mut indexes) = (handle(&records)?, 0..);
                 records.retain(|_| indexes.next().is_some_and(|index| !staying.contains(&index)));
                 with_gaps.extend((records.len() < before).then_some(row));
                 count += records.len() as u64;
@@ -107,7 +115,7 @@ impl Control<'_> {
                 if !updates.is_empty() {
                     table.changelog().sync_to(table.append(row, &updates)?)?;
                 }
-                Ok(most(count))
+                Ok(if goes_on { most(count) } else { 0 })
             })?;
         }
         Ok(count)

@@ -67,6 +67,7 @@ impl Purge<'_> {
             let has_arrived = || self.reader.lock().poll_arrival(end, &mut first_position);
             if !self.intake().read_more(usize::MAX, Blocking::Allowed)?
                 && !wait_for_arrival(self.partition(), has_arrived)?
+                && self.jobs.lock().state.next() == next
             {
                 return Ok((count, synced));
             }
