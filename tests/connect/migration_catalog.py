@@ -4,13 +4,24 @@ import dataclasses
 
 import psycopg
 
+# The column that is NULL in ordinary rows, and has the number of a group in ballast rows.
+BALLAST = "ballast"
+# The source table whose name another application uses in both targets.
+CONTESTED = "taken"
+# The domain of the excluded columns, and the text in each of its values. `sample` repeats both.
+SECRET, MARKER = "secret", "TOP-SECRET"
+# The domain of harmless columns that take an excluded column's name. Timing decides whether a copy has them.
+DECOY = "decoy"
+
 # `sample(TYPE, n)` returns the text form of a value of any type. Key types get a different value for each `n`.
 SAMPLE = r"""
 CREATE FUNCTION public.sample(wanted regtype, n bigint) RETURNS text LANGUAGE plpgsql STABLE STRICT AS $$
 DECLARE
     type pg_type := (SELECT t FROM pg_type t WHERE oid = wanted);
 BEGIN
-    IF type.typtype = 'd' THEN
+    IF type.typname = 'secret' THEN
+        RETURN 'TOP-SECRET ' || n;
+    ELSIF type.typtype = 'd' THEN
         RETURN public.sample(type.typbasetype, n);
     ELSIF type.typtype = 'e' THEN
         RETURN (SELECT (array_agg(enumlabel ORDER BY enumsortorder))[1 + n % count(*)]
@@ -65,8 +76,14 @@ class Column:
     is_unique: bool
 
     @property
+    def may_be_excluded(self):
+        return self.type in (SECRET, DECOY)
+
+    @property
     def is_data(self) -> bool:
         """Whether the column takes any value. `part` is the partition key."""
+        if self.may_be_excluded or self.name == BALLAST:
+            return False
         return not (self.is_unique or self.is_generated or self.is_identity or self.name == "part")
 
 
@@ -97,6 +114,14 @@ class Table:
     @property
     def stored(self) -> list[Column]:
         return [column for column in self.columns if not column.is_generated]
+
+    @property
+    def has_ballast(self):
+        return any(column.name == BALLAST for column in self.columns)
+
+    @property
+    def has_secret(self):
+        return any(column.type == SECRET for column in self.columns)
 
     def family(self) -> list["Table"]:
         """Returns this table, and its partitions or inheriting tables at any depth."""

@@ -1,7 +1,7 @@
 """Compares the copies in migrations.py with the source, without any code of Headwater.
 
-A copy must have every captured table, with the same rows. It may lack generated columns. It may also keep a table that
-is no longer captured, and a dropped column that holds only NULL.
+A copy must have every captured table, with the same rows. It may lack generated and excluded columns. It may also keep
+a dropped column that holds only NULL.
 """
 
 import collections
@@ -65,13 +65,14 @@ def as_in_sqlite(table: Table, contents: Contents, types: list[int]) -> Contents
 
 def difference(table: Table, source: Contents, copy: Contents) -> str | None:
     names, rows = copy
-    required = [column.name for column in table.stored]
+    required = [column.name for column in table.stored if not column.may_be_excluded]
     if missing := [name for name in required if name not in names]:
         return f"lacks the columns {missing}"
     filled = [name for index, name in enumerate(names) if any(row[index] is not None for row in rows)]
     if extra := [name for name in filled if name not in source[0]]:
         return f"has values in the dropped columns {extra}"
-    compared = [name for name in source[0] if name in required or name in filled]
+    excluded = [column.name for column in table.columns if column.may_be_excluded]
+    compared = [name for name in source[0] if name in required or name in filled and name not in excluded]
 
     def count(contents: Contents) -> collections.Counter[tuple[object, ...]]:
         places = [contents[0].index(name) for name in compared]

@@ -6,7 +6,7 @@ Each form yields its statements. A form that the server refuses, for example bec
 import re
 from collections.abc import Iterator
 
-from migration_catalog import Column, Table, hashed, sample
+from migration_catalog import BALLAST, CONTESTED, DECOY, SECRET, Column, Table, hashed, sample
 from migration_scenario import LATER, PARTITIONS, Form, Inapplicable, Scenario
 
 Statements = Iterator[str]
@@ -14,6 +14,8 @@ FORMS: list[Form] = []
 # What the forms need besides the schema of a seed.
 SETUP = [
     "CREATE ROLE other_owner",
+    f"CREATE DOMAIN public.{SECRET} AS text",
+    f"CREATE DOMAIN public.{DECOY} AS text",
     "CREATE ACCESS METHOD other_heap TYPE TABLE HANDLER heap_tableam_handler",
     "CREATE FUNCTION public.nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'",
 ]
@@ -35,6 +37,11 @@ def lone_table(s: Scenario) -> Table:
 
 def keyed_table(s: Scenario) -> Table:
     return s.table(lambda table: table.stands_alone and table.primary_key and table.replica_identity == "d")
+
+
+def is_replaceable(table):
+    """Returns whether a table with other columns can take the name. Otherwise `exclude_columns` would need an edit."""
+    return not table.has_secret
 
 
 def unique_columns(table: Table) -> str:
@@ -151,7 +158,7 @@ def replace_column(s: Scenario) -> Statements:
 
 @form
 def rename_column(s: Scenario) -> Statements:
-    table, column = s.column(lambda column: column.name != "part")
+    table, column = s.column(lambda column: column.name not in ("part", BALLAST))
     yield f"ALTER TABLE {table} RENAME {column.sql} TO {s.column_name()}"
 
 
@@ -475,8 +482,8 @@ def set_schema_and_back(s: Scenario) -> Statements:
 
 @form
 def swap_tables(s: Scenario) -> Statements:
-    one, spare = s.table(), s.name("t")
-    other = s.table(lambda table: table.oid != one.oid)
+    one, spare = s.table(is_replaceable), s.name("t")
+    other = s.table(lambda table: table.oid != one.oid and is_replaceable(table))
     for old, new in [(one.name, spare), (other.name, one.name), (spare, other.name)]:
         yield f"ALTER TABLE {s.schema}.{old} RENAME TO {new}"
 
@@ -496,7 +503,7 @@ def swap_in_rebuilt_table(s: Scenario) -> Statements:
 
 @form
 def drop_and_create_table(s: Scenario) -> Statements:
-    table = s.table(lambda table: not table.is_partitioned)
+    table = s.table(lambda table: not table.is_partitioned and is_replaceable(table))
     yield f"DROP TABLE {table} CASCADE"
     yield LATER
     yield f"CREATE TABLE {table} (id integer PRIMARY KEY, body text, {s.column_name()} {s.pick(['date', 'numeric'])})"
@@ -505,7 +512,7 @@ def drop_and_create_table(s: Scenario) -> Statements:
 
 @form
 def load_unlogged_table(s: Scenario) -> Statements:
-    table = lone_table(s)
+    table = s.table(lambda table: table.stands_alone and is_replaceable(table))
     yield f"DROP TABLE {table} CASCADE"
     yield f"CREATE UNLOGGED TABLE {table} (id integer PRIMARY KEY, body text, {s.new_columns()})"
     yield f"INSERT INTO {table} SELECT n, 'loaded' FROM generate_series(1, 9) n"
@@ -524,6 +531,60 @@ def typed_table(s: Scenario) -> Statements:
     yield f"ALTER TYPE {kind} {s.pick(changes)} CASCADE"
     yield LATER
     yield f"ALTER TABLE {table} NOT OF"
+
+
+@form
+def change_contested_table(s):
+    table = s.table(lambda table: table.name == CONTESTED, among=s.captured())
+    yield from s.pick(
+        [
+            [f"TRUNCATE {table}"],
+            [f"ALTER TABLE {table} ADD {s.column_name()} float8 DEFAULT random()"],
+            [f"ALTER TABLE {table} DROP body", f"ALTER TABLE {table} ADD body text"],
+            [f"DROP TABLE {table}", f"CREATE TABLE {table} (id integer PRIMARY KEY, body text)"],
+            [f"ALTER TABLE {table} RENAME TO spare", f"ALTER TABLE {s.schema}.spare RENAME TO {CONTESTED}"],
+        ]
+    )
+
+
+# Excluded columns. The forms for whole tables also rename, rebuild, partition and inherit from their table.
+
+
+def excluded_column(s):
+    return s.column(lambda column: column.type == SECRET)
+
+
+@form
+def rename_excluded_column(s):
+    table, column = excluded_column(s)
+    yield f"ALTER TABLE {table} RENAME {column.sql} TO {s.column_name()}"
+
+
+@form
+def swap_excluded_column(s):
+    (table, column), other, spare = excluded_column(s), s.name("c"), s.name("c")
+    yield f"ALTER TABLE {table} ADD {other} {DECOY}"
+    yield LATER
+    for old, new in [(column.sql, spare), (other, column.sql), (spare, other)]:
+        yield f"ALTER TABLE {table} RENAME {old} TO {new}"
+
+
+@form
+def replace_excluded_column(s):
+    """Only the name in `exclude_columns` is sure to be known, however late the source reads the catalog."""
+    (table, column), old = s.column(lambda it: it.type == SECRET and it.name == "secret"), s.name("c")
+    yield f"ALTER TABLE {table} RENAME {column.sql} TO {old}"
+    yield f"ALTER TABLE {table} ADD {column.sql} {SECRET} DEFAULT {s.value(SECRET)}"
+    yield f"UPDATE {table} SET {column.sql} = {old} WHERE {s.some_rows(table, 2)}"
+    yield LATER
+    yield f"ALTER TABLE {table} DROP {old}"
+
+
+@form
+def back_up_table_with_excluded_column(s):
+    table, name = s.table(lambda table: table.has_secret), f"{s.schema}.{s.name('t')}"
+    yield f"CREATE TABLE {name} AS TABLE {table}"
+    yield f"ALTER TABLE {name} REPLICA IDENTITY FULL"
 
 
 # Inheritance.

@@ -3,11 +3,12 @@
 import collections
 import contextlib
 import random
+import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 import psycopg
-from migration_catalog import Column, Table, hashed, read_tables, sample
+from migration_catalog import BALLAST, CONTESTED, SECRET, Column, Table, hashed, read_tables, sample
 
 T = TypeVar("T")
 Form = Callable[["Scenario"], Iterator[str]]
@@ -25,6 +26,8 @@ TYPES = [
 TOASTED = "(SELECT string_agg(md5((i * {})::text), '') FROM generate_series(1, 200) i)"
 # The values of the partition key `part` below this can have a partition of their own. Two more go to a default one.
 PARTITIONS = 6
+# The ballast rows of a table. A few tables get more than a sink writes in one transaction.
+BALLAST_ROWS, MANY_BALLAST_ROWS = 24, 1500
 
 
 class Inapplicable(Exception):
@@ -42,14 +45,23 @@ class Scenario:
         self.log: list[str] = []
         self.forms: list[str] = []
         self.counts: collections.Counter[str] = collections.Counter()
-        # The second halves of forms: the step that runs each, its statements, and the tables that it needs unchanged.
-        self.pending: list[tuple[int, list[str], set[int]]] = []
+        # The second halves of forms: the step that runs each, its index in `forms`, its statements, and the tables that
+        # it needs unchanged.
+        self.pending: list[tuple[int, int, list[str], set[int]]] = []
         self.chosen: set[int] = set()
         self.steps, self.names, self.numbers = 0, 0, 10000
         self.cached_tables: list[Table] | None = None
         is_listed = self.chance.random() < 0.5 or is_always_listed
+        # The states that each table name has had: the pairs of a ballast group and its rows, or `None` for no table.
+        self.ballast = {}
+        self.known_names = set()
+        # The time at which each migration, or its second half, began, and its index in `forms`.
+        self.starts = []
         self.create()
         self.listed = [str(table) for table in self.tables if not table.parents] if is_listed else None
+        self.first_tables = [table.name for table in self.captured()]
+        self.ballast = {table.name: set() for table in self.captured() if table.has_ballast}
+        self.note_ballast()
 
     def create(self) -> None:
         schema = self.schema
@@ -70,10 +82,34 @@ class Scenario:
         for index in range(3):
             bound = self.bound(strategy[0].lower(), index)
             self.must(f"CREATE TABLE {schema}.{self.name('p')} PARTITION OF {schema}.parted {bound}")
+        columns = f"id integer PRIMARY KEY, body text, secret {SECRET}, {self.new_columns()}"
+        self.must(f"CREATE TABLE {schema}.vault ({columns})")
+        self.must(f"CREATE TABLE {schema}.{CONTESTED} (id integer PRIMARY KEY, body text)")
+        for index, name in enumerate(["first", "second", "parted", "vault"]):
+            self.must(f"ALTER TABLE {schema}.{name} ADD {BALLAST} smallint")
+            table = next(table for table in self.tables if table.name == name)
+            self.must(self.insert(table, MANY_BALLAST_ROWS if self.chance.random() < 0.05 else BALLAST_ROWS))
+            self.must(f"UPDATE {table} SET {BALLAST} = {index * 10}{' + part' * table.is_partitioned}")
         for table in self.tables:
             if not table.is_partition:
                 self.must(self.insert(table, 1500 if self.chance.random() < 0.02 else 16))
                 self.must(self.toast(table))
+
+    def note_ballast(self):
+        """Adds the present state of each table that has, or had, ballast."""
+        states = {}
+        for table in self.captured():
+            states[table.name] = frozenset()
+            if table.has_ballast:
+                rows = f"{'' if table.is_partitioned else 'ONLY '}{table} WHERE {BALLAST} IS NOT NULL"
+                states[table.name] = frozenset(
+                    self.connection.execute(f"SELECT {BALLAST}, count(*) FROM {rows} GROUP BY 1")
+                )
+            if states[table.name] and table.name not in self.ballast:
+                self.ballast[table.name] = {None, *[frozenset()] * (table.name in self.known_names)}
+        self.known_names.update(states)
+        for name, known in self.ballast.items():
+            known.add(states.get(name))
 
     # What the forms choose from.
 
@@ -98,7 +134,7 @@ class Scenario:
     def table(self, condition: Callable[[Table], object] = lambda _: True, among: list[Table] | None = None) -> Table:
         """Picks a captured table, or one of `among`, that no unfinished form needs."""
         reserved = {oid for *_, oids in self.pending for oid in oids}
-        tables = self.captured() if among is None else among
+        tables = [it for it in self.captured() if it.name != CONTESTED] if among is None else among
         table = self.pick(it for it in tables if condition(it) and reserved.isdisjoint(t.oid for t in it.family()))
         self.chosen.add(table.oid)
         return table
@@ -156,6 +192,8 @@ class Scenario:
         def value(column: Column) -> str:
             if column.name == "part":
                 return f"n % {PARTITIONS + 2}"
+            if column.name == BALLAST:
+                return "NULL::smallint"
             is_null = column.is_data and not column.is_required and self.chance.random() < 0.3
             return sample(column.type, "nullif(n, n / 3 * 3)" if is_null else "n")
 
@@ -169,12 +207,11 @@ class Scenario:
         )
 
     def some_rows(self, table: Table, one_in: int) -> str:
-        return f"{hashed(table.stored[0], one_in)} = {self.chance.randrange(one_in)}"
+        return f"({hashed(table.stored[0], one_in)} = {self.chance.randrange(one_in)} AND {is_ordinary(table)})"
 
     def one_row(self, table: Table) -> str:
-        return (
-            f"(tableoid, ctid) = (SELECT tableoid, ctid FROM {table} ORDER BY {hashed(table.stored[0], 997)} LIMIT 1)"
-        )
+        rows = f"SELECT tableoid, ctid FROM {table} WHERE {is_ordinary(table)}"
+        return f"(tableoid, ctid) = ({rows} ORDER BY {hashed(table.stored[0], 997)} LIMIT 1)"
 
     def toast(self, table: Table) -> str:
         texts = [column for column in table.columns if column.is_data and column.type == "text"]
@@ -188,7 +225,7 @@ class Scenario:
         kinds = {"insert": 12, "update": 12, "toast": 4, "key": 6, "delete": 5, "duplicate": 2, "truncate": 0.5}
         match self.chance.choices(list(kinds), list(kinds.values()))[0]:
             case "update":
-                column = self.pick(column for column in table.columns if column.is_data)
+                column = self.pick(column for column in table.columns if column.is_data or column.may_be_excluded)
                 return f"UPDATE {table} SET {column.sql} = {self.value(column.type)} WHERE {self.some_rows(table, 2)}"
             case "toast":
                 return self.toast(table)
@@ -224,6 +261,8 @@ class Scenario:
             self.cached_tables = None
         self.connection.execute(statement)
         self.log.append(statement)
+        if self.ballast and not statement.startswith(("INSERT", "UPDATE", "DELETE", "BEGIN")):
+            self.note_ballast()
 
     def attempt(self, statement: str) -> None:
         """Runs a statement that the server may refuse. The surrounding transaction goes on."""
@@ -282,13 +321,15 @@ class Scenario:
                 return
 
     def start(self, name: str, statements: list[str]) -> None:
+        self.starts.append((time.time(), len(self.forms)))
         self.forms.append(name)
         self.log.append(f"-- step {self.steps}: {name}")
         if LATER in statements:
             split = statements.index(LATER)
             statements.remove(LATER)
             if self.chance.random() < 0.6:
-                self.pending.append((self.steps + self.chance.randint(1, 3), statements[split:], self.chosen))
+                due = self.steps + self.chance.randint(1, 3)
+                self.pending.append((due, len(self.forms) - 1, statements[split:], self.chosen))
                 statements = statements[:split]
         self.run(statements)
 
@@ -296,12 +337,18 @@ class Scenario:
         """Runs the second halves that are due at `step`."""
         for entry in [entry for entry in self.pending if entry[0] <= step]:
             self.pending.remove(entry)
-            _, statements, self.chosen = entry
+            _, index, statements, self.chosen = entry
             if self.is_forgetful:
                 self.is_forgetful = False
                 self.log.append(f"-- left out: {'; '.join(statements)}")
             else:
+                self.starts.append((time.time(), index))
                 self.run(statements)
+
+
+def is_ordinary(table):
+    """Returns the condition for the rows that a write may change."""
+    return f"{BALLAST} IS NULL" if table.has_ballast else "true"
 
 
 def is_transactional(statement: str) -> bool:

@@ -5,7 +5,13 @@ seeds of a batch share the servers and the broker, and so the kills, the crashes
 
 A seed has healed if both copies become equal to the source without an operator, first without any further write and
 then again after one. It is reported if a copy differs, and the status of the source or of that copy's sink shows a
-failure or a problem. Otherwise it is silent. The test fails if a seed is silent, or if fewer than 95 % have healed.
+failure or a problem. Otherwise it is silent.
+
+The test does only what a status asks of a user. It drops a copy's table that is named as left over, the foreign table
+once the sink has refused it, and a source table that is held back because it has an excluded column's values.
+
+A seed is violated if a reader of a copy sees a partial table, if a foreign row changes, or if an excluded value reaches
+the topic. The test fails if a seed is violated or silent, or if fewer than 95 % have healed.
 
 A seed fixes the statements, and a batch's first seed fixes the faults. Neither fixes their timing.
 """
@@ -15,22 +21,28 @@ import collections
 import concurrent.futures
 import contextlib
 import dataclasses
+import functools
 import itertools
 import json
 import math
 import os
 import pathlib
 import random
+import re
+import sqlite3
 import subprocess
 import sys
 import time
 
-from migration_catalog import SAMPLE
+import psycopg
+from migration_catalog import CONTESTED, SAMPLE
 from migration_copies import differences
 from migration_forms import FORMS, SETUP
+from migration_readers import Copy, Reader, read_topic
 from migration_scenario import Scenario
 from migration_servers import Server, Standby
 from servers import PATIENCE, Broker, until, workspace
+from workload import background
 
 HEALED_MIN = 0.95
 # The seconds without progress after which a difference is final. A pipeline pauses for up to 10 s before a retry.
@@ -45,6 +57,10 @@ class Outcome:
     forms: list[str]
     deadlocks: int
     details: str
+    reads: int
+    # The forms that a snapshot has followed, and the number of snapshots after the first ones.
+    copying_forms: list[str]
+    snapshots: int
 
 
 class Batch:
@@ -62,13 +78,24 @@ class Batch:
         forms = [form for form in FORMS if not options.forms or form.__name__ in options.forms]
         self.forms = [form for form in forms if form.__name__ not in options.without]
         self.scenarios = [Scenario(seed, self.session, options.listed) for seed in seeds]
+        self.copies = {scenario.seed: self.copies_of(scenario) for scenario in self.scenarios}
         self.standby = Standby(stack, root, self.source) if version >= 17 and options.faults else None
         self.broker = Broker(stack, root, "\n".join(map(self.pipelines, self.scenarios)))
+
+    def copies_of(self, scenario):
+        path = self.root / f"{scenario.schema}.sqlite"
+        connect = functools.partial(sqlite3.connect, path, timeout=30, isolation_level=None)
+        return {"pg": Copy(scenario, self.target.session, False), "lite": Copy(scenario, connect, True)}
+
+    def readers(self):
+        readers = [Reader([copies[kind] for copies in self.copies.values()]) for kind in ["pg", "lite"]]
+        return background([reader.step for reader in readers], 0.02)
 
     def pipelines(self, scenario: Scenario) -> str:
         name = scenario.schema
         return f"""
             [source.{name}]\n{self.source.settings()}\ntables = {json.dumps(scenario.listed or [f"{name}.*"])}
+            exclude_columns = ["{name}.vault.secret"]
             [sink.{name}_pg]\n{self.target.settings()}\ntopics = ["{name}"]
             [sink.{name}_lite]\ntype = "sqlite"\npath = "{name}.sqlite"\ntopics = ["{name}"]"""
 
@@ -164,6 +191,12 @@ class Batch:
                     name, seed = scenario.schema, scenario.seed
                     own = {copy: statuses[f"{name}_{copy}"] for copy in ["pg", "lite"]} | {"source": statuses[name]}
                     found = differences(scenario.captured(), self.session, target, self.root / f"{name}.sqlite")
+                    captured = {table.name for table in scenario.captured()}
+                    left_over = {kind: copy.names() - captured for kind, copy in self.copies[seed].items()}
+                    self.follow_advice(scenario, found, left_over, own)
+                    for kind, names in left_over.items():
+                        for table in sorted(names):
+                            found.setdefault(kind, []).append(f"{table} is not in the source")
                     state = [found, [(status["records"], status["state"] == "starting") for status in own.values()]]
                     if seed not in progress or progress[seed][0] != state:
                         progress[seed] = state, now
@@ -179,17 +212,64 @@ class Batch:
                 time.sleep(0.5 if waiting else 0)
         return outcomes
 
+    def follow_advice(self, scenario, found, left_over, statuses):
+        """Drops the tables that the statuses rightly name. A status shows one problem at a time."""
+        held = re.search(r"(\S+) is not captured, because it may be a copy", statuses["source"]["error"] or "")
+        for table in scenario.captured():
+            if held and held[1] == str(table) and table.has_secret and not table.parents:
+                scenario.attempt(f"DROP TABLE {table} CASCADE")
+        for kind, copy in self.copies[scenario.seed].items():
+            error = (statuses[kind]["error"] or "").replace('"', "")
+            if named := re.search(r"the table (?:\w+\.)?(\w+) is left over", error):
+                if named[1] in left_over[kind]:
+                    with contextlib.suppress(psycopg.errors.DependentObjectsStillExist):
+                        copy.drop(named[1])
+                        scenario.log.append(f"-- {kind}: the user drops the left-over table {named[1]}")
+            elif copy.has_foreign_table and f"{CONTESTED} has rows that it has not written" in error:
+                # The foreign rows stay until the sink has been through all migrations.
+                problems = found.get(kind, [])
+                if all(problem.startswith(f"{scenario.schema}.{CONTESTED} ") for problem in problems):
+                    copy.give_up_foreign_table()
+                    scenario.log.append(f"-- {kind}: the user drops the foreign table")
+
     def outcome(self, scenario: Scenario, found: dict[str, list[str]], statuses: dict[str, Status]) -> Outcome:
-        is_reported = all(statuses["source"]["error"] or statuses[copy]["error"] for copy in found)
-        verdict = "healed" if not found else "reported" if is_reported else "silent"
+        copies = self.copies[scenario.seed]
+
+        def has_problem(kind):
+            """Returns whether a sink shows anything but the refusal of the foreign table, which every seed has."""
+            error = statuses[kind]["error"] or ""
+            return error and ("has rows that it has not written" not in error or error.endswith(" more)"))
+
+        is_reported = all(statuses["source"]["error"] or has_problem(copy) for copy in found)
+        leaks, snapshots = read_topic(self.broker, scenario.schema)
+        violations = [f"{kind}: {violation}" for kind, copy in copies.items() for violation in copy.violations()]
+        violations += [f"{len(leaks)} records have an excluded value, such as {leak}" for leak in leaks[:1]]
+        verdict = "violated" if violations else "healed" if not found else "reported" if is_reported else "silent"
         lines = [f"── seed {scenario.seed}: {verdict}; tables = {scenario.listed or 'all'}"]
         lines += [f"  {statement:.{self.options.width}}" for statement in scenario.log]
         lines += [f"  {copy}: {problem}" for copy, problems in found.items() for problem in problems]
+        lines += [f"  {violation}" for violation in violations]
         lines += [f"  status of {name}: {it['state']}, lag {it['lag']}, {it['error']}" for name, it in statuses.items()]
         repeat = [sys.argv[0], os.environ["HEADWATER"], os.environ["PG_BIN"], *self.options.shaping]
         lines += [f"  repeat: {' '.join(repeat)} 1 --first {scenario.seed}"]
         lines += [f"  with the same faults: {' '.join(repeat)} {len(self.seeds)} --first {self.seeds[0]}"]
-        return Outcome(scenario.seed, verdict, scenario.forms, scenario.counts["deadlocks"], "\n".join(lines))
+        reads, deadlocks = sum(copy.reads for copy in copies.values()), scenario.counts["deadlocks"]
+        copying = attribute(scenario, snapshots)
+        return Outcome(scenario.seed, verdict, scenario.forms, deadlocks, "\n".join(lines), reads, *copying)
+
+
+def attribute(scenario, snapshots):
+    """Returns the forms that a snapshot has followed, and the number of such snapshots.
+
+    A snapshot counts for the latest migration before it, which need not be its cause if the source lags. The first
+    snapshots do not count, nor do those of the table that the sinks have refused.
+    """
+    first, indexes = set(scenario.first_tables), []
+    for table, at in snapshots:
+        if table not in first and table != CONTESTED:
+            indexes += [index for start, index in scenario.starts if start <= at][-1:]
+        first.discard(table)
+    return [scenario.forms[index] for index in sorted(set(indexes))], len(indexes)
 
 
 def run_batch(seeds: range, options: argparse.Namespace) -> list[Outcome]:
@@ -197,9 +277,10 @@ def run_batch(seeds: range, options: argparse.Namespace) -> list[Outcome]:
     with workspace() as (stack, root):
         batch = Batch(stack, root, seeds, options)
         times.append(time.monotonic())
-        batch.migrate()
-        times.append(time.monotonic())
-        outcomes = batch.judge()
+        with batch.readers():
+            batch.migrate()
+            times.append(time.monotonic())
+            outcomes = batch.judge()
         times.append(time.monotonic())
     for outcome in outcomes:
         if outcome.verdict != "healed":
@@ -220,12 +301,19 @@ def summarise(outcomes: list[Outcome]) -> bool:
         print("the forms in seeds that have not healed, and how many of the seeds with that form these are:")
     for form in sorted(unhealed, key=lambda form: -unhealed[form] / used[form]):
         print(f"  {unhealed[form]:4} of {used[form]:4}  {form}")
-    print(f"{sum(len(outcome.forms) for outcome in outcomes)} migrations in {len(used)} of {len(FORMS)} forms")
+    migrations, copying = sum(len(it.forms) for it in outcomes), sum(len(it.copying_forms) for it in outcomes)
+    print(f"{migrations} migrations in {len(used)} of {len(FORMS)} forms")
+    print(
+        f"{copying} of them ({copying / max(migrations, 1):.1%}) copied a whole table, new tables included, "
+        f"in {sum(it.snapshots for it in outcomes)} snapshots"
+    )
+    print(f"the readers of the copies read a table {sum(it.reads for it in outcomes)} times")
     print(f"{sum(outcome.deadlocks for outcome in outcomes)} statements failed in a deadlock with a pipeline")
-    seeds = {verdict: sorted(it.seed for it in outcomes if it.verdict == verdict) for verdict in ["reported", "silent"]}
+    verdicts = ["reported", "silent", "violated"]
+    seeds = {verdict: sorted(it.seed for it in outcomes if it.verdict == verdict) for verdict in verdicts}
     healed = sum(outcome.verdict == "healed" for outcome in outcomes)
-    print(f"{healed} of {len(outcomes)} seeds healed; reported: {seeds['reported']}; silent: {seeds['silent']}")
-    return not seeds["silent"] and healed >= HEALED_MIN * len(outcomes)
+    print(f"{healed} of {len(outcomes)} seeds healed; {'; '.join(f'{it}: {seeds[it]}' for it in verdicts)}")
+    return not seeds["silent"] and not seeds["violated"] and healed >= HEALED_MIN * len(outcomes)
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -269,7 +357,7 @@ def main() -> None:
     with concurrent.futures.ProcessPoolExecutor(options.jobs) as pool:
         results = list(pool.map(run_batch, batches, [options] * len(batches)))
     if not summarise([outcome for outcomes in results for outcome in outcomes]):
-        sys.exit(f"failed: no seed may be silent, and {HEALED_MIN:.0%} must heal")
+        sys.exit(f"failed: no seed may be violated or silent, and {HEALED_MIN:.0%} must heal")
     print("ok")
 
 
