@@ -249,6 +249,11 @@ impl State {
         self.ownership == Ownership::Own
     }
 
+    /// Returns whether the table has a load that has missed records, or will.
+    pub(super) fn has_broken_load(&self) -> bool {
+        self.load.is_some() && (self.skip.is_some() || self.is_gone || self.gap == Some(Gap::SkippedRecords))
+    }
+
     /// Returns whether the sink has a table to apply changes to.
     pub(super) fn has_table(&self) -> bool {
         self.table_id.is_some() || self.load.is_some()

@@ -9,7 +9,7 @@ use crate::connect::sql::event::{ChangeEvent, Op};
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sql::naming::{second_origin, second_pipeline, shared_target};
 use crate::connect::sql::notice::Notice;
-use crate::connect::sql::ownership::note_table;
+use crate::connect::sql::ownership::{note_table, refusal};
 use crate::connect::sql::registry::{Handling, Registry, Route};
 use crate::connect::sql::store::{OnFailure, Problem, Store};
 
@@ -32,6 +32,9 @@ impl Registry {
             self.repairs.note_dead_letters(record.topic().as_str())?;
         }
         let handling = if route.is_replay && exists && entry.state.topic != record.topic().as_str() {
+            if entry.state.ownership == Ownership::Released {
+                return Err(self.stop_at(record, refusal(&entry.target, &route.source, Ownership::Released)));
+            }
             Handling::Replay { can_repair: self.repairs.can_repair(&entry.state)? }
         } else {
             self.notice_gaps(store, route, &mut entry, record, columns.as_ref())?;

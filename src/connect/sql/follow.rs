@@ -38,11 +38,17 @@ impl Registry {
         }
         let stored = || entry.columns.clone().filter(|_| !exists);
         let Some(new) = columns.or_else(stored).filter(|_| entry.state.skip.is_none()) else { return Ok(()) };
-        let obstacle = match exists && !is_truncation {
-            true => rename_columns(store, &mut route.table, entry, &new)?
-                .or_else(|| obstacle::<S>(&route.table, entry, &new)),
+        let has_rows = exists && !is_truncation;
+        let rename = |store: &mut S, route: &mut Route<S::Table>, entry: &mut Entry| {
+            rename_columns(store, &mut route.table, entry, &new)?.map_or(Ok(()), |reason| Err(reason.into()))
+        };
+        let is_renamed =
+            |(old, _): &(String, _)| entry.columns.as_ref().is_some_and(|known| known.type_of(old).is_some());
+        let refused = match has_rows && new.renamed.iter().any(is_renamed) {
+            true => step(store, &self.renames, route, entry, rename)?,
             false => None,
         };
+        let obstacle = refused.or_else(|| obstacle::<S>(&route.table, entry, &new).filter(|_| has_rows));
         if let Some(reason) = obstacle {
             if !new.snapshot && !new.stale {
                 return Err(self.cannot_follow(entry, record, &reason));

@@ -55,10 +55,10 @@ impl Registry {
             entry.state.skip_from(&record.position(), cause);
         }
         // The event that announces the end may have been skipped or compacted away.
-        let is_later = snapshot.is_none()
-            && event.heirs.is_none()
-            && !event.is_snapshot_row
-            && columns.is_some_and(|it| !it.copying && !it.stale);
+        let is_change = snapshot.is_none() && event.heirs.is_none() && !event.is_snapshot_row;
+        let is_later = is_change
+            && columns.is_some_and(|it| !it.copying && !it.stale)
+            && !entry.state.is_truncated_since(&record.position());
         entry.state.load.iter_mut().for_each(|load| load.is_complete |= is_later);
         Ok(true)
     }
@@ -145,7 +145,9 @@ impl Registry {
         if ids.pop().flatten().is_none() && entry.state.load.take().is_some() {
             entry.state.open_gap(Gap::SkippedRecords);
         }
-        if entry.state.skip.is_some() || entry.state.is_gone {
+        if entry.state.has_broken_load() {
+            // The target lacks what only the staging table has had, also if the sink is reset to the refused event.
+            entry.state.gap = Some(Gap::SkippedRecords);
             discard(store, route, &mut entry.state)?;
         }
         if let Some(mut load) = entry.state.load.take_if(|load| load.is_complete) {

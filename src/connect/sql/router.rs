@@ -30,6 +30,9 @@ use crate::platform::time::{Deadline, Stopwatch};
 /// attempt took, during which the other tables have waited.
 const SWAP_PAUSE: (Duration, u32) = (Duration::from_secs(4), 10);
 
+/// The most loads that one commit ends. Each takes several places in the server's lock table.
+const LOADS_PER_COMMIT: usize = 128;
+
 /// Applies change events to a [`Store`].
 pub(crate) struct Router<S: Store> {
     routes: Vec<Route<S::Table>>,
@@ -232,7 +235,7 @@ impl<S: Store> Router<S> {
         entries.values().map(|entry| &entry.state).filter_map(move |state| {
             let load = state.load.as_ref().filter(|_| state.pipeline == *pipeline)?;
             let is_ready = load.is_complete && (load.obstacle.is_none() || may_retry);
-            (is_ready || state.skip.is_some() || state.is_gone).then_some(&load.source)
+            (is_ready || state.has_broken_load()).then_some(&load.source)
         })
     }
 
@@ -242,7 +245,7 @@ impl<S: Store> Router<S> {
     }
 
     fn end_loads(&mut self, store: &mut S) -> Result<(), Problem> {
-        let (due, timer) = (Vec::from_iter(self.due_loads().cloned()), Stopwatch::start());
+        let (due, timer) = (Vec::from_iter(self.due_loads().take(LOADS_PER_COMMIT).cloned()), Stopwatch::start());
         for source in &due {
             let index = self.route(store, source.each_ref().map(String::as_str))?;
             let route = &mut self.routes[index];

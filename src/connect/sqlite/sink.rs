@@ -183,10 +183,13 @@ impl Sink for SqliteSink {
         match &mut self.session {
             Some(Session { database, router: Some(router), .. }) if database.connection.is_autocommit() => {
                 router.idle(database, start)?;
-                if router.wants_commit() { self.commit(&[]) } else { Ok(()) }
             }
-            _ => Ok(()),
+            _ => return Ok(()),
         }
+        while self.session.as_ref().and_then(|it| it.router.as_ref()).is_some_and(Router::wants_commit) {
+            self.commit(&[])?;
+        }
+        Ok(())
     }
 
     fn wants_table_notices(&self) -> bool {

@@ -4,7 +4,7 @@ use headwater::CleanupPolicy;
 use headwater::connect::OnBadRecord;
 use serde_json::{Value, json};
 
-use super::{ITEMS, Shop, await_problem};
+use super::{ITEMS, Shop};
 use crate::support::{LONG, failure, header, records, values};
 
 #[test]

@@ -1,11 +1,14 @@
 //! Snapshots that are loaded beside their targets, and trouble that concerns one table.
 
+use headwater::Start;
+
 use super::rig::{Rig, Table, assert_contains, finish};
 use crate::support::{LONG, until};
 
 for_both_sinks!(
     reader_sees_the_old_rows_until_the_snapshot_has_ended,
     first_copy_appears_whole,
+    snapshot_that_has_lost_records_replaces_nothing,
     snapshot_ends_although_a_transform_drops_its_last_row,
     target_keeps_its_view_and_index_across_a_snapshot,
     bad_value_sets_aside_only_its_table,
@@ -37,6 +40,16 @@ fn reader_sees_the_old_rows_until_the_snapshot_has_ended(rig: &mut Rig) {
     }
     rig.deliver(last);
     assert_eq!([rig.rows("t"), staging_tables(rig)], ["1|11\n3|30", "0"]);
+}
+
+fn snapshot_that_has_lost_records_replaces_nothing(rig: &mut Rig) {
+    rig.deliver(t().announced([r#"{"id":1,"v":"old"}"#]));
+    let mut events = t().announced([r#"{"id":1,"v":"new"}"#, r#"{"id":2,"v":"new"}"#]).into_iter();
+    rig.deliver(events.next());
+    rig.send(events.next());
+    rig.pipeline("copy").topics(["in"]).reset(Start::Latest).expect("reset");
+    assert_contains(&rig.problem(events), "has left out records");
+    assert_eq!([rig.rows("t"), staging_tables(rig)], ["1|old", "0"]);
 }
 
 fn first_copy_appears_whole(rig: &mut Rig) {

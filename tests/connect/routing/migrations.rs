@@ -10,6 +10,7 @@ use crate::support::{LONG, until, values};
 for_both_sinks!(
     with a source:
     renames_copy_no_table,
+    rename_of_a_column_outlasts_a_dropped_event_and_a_restart,
     dropped_partitions_lose_exactly_their_rows,
     dropped_table_is_reported_until_its_copy_is_dropped,
 );
@@ -55,6 +56,19 @@ fn renames_copy_no_table(rig: &mut Rig) {
     }
     assert_eq!((rig.sql("SELECT k, x FROM t ORDER BY k"), snapshots(rig)), ("1|a\n2|c\n3|d".into(), 1));
     assert_eq!([rig.rows("t"), rig.sql("SELECT count(*) FROM headwater_tables")], ["1|a\n2|c\n3|d", "1"]);
+}
+
+fn rename_of_a_column_outlasts_a_dropped_event_and_a_restart(rig: &mut Rig) {
+    let mut copy = Copy::start(rig, "CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a')");
+    for (sql, drops_events) in [("ALTER TABLE t RENAME v TO w", true), ("INSERT INTO t VALUES (2, 'b')", false)] {
+        copy.source.stop(LONG).expect("stopped");
+        let source =
+            rig.broker.source("in", PostgresSource::new(copy.server.url("postgres").into()).tables(["public.*"]));
+        copy.source =
+            source.transform(move |_, record| Ok((!drops_events).then_some(record))).start().expect("started");
+        assert_eq!([copy.migrate("SELECT"), copy.migrate(sql)], ["", ""]);
+    }
+    assert_eq!(rig.sql("SELECT id, w FROM t ORDER BY id"), "1|a\n2|b");
 }
 
 fn dropped_partitions_lose_exactly_their_rows(rig: &mut Rig) {

@@ -46,7 +46,7 @@ fn table_that_appears_during_a_snapshot_keeps_its_rows(rig: &mut Rig) {
     assert_contains(&rig.problem(last), FOREIGN);
     assert_eq!(rig.rows("t"), "1|theirs");
     rig.sql("DELETE FROM t");
-    rig.deliver([]);
+    rig.deliver(t().announced([r#"{"id":2,"v":"ours"}"#]));
     assert_eq!(rig.rows("t"), "2|ours");
 }
 

@@ -97,6 +97,22 @@ impl Changes {
         Ok(self.writer.drain()?.query_with(sql, parameters)?.into_iter().map(texts).collect())
     }
 
+    /// Returns the cause if deleting rows of `tables` could change the rows of another table.
+    fn cascade<'a>(&mut self, tables: impl Iterator<Item = &'a TableName>) -> Result<Option<String>, ConnectorError> {
+        let (connection, oids) = (self.writer.drain()?, join(tables.map(TableName::oid), ", "));
+        let cascades = format!(
+            "SELECT conrelid::regclass, confrelid::regclass FROM pg_constraint WHERE confdeltype IN ('c', 'n', 'd') \
+             AND conparentid = 0 AND confrelid IN ({oids}) AND conrelid NOT IN ({oids}) AND NOT {}",
+            self.role.is_replica
+        );
+        for [child, parent] in connection.query(&cascades)?.into_iter().map(texts) {
+            if !connection.query(&format!("SELECT FROM {child}, {parent} LIMIT 1"))?.is_empty() {
+                return Ok(Some(format!("a foreign key would delete or change rows of {child}")));
+            }
+        }
+        Ok(None)
+    }
+
     /// Empties tables together, because foreign keys may connect them.
     fn empty(&mut self, tables: &[(TableName, String)]) -> Result<(), ConnectorError> {
         let writer = &mut self.writer;
@@ -113,17 +129,10 @@ impl Changes {
                 "cannot empty {names}: {cause}; empty the referring table, or set the sink's `replica_role`"
             ))
         };
-        let (connection, oids) = (writer.drain()?, join(tables.iter().map(|(name, _)| name.oid()), ", "));
-        let cascades = format!(
-            "SELECT conrelid::regclass, confrelid::regclass FROM pg_constraint WHERE confdeltype IN ('c', 'n', 'd') \
-             AND conparentid = 0 AND confrelid IN ({oids}) AND conrelid NOT IN ({oids}) AND NOT {}",
-            self.role.is_replica
-        );
-        for [child, parent] in connection.query(&cascades)?.into_iter().map(texts) {
-            if !connection.query(&format!("SELECT FROM {child}, {parent} LIMIT 1"))?.is_empty() {
-                return Err(refused(&format_args!("a foreign key would delete or change rows of {child}")));
-            }
+        if let Some(cause) = self.cascade(tables.iter().map(|(name, _)| name))? {
+            return Err(refused(&cause));
         }
+        let connection = self.writer.drain()?;
         let deletes = tables.iter().enumerate().map(|(index, (_, only))| format!("t{index} AS (DELETE FROM {only})"));
         match connection.query(&format!("WITH {} SELECT", join(deletes, ", "))) {
             Err(error) if error.code() == "23503" => Err(refused(&error)),
@@ -394,7 +403,10 @@ impl Store for Changes {
     }
 
     fn delete_rows(&mut self, target: &Target, conditions: &[Condition]) -> Result<(), Problem> {
-        target.delete_rows(&mut self.writer, conditions)
+        match self.cascade([&target.name].into_iter())? {
+            Some(cause) => Err(cause.into()),
+            None => target.delete_rows(&mut self.writer, conditions),
+        }
     }
 
     fn copy_rows(&mut self, staging: &Target, target: &Target) -> Result<(), Problem> {

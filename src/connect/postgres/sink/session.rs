@@ -345,10 +345,13 @@ impl Sink for PostgresSink {
                     router.forget_tables();
                 }
                 router.idle(changes, start)?;
-                if router.wants_commit() { self.commit(&[]) } else { Ok(()) }
             }
-            _ => Ok(()),
+            _ => return Ok(()),
         }
+        while matches!(&self.session()?.input, Input::Changes(_, router) if router.wants_commit()) {
+            self.commit(&[])?;
+        }
+        Ok(())
     }
 
     fn wants_table_notices(&self) -> bool {

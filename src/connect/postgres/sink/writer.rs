@@ -83,8 +83,8 @@ pub(super) struct Writer {
     versions: HashMap<TableName, String>,
     /// The first refusal of each table since they were last taken.
     refusals: Vec<Refusal>,
-    /// The versions at the start of the step that is under way.
-    step: Option<HashMap<TableName, String>>,
+    /// The versions that the step which is under way has replaced, oldest first.
+    step: Option<Vec<(TableName, Option<String>)>>,
     transaction: u64,
     defers_constraints: bool,
     pub(super) switch: Option<Switch>,
@@ -177,14 +177,17 @@ impl Writer {
     /// Begins a [step](crate::connect::sql::store::Store::begin_step), after all changes so far.
     pub(super) fn begin_step(&mut self) -> Result<(), ConnectorError> {
         self.drain()?.query("SAVEPOINT step")?;
-        self.step = Some(self.versions.clone());
+        self.step = Some(Vec::new());
         Ok(())
     }
 
     pub(super) fn end_step(&mut self, keeps_changes: bool) -> Result<(), ConnectorError> {
         self.connection.query(if keeps_changes { "RELEASE step" } else { "ROLLBACK TO step; RELEASE step" })?;
-        if let Some(before) = self.step.take().filter(|_| !keeps_changes) {
-            self.versions = before;
+        for (name, before) in self.step.take().filter(|_| !keeps_changes).into_iter().flatten().rev() {
+            match before {
+                Some(before) => self.versions.insert(name, before),
+                None => self.versions.remove(&name),
+            };
         }
         Ok(())
     }
@@ -215,7 +218,10 @@ impl Writer {
 
     /// Notes that the transaction relies on this version of a table, or with `None` that it has dropped the table.
     pub(super) fn rely_on(&mut self, name: &TableName, version: Option<&str>) {
-        self.versions.insert(name.clone(), version.unwrap_or_default().into());
+        let before = self.versions.insert(name.clone(), version.unwrap_or_default().into());
+        if let Some(replaced) = &mut self.step {
+            replaced.push((name.clone(), before));
+        }
     }
 
     /// Applies all changes, and checks that they were encoded for the tables as they are.
