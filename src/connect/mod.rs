@@ -10,9 +10,19 @@
 //! copies](crate::docs::databases) introduces them.
 //!
 //! # Change events
-//! Values are written as by Debezium with `decimal.handling.mode=string` and `time.precision.mode=isostring`. Apart
-//! from the differences in [the manual](crate::docs::databases#reading-change-events), these are intended:
+//! [The manual](crate::docs::databases#reading-change-events) shows an event. Values are written as by Debezium with
+//! `decimal.handling.mode=string` and `time.precision.mode=isostring`: PostgreSQL's decimals are strings, times are ISO
+//! 8601 unless BC or infinite, and `bytea` is base64. A consumer that was written for Debezium must allow for these
+//! differences:
 //!
+//! - A snapshot starts with a `t`, unless a SQLite table has only gained columns. Treat `r` as an upsert, because a row
+//!   can be repeated.
+//! - A change of the key is one `u`, with the old key in `before`, or a `d` and a `c` if the row moves to another table
+//!   partition. No tombstone follows a delete.
+//! - An unchanged TOAST value is left out of `after`, and its column is listed in `unchanged`. With `REPLICA IDENTITY
+//!   FULL`, `after` has the value.
+//! - A rename or a dropped partition may be announced only by a header. A consumer that keeps a copy must follow the
+//!   headers below, or request a snapshot.
 //! - If other tables inherit from a table, the `t` of its snapshot lists them in `heirs`.
 //! - NaN and infinities are strings, and nested arrays keep their elements. No value is rounded or replaced by null.
 //! - A date or time without a zone has no `Z`. BC dates, bit strings, points and `timetz` keep PostgreSQL's form.
@@ -31,19 +41,78 @@
 //! | `fill` | The values that existing rows have in new columns |
 //! | `keyless` | The table has no key. `before` is the whole old row, and a change affects one matching row |
 //! | `inherits` | The schemas and names of the table's parents |
+//! | `renamed` | The former and the present name of each renamed column. It implies `snapshot`, which is then left out |
+//! | `renamed_from` | The table's former schema and name, and a text that distinguishes this rename from others |
+//!
+//! The header `hw-table` is a JSON object about the whole table. It is on an ordinary event. If a transform drops that
+//! event, or it becomes a dead letter, a tombstone with the key `"hw-table"`, including the quotes, carries the header.
+//! Only the SQL sinks and the Kafka sink receive such tombstones; other sinks skip them.
+//!
+//! | Field | Meaning |
+//! |---|---|
+//! | `begin` | On the `t` that starts a snapshot: a text that distinguishes the table from the others in its topic |
+//! | `end` | The same text, on the last event of that snapshot |
+//! | `removed` | The partitions that have left the table, each as a list of conditions. Delete the rows that meet all conditions of one |
+//! | `table` | The database, schema and name of the table that `removed` refers to |
+//!
+//! A condition has a `column`, and either the bounds `from` (inclusive) and `to` (exclusive), of which one may be
+//! missing, or the list `in`. Its values are written as in a row.
 //!
 //! # Transactions in the SQL sinks
 //! A SQL sink commits only where a source transaction ends. If an unfinished transaction gets no new records for 30
 //! seconds, the sink rolls it back, raises an alert, and goes on with its other partitions.
 //!
-//! A bad record stops the sink before the record's whole transaction. With a dead-letter topic, the sink applies the
-//! rest of that transaction.
+//! A bad record stops the sink before the record's whole transaction. With a dead-letter topic, or if the record
+//! [sets its table aside](#table-states), the sink applies the rest of that transaction.
+//!
+//! # Snapshots in the SQL sinks
+//! A sink loads a snapshot, and the changes among its rows, into a table `headwater_staging_*` beside the target. One
+//! commit then replaces the target's rows, so readers see the old rows or the new ones. This needs room for a second
+//! copy of the table, and the right to create a table. If the target refuses the new rows, it keeps its old ones, the
+//! status shows the cause, and the sink tries again.
+//!
+//! Readers can see a partly filled table in these cases:
+//!
+//! - The target is an empty table that you have created, and this is its first snapshot.
+//! - The target is a view. In PostgreSQL, the same goes for a table with triggers or foreign keys, unless the sink
+//!   applies changes as a replica.
+//! - The events have no header `hw-table`, as those of Debezium and of releases before 0.1.3.
+//! - A SQLite source writes to a topic with several partitions, which have no common order.
 //!
 //! # The owner of a target table
+//! A sink empties only a table that it has created, found empty, or was given with `replace_tables`. Any other table is
+//! *foreign*. The sink sets it aside and keeps its rows, until you empty it, choose another target, or list it in
+//! `replace_tables`. `headwater pipelines check` and `reload` report that beforehand. A sink that gets no snapshot,
+//! because the source takes none or because you have started it at a later offset, applies changes to a foreign table,
+//! but no truncate.
+//!
+//! Dropping a sink releases its tables, because an application may have switched to them. No sink writes to a released
+//! table until you empty or drop it, even with `replace_tables`. The sink records this in `headwater_tables`. If you
+//! delete a table's row there, the table becomes foreign.
+//!
 //! A target table belongs to one table of one source database. A second server with the same names stops the pipeline,
 //! unless the same source pipeline starts a new snapshot in the same topic. So does a second source pipeline while the
-//! first exists, because cloned servers have the same identity. To give a target to another source, delete its row from
-//! `headwater_tables`.
+//! first exists, because cloned servers have the same identity. To give a target to another source, drop the target.
+//!
+//! # Table states
+//! A table is [current, being copied, set aside, incomplete or gone](crate::docs::databases#table-states).
+//!
+//! A sink sets a table aside, and goes on with the others, after:
+//!
+//! - a bad record, if the sink has no dead-letter topic;
+//! - a change of the table's definition that the target refuses;
+//! - a wait of 10 seconds for a lock on the table, in PostgreSQL.
+//!
+//! That needs a source that takes snapshots, and either another table in the same sink or a snapshot that is being
+//! loaded. Otherwise the pipeline fails or retries at that event. If a row of a snapshot was refused, correct the row or
+//! the target, and request a new snapshot.
+//!
+//! A source that takes snapshots sets a table aside if a row is too large for the topic, or a transform fails on it. A
+//! restart or a requested snapshot tries the table again. With a dead-letter topic, the table is incomplete instead
+//! until its next snapshot, also after a restart.
+//!
+//! The copy of a table that is gone keeps its rows. The status names it, and `headwater pipelines verify` exits with
+//! code 5, until you drop or rename it.
 //!
 //! # Incomplete copies
 //! The status of a SQL sink shows a problem, also after a restart, while:
@@ -62,7 +131,7 @@
 //! If the source runs on the same broker and takes snapshots, the sink requests one for an incomplete table, unless the
 //! cause is a dead letter. A sink that does not start at the earliest offset requests none for missing rows. If the
 //! source takes no snapshots, correct the table yourself, and delete its row from `headwater_tables` to clear the
-//! problem.
+//! problem. That makes the table foreign, so a later truncate needs `replace_tables`.
 //!
 //! A sink that replays dead letters leaves out those from before a table's last `t`. If it can request a snapshot, it
 //! leaves out the others too, except for rows of a snapshot whose keys the table lacks. Such a row may have been

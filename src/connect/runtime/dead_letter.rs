@@ -35,6 +35,9 @@ const REMEMBERED: u64 = 100_000;
 ///
 /// Examples are a row that violates a constraint, and a record above the topic's `max.message.bytes`.
 ///
+/// In a database copy, a bad record may set aside only its table instead of stopping the pipeline, and a dead letter
+/// makes its table incomplete. See [table states](crate::connect#table-states).
+///
 /// # Dead letters
 /// A dead letter has the current time as its timestamp, and raises an alert, at most one a minute. It gets these
 /// headers:
@@ -45,6 +48,8 @@ const REMEMBERED: u64 = 100_000;
 /// | `hw-error` | The reason, up to 2,048 bytes |
 /// | `hw-timestamp` | The record's own timestamp, in milliseconds |
 /// | `hw-origin` | From a sink only: `TOPIC/TOPIC_ID/PARTITION/OFFSET` |
+///
+/// It loses the headers `hw-more` and `hw-table`.
 ///
 /// After a retry or restart, a sink writes a dead letter again only if 100,000 others have followed it.
 ///

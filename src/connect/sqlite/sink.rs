@@ -54,10 +54,14 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// In a column without a type, a number that neither INTEGER nor REAL holds exactly is stored as its text.
 ///
 /// # Existing tables
+/// A snapshot empties only a table that the sink [owns](crate::connect#the-owner-of-a-target-table). It is loaded into a
+/// [staging table](crate::connect#snapshots-in-the-sql-sinks) first, so the file needs room for a second copy.
+///
 /// A row that violates a constraint, or has a number that its column would round, is a bad record. Triggers run.
 /// Foreign keys are not enforced, because a snapshot copies tables in any order and the source sends the effects of its
-/// own cascades. Columns are matched without regard to the case of ASCII letters, and in a table that you have created none is ever dropped or changed.
-/// The sink adds an index if the source's key has none. Without a key, each update or delete scans the table.
+/// own cascades. Columns are matched without regard to the case of ASCII letters, and in a table that you have created none is ever dropped or gets another type.
+/// The sink adds an index if the source's key has none. Without a key, each update or delete scans the table, unless the
+/// target has an index that SQLite can use.
 ///
 /// If the source's key or a column's type changes, the sink skips the table's changes and reports a problem until its next
 /// snapshot, unless you have made the same change first. If the source takes no snapshots, a new key or affinity stops

@@ -42,7 +42,8 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// source transaction ends. It keeps the offsets in the table `headwater_offsets`, and the source of each target table
 /// in `headwater_tables`.
 ///
-/// The role needs `CREATE` on the database for a missing schema, and on each schema in which the sink creates a table.
+/// The role needs `CREATE` on the database for a missing schema, and on each schema in which the sink creates a table,
+/// which includes the staging table of a [snapshot](crate::connect#snapshots-in-the-sql-sinks).
 /// The tables of a SQLite source go to the schema `main`. [`connect`](crate::connect) has the rules that both SQL sinks
 /// share.
 ///
@@ -66,8 +67,9 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// the source's columns, types and key. In any other table nothing is ever dropped.
 /// A new key stops the pipeline until you change such a table.
 ///
-/// At a snapshot, the sink renames a column that has kept its position and type; with
-/// [`schema_from`](Self::schema_from) it replaces the column. It follows the source's column order, unless that would
+/// The sink follows a rename that the source announces without a snapshot, except with
+/// [`schema_from`](Self::schema_from). At a snapshot, it renames a column that has kept its position and type; with
+/// `schema_from` it replaces the column. It follows the source's column order, unless that would
 /// lose something that you added, such as an index or a grant.
 ///
 /// If the source's type is unknown, the first value other than null decides: `boolean`, `bigint`, `numeric`, `text`, or
@@ -75,11 +77,14 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// column is base64.
 ///
 /// # Existing tables
+/// A snapshot empties only a table that the sink [owns](crate::connect#the-owner-of-a-target-table).
+///
 /// Constraints and triggers see the changes in the source's order. An insert replaces the row with
 /// the same key, an update adds a missing row if it has all values, and deleting a missing row does nothing. Whether
 /// triggers and foreign keys are in force depends on [`replica_role`](Self::replica_role). Generated columns are left to the
 /// server. Identity columns take the source's values, and their sequences do not advance. Without a key, each update or
-/// delete scans the table, and it is a bad record if no row matches.
+/// delete scans the table, unless the target has a unique index in which the old row has no NULL. It is a bad record if
+/// no row matches.
 ///
 /// The sink adds an index if the source's key has none. Inserts are fastest if that index is unique. The sink refuses a
 /// target that seems to be its own source.
@@ -90,6 +95,7 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// A value that the column cannot hold or would round, a violated constraint, a trigger's `RAISE EXCEPTION`, a NUL character and a name
 /// of more than 63 bytes make a bad record. A lost connection, a deadlock, and a full or read-only database are retried.
 /// Anything else, such as a missing privilege or partition, makes the pipeline fail until it is corrected.
+/// Trouble with one of several tables may [set aside](crate::connect#table-states) only that table instead.
 pub struct PostgresSink {
     pub(in crate::connect::postgres) config: PostgresConfig,
     pub(in crate::connect::postgres) naming: Naming,
