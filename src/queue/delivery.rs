@@ -108,7 +108,7 @@ impl Delivery {
         self.context().fs.threads()
     }
 
-    fn topic_partition(&self) -> &TopicPartition {
+    pub(super) fn topic_partition(&self) -> &TopicPartition {
         match &self.origin {
             Origin::Local { line, .. } => line.partition().name(),
             Origin::Remote(remote) => &remote.partition,
