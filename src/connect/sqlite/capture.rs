@@ -34,6 +34,8 @@ pub(super) struct Capture {
     tables: Vec<String>,
     /// The writer of each layout, and the name that its table has now.
     writers: HashMap<i64, (EventWriter, String)>,
+    /// The layouts whose snapshots are [announced](Layout::is_announced).
+    announced: SortedSet<i64>,
     /// The layouts that should have triggers.
     current: SortedMap<i64, Layout>,
     /// The query of each that [finds suspects](super::triggers::Statements::has_urgent_suspects) which cannot wait.
@@ -62,6 +64,7 @@ impl Capture {
             origin: String::new(),
             tables: tables.to_vec(),
             writers: HashMap::new(),
+            announced: SortedSet::new(),
             current: SortedMap::new(),
             suspect_queries: Vec::new(),
             with_cursor: SortedSet::new(),
@@ -104,7 +107,7 @@ impl Capture {
 
     /// Reads all layouts.
     fn load(&mut self, database: &Database) -> Result<(), Failure> {
-        (self.writers, self.current, self.with_cursor, self.suspect_queries) = Default::default();
+        (self.writers, self.announced, self.current, self.with_cursor, self.suspect_queries) = Default::default();
         let mut renames = SortedSet::new();
         for (id, layout, is_current) in self.installation.read(database)? {
             if let Some((former, _)) = layout.renames.table.as_ref().filter(|(_, it)| renames.insert(it.clone())) {
@@ -113,6 +116,7 @@ impl Capture {
             }
             let writer = EventWriter::new(&layout, &self.pipeline, &self.db, &self.origin);
             self.writers.insert(id, (writer, layout.table.clone()));
+            self.announced.extend(layout.is_announced.then_some(id));
             if is_current {
                 let statements = self.installation.statements(id, &layout);
                 self.with_cursor.extend(database.has_table(&statements.name("cursor"))?.then_some(id));
@@ -169,6 +173,7 @@ impl Capture {
         if !self.states.are_stored {
             // A node of an earlier release would not recognise the triggers.
             layout.optional.clear();
+            layout.is_announced = false;
         }
         let old = match self.current.iter().find(|(_, old)| old.table.eq_ignore_ascii_case(name)) {
             None => self.former_layout(database, name)?,
@@ -214,8 +219,10 @@ impl Capture {
                 }
             }
         }
-        let mut retired = self.current.keys().filter(|id| !kept.contains(*id));
-        retired.try_for_each(|id| self.installation.retire(database, *id))?;
+        for (id, layout) in self.current.iter().filter(|(id, _)| !kept.contains(*id)) {
+            self.installation.clear_column_names(database, *id, layout)?;
+            self.installation.retire(database, *id)?;
+        }
         (self.is_outdated, self.retries) = (false, Vec::new());
         self.load(database)
     }
@@ -256,6 +263,7 @@ impl Capture {
     /// would show its part.
     fn is_loading(&self, layout: i64) -> bool {
         self.states.are_stored
+            && self.announced.contains(&layout)
             && !self.copied.has(layout)
             && (self.with_cursor.contains(&layout) || !self.current.contains_key(&layout))
     }
@@ -322,6 +330,7 @@ impl Capture {
             let chunk = chunks.iter_mut().find(|chunk| chunk.copied.layout == message.layout);
             let end = chunk.and_then(|chunk| chunk.messages.pop_if(|last| last.is_truncate));
             let id = qualified(&writer.table);
+            let id = format!("{}/{id}", out.context().pipeline());
             notice = Some(Notice { end: end.map(|_| id.clone()), ..Notice::begin(id) });
         }
         self.states.emit(out, table, (message, notice), Some(stream))
@@ -333,7 +342,8 @@ impl Capture {
         let ((_, table), count) = (&self.writers[&copied.layout], messages.len());
         for (at, message) in messages.into_iter().enumerate() {
             self.copied_rows += u64::from(!message.is_truncate);
-            let notice = (copied.key.is_none() && at + 1 == count).then(|| Notice::end(qualified(table)));
+            let notice = (copied.key.is_none() && at + 1 == count)
+                .then(|| Notice::end(format!("{}/{}", out.context().pipeline(), qualified(table))));
             self.states.emit(out, table, (message, notice), None)?;
         }
         copied.key.take_if(|_| self.states.is_set_aside(table));

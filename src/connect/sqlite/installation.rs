@@ -4,11 +4,14 @@
 //! so they keep each value as it is. The table `layouts` has every definition that a captured table has had, so a change is
 //! always read with the columns that it was written with. A layout has a table `cursor` until the log has its snapshot.
 
+use rusqlite::OptionalExtension;
+
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::layout::{FIXED_COLUMNS, Layout};
 use crate::connect::sqlite::migration::Resend;
 use crate::connect::sqlite::outbox::{Outbox, STEP_ROWS};
+use crate::connect::sqlite::syntax::tokenize;
 use crate::connect::sqlite::triggers::Statements;
 use crate::platform::time::Deadline;
 
@@ -86,6 +89,35 @@ impl Installation {
             Resend::TruncateAndRows => vec![statements.create_key_table("cursor"), statements.log_truncate()],
         });
         all.iter().try_for_each(|sql| connection.execute_batch(sql))
+    }
+
+    /// Sets the values to NULL that a layout's triggers have logged for a column that was renamed and then dropped.
+    ///
+    /// The table `nulls` lacks the new name, so SQLite takes that quoted name for a string, and the triggers log it.
+    pub(super) fn clear_column_names(&self, database: &Database, id: i64, layout: &Layout) -> rusqlite::Result<()> {
+        let (connection, changes) = (&database.connection, self.outbox().quoted);
+        let query = "SELECT tbl_name, sql FROM sqlite_schema WHERE type = 'trigger' AND name = ?";
+        let trigger = self.statements(id, layout).name("after_insert");
+        let found = connection.query_row(query, [trigger], |row| <(String, String)>::try_from(row)).optional()?;
+        let Some((table, sql)) = found else { return Ok(()) };
+        // The operation is followed by the old key and the row.
+        let tokens = tokenize(&sql);
+        let logged = tokens.splitn(2, |token| token.is("'c'")).nth(1).unwrap_or_default();
+        let logged = logged.split(|token| token.is("FROM")).next().unwrap_or_default();
+        let values = logged.split(|token| token.is(",")).skip(1 + layout.key.len());
+        for (at, (value, (column, _))) in values.zip(&layout.columns).enumerate() {
+            let [token] = value else { continue };
+            let name = token.unquoted();
+            let is_in_place = "SELECT 1 FROM pragma_table_xinfo(?) WHERE cid = ? AND name = ?";
+            if name != *column && !connection.prepare_cached(is_in_place)?.exists((&table, at as i64, &name))? {
+                let at = layout.key.len() + at;
+                connection.execute(
+                    &format!("UPDATE {changes} SET v{at} = NULL WHERE layout = ? AND v{at} = ?"),
+                    (id, name),
+                )?;
+            }
+        }
+        Ok(())
     }
 
     /// Drops the triggers and tables of a layout.

@@ -51,6 +51,9 @@ pub(super) struct Layout {
     /// Whether it has a view `seal`, which shows that its triggers were not created again.
     #[serde(default)]
     pub(super) is_sealed: bool,
+    /// Whether its snapshot is announced to the sinks. One that is copied into the table of changes has no end to announce.
+    #[serde(default)]
+    pub(super) is_announced: bool,
     #[serde(default)]
     pub(super) renames: Renames,
 }
@@ -111,6 +114,7 @@ impl Layout {
             has_nested_writes,
             optional,
             is_sealed: true,
+            is_announced: true,
             renames: Renames::default(),
         };
         if FIXED_COLUMNS + layout.width() > COLUMNS_MAX {

@@ -22,8 +22,9 @@ const SECOND_WRITER: &str = "the source writes to the database about every 10 se
     a migration; the application needs a busy timeout, and a transaction that reads and then writes can fail at such a \
     moment unless it starts with BEGIN IMMEDIATE";
 const GUARDED_COLUMN: &str = "the source's triggers block ALTER TABLE ... DROP COLUMN for the last column of a captured \
-    table, and for one with a custom collation; drop the table's `headwater:` triggers in the same transaction, or \
-    rebuild the table";
+    table and for one with a custom collation, and, until the source has replaced the triggers after a migration, for the \
+    former last column and the columns of a dropped unique index; drop the table's `headwater:` triggers in the same \
+    transaction, or rebuild the table";
 
 /// A source that reads an outbox table of a SQLite database, or captures the changes of its tables, exactly once.
 ///

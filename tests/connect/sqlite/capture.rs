@@ -656,3 +656,13 @@ fn copy_is_exact_after_kills() {
         assert!(query(&copy, sql) == query(&app, sql), "{sql} differs");
     }
 }
+
+#[test]
+fn name_of_a_renamed_and_dropped_column_is_not_sent_as_its_value() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY, x, b); INSERT INTO t VALUES (1, 1, 1)");
+    finish(site.capture(&["t"]).start().unwrap());
+    run(&app, "ALTER TABLE t RENAME x TO interim; ALTER TABLE t DROP interim; INSERT INTO t VALUES (2, 2)");
+    site.assert_equal_after_start("t", "SELECT id, b FROM t");
+    assert_eq!(values(&site.broker, "in").iter().find(|value| value.contains("interim")), None);
+}
