@@ -72,15 +72,19 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects and authenticates. With a `context`, waits end soon after a stop request, and otherwise after a minute.
     pub(super) fn open(config: &PostgresConfig, mode: Mode, context: Option<&Context>) -> Result<Self, PostgresError> {
-        Self::open_preferring(config, mode, context, &mut |_| Ok(true))
+        Self::open_preferring(config, mode, context, false, &mut |_| Ok(true))
     }
 
     /// Does the same, and chooses a server that `is_preferred` accepts if the URL has several. That counts for more than
     /// a preference for a primary or a standby.
+    ///
+    /// A host that is down may be the preferred one. This then asks for a retry if that server `is_expected` to exist, or if
+    /// the alternative is a standby that the URL does not ask for.
     pub(super) fn open_preferring(
         config: &PostgresConfig,
         mode: Mode,
         context: Option<&Context>,
+        is_expected: bool,
         is_preferred: &mut dyn FnMut(&mut Self) -> Result<bool, PostgresError>,
     ) -> Result<Self, PostgresError> {
         let url = config.url()?;
@@ -92,10 +96,11 @@ impl Connection {
             let random = RandomState::new();
             hosts.compact_sort_by_key(|host| random.hash_one((&host.name, host.port)));
         }
-        let (mut best, mut failures) = (None, Vec::new());
+        let (mut best, mut failures, mut is_any_down) = (None, Vec::new(), false);
         for host in hosts {
+            let mut is_ruled_out = false;
             let attempt = Self::open_host(config, &url.of_host(host), mode, context).and_then(|mut this| {
-                let has_preferred_role = this.check_kind(url.session_kind)?;
+                let has_preferred_role = this.check_kind(url.session_kind)?.inspect_err(|_| is_ruled_out = true)?;
                 Ok(((!has_choice || is_preferred(&mut this)?, has_preferred_role), this))
             });
             match attempt {
@@ -105,8 +110,22 @@ impl Connection {
                 // As in libpq, a refused login is not tried on the other hosts.
                 Err(error) if !has_choice || best.is_none() && !error.is_transient() => return Err(error),
                 Err(error) if context.is_some_and(Context::is_stopping) => return Err(error),
-                Err(error) => failures.push(error.to_string()),
+                Err(error) => {
+                    is_any_down |= !is_ruled_out;
+                    failures.push(error.to_string());
+                }
             }
+        }
+        if let Some(((false, has_preferred_role), _)) = best
+            && is_any_down
+            && (is_expected || url.session_kind.is_none() && !has_preferred_role)
+        {
+            return Err(ConnectorError::retry(format!(
+                "the replication slot may be on a server of {url} that does not answer: {}; if that server is gone for \
+                 good, remove it from the URL",
+                failures.join("; ")
+            ))
+            .into());
         }
         let failure = || format!("cannot connect to any PostgreSQL server of {url}: {}", failures.join("; "));
         best.map(|(_, this)| this).ok_or_else(|| ConnectorError::retry(failure()).into())
@@ -128,23 +147,23 @@ impl Connection {
         Ok(this)
     }
 
-    /// Fails if the server is not of the `kind` that the URL requires. Returns whether it has the preferred role.
-    fn check_kind(&mut self, kind: Option<SessionKind>) -> Result<bool, PostgresError> {
+    /// Returns whether the server has the preferred role, or the inner error if it is not of the `kind` that the URL requires.
+    fn check_kind(&mut self, kind: Option<SessionKind>) -> Result<Result<bool, ConnectorError>, PostgresError> {
         let query = "SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting('transaction_read_only')::bool";
         self.set_timeout(Some(self.url.connect_timeout));
         let [is_standby, is_read_only] = texts(self.query(query)?.pop().unwrap_or_default()).map(|flag| flag == "t");
         self.set_timeout(None);
         let found = match kind {
-            None => return Ok(!is_standby),
-            Some(SessionKind::PreferStandby) => return Ok(is_standby),
+            None => return Ok(Ok(!is_standby)),
+            Some(SessionKind::PreferStandby) => return Ok(Ok(is_standby)),
             Some(SessionKind::ReadWrite) if is_read_only => "is read-only",
             Some(SessionKind::ReadOnly) if !is_read_only => "accepts writes",
             Some(SessionKind::Primary) if is_standby => "is a standby",
             Some(SessionKind::Standby) if !is_standby => "is a primary",
-            Some(_) => return Ok(true),
+            Some(_) => return Ok(Ok(true)),
         };
         let url = &self.url;
-        Err(ConnectorError::retry(format!("PostgreSQL at {url} {found}, which target_session_attrs rules out")).into())
+        Ok(Err(ConnectorError::retry(format!("PostgreSQL at {url} {found}, which target_session_attrs rules out"))))
     }
 
     /// Returns `config` with only the host and the address that this connection has reached.

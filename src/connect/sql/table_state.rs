@@ -53,6 +53,9 @@ pub(crate) struct SourceNotes {
     /// The tables that are set aside, incomplete or gone, by their [keys](table_key).
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     tables: SortedMap<u32, TableState>,
+    /// The former and the present name of each column that was renamed since its table's last snapshot, by the table's key.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub(crate) renames: SortedMap<u32, Vec<(String, String)>>,
     #[serde(skip_serializing_if = "ExclusionNotes::is_empty")]
     pub(crate) exclusions: ExclusionNotes,
 }
@@ -69,6 +72,9 @@ pub(crate) struct ExclusionNotes {
     pub(crate) cleared: Vec<u32>,
     /// The columns that each table with an excluded column had before the checkpoint's position, by OID.
     pub(crate) numbers: SortedMap<u32, ColumnNumbers>,
+    /// The schemas that `tables` selected as a whole at the last read.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) schemas: Vec<String>,
 }
 
 /// The columns that one entry of `exclude_columns` has led to.
@@ -78,6 +84,9 @@ pub(crate) struct Trail {
     pub(crate) columns: Vec<ExcludedColumn>,
     /// The name and the type's OID of each column of the entry's table. An excluded column has an empty name.
     pub(crate) shape: Vec<(String, u32)>,
+    /// The OIDs of the tables that are held back, because they have looked like a copy of the entry's table.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) held: Vec<u32>,
 }
 
 /// The identity of an excluded column, and the names that it had when it was last seen.

@@ -124,6 +124,10 @@ pub(crate) trait SourceTable {
     /// Returns why a pipeline that has started does not capture the table at present, as a clause about the table.
     fn refusal(&mut self) -> Result<Option<String>>;
 
+    /// Names the columns, by index, that the copy lacks. A source that can exclude columns reads them as NULL from now on,
+    /// because one may be an excluded column under a new name.
+    fn omit(&mut self, _columns: Vec<usize>) {}
+
     /// Reads the first or the next range of rows. Returns whether more may follow.
     fn scan(&mut self, is_first: bool, visit: Visit<'_, SourceRow>) -> Result<bool>;
 

@@ -231,6 +231,7 @@ impl Verifier {
             None => report.is_table_missing = true,
             Some(mut target) => {
                 report.missing_columns = missing_columns(&*target, &shape);
+                source.omit((0..shape.columns.len()).filter(|at| !target.has_column(*at)).collect());
                 let has_key = shape.key_len > 0 && (0..shape.key_len).all(|at| target.has_column(at));
                 let compare = if has_key && target.keeps_keys() { keyed::compare } else { keyless::compare };
                 let mut pair = Pair { source: &mut *source, target: &mut *target, shape, hasher: RowHasher::default() };

@@ -152,3 +152,54 @@ fn column_is_forgotten_with_its_entry() {
     shop.run(source(&shop));
     assert!(log_has(&shop, "released"));
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn copy_stays_held_back_after_a_migration_until_its_column_is_excluded() {
+    let shop = Shop::new(CARDS);
+    shop.run(source(&shop));
+    shop.sql("CREATE TABLE bak AS SELECT id, 'copied'::text AS name, card AS cc FROM cards; ALTER TABLE bak ADD PRIMARY KEY (id)");
+    shop.run(source(&shop));
+    shop.sql("ALTER TABLE cards ADD note text");
+    shop.run(source(&shop));
+    reset(&shop);
+    shop.run(source(&shop));
+    assert!(!log_has(&shop, "copied"));
+
+    shop.run(shop.source(&["public.*"]).exclude_columns(["cards.card", "bak.cc"]));
+    assert!(log_has(&shop, "copied"));
+    assert_no_leak(&shop);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_shares_only_ordinary_columns_is_captured() {
+    let shop = Shop::new(
+        "CREATE TABLE users (id int PRIMARY KEY, created_at timestamptz, updated_at timestamptz, password text);
+         CREATE TABLE tokens (id int PRIMARY KEY, secret text)",
+    );
+    let source = || shop.source(&["public.*"]).exclude_columns(["users.password", "tokens.secret"]);
+    shop.run(source());
+    shop.sql(
+        "CREATE TABLE posts (id int PRIMARY KEY, created_at timestamptz, updated_at timestamptz, title text);
+         CREATE TABLE tags (id int PRIMARY KEY, name text);
+         INSERT INTO posts VALUES (1, now(), now(), 'a post'); INSERT INTO tags VALUES (1, 'a tag')",
+    );
+    shop.run(source());
+    assert!(log_has(&shop, "a post") && log_has(&shop, "a tag"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn tables_that_precede_a_new_entry_or_schema_are_captured_after_a_reset() {
+    let shop = Shop::new(&format!(
+        "{CARDS}; CREATE TABLE users (id int PRIMARY KEY, pin text); CREATE TABLE maps (id int PRIMARY KEY, pin text);
+         CREATE SCHEMA games; CREATE TABLE games.hands (id int PRIMARY KEY, card text)"
+    ));
+    shop.run(source(&shop));
+    reset(&shop);
+    shop.sql("INSERT INTO maps VALUES (1, 'a place'); INSERT INTO games.hands VALUES (1, 'an ace')");
+    shop.run(shop.source(&["public.*", "games.*"]).exclude_columns(["cards.card", "users.pin"]));
+    assert!(log_has(&shop, "a place") && log_has(&shop, "an ace"));
+    assert_no_leak(&shop);
+}

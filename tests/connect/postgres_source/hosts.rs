@@ -87,3 +87,39 @@ fn source_never_confirms_a_commit_as_a_synchronous_standby() {
     set_standby_names(&shop, "");
     until("the recovery", || pipeline.status().error.is_none());
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn source_waits_for_the_server_that_has_its_slot() {
+    let (shop, mut other) = (Shop::new(ITEMS), Server::start());
+    other.sql("postgres", ITEMS);
+    let pipeline = shop.start(PostgresSource::new(url([other.port(), shop.server().port()], "")).tables(["items"]));
+    other.stop();
+    until("the retry", || pipeline.status().error.is_some_and(|error| error.contains("does not answer")));
+    other.start_again();
+    other.sql("postgres", "INSERT INTO items VALUES (1)");
+    until("the change", || shop.summary().contains(&"c items 1".to_owned()));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn open_transaction_does_not_hold_the_slot_back_if_the_standby_names_cannot_match() {
+    let shop = Shop::new(ITEMS);
+    let _pipeline = shop.start(shop.source(&["items"]));
+    set_standby_names(&shop, "other");
+    std::thread::scope(|scope| {
+        // The commit waits for the standby, so its transaction stays active.
+        let mut writer = shop.server().session("postgres");
+        scope.spawn(move || writer.sql("INSERT INTO items VALUES (1)"));
+        until("the change", || shop.summary().contains(&"c items 1".to_owned()));
+        let end = shop.sql("SELECT pg_current_wal_flush_lsn()");
+        let is_confirmed = format!("SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots");
+        let waited = scope.spawn({
+            let shop = &shop;
+            move || shop.until_true(&is_confirmed)
+        });
+        let waited = waited.join();
+        set_standby_names(&shop, "");
+        waited.unwrap();
+    });
+}

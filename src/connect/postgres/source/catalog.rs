@@ -118,7 +118,8 @@ impl Catalog {
         let partitions = HashMap::from_iter(classes.iter().filter_map(|(oid, class)| Some((*oid, root(class)?))));
         let selected = catalog.select(sql, &selectors, &classes, &partitions)?;
         let oids = selected.iter().map(|(class, _)| class.member.oid);
-        let mut attributes = columns::read(sql, oids.chain(exclusion::followed(known)), &partitions)?;
+        let mut attributes =
+            columns::read(sql, oids.chain(exclusion::followed(known)).chain(exclusion::held(known)), &partitions)?;
         let mut members = HashMap::<u32, Vec<&Class>>::new();
         for (oid, class) in &classes {
             members.entry(partitions.get(oid).copied().unwrap_or(*oid)).or_default().push(class);
@@ -138,23 +139,24 @@ impl Catalog {
             publication_name: &publication_name,
             publication: publication.as_ref(),
         };
-        let relatives = selected.iter().map(|(class, _)| *class);
-        let relatives =
-            relatives.chain(partitions.keys().map(|oid| &classes[oid])).map(|Class { member, parents, .. }| Relative {
-                oid: member.oid,
-                name: &member.name,
-                parents,
-                root: partitions.get(&member.oid).copied(),
-            });
+        let relatives = selected.iter().copied().chain(partitions.keys().map(|oid| (&classes[oid], false)));
+        let relatives = relatives.map(|(Class { member, parents, key, .. }, is_listed)| Relative {
+            oid: member.oid,
+            name: &member.name,
+            parents,
+            key: &key.columns,
+            is_listed,
+            root: partitions.get(&member.oid).copied(),
+        });
         let Resolution { notes, tables: mut excluded, unmatched, moved } =
-            exclusion::resolve(&options.exclusions()?, known, &Vec::from_iter(relatives), &attributes);
+            exclusion::resolve(&options.exclusions()?, &selectors, known, &Vec::from_iter(relatives), &attributes);
         let mut unowned = Vec::new();
         for &(class, is_listed) in &selected {
             let (oid, name) = (class.member.oid, &class.member.name);
             let mut members = members.remove(&oid).unwrap_or_default();
             members.compact_sort_by_key(|member| member.member.oid != oid);
             let mut excluded = excluded.remove(&oid).unwrap_or_default();
-            let disclosure = excluded.disclosure.take().filter(|_| !is_listed);
+            let disclosure = excluded.disclosure.take();
             match reader.table(&members, attributes.remove(&oid).unwrap_or_default(), excluded) {
                 Ok((mut table, is_published)) => {
                     let parents = class.parents.iter().filter_map(|oid| classes.get(oid));

@@ -250,7 +250,7 @@ impl Source for PostgresSource {
     fn retention_probe(&self, pipeline: &str) -> Option<RetentionProbe> {
         let (options, slot) = (self.options.clone(), self.options.slot(pipeline));
         Some(Box::new(move || {
-            Some(Slot::read(&mut options.choose_server(&slot, None).ok()?.1, &slot).ok()??.retained_bytes)
+            Some(Slot::read(&mut options.choose_server(&slot, true, None).ok()?.1, &slot).ok()??.retained_bytes)
         }))
     }
 

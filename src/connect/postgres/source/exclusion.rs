@@ -4,13 +4,15 @@
 //! its table's OID and its number. So does a column that takes one of its names, in the same table or in a table that takes
 //! that table's name. Exclusions pass down to the tables that inherit, and up from a partition.
 //!
-//! A copy of a table has no link to the original in the catalog. It can only be recognised by its columns.
+//! A copy of a table has no link to the original in the catalog. It can only be recognised by its columns. A migration
+//! may end the resemblance while the values stay, so the notes keep the table held back until it is listed, gets an
+//! excluded column or is dropped.
 
 use std::collections::{HashMap, HashSet};
 
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::Attribute;
-use crate::connect::postgres::source::names::{TableName, show};
+use crate::connect::postgres::source::names::{Selector, TableName, show};
 use crate::connect::postgres::source::table::Column;
 use crate::connect::sql::table_state::{ExcludedColumn, ExclusionNotes, Trail};
 
@@ -18,6 +20,10 @@ use crate::connect::sql::table_state::{ExcludedColumn, ExclusionNotes, Trail};
 const DROPPED_MAX: usize = 16;
 /// How many other columns a longer table must share with a table to look like its copy.
 const SHARED_MIN: usize = 3;
+/// How many unrelated tables must have a column's name for it to be no sign of a copy.
+const COMMON_MIN: usize = 2;
+/// `timestamp` and `timestamptz`. Frameworks give every table the same such columns, so they are no sign of a copy either.
+const TIMESTAMP_TYPES: [u32; 2] = [1114, 1184];
 
 /// An entry of `exclude_columns`.
 pub(super) type Entry = (TableName, String);
@@ -27,6 +33,10 @@ pub(super) struct Relative<'a> {
     pub(super) oid: u32,
     pub(super) name: &'a TableName,
     pub(super) parents: &'a [u32],
+    /// The names of its key columns.
+    pub(super) key: &'a [String],
+    /// Whether `tables` names the table itself.
+    pub(super) is_listed: bool,
     /// The selected table that it is a partition of.
     pub(super) root: Option<u32>,
 }
@@ -71,6 +81,11 @@ pub(super) fn followed(notes: &ExclusionNotes) -> impl Iterator<Item = u32> {
     notes.entries.values().flat_map(|trail| &trail.columns).map(|column| column.oid).filter(|oid| *oid != 0)
 }
 
+/// Returns the OIDs of the tables that are held back.
+pub(super) fn held(notes: &ExclusionNotes) -> impl Iterator<Item = u32> {
+    notes.entries.values().flat_map(|trail| &trail.held).copied()
+}
+
 /// Returns the part of stored notes that applies to `entries` on the server with the identifier `system`.
 pub(super) fn recall(mut notes: ExclusionNotes, entries: &[Entry], system: u64) -> ExclusionNotes {
     let keys = HashSet::<String>::from_iter(entries.iter().map(key));
@@ -78,14 +93,21 @@ pub(super) fn recall(mut notes: ExclusionNotes, entries: &[Entry], system: u64) 
     if notes.system != system || notes.is_empty() {
         // After a dump and a restore, only the names still mean the same.
         notes.entries.values_mut().flat_map(|trail| &mut trail.columns).for_each(|column| column.oid = 0);
-        notes = ExclusionNotes { system, entries: notes.entries, ..ExclusionNotes::default() };
+        notes.entries.values_mut().for_each(|trail| trail.held.clear());
+        notes = ExclusionNotes { system, entries: notes.entries, schemas: notes.schemas, ..ExclusionNotes::default() };
     }
     notes
 }
 
-/// Finds the columns that `entries` exclude now. `attributes` must include those of the [followed] tables.
+/// Returns notes in which neither an entry nor a schema is new, and which know nothing else.
+pub(super) fn presume_known(entries: &[Entry], selectors: &[Selector], system: u64) -> ExclusionNotes {
+    resolve(entries, selectors, &ExclusionNotes { system, ..ExclusionNotes::default() }, &[], &HashMap::new()).notes
+}
+
+/// Finds the columns that `entries` exclude now. `attributes` must include those of the [followed] and [held] tables.
 pub(super) fn resolve(
     entries: &[Entry],
+    selectors: &[Selector],
     known: &ExclusionNotes,
     relatives: &[Relative<'_>],
     attributes: &HashMap<u32, Vec<Attribute>>,
@@ -122,9 +144,12 @@ pub(super) fn resolve(
         }
         result.unmatched.extend(matched.is_empty().then(|| entry.clone()));
     }
-    for entry in entries {
-        tables.find_copies(entry, result.notes.entries.entry(key(entry)).or_default(), &mut result.tables);
-    }
+    let schemas = selectors.iter().filter_map(|selector| match selector {
+        Selector::Schema(schema) => Some(schema.clone()),
+        Selector::Table(_) => None,
+    });
+    result.notes.schemas = schemas.collect();
+    tables.hold_copies(entries, known, &mut result);
     let followed = HashSet::<u32>::from_iter(followed(&result.notes));
     result.notes.numbers.retain(|oid, _| followed.contains(oid));
     result.notes.cleared.retain(|oid| tables.selected(*oid).is_some());
@@ -189,9 +214,14 @@ impl<'a> Tables<'a> {
         });
     }
 
-    /// Notes the tables that may have the values of an entry's column in a column that is not excluded.
-    fn find_copies(&self, (original, column): &Entry, trail: &mut Trail, results: &mut HashMap<u32, Excluded>) {
-        let shape = |oid: u32, results: &HashMap<u32, Excluded>| {
+    /// Returns the tables that may have the values of an entry's column in a column that is not excluded.
+    fn find_copies(
+        &self,
+        (original, column): &Entry,
+        trail: &mut Trail,
+        results: &HashMap<u32, Excluded>,
+    ) -> Vec<&'a Relative<'a>> {
+        let shape = |oid: u32| {
             let is_excluded = |it: &Column| results.get(&oid).is_some_and(|result| result.numbers.contains(&it.number));
             Vec::from_iter(self.columns(oid).map(|it| (if is_excluded(it) { "" } else { &*it.name }, it.type_oid)))
         };
@@ -200,13 +230,62 @@ impl<'a> Tables<'a> {
         let names = HashSet::<&str>::from_iter(trail.columns.iter().map(|it| &*it.name).chain([&**column]));
         let originals = Vec::from_iter(self.all_selected().filter(|it| followed.contains(&it.oid)));
         let present = originals.iter().find(|it| it.name == original).or(originals.first());
-        let present = present.map(|it| Vec::from_iter(shape(it.oid, results).iter().map(|it| (it.0.to_owned(), it.1))));
+        let present = present.map(|it| Vec::from_iter(shape(it.oid).iter().map(|it| (it.0.to_owned(), it.1))));
+
+        // Only unrelated tables make a name common. Otherwise several copies would clear each other.
+        let (mut copies, mut similar, mut uses) = (Vec::new(), Vec::new(), HashMap::<&str, usize>::new());
         for table in self.all_selected().filter(|it| !followed.contains(&it.oid)) {
-            let own = shape(table.oid, results);
-            if own.iter().any(|(name, _)| names.contains(name))
-                || former_tables.contains(&self.by_oid[&table.oid].1)
-                || present.iter().chain([&trail.shape]).any(|original| is_renamed_copy(&own, original))
-            {
+            let own = shape(table.oid);
+            if own.iter().any(|(name, _)| names.contains(name)) || former_tables.contains(&self.by_oid[&table.oid].1) {
+                copies.push(table);
+            } else if let Some(original) = present.iter().chain([&trail.shape]).find(|it| is_renamed_copy(&own, it)) {
+                similar.push((table, original));
+            } else if !trail.held.contains(&table.oid) {
+                own.iter().for_each(|(name, _)| *uses.entry(name).or_default() += 1);
+            }
+        }
+        for (table, original) in similar {
+            let is_distinctive = |(name, kind): &(String, u32)| {
+                !name.is_empty()
+                    && !TIMESTAMP_TYPES.contains(kind)
+                    && !originals.iter().chain([&table]).any(|it| it.key.contains(name))
+                    && uses.get(&**name).is_none_or(|uses| *uses < COMMON_MIN)
+            };
+            copies.extend(original.iter().any(is_distinctive).then_some(table));
+        }
+        if let Some(present) = present.filter(|shape| shape.iter().any(|(name, _)| name.is_empty())) {
+            trail.shape = present;
+        }
+        copies
+    }
+
+    /// Brings the tables that are held back up to date in `result`. `known` has the notes of the previous read.
+    fn hold_copies(&self, entries: &[Entry], known: &ExclusionNotes, result: &mut Resolution) {
+        let Resolution { notes, tables: results, .. } = result;
+        let columns = |notes: &ExclusionNotes| {
+            HashSet::<(u32, i16)>::from_iter(
+                notes.entries.values().flat_map(|it| &it.columns).map(|it| (it.oid, it.number)),
+            )
+        };
+        let newly_followed = HashSet::<u32>::from_iter(columns(notes).difference(&columns(known)).map(|(oid, _)| *oid));
+        let is_allowed = |oid: u32| known.cleared.contains(&oid) || self.selected(oid).is_some_and(|it| it.is_listed);
+        let mut preexisting = Vec::new();
+        for entry in entries {
+            let is_new_entry = !known.entries.contains_key(&key(entry));
+            let trail = notes.entries.entry(key(entry)).or_default();
+            trail
+                .held
+                .retain(|oid| self.attributes.contains_key(oid) && !newly_followed.contains(oid) && !is_allowed(*oid));
+            for Relative { oid, name, .. } in self.find_copies(entry, trail, results) {
+                if is_allowed(*oid) || trail.held.contains(oid) {
+                    continue;
+                }
+                // The tables that were there when the user wrote the options are not suspected.
+                let is_new_schema = notes.schemas.contains(&name.schema) && !known.schemas.contains(&name.schema);
+                if is_new_entry || is_new_schema { &mut preexisting } else { &mut trail.held }.push(*oid);
+            }
+            let (original, column) = entry;
+            for table in trail.held.iter().filter_map(|oid| self.selected(*oid)) {
                 results.entry(table.oid).or_default().disclosure = Some(format!(
                     "{} is not captured, because it may be a copy with the excluded column {column:?} of {original}; \
                      exclude its column too, or list it in `tables` to capture all of it",
@@ -214,8 +293,10 @@ impl<'a> Tables<'a> {
                 ));
             }
         }
-        if let Some(present) = present.filter(|shape| shape.iter().any(|(name, _)| name.is_empty())) {
-            trail.shape = present;
+        for oid in preexisting {
+            if !notes.cleared.contains(&oid) && !held(notes).any(|held| held == oid) {
+                notes.cleared.push(oid);
+            }
         }
     }
 }

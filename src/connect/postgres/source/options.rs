@@ -75,15 +75,16 @@ impl Options {
     }
 
     /// Connects to one of the URL's servers, if possible the one on which `slot` can be read. Also returns the options
-    /// with which later connections reach that same server or fail.
-    pub(super) fn choose_server(
+    /// with which later connections reach that same server or fail. `is_expected` says that the slot should exist.
+    pub(in crate::connect::postgres) fn choose_server(
         &self,
         slot: &str,
+        is_expected: bool,
         context: Option<&Context>,
     ) -> Result<(Self, Connection), ConnectorError> {
         let query = "SELECT FROM pg_catalog.pg_replication_slots s WHERE slot_name = $1
                      AND NOT (pg_catalog.pg_is_in_recovery() AND pg_catalog.to_jsonb(s) @> '{\"synced\": true}')";
-        let mut sql = Connection::open_preferring(&self.config, Mode::Sql, context, &mut |sql| {
+        let mut sql = Connection::open_preferring(&self.config, Mode::Sql, context, is_expected, &mut |sql| {
             sql.set_timeout(Some(self.timeout));
             Ok(!sql.query_with(query, &[slot])?.is_empty())
         })?;

@@ -51,7 +51,7 @@ impl Setup {
     ) -> Result<Self, ConnectorError> {
         options.validate()?;
         let (slot_name, publication_name) = (options.slot(pipeline), options.publication(pipeline));
-        let (options, mut sql) = options.choose_server(&slot_name, context)?;
+        let (options, mut sql) = options.choose_server(&slot_name, stored.is_some(), context)?;
         let is_standby = slot::check_server(&mut sql)?;
         let mut replication =
             options.connect(Mode::Replication, context).map_err(|error| explain_refusal(&mut sql, error))?;
@@ -98,7 +98,12 @@ impl Setup {
             slot::check_room(&mut sql)?;
         }
 
-        let catalog = Catalog::read(&mut sql, &options, pipeline, &exclusions)?;
+        // A pipeline stores no notes while a node of an earlier release may run it. Its restart is not a first read.
+        let known = match exclusions.is_empty() && resumed.is_some() {
+            true => &exclusion::presume_known(&options.exclusions()?, &options.selectors()?, server.system),
+            false => &exclusions,
+        };
+        let catalog = Catalog::read(&mut sql, &options, pipeline, known)?;
         if resumed.is_none() {
             check_listed_tables(&options, &catalog)?;
         }
@@ -243,7 +248,7 @@ fn explain_refusal(sql: &mut Connection, error: ConnectorError) -> ConnectorErro
 /// Drops the slot and the publication, as far as the pipeline has created them.
 pub(super) fn remove(options: &Options, pipeline: &str, last: Option<&Progress>) -> Result<(), ConnectorError> {
     let name = last.map_or_else(|| options.slot(pipeline), |last| last.slot.clone());
-    let (options, mut sql) = options.choose_server(&name, None)?;
+    let (options, mut sql) = options.choose_server(&name, last.is_some(), None)?;
     let Some(slot) = Slot::read(&mut sql, &name)? else {
         if last.is_some_and(|last| last.claim == SlotClaim::Created) {
             event!(

@@ -271,6 +271,11 @@ impl Stream {
         self.send_status(&watch.context, wants_reply)
     }
 
+    /// Returns a message if a transaction has held the slot back for a while.
+    pub(super) fn horizon_problem(&self) -> Option<String> {
+        self.horizon.problem(self.durable)
+    }
+
     /// Repeats the durable LSN, which keeps the server from closing the connection. With `wants_reply`, the server must
     /// answer within the timeout, and does so with the LSN up to which it has read.
     pub(super) fn send_status(&mut self, context: &Context, wants_reply: bool) -> Result<(), ConnectorError> {

@@ -6,13 +6,19 @@
 //!
 //! Only a flush position advances the slot, however. The source sends one in an update of its own, and withdraws it in the
 //! same write. For that moment the server may release the commits that wait up to that position, so the position stays
-//! behind every commit that may still be waiting. This holds whatever the setting is, because it can change at any time.
+//! behind every commit that may still be waiting. That is needed only while the setting matches the source.
+
+use std::time::Duration;
 
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::slot::WAL_END;
 use crate::connect::runtime::error::ConnectorError;
+use crate::platform::time::Deadline;
+
+/// How long transactions may hold the slot back before the status names them.
+const SLOW_HORIZON: Duration = Duration::from_secs(20);
 
 /// The transactions that may be committing. One keeps its ID while it waits for a standby. Every role sees the IDs, but
 /// the state of another role's session may be hidden.
@@ -27,8 +33,8 @@ const UNFINISHED: &str = "
 #[derive(Default)]
 pub(super) struct Horizon {
     pub(super) lsn: Lsn,
-    /// The next horizon, and the transactions that must end first.
-    next: Option<(Lsn, Vec<u32>)>,
+    /// The next horizon, the transactions that must end first, and the time at which they are reported.
+    next: Option<(Lsn, Vec<u32>, Deadline)>,
 }
 
 impl Horizon {
@@ -38,13 +44,14 @@ impl Horizon {
             return Ok(());
         }
         let row = single(sql.query(&format!(
-            "SELECT {WAL_END}, pg_is_in_recovery() OR current_setting('synchronous_standby_names') = ''"
+            "SELECT {WAL_END}, pg_is_in_recovery(), current_setting('synchronous_standby_names'),
+                 current_setting('application_name')"
         ))?);
         let (end, mut unfinished) = (row.parse(0)?, Vec::new());
-        if !row.flag(1) {
+        if !row.flag(1) && [row.text(3), "*"].iter().any(|name| lists(row.text(2), name)) {
             unfinished = sql.query(UNFINISHED)?.iter().map(|row| row.parse(0)).collect::<Result<_, _>>()?;
         }
-        if let Some((lsn, awaited)) = &mut self.next {
+        if let Some((lsn, awaited, _)) = &mut self.next {
             awaited.retain(|xid| unfinished.contains(xid));
             if !awaited.is_empty() {
                 return Ok(());
@@ -54,8 +61,18 @@ impl Horizon {
         if unfinished.is_empty() {
             self.lsn = end;
         }
-        self.next = Some((end, unfinished));
+        self.next = Some((end, unfinished, Deadline::after(SLOW_HORIZON)));
         Ok(())
+    }
+
+    /// Returns a message if the same transactions have kept the horizon before `goal` for a while.
+    pub(super) fn problem(&self, goal: Lsn) -> Option<String> {
+        let (_, awaited, slow) = self.next.as_ref()?;
+        let xid = awaited.first().filter(|_| self.lsn < goal && slow.has_passed())?;
+        Some(format!(
+            "the replication slot cannot advance until the transaction {xid} ends, because synchronous_standby_names \
+             matches this source; end that transaction, or list only the standbys in the setting"
+        ))
     }
 }
 

@@ -67,8 +67,6 @@ pub(super) struct Watch {
     preexisting: HashSet<u32>,
     /// Whether the server has written every catalog row since the last read itself, and has not replayed it from WAL.
     is_firsthand: bool,
-    /// Whether the pipeline has never read the catalog before, not even before a reset with the same exclusions.
-    is_first_read: bool,
     /// The tables to drop from the publication and to add to it, and the time for that.
     to_publish: ((Vec<TableName>, Vec<TableName>), Deadline),
     /// The last read has seen every transaction that commits before this LSN, if `visibility` has it too.
@@ -105,7 +103,6 @@ impl Watch {
             leaving: HashMap::new(),
             preexisting: preexisting.map(|table| table.oid).collect(),
             is_firsthand: false,
-            is_first_read: progress.tables.is_empty() && progress.notes.exclusions.is_empty(),
             publication: progress.publication,
             tables: catalog.tables.iter().filter_map(restore).collect(),
             notes: progress.notes.clone(),
@@ -278,8 +275,8 @@ impl Watch {
         if catalog.publication.as_ref().map(|publication| publication.oid) != Some(self.publication) {
             return Err(ConnectorError::retry("the publication was dropped"));
         }
-        // The tables that were there when the user wrote the options are not suspected of being copies.
-        let is_known = |oid| self.is_first_read || self.tables.contains_key(&oid);
+        // A table that is already captured is not suspected of being a copy.
+        let is_known = |oid| self.tables.contains_key(&oid);
         self.context.control.warn(self.screen.update(&mut self.sql, &mut catalog, is_known)?);
         self.to_publish.0 = catalog.publication_changes();
         let refused = catalog.refusals.iter().filter_map(|refusal| refusal.name.as_ref());
@@ -352,7 +349,7 @@ impl Watch {
         self.newest_oid = self.tables().map(|captured| captured.table.newest_oid()).max().unwrap_or(0);
         self.generation += 1;
 
-        (self.is_firsthand, self.is_first_read) = (!catalog.is_standby, false);
+        self.is_firsthand = !catalog.is_standby;
 
         earlier.retain(|_, captured| captured.table.parents.is_empty() && captured.phase != Phase::New);
         let left =
@@ -459,7 +456,9 @@ impl Watch {
         let heirs =
             HashMap::<_, _>::from_iter(self.heirs.iter().map(|(name, ancestor)| (name.checksum(), (*ancestor, name))));
         let heir = |name: u32| heirs.get(&name).map(|(ancestor, name)| (*ancestor, (*name).clone()));
-        let mut gone = Vec::from_iter(self.gone.iter().copied());
+        // A restart copies a table whose rename no event has told of, and its old copy is then left over.
+        let former = self.tables().filter(|it| it.owes_header).filter_map(|it| it.renames.table.as_ref());
+        let mut gone = Vec::from_iter(self.gone.iter().copied().chain(former.map(|(name, _)| name.checksum())));
         gone.compact_sort();
         let gone = gone.into_iter().map(|name| StoredTable {
             name,
@@ -478,6 +477,8 @@ impl Watch {
             // The sinks are about to rename their copies.
             let renamed = self.tables().filter(|it| it.owes_header).filter_map(|it| it.renames.table.as_ref());
             renamed.for_each(|(former, _)| progress.notes.set(former.checksum(), TableState::Current));
+            let renamed = self.tables().filter(|it| !it.renames.columns.is_empty());
+            progress.notes.renames = renamed.map(|it| (it.table.name.checksum(), it.renames.columns.clone())).collect();
             let troubled = self.tables().filter(|captured| captured.state != TableState::Current);
             troubled.for_each(|captured| progress.notes.set(captured.table.name.checksum(), captured.state.clone()));
         }

@@ -73,7 +73,8 @@ impl From<&PostgresSource> for SourceTables {
         Self(Arc::new(move |pipeline| {
             options.validate()?;
             let (slot, publication) = (options.slot(pipeline), options.publication(pipeline));
-            Ok(Box::new(Original { sql: connect(&options.config)?, options: options.clone(), slot, publication }))
+            let (options, _) = options.choose_server(&slot, false, None)?;
+            Ok(Box::new(Original { sql: connect(&options.config)?, options, slot, publication }))
         }))
     }
 }
@@ -190,6 +191,7 @@ impl SourceDatabase for Original {
             table: table.clone(),
             relation,
             shape,
+            omitted: Vec::new(),
             last_key: Vec::new(),
             rows: 0,
             page: 0,
@@ -216,6 +218,8 @@ struct OriginalTable<'a> {
     table: Table,
     relation: Relation,
     shape: Shape,
+    /// The indexes of the columns that are not read.
+    omitted: Vec<usize>,
     /// The last key of the previous range, and the number of rows in the next.
     last_key: Vec<Datum>,
     rows: usize,
@@ -223,11 +227,28 @@ struct OriginalTable<'a> {
     page: u64,
 }
 
+/// Makes the `columns` with these indexes read as NULL.
+fn omit(relation: &mut Relation, columns: &[usize]) {
+    relation
+        .columns
+        .iter_mut()
+        .enumerate()
+        .filter(|(at, _)| columns.contains(at))
+        .for_each(|(_, column)| *column = None);
+    if columns.iter().any(|at| *at < relation.key_len) {
+        relation.key_len = 0;
+    }
+}
+
 fn source_row(relation: &Relation, fields: &Fields<'_>) -> SourceRow {
     let (mut key, mut json) = (Vec::with_capacity(relation.key_len), vec![b'[']);
-    for (at, (column, text)) in relation.columns.iter().flatten().zip(fields).enumerate() {
-        key.extend((at < relation.key_len).then(|| column.event_text(*text)));
+    for (at, (column, text)) in relation.columns.iter().zip(fields).enumerate() {
         json.extend((at > 0).then_some(b','));
+        let Some(column) = column else {
+            json.extend(b"null");
+            continue;
+        };
+        key.extend((at < relation.key_len).then(|| column.event_text(*text)));
         column.write_json(&mut json, *text);
     }
     json.push(b']');
@@ -303,8 +324,13 @@ impl SourceTable for OriginalTable<'_> {
         Ok(is_omitted.then(|| format!("it is not in the publication {publication}; see the source's status")))
     }
 
+    fn omit(&mut self, columns: Vec<usize>) {
+        omit(&mut self.relation, &columns);
+        self.omitted = columns;
+    }
+
     fn scan(&mut self, is_first: bool, visit: Visit<'_, SourceRow>) -> Result<bool> {
-        if self.shape.key_len == 0 { self.scan_pages(is_first, visit) } else { self.scan_keys(is_first, visit) }
+        if self.relation.key_len == 0 { self.scan_pages(is_first, visit) } else { self.scan_keys(is_first, visit) }
     }
 
     fn look_up(&mut self, keys: &[&[Datum]], visit: Visit<'_, SourceRow>) -> Result<()> {
@@ -313,6 +339,8 @@ impl SourceTable for OriginalTable<'_> {
     }
 
     fn has_changed(&mut self) -> Result<bool> {
-        Ok(self.database.describe(&name_of(&self.table))?.as_ref() != Some(&self.relation))
+        let Some(mut present) = self.database.describe(&name_of(&self.table))? else { return Ok(true) };
+        omit(&mut present, &self.omitted);
+        Ok(present != self.relation)
     }
 }
