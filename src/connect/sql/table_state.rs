@@ -126,7 +126,7 @@ impl SourceNotes {
 
     /// Returns the checkpoint with these notes and the source's `own` bytes. Without notes, every release reads it.
     pub(crate) fn join(&self, own: Vec<u8>) -> Checkpoint {
-        if self.tables.is_empty() && self.exclusions.is_empty() {
+        if self.tables.is_empty() && self.renames.is_empty() && self.exclusions.is_empty() {
             return Checkpoint(own);
         }
         let notes = serde_json::to_vec(self).expect("the notes have only numbers and strings as keys");

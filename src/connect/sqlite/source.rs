@@ -22,7 +22,7 @@ const SECOND_WRITER: &str = "the source writes to the database about every 10 se
     a migration; the application needs a busy timeout, and a transaction that reads and then writes can fail at such a \
     moment unless it starts with BEGIN IMMEDIATE";
 const GUARDED_COLUMN: &str = "the source's triggers block ALTER TABLE ... DROP COLUMN for the last column of a captured \
-    table and for one with a custom collation, and, until the source has replaced the triggers after a migration, for the \
+    table, for one with a custom collation or beyond the 500th, and, until the source has replaced the triggers after a migration, for the \
     former last column and the columns of a dropped unique index; drop the table's `headwater:` triggers in the same \
     transaction, or rebuild the table";
 
@@ -123,7 +123,9 @@ impl SqliteSource {
     /// An event must fit into a record of the topic, with its BLOBs in base64.
     ///
     /// The triggers let the application drop a column, which is NULL in the events until the source has replaced them. They
-    /// block that for the table's last column, for one with a custom collation, and beyond the 500th. Drop the table's
+    /// block that for the table's last column, for one with a custom collation, and beyond the 500th. Until the source has
+    /// replaced them after a migration, they also block it for the former last column and those of a dropped unique index.
+    /// Drop the table's
     /// `headwater:…` triggers in the same transaction then, and the source creates new ones.
     #[must_use]
     pub fn tables<I: IntoIterator<Item: Into<String>>>(mut self, names: I) -> Self {

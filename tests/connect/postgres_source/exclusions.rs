@@ -9,12 +9,17 @@ const CARDS: &str =
     "CREATE TABLE cards (id int PRIMARY KEY, name text, card text); INSERT INTO cards VALUES (1, 'a', 'secret')";
 
 /// Migrations, each with the table that has the excluded values afterwards, as its third column.
-const MIGRATIONS: [(&str, &str); 5] = [
+const MIGRATIONS: [(&str, &str); 6] = [
     ("ALTER TABLE cards RENAME card TO number", "cards"),
     ("ALTER TABLE cards RENAME card TO plain; ALTER TABLE cards ADD card bytea", "cards"),
     ("ALTER TABLE cards RENAME TO old; CREATE TABLE cards (LIKE old INCLUDING ALL)", "old"),
     ("ALTER TABLE cards RENAME TO people; ALTER TABLE people RENAME card TO number", "people"),
     ("ALTER TABLE cards RENAME name TO label; ALTER TABLE cards RENAME card TO name", "cards"),
+    (
+        "ALTER TABLE cards RENAME card TO plain; ALTER TABLE cards ADD card text; ALTER TABLE cards RENAME TO old; COMMIT;
+         SELECT pg_sleep(2); CREATE TABLE cards (LIKE old INCLUDING ALL); INSERT INTO cards TABLE old",
+        "cards",
+    ),
 ];
 
 fn source(shop: &Shop) -> PostgresSource {

@@ -89,6 +89,14 @@ impl Captured {
         let mut this = Self::new(earlier.unwrap_or_else(|| now.clone()), stored.phase.clone());
         this.signature = stored.signature.unwrap_or(this.signature);
         this.table.membership.oid = stored.membership;
+        // A transform may have dropped every event that has told of them so far.
+        this.renames.columns = progress
+            .notes
+            .renames
+            .get(&stored.name)
+            .filter(|_| snapshot == Snapshot::Initial)
+            .cloned()
+            .unwrap_or_default();
         // A table that is set aside gets another try, since the user may have raised a limit.
         if let state @ TableState::Incomplete(_) = progress.notes.get(stored.name) {
             this.state = state.clone();

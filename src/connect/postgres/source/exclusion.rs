@@ -178,31 +178,28 @@ impl<'a> Tables<'a> {
 
     /// Brings the names in a trail up to date, and adds the columns that have one of them.
     fn extend_trail(&self, (table, column): &Entry, trail: &mut Trail) {
-        // The names of the columns to exclude, by the OID and by the name of their table.
-        let mut by_oid = HashMap::<u32, Vec<String>>::new();
-        let mut by_name = HashMap::from([(table.checksum(), vec![column.clone()])]);
+        // A table that has one of the trail's columns, or the name of such a table, excludes all of the trail's names.
+        let (mut names, mut oids, mut tables) =
+            (HashSet::from([column.clone()]), HashSet::new(), HashSet::from([table.checksum()]));
         for known in &mut trail.columns {
-            let present =
-                self.columns(known.oid).find(|it| it.number == known.number).map_or(&known.name, |it| &it.name);
-            let names = [column.clone(), known.name.clone(), present.clone()];
-            by_oid.entry(known.oid).or_default().extend(names.clone());
-            by_name.entry(known.table).or_default().extend(names.clone());
-            [_, _, known.name] = names;
+            let present = self.columns(known.oid).find(|it| it.number == known.number).map(|it| it.name.clone());
+            names.extend(present.iter().chain([&known.name]).cloned());
+            oids.insert(known.oid);
+            tables.insert(known.table);
+            known.name = present.unwrap_or(std::mem::take(&mut known.name));
             known.table = self.by_oid.get(&known.oid).map_or(known.table, |(_, checksum)| *checksum);
             if !self.attributes.contains_key(&known.oid) {
                 known.oid = 0;
             }
         }
-        let mut names = HashMap::<u32, Vec<&String>>::new();
-        for (oid, (relative, checksum)) in &self.by_oid {
-            for own in [by_oid.get(oid), by_name.get(checksum)].into_iter().flatten() {
-                names.entry(relative.root.unwrap_or(*oid)).or_default().extend(own);
-            }
-        }
+        let concerned =
+            self.by_oid.iter().filter(|(oid, (_, checksum))| oids.contains(oid) || tables.contains(checksum));
+        let concerned = HashSet::<u32>::from_iter(concerned.map(|(oid, (relative, _))| relative.root.unwrap_or(*oid)));
         let known = HashSet::<(u32, i16)>::from_iter(trail.columns.iter().map(|it| (it.oid, it.number)));
-        for &Relative { oid, .. } in self.all_selected() {
-            let names = Vec::from_iter(self.lineage(oid).iter().filter_map(|it| names.get(&it.oid)).flatten().copied());
-            let new = self.columns(oid).filter(|it| names.contains(&&it.name) && !known.contains(&(oid, it.number)));
+        for &Relative { oid, .. } in
+            self.all_selected().filter(|it| self.lineage(it.oid).iter().any(|it| concerned.contains(&it.oid)))
+        {
+            let new = self.columns(oid).filter(|it| names.contains(&it.name) && !known.contains(&(oid, it.number)));
             let table = self.by_oid[&oid].1;
             trail.columns.extend(new.map(|it| ExcludedColumn { oid, number: it.number, table, name: it.name.clone() }));
         }

@@ -260,6 +260,7 @@ impl Job {
         encoder: &mut Encoder,
     ) -> Result<Option<Self>, ConnectorError> {
         let (snapshot, sinks_follow) = (watch.options.snapshot, watch.sinks_follow);
+        let pipeline = watch.context.pipeline().to_owned();
         let Some((known, sql)) = watch.with_sql(table.oid) else { return Ok(None) };
         let (method, cursor) = match &known.phase {
             Phase::Current => (Method::Header, Cursor::default()),
@@ -277,7 +278,7 @@ impl Job {
         for member in table.members.iter().filter(|member| member.file != 0) {
             is_empty = is_empty && watch::is_empty(sql, member)?;
         }
-        let id = table.oid.to_string();
+        let id = format!("{pipeline}/{}", table.oid);
         let first_notice =
             sinks_follow.then(|| Notice { end: is_empty.then(|| id.clone()), ..Notice::begin(&id) }.encode());
         let last_notice = match method {
