@@ -250,7 +250,9 @@ impl Dashboard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Acl, Principal, Record};
+    use crate::broker::auth::acl::Acl;
+    use crate::broker::auth::principal::Principal;
+    use crate::common::record::Record;
 
     /// A reply stays cached for a multiple of the time that it took, so only a unit test can make sure that it does.
     #[test]

@@ -12,16 +12,17 @@ use crate::platform::time::Deadline;
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, JobState};
 use crate::queue::job_options::JobHeaders;
 use crate::queue::open_queue::OpenQueue;
-use crate::queue::partition::dead_letter::{DELIVERIES, DeadLetters, ERROR, Letters, REASON, header, origin};
+use crate::queue::partition::dead_letter::{DELIVERIES, DeadLetters, ERROR, Letters, REASON, encode_job, header, origin};
 use crate::queue::partition::state::{Blocking, QueuePartition};
 use crate::queue::partition::steering::{JOB_ID, Obstacle, id_is_taken, is_same_job};
-use crate::queue::redrive::{REDRIVE_BATCH_MAX, job_of};
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::RetryDelay;
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
 
+/// The most dead letters that are redriven with one fsync.
+pub(super) const REDRIVE_BATCH_MAX: usize = 256;
 /// The interval at which a node checks whether it has learnt the other nodes' releases.
 const LEVELS_CHECK: Duration = Duration::from_millis(10);
 /// The longest wait for that.
@@ -296,4 +297,10 @@ fn describe_letter(letter: &RecordView<'_>) -> Option<JobInfo> {
         reason: header(letter, REASON).map(Into::into),
         ..JobInfo::new(JobState::Dead, topic, partition, offset).with_record(letter)
     })
+}
+
+/// Returns the job of a dead letter as it was sent, as a record and as an encoded copy.
+pub(super) fn job_of(letter: &JobRecord) -> Result<(JobRecord, Vec<u8>)> {
+    let bytes = encode_job(&letter.view())?;
+    Ok((JobRecord::of_single_batch(bytes.clone()).expect("the batch was just encoded"), bytes))
 }

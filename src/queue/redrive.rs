@@ -9,11 +9,11 @@ use crate::common::record::Header;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{PartitionId, Timestamp};
 use crate::queue::access::Access;
-use crate::queue::control::Control;
+use crate::queue::control::{Control, REDRIVE_BATCH_MAX, job_of};
 use crate::queue::job_info::JobAction;
 use crate::queue::job_options::{self, JobHeaders};
 use crate::queue::open_queue::OpenQueue;
-use crate::queue::partition::dead_letter::{Letters, REASON, copy_of, encode_job, header, origin};
+use crate::queue::partition::dead_letter::{Letters, REASON, copy_of, header, origin};
 use crate::queue::partition::intake::state_limit_error;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::state::QueuePartition;
@@ -22,9 +22,6 @@ use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
-
-/// The most dead letters that are redriven with one fsync.
-pub(super) const REDRIVE_BATCH_MAX: usize = 256;
 
 impl Control<'_> {
     /// Returns whether a dead letter comes from a topic that only another handle of the queue reads.
@@ -225,10 +222,4 @@ struct ReturningJob {
     record: JobRecord,
     bytes: Vec<u8>,
     due: Timestamp,
-}
-
-/// Returns the job of a dead letter as it was sent, as a record and as an encoded copy.
-pub(super) fn job_of(letter: &JobRecord) -> Result<(JobRecord, Vec<u8>)> {
-    let bytes = encode_job(&letter.view())?;
-    Ok((JobRecord::of_single_batch(bytes.clone()).expect("the batch was just encoded"), bytes))
 }

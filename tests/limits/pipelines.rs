@@ -88,6 +88,8 @@ fn verify(timeout: Duration) -> Result<()> {
     let table = verifier.tables()?.remove(0);
     let verdict = verifier.verify(&table, timeout).verdict;
     ensure!(verdict == Verdict::Different || timeout.is_zero() && verdict == Verdict::Undecided, "{verdict:?}");
+    let leftovers = verifier.leftovers("s", timeout)?.len();
+    ensure!(leftovers == 0, "{leftovers} left-over tables");
     Ok(())
 }
 
@@ -155,7 +157,7 @@ fn pipeline_settings() {
             let broker = Broker::in_memory()?;
             Ok(broker.source("p", once(|_| Ok(()))).start()?.wait_until_caught_up(v)?)
         }),
-        row("Verifier::verify, Verifier::remote_pipelines, verify ::wait_until_delivered", Works, Works, verify),
+        row("Verifier::verify, Verifier::leftovers, Verifier::remote_pipelines, verify ::wait_until_delivered", Works, Works, verify),
         row("TailSource::skip_rows", Works, Works, |level| {
             tail(|t| t.format(TailFormat::Csv).skip_rows(Value::at(level)), u64::from(level == Level::Zero))
         }),

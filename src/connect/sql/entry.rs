@@ -70,6 +70,8 @@ pub(crate) struct State {
     pub(super) truncated_at: Option<(PartitionId, Offset)>,
     pub(super) gap: Option<Gap>,
     pub(super) skip: Option<Skip>,
+    /// Whether the sink has dropped a load. The rest of that snapshot must not get among the target's old rows.
+    pub(super) has_dropped_load: bool,
     /// The pipeline that has replayed dead letters of the table.
     pub(super) replayed_by: Option<String>,
     /// Whether no further snapshot is to be requested.
@@ -227,7 +229,7 @@ impl State {
     /// Notes that the event at `at` begins a snapshot or empties the table, which makes up for all earlier events.
     pub(super) fn restart_at(&mut self, at: &SinkOffset) {
         self.follows_replay = self.replayed_by.is_some();
-        (self.gap, self.skip, self.replayed_by, self.is_requested) = Default::default();
+        (self.gap, self.skip, self.has_dropped_load, self.replayed_by, self.is_requested) = Default::default();
         self.truncated_at = Some((at.partition, at.offset));
     }
 

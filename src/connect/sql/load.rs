@@ -37,6 +37,10 @@ impl Registry {
             discard(store, route, &mut entry.state)?;
         }
         match (entry.state.load.is_some(), snapshot.zip(columns).filter(|_| is_truncation)) {
+            (false, None) if entry.state.has_dropped_load && !is_truncation => {
+                entry.state.skip_from(&record.position(), "the sink has left out records of its snapshot".into());
+                return Ok(true);
+            }
             (false, None) => return Ok(false),
             (false, Some((id, new))) => {
                 if !self.begin_load(store, route, entry, id, new)? {
@@ -144,10 +148,11 @@ impl Registry {
         note_table(&mut entry, ids.pop().flatten());
         if ids.pop().flatten().is_none() && entry.state.load.take().is_some() {
             entry.state.open_gap(Gap::SkippedRecords);
+            entry.state.has_dropped_load = true;
         }
         if entry.state.has_broken_load() {
             // The target lacks what only the staging table has had, also if the sink is reset to the refused event.
-            entry.state.gap = Some(Gap::SkippedRecords);
+            (entry.state.gap, entry.state.has_dropped_load) = (Some(Gap::SkippedRecords), true);
             discard(store, route, &mut entry.state)?;
         }
         if let Some(mut load) = entry.state.load.take_if(|load| load.is_complete) {

@@ -49,7 +49,7 @@ impl Resume {
                 return rest.is_empty().then_some((read, Copied::default()));
             }
             let (digest, layout) = (number()?, number()?);
-            let key = match (version, &*rest) {
+            let key = match (version, rest) {
                 (2, [0]) => None,
                 (2, [1, key @ ..]) => Some(key.to_vec()),
                 _ => return None,

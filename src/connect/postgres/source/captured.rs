@@ -170,7 +170,7 @@ impl Captured {
             return self.invalidate("a partition was dropped or detached", snapshot);
         }
         // The bounds name their columns.
-        let renames_bounds = !renamed.is_empty() && !(removed.is_empty() && self.removed.is_empty());
+        let renames_bounds = !(renamed.is_empty() || removed.is_empty() && self.removed.is_empty());
         self.removed.extend(removed);
         if added.is_empty() && dropped.is_empty() && renamed.is_empty() {
             return;
