@@ -12,7 +12,9 @@ use crate::platform::time::Deadline;
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, JobState};
 use crate::queue::job_options::JobHeaders;
 use crate::queue::open_queue::OpenQueue;
-use crate::queue::partition::dead_letter::{DELIVERIES, DeadLetters, ERROR, Letters, REASON, encode_job, header, origin};
+use crate::queue::partition::dead_letter::{
+    DELIVERIES, DeadLetters, ERROR, Letters, REASON, encode_job, header, origin,
+};
 use crate::queue::partition::state::{Blocking, QueuePartition};
 use crate::queue::partition::steering::{JOB_ID, Obstacle, id_is_taken, is_same_job};
 use crate::queue::store::job_ids::JobId;

@@ -1,6 +1,10 @@
 //! A connection to a database file, and the meaning of its errors.
 
-#![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "SQLite uses real files and locks, which no test can simulate")]
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "SQLite uses real files and locks, which no test can simulate"
+)]
 
 use std::borrow::Cow;
 use std::fs::File;

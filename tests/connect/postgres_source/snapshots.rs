@@ -29,19 +29,34 @@ fn truncations_come_first_in_one_transaction_and_parents_precede_children() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn interrupted_snapshot_reports_progress_and_starts_again() {
+fn interrupted_first_snapshot_reports_progress_and_resumes() {
     let shop = Shop::new(&format!("{ITEMS}; {FILL}"));
     let pipeline = shop.start(shop.midway(shop.source(&["items"]), |shop: &Shop| {
         let progress = shop.broker.pipelines()[0].snapshot.clone().unwrap();
         assert_eq!((progress.table.as_str(), progress.estimated_rows), ("public.items", Some(30_000)));
         assert!((10..30_000).contains(&progress.rows), "{progress:?}");
+        shop.sql("DELETE FROM items WHERE id < 5; UPDATE items SET name = 'new' WHERE id IN (7, 29000)");
+        interrupt(shop)
+    }));
+    assert_eq!((pipeline.status().snapshot, shop.assert_copy_is_equal("public.items")), (None, 1));
+    assert_eq!(shop.summary().iter().filter(|event| *event == "r items 5").count(), 1);
+    assert_eq!(shop.sql("SELECT slot_name FROM pg_replication_slots"), "headwater_shop");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn interrupted_first_snapshot_starts_again_without_a_second_slot() {
+    let shop = Shop::new(&format!("{ITEMS}; {FILL}"));
+    shop.sql(
+        "SELECT pg_create_physical_replication_slot('other_' || n)
+         FROM generate_series(2, current_setting('max_replication_slots')::int) n",
+    );
+    shop.run(shop.midway(shop.source(&["items"]), |shop: &Shop| {
         shop.sql("DELETE FROM items WHERE id < 5");
         interrupt(shop)
     }));
-    assert_eq!(pipeline.status().snapshot, None);
     assert_eq!(shop.summary().iter().filter(|event| *event == "t items").count(), 2);
     shop.assert_copy_is_exact("items");
-    assert_eq!(shop.sql("SELECT slot_name FROM pg_replication_slots"), "headwater_shop");
 }
 
 #[test]

@@ -90,7 +90,7 @@ pub(super) struct Progress {
     /// The OID of the publication.
     pub(super) publication: u32,
     pub(super) slot: String,
-    /// Whether the first snapshot is complete, so that the changes must continue without a gap.
+    /// Whether the first snapshot is complete or can be resumed, so that the changes must continue without a gap.
     pub(super) has_started: bool,
     /// The highest OID in the definitions of the tables.
     pub(super) newest_oid: u32,

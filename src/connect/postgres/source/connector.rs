@@ -20,7 +20,8 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 ///
 /// It creates a publication and a replication slot, copies the tables as they were when the slot began, and then reads
 /// the slot. Each change is stored exactly once, in commit order, in partition 0. A snapshot starts with a truncate event
-/// for each table, so one that is interrupted and starts again still leaves an exact copy.
+/// for each table, and reads in key order. After an interruption, it resumes as a [later snapshot](#migrations), and may
+/// repeat some rows. If the server has no second replication slot free, the first snapshot starts again instead.
 ///
 /// The server needs version 13 or later and `wal_level = logical`; a standby needs version 16. Each table needs a primary
 /// key, a unique index as its replica identity, or `REPLICA IDENTITY FULL`. The role needs the `REPLICATION` attribute and
@@ -69,8 +70,8 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 ///
 /// The source does not notice a partition that one transaction creates, fills and truncates.
 ///
-/// A later snapshot needs a second replication slot for a moment. It reads in key order, lets the changes of all tables
-/// through every 2 to 30 seconds, and resumes after a crash. A table without a key, or with a key of an uncommon type, is
+/// A later snapshot needs a second replication slot for a moment. It lets the changes of all tables
+/// through every 2 to 30 seconds. A table without a key, or with a key of an uncommon type, is
 /// read in one piece. A snapshot locks one table or partition at a time, which makes `ALTER TABLE` and `TRUNCATE` wait.
 /// If the log is full meanwhile, it gives way.
 ///

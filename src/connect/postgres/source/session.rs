@@ -1,8 +1,9 @@
 //! The course of a source from `open` to `close`: the first snapshot, and then the stream with later snapshots in it.
 //!
 //! A snapshot shows its tables at one LSN, and enters the log at exactly that point among the changes. At the first
-//! start, that is where the slot begins, and an interruption starts everything again. A later snapshot comes from a
-//! temporary slot: the stream runs up to that slot's LSN, pauses for the snapshot, and continues.
+//! start, that is where the slot begins. A later snapshot comes from a temporary slot: the stream runs up to that slot's
+//! LSN, pauses for the snapshot, and continues. One of those also completes a first snapshot that was interrupted. If the
+//! server has no room for a temporary slot, an interruption starts everything again.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::connect::postgres::source::watch::Watch;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::Checkpoint;
-use crate::platform::time::Deadline;
+use crate::platform::time::{Deadline, Stopwatch};
 
 /// The longest time between two checks of the server.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,6 +35,9 @@ const BACKLOG_BYTES_MAX: u64 = 16 << 20;
 const EXPORT_PAUSE: Duration = Duration::from_secs(2);
 /// The longest wait for the stream while a temporary slot may become ready.
 const EXPORT_POLL: Duration = Duration::from_millis(10);
+
+/// The pause after a checkpoint within a snapshot, as a multiple of the time that it took. A checkpoint lists all tables.
+const CHECKPOINT_PAUSE_FACTOR: u32 = 20;
 
 /// A source that has its slot.
 pub(super) struct Session {
@@ -47,6 +51,8 @@ pub(super) struct Session {
     /// The progress of the snapshots since the last time when no table needed one.
     copied: Option<SnapshotProgress>,
     monitor_due: Deadline,
+    /// The time before which a snapshot returns no further checkpoint.
+    checkpoint_due: Deadline,
     /// The latest request to catch up, and the end of the server's WAL at that time.
     goal: (Option<u64>, Lsn),
 }
@@ -81,8 +87,8 @@ impl Session {
             None => Snapshots::Idle(now),
         };
         let (progress, goal, memory) = ((progress, 0), (None, Lsn(0)), setup.memory);
-        let mut this =
-            Self { watch, memory, encoder, progress, stream: None, snapshot, copied: None, monitor_due: now, goal };
+        let (stream, copied, monitor_due, checkpoint_due) = (None, None, now, now);
+        let mut this = Self { watch, memory, encoder, progress, stream, snapshot, copied, monitor_due, checkpoint_due, goal };
         this.commit(out)?;
         Ok(this)
     }
@@ -157,11 +163,23 @@ impl Session {
                 self.copied.as_mut().unwrap_or(&mut unreported),
                 wait,
             )?,
-            false => reader.begin(out, &mut self.watch, &mut self.encoder).map(|()| false)?,
+            false => {
+                reader.begin(out, &mut self.watch, &mut self.encoder)?;
+                if !self.progress.0.has_started && slot::has_room(&mut self.watch.sql)? {
+                    (self.progress.0.has_started, self.progress.1) = (true, 0);
+                }
+                false
+            }
         };
         self.watch.context.set_snapshot(self.copied.clone());
         if !has_ended {
-            return if self.progress.0.has_started { self.checkpoint(out) } else { Ok(None) };
+            if !self.progress.0.has_started || self.checkpoint_due.left().is_some() {
+                return Ok(None);
+            }
+            let (timer, checkpoint) = (Stopwatch::start(), self.checkpoint(out)?);
+            let pause = Duration::from_nanos(timer.elapsed_ns()).saturating_mul(CHECKPOINT_PAUSE_FACTOR);
+            self.checkpoint_due = Deadline::after(pause.min(MONITOR_INTERVAL));
+            return Ok(checkpoint);
         }
         if let Snapshots::Imported(reader) =
             std::mem::replace(&mut self.snapshot, Snapshots::Idle(Deadline::after(Duration::ZERO)))

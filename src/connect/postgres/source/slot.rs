@@ -191,10 +191,14 @@ pub(super) fn wal_end(sql: &mut Connection) -> Result<Lsn, ConnectorError> {
     single(sql.query(&format!("SELECT {WAL_END}"))?).parse(0)
 }
 
-/// Checks that the server has room for one more slot.
-pub(super) fn check_room(sql: &mut Connection) -> Result<(), ConnectorError> {
+/// Returns whether the server has room for one more slot.
+pub(super) fn has_room(sql: &mut Connection) -> Result<bool, ConnectorError> {
     let query = "SELECT count(*) < current_setting('max_replication_slots')::int FROM pg_replication_slots";
-    single(sql.query(query)?).flag(0).then_some(()).ok_or_else(|| {
+    Ok(single(sql.query(query)?).flag(0))
+}
+
+pub(super) fn check_room(sql: &mut Connection) -> Result<(), ConnectorError> {
+    has_room(sql)?.then_some(()).ok_or_else(|| {
         ConnectorError::fatal("the server has no free replication slot; drop one, or raise max_replication_slots")
     })
 }

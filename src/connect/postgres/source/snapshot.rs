@@ -1,8 +1,9 @@
 //! Copies the rows that tables have at the start of a replication slot.
 //!
 //! The stream pauses at that LSN meanwhile, so every row enters the log with exactly the value that it has at its place
-//! among the changes. The first snapshot reads all tables. A later one reads for a short time, in key order, and leaves
-//! the rest to the next; the changes in between apply to the rows that were copied, and insert those that were not.
+//! among the changes. A snapshot reads in key order, and leaves what it does not get to to the next one. The changes in
+//! between apply to the rows that were copied, and insert those that were not. The first snapshot has no time limit, so it
+//! needs a next one only if it is interrupted.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -265,7 +266,7 @@ impl Job {
         let (method, cursor) = match &known.phase {
             Phase::Current => (Method::Header, Cursor::default()),
             Phase::Copying(cursor) => (Method::Parts, cursor.clone()),
-            _ if is_first || known.needs_one_piece || !table.key.is_ordered => (Method::Whole, Cursor::default()),
+            _ if known.needs_one_piece || !table.key.is_ordered => (Method::Whole, Cursor::default()),
             _ => (Method::Parts, Cursor::default()),
         };
         let fill = |name: &str| known.fill(name, snapshot).filter(|_| method == Method::Header);
@@ -286,7 +287,9 @@ impl Job {
             Method::Header => Some(encoder.removal_notice(sql, &table, &removed)?.encode()),
             _ => (sinks_follow && !is_empty).then(|| Notice::end(id).encode()),
         };
-        let layout = encoder.layout(sql, snapshot_shape(&table, method == Method::Parts, renames, fill))?;
+        // No change comes between the rows of the first snapshot.
+        let is_copying = method == Method::Parts && !is_first;
+        let layout = encoder.layout(sql, snapshot_shape(&table, is_copying, renames, fill))?;
         let members = copy::members_left(&table, &cursor);
         let last =
             if members.last().is_some_and(|member| member.oid == cursor.member) { cursor.key } else { Vec::new() };
