@@ -59,6 +59,20 @@ impl Bench {
         producer.flush().expect("flushed");
     }
 
+    /// Fills the topic `keyless` with updates of a table without a key, whose rows have only their IDs so far.
+    fn fill_keyless(&self, rows: u64) {
+        let mut producer = self.broker.topic("keyless").create().and_then(|it| it.producer()).expect("a producer");
+        let header = HEADER.replace(r#""key":["id"]"#, r#""key":[],"keyless":true"#);
+        for id in 0..rows {
+            let event = format!(
+                r#"{{"before":{{"id":{id},"customer":null,"total":null,"paid":null,"placed":null,"note":null}},"after":{},"source":{{"connector":"postgresql","name":"shop","db":"shop","schema":"public","table":"orders"}},"op":"u"}}"#,
+                json(id)
+            );
+            drop(producer.send_nowait(Record::new(&event).key("{}").header("hw-columns", &header)).expect("sent"));
+        }
+        producer.flush().expect("flushed");
+    }
+
     /// Writes a file with a line for each row, and returns its path.
     fn write_file(&self, name: &str, rows: u64, line: impl Fn(u64) -> String) -> String {
         let path = self.directory.path().join(name);
@@ -69,7 +83,7 @@ impl Bench {
 
     /// Creates the table anew with `setup`, and measures `write`, which must leave `rows` rows.
     fn measure(&self, setup: &str, rows: u64, write: impl FnOnce()) -> Duration {
-        self.server.sql("postgres", &format!("DROP TABLE IF EXISTS orders, headwater_offsets; {setup}"));
+        self.server.sql("postgres", &format!("DROP TABLE IF EXISTS orders, headwater_offsets, headwater_tables; {setup}"));
         self.server.sql("postgres", "CHECKPOINT");
         let start = Instant::now();
         write();
@@ -131,4 +145,9 @@ pub(crate) fn run() {
     let setup = format!("{keyed}; INSERT INTO orders SELECT generate_series(0, {rows} - 1)");
     let case = "PostgreSQL sink, updates, against `UPDATE` statements in one transaction";
     bench.compare(case, 1.0, "u", &setup, rows, &["--single-transaction", "-f", &file]);
+
+    bench.fill_keyless(rows);
+    let setup = setup.replace("PRIMARY KEY", "UNIQUE");
+    let case = "PostgreSQL sink, updates without a key but with a unique index, against `UPDATE` statements";
+    bench.compare(case, 1.0, "keyless", &setup, rows, &["--single-transaction", "-f", &file]);
 }

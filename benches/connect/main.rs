@@ -1,7 +1,7 @@
 //! Connectors beside their peers: `cargo bench --features connectors --bench connect [WORD...]`.
 //!
-//! `tests/connect/run bench` installs the servers and peers first. A word selects `verify`, `capture`, `debezium`,
-//! `apply`, `forward` or `tail`.
+//! `tests/connect/run bench` installs the servers and peers first. A word selects `verify`, `repair`, `capture`,
+//! `debezium`, `apply`, `forward` or `tail`.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 #[path = "../../tests/connect/postgres_server.rs"]
@@ -9,6 +9,7 @@ mod postgres_server;
 mod rounds;
 mod capture;
 mod verify;
+mod repair;
 mod debezium;
 mod apply;
 mod forward;
@@ -16,8 +17,9 @@ mod tail;
 
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
-    let parts: [(&str, fn()); 6] = [
+    let parts: [(&str, fn()); 7] = [
         ("verify", verify::run),
+        ("repair", repair::run),
         ("capture", capture::run),
         ("debezium", debezium::run),
         ("apply", apply::run),
