@@ -86,7 +86,8 @@
 //! because the source takes none or because you have started it at a later offset, applies changes to a foreign table,
 //! but no truncate.
 //!
-//! Dropping a sink releases its tables, because an application may have switched to them. No sink writes to a released
+//! Dropping a sink releases its tables, because an application may have switched to them. A PostgreSQL sink with
+//! `schema_from` also releases them if others have written rows while it was stopped. No sink writes to a released
 //! table until you empty or drop it, even with `replace_tables`. The sink records this in `headwater_tables`. If you
 //! delete a table's row there, the table becomes foreign.
 //!

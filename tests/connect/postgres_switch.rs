@@ -167,6 +167,30 @@ fn target_equals_the_source_and_takes_inserts_after_the_switch() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn restart_after_a_switch_keeps_the_new_rows() {
+    let rig = Rig::new("CREATE TABLE t (id text PRIMARY KEY); INSERT INTO t VALUES ('old')");
+    let run = || {
+        let sink = rig.start(rig.sink());
+        rig.source.snapshot("t").unwrap();
+        [&rig.source, &sink].into_iter().for_each(|it| it.wait_until_caught_up(LONG).unwrap());
+        sink
+    };
+    for row in ["INSERT INTO t VALUES ('a')", "INSERT INTO t VALUES ('b')"] {
+        rig.write(&[row]);
+        let sink = run();
+        until_ready(&sink);
+        sink.stop(LONG).unwrap();
+    }
+    rig.copy("INSERT INTO t VALUES ('new')");
+    let sink = rig.start(rig.sink());
+    until_problem(&sink, &["no longer writes", "may have switched"]);
+    sink.stop(LONG).unwrap();
+    until_problem(&run(), &["may have switched"]);
+    assert_eq!(rig.copy("SELECT string_agg(id, ' ' ORDER BY id) FROM t"), "a b new old");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn migrations_reach_the_target() {
     let rig = Rig::new(SHOP);
     let sink = rig.start(rig.sink());

@@ -87,7 +87,7 @@ pub(crate) enum Ownership {
     Own,
     /// The table had rows when the sink found it.
     Foreign,
-    /// The table's pipeline was dropped, so an application may have switched to it.
+    /// An application may have switched to the table, because its pipeline was dropped or has found new rows at a restart.
     Released,
 }
 

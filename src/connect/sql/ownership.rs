@@ -26,8 +26,9 @@ pub(crate) fn refusal(target: &str, source: &SourceTable, ownership: Ownership) 
     let name = rename_key(source);
     match ownership {
         Ownership::Released => format!(
-            "the sink does not copy {name}, because the table {target} belonged to a pipeline that was dropped, and may be in \
-             use now; to overwrite it, empty or drop it"
+            "the sink does not copy {name}, because an application may have switched to the table {target}: it belonged \
+             to a pipeline that was dropped, or others wrote to the copy while its sink was stopped; to overwrite it, empty or \
+             drop it"
         ),
         _ => format!(
             "the sink does not copy {name}, because the table {target} has rows that it has not written; empty that table, \

@@ -167,7 +167,19 @@ impl Repairs {
     pub(super) fn report<'a>(&self, entries: impl Iterator<Item = &'a Entry>) {
         let pipeline = self.context.pipeline();
         let is_concerned = |state: &State| state.pipeline == pipeline || state.replayed_by.as_deref() == Some(pipeline);
-        self.context.control.set_problems("tables", entries.filter(|it| is_concerned(&it.state)).filter_map(problem));
+        // An earlier pipeline of this name may have released tables of other topics.
+        let topics = SortedSet::from_iter(self.context.ownership.state().topics.values().map(ToString::to_string));
+        let released = |Entry { target, state, .. }: &Entry| {
+            let is_released = state.ownership == Ownership::Released && state.table_id.is_some();
+            (is_released && topics.contains(&state.topic_id)).then(|| {
+                format!(
+                    "the sink no longer writes to the table {target}, because an application may have switched to it; drop \
+                     the sink, or empty or drop the table and request a new snapshot"
+                )
+            })
+        };
+        let problems = entries.filter(|it| is_concerned(&it.state)).filter_map(|it| problem(it).or_else(|| released(it)));
+        self.context.control.set_problems("tables", problems);
     }
 
     /// Shows the problems of the target's definitions.

@@ -182,6 +182,8 @@ impl PostgresSink {
     /// meanwhile: a definition that refuses a row is removed until the sink has caught up again.
     ///
     /// - Rows wait while the sink builds an index.
+    /// - At a restart, the sink scans its tables for rows that others have written since it stopped. If it finds one, it
+    ///   takes that for the switch, and [releases](crate::connect#the-owner-of-a-target-table) all of them.
     /// - A definition that cannot be copied, such as a foreign key to a table that is not captured, is a problem.
     /// - The sink drops what the source has dropped, if the sink has created it. It replaces a default, constraint or
     ///   index of the same name that differs from the source's, and leaves all others alone.
@@ -278,8 +280,15 @@ impl Sink for PostgresSink {
             let (schema, registry) = (self.naming.schema.as_deref(), [&*other_table.schema, TABLES_TABLE]);
             switch = Some(Switch::new(source, self.config.clone(), schema, registry, context.clone()));
         }
-        let mut offsets = Offsets::new(offsets_table, context.pipeline());
+        let (offsets_name, mut offsets) = (offsets_table.to_string(), Offsets::new(offsets_table, context.pipeline()));
         let stored = offsets.load(&mut connection)?;
+        if let Some(switch) = &switch {
+            if switch.has_happened(&mut connection, &offsets_name)? {
+                let topics = Vec::from_iter(stored.iter().map(|position| position.topic_id));
+                release_tables(&mut connection, &self.naming, &other_table, context.pipeline(), &topics)?;
+            }
+            switch.mark_start(&mut connection)?;
+        }
         let mut writer = Writer::new(connection, context.clone(), self.append_to.is_none());
         writer.switch = switch;
         let input = if self.append_to.is_some() {

@@ -20,8 +20,9 @@ pub(super) struct Entry {
 
 /// One pipeline's part of the ledger. Each change is a statement, for the transaction that changes the definition.
 pub(super) struct Ledger {
-    table: String,
-    pipeline: String,
+    /// The table's quoted name, and the pipeline's name as a literal.
+    pub(super) table: String,
+    pub(super) pipeline: String,
 }
 
 impl Ledger {

@@ -10,6 +10,7 @@ mod ledger;
 mod reconcile;
 mod sequences;
 mod round;
+mod handover;
 mod table;
 
 pub(super) use ledger::{DEFINITIONS_COLUMNS, DEFINITIONS_TABLE};

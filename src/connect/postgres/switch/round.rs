@@ -86,11 +86,17 @@ impl Switch {
     /// Runs a last round if the pipeline is stopping. The sink's connection must be closed.
     pub(in crate::connect::postgres) fn close(mut self) {
         self.state.next_retry = None;
-        if self.context.is_stopping() && self.is_caught_up() {
-            self.run();
-        } else if self.context.is_stopping() {
+        if !self.context.is_stopping() {
+            return;
+        }
+        if !self.is_caught_up() {
             let text = "the sink has stopped before it had caught up, so the target is not ready for a switch";
-            self.context.control.warn([text.into()]);
+            return self.context.control.warn([text.into()]);
+        }
+        self.run();
+        if let Err(error) = self.connect_to_target().and_then(|mut target| self.mark_stop(&mut target)) {
+            let text = format!("cannot note the sink's stop in the target: {error}; after a switch, drop the sink");
+            self.context.control.warn([text]);
         }
     }
 

@@ -1,0 +1,64 @@
+//! Notices that an application has switched to the target while the sink was stopped.
+//!
+//! A sink that stops leaves a marker with a transaction ID in its ledger. Someone else has written each row with a later ID.
+
+use crate::connect::postgres::connection::{Connection, texts};
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::quote::literal;
+use crate::connect::postgres::switch::round::Switch;
+
+/// The `kind` of the marker's row. Earlier releases ignore it.
+const MARKER: &str = "stop";
+
+impl Switch {
+    fn marker(&self) -> String {
+        format!("{} WHERE (pipeline, kind) = ({}, '{MARKER}')", self.ledger.table, self.ledger.pipeline)
+    }
+
+    /// Notes that the sink will write nothing more.
+    pub(super) fn mark_stop(&self, sql: &mut Connection) -> Result<(), PostgresError> {
+        let (table, pipeline) = (&self.ledger.table, &self.ledger.pipeline);
+        let insert = format!("INSERT INTO {table} VALUES ({pipeline}, '', '{MARKER}', '', txid_current(), '', '')");
+        sql.query(&format!("DELETE FROM {}; {insert}", self.marker())).map(drop)
+    }
+
+    /// Removes the marker. The sink must do so before it writes.
+    pub(in crate::connect::postgres) fn mark_start(&self, sql: &mut Connection) -> Result<(), PostgresError> {
+        sql.query(&format!("DELETE FROM {}", self.marker())).map(drop)
+    }
+
+    /// Returns whether someone else has written to one of the sink's tables since it stopped. It scans them, unless the server
+    /// has had no transaction since. `offsets` is the quoted name of `headwater_offsets`.
+    pub(in crate::connect::postgres) fn has_happened(
+        &self,
+        sql: &mut Connection,
+        offsets: &str,
+    ) -> Result<bool, PostgresError> {
+        // A restore from a dump gives the marker and the rows other IDs. A row has only the low 32 bits of its ID.
+        let query = format!(
+            "SELECT definition, txid_snapshot_xmax(txid_current_snapshot()) - definition::int8 - 1 FROM {} \
+             AND definition::int8 & 4294967295 = xmin::text::int8",
+            self.marker()
+        );
+        let marker = sql.query(&query)?.pop().map(texts);
+        let numbers = marker.and_then(|[id, count]| Some((id.parse::<u64>().ok()?, count.parse::<u64>().ok()?)));
+        let Some((id, count @ 1..)) = numbers else { return Ok(false) };
+        let has_later_row = |sql: &mut Connection, table: &str, condition: &str| {
+            let is_later = format!("(xmin::text::int8 - {id}) & 4294967295 BETWEEN 1 AND {count}");
+            sql.query(&format!("SELECT FROM {table} WHERE {condition} AND {is_later} LIMIT 1")).map(|it| !it.is_empty())
+        };
+        // The pipeline has run meanwhile, in an earlier release or without `schema_from`.
+        if has_later_row(sql, offsets, &format!("pipeline = {}", self.ledger.pipeline))? {
+            return Ok(false);
+        }
+        for table in self.tables(sql, None)? {
+            // The rows of a view have no IDs.
+            let kind = "SELECT FROM pg_class WHERE relkind IN ('r', 'p') AND oid = to_regclass";
+            let is_table = !sql.query(&format!("{kind}({})", literal(&table.target)))?.is_empty();
+            if is_table && has_later_row(sql, &table.target, "true")? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
