@@ -83,7 +83,8 @@ impl Bench {
 
     /// Creates the table anew with `setup`, and measures `write`, which must leave `rows` rows.
     fn measure(&self, setup: &str, rows: u64, write: impl FnOnce()) -> Duration {
-        self.server.sql("postgres", &format!("DROP TABLE IF EXISTS orders, headwater_offsets, headwater_tables; {setup}"));
+        self.server
+            .sql("postgres", &format!("DROP TABLE IF EXISTS orders, headwater_offsets, headwater_tables; {setup}"));
         self.server.sql("postgres", "CHECKPOINT");
         let start = Instant::now();
         write();

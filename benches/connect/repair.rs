@@ -58,5 +58,7 @@ pub(crate) fn run() {
     let (counts, records) = (server.sql("copy", &counts), source.status().records - records);
     let (left, written) = counts.split_once('|').expect("two columns");
     assert_eq!(left, (rows - each).to_string());
-    println!("| Other rows written when one of {PARTITIONS} partitions is dropped ({records} events) | {written} | | | 0 |");
+    println!(
+        "| Other rows written when one of {PARTITIONS} partitions is dropped ({records} events) | {written} | | | 0 |"
+    );
 }

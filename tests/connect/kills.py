@@ -22,6 +22,7 @@ import itertools
 import json
 import random
 import sqlite3
+import subprocess
 import sys
 import time
 import uuid
@@ -116,6 +117,8 @@ class KillTest:
         # When the source pipeline was interrupted, in milliseconds since the epoch.
         self.interruptions = []
         self.catch_up_times = []
+        # An offset after the first snapshot. Before it, a resumed snapshot repeats rows, and changes come before their rows.
+        self.snapshot_end = 0
         self.checks = [self.broker.check]
 
     def wait(self, what, probe, interval=0.01):
@@ -159,26 +162,36 @@ class KillTest:
         """Kills up to `count` times while the largest table is being copied, and then waits for the snapshot's end."""
         copies_seen = set()
 
-        def wait_for_rows(rows):
-            """Returns whether a new COPY has reached `rows`. Otherwise the stream has begun."""
+        def wait_for_part(is_wanted):
+            """Returns whether a new session has got to a part of 1,000 rows or more. Otherwise the snapshot has ended."""
             query = """
-                SELECT (SELECT max(pid) FROM pg_stat_progress_copy WHERE tuples_processed > %s AND pid <> ALL (%s)),
-                       EXISTS (SELECT FROM pg_stat_replication WHERE state IN ('catchup', 'streaming'))"""
+                SELECT (SELECT max(pid) FROM pg_stat_activity
+                        WHERE query ~ '^COPY .*customers.*LIMIT [0-9]{4}' AND pid <> ALL (%s) AND %s),
+                       EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')"""
             with self.source.connect() as connection:
 
                 def probe():
-                    row = connection.execute(query, [rows, list(copies_seen)]).fetchone()
-                    return any(row) and row
+                    process, is_streaming = connection.execute(query, [list(copies_seen), is_wanted]).fetchone()
+                    return process or is_streaming and self.has_snapshot_ended()
 
-                process, is_streaming = self.wait("the snapshot", probe, 0.005)
-            copies_seen.add(process or 0)
-            return not is_streaming
+                found = self.wait("the snapshot", probe, 0.005)
+            copies_seen.add(int(found))
+            return found is not True
 
         for index in range(count):
-            if not wait_for_rows(int(CUSTOMERS * self.chance.uniform(0.2, 0.6))):
-                return
+            if not wait_for_part(True):
+                break
             self.kill([self.broker, self.source] + [self.target] * (index == count - 1))
-        wait_for_rows(2 * CUSTOMERS)
+        wait_for_part(False)
+        with self.broker.consumer() as consumer:
+            self.snapshot_end = consumer.get_watermark_offsets(TopicPartition("shop", 0), PATIENCE)[1]
+
+    def has_snapshot_ended(self):
+        if not self.sqlite.sql("SELECT 1 FROM sqlite_schema WHERE name = 'customers'"):
+            return False
+        command = [self.broker.program, "pipelines", "status", "shop", "--dir", "data", "--json"]
+        status = subprocess.run(command, cwd=self.broker.root, capture_output=True, check=False).stdout
+        return bool(status) and json.loads(status)["snapshot"] is None
 
     @contextlib.contextmanager
     def large_transaction(self):
@@ -230,12 +243,12 @@ class KillTest:
         self.compare_tables()
         for copy in self.copies:
             copy.check_applied_once()
-        snapshots = self.check_log()
+        is_interrupted = self.check_log()
         self.broker.stop()
         self.broker.verify()
         output = self.broker.log.read_text()
         assert self.source.password not in output and self.target.password not in output, "a password is in the output"
-        return snapshots > 1
+        return is_interrupted
 
     def compare_tables(self):
         print(f"{'table':10} {'rows':>7}  {'source':16}  {'SQLite':16}  PostgreSQL")
@@ -261,10 +274,10 @@ class KillTest:
     def check_log(self):
         """Replays the topic strictly, and compares its changes with those of the `oracle` slot.
 
-        Returns the number of snapshots that have begun in the topic.
+        Returns whether the first snapshot was resumed.
         """
         keys, changes, times, snapshots = collections.defaultdict(set), [], {}, 0
-        copied_later = set()
+        copied_later, late_rows = set(), 0
         for offset, (key, value) in enumerate(self.broker.read("shop")):
             key, event = json.loads(key), json.loads(value)
             origin, operation = event["source"], event["op"]
@@ -273,13 +286,14 @@ class KillTest:
                 # After an added column, the source repeats a row, or copies the table again if it was killed first.
                 # A table that is truncated before the first snapshot reads it gets a later one, and no changes before.
                 table = origin["table"]
-                is_expected = not changes or table == "documents" or table in copied_later
+                is_expected = offset < self.snapshot_end or table == "documents" or table in copied_later
                 is_expected = is_expected or table == "scratch" and all(change[2] != table for change in changes)
                 assert is_expected, f"offset {offset} is part of a snapshot of {table}, after the first change"
                 if changes and operation == "t":
                     copied_later.add(table)
-                if changes and operation == "r":
+                if operation == "r" and (changes or offset < self.snapshot_end):
                     rows.discard(tuple(key.values()))
+                    late_rows += bool(changes) and table == "customers"
                 snapshots += operation == "t" and origin["table"] == "ledger"
             else:
                 changes.append((origin["txId"], origin["lsn"], origin["table"], operation))
@@ -288,7 +302,7 @@ class KillTest:
                 rows.clear()
             if operation in "ud":
                 old = tuple((event["before"] or key)[column] for column in key)
-                may_lack_row = origin["table"] in copied_later
+                may_lack_row = offset < self.snapshot_end or origin["table"] in copied_later
                 assert old in rows or may_lack_row, f"offset {offset} changes a row that does not exist: {value[:300]}"
                 rows.discard(old)
             if operation in "rcu":
@@ -317,7 +331,8 @@ class KillTest:
         print(f"log: {len(changes)} changes in {len(times)} transactions, as in test_decoding: {dict(counts)}")
         print(f"log: tables with a later snapshot: {sorted(copied_later)}")
         print(f"log: {snapshots - 1} snapshots were started again, and {resumed} transactions resumed in the middle")
-        return snapshots
+        print(f"log: the first snapshot has copied {late_rows} rows of customers after it was resumed")
+        return late_rows > 0
 
 
 def main():

@@ -73,7 +73,7 @@ pub(crate) struct State {
     /// Whether the sink has dropped a load. The rest of that snapshot must not get among the target's old rows.
     pub(super) has_dropped_load: bool,
     /// The pipeline that has replayed dead letters of the table.
-    pub(super) replayed_by: Option<String>,
+    pub(crate) replayed_by: Option<String>,
     /// Whether no further snapshot is to be requested.
     pub(super) is_requested: bool,
 }

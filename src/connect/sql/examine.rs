@@ -170,7 +170,7 @@ impl Registry {
         if entry.state.load.is_some() {
             store.reload(&mut route.staging.0)?;
             if store.table_ids(&[&route.staging.1])?.pop().flatten().is_none() {
-                entry.state.load = None;
+                (entry.state.load, entry.state.has_dropped_load) = (None, true);
                 entry.state.skip_from(&record.position(), "its staging table was dropped during a snapshot".into());
             }
         }

@@ -44,6 +44,7 @@ pub(crate) fn release(rows: Vec<StoredEntry>, pipeline: &str, topics: &[TopicId]
     };
     rows.into_iter().map(Entry::parse).filter(is_own).map(|mut entry| {
         let loaded = entry.state.load.take().map(|load| load.source);
+        entry.state.has_dropped_load |= loaded.is_some();
         entry.state.ownership = Ownership::Released;
         Release { columns: entry.encode(), target: entry.target, loaded }
     })

@@ -178,7 +178,8 @@ impl Repairs {
                 )
             })
         };
-        let problems = entries.filter(|it| is_concerned(&it.state)).filter_map(|it| problem(it).or_else(|| released(it)));
+        let problems =
+            entries.filter(|it| is_concerned(&it.state)).filter_map(|it| problem(it).or_else(|| released(it)));
         self.context.control.set_problems("tables", problems);
     }
 

@@ -255,7 +255,7 @@ impl<S: Store> Router<S> {
                 None => {
                     let is_former = |it: &Entry| it.state.load.as_ref().is_some_and(|load| load.source == *source);
                     self.registry.update_all(store, is_former, |state| {
-                        (state.load, state.gap) = (None, Some(Gap::SkippedRecords))
+                        (state.load, state.gap, state.has_dropped_load) = (None, Some(Gap::SkippedRecords), true)
                     })?;
                     continue;
                 }

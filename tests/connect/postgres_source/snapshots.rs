@@ -61,6 +61,18 @@ fn interrupted_first_snapshot_starts_again_without_a_second_slot() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn interrupted_first_snapshot_starts_again_without_its_slot() {
+    let shop = Shop::new(&format!("{ITEMS}; {FILL}"));
+    shop.run(shop.midway(shop.source(&["items"]), |shop: &Shop| {
+        shop.sql("DELETE FROM items WHERE id < 5");
+        shop.sql("SELECT pg_drop_replication_slot('headwater_shop')");
+        interrupt(shop)
+    }));
+    shop.assert_copy_is_exact("items");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn added_table_gets_its_snapshot_in_commit_order_even_if_interrupted() {
     let shop = Shop::new(&format!("{ITEMS}; {FILL}; CREATE TABLE first (id int PRIMARY KEY)"));
     shop.run(shop.source(&["first"]));

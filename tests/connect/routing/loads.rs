@@ -9,6 +9,7 @@ for_both_sinks!(
     reader_sees_the_old_rows_until_the_snapshot_has_ended,
     first_copy_appears_whole,
     snapshot_that_has_lost_records_replaces_nothing,
+    snapshot_whose_staging_table_was_dropped_replaces_nothing,
     snapshot_ends_although_a_transform_drops_its_last_row,
     target_keeps_its_view_and_index_across_a_snapshot,
     bad_value_sets_aside_only_its_table,
@@ -50,6 +51,19 @@ fn snapshot_that_has_lost_records_replaces_nothing(rig: &mut Rig) {
     rig.pipeline("copy").topics(["in"]).reset(Start::Latest).expect("reset");
     assert_contains(&rig.problem(events), "has left out records");
     assert_eq!([rig.rows("t"), staging_tables(rig)], ["1|old", "0"]);
+}
+
+fn snapshot_whose_staging_table_was_dropped_replaces_nothing(rig: &mut Rig) {
+    rig.deliver(t().announced([r#"{"id":1,"v":"old"}"#]));
+    let mut events = t().announced([r#"{"id":1,"v":"new"}"#, r#"{"id":2,"v":"new"}"#]);
+    let last = events.pop();
+    rig.deliver(events);
+    let tables = "(SELECT oid::regclass::text AS name, relkind AS type FROM pg_class) c WHERE type = 'r'";
+    let tables = rig.pick(tables, "sqlite_schema WHERE type = 'table'");
+    let staging = rig.sql(&format!("SELECT name FROM {tables} AND name LIKE '%headwater_staging%'"));
+    rig.sql(&format!("DROP TABLE {staging}"));
+    assert_contains(&rig.problem(last), "is out of date");
+    assert_eq!(rig.rows("t"), "1|old");
 }
 
 fn first_copy_appears_whole(rig: &mut Rig) {

@@ -90,7 +90,7 @@ pub(super) struct Progress {
     /// The OID of the publication.
     pub(super) publication: u32,
     pub(super) slot: String,
-    /// Whether the first snapshot is complete or can be resumed, so that the changes must continue without a gap.
+    /// Whether the first snapshot has begun, so that the changes must continue without a gap.
     pub(super) has_started: bool,
     /// The highest OID in the definitions of the tables.
     pub(super) newest_oid: u32,
@@ -101,6 +101,14 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Returns whether the log has nothing but a part of the first snapshot.
+    pub(super) fn is_in_first_snapshot(&self) -> bool {
+        let is_waiting = |table: &StoredTable| table.oid != 0 && table.phase != Phase::Current;
+        self.anchor == Anchor { lsn: self.lsn, transaction: None }
+            && self.read_at == self.lsn
+            && self.tables.iter().any(is_waiting)
+    }
+
     pub(super) fn encode(&self) -> Checkpoint {
         let mut bytes = Vec::with_capacity(64 + self.slot.len() + 28 * self.tables.len());
         bytes.extend(MAGIC);

@@ -21,7 +21,7 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 /// It creates a publication and a replication slot, copies the tables as they were when the slot began, and then reads
 /// the slot. Each change is stored exactly once, in commit order, in partition 0. A snapshot starts with a truncate event
 /// for each table, and reads in key order. After an interruption, it resumes as a [later snapshot](#migrations), and may
-/// repeat some rows. If the server has no second replication slot free, the first snapshot starts again instead.
+/// repeat some rows. If the server has lost the slot or has no second one free, the first snapshot starts again instead.
 ///
 /// The server needs version 13 or later and `wal_level = logical`; a standby needs version 16. Each table needs a primary
 /// key, a unique index as its replica identity, or `REPLICA IDENTITY FULL`. The role needs the `REPLICATION` attribute and

@@ -2,8 +2,7 @@
 //!
 //! A snapshot shows its tables at one LSN, and enters the log at exactly that point among the changes. At the first
 //! start, that is where the slot begins. A later snapshot comes from a temporary slot: the stream runs up to that slot's
-//! LSN, pauses for the snapshot, and continues. One of those also completes a first snapshot that was interrupted. If the
-//! server has no room for a temporary slot, an interruption starts everything again.
+//! LSN, pauses for the snapshot, and continues. One of those also completes a first snapshot that was interrupted.
 
 use std::time::Duration;
 
@@ -88,7 +87,8 @@ impl Session {
         };
         let (progress, goal, memory) = ((progress, 0), (None, Lsn(0)), setup.memory);
         let (stream, copied, monitor_due, checkpoint_due) = (None, None, now, now);
-        let mut this = Self { watch, memory, encoder, progress, stream, snapshot, copied, monitor_due, checkpoint_due, goal };
+        let mut this =
+            Self { watch, memory, encoder, progress, stream, snapshot, copied, monitor_due, checkpoint_due, goal };
         this.commit(out)?;
         Ok(this)
     }
@@ -165,15 +165,13 @@ impl Session {
             )?,
             false => {
                 reader.begin(out, &mut self.watch, &mut self.encoder)?;
-                if !self.progress.0.has_started && slot::has_room(&mut self.watch.sql)? {
-                    (self.progress.0.has_started, self.progress.1) = (true, 0);
-                }
+                (self.progress.0.has_started, self.progress.1) = (true, 0);
                 false
             }
         };
         self.watch.context.set_snapshot(self.copied.clone());
         if !has_ended {
-            if !self.progress.0.has_started || self.checkpoint_due.left().is_some() {
+            if self.checkpoint_due.left().is_some() {
                 return Ok(None);
             }
             let (timer, checkpoint) = (Stopwatch::start(), self.checkpoint(out)?);
@@ -187,7 +185,6 @@ impl Session {
             reader.finish(&mut self.watch);
         }
         self.stream.iter_mut().for_each(|stream| stream.limit = NO_LIMIT);
-        (self.progress.0.has_started, self.progress.1) = (true, 0);
         self.watch.poll()?;
         self.commit(out)?;
         self.report_snapshot();

@@ -73,7 +73,11 @@ impl Setup {
         let exclusions =
             exclusion::recall(noted.unwrap_or(memory.notes()).clone(), &options.exclusions()?, server.system);
         let owns_slot = slot.as_ref().zip(stored.as_ref()).is_some_and(|(slot, stored)| slot.was_created_by(stored));
-        let resumed = stored.filter(|stored| stored.has_started);
+        // The rest of a first snapshot needs the slot, and a temporary one beside it. Without them, it starts again.
+        let starts_again = options.snapshot == Snapshot::Initial
+            && stored.as_ref().is_some_and(Progress::is_in_first_snapshot)
+            && (slot.as_ref().is_none_or(|slot| slot.is_invalidated) || !slot::has_room(&mut sql)?);
+        let resumed = stored.filter(|stored| stored.has_started && !starts_again);
         if let Some((context, slot)) = context.zip(slot.as_ref().filter(|_| owns_slot)) {
             context.set_retained_bytes(slot.retained_bytes);
         }

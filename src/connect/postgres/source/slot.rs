@@ -29,7 +29,7 @@ pub(super) struct Slot {
     name: String,
     /// Whether it decodes the connection's database with `pgoutput`, and is permanent.
     is_suitable: bool,
-    is_invalidated: bool,
+    pub(super) is_invalidated: bool,
     /// Whether the server is a standby that copies the slot from its primary.
     is_synchronised: bool,
     /// Whether the server could offer the slot to its standbys, but does not.

@@ -442,7 +442,7 @@ impl Watch {
         self.context.control.set_problems("tables", self.tables().filter_map(Captured::problem));
     }
 
-    /// Writes the state of the tables to `progress`. While a restart would start over, only the exclusions count.
+    /// Writes the state of the tables to `progress`. Before the first snapshot has begun, only the exclusions count.
     pub(super) fn store(&self, progress: &mut Progress) {
         if progress.has_started {
             self.store_tables(progress);

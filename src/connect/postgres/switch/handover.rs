@@ -4,8 +4,8 @@
 
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
-use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::switch::round::Switch;
+use crate::connect::sql::entry::{Entry, State};
 
 /// The `kind` of the marker's row. Earlier releases ignore it.
 const MARKER: &str = "stop";
@@ -43,19 +43,29 @@ impl Switch {
         let marker = sql.query(&query)?.pop().map(texts);
         let numbers = marker.and_then(|[id, count]| Some((id.parse::<u64>().ok()?, count.parse::<u64>().ok()?)));
         let Some((id, count @ 1..)) = numbers else { return Ok(false) };
+        let is_later = format!("(xmin::text::int8 - {id}) & 4294967295 BETWEEN 1 AND {count}");
         let has_later_row = |sql: &mut Connection, table: &str, condition: &str| {
-            let is_later = format!("(xmin::text::int8 - {id}) & 4294967295 BETWEEN 1 AND {count}");
             sql.query(&format!("SELECT FROM {table} WHERE {condition} AND {is_later} LIMIT 1")).map(|it| !it.is_empty())
         };
-        // The pipeline has run meanwhile, in an earlier release or without `schema_from`.
-        if has_later_row(sql, offsets, &format!("pipeline = {}", self.ledger.pipeline))? {
+        // The rows of a view have no IDs.
+        let rows = sql.query(&format!(
+            "SELECT target, source, columns, {is_later} FROM {} \
+             WHERE (SELECT relkind IN ('r', 'p') FROM pg_class WHERE oid = to_regclass(target))",
+            self.registry
+        ))?;
+        let rows =
+            rows.into_iter().map(texts).map(|[row @ .., is_later]: [String; 4]| (Entry::parse(row), is_later == "t"));
+        // Another pipeline writes the dead letters that are replayed.
+        let is_own = |it: &State| it.is_own() && it.pipeline == self.context.pipeline() && it.replayed_by.is_none();
+        let own = Vec::from_iter(rows.filter(|(entry, _)| is_own(&entry.state)));
+        // The pipeline has run meanwhile: on another node, in an earlier release or without `schema_from`.
+        if own.iter().any(|(_, is_later)| *is_later)
+            || has_later_row(sql, offsets, &format!("pipeline = {}", self.ledger.pipeline))?
+        {
             return Ok(false);
         }
-        for table in self.tables(sql, None)? {
-            // The rows of a view have no IDs.
-            let kind = "SELECT FROM pg_class WHERE relkind IN ('r', 'p') AND oid = to_regclass";
-            let is_table = !sql.query(&format!("{kind}({})", literal(&table.target)))?.is_empty();
-            if is_table && has_later_row(sql, &table.target, "true")? {
+        for (entry, _) in own {
+            if has_later_row(sql, &entry.target, "true")? {
                 return Ok(true);
             }
         }

@@ -40,9 +40,9 @@ pub(in crate::connect::postgres) struct Switch {
     target_config: PostgresConfig,
     /// The quoted `schema` option of the sink, and the quoted name of `headwater_tables`.
     schema: Option<String>,
-    registry: String,
+    pub(super) registry: String,
     pub(super) ledger: Ledger,
-    context: Context,
+    pub(super) context: Context,
     state: State,
 }
 
