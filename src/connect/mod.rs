@@ -73,7 +73,7 @@
 //!
 //! Readers can see a partly filled table in these cases:
 //!
-//! - The target is an empty table that you have created, and this is its first snapshot.
+//! - The sink has a dead-letter topic, and this is the first snapshot of an empty table that you have created.
 //! - The target is a view. In PostgreSQL, the same goes for a table with triggers or foreign keys, unless the sink
 //!   applies changes as a replica.
 //! - The events have no header `hw-table`, as those of Debezium and of releases before 0.1.3.

@@ -30,7 +30,7 @@ import uuid
 import psycopg
 from confluent_kafka import TopicPartition
 from servers import PATIENCE, Broker, Postgres, until, workspace
-from workload import CUSTOMERS, INVARIANT, LEDGER, SCHEMA, TABLES, Client, background, load
+from workload import INVARIANT, LEDGER, SCHEMA, TABLES, Client, background, load
 
 ATTEMPTS = 6
 APPLIED = "CREATE TABLE applied (client integer, number bigint)"

@@ -77,8 +77,9 @@ impl Registry {
         new: &Columns,
     ) -> Result<bool, Problem> {
         let exists = entry.state.table_id.is_some();
-        // A user's triggers and constraints judge the first rows one by one, and there are no old rows to keep.
-        if exists && !entry.state.is_created && entry.columns.is_none() && !store.has_rows(&route.table)? {
+        // Only rows that arrive one by one can become dead letters of a user's triggers, and there are no old rows to keep.
+        let is_first = exists && !entry.state.is_created && entry.columns.is_none();
+        if is_first && self.context.rejects.policy().topic().is_some() && !store.has_rows(&route.table)? {
             return Ok(false);
         }
         let mut staging = None;

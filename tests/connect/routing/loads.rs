@@ -8,6 +8,7 @@ use crate::support::{LONG, until};
 for_both_sinks!(
     reader_sees_the_old_rows_until_the_snapshot_has_ended,
     first_copy_appears_whole,
+    first_copy_appears_whole_in_a_table_of_the_user,
     snapshot_that_has_lost_records_replaces_nothing,
     snapshot_whose_staging_table_was_dropped_replaces_nothing,
     snapshot_ends_although_a_transform_drops_its_last_row,
@@ -73,6 +74,16 @@ fn first_copy_appears_whole(rig: &mut Rig) {
     assert_eq!(rig.sql(&format!("SELECT count(*) FROM {tables} = 't'")), "0");
     rig.deliver(last.into_iter().chain([t().insert(r#"{"id":3,"v":"c"}"#)]));
     assert_eq!([rig.rows("t"), staging_tables(rig)], ["1|a\n2|b\n3|c", "0"]);
+}
+
+fn first_copy_appears_whole_in_a_table_of_the_user(rig: &mut Rig) {
+    rig.sql("CREATE TABLE t (id integer PRIMARY KEY, v text, note text NOT NULL DEFAULT 'own')");
+    let mut events = t().announced([r#"{"id":1,"v":"a"}"#, r#"{"id":2,"v":"b"}"#]);
+    let last = events.pop();
+    rig.deliver(events);
+    assert_eq!(rig.rows("t"), "");
+    rig.deliver(last);
+    assert_eq!([rig.rows("t"), staging_tables(rig)], ["1|a|own\n2|b|own", "0"]);
 }
 
 fn snapshot_ends_although_a_transform_drops_its_last_row(rig: &mut Rig) {
