@@ -126,7 +126,12 @@ impl Registry {
         let origin = columns.and_then(|columns| columns.origin.as_deref());
         let other_origin = entry.state.origin.clone().zip(origin).filter(|(owner, origin)| owner != origin);
         let has_moved = other_origin.is_some();
-        if id.is_none() && (entry.source != new.source || has_moved) {
+        // A first snapshot claims its table before that exists. Only another snapshot ends the claim of a source that is gone.
+        let is_claimed = |it: &State| match &it.load {
+            Some(load) if !load.is_complete && event.op == Op::Truncate => self.repairs.has_source(&it.source_pipeline),
+            load => Ok(load.is_some()),
+        };
+        if id.is_none() && (entry.source != new.source || has_moved) && !is_claimed(&entry.state)? {
             entry = Entry { target: entry.target, stored: entry.stored, ..new.clone() };
         } else if entry.source != new.source {
             return Err(self.stop_at(record, shared_target(&entry.target, &entry.source, &route.source)));

@@ -154,8 +154,12 @@ impl<S: Store> Router<S> {
         {
             self.registry.update(store, route, |state| state.open_gap(Gap::Compacted))?;
         }
+        // The row that tells of a removed partition is a repeat.
+        let is_repeat = event.is_snapshot_row && notice.is_some_and(|notice| !notice.removed.is_empty());
         match handling {
-            Handling::Apply if event.op != Op::Truncate => self.registry.apply(store, route, record, &event),
+            Handling::Apply if event.op != Op::Truncate && !is_repeat => {
+                self.registry.apply(store, route, record, &event)
+            }
             Handling::Apply | Handling::Skip => Ok(()),
             Handling::Replay { can_repair } => self.registry.replay(store, route, record, &event, can_repair),
         }

@@ -8,6 +8,7 @@ use crate::support::{LONG, until};
 for_both_sinks!(
     reader_sees_the_old_rows_until_the_snapshot_has_ended,
     first_copy_appears_whole,
+    first_snapshot_claims_its_table_before_it_exists,
     first_copy_appears_whole_in_a_table_of_the_user,
     snapshot_that_has_lost_records_replaces_nothing,
     snapshot_whose_staging_table_was_dropped_replaces_nothing,
@@ -65,6 +66,22 @@ fn snapshot_whose_staging_table_was_dropped_replaces_nothing(rig: &mut Rig) {
     rig.sql(&format!("DROP TABLE {staging}"));
     assert_contains(&rig.problem(last), "is out of date");
     assert_eq!(rig.rows("t"), "1|old");
+}
+
+fn first_snapshot_claims_its_table_before_it_exists(rig: &mut Rig) {
+    let events = [
+        t().announced([r#"{"id":1,"v":"a"}"#]),
+        t().with("origin", "postgresql:2:1").announced([r#"{"id":2,"v":"b"}"#]),
+    ];
+    let mut events = events.concat();
+    // The same pipeline may move to another server, so the second snapshot comes from another one.
+    for value in events[2..].iter_mut().filter_map(|event| event.value.as_mut()) {
+        let mut event: serde_json::Value = serde_json::from_slice(value).expect("JSON");
+        event["source"]["name"] = "other".into();
+        *value = event.to_string().into();
+    }
+    assert_contains(&rig.failure(events), "cannot also copy");
+    assert_eq!(rig.rows("t"), "1|a");
 }
 
 fn first_copy_appears_whole(rig: &mut Rig) {

@@ -82,11 +82,13 @@ fn dropped_partitions_lose_exactly_their_rows(rig: &mut Rig) {
          INSERT INTO t VALUES (1, '2025-12-31 23:59:59.9Z', 'uk'), (2, '2026-01-01Z', 'uk'), (3, '2026-01-01 00:00:00.5Z', 'uk'),
              (4, '2026-01-02Z', 'e''u'), (5, '2026-01-02 00:00:00.5Z', 'us'), (6, '2026-01-03Z', 'uk')",
     );
+    let versions = rig.pick("SELECT xmin FROM t WHERE id IN (1, 6)", "SELECT id FROM t WHERE id IN (1, 6)");
+    let before = rig.sql(versions);
     for (sql, left) in [("DROP TABLE first", "1\n4\n5\n6"), ("DROP TABLE eu", "1\n5\n6"), ("DROP TABLE second", "1\n6")]
     {
         assert_eq!([copy.migrate(sql), rig.sql("SELECT id FROM t ORDER BY id")], ["", left], "{sql}");
     }
-    assert_eq!(snapshots(rig), 1);
+    assert_eq!((snapshots(rig), rig.sql(versions)), (1, before));
 }
 
 fn dropped_table_is_reported_until_its_copy_is_dropped(rig: &mut Rig) {
