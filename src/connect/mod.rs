@@ -123,6 +123,7 @@
 //!   snapshot since;
 //! - a table's changes have moved to another topic or target, or a reset has repeated them in a table without a key;
 //! - a table's columns changed while its source did not watch for migrations;
+//! - a PostgreSQL target may have merged rows whose SQLite keys differ only in their type, such as `1` and `'1'`;
 //! - a target table was dropped or replaced, or a change finds a column missing;
 //! - a change has become a dead letter, or dead letters were replayed into a table, because they can be older than its
 //!   rows;

@@ -16,7 +16,8 @@ use crate::connect::postgres::wire::{Message, Wire};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
 
-/// Overrides the settings of the server, database and role that change the text form of values or end long statements.
+/// Overrides the settings of the server, database and role that change the text form of values and names, change the
+/// meaning of statements, or end long ones.
 /// Keepalive lets the server release the locks and the slot of a client that has vanished. Reading `pg_settings` skips
 /// the settings that this version does not have. `lc_monetary` stays as it is, because it gives stored amounts their scale.
 const PIN_SETTINGS: &str = "\
@@ -25,6 +26,7 @@ const PIN_SETTINGS: &str = "\
     ('bytea_output', 'hex'), ('standard_conforming_strings', 'on'), ('array_nulls', 'on'), \
     ('xmloption', 'content'), ('client_min_messages', 'error'), ('statement_timeout', '0'), ('lock_timeout', '0'), \
     ('idle_in_transaction_session_timeout', '0'), ('idle_session_timeout', '0'), ('transaction_timeout', '0'), \
+    ('quote_all_identifiers', 'off'), ('transform_null_equals', 'off'), ('default_transaction_isolation', 'read committed'), \
     ('tcp_keepalives_idle', '15'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '9') \
     ) AS pinned (name, value) USING (name)";
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sql::columns::Columns;
+use crate::connect::sql::key_types::KeyTypes;
 use crate::connect::sql::naming::SourceTable;
 use crate::connect::sql::table_state::TableState;
 
@@ -72,6 +73,7 @@ pub(crate) struct State {
     pub(super) skip: Option<Skip>,
     /// Whether the sink has dropped a load. The rest of that snapshot must not get among the target's old rows.
     pub(super) has_dropped_load: bool,
+    pub(super) key_types: KeyTypes,
     /// The pipeline that has replayed dead letters of the table.
     pub(crate) replayed_by: Option<String>,
     /// Whether no further snapshot is to be requested.
@@ -131,6 +133,8 @@ pub(super) enum Gap {
     DroppedColumn,
     /// A change has become a dead letter. The same row would fail in a snapshot, so the sink requests none.
     Rejected,
+    /// The [`KeyTypes`] are mixed. This is never stored, and a snapshot would not help.
+    MergedKeys,
 }
 
 impl Gap {
@@ -148,6 +152,7 @@ impl Gap {
             Self::Repeated => "may have rows twice, because it has no key and the sink was reset to an earlier offset",
             Self::DroppedColumn => "lacks the old rows' values in a column that was dropped in the target",
             Self::Rejected => "lacks changes that have become dead letters",
+            Self::MergedKeys => "may lack rows, because its key has values of several types, and 1 equals '1' in the copy",
         }
     }
 }
@@ -205,7 +210,8 @@ impl Entry {
 impl State {
     /// Returns the table's gap, if it is one that a complete copy cannot have.
     pub(super) fn gap(&self) -> Option<Gap> {
-        self.gap.filter(|gap| *gap != Gap::NoSnapshot || self.takes_snapshots)
+        let stored = self.gap.filter(|gap| *gap != Gap::NoSnapshot || self.takes_snapshots);
+        stored.or_else(|| self.key_types.are_mixed().then_some(Gap::MergedKeys))
     }
 
     /// Skips the table's events from `at` on, unless it does so already.
@@ -230,7 +236,7 @@ impl State {
     pub(super) fn restart_at(&mut self, at: &SinkOffset) {
         self.follows_replay = self.replayed_by.is_some();
         (self.gap, self.skip, self.has_dropped_load, self.replayed_by, self.is_requested) = Default::default();
-        self.truncated_at = Some((at.partition, at.offset));
+        (self.truncated_at, self.key_types) = (Some((at.partition, at.offset)), KeyTypes::default());
     }
 
     /// Returns the table's state, as far as its sink knows it.

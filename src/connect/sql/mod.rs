@@ -13,6 +13,7 @@ pub(crate) mod event;
 pub(crate) mod naming;
 pub(crate) mod notice;
 pub(crate) mod table_state;
+mod key_types;
 pub(crate) mod entry;
 pub(crate) mod store;
 mod reshape;

@@ -239,6 +239,14 @@ impl Registry {
                 }
             }
         }
+        if !S::KEEPS_TYPES_APART {
+            let Entry { columns, state, .. } = &route.entry;
+            let columns = state.load.as_ref().map(|load| &load.columns).or(columns.as_ref());
+            let types = columns.map_or(state.key_types, |columns| state.key_types.with(columns, &event.after));
+            if types != state.key_types {
+                self.update(store, route, |state| state.key_types = types)?;
+            }
+        }
         let Route { table, staging, entry, on_failure, .. } = route;
         let (table, source, key) = match &entry.state.load {
             Some(load) => (&mut staging.0, Some(&load.columns), &*load.columns.key),

@@ -230,7 +230,7 @@ impl Repairs {
 
         let for_tables = entries.filter_map(|Entry { target, state, .. }| {
             let is_wrong =
-                state.skip.is_some() || wants_all_rows && state.gap().is_some_and(|gap| gap != Gap::Rejected);
+                state.skip.is_some() || wants_all_rows && state.gap().is_some_and(|gap| !matches!(gap, Gap::Rejected | Gap::MergedKeys));
             let is_needed = state.pipeline == pipeline && is_wrong || state.replayed_by.as_ref() == Some(&pipeline);
             let is_all =
                 for_topics.iter().any(|(topic, (source, _))| (topic, source) == (&state.topic, &state.source_pipeline));
@@ -309,6 +309,7 @@ fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
         }
         Some(Gap::Dropped) => "; if you do not want those rows, delete the table's row from headwater_tables",
         Some(Gap::Rejected) => ", once the target accepts those rows",
+        Some(Gap::MergedKeys) => ", once the source's keys have one type",
         None if state.follows_replay => "; first change the sink that rejected the rows, so that it accepts them",
         _ => "",
     };

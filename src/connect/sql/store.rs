@@ -87,6 +87,9 @@ pub(crate) struct Rebuild<'a> {
 
 /// A target database. After an error other than a bad record, the sink rolls back and drops its router.
 pub(crate) trait Store {
+    /// Whether one column can hold values of several types, as in SQLite.
+    const KEEPS_TYPES_APART: bool;
+
     /// The definition of a table, which may not exist.
     type Table;
 

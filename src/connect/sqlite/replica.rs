@@ -73,6 +73,8 @@ impl Replica {
 }
 
 impl Store for Database {
+    const KEEPS_TYPES_APART: bool = true;
+
     type Table = Replica;
 
     fn label(source: &SourceTable) -> String {

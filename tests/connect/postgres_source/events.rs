@@ -111,6 +111,9 @@ fn values_are_the_same_in_snapshot_and_stream_and_read_back_exactly() {
         "IntervalStyle = 'sql_standard'",
         "extra_float_digits = -5",
         "bytea_output = 'escape'",
+        "quote_all_identifiers = on",
+        "transform_null_equals = on",
+        "default_transaction_isolation = serializable",
     ] {
         shop.sql(&format!("ALTER DATABASE postgres SET {setting}"));
     }

@@ -185,3 +185,14 @@ fn change_of_a_table_without_a_key_uses_a_unique_index_of_the_target() {
         rig.sql("SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'by_id'") != "0"
     });
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn keys_that_differ_only_in_their_type_are_reported() {
+    let rig = Rig::postgres();
+    let t = Table::captured("shop.public.t", "*id text; v bytea").with("affinities", vec!["", "BLOB"]);
+    rig.deliver(t.announced([r#"{"id":1,"v":{"real":"inf"}}"#, r#"{"id":"a","v":null}"#]));
+    assert_eq!(rig.sql("SELECT convert_from(v, 'UTF8') FROM t WHERE id = '1'"), "inf");
+    assert_contains(&rig.problem([t.insert(r#"{"id":"1","v":null}"#)]), "values of several types");
+    rig.deliver(t.announced([r#"{"id":"1","v":null}"#]));
+}

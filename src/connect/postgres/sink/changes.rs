@@ -142,6 +142,8 @@ impl Changes {
 }
 
 impl Store for Changes {
+    const KEEPS_TYPES_APART: bool = false;
+
     type Table = Target;
 
     fn label(source: &SourceTable) -> String {

@@ -14,6 +14,7 @@ use crate::connect::sql::row::Value;
 /// PostgreSQL's limit on the dimensions of an array.
 const DIMENSIONS_MAX: usize = 6;
 
+const NOT_BASE64: &str = "is not base64, which a bytea column needs";
 const INEXACT: &str = "would be rounded or cut; give the column a type that holds it";
 
 /// How a JSON value becomes the input of a type.
@@ -42,11 +43,13 @@ pub(super) struct Encoding {
     pub(super) allows_noise: bool,
 }
 
+/// A SQLite value that does not have the type of its column.
 #[derive(serde::Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Wrapped {
+#[serde(rename_all = "lowercase")]
+enum Wrapped {
     #[serde(alias = "blob")]
-    text: String,
+    Text(String),
+    Real(String),
 }
 
 impl Encoding {
@@ -143,16 +146,15 @@ impl Scalar {
         };
         Ok(match (self, value) {
             (Self::Bytes, Value::Text(_)) => {
-                let bytes = STANDARD.decode(text).map_err(|_| "is not base64, which a bytea column needs")?;
+                let bytes = STANDARD.decode(text).map_err(|_| NOT_BASE64)?;
                 let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
                 "\\x".chars().chain(digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))).collect()
             }
-            // The SQLite source wraps text that is stored in a BLOB column.
-            (Self::Bytes, Value::Json(_)) => {
-                let Wrapped { text } =
-                    serde_json::from_str(text).map_err(|_| "is not base64, which a bytea column needs")?;
-                self.input(&Value::Text(text.into()))?.into_owned().into()
-            }
+            (Self::Bytes, Value::Json(_)) => match serde_json::from_str(text).map_err(|_| NOT_BASE64)? {
+                Wrapped::Text(base64) => self.input(&Value::Text(base64.into()))?.into_owned().into(),
+                // An infinity becomes its text, like any other number.
+                Wrapped::Real(name) => name.into(),
+            },
             (Self::PlainJson, Value::Text(_)) => serde_json::Value::from(text).to_string().into(),
             (Self::Money { decimal_point }, _) => text.replace('.', decimal_point.encode_utf8(&mut [0; 4])).into(),
             _ => text.into(),
