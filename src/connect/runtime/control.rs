@@ -200,7 +200,9 @@ impl Control {
     #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), expect(dead_code, reason = "only for databases"))]
     pub(in crate::connect) fn answer_snapshot_requests(&self, count: usize, unknown: impl IntoIterator<Item = String>) {
         let refusal = |table| {
-            let reason = format!("cannot take a snapshot of {table}, which is not captured; check `tables` and the source's status");
+            let reason = format!(
+                "cannot take a snapshot of {table}, which is not captured; check `tables` and the source's status"
+            );
             (table, reason)
         };
         let refusals = SortedMap::from_iter(unknown.into_iter().map(refusal));

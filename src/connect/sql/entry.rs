@@ -152,7 +152,9 @@ impl Gap {
             Self::Repeated => "may have rows twice, because it has no key and the sink was reset to an earlier offset",
             Self::DroppedColumn => "lacks the old rows' values in a column that was dropped in the target",
             Self::Rejected => "lacks changes that have become dead letters",
-            Self::MergedKeys => "may lack rows, because its key has values of several types, and 1 equals '1' in the copy",
+            Self::MergedKeys => {
+                "may lack rows, because its key has values of several types, and 1 equals '1' in the copy"
+            }
         }
     }
 }

@@ -229,8 +229,8 @@ impl Repairs {
         }
 
         let for_tables = entries.filter_map(|Entry { target, state, .. }| {
-            let is_wrong =
-                state.skip.is_some() || wants_all_rows && state.gap().is_some_and(|gap| !matches!(gap, Gap::Rejected | Gap::MergedKeys));
+            let is_wrong = state.skip.is_some()
+                || wants_all_rows && state.gap().is_some_and(|gap| !matches!(gap, Gap::Rejected | Gap::MergedKeys));
             let is_needed = state.pipeline == pipeline && is_wrong || state.replayed_by.as_ref() == Some(&pipeline);
             let is_all =
                 for_topics.iter().any(|(topic, (source, _))| (topic, source) == (&state.topic, &state.source_pipeline));

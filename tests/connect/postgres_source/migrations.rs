@@ -14,6 +14,8 @@ const INDEXED: &str = "CREATE TABLE t (id int NOT NULL, n int); CREATE UNIQUE IN
     ALTER TABLE t REPLICA IDENTITY USING INDEX k; INSERT INTO t VALUES (1, 1)";
 const TYPED: &str = "CREATE TYPE e AS ENUM ('x', 'y'); CREATE TYPE f AS ENUM ('x'); CREATE DOMAIN d AS f[];
     CREATE TABLE t (id int PRIMARY KEY, e e, d d); INSERT INTO t VALUES (1, 'x', '{x}')";
+const LISTED: &str =
+    "CREATE TYPE e AS ENUM ('x'); CREATE TABLE t (id int PRIMARY KEY, l e[]); INSERT INTO t VALUES (1, '{x,NULL}')";
 
 /// When a migration needs a snapshot.
 #[derive(PartialEq)]
@@ -98,6 +100,14 @@ const MIGRATIONS: &[(&str, &str, Needs)] = &[
     (TYPED, "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z')", Never),
     (TYPED, "ALTER TYPE e RENAME VALUE 'x' TO 'w'", Always),
     (TYPED, "ALTER TYPE f RENAME VALUE 'x' TO 'w'", Always),
+    (LISTED, "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, '{{x},{z}}')", IfStopped),
+    (LISTED, "ALTER TABLE t ADD m e[] DEFAULT '{x}'; INSERT INTO t VALUES (2)", Never),
+    (LISTED, "ALTER TYPE e RENAME VALUE 'x' TO 'w'", Always),
+    (
+        LISTED,
+        "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, '{x,z}'); ALTER TYPE e RENAME VALUE 'z' TO 'w'",
+        Always,
+    ),
     (
         TYPED,
         "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z'); ALTER TYPE e RENAME VALUE 'z' TO 'w'",

@@ -110,7 +110,8 @@ fn read_user_types(
               FROM pg_enum e WHERE enumtypid = t.oid),
              (SELECT string_agg(e.oid || ' ' || e.xmin, ' ' ORDER BY e.oid) FROM pg_enum e WHERE enumtypid = t.oid),
              (SELECT string_agg(atttypid::text, ' ' ORDER BY attnum) FROM pg_attribute
-              WHERE attrelid = typrelid AND attnum > 0)
+              WHERE attrelid = typrelid AND attnum > 0),
+             t.typarray = top
          FROM used JOIN pg_type t USING (oid) ORDER BY top, t.oid",
         oid_array(wanted)
     ))? {
@@ -120,6 +121,17 @@ fn read_user_types(
             (kind.base, kind.labels) = (row.parse(2)?, row.list(3));
         } else {
             parts.update(row.text(4).as_bytes());
+        }
+        if row.flag(6) {
+            let labels: Vec<(u32, u32, String)> = row.list(3);
+            let is_plain = |text: &str| {
+                let is_word =
+                    !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || "_-.:".contains(it));
+                is_word && !text.eq_ignore_ascii_case("null")
+            };
+            if labels.iter().all(|(.., text)| is_plain(text)) {
+                kind.element_labels = labels;
+            }
         }
         parts.update(row.text(5).as_bytes());
         kind.parts = parts.finalize();

@@ -54,11 +54,12 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 /// every ten seconds if that is slow. After a change of a table's content that sends no rows, it takes a new snapshot of
 /// that table. That includes truncating a partition, and attaching one with rows. These need no snapshot:
 ///
-/// - An added column, unless the table is rewritten, has no key, or the type contains a composite type or an enum. The
-///   source repeats one row, so that sinks learn of the column and of the value that old rows have in it.
+/// - An added column, unless the table is rewritten, has no key, or its type has other types' labels or fields in it.
+///   The source repeats one row, so that sinks learn of the column and of the value that old rows have in it.
 /// - A column that is dropped while the pipeline runs, in the same way. With [`Snapshot::Never`], a row of the table must
 ///   change before the next restart.
 /// - A longer `varchar`, a higher precision, and new labels of a column's own enum type, or one while the pipeline is stopped.
+/// - An added array of an enum, and new labels of that enum while the pipeline runs, if all labels are ASCII words.
 /// - A new partition that is empty, or that is created with `PARTITION OF` while the pipeline runs.
 /// - A column that is renamed while the pipeline runs, if the table has a key and no other column had the name.
 /// - A table that is renamed while the pipeline runs, if it has a key and is still selected. It must not take part in

@@ -146,9 +146,12 @@ fn compare_columns(earlier: &Table, now: &Table) -> Result<Known, String> {
         }
     }
     let added = Vec::from_iter(now.columns.iter().filter(|new| find(earlier, new.number).is_none()).cloned());
-    // A type that has parts may have changed since the stream sent the column's first values.
-    let has_unknown_values =
-        |new: &&Column| new.number <= earlier.last_column || new.fill == Fill::Unknown || parts(new) != 0;
+    // A type that has parts may have changed since the stream sent the column's first values. The stream checks only labels.
+    let has_unknown_values = |new: &&Column| {
+        new.number <= earlier.last_column
+            || new.fill == Fill::Unknown
+            || parts(new) != 0 && new.element_labels().is_empty()
+    };
     if let Some(new) = added.iter().find(has_unknown_values) {
         return Err(format!("the column {:?} was added", new.name));
     }
@@ -161,10 +164,11 @@ fn compare_columns(earlier: &Table, now: &Table) -> Result<Known, String> {
 
 fn has_same_values(old: &Column, new: &Column) -> bool {
     let family = |column: &Column| type_family(column.type_oid, column.type_modifier);
-    let has_label = |label: &(u32, u32, String)| {
-        new.labels().binary_search_by_key(&label.0, |it| it.0).is_ok_and(|index| new.labels()[index] == *label)
+    let keeps = |old: &[(u32, u32, String)], new: &[(u32, u32, String)]| {
+        old.iter().all(|label| new.binary_search_by_key(&label.0, |it| it.0).is_ok_and(|index| new[index] == *label))
     };
-    (family(old), parts(old)) == (family(new), parts(new)) && old.labels().iter().all(has_label)
+    let keeps_elements = !old.element_labels().is_empty() && keeps(old.element_labels(), new.element_labels());
+    family(old) == family(new) && (parts(old) == parts(new) || keeps_elements) && keeps(old.labels(), new.labels())
 }
 
 fn parts(column: &Column) -> u32 {

@@ -34,8 +34,32 @@ pub(super) struct Prepared {
     pub(super) layout: Layout,
     pub(super) has_uniform_identity: bool,
     pub(super) is_copying: bool,
-    /// The index of each column of an enum type, with the labels in the catalog.
-    labels: Vec<(usize, HashSet<Vec<u8>>)>,
+    /// The index of each column of an enum type or of an array of one, with the labels in the catalog.
+    labels: Vec<(usize, Labels)>,
+}
+
+struct Labels {
+    all: HashSet<Vec<u8>>,
+    is_array: bool,
+}
+
+impl Labels {
+    /// Returns the labels of a column, unless its values cannot be checked against them.
+    fn of(column: &Column) -> Option<Self> {
+        let labels = column.labels().iter().chain(column.element_labels());
+        let all = HashSet::from_iter(labels.map(|(.., label)| label.clone().into_bytes()));
+        let is_array = !column.element_labels().is_empty();
+        (!all.is_empty() && !all.contains(&b""[..])).then_some(Self { all, is_array })
+    }
+
+    /// Returns whether a value has only these labels. An array may start with its bounds.
+    fn cover(&self, text: &[u8]) -> bool {
+        if !self.is_array {
+            return self.all.contains(text) || str::from_utf8(text).is_err();
+        }
+        let mut elements = text.split(|byte| b"{,}".contains(byte)).skip(1);
+        elements.all(|element| matches!(element, b"" | b"NULL") || self.all.contains(element))
+    }
 }
 
 /// The columns in a description. One that was [screened](Self::screened) out has an empty name.
@@ -85,7 +109,7 @@ impl Relation {
     #[inline]
     fn has_unknown_label(&self, change: Option<&Change<'_>>) -> bool {
         let (Some(prepared), Some(Change { new: Some(row), .. })) = (&self.prepared, change) else { return false };
-        let is_unknown = |(index, labels): &(usize, HashSet<Vec<u8>>)| matches!(row.clone().nth(*index), Some(Cell::Text(text)) if !labels.contains(text) && str::from_utf8(text).is_ok());
+        let is_unknown = |(index, labels): &(usize, Labels)| matches!(row.clone().nth(*index), Some(Cell::Text(text)) if !labels.cover(text));
         prepared.labels.iter().any(is_unknown)
     }
 
@@ -181,8 +205,7 @@ impl Relation {
         };
         let labels = described.columns.iter().enumerate().filter_map(|(index, (name, _))| {
             let column = table.columns.iter().find(|column| column.name == *name && captured.is_trusted())?;
-            let labels = HashSet::from_iter(column.labels().iter().map(|(_, _, label)| label.clone().into_bytes()));
-            (!labels.is_empty() && !labels.contains(&b""[..])).then_some((index, labels))
+            Some((index, Labels::of(column)?))
         });
         Ok(Some(Prepared {
             labels: labels.collect(),

@@ -131,6 +131,8 @@ pub(super) struct UserType {
     pub(super) labels: Vec<(u32, u32, String)>,
     /// A checksum of the composite types and of the other enums in the type.
     pub(super) parts: u32,
+    /// The labels of the elements, if the type is an array of an enum whose labels need no quotes. `parts` covers them too.
+    pub(super) element_labels: Vec<(u32, u32, String)>,
 }
 
 impl Table {
@@ -148,6 +150,10 @@ impl Table {
 impl Column {
     pub(super) fn labels(&self) -> &[(u32, u32, String)] {
         self.user_type.as_ref().map_or(&[], |kind| &kind.labels)
+    }
+
+    pub(super) fn element_labels(&self) -> &[(u32, u32, String)] {
+        self.user_type.as_ref().map_or(&[], |kind| &kind.element_labels)
     }
 }
 
