@@ -39,9 +39,11 @@ pub(super) fn find(
 
 /// Splits `"schema"."table"`, in whose parts each quote is doubled.
 fn split(quoted: &str) -> Option<[String; 2]> {
-    // No name has a NUL.
-    let inner = quoted.strip_prefix('"')?.strip_suffix('"')?.replace("\"\"", "\0");
-    inner.split_once("\".\"").map(|(schema, table)| [schema, table].map(|part| part.replace('\0', "\"")))
+    let inner = quoted.strip_prefix('"')?.strip_suffix('"')?;
+    let is_outside = |at: &usize| inner[..*at].matches('"').count() % 2 == 1;
+    let dot = inner.match_indices('.').map(|(at, _)| at).find(is_outside)?;
+    let parts = [inner[..dot].strip_suffix('"')?, inner[dot + 1..].strip_prefix('"')?];
+    Some(parts.map(|part| part.replace("\"\"", "\"")))
 }
 
 #[cfg(test)]
