@@ -8,6 +8,8 @@ mod sqlite;
 #[cfg(feature = "postgres")]
 mod postgres_server;
 #[cfg(feature = "postgres")]
+mod postgres_pooler;
+#[cfg(feature = "postgres")]
 mod postgres_source;
 #[cfg(feature = "postgres")]
 mod postgres_sink;

@@ -136,8 +136,8 @@ impl Server {
         self
     }
 
-    /// Returns a command that runs as the owner of the server's files.
-    fn as_owner(&self, name: &str) -> Command {
+    /// Returns a command that runs as the owner of the server's files. `name` is in `PG_BIN`, or is an absolute path.
+    pub(crate) fn as_owner(&self, name: &str) -> Command {
         let mut command = if self.changes_user { Command::new("setpriv") } else { bin(name) };
         if self.changes_user {
             command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups", "--reset-env"]).arg(program(name));

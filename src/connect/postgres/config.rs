@@ -33,7 +33,8 @@ use crate::outbound::config::TlsConfig;
 /// Certificates follow libpq's rules: they may have X.509 version 1, and the host may be in the common name. RSA keys need
 /// at least 2,048 bits, signatures with SHA-1 are refused, and revocation lists are not read.
 ///
-/// The connection must go to the server itself, or through a pooler in session mode. The server may ask for SCRAM-SHA-256, MD5 or a cleartext password. Statements have no time limit; TCP keepalive
+/// The connection must go to the server itself, or through a pooler in session mode. A pooler that is seen to share
+/// sessions is refused. The server may ask for SCRAM-SHA-256, MD5 or a cleartext password. Statements have no time limit; TCP keepalive
 /// detects a dead server within about a minute.
 ///
 /// ```

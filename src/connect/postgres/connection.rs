@@ -30,6 +30,9 @@ const PIN_SETTINGS: &str = "\
     ('tcp_keepalives_idle', '15'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '9') \
     ) AS pinned (name, value) USING (name)";
 
+/// How long a pooler gets to find a session for a second connection. One that has none by then counts as not sharing.
+const POOLER_WAIT: Duration = Duration::from_secs(2);
+
 /// The values of a result row, in text form.
 pub(super) type Row = Vec<Option<String>>;
 
@@ -63,6 +66,8 @@ pub(super) struct Connection {
     /// The URL of the server that has answered, with its address.
     url: Url,
     server_version: u32,
+    /// The process ID that the login has announced. A pooler makes one up.
+    process: i32,
     /// The `CancelRequest` for this session.
     cancel_request: BytesMut,
     /// Whether the server may be executing a statement.
@@ -139,14 +144,52 @@ impl Connection {
         mode: Mode,
         context: Option<&Context>,
     ) -> Result<Self, PostgresError> {
-        let wire = log_in(config, url, mode == Mode::Replication, context)?;
-        let url = url.of_host(Host { address: wire.socket.peer(), ..url.host().clone() });
-        let cancel_request = BytesMut::new();
-        let mut this = Self { wire, url, server_version: 0, cancel_request, is_busy: false, is_copy_both: false };
-        this.read_rows()?;
-        this.query(PIN_SETTINGS)?;
+        let mut this = Self::start_session(config, url, mode, context)?;
+        let is_direct = format!("pg_catalog.pg_backend_pid() = {}", this.process);
+        if this.query(&format!("{PIN_SETTINGS} WHERE {is_direct}"))?.is_empty() {
+            if mode == Mode::Sql {
+                this.check_not_shared(config, context)?;
+            }
+            this.query(PIN_SETTINGS)?;
+        }
         this.wire.end_login();
         Ok(this)
+    }
+
+    fn start_session(
+        config: &PostgresConfig,
+        url: &Url,
+        mode: Mode,
+        context: Option<&Context>,
+    ) -> Result<Self, PostgresError> {
+        let wire = log_in(config, url, mode == Mode::Replication, context)?;
+        let url = url.of_host(Host { address: wire.socket.peer(), ..url.host().clone() });
+        let (server_version, process, cancel_request, is_busy, is_copy_both) = Default::default();
+        let mut this = Self { wire, url, server_version, process, cancel_request, is_busy, is_copy_both };
+        this.read_rows()?;
+        Ok(this)
+    }
+
+    /// Fails if a pooler lends this connection's session to others between transactions. They would get its settings, one of
+    /// which turns triggers and foreign keys off.
+    fn check_not_shared(&mut self, config: &PostgresConfig, context: Option<&Context>) -> Result<(), PostgresError> {
+        const PROCESS: &str = "SELECT pg_catalog.pg_backend_pid()";
+        // Some proxies share a session only until it has a setting. This one has no effect.
+        let own = self.query(&format!("SET headwater.session = on; {PROCESS}"))?;
+        let other = Self::start_session(config, &self.url, Mode::Sql, context).and_then(|mut other| {
+            other.send_query(PROCESS)?;
+            if other.has_reply(POOLER_WAIT)? { other.read_rows() } else { Ok(Vec::new()) }
+        });
+        // A pooler that takes its sessions in turn gives this connection another one instead.
+        if other.is_ok_and(|other| other == own) || self.query(PROCESS)? != own || self.query(PROCESS)? != own {
+            return Err(ConnectorError::fatal(format!(
+                "{} is a pooler that shares sessions between clients, which would get the pipeline's settings; connect to \
+                 the server itself, or use the pooler's session mode",
+                self.url
+            ))
+            .into());
+        }
+        Ok(())
     }
 
     /// Returns whether the server has the preferred role, or the inner error if it is not of the `kind` that the URL requires.
@@ -292,7 +335,8 @@ impl Connection {
                 }
                 b'K' => {
                     if let Some((mut process, mut key)) = body.split_at_checked(4).filter(|(_, key)| key.len() == 4) {
-                        frontend::cancel_request(process.get_i32(), key.get_i32(), &mut self.cancel_request);
+                        self.process = process.get_i32();
+                        frontend::cancel_request(self.process, key.get_i32(), &mut self.cancel_request);
                     }
                 }
                 b'S' => {
