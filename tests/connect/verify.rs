@@ -589,3 +589,36 @@ fn postgres_table_that_the_source_refuses_differs_and_staging_tables_are_ignored
     assert_eq!((report.verdict, report.state, report.is_repairable), (Verdict::Different, Some("set_aside"), false));
     assert!(report.cause.as_ref().is_some_and(|cause| cause.contains("no key")), "{report:?}");
 }
+
+#[test]
+fn stuck_pipeline_gets_the_whole_timeout_only_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (source, timeout) = (Database::Sqlite(&dir, "shop"), Duration::from_secs(5));
+    source.sql("CREATE TABLE a (id integer PRIMARY KEY); CREATE TABLE b (id integer PRIMARY KEY)");
+    let copying = Copying::of(source, &["a", "b"]);
+    let (sink, verifier) = copying.to(Database::Sqlite(&dir, "copy"));
+    sink.stop(LONG).unwrap();
+    source.sql("INSERT INTO a VALUES (1); INSERT INTO b VALUES (1)");
+    let (sender, waits) = std::sync::mpsc::channel();
+    let mut verifier = verifier.remote_pipelines(move |wait| {
+        sender.send(wait).unwrap();
+        std::thread::sleep(wait);
+        Err(ConnectorError::retry("stuck"))
+    });
+    let found = reports(&mut verifier, timeout);
+    assert!(found.values().all(|it| it.verdict == Verdict::Undecided), "{found:?}");
+    assert!(waits.try_iter().filter(|wait| *wait > Duration::from_secs(3)).count() <= 1);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn postgres_amounts_are_compared_as_numbers() {
+    let server = Server::start();
+    let (source, target) = (Database::create(&server, "shop"), Database::create(&server, "copy"));
+    source.sql("CREATE TABLE t (id money PRIMARY KEY, price money); INSERT INTO t VALUES (1.5, 20), (-3, 0.25)");
+    let copying = Copying::of(source, &["t"]);
+    let (_sink, mut verifier) = copying.to(target);
+    assert_equal(&mut verifier);
+    target.sql("UPDATE t SET price = 0.26 WHERE price = 0.25::money");
+    assert_differs(&reports(&mut verifier, LONG)["t"], [1, 0, 0]);
+}

@@ -1,6 +1,7 @@
 //! Finds out when the target has every change that the source had committed at some time.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::broker::pipeline_status::{PipelineState, PipelineStatus};
@@ -13,6 +14,8 @@ use crate::ring::Notify;
 
 /// How long a source gets to become idle. One whose database is written all the time never does.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
+/// How long the pipelines get to catch up after they have failed to do so within a whole timeout.
+const STALLED_WAIT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A function like [`wait_until_delivered`], for two given pipelines.
@@ -44,7 +47,8 @@ pub fn wait_until_delivered(
         // The sink may have asked for a snapshot meanwhile.
         let Some(activity) = before.or_else(|| activity(source)) else { return Ok(()) };
         if deadline.left().is_none() {
-            return Err(ConnectorError::retry(format!("pipeline {:?} is {activity}", source.name())));
+            let cause = source.status().error.map(|error| format!(": {error}")).unwrap_or_default();
+            return Err(ConnectorError::retry(format!("pipeline {:?} is {activity}{cause}", source.name())));
         }
         pause(POLL_INTERVAL);
     }
@@ -70,12 +74,27 @@ pub(super) struct Delivery {
     pub(super) pipeline: String,
     pub(super) source: SourceTables,
     pub(super) wait_for_pipelines: Option<Arc<WaitForPipelines>>,
+    /// Whether the last wait has timed out. Each table would otherwise wait for as long again.
+    pub(super) is_stalled: Arc<AtomicBool>,
 }
 
 impl Delivery {
     /// Blocks until the target has every change that the source has committed so far, or until `is_wanted` is false.
     pub(super) fn wait(&self, deadline: Deadline, is_wanted: &dyn Fn() -> bool) -> Result<()> {
-        let Self { pipeline, source, wait_for_pipelines } = self;
+        // The flag only shortens a wait, so it needs no ordering.
+        let (left, was_stalled) = (deadline.left().unwrap_or_default(), self.is_stalled.load(Ordering::Relaxed));
+        let result =
+            self.wait_until(if was_stalled { Deadline::after(left.min(STALLED_WAIT)) } else { deadline }, is_wanted);
+        if is_wanted() {
+            let has_timed_out = was_stalled || left >= STALLED_WAIT && deadline.left().is_none();
+            self.is_stalled.store(result.is_err() && has_timed_out, Ordering::Relaxed);
+        }
+        // A caller would repeat any other kind of error until its own deadline.
+        result.map_err(|error| if was_stalled { ConnectorError::fatal(error.to_string()) } else { error })
+    }
+
+    fn wait_until(&self, deadline: Deadline, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+        let Self { pipeline, source, wait_for_pipelines, .. } = self;
         let unknown = || ConnectorError::fatal("the progress of the pipelines is unknown; call `Verifier::pipelines`");
         let wait_for_pipelines = wait_for_pipelines.as_ref().ok_or_else(unknown)?;
         let pause = |duration| {

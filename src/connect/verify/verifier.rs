@@ -72,7 +72,8 @@ impl Verifier {
     /// Returns a verifier for the copy that `sink` makes of `source`, whose pipeline is called `source_name`. It
     /// connects when it is first used.
     pub fn new(source_name: &str, source: impl Into<SourceTables>, sink: impl Into<TargetTables>) -> Self {
-        let delivery = Delivery { pipeline: source_name.into(), source: source.into(), wait_for_pipelines: None };
+        let (wait_for_pipelines, is_stalled) = Default::default();
+        let delivery = Delivery { pipeline: source_name.into(), source: source.into(), wait_for_pipelines, is_stalled };
         Self { delivery, target_tables: sink.into(), source: None, target: None }
     }
 
@@ -100,6 +101,7 @@ impl Verifier {
     /// # Errors
     /// An error of the source's database, or [`ConnectorError::Fatal`] if the source reads an outbox.
     pub fn tables(&mut self) -> Result<Vec<Table>, ConnectorError> {
+        self.delivery.is_stalled = Arc::default();
         connected(&mut self.source, || (self.delivery.source.0)(&self.delivery.pipeline))?.tables()
     }
 
@@ -177,6 +179,9 @@ impl Verifier {
 
     /// Compares `table` with its copy. `timeout` limits each wait for rows that may be late, and not the time for reading
     /// the table. An error of a database becomes the report's [`reason`](TableReport::reason).
+    ///
+    /// Once the pipelines have not caught up within `timeout`, later waits last only three seconds, until one of them succeeds
+    /// or you call [`tables`](Self::tables).
     pub fn verify(&mut self, table: &Table, timeout: Duration) -> TableReport {
         let mut attempts = 0;
         loop {

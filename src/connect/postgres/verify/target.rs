@@ -59,7 +59,7 @@ impl From<&PostgresSink> for TargetTables {
 enum Form {
     /// The copy has the same text.
     Exact,
-    /// The types are different numeric ones. A number that the target has rounded differs.
+    /// The types are numeric ones with different digits. A number that the target has rounded differs.
     Decimal,
     /// SQLite and PostgreSQL spell the same float differently.
     Double,
@@ -75,6 +75,9 @@ impl Form {
         match &*without_modifiers(own_type) {
             "double precision" if is_from_sqlite && source_type == own_type => Self::Double,
             "bytea" | "text" | "character varying" => Self::Exact,
+            // Each database's `lc_monetary` decides the number of digits.
+            "money" => Self::Decimal,
+            "money[]" => Self::Cast,
             _ if source_type == own_type && !is_from_sqlite => Self::Exact,
             bare if NUMERIC_TYPES.contains(&bare) => Self::Decimal,
             "character" | "bpchar" => Self::Padded,
