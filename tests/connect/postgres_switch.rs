@@ -401,3 +401,14 @@ fn base64_in_a_text_column_is_not_converted_to_bytes() {
     rig.copy("CREATE TABLE items (id int PRIMARY KEY, v text)");
     until_problem(&rig.start(rig.sink()), &["it is text in the target"]);
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn large_objects_are_a_problem_until_the_target_has_them() {
+    let rig =
+        Rig::new("CREATE TABLE t (id int PRIMARY KEY, file oid); INSERT INTO t VALUES (1, lo_from_bytea(77, 'a'))");
+    let sink = rig.start(rig.sink());
+    until_problem(&sink, &["large objects"]);
+    rig.copy("SELECT lo_from_bytea(77, 'a')");
+    until_ready(&sink);
+}

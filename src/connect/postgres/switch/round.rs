@@ -220,8 +220,21 @@ impl Switch {
             (state.known, state.next_retry) = (Some(now), None);
         }
         problems.extend(state.problems.iter().cloned().chain(state.sequences.copy(source, target)?));
+        problems.extend(missing_large_objects(source, target)?);
         Ok(problems)
     }
+}
+
+/// Returns the problem if the target lacks the source's newest large object. Logical replication sends none of them.
+fn missing_large_objects(source: &mut Connection, target: &mut Connection) -> Result<Option<String>, PostgresError> {
+    let newest = single(source, "SELECT max(oid) FROM pg_largeobject_metadata")?;
+    let lookup = "SELECT FROM pg_catalog.pg_largeobject_metadata WHERE oid = $1";
+    let is_missing = !newest.is_empty() && target.query_with(lookup, &[&newest])?.is_empty();
+    Ok(is_missing.then(|| {
+        "the source has large objects, which no pipeline copies; once the application's writes have stopped, copy them \
+         with pg_dump --blobs --exclude-schema='*'"
+            .into()
+    }))
 }
 
 fn is_ahead(deadline: Option<Deadline>) -> bool {
