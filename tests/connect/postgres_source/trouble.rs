@@ -1,4 +1,4 @@
-//! A row that the log refuses concerns only its table.
+//! A row that the log refuses, or a lock, concerns only its table.
 
 use headwater::connect::OnBadRecord;
 
@@ -49,4 +49,18 @@ fn dead_letter_leaves_its_table_incomplete_until_a_snapshot_also_after_a_restart
     assert_eq!(shop.assert_copy_is_equal("public.items"), 1);
     pipeline.snapshot("items").unwrap();
     until("the repair", || pipeline.wait_until_caught_up(LONG).is_ok() && pipeline.status().error.is_none());
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn publication_waits_for_a_locked_table_without_holding_back_another() {
+    let shop = Shop::new(&format!("{ITEMS}; {OTHERS}; CREATE TABLE locked (id int PRIMARY KEY)"));
+    shop.run(shop.source(&["items"]));
+    let mut other = shop.server().session("postgres");
+    other.sql("BEGIN; LOCK locked IN SHARE MODE");
+    let pipeline = shop.spawn(shop.source(&["items", "locked", "others"]));
+    until("the other table", || shop.summary().contains(&"t others".to_owned()));
+    await_problem(&pipeline, "locked");
+    other.sql("COMMIT");
+    until("the locked table", || shop.summary().contains(&"t locked".to_owned()));
 }

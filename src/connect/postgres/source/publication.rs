@@ -17,6 +17,9 @@ use crate::connect::runtime::error::ConnectorError;
 /// The number of tables that one transaction adds or drops. Each takes a place in the server's lock table.
 const BATCH_TABLES: usize = 32;
 
+/// The wait for a lock while other tables wait for their turn.
+const BRIEF_WAIT: &str = "10ms";
+
 /// An existing publication.
 #[derive(Debug)]
 pub(super) struct Publication {
@@ -149,24 +152,33 @@ pub(super) fn create(sql: &mut Connection, name: &str, slot: &str) -> Result<(),
     sql.query(&format!("BEGIN READ WRITE; {create}; COMMENT ON PUBLICATION {name} IS {comment}; COMMIT")).map(drop)
 }
 
-/// Drops and adds tables, waiting for each lock for at most `lock_timeout`. Returns the first statement that the server
-/// has refused, after trying the others.
+/// Drops and adds tables. It waits for each lock for `lock_timeout`, and only briefly once such a wait has failed. Returns
+/// the first statement that the server has refused, after trying the other tables.
 pub(super) fn alter(
     sql: &mut Connection,
     name: &str,
     (to_drop, to_add): (&[TableName], &[TableName]),
     lock_timeout: &str,
 ) -> Result<Option<(String, PostgresError)>, PostgresError> {
-    let (drops, additions) = (to_drop.chunks(BATCH_TABLES), to_add.chunks(BATCH_TABLES));
-    let mut refused = None;
-    for (action, tables) in drops.map(|tables| ("DROP", tables)).chain(additions.map(|tables| ("ADD", tables))) {
+    let mut attempt = |action: &str, tables: &[TableName], wait: &str| {
         let statement = format!("ALTER PUBLICATION {} {action} TABLE {}", identifier(name), list(tables));
-        match sql.query(&format!("BEGIN READ WRITE; SET LOCAL lock_timeout = '{lock_timeout}'; {statement}; COMMIT")) {
-            Err(error @ PostgresError::Server { .. }) => {
-                sql.query("ROLLBACK")?;
-                refused.get_or_insert((statement, error));
+        match sql.query(&format!("BEGIN READ WRITE; SET LOCAL lock_timeout = '{wait}'; {statement}; COMMIT")) {
+            Err(error @ PostgresError::Server { .. }) => sql.query("ROLLBACK").map(|_| Some((statement, error))),
+            result => result.map(|_| None),
+        }
+    };
+    let (drops, additions) = (to_drop.chunks(BATCH_TABLES), to_add.chunks(BATCH_TABLES));
+    let (mut refused, mut wait) = (None, lock_timeout);
+    for (action, tables) in drops.map(|tables| ("DROP", tables)).chain(additions.map(|tables| ("ADD", tables))) {
+        if attempt(action, tables, BRIEF_WAIT)?.is_none() {
+            continue;
+        }
+        for table in tables.chunks(1) {
+            let refusal = attempt(action, table, wait)?;
+            if refusal.as_ref().is_some_and(|(_, error)| error.code() == "55P03") {
+                wait = BRIEF_WAIT;
             }
-            result => drop(result?),
+            refused = refused.or(refusal);
         }
     }
     Ok(refused)
