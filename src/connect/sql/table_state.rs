@@ -137,6 +137,12 @@ impl SourceNotes {
         self.tables.get(&key).unwrap_or(&TableState::Current)
     }
 
+    /// Returns the keys of the tables that are gone.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn gone(&self) -> impl Iterator<Item = u32> {
+        self.tables.iter().filter(|(_, state)| **state == TableState::Gone).map(|(key, _)| *key)
+    }
+
     pub(crate) fn set(&mut self, key: u32, mut state: TableState) {
         match &mut state {
             TableState::Current | TableState::BeingCopied => return drop(self.tables.remove(&key)),

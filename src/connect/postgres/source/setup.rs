@@ -1,5 +1,6 @@
 //! Checks the server against the options and the checkpoint, and then creates the publication and the slot.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use crate::connect::postgres::connection::{Connection, Mode};
@@ -17,7 +18,7 @@ use crate::connect::runtime::context::Context;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::Checkpoint;
-use crate::connect::sql::table_state::{ExclusionNotes, SourceNotes};
+use crate::connect::sql::table_state::{ExclusionNotes, SourceNotes, TableState};
 use crate::platform::time::Deadline;
 
 /// The result of the checks, which change nothing.
@@ -37,6 +38,8 @@ pub(super) struct Setup {
     slot: Option<Slot>,
     /// The checkpoint, if the changes must continue without a gap.
     resumed: Option<Progress>,
+    /// The checksums of the checkpoint's table names. A first snapshot that starts again may no longer find them all.
+    stored_names: Vec<u32>,
     /// Whether the existing slot is the pipeline's own.
     owns_slot: bool,
 }
@@ -77,6 +80,8 @@ impl Setup {
         let starts_again = options.snapshot == Snapshot::Initial
             && stored.as_ref().is_some_and(Progress::is_in_first_snapshot)
             && (slot.as_ref().is_none_or(|slot| slot.is_invalidated) || !slot::has_room(&mut sql)?);
+        let names = stored.iter().flat_map(|it| it.tables.iter().map(|table| table.name).chain(it.notes.gone()));
+        let stored_names = names.collect();
         let resumed = stored.filter(|stored| stored.has_started && !starts_again);
         if let Some((context, slot)) = context.zip(slot.as_ref().filter(|_| owns_slot)) {
             context.set_retained_bytes(slot.retained_bytes);
@@ -124,6 +129,7 @@ impl Setup {
             publication_name,
             slot,
             resumed,
+            stored_names,
             owns_slot,
         })
     }
@@ -177,6 +183,11 @@ impl Setup {
         let (server, name) = (self.server, &self.slot_name);
         let mut notes = SourceNotes::default();
         notes.exclusions.clone_from(&self.exclusions);
+        if out.context().knows_table_states()? {
+            let present = self.catalog.tables.iter().chain(&self.catalog.unpublished);
+            let present = HashSet::<u32>::from_iter(present.map(|table| table.name.checksum()));
+            self.stored_names.iter().filter(|it| !present.contains(it)).for_each(|it| notes.set(*it, TableState::Gone));
+        }
         let at = |lsn: Lsn, claim| Progress {
             server,
             lsn,
