@@ -102,11 +102,12 @@
 //!
 //! - a bad record, if the sink has no dead-letter topic;
 //! - a change of the table's definition that the target refuses;
-//! - a wait of 10 seconds for a lock on the table, in PostgreSQL.
+//! - in PostgreSQL, a wait of 10 seconds for a lock on the table, or a truncate that a foreign key prevents.
 //!
 //! That needs a source that takes snapshots, and either another table in the same sink or a snapshot that is being
 //! loaded. Otherwise the pipeline fails or retries at that event. If a row of a snapshot was refused, correct the row or
-//! the target, and request a new snapshot.
+//! the target, and request a new snapshot. Without a dead-letter topic, a table whose name or columns the target cannot
+//! have is set aside even if it is the only one.
 //!
 //! A source that takes snapshots sets a table aside if a row is too large for the topic, or a transform fails on it. A
 //! restart or a requested snapshot tries the table again. With a dead-letter topic, the table is incomplete instead

@@ -50,12 +50,14 @@ struct WithFill<'a> {
 }
 
 impl Columns {
-    /// Parses the header's value. Every name passes [`check_name`], and every key column is one of the columns.
+    /// Parses the header's value. Every name is empty or passes [`check_name`], and every key column is one of the columns.
     pub(crate) fn parse(header: &[u8]) -> Result<Self, String> {
         let invalid = |cause| format!("the header {COLUMNS_HEADER} is invalid: {cause}");
         let mut parsed: Self = parse_object(header).map_err(invalid)?;
         parsed.snapshot |= !parsed.renamed.is_empty();
-        parsed.columns.iter().try_for_each(|(name, _)| check_name("column", name)).map_err(invalid)?;
+        // SQLite allows an empty name. A target refuses it when it defines the table, which concerns only that table.
+        let mut names = parsed.columns.iter().map(|(name, _)| name).filter(|name| !name.is_empty());
+        names.try_for_each(|name| check_name("column", name)).map_err(invalid)?;
         match parsed.key.iter().find(|name| parsed.type_of(name).is_none()) {
             Some(name) => Err(invalid(format!("its key {name:?} is not one of its columns"))),
             None => Ok(parsed),

@@ -25,7 +25,15 @@ impl Registry {
     ) -> Result<Handling, Problem> {
         let header = record.header(COLUMNS_HEADER);
         let columns = header.map(Columns::parse).transpose()?;
-        let refused_rename = self.follow_rename(store, route, record, columns.as_ref())?;
+        let known = || self.entries.get(&route.entry.target).map(|entry| entry.state.takes_snapshots);
+        let takes_snapshots = columns.as_ref().map(|columns| columns.snapshot).or_else(known).unwrap_or(false);
+        let refused_rename = match route.name_refusal.clone() {
+            Some(reason) if !takes_snapshots || route.is_replay || !self.stops_at_bad_record() => {
+                return Err(reason.into());
+            }
+            Some(_) => None,
+            None => self.follow_rename(store, route, record, columns.as_ref())?,
+        };
         let mut entry = self.find_entry(store, route, record, event, columns.as_ref())?;
         let exists = entry.state.has_table();
         if route.is_replay {
@@ -45,7 +53,9 @@ impl Registry {
             let rename = columns.as_ref().and_then(|columns| columns.renamed_from.clone());
             entry.state.last_rename = rename.map(|(.., id)| id).or(entry.state.last_rename.take());
             let snapshot = notice.and_then(|notice| notice.begin.as_deref());
-            if self.may_write(store, route, &mut entry, record, event)?
+            if let Some(reason) = route.name_refusal.clone() {
+                entry.state.refuse_from(&record.position(), reason);
+            } else if self.may_write(store, route, &mut entry, record, event)?
                 && !self.follow_load(store, route, &mut entry, (record, event), columns.as_ref(), snapshot)?
             {
                 self.follow(store, route, &mut entry, record, event, columns)?;
@@ -56,7 +66,7 @@ impl Registry {
         if let Some(load) = &entry.state.load {
             store.describe(&mut route.staging.0, Some(&load.columns))?;
         }
-        let (sets_aside, stops) = (self.may_set_aside(&entry), self.context.rejects.policy().topic().is_none());
+        let (sets_aside, stops) = (self.may_set_aside(&entry), self.stops_at_bad_record());
         route.on_failure = match route.is_replay {
             true => OnFailure::default(),
             false => OnFailure { row: entry.state.is_stale || sets_aside && stops, lock: sets_aside },
@@ -126,9 +136,13 @@ impl Registry {
         let origin = columns.and_then(|columns| columns.origin.as_deref());
         let other_origin = entry.state.origin.clone().zip(origin).filter(|(owner, origin)| owner != origin);
         let has_moved = other_origin.is_some();
-        // A first snapshot claims its table before that exists. Only another snapshot ends the claim of a source that is gone.
+        // A first snapshot claims its table before that exists. Only another snapshot ends the claim of a source that is gone,
+        // or that was reset on another server.
         let is_claimed = |it: &State| match &it.load {
-            Some(load) if !load.is_complete && event.op == Op::Truncate => self.repairs.has_source(&it.source_pipeline),
+            Some(load) if !load.is_complete && event.op == Op::Truncate => {
+                let is_reset = has_moved && it.source_pipeline == event.pipeline && it.topic_id == new.state.topic_id;
+                self.repairs.has_source(&it.source_pipeline).map(|exists| exists && !is_reset)
+            }
             load => Ok(load.is_some()),
         };
         if id.is_none() && (entry.source != new.source || has_moved) && !is_claimed(&entry.state)? {

@@ -24,10 +24,10 @@ impl Registry {
         columns: Option<Columns>,
     ) -> Result<(), Problem> {
         let (is_truncation, at) = (event.op == Op::Truncate, record.position());
-        let (exists, state) = (entry.state.table_id.is_some(), &mut entry.state);
+        let (sets_aside, exists, state) = (self.may_set_aside(entry), entry.state.table_id.is_some(), &mut entry.state);
         if is_truncation {
             if exists {
-                store.truncate(&route.table)?;
+                store.truncate(&route.table, sets_aside.then_some(&at))?;
             }
             self.restart(store, &route.source, entry, record, event)?;
         } else if !columns.as_ref().is_some_and(|columns| columns.stale) {
@@ -59,7 +59,15 @@ impl Registry {
         let fill = record.header(COLUMNS_HEADER).map(Columns::parse_fill).transpose()?.unwrap_or_default();
         let fill = (!is_truncation).then_some(&fill);
         let is_same = entry.columns.as_ref().is_some_and(|old| old.has_shape_of(&new));
-        if !exists || is_same || !self.may_set_aside(entry) {
+        // The tables that this one would hold up may still be to come.
+        if !exists && new.snapshot && !route.is_replay && self.stops_at_bad_record() {
+            return self.reshape(store, route, entry, new, fill).or_else(|problem| {
+                let Problem::BadRecord(cause) = problem else { return Err(problem) };
+                entry.state.refuse_from(&at, cause);
+                Ok(())
+            });
+        }
+        if !exists || is_same || !sets_aside {
             return self.reshape(store, route, entry, new, fill);
         }
         let reshape = |store: &mut S, route: &mut _, entry: &mut _| self.reshape(store, route, entry, new, fill);

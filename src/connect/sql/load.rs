@@ -47,7 +47,7 @@ impl Registry {
                     return Ok(false);
                 }
             }
-            (true, _) if is_truncation => store.truncate(&route.staging.0)?,
+            (true, _) if is_truncation => store.truncate(&route.staging.0, Some(&record.position()))?,
             (true, _) => {}
         }
         if is_truncation {
@@ -79,7 +79,7 @@ impl Registry {
         let exists = entry.state.table_id.is_some();
         // Only rows that arrive one by one can become dead letters of a user's triggers, and there are no old rows to keep.
         let is_first = exists && !entry.state.is_created && entry.columns.is_none();
-        if is_first && self.context.rejects.policy().topic().is_some() && !store.has_rows(&route.table)? {
+        if is_first && !self.stops_at_bad_record() && !store.has_rows(&route.table)? {
             return Ok(false);
         }
         let mut staging = None;

@@ -51,6 +51,14 @@ pub(crate) fn staging_name(table: &str) -> String {
     format!("{STAGING_PREFIX}{:016x}", siphasher::sip::SipHasher24::new().hash(table.as_bytes()))
 }
 
+/// The start of the names under which a sink sets aside the tables whose own names the target cannot have.
+pub(super) const UNNAMED_PREFIX: &str = "headwater_unnamed_";
+
+/// Returns the name under which a sink sets such a table aside. It creates no table of that name.
+pub(super) fn substitute_name(source: &SourceTable) -> String {
+    staging_name(&rename_key(source)).replace(STAGING_PREFIX, UNNAMED_PREFIX)
+}
+
 /// Returns the message for a second source table that wants `target`. Each would overwrite and truncate the other's rows.
 pub(super) fn shared_target(target: &str, owner: &str, source: &SourceTable) -> String {
     let name = rename_key(source);

@@ -50,6 +50,12 @@ pub(crate) fn release(rows: Vec<StoredEntry>, pipeline: &str, topics: &[TopicId]
     })
 }
 
+/// Returns the targets whose rows are from an earlier release, and name no pipeline. Dropping the last pipeline of a
+/// database deletes those rows, which makes their tables foreign.
+pub(crate) fn stateless(rows: Vec<StoredEntry>) -> impl Iterator<Item = String> {
+    rows.into_iter().map(Entry::parse).filter(|entry| entry.state.topic_id.is_empty()).map(|entry| entry.target)
+}
+
 /// The change of a row of `headwater_tables` whose pipeline is dropped.
 pub(crate) struct Release {
     pub(crate) target: String,

@@ -10,9 +10,9 @@ use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::sql::entry::{Entry, Gap, State};
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
-use crate::connect::sql::naming::{Renames, Replaced, SourceTable};
+use crate::connect::sql::naming::{Renames, Replaced, SourceTable, substitute_name};
 use crate::connect::sql::repair::Repairs;
-use crate::connect::sql::reshape::key_obstacle;
+use crate::connect::sql::reshape::{kept_columns, key_obstacle};
 use crate::connect::sql::store::{Change, OnFailure, Problem, Store};
 
 /// A source table and its target.
@@ -22,6 +22,8 @@ pub(super) struct Route<T> {
     /// The table that gets the changes while the entry has a load, and its name as a target.
     pub(super) staging: (T, String),
     pub(super) entry: Entry,
+    /// Why the target cannot have the table's name. The route then has a [substitute](substitute_name).
+    pub(super) name_refusal: Option<String>,
     /// The last header, which the table may not have followed.
     pub(super) header: Vec<u8>,
     /// The topic of the last event.
@@ -37,11 +39,14 @@ pub(super) struct Route<T> {
 impl<T> Route<T> {
     /// Creates a route that has not been examined.
     pub(super) fn new<S: Store<Table = T>>(store: &S, renames: &Renames, source: SourceTable) -> Result<Self, String> {
-        let renamed = renames.get(&source);
-        let (table, target) = (store.table(&source, renamed)?, store.target_name(&source, renamed)?);
+        let name_refusal = store.target_name(&source, renames.get(&source)).err();
+        let substitute = name_refusal.as_ref().map(|_| substitute_name(&source));
+        let renamed = substitute.as_deref().or(renames.get(&source));
+        let target = store.target_name(&source, renamed).map_err(|cause| name_refusal.clone().unwrap_or(cause))?;
+        let table = store.table(&source, renamed)?;
         let (entry, staging) = (Entry { target, source: S::label(&source), ..Entry::default() }, store.staging(&table));
         let (header, topic, is_replay, handling, on_failure) = Default::default();
-        Ok(Self { source, table, staging, entry, header, topic, is_replay, handling, on_failure })
+        Ok(Self { source, table, staging, entry, name_refusal, header, topic, is_replay, handling, on_failure })
     }
 
     /// Returns the table that gets the changes.
@@ -133,6 +138,9 @@ impl Registry {
         if encoded != entry.stored {
             store.replace(&[entry.target.clone(), entry.source.clone(), encoded.clone()], &entry.stored)?;
             entry.stored = encoded;
+            self.context
+                .control
+                .warn(self.entries.get(&entry.target).into_iter().flat_map(|old| kept_columns(old, entry)));
         }
         self.entries.insert(entry.target.clone(), entry.clone());
         self.has_changed = true;
@@ -192,6 +200,11 @@ impl Registry {
     pub(super) fn may_set_aside(&self, Entry { target, state, .. }: &Entry) -> bool {
         let is_other = |it: &Entry| it.state.pipeline == self.pipeline && it.target != *target && !it.state.is_gone;
         state.takes_snapshots && (state.load.is_some() || self.entries.values().any(is_other))
+    }
+
+    /// Returns whether a bad record stops the pipeline, because it has no dead-letter topic.
+    pub(super) fn stops_at_bad_record(&self) -> bool {
+        self.context.rejects.policy().topic().is_none()
     }
 
     /// Skips a table's events from `at` until its next `t`. `is_lasting` says that the table would refuse a snapshot.

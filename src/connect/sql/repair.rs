@@ -14,6 +14,7 @@ use crate::connect::runtime::reader::{open_by_id, read_range};
 use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::runtime::state::{PipelineStore, StoredPipeline};
 use crate::connect::sql::entry::{Entry, Gap, Load, Ownership, REPLAYED, Skip, State};
+use crate::connect::sql::naming::UNNAMED_PREFIX;
 use crate::connect::sql::table_state::{SourceNotes, TableState, table_key};
 
 const ALL_TABLES: &str = "*";
@@ -281,6 +282,9 @@ fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
         ));
     }
     if let Some(Skip { reason, topic, partition, offset, refused_by, .. }) = &state.skip {
+        if target.contains(UNNAMED_PREFIX) {
+            return Some(format!("the sink does not copy {source}: {reason}; then request a new snapshot of it"));
+        }
         if state.ownership != Ownership::Own {
             return Some(reason.clone());
         }

@@ -132,6 +132,20 @@ pub(super) fn adopt<S: Store>(table: &S::Table, entry: &mut Entry, new: Columns)
     entry.columns = Some(new);
 }
 
+/// Returns an alert for each column that the sink could not drop from its own table, between the entries `old` and `new`.
+pub(super) fn kept_columns(old: &Entry, Entry { target, columns, state, .. }: &Entry) -> Vec<String> {
+    // In SQLite, a name in another case is the same column.
+    let is_current = |name: &str| columns.iter().flat_map(|it| &it.columns).any(|it| it.0.eq_ignore_ascii_case(name));
+    let kept = state.former_columns.iter().filter(|it| !old.state.former_columns.contains(it) && !is_current(&it.0));
+    let alert = |(name, _): &(String, String)| {
+        format!(
+            "the table {target} keeps the column {name:?}, which its source no longer has; drop it, together with any view \
+             that uses it"
+        )
+    };
+    kept.filter(|_| state.is_created && state.takes_snapshots).map(alert).collect()
+}
+
 /// Returns whether the type `new` holds every value of `old`, and a cast changes none of them.
 fn is_widening(old: &str, new: &str) -> bool {
     /// Splits `timestamp(3) with time zone` into `timestamp with time zone` and its modifiers.

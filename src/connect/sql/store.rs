@@ -163,8 +163,9 @@ pub(crate) trait Store {
         Ok(())
     }
 
-    /// Empties a table, at the latest in [`end_truncations`](Self::end_truncations).
-    fn truncate(&mut self, table: &Self::Table) -> Result<(), Problem>;
+    /// Empties a table, at the latest in [`end_truncations`](Self::end_truncations). If a foreign key prevents that, it is a
+    /// [`Refusal`] at the position `refused_at`, or else an error.
+    fn truncate(&mut self, table: &Self::Table, refused_at: Option<&SinkOffset>) -> Result<(), Problem>;
 
     /// Ends a run of truncations. Tables that foreign keys connect can only be emptied together.
     fn end_truncations(&mut self) -> Result<(), ConnectorError> {

@@ -4,13 +4,14 @@ use rusqlite::{ErrorCode, OptionalExtension};
 
 use crate::common::types::TopicId;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sql::naming::{SourceTable, staging_name};
 use crate::connect::sql::notice::Condition;
-use crate::connect::sql::ownership::{Release, release};
+use crate::connect::sql::ownership::{Release, release, stateless};
 use crate::connect::sql::row::{Row, Value};
 use crate::connect::sql::store::{Change, Problem, Rebuild, Staging, Store};
 use crate::connect::sqlite::apply::{apply, atomically, copy_rows, delete_where, has_row, truncate, update_all};
@@ -235,7 +236,7 @@ impl Store for Database {
         self.reload(replica)
     }
 
-    fn truncate(&mut self, replica: &Replica) -> Result<(), Problem> {
+    fn truncate(&mut self, replica: &Replica, _: Option<&SinkOffset>) -> Result<(), Problem> {
         truncate(self, &replica.table).map_err(|failure| problem(self, failure))
     }
 
@@ -370,12 +371,15 @@ impl Store for Database {
 }
 
 impl Database {
-    /// Ends the right of a pipeline that is dropped to its tables.
+    /// Ends the right of a pipeline that is dropped to its tables. Its offsets must have been deleted.
     pub(super) fn release(&mut self, pipeline: &str, topics: &[TopicId]) -> Result<(), ConnectorError> {
         for Release { target, columns, .. } in release(self.entries()?, pipeline, topics) {
             let sql = "UPDATE headwater_tables SET columns = ? WHERE name = ?";
             self.attempt(|| self.connection.execute(sql, (columns.as_bytes(), &target)))?;
             self.drop_staging(&Replica { table: Table::new(&staging_of(&target)), is_indexed: false })?;
+        }
+        if self.attempt(|| self.integer("SELECT count(*) FROM headwater_offsets"))? == 0 {
+            stateless(self.entries()?).try_for_each(|target| self.forget(&target))?;
         }
         Ok(())
     }

@@ -231,8 +231,8 @@ impl Sink for SqliteSink {
             let mut database = Database::open(&sink.path)?;
             if database.has_table("headwater_offsets")? {
                 database.run("BEGIN IMMEDIATE")?;
-                database.release(pipeline, topics)?;
                 topics.iter().try_for_each(|topic| offsets::delete(&database, pipeline, *topic))?;
+                database.release(pipeline, topics)?;
                 database.run("COMMIT")?;
             }
             Ok(())

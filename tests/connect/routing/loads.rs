@@ -1,6 +1,7 @@
 //! Snapshots that are loaded beside their targets, and trouble that concerns one table.
 
 use headwater::Start;
+use headwater::connect::sqlite::SqliteSource;
 
 use super::rig::{Rig, Table, assert_contains, finish};
 use crate::support::{LONG, until};
@@ -9,12 +10,15 @@ for_both_sinks!(
     reader_sees_the_old_rows_until_the_snapshot_has_ended,
     first_copy_appears_whole,
     first_snapshot_claims_its_table_before_it_exists,
+    source_that_is_reset_on_another_server_ends_its_own_claim,
     first_copy_appears_whole_in_a_table_of_the_user,
     snapshot_that_has_lost_records_replaces_nothing,
     snapshot_whose_staging_table_was_dropped_replaces_nothing,
     snapshot_ends_although_a_transform_drops_its_last_row,
     target_keeps_its_view_and_index_across_a_snapshot,
     bad_value_sets_aside_only_its_table,
+    table_that_cannot_be_created_stops_no_other,
+    table_whose_name_the_target_cannot_have_stops_no_other,
 );
 
 fn t() -> Table {
@@ -84,6 +88,20 @@ fn first_snapshot_claims_its_table_before_it_exists(rig: &mut Rig) {
     assert_eq!(rig.rows("t"), "1|a");
 }
 
+fn source_that_is_reset_on_another_server_ends_its_own_claim(rig: &mut Rig) {
+    // The claim of a source that does not exist would end anyway.
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("shop");
+    rusqlite::Connection::open(&path).expect("opened").execute_batch("CREATE TABLE t (id)").expect("created");
+    let source = rig.broker.source("shop", SqliteSource::new(path)).start().expect("started");
+    source.wait_until_caught_up(LONG).expect("caught up");
+
+    let moved = Table::captured("other.public.t", "*id integer; v text").with("origin", "postgresql:2:1");
+    let unfinished = t().announced([r#"{"id":1,"v":"a"}"#, r#"{"id":2,"v":"b"}"#]).into_iter().take(2);
+    rig.deliver(unfinished.chain(moved.announced([r#"{"id":3,"v":"c"}"#])));
+    assert_eq!([rig.rows("t"), staging_tables(rig)], ["3|c", "0"]);
+}
+
 fn first_copy_appears_whole(rig: &mut Rig) {
     let mut events = t().announced([r#"{"id":1,"v":"a"}"#, r#"{"id":2,"v":"b"}"#]);
     let (last, tables) = (events.pop(), rig.pick("pg_class WHERE relname", "sqlite_schema WHERE name"));
@@ -133,6 +151,30 @@ fn bad_value_sets_aside_only_its_table(rig: &mut Rig) {
     assert_eq!([rig.rows("t"), staging_tables(rig)], ["1|a", "0"]);
     rig.deliver(t().announced([r#"{"id":3,"v":"c"}"#]));
     assert_eq!(rig.rows("t"), "3|c");
+}
+
+fn table_that_cannot_be_created_stops_no_other(rig: &mut Rig) {
+    let too_many = Vec::from_iter((0..2001).map(|number| format!("c{number} text"))).join("; ");
+    for (id, columns) in [(1, &*too_many), (2, " text")] {
+        let t = Table::captured("shop.public.t", &format!("*id integer; {columns}"));
+        let events = t.announced([r#"{"id":1}"#]).into_iter().chain(u().announced([&format!(r#"{{"id":{id}}}"#)]));
+        assert_contains(&rig.problem(events.chain([t.insert(r#"{"id":2}"#)])), "correct the row or the target");
+        assert_eq!([rig.rows("u"), staging_tables(rig)], [&id.to_string(), "0"]);
+    }
+    rig.deliver(t().announced([r#"{"id":1,"v":"a"}"#]));
+    assert_eq!(rig.rows("t"), "1|a");
+}
+
+fn table_whose_name_the_target_cannot_have_stops_no_other(rig: &mut Rig) {
+    let reserved = Table::captured("shop.public.headwater_offsets", "*id integer");
+    let mut events = reserved.announced([r#"{"id":1}"#, r#"{"id":2}"#]);
+    let last = events.pop();
+    assert_contains(&rig.problem(events), "does not copy");
+    assert_contains(&rig.problem(last.into_iter().chain(u().announced([r#"{"id":1}"#]))), "`rename_table`");
+    assert_eq!(rig.rows("u"), "1");
+    rig.renames.push(("headwater_offsets", "t"));
+    rig.deliver(reserved.announced([r#"{"id":3}"#]));
+    assert_eq!(rig.rows("t"), "3");
 }
 
 #[test]

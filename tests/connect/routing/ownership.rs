@@ -7,6 +7,7 @@ for_both_sinks!(
     truncation_without_snapshots_stops_at_foreign_rows,
     table_that_appears_during_a_snapshot_keeps_its_rows,
     table_of_a_dropped_pipeline_is_never_overwritten,
+    table_of_an_earlier_release_is_not_overwritten_after_a_drop,
 );
 
 const FOREIGN: &str = "has rows that it has not written";
@@ -56,5 +57,15 @@ fn table_of_a_dropped_pipeline_is_never_overwritten(rig: &mut Rig) {
     rig.pipeline("copy").topics(["in"]).drop_pipeline().expect("dropped");
     rig.sql("UPDATE t SET v = 'after'");
     assert_contains(&rig.problem([t().update("null", r#"{"id":1,"v":"old"}"#)]), "a pipeline that was dropped");
+    assert_eq!(rig.rows("t"), "1|after");
+}
+
+fn table_of_an_earlier_release_is_not_overwritten_after_a_drop(rig: &mut Rig) {
+    rig.deliver(t().announced([r#"{"id":1,"v":"before"}"#]));
+    let stateless = rig.pick("columns::jsonb - 'state'", "CAST(json_remove(CAST(columns AS TEXT), '$.state') AS BLOB)");
+    rig.sql(&format!("UPDATE headwater_tables SET columns = {stateless}"));
+    rig.pipeline("copy").topics(["in"]).drop_pipeline().expect("dropped");
+    rig.sql("UPDATE t SET v = 'after'");
+    assert_contains(&rig.problem([]), FOREIGN);
     assert_eq!(rig.rows("t"), "1|after");
 }

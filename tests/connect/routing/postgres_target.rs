@@ -7,7 +7,7 @@ use headwater::connect::postgres::PostgresSink;
 use headwater::{OwnedRecord, Start};
 
 use super::rig::{Rig, Table, assert_contains, finish};
-use crate::support::{failure, header, records};
+use crate::support::{alerts_until, failure, header, records};
 
 const AUDIT: &str = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE audit (id int); \
     CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO audit VALUES (new.id); RETURN new; END'; \
@@ -300,4 +300,52 @@ fn snapshot_of_a_parent_unlinks_the_children_that_it_does_not_list() {
     parent.source["snapshot"] = "true".into();
     rig.deliver([parent.event("t", "null", r#"null,"heirs":[["public","kept"]]"#)]);
     assert_eq!([rig.rows("t"), rig.rows("gone")], ["1", "2"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn amount_with_more_digits_than_the_targets_money_is_a_bad_record() {
+    let insert = Table::new("shop.public.t", "n money").insert(r#"{"n":"1.255"}"#);
+    assert_contains(&Rig::postgres().failure([insert]), "would be rounded");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn identity_of_the_user_continues_after_a_snapshot() {
+    let rig = Rig::postgres();
+    rig.sql("CREATE TABLE t (id int PRIMARY KEY, own int GENERATED ALWAYS AS IDENTITY UNIQUE)");
+    rig.deliver(t().announced([r#"{"id":7}"#]).into_iter().chain([t().insert(r#"{"id":8}"#)]));
+    assert_eq!(rig.rows("t"), "7|1\n8|2");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_a_foreign_key_keeps_from_being_emptied_stops_no_other() {
+    for action in ["CASCADE", "RESTRICT"] {
+        let (rig, child) = (Rig::postgres(), Table::captured("shop.public.child", "*id integer"));
+        rig.sql(&format!(
+            "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE child (id int PRIMARY KEY REFERENCES t ON DELETE {action})"
+        ));
+        let run = || finish(&rig.run_sink(rig.sink_as("postgres").replica_role(false)));
+        rig.send(t().announced([r#"{"id":1}"#, r#"{"id":2}"#]).into_iter().chain(child.announced([r#"{"id":1}"#])));
+        assert_eq!(run(), "");
+        let log = Table::captured("shop.public.log", "*id integer");
+        rig.send(log.announced([r#"{"id":1}"#]));
+        assert_eq!(run(), "");
+        let truncations = [log.truncate()].into_iter().chain(t().announced([r#"{"id":3}"#]));
+        rig.send(truncations.chain([child.insert(r#"{"id":2}"#)]));
+        assert_contains(&run(), "cannot empty");
+        assert_eq!(["t", "child", "log"].map(|table| rig.rows(table)), ["1\n2", "1\n2", ""]);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn column_that_a_view_keeps_from_being_dropped_raises_an_alert() {
+    let rig = Rig::postgres();
+    rig.deliver(Table::captured("shop.public.t", "*id integer; v text").announced([r#"{"id":1,"v":"a"}"#]));
+    rig.sql("CREATE VIEW names AS SELECT v FROM t");
+    let mut alerts = rig.broker.alerts().unwrap();
+    rig.deliver([t().insert(r#"{"id":2}"#)]);
+    alerts_until(&mut alerts, "keeps the column");
 }

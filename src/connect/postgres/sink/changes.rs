@@ -16,12 +16,13 @@ use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;
 use crate::connect::postgres::switch::DEFINITIONS_TABLE;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
 use crate::connect::sql::naming::{Renames, Replaced, SourceTable};
 use crate::connect::sql::notice::Condition;
-use crate::connect::sql::ownership::{Release, release};
+use crate::connect::sql::ownership::{Release, release, stateless};
 use crate::connect::sql::row::{Row, Value};
 use crate::connect::sql::store::{Change, Problem, Rebuild, Refusal, Staging, Store};
 
@@ -75,6 +76,15 @@ pub(super) struct Role {
     pub(super) is_chosen: bool,
 }
 
+/// A table that is about to be emptied.
+#[derive(Clone)]
+struct Truncation {
+    name: TableName,
+    /// The name for `TRUNCATE`.
+    only: String,
+    refused_at: Option<SinkOffset>,
+}
+
 /// A database that change events are applied to.
 pub(super) struct Changes {
     pub(super) writer: Writer,
@@ -82,10 +92,10 @@ pub(super) struct Changes {
     /// The name of `headwater_tables`. Its schema is the default for targets.
     registry: TableName,
     role: Role,
-    /// The tables of the last events, if those were all truncations, each with its name for `TRUNCATE`.
-    truncated: Vec<(TableName, String)>,
+    /// The tables of the last events, if those were all truncations.
+    truncated: Vec<Truncation>,
     /// Those tables at the start of the step that is under way.
-    truncated_before_step: Vec<(TableName, String)>,
+    truncated_before_step: Vec<Truncation>,
 }
 
 impl Changes {
@@ -113,31 +123,47 @@ impl Changes {
         Ok(None)
     }
 
-    /// Empties tables together, because foreign keys may connect them.
-    fn empty(&mut self, tables: &[(TableName, String)]) -> Result<(), ConnectorError> {
-        let writer = &mut self.writer;
-        let names = join(tables.iter().map(|(_, only)| only.clone()), ", ");
-        if writer.attempt(&format!("TRUNCATE {names}"))?.is_ok() {
-            return Ok(());
+    /// Empties tables together, because foreign keys may connect them. Returns the cause if another table prevents that.
+    fn try_to_empty(&mut self, tables: &[Truncation]) -> Result<Option<String>, ConnectorError> {
+        let names = join(tables.iter().map(|table| table.only.clone()), ", ");
+        if tables.is_empty() || self.writer.attempt(&format!("TRUNCATE {names}"))?.is_ok() {
+            return Ok(None);
         }
 
         // TRUNCATE needs its own privilege, and refuses a table that another one refers to, even an empty one.
-        writer.check_versions()?;
-        let refused = |cause: &dyn std::fmt::Display| {
-            let names = join(tables.iter().map(|(name, _)| name.to_string()), ", ");
-            ConnectorError::fatal(format!(
-                "cannot empty {names}: {cause}; empty the referring table, or set the sink's `replica_role`"
-            ))
-        };
-        if let Some(cause) = self.cascade(tables.iter().map(|(name, _)| name))? {
-            return Err(refused(&cause));
+        self.writer.check_versions()?;
+        if let Some(cause) = self.cascade(tables.iter().map(|table| &table.name))? {
+            return Ok(Some(cause));
         }
-        let connection = self.writer.drain()?;
-        let deletes = tables.iter().enumerate().map(|(index, (_, only))| format!("t{index} AS (DELETE FROM {only})"));
-        match connection.query(&format!("WITH {} SELECT", join(deletes, ", "))) {
-            Err(error) if error.code() == "23503" => Err(refused(&error)),
-            result => Ok(result.map(drop)?),
+        let deletes = tables.iter().enumerate().map(|(index, it)| format!("t{index} AS (DELETE FROM {})", it.only));
+        match self.writer.attempt(&format!("WITH {} SELECT", join(deletes, ", ")))? {
+            Err(error) if error.code() == "23503" => Ok(Some(error.to_string())),
+            result => Ok(result.map(|()| None)?),
         }
+    }
+
+    /// Empties the truncated tables. With `may_set_aside`, those that other tables refer to can keep their rows, and become
+    /// refusals.
+    fn empty(&mut self, may_set_aside: bool) -> Result<(), ConnectorError> {
+        let tables = std::mem::take(&mut self.truncated);
+        if self.try_to_empty(&tables)?.is_none() {
+            return Ok(());
+        }
+        // One table can prevent emptying another, so those that fail get a second turn.
+        let mut left = Vec::new();
+        for table in tables.chunks(1) {
+            left.extend(self.try_to_empty(table)?.map(|_| table));
+        }
+        for table in left.into_iter().rev() {
+            let Some(cause) = self.try_to_empty(table)? else { continue };
+            let target = table[0].name.to_string();
+            let reason =
+                format!("cannot empty {target}: {cause}; empty the referring table, or set the sink's `replica_role`");
+            let position = table[0].refused_at.clone().filter(|_| may_set_aside);
+            let position = position.ok_or_else(|| ConnectorError::fatal(&reason))?;
+            self.writer.add_refusal(Refusal { target, position, reason, is_lasting: true });
+        }
+        Ok(())
     }
 }
 
@@ -290,29 +316,26 @@ impl Store for Changes {
         Ok(())
     }
 
-    fn truncate(&mut self, target: &Target) -> Result<(), Problem> {
+    fn truncate(&mut self, target: &Target, refused_at: Option<&SinkOffset>) -> Result<(), Problem> {
         if let Some(table) = &target.table
-            && self.truncated.iter().all(|(name, _)| *name != table.name)
+            && self.truncated.iter().all(|truncated| truncated.name != table.name)
         {
             self.writer.rely_on(&table.name, Some(&table.version));
-            self.truncated.push((table.name.clone(), table.only.clone()));
+            let (name, only) = (table.name.clone(), table.only.clone());
+            self.truncated.push(Truncation { name, only, refused_at: refused_at.cloned() });
         }
         Ok(())
     }
 
     #[inline]
     fn end_truncations(&mut self) -> Result<(), ConnectorError> {
-        if self.truncated.is_empty() {
-            return Ok(());
-        }
-        let tables = std::mem::take(&mut self.truncated);
-        self.empty(&tables)
+        if self.truncated.is_empty() { Ok(()) } else { self.empty(true) }
     }
 
     fn rebuild(&mut self, target: &mut Target, plan: &Rebuild<'_>) -> Result<(), Problem> {
         // A table that stays as it is can still be emptied together with those that refer to it.
         if plan.is_created || !plan.known.is_empty() {
-            self.end_truncations()?;
+            self.empty(false)?;
         }
         let ledger = self.writer.switch.as_ref().map(|_| TableName::new(&self.registry.schema, DEFINITIONS_TABLE));
         target.rebuild(&mut self.writer, plan, ledger.transpose()?.as_ref())
@@ -385,14 +408,14 @@ impl Store for Changes {
     }
 
     fn drop_staging(&mut self, Target { name, .. }: &Target) -> Result<(), ConnectorError> {
-        self.truncated.retain(|(truncated, _)| truncated != name);
+        self.truncated.retain(|truncated| truncated.name != *name);
         self.writer.drain()?.query(&format!("DROP TABLE IF EXISTS {name}"))?;
         self.writer.rely_on(name, None);
         Ok(())
     }
 
     fn rename_table(&mut self, from: &Target, to: &mut Target) -> Result<bool, Problem> {
-        self.end_truncations()?;
+        self.empty(false)?;
         // The ledger has a table's definitions under its name, and a new table gets its real columns from it.
         Ok(self.writer.switch.is_none() && to.take_place_of(&mut self.writer, &from.name)?)
     }
@@ -504,6 +527,24 @@ pub(super) fn release_tables(
         }
     }
     Ok(())
+}
+
+/// Deletes the [`stateless`] rows of `registry`, unless another pipeline has `offsets`.
+pub(super) fn forget_stateless(
+    connection: &mut Connection,
+    [registry, offsets]: [&TableName; 2],
+    pipeline: &str,
+    topics: &[TopicId],
+) -> Result<(), PostgresError> {
+    let rows = connection.query(&format!("SELECT target, source, columns FROM {registry}"))?;
+    let ids = Vec::from_iter(topics.iter().map(TopicId::to_string));
+    let others = format!(
+        "SELECT FROM {offsets} WHERE pipeline <> $2 OR topic_id <> ALL ({})",
+        array(ids.iter().map(String::as_str))
+    );
+    let delete = format!("DELETE FROM {registry} WHERE target = $1 AND NOT EXISTS ({others})");
+    stateless(rows.into_iter().map(texts).collect())
+        .try_for_each(|target| connection.query_with(&delete, &[&target, pipeline]).map(drop))
 }
 
 /// Returns whether a column has the type that the sink would give it for the source's type `kind`.

@@ -8,7 +8,9 @@ use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::identifier;
-use crate::connect::postgres::sink::changes::{Changes, Naming, Role, TABLES_COLUMNS, TABLES_TABLE, release_tables};
+use crate::connect::postgres::sink::changes::{
+    Changes, Naming, Role, TABLES_COLUMNS, TABLES_TABLE, forget_stateless, release_tables,
+};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::{OFFSETS_COLUMNS, OFFSETS_TABLE, Offsets};
 use crate::connect::postgres::sink::table::TableName;
@@ -177,9 +179,9 @@ impl PostgresSink {
     ///
     /// The copied tables get their real types, collations, defaults, identity and generated columns, constraints and
     /// indexes, and the sequences get their values. The sink does that every five seconds while it is caught up, and a
-    /// last time when it stops. Functions, triggers, views, partitions and privileges are not copied. The status reports
-    /// whatever is missing as a problem, so the target is ready if there is none and the lag is zero. The rows go on
-    /// meanwhile: a definition that refuses a row is removed until the sink has caught up again.
+    /// last time when it stops. Functions, triggers, views, partitions, large objects and privileges are not copied. The
+    /// status reports whatever is missing as a problem, so the target is ready if there is none and the lag is zero.
+    /// The rows go on meanwhile: a definition that refuses a row is removed until the sink has caught up again.
     ///
     /// - Rows wait while the sink builds an index.
     /// - At a restart, the sink scans its tables for rows that others have written since it stopped. If it finds one, it
@@ -189,6 +191,7 @@ impl PostgresSink {
     ///   index of the same name that differs from the source's, and leaves all others alone.
     /// - The order of columns can differ. Comments and replica identities are not copied, and the copy of a table that
     ///   was dropped or renamed stays.
+    /// - Of the large objects, the sink only checks that the target has the one with the highest OID.
     /// - A partitioned table becomes a plain table. An excluded column is left out with the definitions that use it.
     ///
     /// [The manual](crate::docs::databases#switching-to-the-copy) has the privileges and the steps of a switch.
@@ -399,6 +402,9 @@ impl Sink for PostgresSink {
         let (mut connection, table, registry) = self.connect(None)?;
         if self.append_to.is_none() && exists(&mut connection, &registry)? {
             release_tables(&mut connection, &self.naming, &registry, pipeline, topics)?;
+            if exists(&mut connection, &table)? {
+                forget_stateless(&mut connection, [&registry, &table], pipeline, topics)?;
+            }
         }
         if exists(&mut connection, &table)? {
             Offsets::new(table, pipeline).remove(&mut connection, topics)

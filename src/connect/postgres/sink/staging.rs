@@ -52,6 +52,10 @@ impl Target {
         let (mut names, mut values) = (Vec::new(), Vec::new());
         for from in staged.columns.iter().filter(|column| !column.is_generated) {
             let Some(to) = table.column(&from.name).filter(|column| !column.is_generated) else { continue };
+            // The staging table has taken these values from a sequence of its own, which the target's would repeat.
+            if to.is_identity && self.source.as_ref().is_some_and(|source| source.type_of(&to.name).is_none()) {
+                continue;
+            }
             let (name, kind) = (identifier(&from.name), &to.type_name);
             if *kind != from.type_name && to.encoding.precision.is_some() {
                 let rounded =

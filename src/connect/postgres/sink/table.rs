@@ -21,7 +21,7 @@ pub(super) const WIDENS_COMMENT: &str = "Headwater changes the type to numeric i
 /// Lists the columns of the table `$1`. `chain` leads from a column's type through domains and array elements.
 const COLUMNS: &str = "\
     SELECT attname, attnum, format_type(atttypid, atttypmod), base.oid, leaf.oid, CASE WHEN leaf.is_element THEN leaf.typdelim END, \
-        attgenerated <> '', attidentity = 'a', atthasdef OR attidentity <> '' OR own.typdefault IS NOT NULL, \
+        attgenerated <> '', attidentity, atthasdef OR attidentity <> '' OR own.typdefault IS NOT NULL, \
         col_description(attrelid, attnum), base.typmod \
     FROM pg_attribute JOIN pg_type own ON own.oid = atttypid, LATERAL ( \
         WITH RECURSIVE chain (oid, depth, is_element, typmod) AS (SELECT atttypid, 0, false, atttypmod UNION ALL \
@@ -117,6 +117,7 @@ pub(super) struct Column {
     precision: Option<Precision>,
     /// Whether the server computes the values, so that none can be written.
     pub(super) is_generated: bool,
+    pub(super) is_identity: bool,
     /// Whether the column is `GENERATED ALWAYS AS IDENTITY`: a value can be inserted, but not updated.
     pub(super) is_fixed: bool,
     /// Whether leaving the column out of an insert differs from writing NULL.
@@ -184,7 +185,7 @@ impl Table {
 
         let (mut columns, mut numbers) = (Vec::new(), Vec::new());
         for row in connection.query_with(COLUMNS, &[&name.to_string()])? {
-            let [name, number, type_name, oid, leaf, delimiter, generated, fixed, default, comment, typmod] =
+            let [name, number, type_name, oid, leaf, delimiter, generated, identity, default, comment, typmod] =
                 texts(row);
             let precision = Precision::of(
                 leaf.parse().unwrap_or(0),
@@ -211,7 +212,8 @@ impl Table {
                 },
                 precision,
                 is_generated: generated == "t",
-                is_fixed: fixed == "t",
+                is_identity: !identity.is_empty(),
+                is_fixed: identity == "a",
                 // The defaults of a view or a foreign table are elsewhere.
                 has_default: default == "t" || !matches!(kind.as_str(), "r" | "p"),
             });
@@ -246,7 +248,8 @@ impl Table {
     /// Turns off the check of the precision for the columns that have the source's type, and turns it on for all others.
     pub(super) fn trust(&mut self, source: Option<&Columns>) {
         self.columns.iter_mut().for_each(|column| column.encoding.precision = column.precision);
-        for (name, kind) in source.iter().flat_map(|source| &source.columns) {
+        // Each database's `lc_monetary` decides how many digits `money` has.
+        for (name, kind) in source.iter().flat_map(|source| &source.columns).filter(|it| !it.1.starts_with("money")) {
             if let Some(index) = self.find(name, 0).filter(|&index| self.columns[index].type_name == *kind) {
                 self.columns[index].encoding.precision = None;
             }

@@ -419,13 +419,18 @@ impl Writer {
         Ok(())
     }
 
-    /// Notes that a table has refused a change. Its later changes are left out until the refusals are taken.
+    /// Notes that a table has refused a change.
     fn set_aside(&mut self, index: usize, cause: &str, is_lasting: bool) {
         let Change { statement, position, .. } = &self.executing.changes[index];
         let target = statement.table.to_string();
-        if self.refusals.iter().all(|refusal| refusal.target != target) {
-            let reason = format!("cannot write to {target}: {cause}");
-            self.refusals.push(Refusal { target, position: position.clone(), reason, is_lasting });
+        let reason = format!("cannot write to {target}: {cause}");
+        self.add_refusal(Refusal { target, position: position.clone(), reason, is_lasting });
+    }
+
+    /// Leaves out a table's later changes until the refusals are taken.
+    pub(super) fn add_refusal(&mut self, refusal: Refusal) {
+        if self.refusals.iter().all(|known| known.target != refusal.target) {
+            self.refusals.push(refusal);
         }
     }
 }
