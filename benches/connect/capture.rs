@@ -51,7 +51,7 @@ pub(crate) fn run() {
         fill(&server, shape, rows, batch);
         let end = server.sql("postgres", "SELECT pg_current_wal_flush_lsn()");
         if is_selected(&capture) {
-            compare(&capture, 0.8, rows, || measure(changes(&server, table), rows).time, || receive(&server, &end));
+            compare(&capture, 1.0, rows, || measure(changes(&server, table), rows).time, || receive(&server, &end));
         }
         if has_snapshot {
             server.sql("postgres", &format!("VACUUM ANALYZE {table}"));
