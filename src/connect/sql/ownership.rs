@@ -61,6 +61,7 @@ pub(crate) struct Release {
     pub(crate) target: String,
     pub(crate) columns: String,
     /// The source table, if its staging table has to be dropped.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "SQLite names it after the target"))]
     pub(crate) loaded: Option<SourceTable>,
 }
 
