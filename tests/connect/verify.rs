@@ -609,16 +609,3 @@ fn stuck_pipeline_gets_the_whole_timeout_only_once() {
     assert!(found.values().all(|it| it.verdict == Verdict::Undecided), "{found:?}");
     assert!(waits.try_iter().filter(|wait| *wait > Duration::from_secs(3)).count() <= 1);
 }
-
-#[test]
-#[ignore = "needs PostgreSQL"]
-fn postgres_amounts_are_compared_as_numbers() {
-    let server = Server::start();
-    let (source, target) = (Database::create(&server, "shop"), Database::create(&server, "copy"));
-    source.sql("CREATE TABLE t (id money PRIMARY KEY, price money); INSERT INTO t VALUES (1.5, 20), (-3, 0.25)");
-    let copying = Copying::of(source, &["t"]);
-    let (_sink, mut verifier) = copying.to(target);
-    assert_equal(&mut verifier);
-    target.sql("UPDATE t SET price = 0.26 WHERE price = 0.25::money");
-    assert_differs(&reports(&mut verifier, LONG)["t"], [1, 0, 0]);
-}

@@ -314,7 +314,8 @@ fn amount_with_more_digits_than_the_targets_money_is_a_bad_record() {
 fn identity_of_the_user_continues_after_a_snapshot() {
     let rig = Rig::postgres();
     rig.sql("CREATE TABLE t (id int PRIMARY KEY, own int GENERATED ALWAYS AS IDENTITY UNIQUE)");
-    rig.deliver(t().announced([r#"{"id":7}"#]).into_iter().chain([t().insert(r#"{"id":8}"#)]));
+    rig.deliver(t().announced([r#"{"id":7}"#]));
+    rig.deliver([t().insert(r#"{"id":8}"#)]);
     assert_eq!(rig.rows("t"), "7|1\n8|2");
 }
 

@@ -273,3 +273,19 @@ impl TargetTable for ReplicaTable<'_> {
         Ok(describe(self.sql, &self.name, &self.shape)?.as_ref() != Some(&self.relation))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connect::postgres::source::value::{ColumnType, Scalar};
+
+    #[test]
+    fn amounts_with_other_numbers_of_digits_are_equal() {
+        let event_type = ColumnType { name: "money".into(), scalar: Scalar::Money(3), delimiter: None };
+        let (name, base_type, operators) = ("price".into(), "money".into(), "pg_catalog".into());
+        let column = Column { name, is_generated: false, event_type, base_oid: 790, base_type, operators };
+        let canonical = |text: &str| Form::of("money", false, &column).apply(Datum::Text(text.into()));
+        assert_eq!(canonical("1.50"), canonical("1.500"));
+        assert_ne!(canonical("1.50"), canonical("1.501"));
+    }
+}
