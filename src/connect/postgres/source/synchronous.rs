@@ -68,7 +68,7 @@ impl Horizon {
     /// Returns a message if the same transactions have kept the horizon before `goal` for a while.
     pub(super) fn problem(&self, goal: Lsn) -> Option<String> {
         let (_, awaited, slow) = self.next.as_ref()?;
-        let xid = awaited.first().filter(|_| self.lsn < goal && slow.has_passed())?;
+        let xid = awaited.first().filter(|_| self.lsn < goal && slow.left().is_none())?;
         Some(format!(
             "the replication slot cannot advance until the transaction {xid} ends, because synchronous_standby_names \
              matches this source; end that transaction, or list only the standbys in the setting"
