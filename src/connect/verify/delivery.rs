@@ -1,7 +1,6 @@
 //! Finds out when the target has every change that the source had committed at some time.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::broker::pipeline_status::{PipelineState, PipelineStatus};
@@ -75,19 +74,18 @@ pub(super) struct Delivery {
     pub(super) source: SourceTables,
     pub(super) wait_for_pipelines: Option<Arc<WaitForPipelines>>,
     /// Whether the last wait has timed out. Each table would otherwise wait for as long again.
-    pub(super) is_stalled: Arc<AtomicBool>,
+    pub(super) is_stalled: Arc<Mutex<bool>>,
 }
 
 impl Delivery {
     /// Blocks until the target has every change that the source has committed so far, or until `is_wanted` is false.
     pub(super) fn wait(&self, deadline: Deadline, is_wanted: &dyn Fn() -> bool) -> Result<()> {
-        // The flag only shortens a wait, so it needs no ordering.
-        let (left, was_stalled) = (deadline.left().unwrap_or_default(), self.is_stalled.load(Ordering::Relaxed));
+        let (left, was_stalled) = (deadline.left().unwrap_or_default(), *self.is_stalled.lock());
         let result =
             self.wait_until(if was_stalled { Deadline::after(left.min(STALLED_WAIT)) } else { deadline }, is_wanted);
         if is_wanted() {
             let has_timed_out = was_stalled || left >= STALLED_WAIT && deadline.left().is_none();
-            self.is_stalled.store(result.is_err() && has_timed_out, Ordering::Relaxed);
+            *self.is_stalled.lock() = result.is_err() && has_timed_out;
         }
         // A caller would repeat any other kind of error until its own deadline.
         result.map_err(|error| if was_stalled { ConnectorError::fatal(error.to_string()) } else { error })
