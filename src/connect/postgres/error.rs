@@ -81,6 +81,11 @@ impl PostgresError {
             && !self.is_transient()
     }
 
+    /// Returns whether a foreign key has refused a statement. From version 18 on, `RESTRICT` has a code of its own.
+    pub(super) fn violates_foreign_key(&self) -> bool {
+        matches!(self.code(), "23001" | "23503")
+    }
+
     /// Returns what the operator can do about the error.
     fn advice(&self) -> Option<&'static str> {
         Some(match self.code() {

@@ -137,7 +137,7 @@ impl Changes {
         }
         let deletes = tables.iter().enumerate().map(|(index, it)| format!("t{index} AS (DELETE FROM {})", it.only));
         match self.writer.attempt(&format!("WITH {} SELECT", join(deletes, ", ")))? {
-            Err(error) if error.code() == "23503" => Ok(Some(error.to_string())),
+            Err(error) if error.violates_foreign_key() => Ok(Some(error.to_string())),
             result => Ok(result.map(|()| None)?),
         }
     }

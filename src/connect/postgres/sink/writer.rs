@@ -389,7 +389,8 @@ impl Writer {
                 transient => transient,
             });
         }
-        let advice = if error.code() == "23503" && !statement.shape.key.is_empty() { FOREIGN_KEY_ADVICE } else { "" };
+        let advice =
+            if error.violates_foreign_key() && !statement.shape.key.is_empty() { FOREIGN_KEY_ADVICE } else { "" };
         self.reject_change(index, &format!("{error}{advice}"))
     }
 
