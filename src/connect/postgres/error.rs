@@ -6,6 +6,9 @@ use std::fmt;
 
 use crate::connect::runtime::error::ConnectorError;
 
+/// The SQLSTATE of a wait for a lock that has taken too long.
+pub(super) const LOCK_NOT_AVAILABLE: &str = "55P03";
+
 /// The failure of a connection or of a statement.
 #[derive(Debug)]
 pub(super) enum PostgresError {

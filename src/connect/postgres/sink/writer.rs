@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::connect::postgres::connection::{Connection, texts};
-use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::error::{LOCK_NOT_AVAILABLE, PostgresError};
 use crate::connect::postgres::sink::encoding::fields;
 use crate::connect::postgres::sink::statement::{Statement, join};
 use crate::connect::postgres::sink::table::TableName;
@@ -36,9 +36,6 @@ const ROLL_BACK: &str = "ROLLBACK TO headwater; RELEASE headwater";
 
 /// The SQLSTATE of some outages, but also of some types' refusal of a value.
 const INTERNAL_ERROR: &str = "XX000";
-
-/// The SQLSTATE of a wait for a lock that has taken too long.
-const LOCK_NOT_AVAILABLE: &str = "55P03";
 
 /// Advice for a change that the source has accepted and a foreign key of the target refuses.
 const FOREIGN_KEY_ADVICE: &str = "; make the foreign key DEFERRABLE, or set the sink's `replica_role`";

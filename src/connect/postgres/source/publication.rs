@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use crate::connect::postgres::connection::Connection;
-use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::error::{LOCK_NOT_AVAILABLE, PostgresError};
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::row::{Fields, single};
@@ -175,7 +175,7 @@ pub(super) fn alter(
         }
         for table in tables.chunks(1) {
             let refusal = attempt(action, table, wait)?;
-            if refusal.as_ref().is_some_and(|(_, error)| error.code() == "55P03") {
+            if refusal.as_ref().is_some_and(|(_, error)| error.code() == LOCK_NOT_AVAILABLE) {
                 wait = BRIEF_WAIT;
             }
             refused = refused.or(refusal);
