@@ -99,7 +99,7 @@ pub(crate) enum Capability {
     /// Reading the failures of jobs, the offsets of their IDs and the pause of a queue (F-74), and their messages.
     SteeredJobs,
     /// Reading a source's notes about its tables (F-75), and following the header `hw-table`.
-    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code, reason = "only they ask for it"))]
+    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code, reason = "for database sources"))]
     TableStates,
 }
 

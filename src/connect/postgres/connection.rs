@@ -180,7 +180,7 @@ impl Connection {
             other.send_query(PROCESS)?;
             if other.has_reply(POOLER_WAIT)? { other.read_rows() } else { Ok(Vec::new()) }
         });
-        // A pooler that takes its sessions in turn gives this connection another one instead.
+        // A round-robin pooler gives this connection another session instead. With two sessions, only the second query shows that.
         if other.is_ok_and(|other| other == own) || self.query(PROCESS)? != own || self.query(PROCESS)? != own {
             return Err(ConnectorError::fatal(format!(
                 "{} is a pooler that shares sessions between clients, which would get the pipeline's settings; connect to \

@@ -59,7 +59,7 @@ impl Registry {
         let fill = record.header(COLUMNS_HEADER).map(Columns::parse_fill).transpose()?.unwrap_or_default();
         let fill = (!is_truncation).then_some(&fill);
         let is_same = entry.columns.as_ref().is_some_and(|old| old.has_shape_of(&new));
-        // The tables that this one would hold up may still be to come.
+        // A table that cannot be created is set aside even if it is the first, because failing would block later tables.
         if !exists && new.snapshot && !route.is_replay && self.stops_at_bad_record() {
             return self.reshape(store, route, entry, new, fill).or_else(|problem| {
                 let Problem::BadRecord(cause) = problem else { return Err(problem) };

@@ -82,6 +82,7 @@ struct Truncation {
     name: TableName,
     /// The name for `TRUNCATE`.
     only: String,
+    /// The position from which the table may be set aside, if a foreign key keeps it from being emptied.
     refused_at: Option<SinkOffset>,
 }
 
