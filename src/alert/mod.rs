@@ -304,6 +304,11 @@ pub enum Alert {
         /// What has happened, and what to do.
         reason: String,
     },
+    /// One of the [`ClusterSnapshot::warnings`](crate::ClusterSnapshot::warnings) has lasted three seconds.
+    ClusterProblem {
+        /// What is wrong, and what to do.
+        problem: String,
+    },
     /// This node has been without a leader in some shards for three seconds, so sends to them wait. The alert is raised
     /// again when the list changes.
     QuorumLost {
@@ -472,6 +477,7 @@ impl fmt::Display for Alert {
             Self::NodeLeft { node, name } => write!(f, "node {name} (ID {node}) has left the cluster"),
             Self::NodeDown { node, name } => write!(f, "node {name} (ID {node}) is down or unreachable"),
             Self::NodeUp { node, name } => write!(f, "node {name} (ID {node}) is up again"),
+            Self::ClusterProblem { problem } => f.write_str(problem),
             Self::NodeStopped { reason } => write!(f, "this node has stopped replicating: {reason}"),
             Self::QuorumLost { shards } => {
                 let remedy = "start the missing nodes or fix the network";

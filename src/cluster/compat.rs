@@ -16,7 +16,8 @@ use crate::ring::Notify;
 /// The feature level of this release, which nodes exchange so that they use a feature only if every member supports it.
 /// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits. Level 2 adds
 /// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks. Level 3
-/// adds splits, zones and staged batches. Level 4 adds the steering of jobs.
+/// adds splits, zones and staged batches. Level 4 adds the steering of jobs, the committed facts about members, and
+/// queue state outside the metadata shard.
 pub(crate) const FEATURE_LEVEL: u32 = 4;
 /// The feature level from which nodes can split shards, place them by zone, and stage batches.
 pub(crate) const SPLIT_LEVEL: u32 = 3;
@@ -37,6 +38,8 @@ pub(crate) struct FeatureLevels {
     lowest_level: AtomicU64,
     /// True once every member has reported a feature level. Until then, a silent one may run the first release.
     knows_feature_levels: AtomicBool,
+    /// True once the cluster has committed that every member, also a future one, has level 4.
+    is_level_committed: AtomicBool,
     feature_levels_known: Notify,
     /// The end of the wait for the feature levels. Not set in a cluster client, which never learns them.
     feature_levels_due: OnceLock<Deadline>,
@@ -47,6 +50,7 @@ impl FeatureLevels {
         Self {
             lowest_level: AtomicU64::new(u32::MAX.into()),
             knows_feature_levels: AtomicBool::new(false),
+            is_level_committed: AtomicBool::new(false),
             feature_levels_known: Notify::new(),
             feature_levels_due: OnceLock::new(),
         }
@@ -69,6 +73,20 @@ impl FeatureLevels {
         // Release: pairs with the load in `wait_for_feature_levels`, and publishes `lowest_level`.
         self.knows_feature_levels.store(true, Ordering::Release);
         self.feature_levels_known.notify_all();
+    }
+
+    /// Records that the cluster has committed feature level 4.
+    pub(crate) fn set_level_committed(&self) {
+        // Relaxed: the flag never changes back, and publishes no other memory.
+        self.is_level_committed.store(true, Ordering::Relaxed);
+        self.feature_levels_known.notify_all();
+    }
+
+    /// Returns whether the cluster has committed feature level 4. Waits a moment if it may be about to, as a new cluster is.
+    pub(crate) fn wait_for_committed_level(&self) -> bool {
+        const WAIT: Duration = Duration::from_secs(3);
+        let is_committed = || self.supports(Capability::SpreadQueues);
+        self.feature_levels_known.wait_without_spinning(Deadline::after(WAIT), is_committed).unwrap_or(false)
     }
 
     /// Returns whether every member has reported its feature level. Waits for that if the node has just started.
@@ -102,6 +120,9 @@ impl FeatureLevels {
                 self.feature_level().map(|level| level >= 2)
             }
             Capability::SteeredJobs | Capability::TableStates => self.feature_level().map(|level| level >= 4),
+            // Relaxed: see `set_level_committed`.
+            Capability::SpreadQueues if self.is_level_committed.load(Ordering::Relaxed) => Some(true),
+            Capability::SpreadQueues => self.feature_level().filter(|level| *level < 4).map(|_| false),
         }
     }
 

@@ -1,11 +1,13 @@
 //! Configuration of a cluster node.
 
+use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::cluster::raft::LogId;
 use crate::cluster::raft::stager::STAGED_BYTES_MIN;
 use crate::cluster::rpc::PeerSecurity;
+use crate::cluster::rpc::transport::host;
 use crate::common::config::{SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::Layout;
@@ -108,8 +110,13 @@ impl ClusterConfig {
     ///
     /// Default: none, so the node bootstraps a cluster of its own.
     ///
-    /// Once a cluster has grown from one node, add the other members to that node's seeds. Otherwise it could bootstrap
-    /// a second cluster if it starts with an empty directory while they are unreachable.
+    /// A single seed may be a DNS name with the addresses of all nodes, such as a headless service. See
+    /// [`bootstrap_expect`](Self::bootstrap_expect) for how they form one cluster. With TLS, their certificates must be
+    /// valid for that name too.
+    ///
+    /// Once a cluster has grown from one node, add the other members to that node's seeds. Otherwise it bootstraps a second
+    /// cluster if it starts with an empty directory while they are unreachable. When they call it again, it raises an
+    /// alert and is not ready.
     ///
     /// To move all nodes to new addresses, give each the new address of at least one other node, so that the seeds
     /// connect them all. The nodes find each other, and then commit the new addresses.
@@ -120,6 +127,9 @@ impl ClusterConfig {
 
     /// Sets how many nodes bootstrap the cluster together if none exists yet. The initial members are the first `nodes`
     /// seeds, which must be the same on every node. Bootstrap waits until all of them are running.
+    ///
+    /// If the only seed is a name for all nodes, bootstrap waits until it has at least `nodes` addresses, and a new node has
+    /// responded at each of them for three seconds. The initial members are then the first `nodes` by name.
     ///
     /// Default: 1. A node that would bootstrap alone on a fixed port first waits three seconds, because it may be a
     /// member of an existing cluster that has lost its disk. If that cluster contacts the node meanwhile, the node
@@ -188,7 +198,9 @@ impl ClusterConfig {
     /// Sets how long a member may be down before its replicas are rebuilt on other members. It stays a member. When it
     /// returns, it deletes its outdated records and gets replicas again. `None` disables this.
     ///
-    /// Replicas are rebuilt only if enough members remain for the replication factor. Until the rebuild, compacted
+    /// Replicas are rebuilt only if enough members remain for the replication factor, and only on a node that then still has
+    /// 15 % of its disk or 4 GiB free. The others wait, and [`ClusterSnapshot::warnings`](crate::ClusterSnapshot::warnings)
+    /// names them. If the member returns first, it keeps the replicas that have not moved. Until the rebuild, compacted
     /// topics keep their tombstones, so that the absent member cannot miss a deletion.
     ///
     /// Give all nodes the same value; that of the metadata shard's leader counts. It takes a few seconds more to notice
@@ -354,7 +366,7 @@ impl ClusterConfig {
         }
         check_replication_factor(self.replication_factor)?;
         let known = self.initial_members().len();
-        if self.expect as usize != known {
+        if self.expect as usize != known && (self.expect == 0 || self.shared_seed().is_none()) {
             let limit = format!("must equal the number of initial members, but the seeds provide {known}");
             return refuse("bootstrap_expect", self.expect, limit);
         }
@@ -371,6 +383,12 @@ impl ClusterConfig {
             self.is_address_new = true;
         }
         self
+    }
+
+    /// Returns the only seed if it is a host name other than this node's, so that it may stand for several nodes.
+    pub(crate) fn shared_seed(&self) -> Option<&String> {
+        let [seed] = &self.seeds[..] else { return None };
+        (*seed != self.address && host(seed).parse::<IpAddr>().is_err()).then_some(seed)
     }
 
     /// Returns the addresses of the initial members: the first `expect` seeds, or only this node if there are no seeds.

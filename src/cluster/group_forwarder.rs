@@ -298,7 +298,7 @@ impl CoordinatorClient for Node {
 
     async fn ask(self: &Arc<Self>, coordinator: NodeId, request: &Request, patience: Duration) -> Option<Vec<u8>> {
         if self.is(coordinator) {
-            return timeout(patience, Arc::clone(self).handle_request(false, encode(request))).await.ok();
+            return timeout(patience, Arc::clone(self).handle_request(coordinator, encode(request))).await.ok();
         }
         let address = self.address_of(0, coordinator)?;
         self.router().call(&address, Lane::LongPoll, request, patience).await.ok()

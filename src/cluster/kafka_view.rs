@@ -2,18 +2,21 @@
 
 use openraft::ServerState;
 
+use crate::broker::partition::replication::NodeHooks;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::replica_admin::ReplicaAdmin;
 use crate::cluster::node::{Node, is_upgraded};
 use crate::cluster::protocol::node::Condition;
 use crate::cluster::raft::NodeId;
-use crate::cluster::raft::snapshot::Member;
+use crate::cluster::raft::snapshot::{Endpoint, Member};
 use crate::cluster::rpc::transport;
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::{CompactSort, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition};
-use crate::kafka::cluster_view::{self, ClusterView, FIRST_SHARD, Leadership, NodeIdentity, QuorumMember};
+use crate::kafka::cluster_view::{
+    self, ClusterView, FIRST_SHARD, LISTENER_NUMBER, Leadership, NodeIdentity, QuorumMember,
+};
 
 /// Converts a node ID to Kafka's 32-bit broker ID. The conversion saturates, but no real cluster reaches such a high
 /// ID.
@@ -26,9 +29,22 @@ fn epoch(term: u64) -> i32 {
 }
 
 impl Node {
+    /// Returns the other members to which clients must not be sent. All nodes have the same view, unless one of them runs
+    /// an earlier release.
     fn fenced(&self) -> SortedSet<NodeId> {
-        self.liveness().fenced().clone()
+        let mut down =
+            self.metadata_state().and_then(|it| it.down()).unwrap_or_else(|| self.liveness().fenced().clone());
+        down.retain(|id| !self.is(*id));
+        down
     }
+}
+
+/// Returns the address of the listener called `name`, or else of the first one with the same security protocol.
+fn address_for(listeners: &[Endpoint], name: &str) -> Option<(String, u16)> {
+    let protocol = |name: &str| name.split(LISTENER_NUMBER).next().map(str::to_owned);
+    let similar = || listeners.iter().find(|it| protocol(&it.name) == protocol(name));
+    let found = listeners.iter().find(|it| it.name == name).or_else(similar).or(listeners.last())?;
+    Some((found.host.clone(), found.port))
 }
 
 impl ClusterView for Node {
@@ -40,11 +56,15 @@ impl ClusterView for Node {
         })
     }
 
-    fn all(&self) -> Vec<cluster_view::Node> {
+    fn all(&self, listener: &str) -> Vec<cluster_view::Node> {
         let (members, fenced) = (self.members(), self.fenced());
+        let facts = self.metadata_state().and_then(|state| state.facts()).unwrap_or_default();
         let reached = members.into_iter().filter_map(|(id, member)| {
             // Use the local value for this node: the member list is stale after a restart until a quorum is reached.
-            let (host, port) = if self.is(id) { self.clients() } else { member.clients }?;
+            let (host, port) = match self.is(id) {
+                true => address_for(&self.listeners(), listener),
+                false => facts.listeners.get(&id).and_then(|all| address_for(all, listener)).or(member.clients),
+            }?;
             Some(cluster_view::Node {
                 id: wire_id(id),
                 name: Some(member.name),
@@ -141,9 +161,13 @@ impl ClusterView for Node {
         Self::leads(self, shard) && DiskSpace(self).is_full()
     }
 
-    fn announce(&self, host: Option<String>, port: u16) {
+    fn is_cut_off(&self) -> bool {
+        self.proposals().is_cut_off()
+    }
+
+    fn announce(&self, name: &str, host: Option<String>, port: u16) {
         let here = || transport::host(&self.config().address).into();
-        self.set_clients((host.unwrap_or_else(here), port));
+        self.add_listener(Endpoint { name: name.into(), host: host.unwrap_or_else(here), port });
     }
 
     fn dismiss(&self, node: i32) -> Result<bool> {

@@ -6,7 +6,9 @@
 //! - `config` and `status`: the public configuration and status types.
 //! - `rpc` is the transport, `protocol` defines the messages, and `handlers` serves them.
 //! - `raft`: the Raft log, state machine and snapshots, built on openraft.
-//! - `balance` places the replicas. `compat` has what only a cluster with nodes of earlier releases needs.
+//! - `majority_clock` compares the members' clocks, and `extra_checks` asks for fresh reports of the members.
+//! - `balance` places the replicas, and `room` keeps them within the disks.
+//!   `queue_placement` chooses the shard of a new queue. `compat` has what only a cluster with nodes of earlier releases needs.
 //! - `node` holds the state of a running node, `tasks` its background tasks, and `task_set` their runtime.
 //! - `proposals` queues writes for the shard leaders. `router` caches the leaders and routes reads to other nodes.
 //! - `group_forwarder` forwards consumer group RPCs to the coordinator, and `queue_forwarder` the operations of share
@@ -25,6 +27,10 @@ pub(crate) mod compat;
 pub(crate) mod rpc;
 pub(crate) mod raft;
 mod balance;
+mod room;
+mod queue_placement;
+mod majority_clock;
+mod extra_checks;
 pub(crate) mod config;
 pub(crate) mod protocol;
 
@@ -467,6 +473,13 @@ impl QueueTransport for RunningNode {
         Box::pin(async { receiver.await.unwrap_or(QueueResponse::NotOpen) })
     }
 
+    fn send_to_state(&self, request: QueueRequest) -> BoxFuture<'static, QueueResponse> {
+        let (node, hosts) = (Arc::clone(&self.node), Arc::clone(&self.queue_hosts));
+        let (sender, receiver) = oneshot::channel();
+        self.tasks.spawn(async move { _ = sender.send(hosts.forward_to_state(&node, request).await) });
+        Box::pin(async { receiver.await.unwrap_or(QueueResponse::NotOpen) })
+    }
+
     fn administer(&self, queue: &str, command: &AuthorizedCommand, principal: String) -> Option<Result<QueueReply>> {
         let (node, queue, command) = (Arc::clone(&self.node), queue.to_owned(), command.clone());
         let (sender, receiver) = channel::bounded(1);
@@ -534,7 +547,17 @@ struct NodeService(Arc<Node>);
 
 impl Service for NodeService {
     fn call(self: Arc<Self>, from: Caller, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
-        Box::pin(Arc::clone(&self.0).handle_request(from.hello.node == Hello::CLIENT, request))
+        Box::pin(Arc::clone(&self.0).handle_request(from.hello.node, request))
+    }
+
+    fn address(&self) -> &str {
+        &self.0.config().address
+    }
+
+    fn claimed_by(&self, hello: &Hello) {
+        if hello.node != Hello::CLIENT {
+            self.0.peer_table.record_claim(hello.cluster);
+        }
     }
 
     fn admits(&self, hello: &Hello) -> Result<(), HandshakeError> {

@@ -79,10 +79,15 @@ impl NodeBuilder {
     /// - If the old cluster works without this directory, the other nodes are neither stopped nor used. So a copy of a
     ///   node's directory can be opened beside its cluster.
     ///
-    /// Afterwards, queues redeliver every job from the oldest unfinished one of each partition, even if it was acked.
-    /// Kafka consumers that support leader epochs rewind by themselves. The offsets of a lost aborted transaction still
-    /// count as aborted for its producer, so give transactional producers new IDs.
-    /// [The guide](crate::docs::cluster#recovering-from-permanent-quorum-loss) has the other steps.
+    /// # Afterwards
+    ///
+    /// - Rewind any positions that you store outside the broker, because the offsets of lost records are reused. Groups that
+    ///   had read further are reset to the log end, and Kafka consumers that support leader epochs rewind by themselves.
+    /// - Queues redeliver every job from the oldest unfinished one of each partition, even if it was acked.
+    /// - Restart the programs that use [`Broker::connect`], because the cluster ID has changed.
+    /// - Review the ACLs, users and quotas, because their latest changes may be lost.
+    /// - Give transactional Kafka producers new transactional IDs, because the offsets of a lost aborted transaction still
+    ///   count as aborted for its producer.
     ///
     /// # Errors
     /// As [`open`](Self::open). [`Error::InvalidConfig`](crate::Error::InvalidConfig) if more would be lost, because a

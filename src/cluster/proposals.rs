@@ -8,7 +8,7 @@
 //! the new ones, so the proposals for one partition stay in order.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,14 +23,19 @@ use crate::broker::partition::replication::{
 };
 use crate::cluster::append_only::AppendOnly;
 use crate::cluster::compat::FeatureLevels;
-use crate::cluster::protocol::node::Request;
+use crate::cluster::extra_checks::ExtraChecks;
+use crate::cluster::majority_clock::MajorityClock;
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Request, decode};
+use crate::cluster::queue_placement;
 use crate::cluster::raft::ShardId;
-use crate::cluster::raft::command::{ApplyResult, Item};
-use crate::cluster::raft::state_machine::ResumePoints;
+use crate::cluster::raft::command::{ApplyResult, Item, raw};
+use crate::cluster::raft::state_machine::{ResumePoints, ShardState};
 use crate::cluster::router::Router;
+use crate::cluster::rpc::Lane;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
-use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
+use crate::common::sorted::SortedSet;
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::platform::time::Deadline;
@@ -47,6 +52,9 @@ pub(crate) const BATCH_BYTES_MAX: usize = 6 << 20;
 /// The number of partitions from which the nodes create a new topic's files before the topic is proposed. A smaller topic
 /// takes a few milliseconds, and its creation should not wait for a node that is down.
 const PREPARED_PARTITIONS_MIN: u32 = 32;
+
+/// How long a change of a topic waits for the other nodes to apply it.
+const FOLLOWER_WAIT: Duration = Duration::from_secs(1);
 
 /// The time within which a shard that has a quorum replaces its leader (P12).
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
@@ -67,7 +75,15 @@ pub(crate) struct Proposals {
     routes: Arc<Router>,
     open: Arc<PendingCount>,
     pub(crate) levels: FeatureLevels,
+    pub(crate) clock: MajorityClock,
+    pub(crate) extra_checks: ExtraChecks,
     is_disk_full: AtomicBool,
+    is_cut_off: AtomicBool,
+    /// The addresses of the other members that were in sync with the metadata shard at the last check. The lock guards only
+    /// this field.
+    followers: Mutex<Vec<String>>,
+    /// The metadata shard's state. Not set in a cluster client.
+    pub(crate) metadata: OnceLock<Weak<ShardState>>,
 }
 
 /// The number of proposals with records that have no result yet, with a notification for when it reaches zero.
@@ -257,8 +273,24 @@ impl Proposals {
                 close_failures: CloseFailures::default(),
             }),
             levels: FeatureLevels::new(),
+            clock: MajorityClock::default(),
+            extra_checks: ExtraChecks::new(),
             is_disk_full: AtomicBool::new(false),
+            is_cut_off: AtomicBool::new(false),
+            followers: Mutex::default(),
+            metadata: OnceLock::new(),
         }
+    }
+
+    /// Records whether this node is [cut off](NodeHooks::is_cut_off).
+    pub(crate) fn set_cut_off(&self, is_cut_off: bool) {
+        // Relaxed: the flag is refreshed periodically and publishes no other memory.
+        self.is_cut_off.store(is_cut_off, Ordering::Relaxed);
+    }
+
+    /// Records the addresses of the other members that are in sync with the metadata shard.
+    pub(crate) fn set_followers(&self, addresses: Vec<String>) {
+        *self.followers.lock() = addresses;
     }
 
     /// Records whether this node's disk is full.
@@ -556,9 +588,22 @@ impl Replication for Proposals {
         }
         // Nearly every send waits while the metadata shard applies an entry, so keep the slow part out of it.
         if matches!(&change, ControlCommand::Create { config, .. } if config.partitions >= PREPARED_PARTITIONS_MIN) {
-            self.routes.call_all_blocking(Request::PrepareTopic(change.clone().into()));
+            let (members, request) =
+                (self.routes.known().members.into_values(), Request::PrepareTopic(change.clone().into()));
+            self.routes.call_all_blocking(members.collect(), request, self.request_timeout());
         }
-        self.propose(shard, change.into()).wait_blocking().map(|changed| changed == 1)
+        let is_listed = matches!(
+            &change,
+            ControlCommand::Create { name, .. } | ControlCommand::Alter { name, .. } | ControlCommand::Delete { name, .. }
+                if !name.is_internal()
+        );
+        let changed = self.propose(shard, change.into()).wait_blocking()?;
+        // The caller may ask any node about the topic next.
+        let followers = if is_listed { self.followers.lock().clone() } else { Vec::new() };
+        if !followers.is_empty() {
+            self.routes.call_all_blocking(followers, Request::AwaitApplied(self.queue(0).acked_index()), FOLLOWER_WAIT);
+        }
+        Ok(changed == 1)
     }
 
     fn change_all(&self, changes: Vec<(ShardKey, ControlCommand)>) -> Result<()> {
@@ -606,6 +651,39 @@ impl NodeHooks for Proposals {
     fn is_disk_full(&self) -> bool {
         // Relaxed: see `set_disk_full`.
         self.is_disk_full.load(Ordering::Relaxed)
+    }
+
+    fn is_cut_off(&self) -> bool {
+        // Relaxed: see `set_cut_off`.
+        self.is_cut_off.load(Ordering::Relaxed)
+    }
+
+    fn knows_leader(&self, shard: ShardKey) -> bool {
+        self.routes.leader_address(self.layout().shard_of(shard)).is_some()
+    }
+
+    fn deletion_time(&self, own: Timestamp) -> Option<Timestamp> {
+        if self.clock.take_jump(own) {
+            self.extra_checks.wait();
+        }
+        self.clock.deletion_time(own)
+    }
+
+    fn spread_id(&self, topics: &SortedSet<TopicId>, random: u64) -> Option<TopicId> {
+        self.levels.wait_for_committed_level().then_some(())?;
+        let placement = self.metadata.get()?.upgrade()?.placement();
+        Some(queue_placement::choose_id(self.layout(), &placement, topics, random))
+    }
+
+    fn sync_metadata(&self) -> Result<()> {
+        self.propose(ShardKey::METADATA, Item::Barrier).wait_blocking().map(drop)
+    }
+
+    fn committed_end(&self, shard: ShardKey, place: TopicIdPartition) -> Option<Offset> {
+        let (routes, leader) = (Arc::clone(&self.routes), self.routes.leader_address(self.layout().shard_of(shard))?);
+        let ask =
+            async move { Ok(routes.call(&leader, Lane::Control, &Request::LogEnd(raw(place)), ATTEMPT_TIMEOUT).await) };
+        decode::<Result<Offset, Fault>>(&self.routes.wait_blocking(ask).ok()?.ok()?)?.ok()
     }
 
     /// Returns whether the metadata shard has a quorum. While another shard has one, an election there does not count.

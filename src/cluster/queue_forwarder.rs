@@ -23,6 +23,7 @@ use crate::kafka::share::service::ShareService;
 use crate::kafka::share::task::TaskContext;
 use crate::platform::sync::plain::Mutex;
 use crate::queue::control::too_old_to_steer;
+use crate::queue::store::state_store::shard_elsewhere;
 use crate::wire::native::queue::{CallError, WorkerOperation};
 
 /// The maximum size of the batches in a forwarded fetch, so that the response fits into an RPC frame.
@@ -68,6 +69,15 @@ impl QueueHosts {
             hosts.insert(group, address.clone());
         }
         ask(node, &address, lane, &request, BULK_TIMEOUT).await
+    }
+
+    /// Sends `request` to the leader of the shard with its queue's state, unless this node has a replica of that. Each job
+    /// would otherwise need one more hop.
+    pub(crate) async fn forward_to_state(&self, node: &Arc<Node>, request: QueueRequest) -> QueueResponse {
+        let shard = node.run_blocking(|| shard_elsewhere(node.broker().registry(), &request.group)).await;
+        let leader = shard.and_then(|shard| node.router().leader_address(node.proposals().layout().shard_of(shard)));
+        let Some(leader) = leader else { return QueueResponse::NotOpen };
+        ask(node, &leader, Lane::LongPoll, &Request::Queue(request), BULK_TIMEOUT).await
     }
 }
 

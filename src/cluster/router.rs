@@ -173,15 +173,21 @@ impl Router {
         self.peers.call(address, lane, encode(request), timeout).await
     }
 
-    /// Sends a request that may take long to every known member, and blocks until each has responded or failed.
-    pub(crate) fn call_all_blocking(self: &Arc<Self>, request: Request) {
+    /// Returns the address of a shard's last known leader.
+    pub(crate) fn leader_address(&self, shard: ShardId) -> Option<String> {
+        let known = self.known.lock();
+        known.members.get(&(*known.leaders.get(shard as usize)?)?).cloned()
+    }
+
+    /// Sends a request that may take long to each of `addresses`, and blocks until each has responded or failed.
+    pub(crate) fn call_all_blocking(self: &Arc<Self>, addresses: Vec<String>, request: Request, timeout: Duration) {
         let this = Arc::clone(self);
         // If the broker is closed, the caller's next step reports that.
         let _ = self.wait_blocking(async move {
             let mut calls = JoinSet::new();
-            for address in this.known().members.into_values() {
+            for address in addresses {
                 let (this, request) = (Arc::clone(&this), request.clone());
-                calls.spawn(async move { this.call(&address, Lane::LongPoll, &request, this.request_timeout).await });
+                calls.spawn(async move { this.call(&address, Lane::LongPoll, &request, timeout).await });
             }
             Ok(calls.join_all().await)
         });

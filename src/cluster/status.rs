@@ -21,19 +21,22 @@ use crate::common::types::PartitionId;
 /// [The guide](crate::docs::cluster#handling-failures) has the common failures. These are the details and the rarer
 /// ones:
 ///
-/// - **A node has no quorum.** In-process reads continue. The node starts no election, because it first asks the others
+/// - **A node has no quorum.** In-process reads continue. After 1.5 s its queues deliver no jobs, and its listeners
+///   refuse what needs a quorum. The node starts no election, because it first asks the others
 ///   whether it can win (a pre-vote). Its return therefore does not depose a leader.
 /// - **A node lags.** A consumer never moves backwards. If its group's offset is ahead of this node, it waits until the
 ///   node has caught up.
 /// - **A node is slow.** Only sends to the shards that it leads are delayed. Shut it down if it stays slow.
+/// - **Two nodes cannot reach each other.** They send their requests through a third node, and raise an alert.
 /// - **A node reaches the others, but they cannot reach it.** After about 8 s, other nodes take over its partitions,
 ///   queues and pipelines. Its group consumers get [`Error::Timeout`]. Check the firewall and the advertised address.
 /// - **A node runs out of file descriptors or address space.** It waits and retries as with a full disk, and reports
 ///   `is_short_of_space`. Close other files or raise the limit. No restart is needed.
 /// - **A write or fsync fails.** The node stops participating, and others take over, including its consumers'
 ///   partitions, queues and pipelines. `status().failure` gives the cause. Check the disk and restart the node.
-/// - **A clock jumps.** Elections are not affected. Records carry the sender's time, and time-based retention uses the
-///   latest time seen, so a clock that is far ahead expires records early. Keep the clocks synchronised.
+/// - **A clock is wrong by more than 30 s.** The node raises an alert, and the cluster is `degraded`. Records, tombstones and
+///   offsets expire only by the clocks of a majority. Records still carry their sender's time, and jobs are due by the clock
+///   of the node that has their queue open.
 /// - **The directory `cluster/` is missing.** Opening fails with [`Error::NotADataDirectory`]. Start the node with an
 ///   empty directory and the same name.
 ///

@@ -27,7 +27,7 @@ impl ShardKey {
 
     pub(crate) fn of(topic: &str, (id, partition): (TopicId, PartitionId)) -> Self {
         // This covers the internal topics. The first release places every such name there, so the rule cannot be narrower.
-        let is_pinned = topic.starts_with("__") || id.is_in_first_shard();
+        let is_pinned = topic.starts_with("__") && !id.is_spread() || id.is_in_first_shard();
         // Topic IDs are random, so the low bits serve as a hash. A topic's partitions go to the slots round-robin.
         Self((!is_pinned).then(|| (id.0 as u64).wrapping_add(partition.into())))
     }

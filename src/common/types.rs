@@ -56,6 +56,11 @@ impl TopicName {
         is_internal(&self.0)
     }
 
+    /// Returns whether the topic has the state of one queue in a cluster.
+    pub(crate) fn is_state_of_one_queue(&self) -> bool {
+        self.as_str().starts_with("__queue_state.")
+    }
+
     /// Returns whether the topic has users' records or copies of them, and not only the broker's state.
     pub(crate) fn holds_records(&self) -> bool {
         !self.is_internal() || self.as_str() == REDO_TOPIC || self.as_str().starts_with(JOB_STORE_TOPIC)
@@ -163,6 +168,21 @@ impl TopicId {
     /// contain the topic.
     pub(crate) fn is_in_first_shard(self) -> bool {
         self.0 & Self::SHARD_BITS == 0
+    }
+
+    /// Bits 32 to 79 of the ID of an internal topic that a cluster places by its ID, like a user's topic (F-76). Other IDs
+    /// are random there.
+    const SPREAD_MARK: u128 = 0x4857_0000_0000 << 32;
+
+    /// Returns the ID of such a topic. `hash` must not be 0.
+    #[cfg(feature = "network")]
+    pub(crate) fn spread(hash: u32, random: u64) -> Self {
+        Self(u128::from(random) << 80 | Self::SPREAD_MARK | u128::from(hash))
+    }
+
+    /// Returns whether a cluster places this topic by its ID even if it is internal.
+    pub(crate) fn is_spread(self) -> bool {
+        self.0 & (((1 << 48) - 1) << 32) == Self::SPREAD_MARK
     }
 }
 

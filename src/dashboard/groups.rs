@@ -82,8 +82,10 @@ pub(super) struct Group {
 struct Member {
     id: String,
     instance: Option<String>,
-    /// The seconds since the member last polled, or `None` for a static member that is disconnected.
+    /// The seconds since the member last polled, if that is known.
     idle: Option<f64>,
+    /// Whether this is a static member that is disconnected.
+    is_away: bool,
     partition_count: usize,
     partitions: Vec<String>,
 }
@@ -94,6 +96,7 @@ impl Member {
             id: member.id.clone(),
             instance: member.instance.clone(),
             idle: member.idle.as_ref().map(Duration::as_secs_f64),
+            is_away: member.is_away,
             partition_count: member.partitions.len(),
             partitions: member.partitions.iter().take(NAMED_MAX).map(ToString::to_string).collect(),
         }
@@ -108,11 +111,21 @@ struct Partition {
     member: Option<String>,
 }
 
+/// Fails on a node that cannot ask the group coordinator, because its list would look as if the groups had no members.
+fn check_current(broker: &Broker) -> Result<()> {
+    let way_out = "this node cannot reach a quorum of its cluster; open the page of another node";
+    match broker.role().node().is_some_and(|node| !node.has_majority()) {
+        true => Err(Error::Timeout { what: "asking the group coordinator", after: Duration::ZERO, way_out }),
+        false => Ok(()),
+    }
+}
+
 impl Dashboard {
     /// Returns one page of the list of consumer groups, filtered, sorted and paged as the URL query `question`
     /// specifies.
     pub(super) fn groups(&self, broker: &Broker, question: &Query<'_>) -> Result<Groups> {
         let (snapshot, fits) = (self.sampler.snapshot(broker)?, question.name_filter());
+        check_current(broker)?;
         let mut groups: Vec<&GroupSnapshot> = snapshot.groups.iter().filter(|group| fits(&group.group)).collect();
         match question.text("sort").unwrap_or("lag") {
             "name" => {}
@@ -131,6 +144,7 @@ impl Dashboard {
     /// first.
     pub(super) fn group(&self, broker: &Broker, question: &Query<'_>) -> Result<Group> {
         let (snapshot, name) = (self.sampler.snapshot(broker)?, question.required("name")?);
+        check_current(broker)?;
         let unknown = || Error::UnknownGroup { group: name.into() };
         let group = snapshot.groups.iter().find(|group| group.group == name).ok_or_else(unknown)?;
         let mut readers: SortedMap<&TopicPartition, &str> = SortedMap::new();

@@ -15,6 +15,7 @@ use crate::common::types::Timestamp;
 use crate::dashboard::history::{self, STEP};
 use crate::dashboard::topics::Size;
 use crate::dashboard::{Dashboard, sampler};
+use crate::monitoring::cluster::ClusterSnapshot;
 use crate::monitoring::{DiskSnapshot, MemoryTopicSnapshot, QueueSnapshot};
 
 /// The maximum number of clients, queues and memory topics listed in the overview.
@@ -69,6 +70,7 @@ struct ClusterOverview {
     is_short_of_space: bool,
     failure: Option<String>,
     is_stale: bool,
+    warnings: Vec<String>,
     members: Vec<Member>,
     shards: Vec<Shard>,
 }
@@ -79,6 +81,7 @@ struct Member {
     name: String,
     address: String,
     is_leaving: bool,
+    is_up: bool,
     /// The number of shards (Raft groups) that the node leads.
     leads: usize,
 }
@@ -123,13 +126,13 @@ impl Dashboard {
             queues: snapshot.queues.iter().take(ROWS_MAX).cloned().collect(),
             memory_topics: snapshot.memory_topics.iter().take(ROWS_MAX).cloned().collect(),
             pipelines: snapshot.pipelines.clone(),
-            cluster: self.cluster().map(ClusterOverview::from),
+            cluster: self.cluster().map(|status| ClusterOverview::new(status, snapshot.cluster.as_ref())),
         })
     }
 }
 
-impl From<ClusterStatus> for ClusterOverview {
-    fn from(status: ClusterStatus) -> Self {
+impl ClusterOverview {
+    fn new(status: ClusterStatus, view: Option<&ClusterSnapshot>) -> Self {
         let mut leads: SortedMap<u64, usize> = SortedMap::new();
         for leader in status.shards.iter().filter_map(|shard| shard.leader) {
             *leads.entry(leader).or_default() += 1;
@@ -139,6 +142,7 @@ impl From<ClusterStatus> for ClusterOverview {
             name,
             address,
             is_leaving,
+            is_up: !view.iter().flat_map(|view| &view.members).any(|member| member.id == id && !member.is_up),
             leads: leads.get(&id).copied().unwrap_or(0),
         };
         let here = status.node.unwrap_or(0);
@@ -149,6 +153,7 @@ impl From<ClusterStatus> for ClusterOverview {
         };
         Self {
             is_stale: status.is_stale(),
+            warnings: view.map(|view| view.warnings.clone()).unwrap_or_default(),
             id: status.cluster,
             node: status.node,
             is_short_of_space: status.is_short_of_space,

@@ -105,7 +105,7 @@ impl Sampler {
         if let Some(CachedSnapshot { snapshot, .. }) = latest.as_ref().filter(|latest| began < latest.fresh_until) {
             return Ok(Arc::clone(snapshot));
         }
-        let snapshot = Arc::new(broker.snapshot()?);
+        let snapshot = Arc::new(broker.snapshot_with_all_groups()?);
         let now = clock.uptime();
         let fresh_until = now + now.saturating_sub(began) * CACHE_TIME_FACTOR;
         *latest = Some(CachedSnapshot { snapshot: Arc::clone(&snapshot), fresh_until });

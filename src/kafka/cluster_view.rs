@@ -16,12 +16,17 @@ pub(crate) const NODE_ID: i32 = 0;
 /// transactions, and is reported to clients as the controller.
 pub(crate) const FIRST_SHARD: u32 = 0;
 
+/// The separator in the name of a listener. Its security protocol comes first, and then its number among the node's open
+/// listeners with that protocol. Listeners with the same name on different nodes serve the same clients.
+pub(crate) const LISTENER_NUMBER: char = '#';
+
 /// The cluster metadata and operations that Kafka request handlers need.
 pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// Returns this node's cluster ID and node ID, or `None` if it has not joined a cluster yet.
     fn identity(&self) -> Option<NodeIdentity>;
-    /// Returns the nodes that have a Kafka listener, including those that are down, ordered by node ID.
-    fn all(&self) -> Vec<Node>;
+    /// Returns the nodes that have a Kafka listener, including those that are down, ordered by node ID. Each has the
+    /// address of its listener with the name `listener`, or of its nearest equivalent.
+    fn all(&self, listener: &str) -> Vec<Node>;
     /// Returns the IDs of all members, with or without a listener.
     fn member_ids(&self) -> Vec<i32>;
     /// Returns the nodes to which a shard is assigned, preferred leader first. They differ from its replicas while
@@ -47,12 +52,16 @@ pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// Returns the nodes that are up but cannot store data, such as those with a full disk. Clients should not choose
     /// them for a request. The list is empty unless there is a healthy node to go to.
     fn avoided(&self) -> Vec<i32>;
+    /// Returns whether this node has lost contact with the quorum of the metadata shard. It can then change nothing, and
+    /// its topic list may be outdated.
+    fn is_cut_off(&self) -> bool;
+
     /// Returns whether this node leads the Raft group `shard` and has a full disk. It may then be unable to become
     /// [ready](Self::leads) until records are deleted.
     fn leads_on_full_disk(&self, shard: u32) -> bool;
-    /// Publishes this node's advertised Kafka address to the cluster. If `host` is `None`, the host of the node's peer
+    /// Publishes the advertised address of this node's Kafka listener `name` to the cluster. If `host` is `None`, the host of the node's peer
     /// address is used.
-    fn announce(&self, host: Option<String>, port: u16);
+    fn announce(&self, name: &str, host: Option<String>, port: u16);
     /// Permanently removes a node, which may already be down. Returns false if `node` is not a member, or is the last
     /// remaining one.
     ///

@@ -135,16 +135,11 @@ impl Leaders {
             })
     }
 
-    /// Checks that this node leads the partition and that `epoch` is the current leader epoch. An epoch of -1 always
-    /// matches.
+    /// Checks that this node leads the partition and that `epoch` is the current leader epoch, which it returns. An epoch of -1
+    /// always matches.
     ///
     /// # Errors
     /// `NOT_LEADER_OR_FOLLOWER`, `FENCED_LEADER_EPOCH` or `UNKNOWN_LEADER_EPOCH`.
-    pub(crate) fn check(&self, place: (TopicId, PartitionId), client: &str, epoch: i32) -> Result<(), i16> {
-        self.current_epoch(place, client, epoch).map(drop)
-    }
-
-    /// Runs the [`check`](Self::check), and returns the current leader epoch.
     pub(crate) fn current_epoch(&self, place: (TopicId, PartitionId), client: &str, epoch: i32) -> Result<i32, i16> {
         if let Some(nodes) = &self.nodes {
             let current = nodes.leads(nodes.shard_of(place)).ok_or(error_code::NOT_LEADER_OR_FOLLOWER)?;
@@ -222,7 +217,7 @@ mod tests {
     fn each_client_sees_leader_change_separately() {
         let (leaders, place) = (Leaders::default(), (TopicId(1), 0));
         let strikes = FaultHits::new(&Arc::new(Notify::new()));
-        let check = |client, epoch| leaders.check(place, client, epoch);
+        let check = |client, epoch| leaders.current_epoch(place, client, epoch).map(drop);
         assert_eq!((check("a", -1), check("a", 0)), (Ok(()), Ok(())));
         assert_eq!(check("a", 1), Err(error_code::UNKNOWN_LEADER_EPOCH));
 
@@ -237,7 +232,7 @@ mod tests {
         assert_eq!(strikes.count(), 2);
         assert_eq!(leaders.offset_epoch(1), 0, "\"b\" must be able to use an offset that \"a\" commits");
         // The leader of the other partition has not changed.
-        assert_eq!(leaders.check((TopicId(1), 1), "b", 0), Ok(()));
+        assert_eq!(leaders.current_epoch((TopicId(1), 1), "b", 0), Ok(0));
 
         leaders.change(place, Some("b".into()), Arc::clone(&strikes));
         assert_eq!(check("a", 1), Ok(()));

@@ -91,5 +91,5 @@ pub(crate) async fn open_for_appends<'a>(
 /// # Errors
 /// `NOT_LEADER_OR_FOLLOWER`, `FENCED_LEADER_EPOCH` or `UNKNOWN_LEADER_EPOCH`.
 pub(crate) fn check_leader(session: &RequestContext, topic: &Topic, partition: i32, epoch: i32) -> Result<(), i16> {
-    session.leaders().check((topic.id(), partition.cast_unsigned()), session.client_id(), epoch)
+    session.leader_epoch((topic.id(), partition.cast_unsigned()), epoch).map(drop)
 }

@@ -1,7 +1,7 @@
 //! The state of a cluster as one node sees it, and the verdict on its health.
 
 use std::fmt;
-use std::sync::{OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use crate::alert::Numbers;
 use crate::broker::Broker;
@@ -43,6 +43,11 @@ pub struct ClusterSnapshot {
     pub isr_expands: u64,
     /// How often this node has seen a shard get a new leader since the node started.
     pub leader_elections: u64,
+    /// The problems that the members and shards do not show, as sentences: a clock that differs from the others by more
+    /// than 30 s, a broken link that a third node bridges, replicas that fit on no disk, or a second cluster. They make the
+    /// cluster degraded.
+    #[cfg_attr(any(feature = "json", feature = "client"), serde(skip))]
+    pub warnings: Vec<String>,
 }
 
 /// A member of a cluster in a metrics snapshot.
@@ -56,7 +61,8 @@ pub struct MemberSnapshot {
     pub name: String,
     /// The zone for which the node's replicas are placed, if it has one.
     pub zone: Option<String>,
-    /// False if the node has missed three checks of the reporting node in a row, which takes three to six seconds.
+    /// False if the node has missed three checks in a row, which takes three to six seconds. The checks of the metadata shard's
+    /// leader count, or without a quorum those of the reporting node.
     pub is_up: bool,
     /// True while the node is being removed.
     pub is_leaving: bool,
@@ -171,6 +177,7 @@ impl ClusterSnapshot {
         ));
         let down = self.members.iter().filter(|member| !member.is_up);
         problems.extend(down.map(|member| format!("node {} is down", member.name)));
+        problems.extend(self.warnings.iter().cloned());
         problems
     }
 
@@ -203,6 +210,22 @@ impl ClusterSnapshot {
 /// The part of a cluster node that describes the cluster for the metrics.
 pub(crate) trait ClusterObserver: Send + Sync {
     fn snapshot(&self) -> ClusterSnapshot;
+
+    /// Checks the members now, and returns the names of those that do not respond. Blocks, and returns `None` if the node
+    /// makes no checks.
+    #[cfg(feature = "network")]
+    fn confirm(&self) -> Option<Vec<String>>;
+
+    /// Returns why the node's replicas do not count yet, if they do not.
+    fn unreadiness(&self) -> Option<String>;
+
+    /// Returns whether the node has been waiting for some seconds for nodes that are not running, and has lost no data.
+    #[cfg(feature = "network")]
+    fn lacks_peers(&self) -> bool;
+
+    /// Returns the failure after which the node needs a restart, if there was one.
+    #[cfg(feature = "network")]
+    fn restart_reason(&self) -> Option<String>;
 }
 
 /// The broker's reference to its node. It is weak, because the node holds the broker.
@@ -216,7 +239,10 @@ impl Broker {
 
     /// Describes the cluster without checking permissions. Returns `None` unless the broker is a running node.
     pub(crate) fn cluster_snapshot(&self) -> Option<ClusterSnapshot> {
-        let observer = self.extension(Observer::default).0.get()?.upgrade()?;
-        Some(observer.snapshot())
+        Some(self.cluster_observer()?.snapshot())
+    }
+
+    pub(crate) fn cluster_observer(&self) -> Option<Arc<dyn ClusterObserver>> {
+        self.extension(Observer::default).0.get()?.upgrade()
     }
 }

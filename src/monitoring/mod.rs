@@ -23,6 +23,7 @@ use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::group::active::GroupView;
+use crate::broker::group::offsets::Offsets;
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::listener_stats::{ClientSnapshot, ListenerStats};
 use crate::broker::partition::Partition;
@@ -113,6 +114,13 @@ pub enum NotReadyReason {
         /// The message of the last attempt's error.
         error: String,
     },
+    /// The broker is a cluster node that the cluster cannot count on, so no other node should be stopped. After its start, a
+    /// node must vote and be in sync in all its shards, and the member that it replaces must be gone. Later it is reported
+    /// only if a replica that votes has been out of sync for 10 s, or if the node has stopped replicating.
+    OutOfSync {
+        /// What the node is waiting for.
+        reason: String,
+    },
 }
 
 impl fmt::Display for NotReadyReason {
@@ -122,6 +130,7 @@ impl fmt::Display for NotReadyReason {
             Self::Fenced(partition) => write!(f, "{partition} rejects writes because a write or fsync failed"),
             Self::Refused { partition, error } => write!(f, "{partition} cannot be opened: {error}"),
             Self::Unreachable { error } => write!(f, "the remote broker cannot be reached: {error}"),
+            Self::OutOfSync { reason } => f.write_str(reason),
             Self::DiskFull { wanted_bytes } => {
                 write!(f, "not enough disk space for the last request of {wanted_bytes} bytes")
             }
@@ -285,6 +294,16 @@ pub struct ListenerSnapshot {
 /// The open partitions, keyed by topic ID and partition number.
 type Open = SortedMap<TopicIdPartition, Arc<Partition>>;
 
+/// What the group coordinator knows.
+#[derive(Default)]
+struct KnownGroups {
+    live: SortedMap<String, GroupView>,
+    reserved: SortedSet<String>,
+    offsets: Option<Arc<Offsets>>,
+    /// The coordinator's uptime.
+    now: Duration,
+}
+
 impl Broker {
     /// Returns the current metrics of the broker: topics, partitions, groups and their lag, queues, memory topics,
     /// pipelines and listeners.
@@ -326,6 +345,38 @@ impl Broker {
         Ok(self.collect_metrics())
     }
 
+    /// Returns a [`snapshot`](Self::snapshot) that has the groups on every node of a cluster. The metrics have them only on
+    /// the coordinator, so that a sum over the nodes counts each once.
+    #[cfg(feature = "dashboard")]
+    pub(crate) fn snapshot_with_all_groups(&self) -> Result<MetricsSnapshot> {
+        use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+
+        let mut snapshot = self.snapshot()?;
+        if !self.role().node().is_some_and(|node| node.term().is_none() && node.has_majority()) {
+            return Ok(snapshot);
+        }
+        let GroupAdminResponse::Listed(listed) = self.send_group_admin(GroupAdminRequest::List)? else {
+            return Ok(snapshot);
+        };
+        let now = self.registry().context().clock.uptime();
+        let mut known = KnownGroups { offsets: self.all_groups().read_only_offsets()?, now, ..KnownGroups::default() };
+        for (name, _) in listed.iter().filter(|(_, (_, members))| *members > 0) {
+            match self.send_group_admin(GroupAdminRequest::Describe(name.clone()))? {
+                GroupAdminResponse::Described { live: Some(group), now, .. } => {
+                    known.now = now;
+                    known.live.insert(name.clone(), GroupView { group, start_offsets: SortedMap::new() });
+                }
+                _ => _ = known.reserved.insert(name.clone()),
+            }
+        }
+        snapshot.groups = self.group_snapshots(known, &self.open_partitions(), &snapshot.pipelines);
+        for group in snapshot.groups.iter_mut().filter(|group| group.members.is_empty()) {
+            // The coordinator lists neither a queue's workers nor Kafka clients with their own assignor, but counts them.
+            group.workers = group.workers.max(listed.get(&group.group).map_or(0, |(_, members)| *members));
+        }
+        Ok(snapshot)
+    }
+
     /// Returns the reasons why the broker is not ready, or an empty list if it is ready. This is cheaper than taking a
     /// full [`snapshot`](Self::snapshot).
     ///
@@ -353,15 +404,15 @@ impl Broker {
     /// Builds a metrics snapshot without checking permissions or opening any topic.
     fn collect_metrics(&self) -> MetricsSnapshot {
         let context = self.registry().context();
-        let open: Open =
-            context.maintenance.open_partitions().into_iter().map(|open| (open.log().partition_key(), open)).collect();
-        let listed = context.meta.topics();
-        let names: SortedMap<TopicId, TopicName> =
-            listed.iter().map(|(name, entry)| (entry.id, name.clone())).collect();
-        let disk = self.disk();
-        let pipelines = self.pipelines();
-        let mut groups = self.group_snapshots(&names, &open);
-        groups.retain(|group| !belongs_to_source(&group.group, &pipelines));
+        let (open, listed, disk, pipelines) =
+            (self.open_partitions(), context.meta.topics(), self.disk(), self.pipelines());
+        let all = self.all_groups();
+        let (live, reserved, offsets) = (all.group_views(), all.reserved_groups(), all.offsets_if_open());
+        let groups = self.group_snapshots(
+            KnownGroups { live, reserved, offsets, now: context.clock.uptime() },
+            &open,
+            &pipelines,
+        );
         MetricsSnapshot {
             at: context.clock.now(),
             unready: self.unready_of(open.values(), &disk),
@@ -395,7 +446,8 @@ impl Broker {
         let is_full = wanted_bytes > 0 && !disk.has_room(wanted_bytes);
         let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
         let is_alone = context.role().node().is_some_and(|node| !node.has_majority());
-        let alone = is_alone.then_some(NotReadyReason::NoMajority);
+        let behind = || Some(NotReadyReason::OutOfSync { reason: self.cluster_observer()?.unreadiness()? });
+        let alone = is_alone.then_some(NotReadyReason::NoMajority).or_else(behind);
         let outage = context.role().remote().and_then(|remote| remote.outage());
         let unreachable = outage.map(|error| NotReadyReason::Unreachable { error });
         opening.chain(fenced).chain(refused).chain(full).chain(alone).chain(unreachable).collect()
@@ -412,10 +464,16 @@ impl Broker {
         }
     }
 
-    fn group_snapshots(&self, names: &SortedMap<TopicId, TopicName>, open: &Open) -> Vec<GroupSnapshot> {
-        let (groups, context) = (self.all_groups(), self.registry().context());
-        let (mut live, reserved, offsets) = (groups.group_views(), groups.reserved_groups(), groups.offsets_if_open());
-        let (mut all_members, mut reading, now) = (SortedMap::new(), SortedMap::new(), context.clock.uptime());
+    fn open_partitions(&self) -> Open {
+        let open = self.registry().context().maintenance.open_partitions();
+        open.into_iter().map(|open| (open.log().partition_key(), open)).collect()
+    }
+
+    fn group_snapshots(&self, known: KnownGroups, open: &Open, pipelines: &[PipelineStatus]) -> Vec<GroupSnapshot> {
+        let (KnownGroups { mut live, reserved, offsets, now }, context) = (known, self.registry().context());
+        let names: &SortedMap<TopicId, TopicName> =
+            &context.meta.topics().into_iter().map(|(name, entry)| (entry.id, name)).collect();
+        let (mut all_members, mut reading) = (SortedMap::new(), SortedMap::new());
         for group in SortedSet::from_iter(live.keys().chain(&reserved).cloned()) {
             let started = live.get_mut(&group).map(|view| std::mem::take(&mut view.start_offsets)).unwrap_or_default();
             let described = live.get(&group).map(|view| &view.group);
@@ -451,7 +509,7 @@ impl Broker {
             let members = all_members.remove(&group).unwrap_or_default();
             GroupSnapshot { group, state, generation, members, workers, partitions }
         };
-        positions.into_iter().map(snapshot).collect()
+        positions.into_iter().filter(|(group, _)| !belongs_to_source(group, pipelines)).map(snapshot).collect()
     }
 
     fn memory_metrics(&self) -> Vec<MemoryTopicSnapshot> {

@@ -4,16 +4,19 @@
 //! commit its group's offset past the job. That commit is in another log, so it could survive a crash that loses the ack
 //! and the output, and the job would count as finished.
 
+use std::sync::Arc;
+
 use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::state_store::changelog::Changelog;
 use crate::clients::producer::atomic::{AtomicBatch, AtomicBatchError};
 use crate::common::error::Result;
-use crate::common::types::Offset;
 use crate::queue::delivery::{Delivery, Origin};
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::settle::Outcomes;
 use crate::queue::partition::state::DeliveryId;
 use crate::queue::remote::call::Settlement;
+use crate::queue::store::state_store::PendingAck;
 
 impl Delivery {
     /// Acks the job and appends `output` atomically: either both take effect or neither does. A job's output is therefore
@@ -62,38 +65,48 @@ impl Delivery {
     }
 
     pub(crate) fn ack_with_batches(&mut self, batches: Vec<PartitionBatch>) -> Result<()> {
-        let (queue, line) = match &self.origin {
-            Origin::Local { shared, line } => (&shared.queue, line),
+        let (shared, line) = match &self.origin {
+            Origin::Local { shared, line } => (shared, line),
             Origin::Remote(remote) => {
                 return remote.settle(Settlement::AckWith(batches)).map(|()| self.is_settled = true);
             }
         };
+        let queue = &shared.queue;
         self.drop_duplicates();
+        let ack_log = if batches.is_empty() { None } else { line.table.open_ack_log(&queue.registry)? };
         let write = line.table.changelog().prepare(batches)?;
-        let end = line.outcomes().append_ack_with(self.taken.id(), &write)?;
+        let ack = line.outcomes().append_ack_with(self.taken.id(), &write, ack_log)?;
+        let end = ack.end;
         self.is_settled = true;
         queue.counters.acked.add(1);
         queue.changed.notify_all();
-        line.table.changelog().finish(write, end)?;
+        line.table.finish_ack(ack, write)?;
         line.jobs.lock().unsynced_acks.retain(|(_, its_end)| *its_end > end);
         line.committer().commit(&queue.membership, CommitPolicy::AfterEnoughProgress);
+        shared.schedule_commit(line);
         Ok(())
     }
 }
 
 impl Outcomes<'_> {
-    /// Appends the ack that commits `write`, without an fsync. Returns the end offset of the queue's state topic.
-    fn append_ack_with(&self, answer: DeliveryId, write: &AtomicWrite) -> Result<Offset> {
+    /// Appends the ack that commits `write`, without an fsync.
+    fn append_ack_with(
+        &self,
+        answer: DeliveryId,
+        write: &AtomicWrite,
+        ack_log: Option<Arc<Changelog>>,
+    ) -> Result<PendingAck> {
         let (mut jobs, now) = self.lock_and_tick();
         if !self.accepts_ack(&mut jobs, &answer, now) {
             return Err(self.expired(answer.offset));
         }
         let scheduled = self.scheduled(&jobs, &[answer.offset]);
-        let end = self.table.append_with(self.row, &jobs.finishing(&[answer.offset]), write)?;
+        let ack =
+            self.table.append_ack((self.row, answer.offset), &jobs.finishing(&[answer.offset]), write, ack_log)?;
         jobs.remove_finished(&[answer.offset], &scheduled);
         if !seeded_bug!("atomic_queue_commits_before_ack") {
-            jobs.unsynced_acks.push((answer.offset, end));
+            jobs.unsynced_acks.push((answer.offset, ack.end));
         }
-        Ok(end)
+        Ok(ack)
     }
 }

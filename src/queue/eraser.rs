@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
 use crate::broker::partition::Partition;
-use crate::broker::state_store::changelog::Changelog;
+use crate::broker::state_store::changelog::{Changelog, look_up_offsets};
 use crate::broker::topic::maintenance::erasure::Eraser;
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
@@ -72,13 +72,15 @@ impl JobEraser {
             return Ok(None);
         }
         let topic = registry.topic(&TopicName::new(name)?, OpenMode::Open, &TopicConfig::default())?;
+        look_up_offsets(topic.partition(0)?)?;
         Ok(Some(Arc::clone(topic.partition(0)?)).filter(|partition| partition.log().start() < partition.log().end()))
     }
 
     /// Erases in the store of the cluster's queue whose topics end with `suffix`, if nobody has used that queue for a while.
     fn erase_if_unused(&self, suffix: &str) -> Result<()> {
         let (registry, state_topic) = (self.broker.registry(), format!("{QUEUE_TOPIC}{suffix}"));
-        let Some(store) = self.partition_if_used(&format!("{JOB_STORE_TOPIC}{suffix}"))? else { return Ok(()) };
+        let store = self.partition_if_used(&format!("{JOB_STORE_TOPIC}{suffix}"))?;
+        let Some(store) = store.filter(|store| store.is_coordinated_here()) else { return Ok(()) };
         let Some(changelog) = self.partition_if_used(&state_topic)? else { return Ok(()) };
         let (changelog_end, now) = (changelog.log().end(), registry.context().clock.uptime());
         let (mut watched, version) = (self.watched.lock(), registry.version());
@@ -88,7 +90,7 @@ impl JobEraser {
             *watch = changed();
         }
         let is_due = watch.checked_with != Some(version) && now.saturating_sub(watch.since) >= UNUSED_FOR;
-        if !is_due || !store.is_coordinated_here() {
+        if !is_due {
             return Ok(());
         }
         watch.since = now;

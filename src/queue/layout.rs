@@ -6,11 +6,15 @@
 
 use std::time::Duration;
 
+use crate::broker::Broker;
+use crate::broker::group::offsets::Commit;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
-use crate::common::types::{JOB_STORE_TOPIC, Timestamp, TopicName};
+use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicName};
+use crate::queue::partition::commit::BY_QUEUE;
+use crate::queue::store::ack_log::{self, ACK_LOG_TOPIC};
 use crate::queue::store::job_store::JobStore;
 use crate::queue::store::state_record::{Key, StateUpdate};
 use crate::queue::store::state_store::{QUEUE_TOPIC, SETTINGS_PARTITION, changes, replicated_topic_of};
@@ -33,10 +37,10 @@ pub(crate) fn is_shared(topic: &TopicName) -> bool {
     [QUEUE_TOPIC, JOB_STORE_TOPIC].contains(&topic.as_str())
 }
 
-/// Returns whether `topic` is the changelog or the job store of one queue in a cluster.
+/// Returns whether `topic` is the changelog, the job store or the ack log of one queue in a cluster.
 pub(crate) fn is_per_queue(topic: &TopicName) -> bool {
     let has_suffix = |base: &&str| topic.as_str().strip_prefix(base).is_some_and(|rest| rest.starts_with('.'));
-    [QUEUE_TOPIC, JOB_STORE_TOPIC].iter().any(has_suffix)
+    [QUEUE_TOPIC, JOB_STORE_TOPIC, ACK_LOG_TOPIC].iter().any(has_suffix)
 }
 
 /// Gives each queue a changelog and a job store of its own, replacing those of an earlier call.
@@ -70,11 +74,50 @@ fn delete_per_queue(registry: &Registry) -> Result<()> {
     registry.names().iter().filter(|topic| is_per_queue(topic)).try_for_each(|topic| registry.delete(topic))
 }
 
-/// Copies the state in the changelog `source`, with the copies of its parked jobs, from one layout to the other.
-fn copy_state(registry: &Registry, source: &str, from: Layout, to: Layout) -> Result<()> {
+/// Returns the state in the changelog `source`, with the acks that only its ack log has.
+fn replay(registry: &Registry, source: &str) -> Result<StoredState> {
     let mut state = StoredState::default();
     Changelog::follow(registry, source, Duration::ZERO, |key, value| state.apply(key, value).map(drop))?;
+    for ack in ack_log::read(registry, &ack_log::name_for(source))? {
+        ack.missing_updates(&mut state).iter().for_each(|(row, update)| state.update(*row, update));
+    }
     state.retain_topics(&registry.ids());
+    Ok(state)
+}
+
+/// Lowers the committed offsets of the queues whose state was outside the metadata shard to what that state shows. A
+/// backup has such a state from an earlier moment than the offsets, so these may have passed jobs that were parked in between.
+///
+/// # Errors
+/// Any error from reading the state or from committing.
+pub(crate) fn roll_back_commits(broker: &Broker) -> Result<()> {
+    let (registry, groups) = (broker.registry(), broker.all_groups());
+    let Some(offsets) = groups.read_only_offsets()? else { return Ok(()) };
+    for queue in offsets.groups(&registry.ids()) {
+        let source = replicated_topic_of(QUEUE_TOPIC, &queue);
+        if !registry.context().meta.find(&TopicName::new(&source)?).is_some_and(|entry| entry.id.is_spread()) {
+            continue;
+        }
+        let (state, group, mut commits) = (replay(registry, &source)?, groups.take_any_name(&queue)?, Vec::new());
+        for ((topic, partition), committed, _) in group.committed().into_iter().filter(|it| it.2 == BY_QUEUE) {
+            let Ok(stored) = registry.partition((topic, partition)) else { continue };
+            let needed = state.row(&Key { queue: queue.to_string(), topic, partition }).map_or(0, |row| {
+                let uncopied = row.parked.iter().find(|job| job.copy().is_none());
+                uncopied.map_or(Offset::MAX, |job| job.offset).min(row.saved.base())
+            });
+            let offset = needed.max(stored.log().start());
+            commits.extend((offset < committed).then_some(Commit { topic, partition, offset }));
+        }
+        if !commits.is_empty() {
+            group.commit_durably(&commits, BY_QUEUE)?;
+        }
+    }
+    Ok(())
+}
+
+/// Copies the state in the changelog `source`, with the copies of its parked jobs, from one layout to the other.
+fn copy_state(registry: &Registry, source: &str, from: Layout, to: Layout) -> Result<()> {
+    let state = replay(registry, source)?;
     let (mut changelogs, mut next) = (SortedMap::new(), Some(CopyCursor::Row(0)));
     while let Some(cursor) = next {
         let part;

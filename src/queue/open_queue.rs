@@ -421,7 +421,9 @@ impl OpenQueue {
         let collection = self.table.needs_collection(&self.context.clock).then_some(Duration::ZERO);
         lines
             .iter()
-            .flat_map(|line| [line.rows().next_copy(), line.committer().next_ids_sync()])
+            .flat_map(|line| {
+                [line.rows().next_copy(), line.committer().next_ids_sync(), line.committer().next_idle_commit()]
+            })
             .flatten()
             .chain(collection)
             .min()

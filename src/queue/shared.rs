@@ -29,7 +29,7 @@ use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::settle::Acked;
 use crate::queue::partition::state::{Blocking, DeliveryId, QueuePartition, Rules, Taken};
 use crate::queue::partition::state_machine::RetryOutcome;
-use crate::queue::partition::take::{Budget, by_priority};
+use crate::queue::partition::take::{Budget, Recipient, by_priority};
 use crate::queue::store::failure::Reason;
 use crate::queue::suspects::{Isolation, Turn};
 use crate::queue::wishes::Wish;
@@ -345,7 +345,9 @@ impl Shared {
         // Reading can turn up suspects, so they get a second look if there is no other job.
         for is_first in [true, false].into_iter().filter(|_| max > 0) {
             match isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
-                Turn::Others if is_first => jobs = self.take_in_order(&lines, max, lock, &mut problem, blocking),
+                Turn::Others if is_first => {
+                    jobs = self.take_in_order(&lines, max, lock, &mut problem, blocking, isolation.recipient())
+                }
                 Turn::Others | Turn::Wait => break,
                 Turn::Suspect((line, taken)) => {
                     jobs.push(Job { line, taken });
@@ -389,6 +391,7 @@ impl Shared {
         lock: Duration,
         problem: &mut Option<Error>,
         blocking: Blocking,
+        recipient: Recipient,
     ) -> Vec<Job> {
         // Relaxed: the counter only affects fairness.
         let turn = self.next_partition.fetch_add(1, Ordering::Relaxed) % lines.len();
@@ -403,13 +406,18 @@ impl Shared {
                 may_share_sync = false;
                 sync_all(&to_be_synced(lines));
             }
-            match line.dispatch().take(&mut budget, floor, lock, blocking) {
+            match line.dispatch().take(&mut budget, floor, lock, blocking, recipient) {
                 Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { line: Arc::clone(line), taken })),
                 Err(error) => drop(problem.get_or_insert(error)),
             }
             !budget.is_spent()
         });
         jobs
+    }
+
+    /// Sets the background timer for a commit that a partition has postponed.
+    pub(super) fn schedule_commit(&self, line: &QueuePartition) {
+        line.committer().next_idle_commit().into_iter().for_each(|at| self.set_timer_at(at));
     }
 
     /// Sets the background timer, so that its work is done even if no worker calls `take`.
@@ -512,6 +520,7 @@ impl Shared {
         if wants_commit {
             line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
         }
+        self.schedule_commit(line);
         if has_made_room {
             self.queue.changed.notify_all();
         }

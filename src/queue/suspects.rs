@@ -23,6 +23,7 @@ use crate::platform::time::Clock;
 use crate::queue::partition::state::{DeliveryId, QueuePartition, Taken};
 use crate::queue::partition::state_machine::Process;
 use crate::queue::partition::take::Dispatch;
+use crate::queue::partition::take::Recipient;
 use crate::ring::Notify;
 
 /// The suspects' turn among the workers of one process: the broker's own, or a remote client.
@@ -100,6 +101,10 @@ impl Isolation {
             clients.insert(client, Arc::downgrade(&isolation));
             isolation
         })
+    }
+
+    pub(super) fn recipient(&self) -> Recipient {
+        if self.process == Process::BROKER { Recipient::Worker } else { Recipient::RemoteWorker }
     }
 
     pub(super) fn changed(&self) -> &Notify {

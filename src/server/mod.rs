@@ -20,7 +20,9 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::extensions::BrokerService;
 use crate::common::error::{Error, Result};
 use crate::common::metrics::ListenerMetrics;
+use crate::kafka::cluster_view::LISTENER_NUMBER;
 use crate::kafka::context::server_state::ServerState;
+use crate::kafka::context::settings::protocol_name;
 use crate::kafka::context::settings::{Limits, ListenerSettings};
 use crate::kafka::fault::{Fault, InjectedFault};
 use crate::kafka::group::registry::ClientGroups;
@@ -73,6 +75,7 @@ impl Broker {
     ///
     /// - `/metrics` returns the metrics in Prometheus format.
     /// - `/health` returns 200 while the broker responds.
+    /// - `/live` returns 503 if a restart is needed, because a write or fsync has failed, and otherwise 200.
     /// - `/ready` returns 200 if the broker is ready, and otherwise 503 with the [reasons](Broker::readiness_problems).
     ///
     /// The metrics reveal topic and group names, so non-loopback addresses require
@@ -852,7 +855,13 @@ impl Listeners {
         let State::Running { transport, server: served, listeners: doors } = &mut *state else {
             return Err(Error::Closed { what: "the broker" });
         };
-        let ListenerBuilder { settings, encryption, limits: caps, .. } = builder.clone();
+        let ListenerBuilder { mut settings, encryption, limits: caps, .. } = builder.clone();
+        if settings.pages.is_none() {
+            let protocol = protocol_name(settings.sasl.is_some(), encryption.is_on());
+            let open = Vec::from_iter(doors.iter().filter_map(Weak::upgrade).filter(|it| !*it.is_shut.borrow()));
+            let mut names = (0..).map(|number: u32| format!("{protocol}{LISTENER_NUMBER}{number}"));
+            settings.name = names.find(|name| open.iter().all(|it| it.settings.name != *name)).unwrap_or_default();
+        }
         let listener = Arc::new(transport.new_listener_state(served, settings, encryption, caps));
         doors.retain(|listener| listener.strong_count() > 0);
         doors.push(Arc::downgrade(&listener));
@@ -867,7 +876,7 @@ impl Listeners {
                 let here = (!address.ip().is_unspecified()).then(|| address.ip().to_canonical().to_string());
                 let reached = builder.settings.advertised.clone().map(|(host, port)| (Some(host), port));
                 let (host, port) = reached.unwrap_or((here, address.port()));
-                nodes.announce(host, port);
+                nodes.announce(&listener.settings.name, host, port);
             }
         }
         Ok(listening.map(|address| Listener { address, state: listener }))

@@ -22,10 +22,13 @@ pub struct GroupMember {
     pub instance: Option<String>,
     /// The partitions that the member currently owns.
     pub partitions: Vec<TopicPartition>,
-    /// The time since the member last polled; zero while it is blocked in a poll. `None` for a static member that has
-    /// left and whose partitions are reserved, and for Kafka clients with an assignor that Headwater does not know.
+    /// The time since the member last polled; zero while it is blocked in a poll. `None` for a member that
+    /// [is away](Self::is_away), and for Kafka clients, which do not tell when they poll.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub idle: Option<Duration>,
+    /// Whether this is a static member that has left, and whose partitions are reserved.
+    #[cfg_attr(feature = "json", serde(skip_serializing_if = "std::ops::Not::not"))]
+    pub is_away: bool,
 }
 
 /// The members of one group.
@@ -61,7 +64,8 @@ impl GroupMembers {
                     id: kafka_id.unwrap_or_else(|| member.id.to_string()),
                     instance: member.instance.clone(),
                     partitions: named(&member.owned, names),
-                    idle: member.last_poll.map(|last| now.saturating_sub(last)),
+                    idle: member.last_poll.filter(|_| !member.is_kafka_client).map(|last| now.saturating_sub(last)),
+                    is_away: member.last_poll.is_none(),
                 });
                 all.assigned.extend(member.owned.iter().filter(|_| member.is_kafka_client));
             }
@@ -72,7 +76,7 @@ impl GroupMembers {
                     let owned = is_consumer.then(|| read_assignment(&member.assignment, names));
                     let owned = owned.flatten().unwrap_or_default();
                     let (id, instance, partitions) = (id.clone(), member.instance.clone(), named(&owned, names));
-                    all.members.push(GroupMember { id, instance, partitions, idle: None });
+                    all.members.push(GroupMember { id, instance, partitions, idle: None, is_away: false });
                     all.assigned.extend(owned);
                 }
             });

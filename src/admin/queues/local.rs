@@ -41,8 +41,12 @@ pub(crate) fn list(broker: &Broker) -> Result<Vec<String>> {
         let Some(suffix) = topic.as_str().strip_prefix(QUEUE_TOPIC) else { continue };
         let queue = suffix.strip_prefix('.').unwrap_or(suffix);
         if !names.contains(queue) {
-            let state = StateHandle::of(broker, queue)?;
-            state.read(|state| names.extend(worker_settings(state, None).map(|(queue, ..)| queue.to_owned())));
+            match StateHandle::of(broker, queue) {
+                Ok(state) => state.read(|state| names.extend(worker_settings(state, None).map(|it| it.0.to_owned()))),
+                // The queue's shard is down. Its description says so.
+                Err(Error::Timeout { .. }) if !queue.is_empty() => _ = names.insert(queue.into()),
+                Err(error) => return Err(error),
+            }
         }
     }
     names.retain(|name| broker.caller().may(Operation::Describe, &Resource::group(name.as_str())));

@@ -561,10 +561,9 @@ impl MaintenanceTask for OffsetExpiry {
         let topics = self.registry.context().meta.topics().into_iter().map(|(_, entry)| entry);
         let awaited = topics.filter(|entry| entry.config.retention.until_consumed).map(|entry| entry.id).collect();
         let lasting = offsets.lasting_groups(&awaited, self.retention.is_chosen);
-        {
+        if let Some(now) = self.registry.context().deletion_time() {
             // Hold the lock throughout, so that no member can join a group while its offsets expire.
             let state = self.state.lock();
-            let now = self.registry.context().clock.now();
             let has_members = |group: &str| state.live.get(group).is_some_and(|live| live.strong_count() > 0);
             let is_live = |group: &str| has_members(group) || state.reserved.contains_key(group);
             let is_kept =

@@ -352,6 +352,12 @@ impl Partition {
             || self.replicated.as_ref().is_some_and(|it| it.role.node().is_some_and(|node| node.leads(it.shard)))
     }
 
+    /// Returns the time against which to measure the age of records when this broker's clock shows `own`, or `None` if none
+    /// may be deleted for its age yet.
+    pub(crate) fn deletion_time(&self, own: Timestamp) -> Option<Timestamp> {
+        self.replicated.as_ref().map_or(Some(own), |replicated| replicated.role.deletion_time(own))
+    }
+
     /// Returns whether this node coordinates the consumer groups that read the partition.
     pub(crate) fn is_coordinated_here(&self) -> bool {
         self.replicated.as_ref().is_none_or(|replicated| replicated.role.term().is_some())

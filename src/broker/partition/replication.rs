@@ -19,7 +19,8 @@ use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::common::sorted::SortedSet;
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::Log;
 use crate::log::proxy::RemoteFetcher;
 use crate::platform::time::Clock;
@@ -81,6 +82,32 @@ pub(crate) trait NodeHooks: Replication {
 
     /// Returns whether this node can reach a quorum. Without one, its proposals cannot be committed.
     fn has_majority(&self) -> bool;
+
+    /// Returns whether this node has heard of no quorum of the metadata shard for longer than an election takes. Other
+    /// nodes may then have taken over its queues.
+    fn is_cut_off(&self) -> bool;
+
+    /// Returns whether this node knows a leader of the Raft group of `shard`.
+    fn knows_leader(&self, shard: ShardKey) -> bool;
+
+    /// Returns the time that the clocks of a majority of the members have reached, which is `own` if this node's clock
+    /// agrees. Returns `None` until they have reported. Blocks for a moment after this node's clock has jumped.
+    fn deletion_time(&self, own: Timestamp) -> Option<Timestamp>;
+
+    /// Returns an ID that places a new queue's state in a lightly loaded shard, given the IDs of the topics that exist.
+    /// Returns `None` if it must stay in the metadata shard. May block for a moment in a new cluster.
+    fn spread_id(&self, topics: &SortedSet<TopicId>, random: u64) -> Option<TopicId>;
+
+    /// Blocks until this node has applied all that the metadata shard had committed before the call. Needs
+    /// [`Capability::SpreadQueues`], or a topic that proves it.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`](crate::Error::Timeout) without a quorum.
+    fn sync_metadata(&self) -> Result<()>;
+
+    /// Asks a partition's leader for the offset after all committed records, which needs a quorum but no fsync. Blocks,
+    /// and returns `None` if that leader does not confirm it.
+    fn committed_end(&self, shard: ShardKey, place: TopicIdPartition) -> Option<Offset>;
 }
 
 /// Something that the nodes of an earlier release cannot do.
@@ -101,6 +128,8 @@ pub(crate) enum Capability {
     /// Reading a source's notes about its tables (F-75), and following the header `hw-table`.
     #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code, reason = "for database sources"))]
     TableStates,
+    /// Keeping the state of queues outside the metadata shard (F-76), and the messages that come with that.
+    SpreadQueues,
 }
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.
@@ -231,6 +260,12 @@ impl Role {
     /// Returns [`NodeHooks::supports`] on a node. Any other broker shares no state with an earlier release.
     pub(crate) fn supports(&self, capability: Capability) -> Option<bool> {
         self.node().map_or(Some(true), |node| node.supports(capability))
+    }
+
+    /// Returns the time against which to measure the age of data, or `None` if nothing may be deleted for its age yet. See
+    /// [`NodeHooks::deletion_time`].
+    pub(crate) fn deletion_time(&self, own: Timestamp) -> Option<Timestamp> {
+        self.node().map_or(Some(own), |node| node.deletion_time(own))
     }
 
     /// Starts to look up those of `logs` that have no lookup yet. Does nothing unless the broker is remote.

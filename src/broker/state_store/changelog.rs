@@ -31,13 +31,14 @@ use crate::broker::atomic::write::{AtomicWrite, Outputs};
 use crate::broker::partition::Partition;
 use crate::broker::partition::append::Appendable;
 use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, PartitionBatch};
+use crate::broker::state_store::deferred::Deferred;
 use crate::broker::state_store::prepared_gaps;
 use crate::broker::state_store::writer_fence;
-use crate::broker::state_store::writer_fence::WriterFence;
+use crate::broker::state_store::writer_fence::{Gate, WriterFence};
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
-use crate::common::config::{OpenMode, TopicConfig, Visibility};
+use crate::common::config::{OpenMode, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{Offset, TopicName};
@@ -70,6 +71,8 @@ pub(crate) struct Changelog {
     _topic: Topic,
     partition: Arc<Partition>,
     role: Role,
+    /// Set if this node is the writer of a replicated changelog.
+    deferred: Option<Arc<Deferred>>,
     /// The redo log of a standalone broker.
     redo: Option<Arc<RedoLog>>,
     clock: Clock,
@@ -86,7 +89,7 @@ enum Role {
     /// The changelog is not replicated.
     Standalone,
     /// This node is the only writer of a replicated changelog.
-    Writer(WriterFence),
+    Writer(Arc<WriterFence>),
     /// This node only reads the changelog, and has read up to this offset. The mutex stays locked during a read.
     Follower(Mutex<Offset>),
 }
@@ -123,7 +126,7 @@ pub(crate) struct Change {
 }
 
 impl Change {
-    fn record(&self) -> Record<'_> {
+    pub(super) fn record(&self) -> Record<'_> {
         match &self.value {
             Some(value) => Record::new(value).key(&self.key),
             None => Record::tombstone(&self.key),
@@ -226,7 +229,11 @@ impl Changelog {
         let partition = Arc::clone(topic.partition(0)?);
         // Fence earlier writers before reading, so that the replay misses none of their records.
         let claim = (is_writer && partition.is_replicated()).then(|| WriterFence::new(&partition)).transpose()?;
-        let (records, end) = read(partition.log(), partition.log().start(), repair_timeout, each)?;
+        let claim = claim.map(Arc::new);
+        look_up_offsets(&partition)?;
+        let (records, end) = read(&partition, partition.log().start(), repair_timeout, each)?;
+        let context = registry.context();
+        let deferred = claim.clone().map(|fence| Deferred::new(fence, context.clock.clone(), &context.timers));
         let role = match claim {
             Some(claim) => Role::Writer(claim),
             None if is_writer => Role::Standalone,
@@ -234,7 +241,7 @@ impl Changelog {
         };
         let count = Mutex::new(Count { records, slack: REWRITE_SLACK_RECORDS, is_rewriting: false, retry_at: 0 });
         let (clock, builder) = (registry.context().clock.clone(), Mutex::new(BatchBuilder::new()));
-        Ok(Self { _topic: topic, partition, role, redo: RedoLog::of(registry.context()), clock, builder, count })
+        Ok(Self { _topic: topic, partition, role, deferred, redo: RedoLog::of(context), clock, builder, count })
     }
 
     /// Calls `each` for the changelog records that this follower has not read yet. The caller must hold the lock of the
@@ -248,9 +255,10 @@ impl Changelog {
     ) -> Result<Replay> {
         let Role::Follower(read_to) = &self.role else { return Ok(Replay::Incremental) };
         let mut read_to = read_to.lock();
+        look_up_offsets(&self.partition)?;
         let start = self.log().start();
         let caught_up = if *read_to < start { Replay::Full } else { Replay::Incremental };
-        let (records, end) = read(self.log(), (*read_to).max(start), Duration::ZERO, &mut each)?;
+        let (records, end) = read(&self.partition, (*read_to).max(start), Duration::ZERO, &mut each)?;
         self.count.lock().records += records;
         *read_to = end;
         Ok(caught_up)
@@ -289,6 +297,45 @@ impl Changelog {
     /// Any append error. If the changes span several batches, some of them may already be in the log.
     pub(crate) fn append(&self, changes: impl IntoIterator<Item = Change>) -> Result<Offset> {
         self.append_where(None, changes)
+    }
+
+    /// Appends changes like [`append`](Self::append). In a cluster they wait up to `delay` for the next append, so that they
+    /// cost no fsync of their own (CHANGELOG-6). Until then, [`end`](Self::end) does not cover them.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn append_within(&self, delay: Duration, changes: Vec<Change>) -> Result<()> {
+        let count = changes.len() as u64;
+        let refused = match &self.deferred {
+            Some(deferred) => deferred.add(changes, delay),
+            None => Some(changes),
+        };
+        if let Some(changes) = refused {
+            return self.append(changes).map(drop);
+        }
+        self.count.lock().records += count;
+        Ok(())
+    }
+
+    /// Returns whether changes [wait](Self::append_within) for the next append.
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.deferred.as_ref().is_some_and(|deferred| !deferred.is_empty())
+    }
+
+    /// Appends the changes that [wait](Self::append_within).
+    pub(crate) fn flush_deferred(&self) {
+        self.deferred.iter().for_each(|deferred| deferred.flush());
+    }
+
+    /// Holds back the changes that are appended from now on, until the result is opened.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`] unless this node is the writer of a replicated changelog.
+    pub(crate) fn close_gate(&self) -> Result<Gate> {
+        match &self.role {
+            Role::Writer(fence) => fence.close_gate(),
+            _ => Err(Error::NotCoordinator { what: self.partition.name().topic.to_string() }),
+        }
     }
 
     /// Appends a follower's changes only if the log still ends at `at`, the offset that the follower has [read
@@ -362,6 +409,7 @@ impl Changelog {
             });
         }
         let count = builder.count();
+        self.flush_deferred();
         let end = match (&self.role, outputs.prepared(), outputs.batches()) {
             (Role::Writer(claim), _, batches) => {
                 claim.append_with(PartitionBatch::new(self.log().partition_key(), &mut builder), batches)?
@@ -378,11 +426,26 @@ impl Changelog {
         let mut builder = self.builder.lock();
         builder.clear(); // discard what a failed append left
         let now = self.clock.now();
+        let mut waiting = self.deferred.as_ref().map(|deferred| deferred.lock());
+        let mut changes = changes.into_iter().peekable();
+        let waiting_changes = waiting.as_mut().filter(|_| changes.peek().is_some()).map(|waiting| waiting.take());
+        let waiting_changes = waiting_changes.unwrap_or_default();
+        if !waiting_changes.is_empty() {
+            // They were counted when they were deferred.
+            let mut count = self.count.lock();
+            count.records = count.records.saturating_sub(waiting_changes.len() as u64);
+        }
         let mut end = at.unwrap_or_else(|| self.end());
-        for change in changes {
+        for change in waiting_changes.into_iter().chain(changes) {
             let record = change.record();
             let len = batch::encoded_len(&record);
-            self.check_len(len)?;
+            if let Err(error) = self.check_len(len) {
+                // The batch may hold deferred changes, which the table already has.
+                if waiting.is_some() && !builder.is_empty() {
+                    self.append_batch(None, &mut builder)?;
+                }
+                return Err(error);
+            }
             if !builder.is_empty() && builder.len() + len > BATCH_BYTES {
                 end = self.append_batch(at.map(|_| end), &mut builder)?;
             }
@@ -503,6 +566,16 @@ impl Changelog {
         }
     }
 
+    /// Calls [`WriterFence::is_confirmed_by_leader`].
+    pub(crate) fn is_confirmed_by_leader(&self) -> bool {
+        self.fence().is_some_and(WriterFence::is_confirmed_by_leader)
+    }
+
+    /// Returns whether a cluster keeps the changelog outside its metadata shard.
+    pub(crate) fn is_spread(&self) -> bool {
+        self.partition.is_replicated() && self.log().partition_key().0.is_spread()
+    }
+
     fn fence(&self) -> Option<&WriterFence> {
         if let Role::Writer(claim) = &self.role { Some(claim) } else { None }
     }
@@ -562,7 +635,7 @@ impl Drop for Rewriting<'_> {
         let mut count = self.changelog.count.lock();
         count.is_rewriting = false;
         if self.has_succeeded {
-            (count.records, count.retry_at) = (count.records - self.old, 0);
+            (count.records, count.retry_at) = (count.records.saturating_sub(self.old), 0);
             count.slack = (2 * count.slack).min(REWRITE_SLACK_RECORDS_MAX);
         } else {
             count.retry_at = count.records + REWRITE_SLACK_RECORDS;
@@ -573,14 +646,59 @@ impl Drop for Rewriting<'_> {
 /// How long the writer of a changelog waits for corrupt data in its log to be repaired.
 pub(crate) const REPAIR_WAIT: Duration = Duration::from_secs(30);
 
+/// How long a replay waits for the next batch from another node.
+const FETCH_WAIT: Duration = Duration::from_secs(30);
+
+/// Updates the offsets of a changelog that only other nodes store. Blocks for an RPC in that case.
+///
+/// # Errors
+/// [`Error::Timeout`] if no replica responds, at once if their shard has no leader.
+pub(crate) fn look_up_offsets(partition: &Partition) -> Result<()> {
+    let Some(replicated) = partition.replicated().filter(|_| partition.log().remote().is_some()) else { return Ok(()) };
+    if replicated.role.node().is_some_and(|node| !node.knows_leader(replicated.shard)) {
+        return Err(remote_replay_failed(Duration::ZERO));
+    }
+    partition.log().offset_of(Start::Earliest, Visibility::APPENDED).map(drop)
+}
+
+fn remote_replay_failed(after: Duration) -> Error {
+    let way_out = "other nodes store it; try again, and run `headwater cluster health` if this repeats";
+    Error::Timeout { what: "reading the state of a queue", after, way_out }
+}
+
 /// Calls `each` for every record from offset `from`, and returns the record count and the end offset. On a replica,
 /// waits up to `repair_timeout` for corrupt data to be repaired.
-fn read(log: &Arc<Log>, from: Offset, repair_timeout: Duration, each: &mut OnRecord<'_>) -> Result<(u64, Offset)> {
-    let mut records = 0;
+fn read(
+    partition: &Partition,
+    from: Offset,
+    repair_timeout: Duration,
+    each: &mut OnRecord<'_>,
+) -> Result<(u64, Offset)> {
+    let (log, mut records) = (partition.log(), 0);
     let mut cursor = Cursor::new(Arc::clone(log), from);
     let end = log.visible_end(Visibility::APPENDED);
-    let deadline = Deadline::after(repair_timeout);
-    while let Some(fetched) = cursor.next_by(end, deadline)? {
+    let (deadline, mut fetch_deadline) = (Deadline::after(repair_timeout), None);
+    let mut was_remote = log.remote().is_some();
+    loop {
+        let next = cursor.next_by(end, deadline);
+        was_remote |= cursor.log().remote().is_some();
+        let fetched = match next {
+            Ok(Some(fetched)) => fetched,
+            Ok(None) if was_remote && cursor.position() < end => {
+                let due = *fetch_deadline.get_or_insert_with(|| Deadline::after(FETCH_WAIT));
+                due.left().ok_or_else(|| remote_replay_failed(FETCH_WAIT))?;
+                // The partition may have moved to this node, whose replica may still be behind.
+                let has_news = || (cursor.log().remote().is_some() && cursor.has_received()).then_some(());
+                let arrival = partition.visibility_notify(Visibility::APPENDED);
+                arrival.wait_without_spinning(Deadline::after(Duration::from_millis(20)), has_news);
+                continue;
+            }
+            Ok(None) => return Ok((records, end)),
+            // The writer has compacted the log meanwhile.
+            Err(Error::OffsetOutOfRange { .. }) if was_remote => return Err(remote_replay_failed(Duration::ZERO)),
+            Err(error) => return Err(error),
+        };
+        fetch_deadline = None;
         for record in fetched.batch()?.records() {
             let record = record.map_err(|error| log.unreadable(&fetched, error))?;
             let value = (!record.is_tombstone()).then(|| record.value());
@@ -589,7 +707,6 @@ fn read(log: &Arc<Log>, from: Offset, repair_timeout: Duration, each: &mut OnRec
             records += 1;
         }
     }
-    Ok((records, end))
 }
 
 fn explain(log: &Log, fetched: &Fetched, strange: RecordDecodeError) -> Error {

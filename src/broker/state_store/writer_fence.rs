@@ -58,6 +58,35 @@ enum Payload {
     },
     /// Batches for several partitions that are committed atomically. The first one is the changelog's own batch.
     Atomic(Vec<PartitionBatch>),
+    /// No records. The later batches wait for this completion, and are dropped if it fails.
+    Gate(Arc<Completion>),
+}
+
+/// Keeps the later batches of a changelog from being submitted. Dropping it without [`open`](Self::open) drops them, and the
+/// changelog is lost.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Gate {
+    fence: Arc<WriterFence>,
+    completion: Arc<Completion>,
+}
+
+impl Gate {
+    /// Lets the batches pass if `outcome` is `Ok`. Otherwise the changelog is lost with that error.
+    pub(crate) fn open(self, outcome: Result<()>) {
+        self.completion.complete(outcome.map(|()| 0..0).map_err(|error| (error, Vec::new())));
+    }
+}
+
+impl Drop for Gate {
+    fn drop(&mut self) {
+        if !self.completion.is_known() {
+            let what = self.fence.partition.name().topic.to_string();
+            self.completion.complete(Err((Error::NotCoordinator { what }, Vec::new())));
+        }
+        self.fence.settled(|_| ());
+        self.completion.done().notify_all();
+    }
 }
 
 impl WriterFence {
@@ -108,6 +137,23 @@ impl WriterFence {
         }
     }
 
+    /// Returns whether the partition's leader confirms that no other node has taken over. Unlike [`confirm`](Self::confirm),
+    /// this needs no Raft entry, and `false` proves nothing. Blocks.
+    pub(crate) fn is_confirmed_by_leader(&self) -> bool {
+        let end = self.partition.replicated().and_then(|it| it.role.node()?.committed_end(it.shard, it.place));
+        end.is_some_and(|end| self.settled(|state| state.lost.is_none() && end <= state.submitted()))
+    }
+
+    /// Holds back the batches that are appended from now on, until the result is opened.
+    ///
+    /// # Errors
+    /// See [`append`](Self::append).
+    pub(crate) fn close_gate(self: &Arc<Self>) -> Result<Gate> {
+        let completion = Arc::new(Completion::new());
+        self.enqueue(0, Payload::Gate(Arc::clone(&completion)))?;
+        Ok(Gate { fence: Arc::clone(self), completion })
+    }
+
     /// Queues a batch for appending to the changelog and returns its end offset. Never waits for other nodes, because
     /// the caller holds the lock of the in-memory table that the changelog persists.
     ///
@@ -154,6 +200,7 @@ impl WriterFence {
                     let replicated = self.partition.replicated().expect("only a replicated log has a writer fence");
                     replicated.by().submit_atomic(Some(at), batches, completion);
                 }
+                Payload::Gate(_) => unreachable!("`next_due` removes the gates"),
             }
         }
     }
@@ -183,7 +230,7 @@ impl WriterFence {
         self.settled(|state| match (&state.lost, state.in_flight.front()) {
             _ if end <= state.committed => Ok(None),
             (Some(error), _) => Err(error.clone()),
-            (None, oldest) => Ok(oldest.map(|(_, completion)| Arc::clone(completion))),
+            (None, oldest) => Ok(oldest.map(|(_, completion)| completion).or(state.first_gate()).cloned()),
         })
     }
 
@@ -201,9 +248,23 @@ impl State {
         self.in_flight.back().map_or(self.committed, |(end, _)| *end)
     }
 
+    /// Returns the gate that all queued batches wait for.
+    fn first_gate(&self) -> Option<&Arc<Completion>> {
+        if let Some((_, Payload::Gate(gate))) = self.held.front() { Some(gate) } else { None }
+    }
+
     /// Removes and returns the first queued batch with its end offset, unless submitting it to Raft would put too many
     /// records in flight.
     fn next_due(&mut self) -> Option<(Offset, Payload)> {
+        while let Some(gate) = self.first_gate() {
+            match gate.end()? {
+                Ok(_) => drop(self.held.pop_front()),
+                Err(error) => {
+                    self.lost.get_or_insert(error);
+                    self.held.clear();
+                }
+            }
+        }
         self.held.pop_front_if(|(end, _)| self.in_flight.is_empty() || *end - self.committed < u64::from(GAP))
     }
 

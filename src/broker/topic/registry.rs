@@ -249,6 +249,9 @@ impl Registry {
         if let Some(replication) = self.context.role().replication() {
             drop(topics);
             config.check_for_cluster()?;
+            if let Some(node) = self.context.role().node().filter(|_| name.is_state_of_one_queue()) {
+                id = node.spread_id(&self.ids(), fs.random()).unwrap_or(id);
+            }
             match replication.change(
                 ShardKey::METADATA,
                 ControlCommand::Create { name: name.clone(), id, config: Arc::clone(&config) },

@@ -1,6 +1,6 @@
 //! Copies a running cluster into a standalone broker, as of one moment.
 //!
-//! The moment is a snapshot of the metadata shard, which holds all internal topics and all atomic batches. Other shards
+//! The moment is a snapshot of the metadata shard, which holds the groups, the transactions and all atomic batches. Other shards
 //! cannot be stopped at the same moment, so each round brackets it: it takes their snapshots before and after.
 //!
 //! - BACKUP-1: records are copied up to the later snapshots, so no committed offset or queue state is ahead of them. They
@@ -10,6 +10,8 @@
 //! - BACKUP-3: between the two snapshots, the batches of transactions that were undecided at the moment are left out, and
 //!   those that were open are aborted. That part is written only in the last round, because a later moment needs it whole.
 //! - BACKUP-4: the producer IDs are read last, so that they cover every producer and epoch in the records.
+//! - BACKUP-5: the state of a queue in another shard is read between the earlier snapshots and the moment, so that it has no
+//!   ack without its outputs, and needs no deleted record. Its ack log and job store must still reach back to that time.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -34,7 +36,7 @@ use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
+use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::log::writer::EncodedBatch;
 use crate::queue::layout as queue_layout;
@@ -74,17 +76,28 @@ struct Cut {
 }
 
 impl Cut {
-    /// Returns `None` if a shard has split meanwhile, so that some partitions are in no snapshot.
+    /// Returns `None` if a shard has split meanwhile, so that some partitions are in no snapshot, or for BACKUP-5.
     fn take(source: &Source) -> Result<Option<Self>> {
         let topology = source.refresh()?;
         let layout = topology.layout.expect("it comes with the leaders");
         let others = 1..layout.shards;
-        let before = source.snapshots(others.clone())?;
+        let mut before = source.snapshots(0..layout.shards)?;
+        let first = before.remove(0);
+        let for_queues = source.snapshots(others.clone())?;
         let mut moment = source.snapshots(0..1)?.remove(0);
         let after = source.snapshots(others)?;
         let last = source.snapshots(0..1)?.remove(0);
 
-        if after.iter().chain([&last]).any(|snapshot| snapshot.shards > layout.shards) {
+        let (at_first, at_moment) = (Points::of([&first]), Points::of([&moment]));
+        let is_trimmed = |topic: &TopicEntry| {
+            let key = (TopicId(topic.id), 0);
+            TopicName::new(&topic.name)
+                .is_ok_and(|name| queue_layout::is_per_queue(&name) && !name.is_state_of_one_queue())
+                && at_moment.offsets(key).start > at_first.offsets(key).start
+        };
+        if after.iter().chain([&last]).any(|snapshot| snapshot.shards > layout.shards)
+            || moment.topics.iter().any(is_trimmed)
+        {
             return Ok(None);
         }
 
@@ -105,7 +118,14 @@ impl Cut {
             moment.topics.push(producers.clone());
             moment.partitions.extend(last.partitions.iter().filter(|it| it.place.0 == producers.id).cloned());
         }
-        let [before, after] = [before, after].map(|others| Points::of(others.iter().chain([&moment])));
+        let of_queues = Points::of(&for_queues).0.into_iter().filter(|((topic, _), _)| topic.is_spread());
+        let of_queues = Vec::from_iter(of_queues);
+        let [before, after] = [before, after].map(|others| {
+            let mut points = Points::of(others.iter().chain([&moment]));
+            points.0.retain(|(topic, _), _| !topic.is_spread());
+            points.0.extend(of_queues.iter().cloned());
+            points
+        });
         Ok(Some(Self { moment, before, after, later_transactions, layout, public_id, term }))
     }
 
@@ -263,6 +283,7 @@ impl ClusterCopy<'_> {
     /// Converts the internal state to the form that a standalone broker uses, and aborts the open transactions.
     fn make_standalone(&self, cut: &Cut) -> Result<()> {
         let (registry, context) = (self.target.registry(), self.target.registry().context());
+        queue_layout::roll_back_commits(self.target)?;
         queue_layout::merge(registry)?;
         producer_ids::move_topic_to_file(registry)?;
         for transaction in self.target.transactions()? {

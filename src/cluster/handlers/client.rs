@@ -70,8 +70,9 @@ fn checked(mut items: Vec<Item>) -> Result<Vec<Item>> {
 }
 
 impl Node {
-    /// Handles a cluster client's request and returns the encoded response.
-    pub(crate) async fn handle_client_request(&self, visit: ClientRequest) -> Vec<u8> {
+    /// Handles a request that a cluster client may make, and returns the encoded response. A member may also read the state
+    /// of queues.
+    pub(crate) async fn handle_client_request(&self, visit: ClientRequest, is_member: bool) -> Vec<u8> {
         match visit {
             ClientRequest::Metadata { seen, after, hold_ms } => {
                 encode(&self.metadata(seen, after, hold(hold_ms)).await)
@@ -81,17 +82,17 @@ impl Node {
                 encode(&self.propose_for(shard, origin, after, items).await)
             }
             ClientRequest::Read { place, from, bytes, hold_ms } => {
-                encode(&self.read(place, from, bytes as usize, hold(hold_ms)).await)
+                encode(&self.read(place, from, bytes as usize, hold(hold_ms), is_member).await)
             }
             ClientRequest::Find(at, start) => encode(&blocking(|| {
-                self.query_log(at, |log| match start {
+                self.query_log(at, is_member, |log| match start {
                     // The caller checks whether the offset is in range.
                     Start::Offset(offset) => Ok(offset),
                     start => log.offset_of(start, Visibility::APPENDED),
                 })
             })),
             ClientRequest::TimeOfNext(at, from) => encode(&blocking(|| {
-                self.query_log(at, |log| log.time_of_next(from, log.visible_end(Visibility::APPENDED)))
+                self.query_log(at, is_member, |log| log.time_of_next(from, log.visible_end(Visibility::APPENDED)))
             })),
             ClientRequest::CurrentSnapshot { shard, from } => encode(&current_snapshot(self, shard, from).await),
             ClientRequest::Status => encode(&ClusterStatus::of(self)),
@@ -153,7 +154,7 @@ impl Node {
         }
         let command = Command {
             origin,
-            at: self.registry().context().clock.now().0,
+            at: self.entry_time().await.0,
             // Use this node's applied index, which is known to exist, and not the client's value.
             after: listed.applied().index(),
             items,
@@ -164,10 +165,10 @@ impl Node {
     }
 
     /// Returns the partition `at` and its log if this node stores a complete replica of it. Internal topics are
-    /// refused, because they contain data such as user credentials.
-    fn served(&self, at: RawPartitionKey) -> Result<(Arc<Partition>, Arc<Log>), Fault> {
+    /// refused, because they contain data such as user credentials, unless the caller `is_member` and may lack a replica.
+    fn served(&self, at: RawPartitionKey, is_member: bool) -> Result<(Arc<Partition>, Arc<Log>), Fault> {
         let partition = self.registry().partition(place(at)).map_err(refused)?;
-        if partition.name().topic.is_internal() {
+        if partition.name().topic.is_internal() && !(is_member && place(at).0.is_spread()) {
             return Err(refused(Error::UnknownTopic { topic: place(at).0.to_string() }));
         }
         let log = Arc::clone(partition.log());
@@ -183,7 +184,7 @@ impl Node {
         ids: &[i64],
         epoch: i16,
     ) -> Result<Result<ProducerEntry, i16>, Fault> {
-        let (partition, _) = blocking(|| self.served(at))?;
+        let (partition, _) = blocking(|| self.served(at, false))?;
         if self.is_current(&partition).await {
             Ok(partition.local_producer_entry(ids, epoch))
         } else {
@@ -191,8 +192,24 @@ impl Node {
         }
     }
 
-    async fn read(&self, at: RawPartitionKey, from: Offset, bytes: usize, hold: Duration) -> FetchResponse {
-        let Ok((partition, log)) = blocking(|| self.served(at)) else { return FetchResponse::Elsewhere };
+    /// Returns the offset after every acknowledged record of a partition. Fails unless this node is its leader.
+    pub(crate) async fn confirmed_end(&self, at: RawPartitionKey) -> Result<Offset, Fault> {
+        let partition = blocking(|| self.registry().partition(place(at))).map_err(refused)?;
+        let shard = shard_of(self, &partition).filter(|shard| self.leads(*shard) && self.is_complete(*shard));
+        // After a split, the child has the later records.
+        let is_current = shard.is_some() && self.is_current(&partition).await && shard == shard_of(self, &partition);
+        if is_current { Ok(partition.log().end()) } else { Err(Fault::NotLeader(None)) }
+    }
+
+    async fn read(
+        &self,
+        at: RawPartitionKey,
+        from: Offset,
+        bytes: usize,
+        hold: Duration,
+        is_member: bool,
+    ) -> FetchResponse {
+        let Ok((partition, log)) = blocking(|| self.served(at, is_member)) else { return FetchResponse::Elsewhere };
         if !hold.is_zero() {
             // On timeout the reader gets an empty response.
             let has_more = || (log.end() > from).then_some(());
@@ -244,9 +261,10 @@ impl Node {
     fn query_log<T>(
         &self,
         at: RawPartitionKey,
+        is_member: bool,
         answer: impl FnOnce(&Arc<Log>) -> Result<T>,
     ) -> Result<FetchResult<T>, Fault> {
-        let (_, log) = self.served(at)?;
+        let (_, log) = self.served(at, is_member)?;
         let answer = answer(&log).map_err(refused)?;
         Ok(FetchResult { log: log.start()..log.end(), answer })
     }

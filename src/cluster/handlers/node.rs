@@ -24,13 +24,13 @@ use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{Item, RawPartitionKey, place, raw};
 use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::runtime::blocking;
-use crate::cluster::raft::shared_bytes::{decode_extended, decode_shared};
+use crate::cluster::raft::shared_bytes::decode_shared;
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::state_machine::{RecordFetcher, snapshot};
-use crate::cluster::raft::{Raft, ShardId, Types, Vote};
+use crate::cluster::raft::{NodeId, Raft, ShardId, Types, Vote};
 use crate::cluster::recovery::survey;
-use crate::cluster::rpc::Lane;
 use crate::cluster::rpc::transport::BoxFuture;
+use crate::cluster::rpc::{Hello, Lane, relay};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
 use crate::common::sorted::CompactSort;
@@ -43,9 +43,20 @@ use crate::wire::native::queue::CallError;
 /// The wait is short because the request holds capacity on a connection that other shards (Raft groups) share.
 const BACKLOG_WAIT: Duration = Duration::from_secs(1);
 
+/// The longest time for which a request is passed on, which is that of a snapshot's installation.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(3600);
+
 impl Node {
-    /// Handles a request from another node or a cluster client, and returns the encoded response.
-    pub(crate) async fn handle_request(self: Arc<Self>, is_visitor: bool, request: Vec<u8>) -> Vec<u8> {
+    /// Handles a request from the node `from` or a cluster client, and returns the encoded response.
+    pub(crate) async fn handle_request(self: Arc<Self>, from: NodeId, request: Vec<u8>) -> Vec<u8> {
+        let is_visitor = from == Hello::CLIENT;
+        if let Some((target, lane, inner)) = relay::decode_request(&request).filter(|_| !is_visitor) {
+            let Some(address) = self.address_of(0, target) else { return relay::encode_response(None) };
+            // The caller cancels the request when its own timeout has passed.
+            return relay::encode_response(
+                self.peers().call_directly(&address, lane, inner.to_vec(), RELAY_TIMEOUT).await.ok(),
+            );
+        }
         let refuse = |reason: &str| encode(&Err::<(), Fault>(Fault::Refused(reason.into())));
         let Some(request) = decode_shared::<Request>(request) else {
             return refuse(compat::UNKNOWN_REQUEST);
@@ -53,9 +64,9 @@ impl Node {
         if is_visitor && !request.is_allowed_for_clients() {
             return refuse("only a node may make this request"); // CLIENT-1
         }
-        if (is_visitor || matches!(request, Request::Join { .. } | Request::JoinWithLayout { .. }))
-            && self.is_recovering()
-        {
+        let is_join =
+            matches!(request, Request::Join { .. } | Request::JoinWithLayout { .. } | Request::JoinWithLevel { .. });
+        if (is_visitor || is_join) && self.is_recovering() {
             return Vec::new(); // RECOVERY-1
         }
         match request {
@@ -107,7 +118,11 @@ impl Node {
             Request::Join { name, address, attempt } => {
                 encode(&self.admit_node(name, address, attempt).await.map(PlainBootstrapConfig::from))
             }
-            Request::JoinWithLayout { name, address, attempt } => {
+            Request::JoinWithLayout { .. } if self.metadata_state().is_some_and(|state| state.down().is_some()) => {
+                refuse(compat::JOIN_REFUSAL)
+            }
+            Request::JoinWithLayout { name, address, attempt }
+            | Request::JoinWithLevel { name, address, attempt, .. } => {
                 encode(&self.admit_node(name, address, attempt).await)
             }
             Request::WatchShards(watch) => encode(&self.led_shards.watch(&self, watch).await),
@@ -138,7 +153,7 @@ impl Node {
                 self.release_leader(replica, vote).await;
                 encode(&())
             }
-            Request::Client(visit) => self.handle_client_request(visit).await,
+            Request::Client(visit) => self.handle_client_request(visit, !is_visitor).await,
             Request::GroupAdmin(inquiry) => encode(
                 &self.run_blocking(|| self.broker().handle_group_admin(&inquiry).map_err(CoordinatorError::from)).await,
             ),
@@ -152,7 +167,18 @@ impl Node {
                 encode(&Ok::<_, Fault>(reply.map_err(CallError::from)))
             }
             Request::Recovery(request) => Box::pin(survey::serve(&self, request)).await,
-            Request::ReadIndex(shard) => encode(&self.read_index(shard).await),
+            Request::ReadIndex(shard) => {
+                let index = self.read_index(shard).await;
+                index.iter().filter(|_| shard == 0).for_each(|index| self.learner_pacer.hurry(Some(from), *index));
+                encode(&index)
+            }
+            Request::AwaitApplied(index) => {
+                if let Some(state) = self.metadata_state() {
+                    let _ = timeout(ATTEMPT_TIMEOUT, state.applied().until(index)).await;
+                }
+                encode(&())
+            }
+            Request::LogEnd(place) => encode(&self.confirmed_end(place).await),
             Request::DescribeShard(replica) => encode(&blocking(|| self.describe(replica))),
             Request::Applied { node, name, from } => {
                 if self.is(node) {
@@ -160,7 +186,7 @@ impl Node {
                 } else if name == self.config().name {
                     self.set_rejoin_address(from);
                 }
-                encode(&(self.applied(node), FEATURE_LEVEL, DiskSpace(&self).report()))
+                encode(&(self.applied(node), FEATURE_LEVEL, DiskSpace(&self).report(), self.report()))
             }
             Request::ProducerState { place, ids, epoch } => encode(&self.producer_state(place, &ids, epoch).await),
             Request::HasLeft(node) => {
@@ -331,7 +357,7 @@ impl Node {
             return Err("this node has not applied the split yet".into()); // SPLIT-2
         }
         let Some(whole) = self.shard(replica.shard).snapshot_chunks.lock().take(piece)? else { return Ok(None) };
-        let checkpoint = decode_extended(&whole)
+        let checkpoint = ShardSnapshot::decode(&whole)
             .ok_or("cannot decode the leader's Raft snapshot; run the same Headwater version on all nodes")?;
         let _writing = self.catch_up_to(replica.shard, &checkpoint, from).await.map_err(|error| error.to_string())?;
         raft.install_full_snapshot(vote, snapshot(checkpoint)).await.map(Some).map_err(|error| error.to_string())

@@ -54,6 +54,7 @@ pub(super) struct ChangeTracker {
     leaderless: Debounced<Vec<u32>>,
     out_of_sync: Debounced<Vec<u32>>,
     leaders: Debounced<SortedMap<u32, u64>>,
+    warnings: Debounced<Vec<String>>,
 }
 
 impl ChangeTracker {
@@ -71,6 +72,10 @@ impl ChangeTracker {
         self.rounds = self.rounds.saturating_add(1);
         self.count(cluster);
         let mut alerts = self.compare_members(cluster);
+        if let Some(before) = self.warnings.update(&cluster.warnings, HOLD_ROUNDS) {
+            let new = cluster.warnings.iter().filter(|warning| !before.contains(warning));
+            alerts.extend(new.map(|problem| Alert::ClusterProblem { problem: problem.clone() }));
+        }
         if self.members.is_some() || self.rounds >= START_ROUNDS {
             alerts.extend(self.compare_liveness(cluster));
             alerts.extend(self.compare_quorums(cluster));

@@ -2,9 +2,12 @@
 //!
 //! - `view` describes the cluster as this node sees it.
 //! - `changes` compares such descriptions over time, and yields the counters and the alerts.
+//! - `warnings` has the problems that no view shows, and `readiness` decides whether the node is ready.
 //!
-//! Nothing here sends a request, and replication does not depend on it.
+//! Replication does not depend on anything here.
 
+pub(crate) mod warnings;
+mod readiness;
 pub(crate) mod view;
 mod changes;
 
@@ -14,8 +17,10 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::cluster::health::changes::ChangeTracker;
+use crate::cluster::health::readiness::Readiness;
 use crate::cluster::node::Node;
 use crate::cluster::raft::runtime::blocking;
+use crate::common::error::Error;
 use crate::monitoring::cluster::{ClusterObserver, ClusterSnapshot};
 use crate::platform::sync::plain::Mutex;
 
@@ -27,12 +32,14 @@ pub(crate) struct HealthMonitor {
     node: Arc<Node>,
     /// No other lock is taken while this one is held.
     tracker: Mutex<ChangeTracker>,
+    /// The node's own locks are taken under this one.
+    readiness: Mutex<Readiness>,
 }
 
 impl HealthMonitor {
     /// Creates the monitor of `node`, and adds it to the broker's metrics for as long as it lives.
     pub(crate) fn new(node: &Arc<Node>) -> Arc<Self> {
-        let monitor = Arc::new(Self { node: Arc::clone(node), tracker: Mutex::default() });
+        let monitor = Arc::new(Self { node: Arc::clone(node), tracker: Mutex::default(), readiness: Mutex::default() });
         let observer: Weak<Self> = Arc::downgrade(&monitor);
         node.broker().set_cluster_observer(observer);
         monitor
@@ -43,6 +50,7 @@ impl HealthMonitor {
         let mut sizes = (None, Vec::new());
         loop {
             sleep(ROUND).await;
+            self.readiness.lock().check(&self.node);
             let mut cluster = view::without_partitions(&self.node);
             // Counting takes time with many topics, so it is repeated only after they have changed.
             let topics = Some((self.node.registry().version(), cluster.shards.len()));
@@ -64,5 +72,27 @@ impl ClusterObserver for HealthMonitor {
         view::count_partitions(&self.node, &mut cluster);
         self.tracker.lock().fill_counters(&mut cluster);
         cluster
+    }
+
+    fn confirm(&self) -> Option<Vec<String>> {
+        let node = &self.node;
+        (!node.rafts().is_empty() && node.failure().is_none() && node.proposals().extra_checks.wait()).then_some(())?;
+        let silent = node.liveness().silent.clone();
+        Some(node.members().into_iter().filter(|(id, _)| silent.contains(id)).map(|(_, member)| member.name).collect())
+    }
+
+    fn unreadiness(&self) -> Option<String> {
+        let _clock = self.node.runtime.enter();
+        self.node.failure().map(|error| error.to_string()).or_else(|| self.readiness.lock().check(&self.node))
+    }
+
+    fn lacks_peers(&self) -> bool {
+        self.node.failure().is_none() && self.node.peer_table.lacks_peers()
+    }
+
+    fn restart_reason(&self) -> Option<String> {
+        // A node that has left or was misconfigured would only fail again.
+        let failure = self.node.failure().filter(|error| matches!(error, Error::Io { .. } | Error::Fenced { .. }));
+        failure.map(|error| error.to_string())
     }
 }

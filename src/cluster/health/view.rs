@@ -1,5 +1,6 @@
 //! Describes the cluster as one node sees it, without presenting what the node merely remembers as current.
 
+use crate::cluster::health::warnings;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{Condition, ShardInfo};
 use crate::cluster::raft::ShardId;
@@ -11,8 +12,10 @@ pub(crate) fn without_partitions(node: &Node) -> ClusterSnapshot {
     let failure = node.failure().or_else(|| node.replica_failure());
     let conditions = node.peer_table.conditions();
     let mut profiles = node.metadata_state().map(|state| state.roster().profiles).unwrap_or_default();
+    // The committed view is the same on every node, but is current only with a quorum.
+    let down = node.metadata_state().and_then(|state| state.down()).filter(|_| failure.is_none() && node.has_quorum(0));
     let members = node.members().into_iter().map(|(id, member)| {
-        let is_up = !node.liveness().progress(id).is_down();
+        let is_up = !down.as_ref().map_or_else(|| node.liveness().progress(id).is_down(), |down| down.contains(&id));
         let is_stalled = match node.is(id) {
             true => failure.is_some() || node.is_short_of_space(),
             false => conditions.get(&id).is_some_and(|condition| *condition != Condition::Healthy),
@@ -30,6 +33,7 @@ pub(crate) fn without_partitions(node: &Node) -> ClusterSnapshot {
         replication_factor: node.metadata_state().map_or(0, |state| state.placement().replication_factor),
         members: members.collect(),
         shards: node.shard_ids().map(|shard| describe_shard(node, shard, failure.is_none())).collect(),
+        warnings: warnings::all(node),
         ..ClusterSnapshot::default()
     };
     let is_listed = cluster.members.iter().any(|member| Some(member.id) == cluster.node);

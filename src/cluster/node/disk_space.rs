@@ -19,6 +19,7 @@ use crate::cluster::raft::command::{Item, items_of};
 use crate::cluster::raft::placement::Profile;
 use crate::cluster::raft::{Entry, NodeId, ShardId};
 use crate::common::error::Error;
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicId;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -121,6 +122,32 @@ impl DiskSpace<'_> {
             Profile { zone: self.0.config().zone.clone(), disk_bytes: sizes.into_iter().flatten().min().unwrap_or(0) };
         let held = self.0.shard_ids().skip(1).filter(|shard| !*self.0.shard(*shard).is_discarded.lock());
         StorageReport { profile, held: held.collect(), version: env!("CARGO_PKG_VERSION").into() }
+    }
+
+    /// Returns the bytes that records may still take, within the reserve and the disk budget, if that is known.
+    pub(crate) fn usable(self) -> Option<u64> {
+        let (context, budget) = (self.0.registry().context(), self.0.registry().context().maintenance.budget());
+        let on_disk = context.fs.free_space(&context.dir).ok().map(|free| free.saturating_sub(context.min_free));
+        on_disk.into_iter().chain(budget.limit().map(|limit| limit.saturating_sub(budget.used()))).min()
+    }
+
+    /// Adds up the sizes of each shard's files, for [`shard_bytes`](Self::shard_bytes).
+    pub(crate) fn measure_shards(self) {
+        let (layout, mut sizes) = (self.0.proposals().layout(), SortedMap::<ShardId, u64>::new());
+        for partition in self.0.registry().context().maintenance.open_partitions() {
+            let shard = partition.replicated().map_or(0, |it| layout.shard_of(it.shard));
+            if shard != 0 && partition.log().remote().is_none() {
+                *sizes.entry(shard).or_default() += partition.log().size().1;
+            } else if shard != 0 && !*self.0.shard(shard).is_discarded.lock() {
+                *sizes.entry(shard).or_default() += partition.local_log().size().1;
+            }
+        }
+        *self.0.shard_bytes.lock() = sizes;
+    }
+
+    /// Returns the size of each shard's files on this node, as last measured.
+    pub(crate) fn shard_bytes(self) -> SortedMap<ShardId, u64> {
+        self.0.shard_bytes.lock().clone()
     }
 
     /// Marks the disk as full because `bytes` bytes of records could not be copied from another node.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::protocol::node::StorageReport;
+use crate::cluster::protocol::node::{NodeReport, StorageReport};
 use crate::cluster::raft::NodeId;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::Timestamp;
@@ -14,6 +14,12 @@ use crate::common::types::Timestamp;
 /// The number of checks in a row that a member must miss to be fenced. A check takes one to two seconds. Counting checks
 /// instead of time keeps a node that was itself stalled from fencing the others.
 const MISSED_CHECKS_MAX: u32 = 3;
+
+/// How long a member must have responded without a break to get its leadership back: after its first recent outage, its
+/// second, and any later one. Each change of leader pauses the sends.
+const LEADERSHIP_DELAYS: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(15), Duration::from_secs(45)];
+/// The time without an outage after which the earlier ones are forgotten.
+const OUTAGES_KEPT: Duration = Duration::from_secs(300);
 
 /// The state of each member at the last check.
 #[derive(Debug, Default)]
@@ -28,6 +34,21 @@ pub(crate) struct Liveness {
     pub(crate) versions: SortedMap<NodeId, String>,
     /// The time since which each fenced member has been fenced.
     fenced_since: SortedMap<NodeId, Instant>,
+    /// The last report of each member that has feature level 4.
+    pub(crate) node_reports: SortedMap<NodeId, NodeReport>,
+    /// The members that have not responded to the last check, which may be an extra one.
+    pub(crate) silent: SortedSet<NodeId>,
+    outages: SortedMap<NodeId, Outages>,
+}
+
+/// The recent times at which a member has stopped responding, or has restarted.
+#[derive(Debug, Default)]
+struct Outages {
+    count: usize,
+    /// The last check that found the member silent or restarted.
+    last: Option<Instant>,
+    /// The member's start counter, if it has responded to the last check.
+    incarnation: Option<u64>,
 }
 
 /// The progress of one member in the metadata shard.
@@ -61,6 +82,7 @@ impl Liveness {
     /// Records a check of all members.
     pub(crate) fn record(&mut self, checks: &SortedMap<NodeId, Check>, now: Timestamp) {
         self.members.retain(|id, _| checks.contains_key(id));
+        self.outages.retain(|id, _| checks.contains_key(id));
         for (id, check) in checks {
             let member = self.members.entry(*id).or_default();
             *member = MemberProgress {
@@ -78,6 +100,37 @@ impl Liveness {
         }
         let since = |id: &NodeId| (*id, self.fenced_since.get(id).copied().unwrap_or_else(Instant::now));
         self.fenced_since = self.fenced.iter().map(since).collect();
+    }
+
+    /// Records a member's start counter at a regular check, or `None` if it has not responded.
+    pub(crate) fn record_response(&mut self, member: NodeId, incarnation: Option<u64>) {
+        let outages = self.outages.entry(member).or_default();
+        let before = std::mem::replace(&mut outages.incarnation, incarnation);
+        let is_new = before.is_some() && before != incarnation;
+        if is_new {
+            let is_recent = outages.last.is_some_and(|last| last.elapsed() < OUTAGES_KEPT);
+            outages.count = if is_recent { outages.count + 1 } else { 1 };
+        }
+        if is_new || incarnation.is_none() && outages.count > 0 {
+            outages.last = Some(Instant::now());
+        }
+    }
+
+    /// Returns whether a member has been up for long enough to get its leadership back.
+    pub(crate) fn is_steady(&self, member: NodeId) -> bool {
+        let Some(Outages { count, last: Some(last), .. }) = self.outages.get(&member) else { return true };
+        last.elapsed() >= LEADERSHIP_DELAYS[(count - 1).min(LEADERSHIP_DELAYS.len() - 1)]
+    }
+
+    /// Returns the members that the cluster should count as down, given those that it does. One of these stays until it has
+    /// responded, so that a node that has just started does not declare it up.
+    pub(crate) fn down_after(&self, committed: &SortedSet<NodeId>) -> SortedSet<NodeId> {
+        if self.members.is_empty() {
+            return committed.clone();
+        }
+        let is_down =
+            |(id, it): &(&NodeId, &MemberProgress)| it.is_down() || committed.contains(id) && it.missed_checks > 0;
+        self.members.iter().filter(is_down).map(|(id, _)| *id).collect()
     }
 
     /// Returns for how long a member has counted as down, if it does.

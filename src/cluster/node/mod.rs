@@ -5,6 +5,7 @@
 //! - `propose`, `raft_network` and `leader_transfer`: committing commands, Raft RPCs and leadership transfer.
 //! - `replicas` starts the Raft replicas, also of new shards, and `redirect` follows a split with a command.
 //! - `replica_admin`: the operator's changes to the number of replicas. `led_shards`: what other nodes watch.
+//! - `learner_pacer`: sends commits to the metadata shard's learners in batches.
 //! - `election`: the election timer and the pre-vote.
 //! - `liveness` and `peer_table`: which members are down, where they are now, and whether they can store data.
 //! - `disk_space` and `pending_deletions`: which entries a node with little disk space accepts, and what will free some.
@@ -15,6 +16,7 @@ pub(crate) mod identity;
 pub(crate) mod files;
 pub(crate) mod peer_table;
 pub(crate) mod pending_deletions;
+pub(crate) mod learner_pacer;
 pub(crate) mod raft_network;
 pub(crate) mod producer_ids;
 pub(crate) mod member_sessions;
@@ -46,6 +48,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::broker::Broker;
 use crate::broker::group::GroupCoordinator;
+use crate::broker::partition::replication::NodeHooks;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::registry::Registry;
 use crate::cluster::append_only::AppendOnly;
@@ -53,6 +56,7 @@ use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::access_cache::AccessCache;
 use crate::cluster::node::disk_space::Shortfall;
 use crate::cluster::node::files::prepare_shards;
+use crate::cluster::node::learner_pacer::LearnerPacer;
 use crate::cluster::node::led_shards::LedShards;
 use crate::cluster::node::liveness::Liveness;
 use crate::cluster::node::member_sessions::MemberSessions;
@@ -65,10 +69,10 @@ use crate::cluster::node::shard::Shard;
 use crate::cluster::node::unsafe_recovery::force_single_member;
 use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::Replica;
-use crate::cluster::protocol::node::{NodeInfo, Request, decode};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, NodeInfo, Request, decode};
 
 use crate::cluster::raft::runtime::blocking;
-use crate::cluster::raft::snapshot::Member;
+use crate::cluster::raft::snapshot::{Endpoint, Member};
 use crate::cluster::raft::state_machine::{ShardCount, ShardState};
 use crate::cluster::raft::wal::Wal;
 use crate::cluster::raft::{NodeId, Raft, ShardId};
@@ -98,6 +102,9 @@ pub(crate) struct Node {
     /// The runtime of the node's tasks, whose clock has taken all the node's timestamps.
     pub(crate) runtime: tokio::runtime::Handle,
     shortfall: Shortfall,
+    /// The size of each shard's files at the last check. The lock guards only this field.
+    shard_bytes: Mutex<SortedMap<ShardId, u64>>,
+    pub(crate) learner_pacer: Arc<LearnerPacer>,
     pub(crate) deletions: PendingDeletions,
     /// A lock that a shard holds while it sleeps to enforce `catch_up_rate`. Shards therefore sleep in turn, and share
     /// one rate limit.
@@ -113,8 +120,8 @@ pub(crate) struct Node {
     open_shards: OnceLock<OpenShards>,
     rafts: AppendOnly<Raft>,
     pub(crate) led_shards: LedShards,
-    /// The host and port advertised to Kafka clients, once a listener is open. The lock guards only this field.
-    clients: Mutex<Option<(String, u16)>>,
+    /// The Kafka listeners, in the order in which they were opened. The lock guards only this field.
+    listeners: Mutex<Vec<Endpoint>>,
     groups: Arc<GroupCoordinator>,
     rules: AccessCache,
     /// A handle to this node's broker, used to serve consumer group admin requests from other nodes.
@@ -195,6 +202,8 @@ impl Node {
             peer_table: Arc::default(),
             runtime: tokio::runtime::Handle::current(),
             shortfall: Shortfall::default(),
+            shard_bytes: Mutex::default(),
+            learner_pacer: Arc::new(LearnerPacer::new(Arc::clone(broker.registry()))),
             deletions: PendingDeletions::default(),
             identity_write_lock: Mutex::default(),
             throttle: tokio::sync::Mutex::default(),
@@ -204,7 +213,7 @@ impl Node {
             open_shards: taken_up,
             rafts,
             led_shards: LedShards::default(),
-            clients: Mutex::new(None),
+            listeners: Mutex::default(),
             groups: Arc::clone(broker.all_groups()),
             rules,
             broker: broker.detached(),
@@ -255,6 +264,7 @@ impl Node {
                 .for_each(|forced| states.iter().for_each(|state| state.set_forced_membership(forced.clone())));
             let queue = |(shard, state): (_, &Arc<ShardState>)| (Arc::clone(state.places()), identity.locality(shard));
             self.proposals.open(identity.layout, (0..).zip(&states).map(queue));
+            self.proposals.metadata.get_or_init(|| Arc::downgrade(&states[0]));
             self.peers.set_hello(Hello { cluster: identity.cluster, node: identity.node });
             let shards = AppendOnly::default();
             shards.extend(states.into_iter().map(Shard::new));
@@ -325,14 +335,20 @@ impl Node {
         &self.settings
     }
 
-    /// Returns the host and port advertised to Kafka clients, if a listener is open.
-    pub(crate) fn clients(&self) -> Option<(String, u16)> {
-        self.clients.lock().clone()
+    /// Returns the Kafka listeners, in the order in which they were opened.
+    pub(crate) fn listeners(&self) -> Vec<Endpoint> {
+        self.listeners.lock().clone()
     }
 
-    /// Sets the host and port advertised to Kafka clients.
-    pub(crate) fn set_clients(&self, address: (String, u16)) {
-        *self.clients.lock() = Some(address);
+    /// Adds a Kafka listener, in place of a closed one with the same name.
+    pub(crate) fn add_listener(&self, listener: Endpoint) {
+        let mut listeners = self.listeners.lock();
+        listeners.retain(|other| other.name != listener.name);
+        listeners.push(listener);
+    }
+
+    pub(crate) fn peers(&self) -> &RpcClient {
+        &self.peers
     }
 
     /// Marks the Raft log as cleanly closed. Call this only after all tasks have stopped.
@@ -411,9 +427,10 @@ impl Node {
         self.shortfall.exists() || self.open_shards.get().is_some_and(is_short)
     }
 
-    /// Returns whether this node can be a leader: it has not failed, is not leaving, and has free disk space.
+    /// Returns whether this node can be a leader: it has not failed, is not leaving, has free disk space, and gets the
+    /// metadata on which the entries of every shard depend.
     pub(crate) fn can_lead(&self) -> bool {
-        self.failure().is_none() && !self.is_short_of_space() && !self.is_leaving()
+        self.failure().is_none() && !self.is_short_of_space() && !self.is_leaving() && !self.proposals.is_cut_off()
     }
 
     /// Returns whether this node is being removed from the cluster.
@@ -440,17 +457,24 @@ impl Node {
 
     // ── Identity ──
 
-    /// Returns the addresses to contact for joining, excluding this node's own.
-    pub(crate) fn seeds(&self) -> Vec<String> {
-        let seeds = self.settings.seeds.iter().cloned().chain(self.rejoin_address.lock().clone());
-        seeds.filter(|seed| *seed != self.settings.address).collect()
+    /// Returns the addresses to contact for joining, excluding this node's own. A name with several IP addresses, such as
+    /// that of a headless service, stands for all of them.
+    pub(crate) async fn seeds(&self) -> Vec<String> {
+        let seeds = Vec::from_iter(self.settings.seeds.iter().cloned().chain(self.rejoin_address.lock().clone()));
+        let mut all = Vec::new();
+        for seed in seeds.iter().filter(|seed| **seed != self.settings.address) {
+            match self.settings.shared_seed() == Some(seed) {
+                true => all.extend(self.peers.resolve(seed, ATTEMPT_TIMEOUT).await),
+                false => all.push(seed.clone()),
+            }
+        }
+        all
     }
 
     /// Records `address` as a seed for rejoining. The member at that address still lists a node with this node's name,
-    /// so this node has probably lost its disk. Applies only to a node that is configured to bootstrap alone, which may
-    /// have no other seed.
+    /// so this node has probably lost its disk, and must not form a new cluster.
     pub(crate) fn set_rejoin_address(&self, address: String) {
-        if self.settings.expect == 1 {
+        if self.identity.lock().is_none() {
             *self.rejoin_address.lock() = Some(address);
         }
     }

@@ -3,6 +3,10 @@
 //! The member list has each node's address, but a node that has moved needs a quorum to change it, and the quorum may
 //! need that node. The addresses in this table therefore take precedence. They are not persisted.
 
+use std::time::Duration;
+
+use tokio::time::Instant;
+
 use crate::cluster::protocol::node::{Condition, NodeInfo};
 use crate::cluster::raft::NodeId;
 use crate::common::sorted::{SortedMap, SortedSet};
@@ -27,6 +31,10 @@ struct State {
     is_called: bool,
     /// Whether this node has found another node with its own ID.
     is_duplicate: bool,
+    /// The other cluster whose nodes last took this node's address for that of their member, and when.
+    claim: Option<(u128, Instant)>,
+    /// Whether too few nodes have responded for several seconds to form a quorum, or a new cluster.
+    lacks_peers: bool,
 }
 
 impl PeerTable {
@@ -85,6 +93,26 @@ impl PeerTable {
 
     pub(crate) fn is_duplicate(&self) -> bool {
         self.0.lock().is_duplicate
+    }
+
+    /// Records that a node of the cluster `cluster` has called this node's address.
+    pub(crate) fn record_claim(&self, cluster: u128) {
+        self.0.lock().claim = Some((cluster, Instant::now()));
+    }
+
+    /// Returns the other cluster that keeps calling this node's address, if there is one.
+    pub(crate) fn claim(&self) -> Option<u128> {
+        const KEPT: Duration = Duration::from_secs(10);
+        self.0.lock().claim.filter(|(_, at)| at.elapsed() < KEPT).map(|(cluster, _)| cluster)
+    }
+
+    /// Records whether this node can do nothing until more nodes start.
+    pub(crate) fn set_lacks_peers(&self, lacks_peers: bool) {
+        self.0.lock().lacks_peers = lacks_peers;
+    }
+
+    pub(crate) fn lacks_peers(&self) -> bool {
+        self.0.lock().lacks_peers
     }
 
     /// Returns the senders of the probes since the last call, with the addresses that they claim.

@@ -8,6 +8,7 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::batch::rewrite::{Compressor, stamp_append_time};
+use crate::cluster::extra_checks::CHECK_WAIT;
 use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, Request, attempt_timeout};
@@ -37,6 +38,16 @@ impl Node {
         self.proposals().propose(ShardKey::METADATA, item).wait().await
     }
 
+    /// Returns the time for a new entry (CLOCK-2). First compares the clocks if this node has not, or its own has jumped.
+    pub(crate) async fn entry_time(&self) -> Timestamp {
+        let (clock, majority) = (&self.registry().context().clock, &self.proposals().clock);
+        let is_unknown = majority.deletion_time(clock.now()).is_none() && self.shard(0).state.count_staying(None) > 0;
+        if is_unknown || majority.take_jump(clock.now()) {
+            let _ = timeout(CHECK_WAIT, self.proposals().extra_checks.until_checked()).await;
+        }
+        majority.entry_time(clock.now())
+    }
+
     /// Sends `command` to the shard's current leader, retrying until the deadline `late`. Returns the log ID of the
     /// committed entry and its results.
     pub(super) async fn commit_command(
@@ -60,6 +71,9 @@ impl Node {
             };
             match proposed {
                 Some(Ok((entry, decided))) => {
+                    if shard == 0 && self.has_quorum(0) {
+                        self.proposals().set_cut_off(false);
+                    }
                     self.learn_committed(shard, entry).await;
                     return Ok((entry, decided));
                 }
@@ -144,6 +158,8 @@ impl Node {
             return Err(Fault::NotReady);
         }
         let patience = attempt_timeout(command.weight());
+        // The proposer may wait until it has applied its own entry.
+        let waiting = (shard == 0).then(|| self.learner_pacer.can_wait(&command).then_some(command.origin.node));
         let written = async {
             let written = {
                 let _open = self.shard(shard).gate.read().await; // TRANSFER-1
@@ -152,7 +168,10 @@ impl Node {
             written.ok()?.await.ok()
         };
         match timeout(patience, written).await {
-            Ok(Some(Ok(written))) => Ok((written.log_id, written.data)),
+            Ok(Some(Ok(written))) => {
+                waiting.into_iter().for_each(|only| self.learner_pacer.hurry(only, written.log_id.index));
+                Ok((written.log_id, written.data))
+            }
             Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => Err(Fault::NotLeader(forward.leader_id)),
             Ok(Some(Err(ClientWriteError::ChangeMembershipError(_))) | None) | Err(_) => Err(Fault::NotReady),
         }

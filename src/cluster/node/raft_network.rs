@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::node::learner_pacer::LearnerPacer;
 use crate::cluster::node::peer_table::PeerTable;
 use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::{BULK_TIMEOUT, Installed, Replica, Request, decode, encode};
@@ -51,6 +52,8 @@ pub(crate) struct NetworkFactory {
     pub(crate) wal: Arc<Wal>,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) answered_at: Arc<Mutex<SortedMap<NodeId, Instant>>>,
+    /// Set only in the metadata shard.
+    pub(crate) learner_pacer: Option<Arc<LearnerPacer>>,
 }
 
 /// One shard's Raft connection to one other node.
@@ -67,6 +70,8 @@ pub(crate) struct ReplicaConnection {
     /// first.
     delayed_commit: JoinSet<()>,
     flight: Option<InFlightAppend>,
+    /// The time at which the last request with entries was sent.
+    sent_at: Option<Instant>,
 }
 
 /// An AppendEntries request in flight. openraft gives up on a request after one heartbeat interval and retries. The
@@ -94,6 +99,7 @@ impl RaftNetworkFactory<Types> for Arc<NetworkFactory> {
             confirmed: None,
             delayed_commit: JoinSet::new(),
             flight: None,
+            sent_at: None,
         }
     }
 }
@@ -208,6 +214,10 @@ impl ReplicaConnection {
                 flight
             }
             None => {
+                if let (Some(pacer), Some(sent_at)) = (&self.links.learner_pacer, self.sent_at) {
+                    pacer.until_due(self.target, &request.entries, sent_at).await;
+                }
+                self.sent_at = Some(Instant::now());
                 if self.needs_heartbeat(&request) {
                     self.send_delayed(AppendEntriesRequest { entries: Vec::new(), ..request });
                 }
@@ -269,7 +279,7 @@ impl RaftNetwork<Types> for ReplicaConnection {
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<Types, Fatal<NodeId>>> {
         let installing = async {
             let mut response = None;
-            for piece in chunks(encode(&snapshot.snapshot).into()) {
+            for piece in chunks(snapshot.snapshot.encode().into()) {
                 let request = Request::Install { replica: self.replica(), vote, piece, from: self.links.here.clone() };
                 let answer: Installed = self.links.ask(&self.address(), Lane::Bulk, &request, INSTALL_TIMEOUT).await?;
                 response = answer.map_err(|reason| NetworkError::from(AnyError::error(reason)))?;

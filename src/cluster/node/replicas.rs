@@ -85,6 +85,7 @@ async fn start(node: &Arc<Node>, identity: &Identity, shard: ShardId) -> Result<
         wal: Arc::clone(wal),
         proposals: Arc::clone(node.proposals()),
         answered_at: Arc::clone(answered_at),
+        learner_pacer: (shard == 0).then(|| Arc::clone(&node.learner_pacer)),
     });
     let snapshot_index = Some(Arc::clone(state.snapshot_index()));
     let stager = Some(Stager {

@@ -112,6 +112,9 @@ impl Node {
     /// Records that the local replica has just received a message from a leader with a quorum.
     pub(crate) fn record_leader_contact(&self, shard: ShardId) {
         *self.shard(shard).led_at.lock() = Some(Instant::now());
+        if shard == 0 {
+            self.proposals().set_cut_off(false);
+        }
     }
 
     /// Returns whether this node is in contact with the shard's quorum. A follower must have heard from the leader

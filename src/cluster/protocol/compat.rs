@@ -1,7 +1,7 @@
 //! The messages of earlier releases. [`cluster::compat`](crate::cluster::compat) decides when they are needed.
 
 use crate::cluster::protocol::node::{
-    Applied, BootstrapConfig, Fault, PlainBootstrapConfig, Request, StorageReport, decode,
+    Applied, BootstrapConfig, Fault, NodeReport, PlainBootstrapConfig, Request, StorageReport, decode,
 };
 use crate::common::shard_layout::Layout;
 
@@ -15,11 +15,20 @@ pub(crate) fn is_unknown_request(fault: &Fault) -> bool {
     matches!(fault, Fault::Refused(reason) if reason == UNKNOWN_REQUEST || reason == OF_FIRST_RELEASE)
 }
 
-/// Decodes the response to `Request::Applied` of any release, with its feature level.
-pub(crate) fn decode_applied(bytes: &[u8]) -> Option<(Applied, u32, Option<StorageReport>)> {
-    let full = decode(bytes).map(|(applied, level, report)| (applied, level, Some(report)));
-    full.or_else(|| decode(bytes).map(|(applied, level)| (applied, level, None)))
-        .or_else(|| Some((decode(bytes)?, 0, None)))
+/// The response to `Request::Applied` of any release.
+#[derive(Clone, Debug)]
+pub(crate) struct CheckResponse {
+    pub(crate) applied: Applied,
+    pub(crate) level: u32,
+    pub(crate) storage: Option<StorageReport>,
+    pub(crate) report: Option<NodeReport>,
+}
+
+pub(crate) fn decode_applied(bytes: &[u8]) -> Option<CheckResponse> {
+    let (applied, rest) = postcard::take_from_bytes(bytes).ok()?;
+    let (level, rest) = postcard::take_from_bytes(rest).unwrap_or((0, &[]));
+    let (storage, rest) = postcard::take_from_bytes(rest).map_or((None, &[][..]), |(it, rest)| (Some(it), rest));
+    Some(CheckResponse { applied, level, storage, report: decode(rest) })
 }
 
 /// Returns the request that gives an initial member its identity, in the oldest form that can carry it.

@@ -136,8 +136,8 @@ pub(crate) enum Request {
         until: Offset,
     },
     /// Asks the member with this ID and name for its applied index in each shard, to determine the in-sync replicas.
-    /// `from` is the sender's address. Response: [`Applied`], followed by the feature level and a [`StorageReport`].
-    /// Earlier releases neither send nor read the report, and the first release not the level either.
+    /// `from` is the sender's address. Response: [`Applied`], followed by the feature level, a [`StorageReport`] and a
+    /// [`NodeReport`]. Earlier releases send and read only the first one to three of these.
     Applied {
         node: NodeId,
         name: String,
@@ -187,6 +187,18 @@ pub(crate) enum Request {
         command: AuthorizedCommand,
         principal: String,
     },
+    /// Works like `JoinWithLayout`, for a node with this feature level. Releases below level 4 refuse it, like those that
+    /// follow.
+    JoinWithLevel {
+        name: String,
+        address: String,
+        attempt: u64,
+        level: u32,
+    },
+    /// Waits until the node has applied this index of the metadata shard. Response: `()`.
+    AwaitApplied(u64),
+    /// Asks a partition's leader for its log end offset, confirmed by a quorum. Response: `Result<Offset, Fault>`.
+    LogEnd(RawPartitionKey),
 }
 
 /// A long poll for changes in the shards that a node leads.
@@ -216,6 +228,22 @@ pub(crate) struct StorageReport {
     pub(crate) held: Vec<ShardId>,
     /// The node's release.
     pub(crate) version: String,
+}
+
+/// What a node of feature level 4 adds to its response to `Request::Applied`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct NodeReport {
+    pub(crate) node: NodeId,
+    /// The number of the node's starts.
+    pub(crate) incarnation: u64,
+    /// The time by the node's clock, in milliseconds since the Unix epoch.
+    pub(crate) now: i64,
+    /// The bytes that the node may still store, if it knows.
+    pub(crate) free_bytes: Option<u64>,
+    /// The size of each shard's files on the node.
+    pub(crate) shard_bytes: SortedMap<ShardId, u64>,
+    /// The problems that only this node can see, as sentences.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Request {

@@ -3,6 +3,7 @@
 //! It does not use `tokio::sync::watch`, whose random wake-up order would make simulations non-deterministic.
 
 use crate::platform::sync::{AtomicU64, Ordering};
+use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
 /// A Raft log index that only increases and can be awaited, typically a shard's last applied index.
@@ -27,6 +28,11 @@ impl AppliedIndex {
         // Release: pairs with the Acquire in `index`.
         self.index.fetch_max(index, Ordering::Release);
         self.advanced.notify_all();
+    }
+
+    /// Blocks until the index is at least `index`. Returns `false` if the deadline passes first.
+    pub(crate) fn wait(&self, index: u64, deadline: Deadline) -> bool {
+        self.advanced.wait_without_spinning(deadline, || (self.index() >= index).then_some(())).is_some()
     }
 
     /// Waits until the index is at least `index`.

@@ -9,13 +9,17 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::header::BatchHeader;
+use crate::broker::group::offsets::OFFSETS_TOPIC;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::ControlCommand;
 use crate::cluster::raft::placement::{Placement, Roster};
+use crate::cluster::raft::snapshot::Endpoint;
 use crate::cluster::raft::{Entry, NodeId, ShardId, shared_bytes};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{InvalidName, Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::queue::store::state_store::QUEUE_TOPIC;
 
 /// The payload of one Raft entry: a list of operations, such as appends, that are applied in order and succeed or fail
 /// independently.
@@ -187,6 +191,18 @@ pub(crate) enum Item {
         max_timestamp: i64,
         header: Bytes,
     },
+    // The variants below need feature level 4.
+    /// Sets the members that count as down. The first such item also records that every member has feature level 4.
+    SetDown {
+        nodes: SortedSet<NodeId>,
+    },
+    /// Sets all Kafka listeners of a member.
+    SetListeners {
+        node: NodeId,
+        listeners: Vec<Endpoint>,
+    },
+    /// Has no effect. A node that has applied it has applied everything that was committed before it was proposed.
+    Barrier,
 }
 
 /// A topic ID and partition number in serialized form.
@@ -269,6 +285,12 @@ pub(crate) fn config(settings: &Settings) -> Result<Arc<TopicConfig>> {
     // In reverse, so that the first entry of a name wins.
     settings.iter().rev().try_for_each(|(name, value)| config.load(name, value))?;
     Ok(Arc::new(config))
+}
+
+/// Returns whether `topic` holds committed offsets or the state of a queue. Such topics are written all the time, and no
+/// entry of another shard depends on their records.
+pub(crate) fn is_progress_topic(topic: &str) -> bool {
+    topic == OFFSETS_TOPIC || topic.starts_with(QUEUE_TOPIC)
 }
 
 /// Returns the items of `entry`. A blank entry and a membership have none.

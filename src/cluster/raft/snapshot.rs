@@ -4,7 +4,8 @@
 //! A snapshot contains no records. They are in the partition logs, which are fsynced up to the snapshot before it is
 //! written. A node that receives a snapshot fetches the records that it lacks.
 //!
-//! The file consists of `HWSHARD`, a version byte, the CRC-32 of the body, and the body in postcard (F-28).
+//! The file consists of `HWSHARD`, a version byte, the CRC-32 of the body, and the body in postcard (F-28). From
+//! version 4 on, the [`MemberFacts`] follow the snapshot in the body.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,12 +19,12 @@ use crate::cluster::raft::placement::{Placement, Roster};
 use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::{LogId, Membership, NodeId, ShardId};
 use crate::common::error::{Error, Result};
-use crate::common::sorted::SortedMap;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::Offset;
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
 
-const MAGIC: &[u8; 8] = b"HWSHARD\x03"; // F-28: the last byte is the version
+const MAGIC: &[u8; 8] = b"HWSHARD\x04"; // F-28: the last byte is the version
 const HEADER_LEN: usize = 12;
 /// The encoded size of the fields that version 3 adds, if all of them are empty.
 const EMPTY_VERSION_3_BYTES: usize = 5;
@@ -61,6 +62,27 @@ pub(crate) struct ShardSnapshot {
     pub(crate) shards: u32,
     /// The initial state of each child whose split is not finished.
     pub(crate) children: Vec<(ShardId, ShardSnapshot)>,
+    /// Set in the metadata shard once every member has feature level 4. A child has no such field, so only
+    /// [`encode`](Self::encode) includes it.
+    #[serde(skip)]
+    pub(crate) facts: Option<MemberFacts>,
+}
+
+/// What the cluster has committed about its members, so that every node tells clients the same.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct MemberFacts {
+    /// The members that the leader of the metadata shard cannot reach.
+    pub(crate) down: SortedSet<NodeId>,
+    pub(crate) listeners: SortedMap<NodeId, Vec<Endpoint>>,
+}
+
+/// The advertised address of a Kafka listener.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Endpoint {
+    /// The name that the corresponding listeners of all nodes share.
+    pub(crate) name: String,
+    pub(crate) host: String,
+    pub(crate) port: u16,
 }
 
 /// A deduplication table with the last applied command of each of the 1000 most recently active cluster clients, least
@@ -188,6 +210,24 @@ impl ShardSnapshot {
         self.partitions.iter().chain(self.children.iter().flat_map(|(_, child)| &child.partitions))
     }
 
+    /// Encodes the snapshot with its facts.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let encoded = match &self.facts {
+            Some(facts) => postcard::to_allocvec(&(self, facts)),
+            None => postcard::to_allocvec(self),
+        };
+        encoded.expect("it has only strings, numbers and lists")
+    }
+
+    /// Decodes the result of [`encode`](Self::encode) of any release.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        match postcard::take_from_bytes::<Self>(bytes) {
+            Ok((snapshot, rest @ [_, ..])) => Some(Self { facts: Some(postcard::from_bytes(rest).ok()?), ..snapshot }),
+            Ok((snapshot, _)) => Some(snapshot),
+            Err(_) => decode_extended(bytes),
+        }
+    }
+
     /// Reads a shard's snapshot file. Returns the empty initial snapshot if the file does not exist.
     ///
     /// # Errors
@@ -220,7 +260,7 @@ impl ShardSnapshot {
         if crc != crc32fast::hash(body).to_le_bytes() {
             return Err(refuse("the shard snapshot has a checksum mismatch"));
         }
-        decode_extended(body).ok_or_else(|| refuse("the shard snapshot cannot be decoded"))
+        Self::decode(body).ok_or_else(|| refuse("the shard snapshot cannot be decoded"))
     }
 
     /// Replaces the shard's snapshot file atomically and fsyncs it.
@@ -228,17 +268,16 @@ impl ShardSnapshot {
     /// # Errors
     /// [`Error::Io`] or [`Error::StorageFull`]. The previous snapshot then stays valid.
     pub(crate) fn write(&self, context: &BrokerContext, shard: ShardId) -> Result<()> {
-        let codec = |error: postcard::Error| Error::Codec {
-            what: format!("the snapshot of shard {shard}"),
-            reason: error.to_string(),
-        };
-        let mut body = postcard::to_allocvec(self).map_err(codec)?;
+        let mut body = self.encode();
         let mut bytes = Vec::with_capacity(HEADER_LEN + body.len());
         bytes.extend_from_slice(MAGIC);
         // A node can go back to an earlier release until all members have this one.
-        if self.shards == 0 && self.roster == Roster::default() && self.required_replicas.is_empty() {
-            body.truncate(body.len() - EMPTY_VERSION_3_BYTES);
-            bytes[7] = 2;
+        if self.facts.is_none() {
+            bytes[7] = 3;
+            if self.shards == 0 && self.roster == Roster::default() && self.required_replicas.is_empty() {
+                body.truncate(body.len() - EMPTY_VERSION_3_BYTES);
+                bytes[7] = 2;
+            }
         }
         bytes.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
         bytes.extend_from_slice(&body);

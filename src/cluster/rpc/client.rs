@@ -1,5 +1,6 @@
 //! The RPC client: a pool of connections to other nodes, opened on demand and reopened after a failure.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,9 +8,10 @@ use tokio::task::AbortHandle;
 
 use crate::cluster::rpc::connection::{CallError, RpcConnection};
 use crate::cluster::rpc::handshake::Hello;
+use crate::cluster::rpc::relay::{self, Detour};
 use crate::cluster::rpc::security::PeerSecurity;
-use crate::cluster::rpc::transport::Net;
-use crate::common::sorted::SortedMap;
+use crate::cluster::rpc::transport::{Net, RESOLVED_TO};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::platform::sync::plain::Mutex;
 
 /// The traffic class of a request. Each class (lane) has its own connection to a node, so a large request cannot delay
@@ -40,8 +42,10 @@ struct Shared {
 struct State {
     hello: Hello,
     /// The open connections, in one map by address for each traffic class (`Lane`). A closed connection stays until it
-    /// is replaced.
-    links: [SortedMap<String, PooledConnection>; 3],
+    /// is replaced. One that is replaced while it is open lives until its calls have ended.
+    links: [SortedMap<String, Arc<PooledConnection>>; 3],
+    /// The detours, by the address of their target.
+    detours: SortedMap<String, Detour>,
 }
 
 #[derive(Debug)]
@@ -67,19 +71,45 @@ impl Drop for PooledConnection {
 impl RpcClient {
     /// Creates a client with no open connections.
     pub(crate) fn new(net: Arc<dyn Net>, hello: Hello, security: PeerSecurity) -> Self {
-        let state = Mutex::new(State { hello, links: Default::default() });
+        let state = Mutex::new(State { hello, links: Default::default(), detours: SortedMap::new() });
         Self(Arc::new(Shared { net, security, state }))
     }
 
     /// Sets the cluster ID and node ID that this client sends in future handshakes, and closes all connections, which
     /// used the old IDs. Calls in flight on them time out.
     pub(crate) fn set_hello(&self, hello: Hello) {
-        *self.0.state.lock() = State { hello, links: Default::default() };
+        self.0.state.lock().hello = hello;
+        self.disconnect();
     }
 
     /// Closes all connections. Calls in flight on them time out.
     pub(crate) fn disconnect(&self) {
-        self.0.state.lock().links = Default::default();
+        let links = std::mem::take(&mut self.0.state.lock().links);
+        links.iter().flat_map(SortedMap::values).for_each(|held| held.task.abort());
+    }
+
+    /// Notes that the node at `address` advertises another one (RPC-5). An earlier release does not say so in its handshake.
+    pub(crate) fn mark_alias(&self, address: &str) {
+        self.0.state.lock().links.iter().filter_map(|links| links.get(address)).for_each(|held| held.link.mark_alias());
+    }
+
+    /// Replaces the detours that [`call`](Self::call) takes. They are keyed by the address of their target.
+    pub(crate) fn set_detours(&self, detours: SortedMap<String, Detour>) {
+        self.0.state.lock().detours = detours;
+    }
+
+    pub(crate) fn detours(&self) -> SortedMap<String, Detour> {
+        self.0.state.lock().detours.clone()
+    }
+
+    /// Returns one address to call for each IP address of `address`, or `address` itself unless it has several.
+    pub(crate) async fn resolve(&self, address: &str, timeout: Duration) -> Vec<String> {
+        let found =
+            SortedSet::from_iter(tokio::time::timeout(timeout, self.0.net.resolve(address)).await.unwrap_or_default());
+        match found.len() {
+            0 | 1 => vec![address.into()],
+            _ => found.iter().map(|socket| format!("{address}{RESOLVED_TO}{socket}")).collect(),
+        }
     }
 
     /// Sends a request to `address` and waits for the response. Must be called inside a tokio runtime. Requests may
@@ -95,23 +125,55 @@ impl RpcClient {
         request: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, CallError> {
-        let link = self.link(address, lane);
-        link.call(request, timeout).await
+        let detour = self.0.state.lock().detours.get(address).cloned();
+        match detour {
+            Some(detour) => self.call_via(&detour, lane, request, timeout).await,
+            None => self.call_directly(address, lane, request, timeout).await,
+        }
     }
 
-    fn link(&self, address: &str, lane: Lane) -> Arc<RpcConnection> {
+    /// Works like [`call`](Self::call), but takes no detour.
+    pub(crate) async fn call_directly(
+        &self,
+        address: &str,
+        lane: Lane,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, CallError> {
+        let held = self.link(address, lane);
+        held.link.call(request, timeout).await
+    }
+
+    /// Works like [`call`](Self::call), and takes this detour.
+    pub(crate) async fn call_via(
+        &self,
+        Detour { via, node }: &Detour,
+        lane: Lane,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, CallError> {
+        let response = self.call_directly(via, lane, relay::encode_request(*node, lane, &request), timeout).await?;
+        relay::decode_response(&response).ok_or_else(|| CallError {
+            address: via.clone(),
+            was_sent: true,
+            source: io::Error::other(format!("it could not pass the request on to node {node}")).into(),
+        })
+    }
+
+    fn link(&self, address: &str, lane: Lane) -> Arc<PooledConnection> {
         let Shared { net, security, state } = &*self.0;
         let mut state = state.lock();
         let hello = state.hello;
         let links = &mut state.links[lane as usize];
-        if let Some(held) = links.get(address).filter(|held| !held.has_ended()) {
-            return Arc::clone(&held.link);
+        if let Some(held) = links.get(address).filter(|held| !held.has_ended() && !held.link.is_outdated()) {
+            return Arc::clone(held);
         }
-        links.retain(|_, held| !held.has_ended());
+        links.retain(|_, held| !held.has_ended() && !held.link.is_outdated());
         let (link, outbox) = RpcConnection::new(address);
         let (runs, net, security) = (Arc::clone(&link), Arc::clone(net), security.clone());
         let task = tokio::spawn(async move { runs.run(net, security, hello, outbox).await }).abort_handle();
-        links.insert(address.into(), PooledConnection { link: Arc::clone(&link), task });
-        link
+        let held = Arc::new(PooledConnection { link, task });
+        links.insert(address.into(), Arc::clone(&held));
+        held
     }
 }

@@ -8,18 +8,20 @@ use std::time::Duration;
 use tokio::io::{ReadHalf, split};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::rpc::frame::{self, FRAME_BYTES_MAX, Frame, FrameReader, Kind, QueuedFrame};
 use crate::cluster::rpc::handshake::{HandshakeError, Hello, client_handshake};
 use crate::cluster::rpc::security::PeerSecurity;
-use crate::cluster::rpc::transport::{Net, Stream};
+use crate::cluster::rpc::transport::{Net, RESOLVED_TO, Stream};
 use crate::common::sorted::SortedMap;
 use crate::net::task::first;
 use crate::platform::sync::plain::Mutex;
 
 /// The timeout for connecting to a node and completing the handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
+/// How long new calls use a connection to a node that advertises another address than the one that was dialled (RPC-5).
+const ALIAS_TIME: Duration = Duration::from_secs(2);
 /// The limit on request bytes queued for writing. Further callers wait (backpressure).
 const WAITING_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
 
@@ -76,6 +78,8 @@ struct State {
     waiting: SortedMap<u64, Waiting>,
     /// The failure that closed the connection, if it is closed.
     end: Option<Failure>,
+    /// Since when the peer is known to advertise another address.
+    alias_since: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -94,6 +98,16 @@ impl RpcConnection {
 
     pub(super) fn has_ended(&self) -> bool {
         self.room.is_closed()
+    }
+
+    /// Notes that the peer advertises another address than the one that was dialled.
+    pub(super) fn mark_alias(&self) {
+        self.state.lock().alias_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Returns whether the address should be resolved again, because it may lead to the wrong node.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.state.lock().alias_since.is_some_and(|since| since.elapsed() >= ALIAS_TIME)
     }
 
     /// Sends a request and waits for the response. Dropping the future or timing out cancels the request.
@@ -137,9 +151,12 @@ impl RpcConnection {
         outbox: UnboundedReceiver<QueuedFrame>,
     ) -> Result<Infallible, Failure> {
         let connecting = async {
-            let stream = net.connect(&self.address).await?;
-            let mut stream = security.connect(stream, &self.address).await?;
-            client_handshake(&mut *stream, hello).await?.map_err(Failure::Refused)?;
+            let (name, socket) = self.address.split_once(RESOLVED_TO).unwrap_or((&self.address, &self.address));
+            let mut stream = security.connect(net.connect(socket).await?, name).await?;
+            let advertised = client_handshake(&mut *stream, hello, name).await?.map_err(Failure::Refused)?;
+            if !advertised.is_empty() && advertised != name {
+                self.mark_alias();
+            }
             Ok::<_, Failure>(stream)
         };
         let late = || io::Error::new(io::ErrorKind::TimedOut, format!("could not connect within {CONNECT_MAX:?}"));

@@ -2,12 +2,13 @@
 //!
 //! ```text
 //! handshake  magic "HWPR" │ version u16 │ length u16 │ `length` bytes
-//!   client hello                                       cluster u128 │ node u64
-//!   server reply                                       verdict u8 │ detail u128
+//!   client hello                                       cluster u128 │ node u64 │ the address that it has dialled
+//!   server reply                                       verdict u8 │ detail u128 │ the address that it advertises
 //! ```
 //!
 //! All numbers are little-endian. The first eight bytes have the same layout in every version, so that incompatible
-//! peers can report the mismatch. A later version may append bytes, which this version skips.
+//! peers can report the mismatch. A later version may append bytes, which earlier ones skip. Releases before 0.1.3
+//! send no addresses.
 
 use std::io;
 
@@ -73,17 +74,22 @@ impl HandshakeError {
 }
 
 /// Performs the client side of the RPC handshake. The outer error is an I/O or decoding failure; the inner error means
-/// that the server rejected the connection.
-pub(super) async fn client_handshake(stream: &mut dyn Stream, hello: Hello) -> io::Result<Result<(), HandshakeError>> {
+/// that the server rejected the connection. Returns the address that the server advertises, which is empty if it sends none.
+pub(super) async fn client_handshake(
+    stream: &mut dyn Stream,
+    hello: Hello,
+    dialled: &str,
+) -> io::Result<Result<String, HandshakeError>> {
     // Ignore a write error. If the server has closed the connection, the read fails too and may carry a TLS alert.
-    let _ = send(stream, &[&hello.cluster.to_le_bytes()[..], &hello.node.to_le_bytes()].concat()).await;
+    let _ =
+        send(stream, &[&hello.cluster.to_le_bytes()[..], &hello.node.to_le_bytes(), encode_address(dialled)].concat())
+            .await;
     let (version, answer) = receive(stream).await?;
     let Some(([verdict], detail)) = answer.split_first_chunk() else { return Err(garbled("it is too short")) };
-    let Some(detail) = detail.first_chunk().map(|bytes| u128::from_le_bytes(*bytes)) else {
-        return Err(garbled("it is too short"));
-    };
+    let Some((detail, address)) = detail.split_first_chunk() else { return Err(garbled("it is too short")) };
+    let detail = u128::from_le_bytes(*detail);
     match *verdict {
-        ADMITTED => Ok(Ok(())),
+        ADMITTED => Ok(Ok(String::from_utf8_lossy(address).into())),
         OTHER_VERSION => Ok(Err(HandshakeError::OtherVersion { version })),
         OTHER_CLUSTER => Ok(Err(HandshakeError::OtherCluster { cluster: detail })),
         REMOVED => Ok(Err(HandshakeError::Removed)),
@@ -91,13 +97,15 @@ pub(super) async fn client_handshake(stream: &mut dyn Stream, hello: Hello) -> i
     }
 }
 
-/// Performs the server side of the handshake and returns the client's identity.
+/// Performs the server side of the handshake for the node at `address`, and returns the client's identity. `admits` also
+/// gets the address that the client has dialled.
 ///
 /// # Errors
 /// An I/O error, a malformed handshake, or `PermissionDenied` if the client is rejected.
 pub(super) async fn server_handshake(
     stream: &mut dyn Stream,
-    admits: impl FnOnce(&Hello) -> Result<(), HandshakeError>,
+    address: &str,
+    admits: impl FnOnce(&Hello, &[u8]) -> Result<(), HandshakeError>,
 ) -> io::Result<Hello> {
     let (version, greeting) = receive(stream).await?;
     let hello = if version == VERSION {
@@ -105,16 +113,22 @@ pub(super) async fn server_handshake(
     } else {
         Err(HandshakeError::OtherVersion { version: VERSION })
     };
-    let admitted = hello.and_then(|hello| admits(&hello).map(|()| hello));
+    let admitted = hello.and_then(|(hello, dialled)| admits(&hello, dialled).map(|()| hello));
     let (verdict, detail) = admitted.map_or_else(HandshakeError::encode, |_| (ADMITTED, 0));
-    send(stream, &[&[verdict][..], &detail.to_le_bytes()].concat()).await?;
+    send(stream, &[&[verdict][..], &detail.to_le_bytes(), encode_address(address)].concat()).await?;
     admitted.map_err(|rejection| io::Error::new(io::ErrorKind::PermissionDenied, rejection))
 }
 
-fn decode_hello(bytes: &[u8]) -> io::Result<Hello> {
+/// Returns the bytes of `address`, or none if it is longer than any host name with a port.
+fn encode_address(address: &str) -> &[u8] {
+    const ADDRESS_BYTES_MAX: usize = 512;
+    if address.len() <= ADDRESS_BYTES_MAX { address.as_bytes() } else { &[] }
+}
+
+fn decode_hello(bytes: &[u8]) -> io::Result<(Hello, &[u8])> {
     let (cluster, rest) = bytes.split_first_chunk().ok_or_else(|| garbled("it is too short"))?;
-    let node = rest.first_chunk().ok_or_else(|| garbled("it is too short"))?;
-    Ok(Hello { cluster: u128::from_le_bytes(*cluster), node: u64::from_le_bytes(*node) })
+    let (node, dialled) = rest.split_first_chunk().ok_or_else(|| garbled("it is too short"))?;
+    Ok((Hello { cluster: u128::from_le_bytes(*cluster), node: u64::from_le_bytes(*node) }, dialled))
 }
 
 async fn send(stream: &mut dyn Stream, bytes: &[u8]) -> io::Result<()> {

@@ -10,12 +10,17 @@
 //! - **RPC-3** The memory held for a peer is bounded, and grows with the bytes received, never with a declared length.
 //! - **RPC-4** All timers use the runtime's clock and nothing is random, so a simulation with the same seed repeats
 //!   exactly.
+//! - **RPC-5** The handshake names the peer by its advertised address. If that is not the dialled one, a name may have
+//!   been resolved too early, so new calls soon get a new connection.
+//!
+//! `relay` sends calls through a third node while the direct link is broken.
 
 pub(crate) mod transport;
 mod security;
 mod handshake;
 mod frame;
 mod connection;
+pub(crate) mod relay;
 mod client;
 mod server;
 #[cfg(test)]

@@ -43,6 +43,14 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     /// Decides whether to accept a client's handshake.
     fn admits(&self, hello: &Hello) -> Result<(), HandshakeError>;
+
+    /// Returns the address by which the handshake names this server, or an empty string.
+    fn address(&self) -> &str {
+        ""
+    }
+
+    /// Notes that a client of another cluster was rejected, although it has dialled that very address.
+    fn claimed_by(&self, _hello: &Hello) {}
 }
 
 /// The address and identity of the client that sent a request.
@@ -125,7 +133,14 @@ async fn serve_connection(
 ) -> io::Result<Infallible> {
     let arriving = async {
         let mut stream = security.accept(stream).await?;
-        let hello = server_handshake(&mut *stream, |hello| service.admits(hello)).await?;
+        let admits = |hello: &Hello, dialled: &[u8]| {
+            let verdict = service.admits(hello);
+            if matches!(verdict, Err(HandshakeError::OtherCluster { .. })) && dialled == service.address().as_bytes() {
+                service.claimed_by(hello);
+            }
+            verdict
+        };
+        let hello = server_handshake(&mut *stream, service.address(), admits).await?;
         Ok::<_, io::Error>((stream, hello))
     };
     let (stream, hello) = timeout(HANDSHAKE_MAX, arriving).await??;
@@ -242,7 +257,7 @@ mod tests {
             tokio::spawn(async move {
                 serve_connection(Box::new(stream), address, serving, &PeerSecurity::Insecure, &room).await
             });
-            client_handshake(&mut greedy, Hello { cluster: 0, node: 0 }).await.unwrap().unwrap();
+            client_handshake(&mut greedy, Hello { cluster: 0, node: 0 }, "").await.unwrap().unwrap();
             let (reading, writing) = split(greedy);
             let (outbox, batches) = unbounded_channel();
             for correlation in 0..REQUESTS as u64 {

@@ -325,7 +325,7 @@ mod tls {
             let stream = TurmoilNet.connect(SERVER).await.unwrap();
             let name = ServerName::try_from("server").unwrap();
             let mut stream = TlsConnector::from(untrusted).connect(name, stream).await.unwrap();
-            client_handshake(&mut stream, Hello { cluster: CLUSTER, node: 1 }).await.unwrap_err();
+            client_handshake(&mut stream, Hello { cluster: CLUSTER, node: 1 }, "").await.unwrap_err();
         });
     }
 }

@@ -7,9 +7,12 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, lookup_host};
 
 use crate::net::listening_socket::ListeningSocket;
+
+/// The separator in an address of the form `name:port@ip:port`, which selects one of the name's IP addresses.
+pub(crate) const RESOLVED_TO: char = '@';
 
 /// A boxed future, for async methods of trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -18,6 +21,11 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub trait Net: Send + Sync + fmt::Debug + 'static {
     /// Connects to `address`. Applies no timeout of its own.
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
+    /// Returns all socket addresses of `address`, or none if they cannot be looked up. Applies no timeout of its own.
+    fn resolve<'a>(&'a self, _address: &'a str) -> BoxFuture<'a, Vec<SocketAddr>> {
+        Box::pin(async { Vec::new() })
+    }
+
     /// Listens on `address`. Port 0 selects a free port, which [`Acceptor::address`] reports.
     fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Acceptor>>>;
 }
@@ -40,6 +48,10 @@ pub trait Acceptor: Send {
 pub(crate) struct Sockets;
 
 impl Net for Sockets {
+    fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Vec<SocketAddr>> {
+        Box::pin(async move { lookup_host(address).await.into_iter().flatten().collect() })
+    }
+
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             let stream = TcpStream::connect(address).await?;

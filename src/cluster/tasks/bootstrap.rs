@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::compat::SPLIT_LEVEL;
+use crate::cluster::compat::{FEATURE_LEVEL, SPLIT_LEVEL};
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::compat;
@@ -23,6 +23,7 @@ use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::rpc::Lane;
 use crate::cluster::tasks::isr_monitor;
+use crate::cluster::tasks::shared_seed::SharedSeed;
 use crate::common::error::Result;
 use crate::common::node_identity::Identity;
 use crate::common::shard_layout::Layout;
@@ -33,6 +34,9 @@ const ROUND: Duration = Duration::from_millis(200);
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a majority of the initial members waits for the rest before it starts elections.
 const BEGIN_MAX: Duration = Duration::from_secs(5);
+
+/// How long a new node keeps quiet about the nodes that it is waiting for.
+const QUIET_TIME: Duration = Duration::from_secs(5);
 
 /// Obtains a cluster ID and node ID for a new node, by joining an existing cluster or starting to bootstrap a new one.
 /// Retries until one succeeds.
@@ -47,19 +51,23 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
     if founders == [address.clone()] && !node.config().is_address_new {
         tokio::time::sleep(3 * isr_monitor::INTERVAL).await; // NODE-2
     }
+    let (since, mut shared_seed) = (Instant::now(), node.config().shared_seed().map(|_| SharedSeed::default()));
     loop {
-        let (mut new, mut rejection) = (Vec::new(), None);
+        let (mut new, mut rejection, mut responses) = (Vec::new(), None, Vec::new());
         if founders.contains(address) {
             new.push((name.clone(), address.clone()));
         }
-        for seed in node.seeds() {
-            let Some(greeting) = greet(node, &seed).await else { continue };
+        for seed in node.seeds().await {
+            let greeting = greet(node, &seed).await;
+            responses.push((seed.clone(), greeting.clone()));
+            let Some(greeting) = greeting else { continue };
             if greeting.cluster.is_some() {
                 // The cluster may have formed with this node as an initial member. Joining would reserve a second ID.
                 if let Some(identity) = node.identity() {
                     return Ok(identity);
                 }
                 has_met_a_member = true;
+                node.peer_table.set_lacks_peers(false);
                 match join(node, &seed, attempt).await {
                     Some(Ok(bootstrap)) => {
                         // The cluster may have ACLs or users that this node has not loaded yet.
@@ -79,6 +87,17 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
         if let Some(identity) = node.identity() {
             return Ok(identity);
         }
+        let (is_late, is_new) = (since.elapsed() > QUIET_TIME, !has_met_a_member && !node.has_rejoin_address());
+        match shared_seed.as_mut().map(|seed| seed.observe(&responses, *expect)) {
+            Some(Ok(members)) => new = members,
+            Some(Err(reason)) => {
+                new.clear();
+                rejection =
+                    rejection.or((is_late && is_new).then(|| format!("no cluster has formed, because {reason}")));
+            }
+            None => {}
+        }
+        node.peer_table.set_lacks_peers(is_late && is_new && new.len() < *expect as usize);
         new.compact_sort();
         new.dedup();
         let namesakes = new.windows(2).find(|pair| pair[0].0 == pair[1].0);
@@ -100,16 +119,19 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
 
 async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<BootstrapConfig, Fault>> {
     let (name, address) = (node.config().name.clone(), node.config().address.clone());
-    let request = Request::JoinWithLayout { name: name.clone(), address: address.clone(), attempt };
-    match node.ask(seed, Lane::Control, &request, node.config().request_timeout).await? {
-        Err(fault) if compat::is_unknown_request(&fault) => {
-            let request = Request::Join { name, address, attempt };
-            let plain: Result<PlainBootstrapConfig, Fault> =
-                node.ask(seed, Lane::Control, &request, node.config().request_timeout).await?;
-            Some(plain.map(BootstrapConfig::from))
+    let (level, timeout) = (FEATURE_LEVEL, node.config().request_timeout);
+    for request in [
+        Request::JoinWithLevel { name: name.clone(), address: address.clone(), attempt, level },
+        Request::JoinWithLayout { name: name.clone(), address: address.clone(), attempt },
+    ] {
+        match node.ask(seed, Lane::Control, &request, timeout).await? {
+            Err(fault) if compat::is_unknown_request(&fault) => {}
+            joined => return Some(joined),
         }
-        joined => Some(joined),
     }
+    let plain: Result<PlainBootstrapConfig, Fault> =
+        node.ask(seed, Lane::Control, &Request::Join { name, address, attempt }, timeout).await?;
+    Some(plain.map(BootstrapConfig::from))
 }
 
 /// Returns the shards of a new cluster in a form that all its `members` know, or `None` if one of them does not respond.
@@ -118,7 +140,7 @@ async fn layout_for(node: &Node, members: &[(String, String)]) -> Option<Layout>
     for (_, address) in members.iter().filter(|(_, address)| *address != node.config().address) {
         let request = Request::Applied { node: 0, name: String::new(), from: String::new() };
         let response = node.router().call(address, Lane::Control, &request, RPC_TIMEOUT).await.ok()?;
-        if compat::decode_applied(&response)?.1 < SPLIT_LEVEL {
+        if compat::decode_applied(&response)?.level < SPLIT_LEVEL {
             return Some(Layout::plain(node.config().shards.unwrap_or(layout.buckets)));
         }
     }
@@ -202,7 +224,7 @@ async fn greet(node: &Node, address: &str) -> Option<NodeInfo> {
 /// Notifies the cluster that this newly admitted node has started. Retries until the notification is committed.
 pub(crate) async fn confirm_join(node: &Node, id: NodeId) {
     loop {
-        for seed in node.seeds() {
+        for seed in node.seeds().await {
             let request = Request::CommitMetadata(Item::ConfirmJoin { node: id });
             let reply =
                 node.ask::<Result<u64, Fault>>(&seed, Lane::Control, &request, node.config().request_timeout).await;

@@ -3,6 +3,9 @@
 //! Once per second, a node probes every member. While one does not respond, it also probes its seeds, and the addresses
 //! that this member has claimed or that other nodes report for it. One working address is thus enough to find all nodes.
 //!
+//! A member that misses two probes may only be behind a broken link. If it responds through a third member, all calls to it
+//! take that detour until it responds directly again. Every node thus keeps getting every shard that has a quorum.
+//!
 //! - ADDRESS-1: a node uses a new address of a member only after the member has responded there under its ID, and no
 //!   longer responds at the old one. A copy of a node's directory therefore does not replace a node that responds.
 //! - ADDRESS-2: a node commits its own new address only after it has found no copy of itself at the old one. If it finds
@@ -18,9 +21,10 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::{Condition, NodeInfo, PeerReport, Request, decode};
+use crate::cluster::protocol::node::{Condition, NodeInfo, PeerReport, Request, decode, encode};
 use crate::cluster::raft::NodeId;
 use crate::cluster::rpc::Lane;
+use crate::cluster::rpc::relay::Detour;
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
 
@@ -37,6 +41,8 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
     let (table, here) = (&node.peer_table, &node.config().address);
     let (mut hints, mut missing) = (SortedSet::<(NodeId, String)>::new(), SortedSet::new());
     let (mut round, mut has_rejoined, mut last_called) = (0_u32, false, None);
+    let (mut candidates, mut lonely) = (Vec::new(), 0);
+    table.set_lacks_peers(false);
     loop {
         let recorded = recorded_addresses(&node);
         let current = |(id, address): (&NodeId, &String)| (*id, table.address_of(*id).unwrap_or(address.clone()));
@@ -47,9 +53,10 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
         let is_wanted = |id: &NodeId| peers.contains_key(id) && (round == 0 || missing.contains(id));
         addresses.extend(hints.into_iter().chain(recorded.clone()).filter(|(id, _)| is_wanted(id)).map(|it| it.1));
         if !has_rejoined || !missing.is_empty() {
-            addresses.extend(node.seeds());
+            addresses.extend(node.seeds().await);
         }
         addresses.remove(here);
+        let relayed = probe_detours(&node, std::mem::take(&mut candidates));
         let responses = probe_all(&node, addresses).await;
 
         let mut conditions = SortedMap::new();
@@ -64,6 +71,28 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
         }
         missing =
             peers.keys().copied().filter(|id| !peers.get(id).is_some_and(|at| is_at(&responses, *id, at))).collect();
+        let mut relayed = Vec::from_iter(relayed.join_all().await.into_iter().flatten());
+        relayed.retain(|(_, detour, _)| !conditions.contains_key(&detour.node));
+        let detours: SortedMap<_, _> =
+            relayed.iter().map(|(address, detour, _)| (address.clone(), detour.clone())).collect();
+        let direct = Vec::from_iter(peers.iter().filter(|(id, _)| !missing.contains(id)).map(|(_, address)| address));
+        for (id, address) in peers.iter().filter(|(id, _)| !conditions.contains_key(id) && !direct.is_empty()) {
+            let next = || Detour { via: direct[(round as usize + own as usize) % direct.len()].clone(), node: *id };
+            candidates.push((address.clone(), detours.get(address).cloned().unwrap_or_else(next)));
+        }
+        node.peers().set_detours(detours);
+        conditions.extend(relayed.into_iter().map(|(_, detour, condition)| (detour.node, condition)));
+        // A member that has been replaced has started, although under another ID.
+        let runs = |id: &NodeId| {
+            conditions.contains_key(id) || peers.get(id).is_none_or(|at| responder(&responses, at).is_some())
+        };
+        let is_majority = |ids: Vec<NodeId>| 2 * ids.iter().filter(|id| runs(id)).count() > ids.len();
+        // The known voters may be outdated, so they do not suffice.
+        let could_elect =
+            is_majority(node.local_shard_info(0).voters) && is_majority(recorded.keys().copied().collect());
+        let is_lonely = !node.has_quorum(0) && !could_elect;
+        lonely = if is_lonely { lonely + 1 } else { 0 };
+        table.set_lacks_peers(lonely > QUIET_ROUNDS && node.is_complete(0) && node.has_voted());
         table.set_conditions(conditions);
 
         // ADDRESS-2
@@ -114,17 +143,34 @@ async fn probe_all(node: &Arc<Node>, addresses: SortedSet<String>) -> Responses 
     for address in addresses {
         let (node, request) = (Arc::clone(node), request.clone());
         probes.spawn(async move {
-            let response = node.router().call(&address, Lane::Control, &request, INTERVAL).await;
+            let response = node.peers().call_directly(&address, Lane::Control, encode(&request), INTERVAL).await;
             let response = response.map_err(|error| error.source.to_string()).and_then(|bytes| {
                 // Older releases send no report.
                 let report = PeerReport { condition: Condition::Healthy, addresses: Vec::new() };
                 let decoded = decode(&bytes).or_else(|| Some((decode(&bytes)?, report)));
                 decoded.ok_or_else(|| "its response cannot be decoded".into())
             });
+            if response.as_ref().is_ok_and(|(info, _): &(NodeInfo, _)| info.address != address) {
+                node.peers().mark_alias(&address);
+            }
             (address, response)
         });
     }
     probes.join_all().await.into_iter().collect()
+}
+
+/// Starts to probe members through other members. Each task yields its member's address, detour and condition, if the
+/// member has responded.
+fn probe_detours(node: &Arc<Node>, detours: Vec<(String, Detour)>) -> JoinSet<Option<(String, Detour, Condition)>> {
+    let probes = detours.into_iter().map(|(address, detour)| {
+        let (peers, request) = (node.peers().clone(), encode(&Request::Probe(node.greeting())));
+        async move {
+            let response = peers.call_via(&detour, Lane::Control, request, INTERVAL).await.ok()?;
+            let (info, report): (NodeInfo, PeerReport) = decode(&response)?;
+            (info.node == detour.node && info.address == address).then_some((address, detour, report.condition))
+        }
+    });
+    probes.collect()
 }
 
 fn responder<'a>(responses: &'a Responses, address: &str) -> Option<&'a (NodeInfo, PeerReport)> {

@@ -1,5 +1,5 @@
 //! Tracks the in-sync replicas (ISR): once per second, each node asks all members for their applied indexes.
-//! The same check finds the members that are down.
+//! The same check finds the members that are down, and collects their clocks, disk space and warnings.
 //!
 //! The ISR is reported to operators and tools, tombstone removal waits for it, and `min.insync.replicas` is compared
 //! with it before a send. Commits and elections do not depend on it. As in Kafka, a replica is in sync by time and not by
@@ -9,67 +9,125 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::compat::{FEATURE_LEVEL, SPLIT_LEVEL, release_of};
+use crate::cluster::health::warnings;
 use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::liveness::Check;
-use crate::cluster::protocol::compat::decode_applied;
-use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Applied, Request, ShardInfo, StorageReport};
+use crate::cluster::protocol::compat::{CheckResponse, decode_applied};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Applied, NodeReport, Request, ShardInfo};
+use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::Lane;
 use crate::common::sorted::SortedMap;
+use crate::common::types::Timestamp;
 
 /// The interval between ISR checks, and the timeout for each member's response.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
+/// The interval at which a node looks for new members between two checks.
+const MEMBERS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The responses to one check.
+type Responses = SortedMap<NodeId, CheckResponse>;
+
 /// Runs ISR checks for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>) {
-    let mut marks = Vec::new();
-    // A member that does not respond keeps its last known feature level.
-    let mut levels = SortedMap::new();
+    let mut monitor = IsrMonitor { node: &node, marks: Vec::new(), last_marks: Vec::new(), levels: SortedMap::new() };
+    let (extra, count) = (&node.proposals().extra_checks, || node.shard(0).state.count_staying(None));
     loop {
-        let (answers, reports) = ask_all(&node).await;
+        let members = count();
+        extra.run(monitor.check()).await;
+        let due = Instant::now() + INTERVAL;
+        // Much waits for the first report of a new member.
+        while Instant::now() < due && count() <= members {
+            if timeout(MEMBERS_INTERVAL, extra.until_requested()).await.is_ok() {
+                extra.run(monitor.confirm()).await;
+            }
+        }
+    }
+}
+
+struct IsrMonitor<'a> {
+    node: &'a Arc<Node>,
+    /// The threshold of each shard for the next regular check, and the one that the last regular check has used.
+    marks: Vec<IsrThreshold>,
+    last_marks: Vec<IsrThreshold>,
+    /// The feature level of each member. One that does not respond keeps its last known level.
+    levels: SortedMap<NodeId, u32>,
+}
+
+fn applied_in(responses: &Responses, shard: ShardId) -> SortedMap<NodeId, u64> {
+    responses.iter().filter_map(|(id, response)| Some((*id, *response.applied.get(&shard)?))).collect()
+}
+
+impl IsrMonitor<'_> {
+    /// Makes a regular check.
+    async fn check(&mut self) {
+        let Self { node, marks, last_marks, levels } = self;
+        blocking(|| DiskSpace(node).measure_shards());
+        let responses = ask_all(node).await;
         marks.resize(node.rafts().len(), IsrThreshold::default());
+        last_marks.clone_from(marks);
         let members = node.members();
-        levels.extend(answers.iter().map(|(id, _, level)| (*id, *level)));
+        levels.extend(responses.iter().map(|(id, response)| (*id, response.level)));
         levels.retain(|id, _| members.contains_key(id));
         node.proposals().levels.set_lowest_level(levels.values().copied().min().unwrap_or(FEATURE_LEVEL));
         if levels.len() == members.len().max(1) {
             node.proposals().levels.set_feature_levels_known();
         }
-        for (shard, mark) in node.shard_ids().zip(&mut marks) {
-            let applied = answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect();
-            let in_sync = mark.check_in_sync(&applied, node.leader_of(shard));
-            let ShardInfo { voters, learners, .. } = node.shard_info(shard);
-            let are_all_in_sync = !in_sync.is_empty() && voters.iter().chain(&learners).all(|id| in_sync.contains(id));
-            node.proposals().queue(shard).set_all_in_sync(are_all_in_sync);
-            let leader = node.leader_of(shard);
-            let count = voters.iter().filter(|id| in_sync.contains(id) || leader == Some(**id)).count();
-            node.proposals().queue(shard).set_in_sync_count(count, voters.len());
-            *node.shard(shard).in_sync.lock() = in_sync;
+        for (shard, mark) in node.shard_ids().zip(marks) {
+            set_in_sync(node, shard, mark.check_in_sync(&applied_in(&responses, shard), node.leader_of(shard)));
         }
+        let in_sync = node.in_sync(0);
+        let followers = members.iter().filter(|(id, _)| in_sync.contains(id) && !node.is(**id));
+        node.proposals().set_followers(followers.map(|(_, member)| member.address.clone()).collect());
+
         let check = |id: &NodeId| {
-            let applied = answers.iter().find(|(from, ..)| from == id).map(|(_, applied, _)| applied.get(&0).copied());
-            let is_up = applied.is_some() || has_raft_contact(&node, *id);
-            (*id, Check { is_up, applied: applied.flatten(), is_in_sync: node.in_sync(0).contains(id) })
+            let applied = responses.get(id).map(|response| response.applied.get(&0).copied());
+            let is_up = applied.is_some() || has_raft_contact(node, *id);
+            (*id, Check { is_up, applied: applied.flatten(), is_in_sync: in_sync.contains(id) })
         };
         let (checks, now) = (members.keys().map(check).collect(), node.registry().context().clock.now());
-        {
-            let mut liveness = node.liveness();
-            liveness.record(&checks, now);
-            liveness.reports.extend(reports);
-            liveness.reports.retain(|id, _| levels.get(id) >= Some(&SPLIT_LEVEL));
-            let version = |(id, level): (&NodeId, &u32)| {
-                let reported = liveness.reports.get(id).map(|report| report.version.as_str());
-                Some((*id, reported.or(release_of(*level))?.to_owned()))
-            };
-            liveness.versions = levels.iter().filter_map(version).collect();
-            liveness.has_batch_epochs = levels.values().filter(|level| **level >= 1).count() == members.len().max(1);
+        let mut liveness = node.liveness();
+        liveness.record(&checks, now);
+        for id in members.keys() {
+            liveness
+                .record_response(*id, responses.get(id).map(|it| it.report.as_ref().map_or(0, |it| it.incarnation)));
         }
-        sleep(INTERVAL).await;
+        liveness.reports.extend(responses.iter().filter_map(|(id, it)| Some((*id, it.storage.clone()?))));
+        liveness.reports.retain(|id, _| levels.get(id) >= Some(&SPLIT_LEVEL));
+        liveness.node_reports.retain(|id, _| levels.get(id) >= Some(&FEATURE_LEVEL));
+        let version = |(id, level): (&NodeId, &u32)| {
+            let reported = liveness.reports.get(id).map(|report| report.version.as_str());
+            Some((*id, reported.or(release_of(*level))?.to_owned()))
+        };
+        liveness.versions = levels.iter().filter_map(version).collect();
+        liveness.has_batch_epochs = levels.values().filter(|level| **level >= 1).count() == members.len().max(1);
     }
+
+    /// Makes an extra check. It takes back what the last regular one has found if a member has stopped or restarted since.
+    /// It may follow that one closely, so it neither asks for more progress nor counts towards fencing.
+    async fn confirm(&self) {
+        let (node, responses) = (self.node, ask_all(self.node).await);
+        for (shard, IsrThreshold(mark)) in node.shard_ids().zip(&self.last_marks) {
+            let (applied, mut in_sync) = (applied_in(&responses, shard), node.in_sync(shard));
+            in_sync.retain(|id| applied.get(id).is_some_and(|applied| Some(*applied) >= *mark));
+            set_in_sync(node, shard, in_sync);
+        }
+    }
+}
+
+fn set_in_sync(node: &Node, shard: ShardId, in_sync: Vec<NodeId>) {
+    let (ShardInfo { voters, learners, leader, .. }, queue) = (node.shard_info(shard), node.proposals().queue(shard));
+    queue.set_all_in_sync(!in_sync.is_empty() && voters.iter().chain(&learners).all(|id| in_sync.contains(id)));
+    queue.set_in_sync_count(
+        voters.iter().filter(|id| in_sync.contains(id) || leader == Some(**id)).count(),
+        voters.len(),
+    );
+    *node.shard(shard).in_sync.lock() = in_sync;
 }
 
 /// Returns whether `member` has recently acted as this node's leader or follower in any shard. Under load, that shows
@@ -82,28 +140,48 @@ fn has_raft_contact(node: &Node, member: NodeId) -> bool {
     })
 }
 
-/// Asks every cluster member for its applied Raft index in each shard, and for the feature level that identifies what
-/// its release supports. Also returns their storage reports. Members that do not respond are omitted from the result.
-async fn ask_all(node: &Arc<Node>) -> (Vec<(NodeId, Applied, u32)>, Vec<(NodeId, StorageReport)>) {
-    let mut asking = JoinSet::new();
-    for (id, member) in node.members() {
+/// Asks every member for its progress and its reports, and records the members' clocks and who has not responded.
+async fn ask_all(node: &Arc<Node>) -> Responses {
+    let (mut asking, members) = (JoinSet::new(), node.members());
+    for (id, member) in members.clone() {
         let node = Arc::clone(node);
         asking.spawn(async move {
-            let request = Request::Applied { node: id, name: member.name, from: node.config().address.clone() };
             if node.is(id) {
-                return Some((id, node.applied(id), FEATURE_LEVEL, Some(DiskSpace(&node).report())));
+                let (storage, report) = (Some(DiskSpace(&node).report()), Some(node.report()));
+                return Some((id, CheckResponse { applied: node.applied(id), level: FEATURE_LEVEL, storage, report }));
             }
-            let answer = node.router().call(&member.address, Lane::Control, &request, INTERVAL).await.ok()?;
-            let (applied, level, report) = decode_applied(&answer)?;
-            Some((id, applied, level, report))
+            let request = Request::Applied { node: id, name: member.name, from: node.config().address.clone() };
+            let response = node.router().call(&member.address, Lane::Control, &request, INTERVAL).await.ok()?;
+            // Another node may have the address by now.
+            let is_other = |it: &CheckResponse| it.report.as_ref().is_some_and(|report| report.node != id);
+            Some((id, decode_applied(&response).filter(|it| !is_other(it))?))
         });
     }
-    let mut all = Vec::from_iter(asking.join_all().await.into_iter().flatten());
-    let reports = all.iter_mut().filter_map(|(id, .., report)| Some((*id, report.take()?))).collect();
-    (all.into_iter().map(|(id, applied, level, _)| (id, applied, level)).collect(), reports)
+    let responses = Responses::from_iter(asking.join_all().await.into_iter().flatten());
+    // An earlier release does not tell its time, and trusts each node's clock.
+    let own = node.registry().context().clock.now();
+    let times = responses.values().map(|it| it.report.as_ref().map_or(own, |report| Timestamp(report.now)));
+    node.proposals().clock.record(own, times.collect(), members.len());
+    let mut liveness = node.liveness();
+    liveness.node_reports.extend(responses.iter().filter_map(|(id, it)| Some((*id, it.report.clone()?))));
+    liveness.silent = members.into_keys().filter(|id| !responses.contains_key(id)).collect();
+    responses
 }
 
 impl Node {
+    /// Returns what this node tells the others about itself in each check.
+    pub(crate) fn report(&self) -> NodeReport {
+        let (node, incarnation) = self.identity().map_or((0, 0), |identity| (identity.node, identity.incarnation));
+        NodeReport {
+            node,
+            incarnation,
+            now: self.registry().context().clock.now().0,
+            free_bytes: DiskSpace(self).usable(),
+            shard_bytes: DiskSpace(self).shard_bytes(),
+            warnings: warnings::own(self),
+        }
+    }
+
     /// Returns the applied index of each shard that this node can serve. The result is empty if `id` is not this node's
     /// ID, or if this node has failed.
     pub(crate) fn applied(&self, id: NodeId) -> Applied {

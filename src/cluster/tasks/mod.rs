@@ -1,6 +1,6 @@
 //! A node's main loop and background tasks. This file starts the tasks and sends the queued proposals.
 //!
-//! - `bootstrap`: bootstraps or joins a cluster.
+//! - `bootstrap` bootstraps or joins a cluster, and `shared_seed` finds the initial members behind one name.
 //! - `planner` decides on the shards and their replicas, and `split` carries out a split.
 //! - `shard_watch`: follows the shards of which this node has no replica.
 //! - `reassignment` moves replicas and leaders, and `replica_lifecycle` fetches or deletes the local data to match.
@@ -21,6 +21,7 @@ pub(crate) mod discovery;
 pub(crate) mod reclaim;
 pub(crate) mod session_guard;
 pub(crate) mod isr_monitor;
+mod shared_seed;
 pub(crate) mod bootstrap;
 pub(crate) mod access_refresh;
 pub(crate) mod txn_timeout;
@@ -34,7 +35,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use openraft::{RaftMetrics, ServerState};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::batch::header::LEADER_EPOCH_AT;
 use crate::cluster::node::disk_space::DiskSpace;
@@ -55,6 +56,10 @@ const ROUND: Duration = Duration::from_millis(250);
 /// The number of maintenance loop iterations (250 ms each) without a Raft election after which each shard's leadership
 /// moves to its preferred leader. A node without a quorum for as long asks whether it has been removed.
 const STABLE_ROUNDS: u32 = 8;
+/// How long a node has known of no quorum in the metadata shard when it counts as cut off. An election takes less.
+const CUT_OFF_AFTER: Duration = Duration::from_millis(1500);
+/// The same for a node that has had none since its start.
+const CUT_OFF_AFTER_START: Duration = Duration::from_secs(10);
 /// The number of entries before a snapshot that stay in the Raft log, so that a follower with a small lag needs no snapshot.
 const ENTRIES_KEPT: u64 = 200;
 
@@ -80,6 +85,7 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     tasks.spawn(discovery::run(Arc::clone(node), identity.node));
     tasks.spawn(reclaim::run(Arc::clone(node)));
     tasks.spawn(isr_monitor::run(Arc::clone(node)));
+    tasks.spawn(fetch_wanted_metadata(Arc::clone(node)));
     tasks.spawn(access_refresh::apply_updates(Arc::clone(node)));
     tasks.spawn(access_refresh::confirm(Arc::clone(node)));
     tasks.spawn(txn_timeout::apply_updates(Arc::clone(node)));
@@ -124,6 +130,7 @@ async fn run_shards(node: &Arc<Node>, id: NodeId) -> Result<Infallible> {
 /// node must stop, because it may not skip an entry that the other nodes have applied (invariant SM-3).
 async fn maintenance_loop(node: &Node) -> Result<Infallible> {
     let (mut terms, mut calm, mut lonely) = (Vec::new(), 0, 0);
+    let mut cut_off_at = Instant::now() + CUT_OFF_AFTER_START;
     loop {
         if let Some(ended) = node.failure().or_else(|| node.replica_failure()) {
             return Err(ended);
@@ -137,6 +144,14 @@ async fn maintenance_loop(node: &Node) -> Result<Infallible> {
         node.update_router();
         for shard in node.shard_ids() {
             node.proposals().queue(shard).set_majority(node.has_quorum(shard));
+        }
+        // A replica that waits for disk space hears no leader either. It reports that instead.
+        if node.has_quorum(0) || node.is_short_of_space() {
+            cut_off_at = Instant::now() + CUT_OFF_AFTER;
+        }
+        node.proposals().set_cut_off(Instant::now() > cut_off_at);
+        if node.shard(0).state.down().is_some() {
+            node.proposals().levels.set_level_committed();
         }
         keep_log_short(node).await;
         let now: Vec<u64> = node.rafts().iter().map(|raft| raft.metrics().borrow().current_term).collect();
@@ -162,6 +177,10 @@ async fn watch_raft_state(node: Arc<Node>, shard: ShardId) {
     loop {
         let term = {
             let now = metrics.borrow_and_update();
+            if shard == 0 {
+                let learners = Vec::from_iter(now.membership_config.membership().learner_ids());
+                node.learner_pacer.set_learners(learners.into_iter());
+            }
             (now.state == ServerState::Leader).then_some(now.current_term)
         };
         // Notify first, because the group coordinator may block on the disk.
@@ -171,6 +190,23 @@ async fn watch_raft_state(node: Arc<Node>, shard: ShardId) {
         }
         if metrics.changed().await.is_err() {
             return;
+        }
+    }
+}
+
+/// Asks the leader of the metadata shard for the entries that it is [holding back](crate::cluster::node::learner_pacer),
+/// whenever another shard waits for one of them.
+async fn fetch_wanted_metadata(node: Arc<Node>) {
+    /// The time in which an entry that is on its way arrives.
+    const PATIENCE: Duration = Duration::from_millis(5);
+    let (applied, wanted) = (node.shard(0).state.applied(), node.shard(0).state.metadata_wanted());
+    loop {
+        wanted.until(applied.index() + 1).await;
+        if timeout(PATIENCE, applied.until(wanted.index())).await.is_err() {
+            let is_learner = node.local_shard_info(0).learners.iter().any(|id| node.is(*id));
+            if !(is_learner && node.sync_metadata().await) {
+                sleep(ROUND).await;
+            }
         }
     }
 }
@@ -242,7 +278,15 @@ async fn purge_expired(node: &Node) {
 /// in its own task and not in the maintenance loop.
 async fn reconcile(node: Arc<Node>, id: NodeId) {
     loop {
-        let (address, clients) = (node.config().address.clone(), node.clients());
+        let (address, listeners) = (node.config().address.clone(), node.listeners());
+        let clients = listeners.last().map(|last| (last.host.clone(), last.port));
+        // The last listener is all that a node with only one has to say.
+        let listeners = if listeners.len() > 1 { listeners } else { Vec::new() };
+        let facts = node.shard(0).state.facts().filter(|_| node.peer_table.address_of(id).is_some()); // ADDRESS-2
+        if facts.is_some_and(|facts| facts.listeners.get(&id).map_or(&[][..], Vec::as_slice) != listeners) {
+            // A failure is retried in the next round.
+            let _ = node.commit_item(Item::SetListeners { node: id, listeners }).await;
+        }
         let recorded = node.shard(0).state.members().all.remove(&id);
         if recorded.is_some_and(|member| match member.address == address {
             true => member.clients != clients,
@@ -277,7 +321,6 @@ fn request_leader_epoch(item: &mut Item) {
 /// Sends the proposals queued for `shard` to its leader, one command at a time.
 async fn propose(node: Arc<Node>, shard: ShardId) {
     let Some(Identity { node: id, incarnation, .. }) = node.identity() else { return };
-    let clock = node.registry().context().clock.clone();
     for number in RequestId::first_number(shard).. {
         let (mut asked, disk) = (node.proposals().take(shard).await, DiskSpace(&node));
         if disk.stays_full(shard, &asked).await {
@@ -294,8 +337,8 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
         }
         let items = asked.iter().map(|asked| asked.item.clone()).collect();
         let late = asked[0].since + node.proposals().request_timeout();
-        let command =
-            Command { origin: RequestId { node: id, incarnation, number }, at: clock.now().0, after: 0, items };
+        let at = node.entry_time().await.0;
+        let command = Command { origin: RequestId { node: id, incarnation, number }, at, after: 0, items };
         let committed = redirect::commit(&node, shard, command, late).await;
         for (shard, entry) in committed.iter().flat_map(|committed| committed.entries.clone()).collect::<Vec<_>>() {
             let queue = node.proposals().queue(shard);

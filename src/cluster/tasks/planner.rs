@@ -4,17 +4,20 @@
 //! topic therefore moves no records.
 //!
 //! - PLAN-1: a member that stays down loses its replicas only if enough others remain for the replication factor.
-//! - PLAN-2: such a member gets replicas again only after it has discarded its old records. The others may have removed a
-//!   tombstone meanwhile, and it would keep the deleted value.
+//! - PLAN-2: such a member gets replicas again only after it has discarded the records of the shards that it has lost. The
+//!   others may have removed a tombstone meanwhile, and it would keep the deleted value.
+//!
+//! Each round also checks the moves against the [room on the disks](crate::cluster::room).
 
 use crate::cluster::balance::spread;
 use crate::cluster::config::slots_for;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::{Node, is_upgraded};
-use crate::cluster::protocol::node::Condition;
+use crate::cluster::protocol::node::{Condition, ShardInfo};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::placement::{Placement, Profile, Roster};
+use crate::cluster::room::{Disk, ShardUsage, Usage};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::sorted::{SortedMap, SortedSet};
 
@@ -44,15 +47,52 @@ pub(super) fn next_placement(node: &Node, staying: &SortedSet<NodeId>) -> Option
     if has_space && (layout.shards > 1 || present.len() as u32 > factor) {
         layout = layout.with_slots(slots_for(present.len() as u32, factor));
     }
-    let is_complete = |voters: &Vec<NodeId>| voters.len() == present.len().min(factor as usize);
-    if roster == known && before.voters.len() == layout.shards as usize && before.voters.iter().all(is_complete) {
-        return None;
-    }
+    // The metadata shard needs no room, so it shows whether the placement was made for this replication factor.
+    let is_current = roster == known
+        && before.voters.len() == layout.shards as usize
+        && before.of(0).len() == present.len().min(factor as usize);
     for shard in (placement.voters.len() as u32..layout.shards).take_while(|_| !before.voters.is_empty()) {
         placement.voters.push(placement.of(layout.parent_of(shard).unwrap_or(0)).to_vec());
     }
-    spread(&mut placement, &present, &weights(node, layout));
-    Some(Item::Arrange { placement, roster })
+    let usage = usage(node, layout, &placement, &roster);
+    usage.cancel_needless_moves(&mut placement, &present);
+    let running = placement.clone();
+    if !is_current {
+        spread(&mut placement, &present, &weights(node, layout));
+    }
+    usage.fit(&mut placement, &running, &present);
+    (placement != before || roster != known).then_some(Item::Arrange { placement, roster })
+}
+
+/// Collects the sizes and holders of the shards in `placement`, and the room on the members' disks.
+fn usage(node: &Node, layout: Layout, placement: &Placement, roster: &Roster) -> Usage {
+    let (members, count) = (node.members(), placement.voters.len() as u32);
+    // A child is part of its parent until it has a leader.
+    let source = |shard: u32| {
+        let mut lineage = std::iter::successors(Some(shard), |shard| layout.parent_of(*shard));
+        lineage.find(|it| node.leader_of(*it).is_some() || layout.parent_of(*it).is_none()).unwrap_or(0)
+    };
+    let sources = Vec::from_iter((0..count).map(source));
+    let views = Vec::from_iter(sources.iter().map(|source| (node.shard_info(*source), node.in_sync(*source))));
+    let liveness = node.liveness();
+    let describe = |(shard, (source, (info, in_sync))): (u32, (&u32, (ShardInfo, Vec<NodeId>)))| {
+        let parts = sources.iter().filter(|it| *it == source).count() as u64;
+        let sizes =
+            liveness.node_reports.iter().filter_map(|(id, it)| Some((*id, it.shard_bytes.get(source)? / parts)));
+        let mut holders = if info.leader.is_some() { info.voters } else { placement.of(shard).to_vec() };
+        holders.retain(|id| members.contains_key(id));
+        ShardUsage { holders, in_sync, sizes: sizes.collect() }
+    };
+    let disk = |(id, profile): (&NodeId, &Profile)| {
+        Some((*id, Disk { free: liveness.node_reports.get(id)?.free_bytes?, size: profile.disk_bytes }))
+    };
+    let has_returned =
+        |id: &&NodeId| liveness.progress(**id).responded_at.is_some() && !liveness.progress(**id).is_down();
+    Usage {
+        shards: (0..).zip(sources.iter().zip(views)).map(describe).collect(),
+        disks: roster.profiles.iter().filter_map(disk).collect(),
+        returned: roster.absent.iter().filter(has_returned).copied().collect(),
+    }
 }
 
 /// Returns the members to plan for, given those for which `placement` was computed.
@@ -81,7 +121,9 @@ fn next_roster(node: &Node, staying: &SortedSet<NodeId>, known: &Roster, placeme
     let is_overdue =
         |id: &NodeId| liveness.down_for(*id).zip(node.config().rebuild_after).is_some_and(|(down, max)| down >= max);
     let is_back = |id: &NodeId| {
-        !liveness.progress(*id).is_down() && liveness.reports.get(id).is_some_and(|report| report.held.is_empty()) // PLAN-2
+        let is_kept = |shard: &u32| placement.of(*shard).contains(id); // PLAN-2
+        !liveness.progress(*id).is_down()
+            && liveness.reports.get(id).is_some_and(|report| report.held.iter().all(is_kept))
     };
     let still = profiles.keys().filter(|id| known.absent.contains(id) && !is_back(id));
     let newly = profiles.keys().filter(|id| !known.absent.contains(id) && is_overdue(id));

@@ -15,6 +15,7 @@ use crate::cluster::raft::snapshot::Member;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::tasks::planner::next_placement;
 use crate::cluster::tasks::split::is_splitting;
+use crate::common::sorted::SortedSet;
 
 /// Performs the next step of replica reassignment for each shard that this node leads.
 pub(crate) async fn move_replicas(node: &Node) {
@@ -38,10 +39,19 @@ pub(crate) async fn move_replicas(node: &Node) {
     }
 }
 
-/// Returns the next change that the metadata leader should commit: a replica assignment that matches the current
-/// members, or the final removal of a leaving member that has no replicas left. Returns `None` if neither is needed.
+/// Returns the item that commits which members are down, if that has changed and every member knows such an item.
+fn next_down_set(node: &Node) -> Option<Item> {
+    let (committed, members) = (node.shard(0).state.down(), node.members());
+    let liveness = node.liveness();
+    let nodes = liveness.down_after(committed.as_ref().unwrap_or(&SortedSet::new()));
+    let is_upgraded = !members.is_empty() && members.keys().all(|id| liveness.node_reports.contains_key(id));
+    committed.map_or(is_upgraded, |committed| committed != nodes).then_some(Item::SetDown { nodes })
+}
+
+/// Returns the next change that the metadata leader should commit: the members that are down, a replica assignment that
+/// matches the current members, or the final removal of a leaving member that has no replicas left.
 fn next_metadata_change(node: &Node) -> Option<Item> {
-    if let Some(item) = next_placement(node, &staying(node).into_keys().collect()) {
+    if let Some(item) = next_placement(node, &staying(node).into_keys().collect()).or_else(|| next_down_set(node)) {
         return Some(item);
     }
     let is_out = |id: &NodeId| node.shard_infos().all(|shard_info| shard_info.has_removed(*id));
@@ -96,7 +106,7 @@ async fn is_safe(node: &Node, shard: ShardId, change: &ChangeMembers<NodeId, Bas
 
 /// Transfers the leadership of at most one shard. If this node cannot or should not lead a shard, any suitable voter
 /// takes over at once. Otherwise a shard moves to its preferred leader, but only if `is_calm` is true (there was no
-/// recent election).
+/// recent election) and that node has not been down lately.
 pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
     let is_fit = node.can_lead();
     for shard in led(node) {
@@ -106,7 +116,11 @@ pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
             // Only to an in-sync replica: if all have such a segment, leadership must not go round in circles.
             _ if node.has_unrepaired_segment(shard) => node.in_sync(shard),
             None => wanted,
-            Some(1..) if is_calm && node.in_sync(shard).contains(&wanted[0]) => vec![wanted[0]],
+            Some(1..)
+                if is_calm && node.in_sync(shard).contains(&wanted[0]) && node.liveness().is_steady(wanted[0]) =>
+            {
+                vec![wanted[0]]
+            }
             Some(_) => continue,
         };
         if transfer_to_any(node, shard, &heirs).await {

@@ -31,7 +31,7 @@ use crate::cluster::rpc::Lane;
 use crate::common::config::Retention;
 use crate::common::error::Result;
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, TopicId, TopicIdPartition};
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 use crate::log::retention::RetentionCheck;
 
 /// The interval at which a node checks its disk space.
@@ -97,7 +97,9 @@ impl Plan<'_> {
 
     /// Adds the records of `topic` that the limits in `retention` do not keep.
     fn add_expired(&mut self, topic: TopicId, retention: Retention) {
-        let now = self.node.registry().context().clock.now();
+        let now = self.node.registry().context().deletion_time();
+        let (retention, now) =
+            (Retention { age: retention.age.filter(|_| now.is_some()), ..retention }, now.unwrap_or(Timestamp(0)));
         for key in self.partitions_of(topic) {
             let Ok(log) = self.node.registry().partition(key).map(|partition| partition.local_log()) else { continue };
             // Only fsynced segments count. After a failure there are fewer of them.

@@ -132,7 +132,7 @@ const clientTable = (clients) =>
 /** How many there are beyond those that are shown. */
 const rest = (all, shown) => all > shown.length && h("p", { class: "aside" }, `and ${count(all - shown.length)} more`);
 
-function clusterMap({ node, failure, is_stale, is_short_of_space, members, shards }) {
+function clusterMap({ node, failure, is_stale, is_short_of_space, warnings, members, shards }) {
   const name = (id) => members.find((member) => member.id === id)?.name ?? `node ${id}`;
   const role = (shard, id) => {
     const behind = shard.behind[id] > 0 && h("small", { class: shard.behind[id] > MUCH ? "bad" : null }, ` lag ${count(shard.behind[id])}`);
@@ -144,9 +144,10 @@ function clusterMap({ node, failure, is_stale, is_short_of_space, members, shard
     failure && h("p", { class: "notice bad", role: "alert" }, `This node is not participating in the cluster: ${failure}`),
     is_stale && !failure && members.length > 0 && h("p", { class: "notice bad", role: "alert" }, "This node cannot reach a quorum. The members and replicas below may be outdated."),
     is_short_of_space && h("p", { class: "notice bad", role: "alert" }, "This node's disk is full. Its replicas are out of sync until space is freed."),
+    ...warnings.map((text) => h("p", { class: "notice bad", role: "alert" }, text)),
     members.length === 0 && h("p", { class: "empty" }, "This node is waiting to join the cluster."),
     table("Members", [
-      { head: "Node", is: "name", cell: (member) => [member.name, member.id === node && h("small", {}, " this node"), member.is_leaving && warning(" leaving")] },
+      { head: "Node", is: "name", cell: (member) => [member.name, member.id === node && h("small", {}, " this node"), member.is_leaving && warning(" leaving"), !member.is_up && warning(" down")] },
       { head: "Address", is: "minor", cell: ({ address }) => address },
       { head: "Shards led", is: "number", cell: ({ leads }) => count(leads) },
     ], members, ""),
@@ -408,7 +409,7 @@ export const group = {
     section("Members",
       table("Members", [
         { head: "Member", is: "name id", cell: ({ id, instance }) => [instance && [h("strong", {}, instance), " "], id] },
-        { head: "Last poll", is: "number", cell: ({ idle, instance }) => (idle === null ? (instance ? "disconnected" : "unknown") : idle < 1 ? "now" : `${age(idle)} ago`) },
+        { head: "Last poll", is: "number", cell: ({ idle, is_away }) => (idle === null ? (is_away ? "disconnected" : "unknown") : idle < 1 ? "now" : `${age(idle)} ago`) },
         { head: "Partitions", is: "minor", cell: (member) => [member.partitions.join(", "), member.partition_count > member.partitions.length && ` and ${member.partition_count - member.partitions.length} more`] },
       ], it.members, it.worker_count > 0 ? `This group is a queue. Workers: ${count(it.worker_count)}.` : "This group has no members."),
       rest(it.member_count - it.worker_count, it.members)),

@@ -10,6 +10,7 @@ use crate::batch::ProducerStamp;
 use crate::broker::group::offsets::ClientKind;
 use crate::broker::listener_stats::ClientSnapshot;
 use crate::broker::partition::append_request::FailureLatch;
+use crate::kafka::context::misdirection::Refusals;
 use crate::net::security::auth_state::AuthState;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -36,6 +37,8 @@ pub(crate) struct ConnectionState {
     pub(super) kept: Mutex<Option<Box<dyn Any + Send>>>,
     /// The batches on which the client's next ones depend. This lock guards no other data.
     pub(crate) produce_order: Mutex<ProduceOrder>,
+    /// This lock guards no other data.
+    pub(super) refusals: Mutex<Refusals>,
 }
 
 impl ConnectionState {
@@ -43,7 +46,16 @@ impl ConnectionState {
         let reached = (reached.ip().to_canonical().to_string(), reached.port());
         let client_id = Mutex::new("".into());
         let (auth_state, kept, produce_order) = (Mutex::new(standing), Mutex::default(), Mutex::default());
-        Self { address, reached, client_id, is_headwater: AtomicBool::new(false), auth_state, kept, produce_order }
+        Self {
+            address,
+            reached,
+            client_id,
+            is_headwater: AtomicBool::new(false),
+            auth_state,
+            kept,
+            produce_order,
+            refusals: Mutex::default(),
+        }
     }
 
     /// Records the `client.id` of the latest request.

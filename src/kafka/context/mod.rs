@@ -7,6 +7,7 @@
 pub(crate) mod executor;
 pub(crate) mod settings;
 pub(crate) mod connection_state;
+mod misdirection;
 pub(crate) mod server_state;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -32,7 +33,7 @@ use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::CompactSort;
-use crate::common::types::{PartitionId, TopicId, TopicName};
+use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::kafka::cluster_view::{ClusterView, FIRST_SHARD, Leadership, NODE_ID, Node};
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::context::server_state::{ServerState, cluster_id};
@@ -184,7 +185,7 @@ impl RequestContext {
 
     /// Returns the nodes that have a Kafka listener, ordered by node ID. They include this one, and those that are down.
     pub(crate) fn nodes(&self) -> Vec<Node> {
-        let mut all = self.served.nodes.as_ref().map(|nodes| nodes.all()).unwrap_or_default();
+        let mut all = self.served.nodes.as_ref().map(|nodes| nodes.all(&self.port.name)).unwrap_or_default();
         let id = self.node_id();
         // This node's listener address may not be in the cluster metadata yet.
         if id >= 0 && all.iter().all(|node| node.id != id) {
@@ -201,7 +202,7 @@ impl RequestContext {
         let cluster = self.cluster()?;
         let Leadership { leader, epoch, .. } = cluster.leadership(cluster.shard_of(partition));
         let leader = leader.filter(|leader| *leader != self.node_id())?;
-        Some((cluster.all().into_iter().find(|node| node.id == leader)?, epoch))
+        Some((cluster.all(&self.port.name).into_iter().find(|node| node.id == leader)?, epoch))
     }
 
     /// Returns the number of replicas of each partition.
@@ -218,6 +219,30 @@ impl RequestContext {
     /// Returns whether this node is the group and transaction coordinator.
     pub(crate) fn coordinates(&self) -> bool {
         self.served.nodes.as_ref().is_none_or(|nodes| nodes.leads(FIRST_SHARD).is_some())
+    }
+
+    /// Checks that this node leads a partition in the leader epoch `epoch`, or in any if that is -1. Returns its epoch.
+    ///
+    /// # Errors
+    /// `NOT_LEADER_OR_FOLLOWER`, `FENCED_LEADER_EPOCH` or `UNKNOWN_LEADER_EPOCH`.
+    pub(crate) fn leader_epoch(&self, place: TopicIdPartition, epoch: i32) -> Result<i32, i16> {
+        self.leaders().current_epoch(place, self.client_id(), epoch).inspect_err(|_| self.note_refusal(Some(place)))
+    }
+
+    /// Notes that the client wanted the leader of a partition, or else the coordinator. Hangs up if it is [misdirected](misdirection).
+    pub(crate) fn note_refusal(&self, wanted: Option<TopicIdPartition>) {
+        let Some(cluster) = self.cluster() else { return };
+        let node =
+            wanted.map_or_else(|| self.coordinator(), |place| cluster.leadership(cluster.shard_of(place)).leader);
+        let now = self.broker().registry().context().clock.uptime();
+        if node.is_some_and(|node| node != self.node_id()) && self.peer.refusals.lock().record(wanted, now) {
+            self.hang_up();
+        }
+    }
+
+    /// Returns whether this is a node that has [lost contact](ClusterView::is_cut_off) with its cluster.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.is_cut_off())
     }
 
     /// Returns whether another node is known to be the coordinator, so that a client can ask that node instead.

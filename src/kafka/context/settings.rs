@@ -9,6 +9,8 @@ use crate::net::security::sasl::Sasl;
 /// The listener settings that request handlers need.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ListenerSettings {
+    /// The [name](crate::kafka::cluster_view::LISTENER_NUMBER) of a Kafka listener.
+    pub(crate) name: String,
     pub(crate) advertised: Option<(String, u16)>,
     pub(crate) sasl: Option<Sasl>,
     /// Whether the listener uses TLS.
@@ -18,15 +20,20 @@ pub(crate) struct ListenerSettings {
     pub(crate) pages: Option<Arc<dyn HttpHandler>>,
 }
 
+/// Returns Kafka's name for a security protocol.
+pub(crate) fn protocol_name(has_sasl: bool, is_encrypted: bool) -> &'static str {
+    match (has_sasl, is_encrypted) {
+        (false, false) => "PLAINTEXT",
+        (false, true) => "SSL",
+        (true, false) => "SASL_PLAINTEXT",
+        (true, true) => "SASL_SSL",
+    }
+}
+
 impl super::RequestContext {
     /// Returns Kafka's name for the listener's security protocol.
     pub(crate) fn security_protocol(&self) -> &'static str {
-        match (self.port.sasl.is_some(), self.port.is_encrypted) {
-            (false, false) => "PLAINTEXT",
-            (false, true) => "SSL",
-            (true, false) => "SASL_PLAINTEXT",
-            (true, true) => "SASL_SSL",
-        }
+        protocol_name(self.port.sasl.is_some(), self.port.is_encrypted)
     }
 }
 

@@ -391,7 +391,7 @@ impl Open {
     ) -> Result<Self, i16> {
         let partition = topic.partition(asked.partition.cast_unsigned()).map_err(|error| error_code::code(&error))?;
         let (log, leaders) = (partition.log(), session.leaders());
-        let current = leaders.current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
+        let current = session.leader_epoch(log.partition_key(), asked.current_leader_epoch)?;
         let offset = Offset::try_from(asked.fetch_offset).map_err(|_| error_code::OFFSET_OUT_OF_RANGE)?;
         // A Kafka client has no other way to learn of this loss. ListOffsets sends it to the end of the range.
         if skipped::at_start(log).contains(&offset) {

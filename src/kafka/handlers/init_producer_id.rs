@@ -55,7 +55,7 @@ pub(crate) async fn init_producer_id(
         return refused(error_code::COORDINATOR_LOAD_IN_PROGRESS);
     }
     // Reserving IDs needs this node to apply an entry. Clients choose any connection for the retry, so end this one.
-    if session.cluster().is_some_and(|cluster| cluster.avoided().contains(&session.node_id())) {
+    if session.is_cut_off() || session.cluster().is_some_and(|cluster| cluster.avoided().contains(&session.node_id())) {
         session.hang_up();
         return refused(error_code::COORDINATOR_LOAD_IN_PROGRESS);
     }

@@ -116,8 +116,7 @@ fn find(
     let code = |error| error_code::code(&error);
     topic.check_open().map_err(code)?;
     let log = topic.partition(asked.partition_index.cast_unsigned()).map_err(code)?.log();
-    let current =
-        session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
+    let current = session.leader_epoch(log.partition_key(), asked.current_leader_epoch)?;
     let current = session.leaders().offset_epoch(current);
     let visible = log.visible_end(VISIBILITY);
     let coordinator = transactions.map_or(Ok(None), Transactions::coordinator).map_err(code)?;
@@ -193,8 +192,7 @@ fn epoch_end(
     let code = |error| error_code::code(&error);
     topic.check_open().map_err(code)?;
     let log = topic.partition(asked.partition.cast_unsigned()).map_err(code)?.log();
-    let current =
-        session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
+    let current = session.leader_epoch(log.partition_key(), asked.current_leader_epoch)?;
     session.leaders().epoch_end(log, log.visible_end(VISIBILITY), asked.leader_epoch, current)
 }
 

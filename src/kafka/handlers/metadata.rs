@@ -131,7 +131,8 @@ pub(crate) async fn metadata(
     let mut topics: Vec<_> = match request.topics {
         Some(asked) if version > 0 || !asked.is_empty() => {
             // Without a controller, topic creation would block and delay the metadata of the other topics.
-            let may_create = request.allow_auto_topic_creation && session.coordinator().is_some();
+            let may_create =
+                request.allow_auto_topic_creation && session.coordinator().is_some() && !session.is_cut_off();
             // Creating topics may block.
             session.blocking(|| asked_for(session, asked, may_create)).await
         }
@@ -172,12 +173,12 @@ pub(crate) async fn metadata(
 }
 
 /// Returns the nodes to leave out of a Metadata response: those that cannot store data and that the response does not
-/// refer to. If this node is such a node, its metadata may be stale for long. It then closes the connection after a
+/// refer to. If this node is such a node or is cut off, its metadata may be stale for long. It then closes the connection after a
 /// response with an error, so that the client asks another node.
 fn avoid_unhealthy(session: &RequestContext, controller: i32, topics: &[MetadataResponseTopic<'_>]) -> Vec<i32> {
     let mut avoided = session.cluster().map(|cluster| cluster.avoided()).unwrap_or_default();
     let leaders = || topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.leader_id);
-    if avoided.contains(&session.node_id())
+    if (session.is_cut_off() || avoided.contains(&session.node_id()))
         && (topics.iter().any(|topic| topic.error_code != 0) || leaders().any(|leader| leader < 0))
     {
         session.hang_up();
@@ -298,6 +299,8 @@ fn find(session: &RequestContext, name: &str, may_create: bool, wanted: Range<i3
     match entry {
         Ok((name, entry)) => found(session, &name, &entry, wanted),
         Err(Error::Denied { .. }) => refused(error_code::TOPIC_AUTHORIZATION_FAILED),
+        // The topic may have been created since this node last heard of the others.
+        Err(Error::UnknownTopic { .. }) if session.is_cut_off() => refused(error_code::LEADER_NOT_AVAILABLE),
         Err(error) => refused(error_code::code(&error)),
     }
 }

@@ -13,10 +13,16 @@ use crate::wire::protocol::messages::groups::{
     ConsumerGroupHeartbeatRequest, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest,
 };
 use crate::wire::protocol::messages::header::{RequestHeader, read_request, response_frame};
+use crate::wire::protocol::messages::topics::CreateTopicsRequest;
 use crate::wire::protocol::messages::transactions::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, TxnOffsetCommitRequest,
 };
 use crate::wire::protocol::wire::{Message, Pieces, Reader, WireError};
+
+/// The other APIs that need a quorum of the metadata shard: DeleteTopics, CreateAcls, DeleteAcls, AlterConfigs,
+/// CreatePartitions, IncrementalAlterConfigs, AlterClientQuotas and AlterUserScramCredentials. A node that is cut off closes
+/// the connection, so that the client asks another node instead of waiting for a timeout.
+const ADMIN_WRITES: [i16; 8] = [20, 30, 31, 33, 37, 44, 49, 51];
 
 /// Generates [`refuse`] for the coordinator-only APIs. Each line is `key: Request;`.
 macro_rules! for_the_coordinator {
@@ -36,8 +42,18 @@ macro_rules! for_the_coordinator {
                 $($key if <$request as Message<'_>>::VERSIONS.contains(&version) && !session.coordinates() => {
                     let mut request: $request = read_request(body, version)?;
                     let refused = request.refuse(&TopicFilter::All, error_code::NOT_COORDINATOR);
+                    session.note_refusal(None);
                     Ok(Some(response_frame(header.correlation_id, &refused, version)))
                 })*
+                19 if CreateTopicsRequest::VERSIONS.contains(&version) && session.is_cut_off() => {
+                    let mut request: CreateTopicsRequest<'_> = read_request(body, version)?;
+                    let refused = request.refuse(&TopicFilter::All, error_code::NOT_CONTROLLER);
+                    Ok(Some(response_frame(header.correlation_id, &refused, version)))
+                }
+                key if ADMIN_WRITES.contains(&key) && session.is_cut_off() => {
+                    session.hang_up();
+                    Ok(Some(Pieces::default()))
+                }
                 _ => Ok(None),
             }
         }

@@ -10,6 +10,7 @@ use crate::kafka::authorize::check;
 use crate::kafka::cluster_view::{FIRST_SHARD, Leadership, NODE_ID, QuorumMember};
 use crate::kafka::context::RequestContext;
 use crate::monitoring::NotReadyReason;
+use crate::monitoring::cluster::ClusterHealth;
 use crate::wire::protocol::api_error::{ApiError, denied, outcome};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::quorum::{
@@ -36,7 +37,7 @@ pub(crate) async fn describe_quorum(
         return Some(DescribeQuorumResponse { error_code, error_message, ..Default::default() });
     }
     if request.wants_health {
-        return Some(session.blocking(|| describe_health(session.broker())).await);
+        return Some(session.blocking(|| describe_health(session.broker(), request.wants_check)).await);
     }
     let is_metadata_log = matches!(&request.topics[..], [topic] if topic.topic_name == METADATA_TOPIC
         && matches!(&topic.partitions[..], [partition] if partition.partition_index == 0));
@@ -84,19 +85,28 @@ pub(crate) async fn describe_quorum(
 }
 
 /// Describes all shards for `headwater cluster`. The caller is already authorized.
-fn describe_health(broker: &Broker) -> DescribeQuorumResponse<'static> {
-    let problems = match broker.detached().readiness_problems() {
+fn describe_health(broker: &Broker, wants_check: bool) -> DescribeQuorumResponse<'static> {
+    let mut problems: Vec<String> = match broker.detached().readiness_problems() {
         Ok(problems) => {
-            // The first passes by itself, and the snapshot covers the second.
-            let lasting =
-                problems.iter().filter(|it| !matches!(it, NotReadyReason::Opening(_) | NotReadyReason::NoMajority));
+            // The first passes by itself, and the snapshot covers the others.
+            let lasting = problems.iter().filter(|it| {
+                !matches!(
+                    it,
+                    NotReadyReason::Opening(_) | NotReadyReason::NoMajority | NotReadyReason::OutOfSync { .. }
+                )
+            });
             lasting.map(ToString::to_string).collect()
         }
         Err(error) => vec![error.to_string()],
     };
-    let health =
-        postcard::to_stdvec(&(broker.cluster_snapshot(), problems)).expect("it has only strings, numbers and lists");
-    DescribeQuorumResponse { error_message: None, health: health.into(), ..Default::default() }
+    // The last regular check may predate the stop of a node, and a rolling restart must not move on because of it.
+    let is_healthy = || broker.cluster_snapshot().is_some_and(|cluster| cluster.health() == ClusterHealth::Healthy);
+    let silent = broker.cluster_observer().filter(|_| wants_check && is_healthy()).and_then(|node| node.confirm());
+    let cluster = broker.cluster_snapshot();
+    problems.extend(silent.iter().flatten().map(|name| format!("node {name} does not respond")));
+    problems.extend(cluster.iter().flat_map(|cluster| cluster.warnings.iter().cloned()));
+    let health = postcard::to_stdvec(&(cluster, problems)).expect("it has only strings, numbers and lists").into();
+    DescribeQuorumResponse { error_message: None, health, is_checked: silent.is_some(), ..Default::default() }
 }
 
 fn standalone_voter(session: &RequestContext) -> QuorumMember {

@@ -30,6 +30,7 @@ use crate::queue::partition::take::{Budget, by_priority};
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::job_store::encode_copy;
 use crate::ring::{Waiting, arm_all};
+use crate::wire::native::queue::WorkerReply;
 use crate::wire::protocol::error_code;
 
 /// How long a member keeps a queue open without fetching. It matters if the end of its session is never reported.
@@ -75,11 +76,15 @@ impl QueueHost {
                 drop(queue);
                 task.block_on_work(|| self.hand_over(broker, group)).await
             }
-            (_, None) => QueueResponse::NotOpen,
-            (QueueOperation::Worker { principal, request }, Some(queue)) => {
+            (QueueOperation::OpenWorker { .. }, None) if self.is_paused(group) => {
+                QueueResponse::Worker(WorkerReply::Unavailable("the queue is moving".into()))
+            }
+            (QueueOperation::Worker { principal, request }, queue @ Some(_))
+            | (QueueOperation::OpenWorker { principal, request }, queue) => {
                 drop(queue);
                 QueueResponse::Worker(Box::pin(self.workers.serve(broker, task, principal, request)).await)
             }
+            (_, None) => QueueResponse::NotOpen,
             (QueueOperation::Locate, Some(_)) => QueueResponse::Done,
             (QueueOperation::Acquire { member, partitions, budget, batch_size }, Some(queue)) => {
                 let holder = self.keep_open(&queue, member);

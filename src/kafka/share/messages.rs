@@ -43,6 +43,8 @@ pub(crate) enum QueueOperation {
     HandOver,
     /// Runs the request of a remote handle whose user is `principal`. Response: `Worker`.
     Worker { principal: String, request: Box<WorkerRequest> },
+    /// Runs the `Open` of a remote handle like `Worker`, and opens the queue if necessary. Needs feature level 4.
+    OpenWorker { principal: String, request: Box<WorkerRequest> },
 }
 
 #[derive(Debug, Serialize, Deserialize)]

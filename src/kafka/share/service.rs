@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::admin::queues::local::{AuthorizedCommand, may_be_open};
 use crate::admin::queues::messages::QueueReply;
 use crate::broker::Broker;
+use crate::broker::state_store::changelog::Changelog;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::kafka::context::RequestContext;
@@ -31,6 +32,10 @@ pub(crate) trait QueueTransport: Send + Sync {
     /// Sends `request` to the node that has its queue open, even if the result is dropped. The response is
     /// [`QueueResponse::NotOpen`] if no such node responds.
     fn send(&self, request: QueueRequest) -> Pin<Box<dyn Future<Output = QueueResponse> + Send>>;
+
+    /// Sends `request` to the leader of the shard that stores the state of its queue, if this node has no replica of that.
+    /// Otherwise, or if the leader does not respond, the response is [`QueueResponse::NotOpen`].
+    fn send_to_state(&self, request: QueueRequest) -> Pin<Box<dyn Future<Output = QueueResponse> + Send>>;
 
     /// Runs an operator's command on the node that has `queue` open, and blocks for its reply. Returns `None` if
     /// no such node responds, unless a change may have reached it. `principal` is empty for the application.
@@ -105,7 +110,7 @@ impl ShareService {
     }
 
     /// Runs an authorized request of a worker session on the node that has its queue open. If there is none, an `Open`
-    /// opens the queue here.
+    /// opens the queue on a node that stores its state, or else here.
     pub(crate) async fn call_worker(self: &Arc<Self>, session: &RequestContext, request: WorkerRequest) -> WorkerReply {
         let (broker, group) = (session.broker(), request.queue.clone());
         let principal = session.caller().principal().map(ToString::to_string).unwrap_or_default();
@@ -124,6 +129,17 @@ impl ShareService {
             && let Some(sending) = self.send(&request)
         {
             (response, is_forwarded) = (sending.await, true);
+        }
+        // Opening a queue creates its state, which a request with a mistyped topic should not do.
+        let exists = |topic: &String| Changelog::exists(broker.registry(), topic);
+        if matches!(response, QueueResponse::NotOpen)
+            && let Some(open) = opening.clone().filter(|_| settings.topics.iter().all(exists))
+            && let Some(transport) = self.transport.get().and_then(Weak::upgrade)
+        {
+            let operation = QueueOperation::OpenWorker { principal: principal.clone(), request: Box::new(with(open)) };
+            let sending = transport.send_to_state(QueueRequest { group: group.clone(), operation });
+            drop(transport);
+            response = sending.await;
         }
         let reply = match response {
             // A forwarded request is sent again if its response is lost.

@@ -240,7 +240,7 @@ impl WorkerSession {
             acks.into_iter().for_each(|index| answers[index] = failure(error.clone()));
         }
         if answers.iter().any(|answer| matches!(answer, WorkerAnswer::Jobs(jobs) if !jobs.is_empty())) {
-            self.confirm_deliveries().await;
+            self.confirm_deliveries(task).await;
         }
         if self.shared.queue.is_lost() {
             // The jobs may have been finished elsewhere, and the errors are those of this node, not of the queue.
@@ -257,14 +257,18 @@ impl WorkerSession {
         WorkerReply::Answers(answers)
     }
 
-    /// Waits in a cluster until a quorum has the delivery counts of the jobs that were taken, or the queue is lost.
+    /// Waits in a cluster until a quorum has confirmed that this node has the queue open, or the queue is lost.
     ///
     /// A node that is cut off does not know that another has taken over its queue, and may take jobs that were acked
-    /// there. Its counts are then never committed (CHANGELOG-4).
-    async fn confirm_deliveries(&self) {
+    /// there. Its delivery counts are then never committed (CHANGELOG-4). If they wait for the acks, the leader is asked
+    /// instead, which costs no fsync.
+    async fn confirm_deliveries(&self, task: &impl TaskContext) {
         let queue = &self.shared.queue;
-        if queue.context.role().is_clustered() {
-            let changelog = queue.table.changelog();
+        let changelog = queue.table.changelog();
+        let is_confirmed = !queue.context.role().is_clustered()
+            || changelog.has_deferred() && task.block_on_work(|| changelog.is_confirmed_by_leader()).await;
+        if !is_confirmed {
+            changelog.flush_deferred();
             // After an error, the queue is lost.
             let _ = changelog.until_synced(changelog.end()).await;
         }

@@ -529,6 +529,30 @@ impl NodeHooks for FeatureLevel {
     fn has_majority(&self) -> bool {
         true
     }
+
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
+    fn knows_leader(&self, _: ShardKey) -> bool {
+        true
+    }
+
+    fn deletion_time(&self, own: crate::Timestamp) -> Option<crate::Timestamp> {
+        Some(own)
+    }
+
+    fn spread_id(&self, _: &crate::common::sorted::SortedSet<crate::TopicId>, _: u64) -> Option<crate::TopicId> {
+        None
+    }
+
+    fn sync_metadata(&self) -> crate::Result<()> {
+        Ok(())
+    }
+
+    fn committed_end(&self, _: ShardKey, _: TopicIdPartition) -> Option<Offset> {
+        None
+    }
 }
 
 impl Replication for FeatureLevel {

@@ -43,6 +43,10 @@ use super::metadata::{TransactionMetadata, TransactionState};
 use super::state_store::{Table, TxnRecord, metadata_record};
 use crate::wire::protocol::error_code;
 
+/// How long the record that completes a commit in a cluster waits for the producer's next transaction, with whose first
+/// record it shares an fsync. Readers on other nodes see the transaction that much later.
+const COMPLETION_DELAY: Duration = Duration::from_millis(10);
+
 /// Lazily loaded holder of a broker's [`TransactionCoordinator`].
 #[derive(Debug)]
 pub(crate) struct Transactions {
@@ -231,7 +235,7 @@ impl Transactions {
         let known = self.coordinator.read().clone();
         match known.filter(|txn_coordinator| txn_coordinator.is_current_term(&registry)) {
             Some(txn_coordinator) => {
-                let now = registry.context().clock.now();
+                let now = time(&registry);
                 let table = txn_coordinator.store.table.read();
                 table.deadlines.iter().any(|(name, deadline)| *deadline <= now || table.awaits_completion(name))
                     || table.expired_ids(now).next().is_some()
@@ -262,6 +266,12 @@ fn is_cluster_node(registry: &Registry) -> bool {
 /// coordinates.
 fn term(registry: &Registry) -> Option<u64> {
     registry.context().role().term()
+}
+
+/// Returns the time by which transactions begin and time out. In a cluster it is not that of one node, because the next
+/// coordinator compares it with its own.
+pub(super) fn time(registry: &Registry) -> Timestamp {
+    registry.context().deletion_time().unwrap_or_else(|| registry.context().clock.now())
 }
 
 /// Maps a coordinator error to a Kafka error code. The code is retriable unless a retry cannot succeed.
@@ -522,6 +532,10 @@ impl TransactionCoordinator {
         let marked = self.mark(broker.registry(), &producer, outcome)?;
         let ended =
             TransactionMetadata { stage, partitions: SortedMap::new(), commits: SortedMap::new(), ..producer.clone() };
+        // The offsets are forgotten below, so a new coordinator must not commit them again.
+        if !producer.commits.is_empty() && !self.is_alone() {
+            self.store.changelog.sync_to(self.store.changelog.end())?;
+        }
         let end = {
             let mut table = self.store.table.write();
             let mut changes = Vec::new();
@@ -530,7 +544,11 @@ impl TransactionCoordinator {
                 changes.extend(table.abort(place, *offset, (producer.id, producer.partitions[&place]), start));
             }
             changes.push(metadata_record(name, &ended));
-            let end = self.store.changelog.append(changes)?;
+            // A new coordinator that lacks this record completes the commit again, which only repeats the markers.
+            let end = match outcome == Outcome::Committed && !self.is_alone() {
+                true => self.store.changelog.append_within(COMPLETION_DELAY, changes).map(|()| 0)?,
+                false => self.store.changelog.append(changes)?,
+            };
             table.put(name, Some(ended));
             end
         };
@@ -620,7 +638,7 @@ impl TransactionCoordinator {
         let obsolete: Vec<_> = obsolete.collect();
         let end = {
             let mut table = self.store.table.write();
-            let mut changes = table.remove_expired_ids(context.clock.now());
+            let mut changes = table.remove_expired_ids(context.deletion_time().unwrap_or(Timestamp(0)));
             obsolete.into_iter().for_each(|(place, before)| changes.extend(table.prune_aborted(place, before)));
             if changes.is_empty() {
                 return;
@@ -660,7 +678,7 @@ impl TransactionCoordinator {
     }
 
     fn abort_timed_out(&self, broker: &Broker) {
-        let now = broker.registry().context().clock.now();
+        let now = time(broker.registry());
         let late: Vec<_> = {
             let table = self.store.table.read();
             table.deadlines.iter().filter(|(_, deadline)| **deadline <= now).map(|(name, _)| name.clone()).collect()

@@ -15,7 +15,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::TopicIdPartition;
 use crate::log::sync_many::sync_all;
 
-use super::coordinator::{CompletionResult, TransactionCoordinator, failed};
+use super::coordinator::{CompletionResult, TransactionCoordinator, failed, time};
 use super::metadata::{PendingCommit, ProducerIdAndEpoch, TransactionMetadata, TransactionState};
 use crate::wire::protocol::error_code;
 
@@ -54,7 +54,7 @@ impl TransactionCoordinator {
                 Some(producer) if producer.epoch < i16::MAX - 1 => (producer.id, producer.epoch + 1),
                 _ => (fresh, 0),
             };
-            let began = broker.registry().context().clock.now();
+            let began = time(broker.registry());
             let producer = TransactionMetadata { began, before, ..TransactionMetadata::new(id, epoch, timeout) };
             (self.write_metadata(&mut table, claim.name, producer).map_err(failed)?, id, epoch)
         };
@@ -85,8 +85,7 @@ impl TransactionCoordinator {
                     return Err(error_code::CONCURRENT_TRANSACTIONS);
                 }
                 TransactionState::Fresh | TransactionState::Committed | TransactionState::Aborted => {
-                    (producer.stage, producer.began) =
-                        (TransactionState::Open, broker.registry().context().clock.now());
+                    (producer.stage, producer.began) = (TransactionState::Open, time(broker.registry()));
                     producer.before = None;
                 }
             }
@@ -284,7 +283,7 @@ impl TransactionCoordinator {
                     let began = match producer.stage {
                         TransactionState::Open => producer.began,
                         _ if producer.is_in_progress() => return Err(error_code::PRODUCER_FENCED),
-                        _ if outcome == Outcome::Aborted => broker.registry().context().clock.now(),
+                        _ if outcome == Outcome::Aborted => time(broker.registry()),
                         _ => return Err(error_code::INVALID_TXN_STATE),
                     };
                     let epoch = claim.epoch.saturating_add(1);

@@ -188,7 +188,7 @@ impl Table {
     /// Removes expired transactional IDs and the aborted transactions of deleted topics from memory only. The
     /// transaction changelog keeps these entries until it is rewritten.
     pub(crate) fn forget(&mut self, registry: &Registry) {
-        self.remove_expired_ids(registry.context().clock.now());
+        self.remove_expired_ids(registry.context().deletion_time().unwrap_or(Timestamp(0)));
         let topics = registry.ids();
         self.aborted.retain(|(topic, _), _| topics.contains(topic));
     }

@@ -12,7 +12,7 @@ use crate::common::types::Offset;
 use crate::queue::partition::reader::DELETED;
 use crate::queue::partition::state::{Blocking, QueuePartition, Rules, Taken, frees_id};
 use crate::queue::partition::state_machine::Holder;
-use crate::queue::partition::take::{Budget, select};
+use crate::queue::partition::take::{Budget, Recipient, select};
 use crate::queue::store::failure::Reason;
 
 /// The alert reason for jobs that are archived.
@@ -85,7 +85,13 @@ impl ShareLocks<'_> {
             self.committer().sync_ids()?;
             return self.acquire(holder, budget, floor, lock);
         }
-        let taken = self.dispatch().deliver(&mut jobs, chosen, now..now.saturating_add(lock), Some(holder), problem)?;
+        let taken = self.dispatch().deliver(
+            &mut jobs,
+            chosen,
+            now..now.saturating_add(lock),
+            Recipient::ShareConsumer(holder),
+            problem,
+        )?;
         *budget = left;
         Ok(taken)
     }

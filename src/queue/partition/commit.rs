@@ -12,6 +12,10 @@ use crate::queue::partition::state::{Jobs, QueuePartition};
 /// consumer group offset again.
 const COMMIT_EVERY: u64 = 64;
 
+/// The least time between two commits in a cluster that only a pause in the work calls for: if the queue has read the whole
+/// partition, and if not. Each costs the voters of the metadata shard an fsync.
+const IDLE_COMMIT_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+
 /// The time after which maintenance fsyncs job IDs that hold back the commit, or tries that again.
 pub(in crate::queue) const IDS_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// The metadata string that a queue stores with its offset commits. It distinguishes them from a consumer's commit or
@@ -49,8 +53,12 @@ impl Committer<'_> {
         let _in_order = self.committing.lock();
         let Some(offset) = to_be_committed() else { return };
         let commit = Commit { topic: self.topic().id(), partition: self.partition().name().partition, offset };
-        if membership.commit(&[commit], BY_QUEUE).is_ok() {
-            self.jobs.lock().committed = Some(offset);
+        let is_committed = membership.commit(&[commit], BY_QUEUE).is_ok();
+        let mut jobs = self.jobs.lock();
+        jobs.committed_at = Some(self.clock.uptime());
+        if is_committed {
+            jobs.committed = Some(offset);
+            drop(jobs);
             self.table.advance_to(self.row, offset);
         }
     }
@@ -81,7 +89,20 @@ impl Committer<'_> {
     /// Returns the offset to commit, if `eagerness` calls for a commit now.
     pub(in crate::queue) fn to_be_committed(&self, jobs: &mut Jobs, eagerness: CommitPolicy) -> Option<Offset> {
         self.forget_synced_ids(jobs);
-        jobs.due_commit(eagerness)
+        jobs.due_commit(eagerness, || self.idle_commit_at(jobs).is_none_or(|at| at <= self.clock.uptime()))
+    }
+
+    /// Returns the uptime before which a pause in the work calls for no commit, if there is such a limit.
+    fn idle_commit_at(&self, jobs: &Jobs) -> Option<Duration> {
+        let last = jobs.committed_at.filter(|_| self.partition().is_replicated() && !self.clock.is_manual())?;
+        let (if_read, if_not) = IDLE_COMMIT_DELAYS;
+        Some(last.saturating_add(if jobs.state.next() >= self.partition().log().end() { if_read } else { if_not }))
+    }
+
+    /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if it has postponed a commit.
+    pub(crate) fn next_idle_commit(&self) -> Option<Duration> {
+        let jobs = self.partition().is_replicated().then(|| self.jobs.lock())?;
+        self.idle_commit_at(&jobs).filter(|_| jobs.due_commit(CommitPolicy::AfterEnoughProgress, || true).is_some())
     }
 
     /// Notes the job IDs that some other fsync has made durable.
@@ -108,14 +129,14 @@ impl Jobs {
 
     /// Returns the first offset that is still needed if the queue should now commit it for its consumer group, or
     /// `None` if the policy `eagerness` calls for no commit yet.
-    fn due_commit(&self, eagerness: CommitPolicy) -> Option<Offset> {
+    fn due_commit(&self, eagerness: CommitPolicy, may_commit_idle: impl FnOnce() -> bool) -> Option<Offset> {
         let prefix = self.first_needed();
         // Always make the first commit: it creates the group, which retention may have to wait for.
         let Some(committed) = self.committed else { return Some(prefix) };
         let behind = prefix.saturating_sub(committed);
         let has_ready = self.state.ready_len() + self.parking.schedule.ready_len() > 0;
         let is_idle = self.state.len() == 0 || (self.state.oldest().is_none() && !has_ready);
-        let is_worth_it = behind >= COMMIT_EVERY || is_idle;
+        let is_worth_it = behind >= COMMIT_EVERY || (behind > 0 && is_idle && may_commit_idle());
         (behind > 0 && (is_worth_it || eagerness == CommitPolicy::Now)).then_some(prefix)
     }
 }

@@ -96,6 +96,8 @@ pub(in crate::queue) struct Jobs {
     pub(in crate::queue) rules: Rules,
     /// The committed offset in this partition of the consumer group that has the queue's name, if there is one.
     pub(in crate::queue) committed: Option<Offset>,
+    /// The uptime of the last attempt to commit.
+    pub(super) committed_at: Option<Duration>,
     pub(in crate::queue) parking: Parking,
     /// The offset before which the job options of all records have been applied.
     pub(in crate::queue) scanned: Offset,
@@ -225,6 +227,7 @@ impl QueuePartition {
                 state,
                 rules,
                 committed,
+                committed_at: None,
                 parking,
                 scanned,
                 scanned_at: Timestamp(i64::MIN),

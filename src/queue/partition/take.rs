@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::partition::replication::Capability;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
@@ -15,6 +16,19 @@ use crate::queue::partition::reader::wants_sync;
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition, Taken};
 use crate::queue::partition::state_machine::Holder;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
+
+/// The interval at which a waiting worker checks whether its node is still cut off.
+const CUT_OFF_CHECK: Duration = Duration::from_millis(250);
+
+/// Who gets a job.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Recipient {
+    /// A worker in this process, or any worker if the job is a suspect.
+    Worker,
+    /// A worker in another process.
+    RemoteWorker,
+    ShareConsumer(Holder),
+}
 
 /// What one take or fetch may still deliver.
 #[derive(Clone, Copy, Debug)]
@@ -99,13 +113,25 @@ impl<'a> Dispatch<'a> {
                 && self.unread(jobs) > 0
                 && !self.partition().log().awaits_repair(jobs.state.next())
         };
-        let has_job = || !jobs.is_paused && (can_deliver || (jobs.room() > 0 && can_read()));
+        let has_job = || self.may_deliver(jobs) && (can_deliver || (jobs.room() > 0 && can_read()));
         is_gone || is_due || jobs.state.failed().next().is_some() || has_job()
     }
 
     /// Returns the broker uptime at which the next visibility timeout or wait of a job in this partition ends.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
-        self.jobs.lock().next_tick(self.clock.uptime(), &self.clock)
+        let now = self.clock.uptime();
+        // Nothing wakes a worker when the node is back.
+        let recheck = self.is_cut_off().then(|| now.saturating_add(CUT_OFF_CHECK));
+        self.jobs.lock().next_tick(now, &self.clock).into_iter().chain(recheck).min()
+    }
+
+    /// Returns whether this node has lost contact with its cluster, where another node may have opened the queue.
+    fn is_cut_off(&self) -> bool {
+        self.topic().context().role().node().is_some_and(|node| node.is_cut_off())
+    }
+
+    fn may_deliver(&self, jobs: &Jobs) -> bool {
+        !jobs.is_paused && !self.is_cut_off()
     }
 
     /// Returns the earliest time at which a job may have to be dead-lettered, even if no worker acts.
@@ -153,13 +179,14 @@ impl<'a> Dispatch<'a> {
         floor: i8,
         lock: Duration,
         blocking: Blocking,
+        recipient: Recipient,
     ) -> Result<Vec<Taken>> {
         self.topic().check_open()?;
         let (mut problem, mut floor, mut start) = (None, floor, None);
         let locked = loop {
             let (mut jobs, now) = self.lock_and_tick();
             self.outcomes().park_stragglers(&mut jobs, now);
-            if jobs.is_paused {
+            if !self.may_deliver(&jobs) {
                 return Ok(Vec::new());
             }
             if jobs.state.has_ready(budget.records) || jobs.room() == 0 {
@@ -194,9 +221,9 @@ impl<'a> Dispatch<'a> {
                 return Ok(Vec::new());
             }
             self.committer().sync_ids()?;
-            return self.take(budget, floor, lock, blocking);
+            return self.take(budget, floor, lock, blocking, recipient);
         }
-        let taken = self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), None, problem)?;
+        let taken = self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), recipient, problem)?;
         *budget = left;
         Ok(taken)
     }
@@ -220,33 +247,47 @@ impl<'a> Dispatch<'a> {
         let (mut jobs, now) = self.lock_and_tick();
         let suspect = jobs.state.job(offset).filter(|_| jobs.state.suspects().contains(&offset));
         let chosen = Vec::from_iter(suspect.map(|(_, deliveries)| (offset, deliveries + 1)));
-        Ok(self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), None, None)?.pop())
+        Ok(self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), Recipient::Worker, None)?.pop())
     }
 
     /// Stores the new delivery counts of the `chosen` jobs, and then returns the jobs, which are held for the uptimes
-    /// `lock` by the share consumer `holder`, or else by a worker. Storing first ensures that a delivery is counted even
+    /// `lock` by `recipient`. Storing first ensures that a delivery is counted even
     /// if processing the job crashes the process. `problem` is an earlier read error, returned only if no job is chosen.
     pub(in crate::queue) fn deliver(
         &self,
         jobs: &mut Jobs,
         chosen: Vec<(Offset, u32)>,
         lock: Range<Duration>,
-        holder: Option<Holder>,
+        recipient: Recipient,
         problem: Option<Error>,
     ) -> Result<Vec<Taken>> {
-        if chosen.is_empty() || jobs.is_paused {
+        if chosen.is_empty() || !self.may_deliver(jobs) {
             return problem.map_or(Ok(Vec::new()), Err);
         }
-        self.table.update(self.row, |state| {
-            let tried = |&(offset, deliveries): &(Offset, u32)| {
-                let parked = (!jobs.state.is_in_order(offset)).then(|| state.at(self.row).parked.get(offset)).flatten();
-                match parked {
-                    Some(job) => StateUpdate::Parked(job.delivered(deliveries)),
-                    None => StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None }),
-                }
-            };
-            chosen.iter().map(tried).collect()
-        })?;
+        let tried = |offset, deliveries| StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None });
+        // A job cannot crash this process from another one, so its first count need not be stored before it runs.
+        let may_wait = recipient != Recipient::Worker
+            && chosen.iter().all(|(offset, deliveries)| *deliveries == 1 && jobs.state.is_in_order(*offset))
+            && self
+                .topic()
+                .context()
+                .role()
+                .node()
+                .is_some_and(|it| it.supports(Capability::SpreadQueues) == Some(true));
+        if may_wait {
+            self.table.append_first_counts(self.row, &Vec::from_iter(chosen.iter().map(|job| tried(job.0, 1))))?;
+        } else {
+            self.table.update(self.row, |state| {
+                let count = |&(offset, deliveries): &(Offset, u32)| {
+                    let parked = (!jobs.state.is_in_order(offset)).then(|| state.at(self.row).parked.get(offset));
+                    parked
+                        .flatten()
+                        .map_or(tried(offset, deliveries), |job| StateUpdate::Parked(job.delivered(deliveries)))
+                };
+                chosen.iter().map(count).collect()
+            })?;
+        }
+        let holder = if let Recipient::ShareConsumer(holder) = recipient { Some(holder) } else { None };
         let taken = chosen.into_iter().map(|(offset, delivery)| {
             let cancellation = holder.is_none().then(StopHandle::new);
             let record = jobs.state.take(offset, lock.clone(), cancellation.clone());

@@ -12,18 +12,21 @@
 //! ```
 
 use std::ops::ControlFlow;
+use std::slice::from_ref;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
+use crate::broker::state_store::writer_fence::Gate;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::Result;
 use crate::common::sorted::SortedSet;
 use crate::common::types::{JOB_STORE_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName};
 use crate::log::disk_budget::Budget;
 use crate::platform::sync::plain::Mutex;
+use crate::queue::store::ack_log::{self, AtomicAck};
 use crate::queue::store::job_store::JobStore;
 use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, encode_values};
 use crate::queue::store::stored_state::{CopyCursor, RowId, StoredState};
@@ -38,6 +41,8 @@ const UPDATES_SLACK: usize = 512 << 10;
 const UPDATES_AT_ONCE: usize = 256;
 /// The number of parked jobs and job IDs that a rewrite copies within a few milliseconds.
 const ENTRIES_QUICK: usize = 16 << 10;
+/// How long the count of a job's first delivery to another process may wait for the next update, which is usually its ack.
+const FIRST_COUNT_DELAY: Duration = Duration::from_millis(200);
 /// The partition in the key of a row that holds [`WorkerSettings`].
 pub(crate) const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
 
@@ -58,6 +63,9 @@ pub(crate) struct Table {
     job_store_name: String,
     /// Set once the store's topic exists, unless this table only follows the changelog.
     job_store: OnceLock<JobStore>,
+    ack_log_name: String,
+    /// Set once the [ack log](ack_log) exists. The lock is held while it is opened, and taken before that of the rows.
+    ack_log: Mutex<Option<Arc<Changelog>>>,
     /// Held while the job store is written. Lock order: before any lock of a queue's partition.
     pub(in crate::queue) collector: Mutex<Collector>,
     /// Held while dead letters are redriven or purged, so that none is sent twice. Lock order: before the rows and any
@@ -89,7 +97,24 @@ pub(in crate::queue) struct Collector {
     pub(in crate::queue) erase_at: Duration,
 }
 
+/// An atomic ack that has been appended and may not be durable yet.
+pub(in crate::queue) struct PendingAck {
+    /// The offset after the ack in the queue's changelog.
+    pub(in crate::queue) end: Offset,
+    /// The ack log, the offset after the ack there, and the gate behind which the queue's changelog waits for it.
+    in_ack_log: Option<(Arc<Changelog>, Offset, Gate)>,
+}
+
 impl Rows {
+    /// Appends updates of several rows as one batch, and applies them.
+    fn append_all(&mut self, changelog: &Changelog, updates: &[(RowId, StateUpdate)]) -> Result<Offset> {
+        let encode =
+            |(row, update): &(RowId, StateUpdate)| Vec::from_iter(changes(&self.state, *row, from_ref(update)));
+        let end = changelog.append(updates.iter().flat_map(encode))?;
+        updates.iter().for_each(|(row, update)| self.apply(*row, from_ref(update)));
+        Ok(end)
+    }
+
     /// Applies updates that have been appended to the changelog.
     fn apply(&mut self, row: RowId, updates: &[StateUpdate]) {
         updates.iter().for_each(|update| self.state.update(row, update));
@@ -159,11 +184,19 @@ impl Table {
             Access::Write,
             Rows::default(),
         )?;
-        store.table.lock().state.retain_topics(&registry.ids());
+        if let Some(node) = registry.context().role().node().filter(|_| store.changelog.is_spread()) {
+            // The state may refer to topics and copies that this node does not know yet.
+            node.sync_metadata()?;
+        }
         let (job_store_name, budget) =
             (topic_of(registry, JOB_STORE_TOPIC, queue), Arc::clone(registry.context().maintenance.budget()));
-        let (job_store, collector, redriving) = Default::default();
-        let table = Self { store, budget, job_store_name, job_store, collector, redriving };
+        let (job_store, ack_log, collector, redriving) = Default::default();
+        let ack_log_name = ack_log::name_for(&topic_of(registry, QUEUE_TOPIC, queue));
+        let table = Self { store, budget, job_store_name, job_store, ack_log_name, ack_log, collector, redriving };
+        if Changelog::exists(registry, &table.ack_log_name) {
+            table.open_ack_log(registry)?;
+        }
+        table.store.table.lock().state.retain_topics(&registry.ids());
         table.store.changelog.sync_atomic_batches()?;
         if Changelog::exists(registry, &table.job_store_name) {
             table.collector.lock().unused = table.open_job_store(registry)?.log().start();
@@ -171,6 +204,24 @@ impl Table {
             table.store.changelog.sync_to(table.store.changelog.end())?;
         }
         Ok(table)
+    }
+
+    /// Returns the ack log if the queue needs one, and creates it if necessary. The caller must hold no lock.
+    ///
+    /// # Errors
+    /// As [`ack_log::open`].
+    pub(in crate::queue) fn open_ack_log(&self, registry: &Registry) -> Result<Option<Arc<Changelog>>> {
+        let mut opened = self.ack_log.lock();
+        if opened.is_none() && self.changelog().is_spread() {
+            let (log, acks) = ack_log::open(registry, &self.ack_log_name, self.changelog())?;
+            let mut rows = self.store.table.lock();
+            for ack in acks {
+                let updates = ack.missing_updates(&mut rows.state);
+                rows.append_all(self.changelog(), &updates)?;
+            }
+            *opened = Some(Arc::new(log));
+        }
+        Ok(opened.clone())
     }
 
     /// Returns the job store, if any job has ever been copied to it.
@@ -300,15 +351,61 @@ impl Table {
         self.append_locked(&mut self.store.table.lock(), row, notes)
     }
 
-    /// Appends updates like [`append`](Self::append), as the commit of `write`.
+    /// Appends the `updates` that finish `job` like [`append`](Self::append), as the commit of `write`. `ack_log` comes from
+    /// [`open_ack_log`](Self::open_ack_log). Pass the result to [`finish_ack`](Self::finish_ack).
     ///
     /// # Errors
     /// As [`Changelog::append_with`].
-    pub(crate) fn append_with(&self, row: RowId, updates: &[StateUpdate], write: &AtomicWrite) -> Result<Offset> {
+    pub(in crate::queue) fn append_ack(
+        &self,
+        (row, job): (RowId, Offset),
+        updates: &[StateUpdate],
+        write: &AtomicWrite,
+        ack_log: Option<Arc<Changelog>>,
+    ) -> Result<PendingAck> {
+        let (mut rows, changelog) = (self.store.table.lock(), self.changelog());
+        let Some(ack_log) = ack_log else {
+            let end = match changelog.is_spread() {
+                true => changelog.append(changes(&rows.state, row, updates))?,
+                false => changelog.append_with(changes(&rows.state, row, updates), write)?,
+            };
+            rows.apply(row, updates);
+            return Ok(PendingAck { end, in_ack_log: None });
+        };
+        // From here on, an error drops the gate, and the queue has to be opened again.
+        let (ack, gate) = (AtomicAck::next(&rows.state, row, job), changelog.close_gate()?); // ACKS-1
+        let logged = ack_log.append_with([ack.encode()], write)?;
+        let updates = Vec::from_iter(updates.iter().map(|it| (row, it.clone())).chain([ack.mark(&mut rows.state)]));
+        Ok(PendingAck { end: rows.append_all(changelog, &updates)?, in_ack_log: Some((ack_log, logged, gate)) })
+    }
+
+    /// Blocks until an atomic ack and its outputs are durable. The caller must hold no lock.
+    ///
+    /// # Errors
+    /// As [`Changelog::finish`].
+    pub(in crate::queue) fn finish_ack(&self, ack: PendingAck, write: AtomicWrite) -> Result<()> {
+        let Some((ack_log, end, gate)) = ack.in_ack_log else { return self.changelog().finish(write, ack.end) };
+        let synced = ack_log.sync_to(end);
+        gate.open(synced.clone());
+        if synced.is_ok() && ack_log.needs_rewrite(0) {
+            // The ack log needs no copy of its acks once the queue's changelog has them. A later call retries a failure.
+            let _ = ack_log.rewrite(|| {
+                let end = self.read(|_| self.changelog().end());
+                self.changelog().sync_to(end).map(ControlFlow::Break)
+            });
+        }
+        synced
+    }
+
+    /// Appends the counts of first deliveries like [`append`](Self::append), but lets them wait for the next update.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(in crate::queue) fn append_first_counts(&self, row: RowId, updates: &[StateUpdate]) -> Result<()> {
         let mut rows = self.store.table.lock();
-        let end = self.store.changelog.append_with(changes(&rows.state, row, updates), write)?;
+        self.changelog().append_within(FIRST_COUNT_DELAY, changes(&rows.state, row, updates).collect())?;
         rows.apply(row, updates);
-        Ok(end)
+        Ok(())
     }
 
     /// Appends the updates that `decide` derives from the current state, which cannot change in between. Returns the
@@ -399,6 +496,14 @@ impl Table {
 pub(crate) fn changes(state: &StoredState, row: RowId, updates: &[StateUpdate]) -> impl Iterator<Item = Change> {
     let key = &state.at(row).encoded_key;
     encode_values(updates).map(|value| Change { key: key.clone(), value: Some(value) })
+}
+
+/// Returns the shard with the state of `queue` if this node has no replica of it. Creates the state's topic if necessary.
+#[cfg(feature = "network")]
+pub(crate) fn shard_elsewhere(registry: &Registry, queue: &str) -> Option<crate::common::shard_layout::ShardKey> {
+    let topic = Changelog::ensure_topic(registry, &topic_of(registry, QUEUE_TOPIC, queue)).ok()?;
+    let partition = topic.partition(0).ok().filter(|partition| partition.log().remote().is_some())?;
+    Some(partition.replicated()?.shard)
 }
 
 /// Returns the name of the internal topic `base` for `queue`.

@@ -50,6 +50,9 @@ pub struct ClusterNode {
     pub is_coordinator: bool,
 }
 
+/// A cluster as one broker sees it, and that broker's own problems.
+type Health = (Option<ClusterSnapshot>, Vec<String>);
+
 impl Client {
     /// Returns the nodes of the broker's cluster. A standalone broker lists only itself.
     ///
@@ -88,7 +91,20 @@ impl Client {
     /// # Errors
     /// [`ClientError`], with the code `UNSUPPORTED_VERSION` if the broker is Apache Kafka or an earlier Headwater.
     pub fn health(&mut self, node: Option<i32>) -> Result<(Option<ClusterSnapshot>, Vec<String>), ClientError> {
-        let request = DescribeQuorumRequest { wants_health: true, ..Default::default() };
+        self.describe_health(node, false).map(|(health, _)| health)
+    }
+
+    /// Returns the [`health`](Self::health) from the bootstrap node, which checks the members again before it reports a
+    /// healthy cluster. Also returns whether it has done so; a node of an earlier release does not.
+    ///
+    /// # Errors
+    /// As [`health`](Self::health).
+    pub fn checked_health(&mut self) -> Result<(Health, bool), ClientError> {
+        self.describe_health(None, true)
+    }
+
+    fn describe_health(&mut self, node: Option<i32>, wants_check: bool) -> Result<(Health, bool), ClientError> {
+        let request = DescribeQuorumRequest { wants_health: true, wants_check, ..Default::default() };
         match self.request(node, &request, 0) {
             Ok(answer) => {
                 let response: DescribeQuorumResponse<'_> = answer.read()?;
@@ -96,7 +112,7 @@ impl Client {
                     ClientError::check(response.error_code, None, || "describing the shards".into())?;
                 }
                 if !response.health.is_empty() {
-                    let health = postcard::from_bytes(&response.health);
+                    let health = postcard::from_bytes(&response.health).map(|health| (health, response.is_checked));
                     return health.map_err(|error| answer.unexpected(format!("{error} in the state of the cluster")));
                 }
             }
@@ -112,7 +128,7 @@ impl Client {
     pub fn current_health(&mut self, id: &str) -> Option<(Option<ClusterSnapshot>, Vec<String>)> {
         let is_current = |view: &ClusterSnapshot| view.stale.is_none() && view.cluster.as_deref() == Some(id);
         self.nodes.clone().into_keys().find_map(|node| {
-            let health = self.is_reachable(node).then(|| self.health(Some(node)).ok())?;
+            let health = self.is_reachable(node).then(|| self.describe_health(Some(node), true).ok())?.map(|it| it.0);
             health.filter(|(view, _)| view.as_ref().is_some_and(is_current))
         })
     }

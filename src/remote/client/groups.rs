@@ -300,14 +300,14 @@ fn consumer_group_member(described: &consumer_groups::Member<'_>) -> GroupMember
     let mut partitions: Vec<_> = topics.flat_map(|topic| places(&topic.topic_name, &topic.partitions)).collect();
     partitions.compact_sort();
     let instance = described.instance_id.as_deref().map(Into::into);
-    GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None }
+    GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None, is_away: false }
 }
 
 fn share_group_member(described: &share_group_admin::Member<'_>) -> GroupMember {
     let topics = described.assignment.topic_partitions.iter();
     let mut partitions: Vec<_> = topics.flat_map(|topic| places(&topic.topic_name, &topic.partitions)).collect();
     partitions.compact_sort();
-    GroupMember { id: described.member_id.to_string(), instance: None, partitions, idle: None }
+    GroupMember { id: described.member_id.to_string(), instance: None, partitions, idle: None, is_away: false }
 }
 
 /// Returns the partitions of a topic, or none if its name is invalid in Headwater.
@@ -331,13 +331,13 @@ fn streams_group_member(
     }
     partitions.compact_sort();
     let instance = described.instance_id.as_deref().map(Into::into);
-    GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None }
+    GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None, is_away: false }
 }
 
 fn classic_member(described: &DescribedGroupMember<'_>, has_partitions: bool) -> GroupMember {
     let partitions = if has_partitions { assigned_partitions(&described.member_assignment) } else { Vec::new() };
     let instance = described.group_instance_id.as_deref().map(Into::into);
-    GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None }
+    GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None, is_away: false }
 }
 
 /// Returns the sorted partitions in a classic consumer's assignment. One that is empty or malformed has none.

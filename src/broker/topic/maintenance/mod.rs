@@ -456,12 +456,12 @@ impl Maintenance {
         }
         // Roll first, so that the sealed segment can be deleted in this pass. Rolling fails on a full disk, so its
         // error is returned only after the older segments have been deleted.
-        let age = config.retention.age.filter(|_| config.has_retention());
+        let check = RetentionCheck { min_committed: passed, ..space::retention_check(partition, now) };
         // When space is short, also roll an active segment whose records are no longer needed, because that segment may
         // occupy the whole budget.
         let consumed = passed.filter(|_| config.retention.until_consumed && config.has_retention()).unwrap_or(0);
         let unneeded = Some(log.end()).filter(|end| consumed.max(log.start()) >= *end && log.is_short_of_space());
-        let expired = age.and_then(|age| log.end_if_expired(now, age)).or(unneeded);
+        let expired = check.retention.age.and_then(|age| log.end_if_expired(check.now, age)).or(unneeded);
         let rolled = partition.roll_if_old(now, expired);
         if matches!(rolled, Ok(true)) {
             kept.segments_rolled += 1;
@@ -471,8 +471,7 @@ impl Maintenance {
         kept.count(log.delete_segments_before_start()?);
         if config.has_retention()
             && partition.decides_on_retention()
-            && let Some(end) =
-                space::expired_end(log, &RetentionCheck { retention: config.retention, now, min_committed: passed })
+            && let Some(end) = space::expired_end(log, &check)
         {
             kept.count(self.trim(partition, end)?);
         }
@@ -536,11 +535,13 @@ impl Maintenance {
             if !config.cleanup_policy.compacts() || partition.log().remote().is_some() {
                 continue;
             }
-            let keeps_tombstones = partition
-                .replicated()
-                .is_some_and(|its| !its.role.node().is_some_and(|node| node.are_all_in_sync(its.shard)));
+            let trusted = partition.deletion_time(now);
+            let keeps_tombstones = trusted.is_none()
+                || partition
+                    .replicated()
+                    .is_some_and(|its| !its.role.node().is_some_and(|node| node.are_all_in_sync(its.shard)));
             let policy = Compaction { keeps_tombstones, ..Compaction::of(&config, self.compaction_memory) };
-            match partition.log().compact(&policy, now) {
+            match partition.log().compact(&policy, trusted.unwrap_or(now)) {
                 Ok(compacted) => kept.count_compacted(&compacted.unwrap_or_default()),
                 Err(error) => _ = failed.get_or_insert(error),
             }

@@ -221,11 +221,13 @@ pub(super) fn expired_end(log: &Log, check: &RetentionCheck) -> Option<Offset> {
     (is_safe || log.sync_local(counted).err().is_none_or(|error| error.is_full())).then_some(end)
 }
 
-/// Returns the limits of a partition that can be applied without the committed offsets.
-fn retention_check(partition: &Partition, now: Timestamp) -> RetentionCheck {
+/// Returns the limits that apply to a partition when this broker's clock shows `now`.
+pub(super) fn retention_check(partition: &Partition, now: Timestamp) -> RetentionCheck {
     let config = partition.log().settings().config();
-    let retention = if config.has_retention() { config.retention } else { Default::default() };
-    RetentionCheck { retention, now, min_committed: None }
+    let mut retention = if config.has_retention() { config.retention } else { Default::default() };
+    let trusted = retention.age.and_then(|_| partition.deletion_time(now));
+    retention.age = retention.age.filter(|_| trusted.is_some());
+    RetentionCheck { retention, now: trusted.unwrap_or(now), min_committed: None }
 }
 
 /// Deletes the preallocated segment files of `partitions`, and returns whether there were any.

@@ -2,10 +2,10 @@
 
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::placement::{Placement, Roster};
-use crate::cluster::raft::snapshot::{Member, Members, ShardSnapshot};
+use crate::cluster::raft::snapshot::{Member, MemberFacts, Members, ShardSnapshot};
 use crate::cluster::raft::state_machine::ShardState;
 use crate::cluster::raft::{NodeId, ShardId};
-use crate::common::sorted::SortedMap;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
 
 /// The placement, and what it has to respect.
@@ -14,12 +14,17 @@ pub(super) struct Assignment {
     pub(super) placement: Placement,
     pub(super) roster: Roster,
     pub(super) required_replicas: SortedMap<u128, u32>,
+    facts: Option<MemberFacts>,
 }
 
 impl Assignment {
     pub(super) fn of(snapshot: &ShardSnapshot) -> Self {
-        let ShardSnapshot { placement, roster, required_replicas, .. } = snapshot;
-        Self { placement: placement.clone(), roster: roster.clone(), required_replicas: required_replicas.clone() }
+        Self {
+            placement: snapshot.placement.clone(),
+            roster: snapshot.roster.clone(),
+            required_replicas: snapshot.required_replicas.clone(),
+            facts: snapshot.facts.clone(),
+        }
     }
 }
 
@@ -42,6 +47,16 @@ impl ShardState {
     /// Returns whether the cluster has committed a placement that only this and later releases know.
     pub(crate) fn has_roster(&self) -> bool {
         !self.assignment.lock().roster.profiles.is_empty()
+    }
+
+    /// Returns the committed facts about the members, or `None` while one of them may run an earlier release.
+    pub(crate) fn facts(&self) -> Option<MemberFacts> {
+        self.assignment.lock().facts.clone()
+    }
+
+    /// Returns the members that count as down, or `None` if there are no [facts](Self::facts).
+    pub(crate) fn down(&self) -> Option<SortedSet<NodeId>> {
+        Some(self.assignment.lock().facts.as_ref()?.down.clone())
     }
 
     /// Returns the voters assigned to `shard`, preferred leader first.
@@ -77,7 +92,19 @@ impl ShardState {
             Item::RegisterNode { name, address, attempt } => {
                 return self.members.lock().register(name, address, attempt);
             }
-            Item::CompleteRemoval { node } => self.members.lock().all.remove(&node).is_some(),
+            Item::CompleteRemoval { node } => {
+                self.assignment.lock().facts.iter_mut().for_each(|facts| _ = facts.listeners.remove(&node));
+                self.members.lock().all.remove(&node).is_some()
+            }
+            Item::SetDown { nodes } => {
+                self.assignment.lock().facts.get_or_insert_default().down = nodes;
+                true
+            }
+            Item::SetListeners { node, listeners } => {
+                self.assignment.lock().facts.get_or_insert_default().listeners.insert(node, listeners);
+                true
+            }
+            Item::Barrier => true,
             Item::BeginRemoval { node } => {
                 let left = self.count_staying(Some(node));
                 let has_no_replicas = left == self.count_staying(None);

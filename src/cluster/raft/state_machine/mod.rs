@@ -36,7 +36,7 @@ use crate::broker::partition::replication::{ControlCommand, ReplicaPoint};
 use crate::broker::topic::registry::Registry;
 use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::catalog::Catalog;
-use crate::cluster::raft::command::{ApplyError, ApplyResult, Command, Item, RequestId, place};
+use crate::cluster::raft::command::{ApplyError, ApplyResult, Command, Item, RequestId, is_progress_topic, place};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::shortage::{ShortageRetry, is_shortage};
 use crate::cluster::raft::snapshot::{ClientCommands, CommandFilter, LastCommand, Members, ShardSnapshot};
@@ -69,10 +69,12 @@ pub(crate) struct ShardState {
     places: Arc<ResumePoints>,
     /// The last applied Raft index of this node's replica of the metadata shard (shard 0), which stores the topic list.
     metadata_applied: Arc<AppliedIndex>,
+    /// The highest index of the metadata shard for which an entry of another shard has had to wait on this node.
+    metadata_wanted: Arc<AppliedIndex>,
     /// The applied index of this shard.
     applied: Arc<AppliedIndex>,
     /// The index of the last applied metadata entry that commands for other shards may depend on. Every entry counts
-    /// except an append to a user topic. Used only in the metadata shard.
+    /// except an append to a user topic or a [progress topic](is_progress_topic). Used only in the metadata shard.
     dependency_index: AppliedIndex,
     /// The index of the last snapshot that is on disk.
     snapshot_index: Arc<AppliedIndex>,
@@ -189,6 +191,8 @@ impl ShardState {
             registry: Arc::clone(registry),
             places,
             metadata_applied: Arc::clone(first.map_or(&applied, Self::applied)),
+            metadata_wanted: first
+                .map_or_else(|| Arc::new(AppliedIndex::new(0)), |first| Arc::clone(&first.metadata_wanted)),
             applied,
             dependency_index: AppliedIndex::new(index),
             snapshot_index: Arc::new(AppliedIndex::new(index)),
@@ -254,6 +258,11 @@ impl ShardState {
     /// Returns the shard's applied index.
     pub(crate) fn applied(&self) -> &Arc<AppliedIndex> {
         &self.applied
+    }
+
+    /// Returns the highest index of the metadata shard for which another shard has had to wait.
+    pub(crate) fn metadata_wanted(&self) -> &AppliedIndex {
+        &self.metadata_wanted
     }
 
     /// Returns the metadata log index that a replica must have applied before it applies a new command for another
@@ -322,8 +331,11 @@ impl ShardState {
     fn is_only_records(&self, entry: &Entry) -> bool {
         let EntryPayload::Normal(command) = &entry.payload else { return false };
         let state = self.state.lock();
-        let is_users = |at| state.open.get(&place(at)).is_some_and(|open| !open.name().topic.is_internal());
-        command.items.iter().all(|item| matches!(item, Item::Append { place: at, .. } if is_users(*at)))
+        let is_independent = |at| {
+            let topic = state.open.get(&place(at)).map(|open| &open.name().topic);
+            topic.is_some_and(|topic| !topic.is_internal() || is_progress_topic(topic.as_str()))
+        };
+        command.items.iter().all(|item| matches!(item, Item::Append { place: at, .. } if is_independent(*at)))
     }
 
     async fn apply_command(&self, command: Command) -> Result<ApplyResult> {

@@ -50,6 +50,7 @@ impl ShardState {
             required_replicas,
             shards: state.shards,
             children: state.children.clone(),
+            facts: self.facts(),
         };
         (checkpoint, dirty)
     }
@@ -128,7 +129,10 @@ impl RaftStateMachine<Types> for StateMachine {
                 // starts with an entry of its own, so it serves no client before this wait is over.
                 let before = self.0.state.lock().after;
                 let after = if let EntryPayload::Normal(command) = &entry.payload { command.after } else { 0 };
-                self.0.metadata_applied.until(after.max(before)).await;
+                if self.0.metadata_applied.index() < after.max(before) {
+                    self.0.metadata_wanted.advance(after.max(before));
+                    self.0.metadata_applied.until(after.max(before)).await;
+                }
             }
             let id = entry.log_id;
             let applied = self.0.apply(entry).await;

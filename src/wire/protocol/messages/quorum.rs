@@ -11,6 +11,8 @@ messages! {
     } tagged {
         /// Asks for the state of all shards instead of `topics`. Only Headwater has this field; the tag is "HW" in ASCII.
         0x4857 => wants_health: bool [0..],
+        /// Asks a node to check the other members before it reports a healthy cluster.
+        0x4858 => wants_check: bool [0..],
     }
 
     struct DescribeQuorumRequestTopicData {
@@ -32,6 +34,8 @@ messages! {
         /// The reply to `wants_health`, in postcard: the broker's `Option<ClusterSnapshot>`, and its own problems as a
         /// list of sentences.
         0x4857 => health: Cow<'a, [u8]> [0..],
+        /// Whether the node has checked the members since the request arrived.
+        0x4858 => is_checked: bool [0..],
     }
 
     struct DescribeQuorumResponseTopicData {

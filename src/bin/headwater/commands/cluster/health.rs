@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::exit::{Exit, Failure, escape_control_chars, warn};
 use crate::output::Output;
 
-/// The time in which a node finishes its current check of the others, pauses, and makes another. Each takes up to a second.
+/// The time in which a node of an earlier release finishes its current check of the others, pauses, and makes another. Each takes up to a second.
 const CHECK_TIME: Duration = Duration::from_millis(3100);
 
 #[derive(Serialize)]
@@ -24,11 +24,11 @@ struct Verdict {
 }
 
 pub(super) fn health(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
-    let (mut cluster, mut own_problems) = current_report(client)?;
+    let ((mut cluster, mut own_problems), is_checked) = current_report(client)?;
     // The report may predate the stop of another node, and a rolling restart must not move on because of it.
-    if cluster.as_ref().is_some_and(|it| it.members.len() > 1 && it.health() == ClusterHealth::Healthy) {
+    if !is_checked && cluster.as_ref().is_some_and(|it| it.members.len() > 1 && it.health() == ClusterHealth::Healthy) {
         sleep(CHECK_TIME);
-        (cluster, own_problems) = current_report(client)?;
+        ((cluster, own_problems), _) = current_report(client)?;
     }
     let least = if own_problems.is_empty() { ClusterHealth::Healthy } else { ClusterHealth::Degraded };
     let verdict = Verdict {
@@ -48,15 +48,19 @@ pub(super) fn health(client: &mut Client, output: &mut Output) -> Result<(), Fai
     }
 }
 
-/// Returns the broker's report. If the broker is cut off or has left, prefers that of a node that is not.
-fn current_report(client: &mut Client) -> Result<(Option<ClusterSnapshot>, Vec<String>), Failure> {
-    let report = client.health(None)?;
+/// A cluster as one broker sees it, and the other problems that this broker knows.
+type Report = (Option<ClusterSnapshot>, Vec<String>);
+
+/// Returns the broker's report, and whether it rests on a new check of the members. If the broker is cut off or has left,
+/// prefers the report of a node that is not.
+fn current_report(client: &mut Client) -> Result<(Report, bool), Failure> {
+    let (report, is_checked) = client.checked_health()?;
     let stale = report.0.as_ref().and_then(|it| it.cluster.as_ref().zip(it.stale.as_ref()));
     if let Some((id, reason)) = stale
         && let Some(current) = client.current_health(id)
     {
         warn(&format!("{reason}; showing the view of another node"));
-        return Ok(current);
+        return Ok((current, false));
     }
-    Ok(report)
+    Ok((report, is_checked))
 }

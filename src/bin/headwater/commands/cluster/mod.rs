@@ -52,7 +52,8 @@ enum Command {
     /// Check the cluster, and exit with 0 if it is healthy, 8 if it is degraded, and 9 if it is unavailable
     ///
     /// Degraded: a node is down or a replica is out of sync. Unavailable: a shard has no leader, so sends to it wait.
-    /// Confirming that a cluster is healthy takes three seconds, in which the nodes check each other again.
+    /// A wrong clock, a broken link and replicas that fit on no disk also count as degraded. The node checks the others again
+    /// before it reports a healthy cluster.
     #[command(after_long_help = help::CLUSTER_HEALTH)]
     Health,
     /// Change the cluster's replication factor to 3 or 5; the replicas are added or removed in the background

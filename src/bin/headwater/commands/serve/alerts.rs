@@ -114,6 +114,7 @@ impl From<Alert> for AlertJson {
             Alert::NodeLeft { node, name } => Self::of_node("node_left", node, name),
             Alert::NodeDown { node, name } => Self::of_node("node_down", node, name),
             Alert::NodeUp { node, name } => Self::of_node("node_up", node, name),
+            Alert::ClusterProblem { .. } => Self::new("cluster_problem"),
             Alert::NodeStopped { .. } => Self::new("node_stopped"),
             Alert::QuorumLost { shards } => Self::of_shards("quorum_lost", shards),
             Alert::QuorumRestored => Self::new("quorum_restored"),

@@ -14,7 +14,7 @@ use crate::exit::{Exit, Failure, print_stderr};
 pub(crate) struct Listeners {
     /// Address to listen on for Kafka clients; can be repeated. A listener uses TLS and SASL if they are configured,
     /// unless the address starts with `PLAINTEXT://`, `SSL://`, `SASL_PLAINTEXT://` or `SASL_SSL://`. In a cluster,
-    /// the clients of every listener are sent to each node's last one
+    /// clients are sent to the other nodes' listener with the same protocol and the same position among those
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9092", value_parser = listener)]
     listen: Vec<ListenerSpec>,
     /// Address that clients are told to connect to. Give it once for all listeners, or once per --listen in the same

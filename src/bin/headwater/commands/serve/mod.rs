@@ -71,7 +71,7 @@ pub(crate) struct Serve {
     /// Do not create topics automatically. Clients can still create them explicitly
     #[arg(long, conflicts_with = "create_topics")]
     no_create_topics: bool,
-    /// Serve Prometheus metrics (/metrics) and health checks (/health, /ready) over HTTP on this address
+    /// Serve Prometheus metrics (/metrics) and health checks (/health, /live, /ready) over HTTP on this address
     #[arg(long, value_name = "ADDR")]
     observe: Option<String>,
     /// Serve the web UI on this address, such as 127.0.0.1:8080. It uses TLS and requires a login if the listeners do
