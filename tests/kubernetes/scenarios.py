@@ -184,11 +184,18 @@ def all_killed(cluster: StatefulSet, _workload: Workload) -> None:
     cluster.scale(replicas)
 
 
+def five_killed(cluster: StatefulSet, workload: Workload) -> None:
+    """Five pods are lost at once. With OrderedReady, the first ones return while some of their shards lack a quorum."""
+    cluster.scale(5)
+    only_cluster(cluster)
+    all_killed(cluster, workload)
+
+
 Scenario = Callable[[StatefulSet, Workload], None]
 # A scenario whose name starts with `ordered_` runs with OrderedReady, and the probe that the manifest recommends for it.
 SCENARIOS: dict[str, Scenario] = {
     **{it.__name__: it for it in (rollout, empty_volume, all_volumes_empty, scaling, swapped_addresses, all_killed)},
-    **{f"ordered_{it.__name__}": it for it in (empty_volume, all_killed)},
+    **{f"ordered_{it.__name__}": it for it in (empty_volume, all_killed, five_killed)},
 }
 
 
