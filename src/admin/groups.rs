@@ -295,8 +295,9 @@ impl Broker {
         // Delete a queue's delivery state only after the fsync. Until then, a power failure could restore the offsets
         // without that state.
         if let Some(queues) = table_if_any(self, group)? {
-            // A queue also has state where its committed offset has expired.
-            let has_expired = |key: &TopicIdPartition| matches!(resume_points.of(*key), Some(Start::Offset(_)));
+            // A queue also has state where its committed offset has expired, or where an earlier deletion has failed here.
+            let has_expired =
+                |key: &TopicIdPartition| places.is_none() || matches!(resume_points.of(*key), Some(Start::Offset(_)));
             meant.extend(queues.partitions_of(group).into_iter().filter(is_meant).filter(has_expired));
             // A queue that continues to exist keeps the waiting jobs that have left their topic.
             let kept_before = if places.is_none() { 0 } else { Offset::MAX };

@@ -165,6 +165,11 @@ impl ClusterView for Node {
         self.proposals().is_cut_off()
     }
 
+    fn has_joined(&self) -> bool {
+        let joined = Self::identity(self).zip(self.metadata_state());
+        joined.is_some_and(|(identity, state)| state.members().last_id >= identity.node)
+    }
+
     fn announce(&self, name: &str, host: Option<String>, port: u16) {
         let here = || transport::host(&self.config().address).into();
         self.add_listener(Endpoint { name: name.into(), host: host.unwrap_or_else(here), port });

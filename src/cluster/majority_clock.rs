@@ -1,4 +1,4 @@
-//! The time according to the members' clocks, so that one wrong clock can neither delete data nor date it.
+//! The time according to the members' clocks, so that one wrong clock does not make data expire early.
 //!
 //! - CLOCK-1: nothing is deleted for its age until the clocks of a majority of the members say that it is old enough.
 //! - CLOCK-2: a node whose clock differs from one on which a majority agrees uses theirs for the entries that it proposes.

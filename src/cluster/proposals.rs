@@ -658,6 +658,10 @@ impl NodeHooks for Proposals {
         self.is_cut_off.load(Ordering::Relaxed)
     }
 
+    fn reaches_quorum(&self, shard: ShardKey) -> bool {
+        self.queue(self.layout().shard_of(shard)).has_majority()
+    }
+
     fn knows_leader(&self, shard: ShardKey) -> bool {
         self.routes.leader_address(self.layout().shard_of(shard)).is_some()
     }
@@ -667,6 +671,10 @@ impl NodeHooks for Proposals {
             self.extra_checks.wait();
         }
         self.clock.deletion_time(own)
+    }
+
+    fn agreed_time(&self, own: Timestamp) -> Timestamp {
+        self.clock.entry_time(own)
     }
 
     fn spread_id(&self, topics: &SortedSet<TopicId>, random: u64) -> Option<TopicId> {

@@ -447,10 +447,13 @@ impl Broker {
         let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
         let is_alone = context.role().node().is_some_and(|node| !node.has_majority());
         let behind = || Some(NotReadyReason::OutOfSync { reason: self.cluster_observer()?.unreadiness()? });
-        let alone = is_alone.then_some(NotReadyReason::NoMajority).or_else(behind);
+        let alone = is_alone.then_some(NotReadyReason::NoMajority);
+        // A replica that waits for disk space hears no leader either.
+        let is_node_full = context.role().node().is_some_and(|node| node.is_disk_full());
+        let behind = (!is_alone || is_node_full).then(behind).flatten();
         let outage = context.role().remote().and_then(|remote| remote.outage());
         let unreachable = outage.map(|error| NotReadyReason::Unreachable { error });
-        opening.chain(fenced).chain(refused).chain(full).chain(alone).chain(unreachable).collect()
+        opening.chain(fenced).chain(refused).chain(full).chain(alone).chain(behind).chain(unreachable).collect()
     }
 
     fn disk(&self) -> DiskSnapshot {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::offsets::Commit;
+use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::Result;
@@ -85,32 +86,28 @@ fn replay(registry: &Registry, source: &str) -> Result<StoredState> {
     Ok(state)
 }
 
-/// Lowers the committed offsets of the queues whose state was outside the metadata shard to what that state shows. A
-/// backup has such a state from an earlier moment than the offsets, so these may have passed jobs that were parked in between.
+/// Lowers the committed offsets of `queue` to what its state shows, if that was outside the metadata shard. After a backup or
+/// a forced recovery, the state may be older than the offsets, which may then have passed jobs that were parked in between.
 ///
 /// # Errors
 /// Any error from reading the state or from committing.
-pub(crate) fn roll_back_commits(broker: &Broker) -> Result<()> {
-    let (registry, groups) = (broker.registry(), broker.all_groups());
-    let Some(offsets) = groups.read_only_offsets()? else { return Ok(()) };
-    for queue in offsets.groups(&registry.ids()) {
-        let source = replicated_topic_of(QUEUE_TOPIC, &queue);
-        if !registry.context().meta.find(&TopicName::new(&source)?).is_some_and(|entry| entry.id.is_spread()) {
-            continue;
-        }
-        let (state, group, mut commits) = (replay(registry, &source)?, groups.take_any_name(&queue)?, Vec::new());
-        for ((topic, partition), committed, _) in group.committed().into_iter().filter(|it| it.2 == BY_QUEUE) {
-            let Ok(stored) = registry.partition((topic, partition)) else { continue };
-            let needed = state.row(&Key { queue: queue.to_string(), topic, partition }).map_or(0, |row| {
-                let uncopied = row.parked.iter().find(|job| job.copy().is_none());
-                uncopied.map_or(Offset::MAX, |job| job.offset).min(row.saved.base())
-            });
-            let offset = needed.max(stored.log().start());
-            commits.extend((offset < committed).then_some(Commit { topic, partition, offset }));
-        }
-        if !commits.is_empty() {
-            group.commit_durably(&commits, BY_QUEUE)?;
-        }
+pub(crate) fn roll_back_commit(broker: &Broker, queue: &str) -> Result<()> {
+    let (registry, source) = (broker.registry(), replicated_topic_of(QUEUE_TOPIC, queue));
+    if !registry.context().meta.find(&TopicName::new(&source)?).is_some_and(|entry| entry.id.is_spread()) {
+        return Ok(());
+    }
+    let (state, offsets, mut commits) = (replay(registry, &source)?, broker.all_groups().offsets()?, Vec::new());
+    for (topic, partition, committed) in offsets.of_group(queue).into_iter().filter(|it| &*it.2.metadata == BY_QUEUE) {
+        let Ok(stored) = registry.partition((topic, partition)) else { continue };
+        let needed = state.row(&Key { queue: queue.into(), topic, partition }).map_or(0, |row| {
+            let uncopied = row.parked.iter().find(|job| job.copy().is_none());
+            uncopied.map_or(Offset::MAX, |job| job.offset).min(row.saved.base())
+        });
+        let offset = needed.max(stored.log().start());
+        commits.extend((offset < committed.offset).then_some(Commit { topic, partition, offset }));
+    }
+    if !commits.is_empty() {
+        broker.send_group_admin(GroupAdminRequest::Set { group: queue.into(), commits, metadata: BY_QUEUE.into() })?;
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-use crate::kafka::handlers::produce::{Outcome, PendingProduce};
+use crate::kafka::handlers::produce::{Outcome, PendingProduce, QUORUM_CHECK};
 use crate::server::listener_state::ListenerState;
 use crate::server::memory_pool::BUFFER_FREE;
 use crate::wire::protocol::messages::header::{RequestHeader, response_frame};
@@ -74,12 +74,18 @@ impl ProducePipeline {
         self.unreserved += if reservation.is_none() { memory } else { 0 };
         self.batch_bytes += batch_bytes;
 
-        let deadline = request.commit_timeout().map(|timeout| Instant::now() + timeout);
+        let waits = request.commit_timeout().map(|timeout| (Instant::now(), timeout));
         let synced = request.synced();
         let outcome = Box::pin(async move {
             let mut request = synced.await;
-            if let Some(deadline) = deadline {
-                let _ = timeout_at(deadline, request.until_committed()).await;
+            if let Some((since, timeout)) = waits {
+                let mut waited = QUORUM_CHECK;
+                while timeout_at(since + waited.min(timeout), request.until_committed()).await.is_err()
+                    && waited < timeout
+                    && !request.is_stranded()
+                {
+                    waited += QUORUM_CHECK;
+                }
             }
             request.finish()
         });

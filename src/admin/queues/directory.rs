@@ -109,8 +109,9 @@ impl StoredGroups {
     /// Any error from reading the files.
     pub fn positions(&mut self, group: &str) -> Result<Vec<StoredPosition>> {
         let has_queue_commit = self.commits.get(group).is_some_and(|commits| commits.values().any(is_by_queue));
-        let state = if has_queue_commit { self.state(group)? } else { StateHandle::Copy(Arc::default()) };
-        let queue = self.queue(group, state);
+        let state = if has_queue_commit { self.state_if_here(group)? } else { None };
+        let is_lag_unknown = has_queue_commit && state.is_none();
+        let queue = self.queue(group, state.unwrap_or_else(|| StateHandle::Copy(Arc::default())));
         let mut positions = Vec::new();
         for (partition, place) in partitions_of(&QueueTopics::new(&queue, &self.topics).sources) {
             let (mut committed, mut end_and_lag) = (queue.commits.get(&place).map(|it| it.offset), None);
@@ -119,6 +120,7 @@ impl StoredGroups {
                 Err(Error::NotOnThisNode { .. }) => {}
                 Err(error) => return Err(error),
                 Ok(log) if committed.is_none() && log.offsets().is_empty() => continue,
+                Ok(_) if is_lag_unknown => {}
                 // The node may only be behind the leader.
                 Ok(log) if committed > Some(log.offsets().end) && self.follower.is_cluster_node() => {}
                 Ok(log) => {
@@ -187,8 +189,10 @@ impl StoredGroups {
             let Some(suffix) = topic.as_str().strip_prefix(QUEUE_TOPIC) else { continue };
             let queue = suffix.strip_prefix('.').unwrap_or(suffix);
             if !names.contains(queue) {
-                let state = self.state(queue)?;
-                state.read(|state| names.extend(worker_settings(state, None).map(|(queue, ..)| queue.to_owned())));
+                match self.state_if_here(queue)? {
+                    Some(state) => state.read(|it| names.extend(worker_settings(it, None).map(|it| it.0.to_owned()))),
+                    None => _ = names.insert(queue.into()),
+                }
             }
         }
         Ok(names.into_iter().collect())
@@ -196,6 +200,14 @@ impl StoredGroups {
 
     fn queue(&self, name: &str, state: StateHandle) -> StoredQueue {
         StoredQueue::new(name, self.commits.get(name).cloned().unwrap_or_default(), state, false)
+    }
+
+    /// Returns the state of `queue`, unless only other nodes of the cluster store it.
+    fn state_if_here(&mut self, queue: &str) -> Result<Option<StateHandle>> {
+        match self.state(queue) {
+            Err(Error::NotOnThisNode { .. }) => Ok(None),
+            state => state.map(Some),
+        }
     }
 
     fn state(&mut self, queue: &str) -> Result<StateHandle> {

@@ -9,15 +9,29 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::appender::NO_RECORDS;
 use crate::broker::partition::producer_state::transactions::OpenTransactions;
 use crate::broker::partition::replication::ReplicaPoint;
+use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, Timestamp};
+use crate::log::Log;
 use crate::log::proxy::ProxyLog;
 use crate::log::staging::{SharedBatch, StagedSync, StagingOwner};
 use crate::log::writer::EncodedBatch;
 use crate::platform::time::Clock;
 
 impl Partition {
+    /// Returns a log that reads this replicated partition from other nodes, up to at least the committed offset `end`.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] if no replica responds.
+    pub(crate) fn open_proxy(&self, end: Offset) -> Result<Arc<Log>> {
+        let others = &self.replicated.as_ref().expect("the partition is replicated").others;
+        let remote = ProxyLog::new(Arc::clone(others) as _, Arc::clone(&self.shared.appended));
+        remote.advance_offsets(0..end);
+        remote.offset_of(Start::Earliest)?;
+        self.log().open_proxy(remote)
+    }
+
     /// Removes this node's replica: makes readers fetch from other nodes through a proxy log, and empties the local
     /// log.
     ///

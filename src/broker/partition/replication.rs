@@ -87,12 +87,18 @@ pub(crate) trait NodeHooks: Replication {
     /// nodes may then have taken over its queues.
     fn is_cut_off(&self) -> bool;
 
+    /// Returns whether this node is a replica of `shard` that has lately been in contact with its quorum.
+    fn reaches_quorum(&self, shard: ShardKey) -> bool;
+
     /// Returns whether this node knows a leader of the Raft group of `shard`.
     fn knows_leader(&self, shard: ShardKey) -> bool;
 
     /// Returns the time that the clocks of a majority of the members have reached, which is `own` if this node's clock
     /// agrees. Returns `None` until they have reported. Blocks for a moment after this node's clock has jumped.
     fn deletion_time(&self, own: Timestamp) -> Option<Timestamp>;
+
+    /// Returns the time on which a majority has last agreed, which is `own` if this node's clock agrees. Never blocks.
+    fn agreed_time(&self, own: Timestamp) -> Timestamp;
 
     /// Returns an ID that places a new queue's state in a lightly loaded shard, given the IDs of the topics that exist.
     /// Returns `None` if it must stay in the metadata shard. May block for a moment in a new cluster.

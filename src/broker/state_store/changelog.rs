@@ -12,7 +12,7 @@
 //!   its position in the log, and later changes follow it.
 //! - CHANGELOG-3: the records before the first chunk are deleted only after the last chunk is durable.
 //!
-//! Changes can continue between chunks and while a rewrite waits for the disk.
+//! A writer in a cluster may [defer](super::deferred) changes (CHANGELOG-6). Changes can continue between chunks and while a rewrite waits for the disk.
 //!
 //! A replicated changelog works in one of two modes:
 //!
@@ -231,7 +231,12 @@ impl Changelog {
         let claim = (is_writer && partition.is_replicated()).then(|| WriterFence::new(&partition)).transpose()?;
         let claim = claim.map(Arc::new);
         look_up_offsets(&partition)?;
-        let (records, end) = read(&partition, partition.log().start(), repair_timeout, each)?;
+        let log = match claim.as_ref().map(|fence| fence.end()).filter(|end| partition.log().end() < *end) {
+            // This node's replica waits for disk space, which only finishing the queue's jobs may free.
+            Some(end) if topic.id().is_spread() => partition.open_proxy(end)?,
+            _ => Arc::clone(partition.log()),
+        };
+        let (records, end) = read(&partition, &log, log.start(), repair_timeout, each)?;
         let context = registry.context();
         let deferred = claim.clone().map(|fence| Deferred::new(fence, context.clock.clone(), &context.timers));
         let role = match claim {
@@ -258,7 +263,7 @@ impl Changelog {
         look_up_offsets(&self.partition)?;
         let start = self.log().start();
         let caught_up = if *read_to < start { Replay::Full } else { Replay::Incremental };
-        let (records, end) = read(&self.partition, (*read_to).max(start), Duration::ZERO, &mut each)?;
+        let (records, end) = read(&self.partition, self.log(), (*read_to).max(start), Duration::ZERO, &mut each)?;
         self.count.lock().records += records;
         *read_to = end;
         Ok(caught_up)
@@ -670,11 +675,12 @@ fn remote_replay_failed(after: Duration) -> Error {
 /// waits up to `repair_timeout` for corrupt data to be repaired.
 fn read(
     partition: &Partition,
+    log: &Arc<Log>,
     from: Offset,
     repair_timeout: Duration,
     each: &mut OnRecord<'_>,
 ) -> Result<(u64, Offset)> {
-    let (log, mut records) = (partition.log(), 0);
+    let mut records = 0;
     let mut cursor = Cursor::new(Arc::clone(log), from);
     let end = log.visible_end(Visibility::APPENDED);
     let (deadline, mut fetch_deadline) = (Deadline::after(repair_timeout), None);

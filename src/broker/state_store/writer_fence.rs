@@ -91,15 +91,19 @@ impl Drop for Gate {
 
 impl WriterFence {
     /// Takes over as the only writer of the changelog in `partition`. On return, this node has all records that were
-    /// committed earlier.
+    /// committed earlier, unless its disk is full and they are outside the metadata shard.
     ///
     /// # Errors
     /// [`Error::Timeout`] without a quorum, or if this node lags too far behind.
     pub(crate) fn new(partition: &Arc<Partition>) -> Result<Self> {
         let (bytes, max_timestamp) = (&mut filler(GAP)[..], Timestamp(0));
+        let gap = EncodedBatch { bytes, count: GAP, max_timestamp };
         let end = match prepared_gaps::get(partition.name().topic.as_str())? {
             Some(end) => end,
-            None => partition.append(EncodedBatch { bytes, count: GAP, max_timestamp })? + u64::from(GAP),
+            None if partition.log().partition_key().0.is_spread() => {
+                partition.start_append(gap, None)?.wait_for_ack(partition)? + u64::from(GAP)
+            }
+            None => partition.append(gap)? + u64::from(GAP),
         };
         let state = State { end, committed: end, in_flight: VecDeque::new(), held: VecDeque::new(), lost: None };
         Ok(Self { partition: Arc::clone(partition), state: Mutex::new(state) })
@@ -130,11 +134,12 @@ impl WriterFence {
     /// # Errors
     /// [`Error::NotCoordinator`] if one has; [`Error::Timeout`] without a quorum.
     pub(crate) fn confirm(&self) -> Result<()> {
-        catch_up(&[&self.partition])?;
-        match self.is_lost() {
-            true => Err(Error::NotCoordinator { what: self.partition.name().topic.to_string() }),
-            false => Ok(()),
+        let end = committed_ends(&[&self.partition])?.into_iter().max().unwrap_or(0);
+        let lost = Error::NotCoordinator { what: self.partition.name().topic.to_string() };
+        if self.settled(|state| end > state.submitted()) {
+            self.give_up(lost.clone());
         }
+        if self.is_lost() { Err(lost) } else { Ok(()) }
     }
 
     /// Returns whether the partition's leader confirms that no other node has taken over. Unlike [`confirm`](Self::confirm),
@@ -297,6 +302,14 @@ impl State {
 /// # Errors
 /// [`Error::Timeout`].
 pub(crate) fn catch_up(partitions: &[&Arc<Partition>]) -> Result<()> {
+    partitions
+        .iter()
+        .zip(committed_ends(partitions)?)
+        .try_for_each(|(partition, end)| partition.wait_until_applied(end))
+}
+
+/// Asks a quorum for the offset after the records that were committed to each partition before the call.
+fn committed_ends(partitions: &[&Arc<Partition>]) -> Result<Vec<Offset>> {
     let ask = |partition: &&Arc<Partition>| {
         let completion = Arc::new(Completion::new());
         let (bytes, theirs) = (filler(1).to_vec(), Arc::clone(&completion));
@@ -306,11 +319,13 @@ pub(crate) fn catch_up(partitions: &[&Arc<Partition>]) -> Result<()> {
         completion
     };
     let asked: Vec<_> = partitions.iter().map(ask).collect();
-    for (partition, completion) in partitions.iter().zip(asked) {
-        match completion.done().wait(Deadline::never(), || completion.end()).expect("there is no deadline") {
-            Err(Error::UnexpectedOffset { end, .. }) => partition.wait_until_applied(end)?,
-            other => other.map(drop)?,
-        }
-    }
-    Ok(())
+    let end = |completion: Arc<Completion>| match completion
+        .done()
+        .wait(Deadline::never(), || completion.end())
+        .expect("there is no deadline")
+    {
+        Err(Error::UnexpectedOffset { end, .. }) => Ok(end),
+        other => other,
+    };
+    asked.into_iter().map(end).collect()
 }

@@ -83,7 +83,7 @@ impl Cut {
         let others = 1..layout.shards;
         let mut before = source.snapshots(0..layout.shards)?;
         let first = before.remove(0);
-        let for_queues = source.snapshots(others.clone())?;
+        let for_queues = source.snapshots(0..layout.shards)?;
         let mut moment = source.snapshots(0..1)?.remove(0);
         let after = source.snapshots(others)?;
         let last = source.snapshots(0..1)?.remove(0);
@@ -283,7 +283,9 @@ impl ClusterCopy<'_> {
     /// Converts the internal state to the form that a standalone broker uses, and aborts the open transactions.
     fn make_standalone(&self, cut: &Cut) -> Result<()> {
         let (registry, context) = (self.target.registry(), self.target.registry().context());
-        queue_layout::roll_back_commits(self.target)?;
+        for listed in self.target.groups()? {
+            queue_layout::roll_back_commit(self.target, &listed.group)?;
+        }
         queue_layout::merge(registry)?;
         producer_ids::move_topic_to_file(registry)?;
         for transaction in self.target.transactions()? {

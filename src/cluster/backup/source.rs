@@ -198,8 +198,14 @@ async fn fetch_snapshot(nodes: &Nodes, shard: ShardId) -> Result<ShardSnapshot> 
     let unsupported = |reason: &str| Error::Unsupported {
         what: format!("cannot back up shard {shard}: {reason}; all nodes must run a release with cluster backups"),
     };
+    // A node of 0.1.2 knows only the first form of the request.
+    let mut is_refused = false;
     loop {
-        let request = Request::Client(ClientRequest::CurrentSnapshot { shard, from: bytes.len() as u64 });
+        let from = bytes.len() as u64;
+        let request = Request::Client(match is_refused {
+            false => ClientRequest::CurrentSnapshot { shard, from },
+            true => ClientRequest::SnapshotForQueues { shard, from },
+        });
         let accept = |page: Result<SnapshotPage, Fault>| match page {
             Ok(page) => Some(Ok(page)),
             Err(Fault::Refused(reason)) => Some(Err(unsupported(&reason))),
@@ -207,7 +213,11 @@ async fn fetch_snapshot(nodes: &Nodes, shard: ShardId) -> Result<ShardSnapshot> 
         };
         let way_out = "every shard needs a quorum, and its leader some free disk space; check the cluster's status";
         let page = nodes.call_any(shard, &request, BULK_TIMEOUT, late, accept).await;
-        let page = page.map_err(|error| explain(error, "asking a shard's leader for the backup", way_out))??;
+        let page = page.map_err(|error| explain(error, "asking a shard's leader for the backup", way_out))?;
+        if page.is_err() && !std::mem::replace(&mut is_refused, true) {
+            continue;
+        }
+        let page = page?;
         if !bytes.is_empty() && page.checksum != checksum {
             bytes.clear();
             continue;

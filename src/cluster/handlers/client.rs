@@ -94,7 +94,17 @@ impl Node {
             ClientRequest::TimeOfNext(at, from) => encode(&blocking(|| {
                 self.query_log(at, is_member, |log| log.time_of_next(from, log.visible_end(Visibility::APPENDED)))
             })),
-            ClientRequest::CurrentSnapshot { shard, from } => encode(&current_snapshot(self, shard, from).await),
+            // The backup of 0.1.2 would miss waiting jobs of such queues.
+            ClientRequest::CurrentSnapshot { .. }
+                if !is_member && self.registry().ids().iter().any(|id| id.is_spread()) =>
+            {
+                encode(&Err::<(), _>(Fault::Refused(
+                    "the cluster has queues that need a backup tool of 0.1.3 or later".into(),
+                )))
+            }
+            ClientRequest::CurrentSnapshot { shard, from } | ClientRequest::SnapshotForQueues { shard, from } => {
+                encode(&current_snapshot(self, shard, from).await)
+            }
             ClientRequest::Status => encode(&ClusterStatus::of(self)),
         }
     }

@@ -126,6 +126,10 @@ impl Node {
                 encode(&self.admit_node(name, address, attempt).await)
             }
             Request::WatchShards(watch) => encode(&self.led_shards.watch(&self, watch).await),
+            // A seed may lead to the new node itself, or to another that is joining. The next seed is asked instead.
+            Request::CommitMetadata(Item::ConfirmJoin { .. }) if !self.has_quorum(0) => {
+                encode(&Err::<u64, _>(Fault::NotReady))
+            }
             Request::CommitMetadata(item) => {
                 let decided = self.commit_item(item).await;
                 encode(&decided.map_err(|error| Fault::Refused(error.to_string())))
@@ -267,6 +271,9 @@ impl Node {
     async fn admit_node(&self, name: String, address: String, attempt: u64) -> Result<BootstrapConfig, Fault> {
         let identity = self.identity().ok_or(Fault::NotReady)?;
         let members = self.metadata_state().ok_or(Fault::NotReady)?.members();
+        if members.last_id == 0 {
+            return Err(Fault::NotReady);
+        }
         if let Some((id, member)) = members.all.iter().find(|(_, member)| member.name == name)
             && member.address != address
             && let Some(greeting) = self

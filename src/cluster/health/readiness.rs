@@ -12,6 +12,8 @@ use tokio::time::Instant;
 use crate::alert::Numbers;
 use crate::cluster::health::warnings::second_cluster;
 use crate::cluster::node::Node;
+use crate::cluster::node::disk_space::DiskSpace;
+use crate::cluster::protocol::node::Condition;
 use crate::cluster::raft::{NodeId, ShardId};
 
 /// How long a replica of a node that has been ready may be out of sync. A busy node misses single checks.
@@ -32,6 +34,9 @@ impl Readiness {
         // A cluster that has never had a second member is the one that is in the way.
         if let Some(warning) = second_cluster(node).filter(|_| node.shard(0).state.members().last_id <= 1) {
             return Some(warning);
+        }
+        if DiskSpace(node).condition() == Condition::Full {
+            return Some("this node's disk is full, so its replicas get no new records; free some space".into());
         }
         let reason = match self.ready_at {
             None => unplaced(node, id).or_else(|| behind(node, id, true)),
@@ -60,7 +65,8 @@ fn unplaced(node: &Node, id: NodeId) -> Option<String> {
     if !is_planned || !is_known {
         return Some("this node does not know yet which replicas it must have".into());
     }
-    let predecessor = members.iter().find(|(other, member)| **other != id && member.name == node.config().name);
+    let name = members.get(&id).map(|member| &member.name);
+    let predecessor = members.iter().find(|(other, member)| **other < id && Some(&member.name) == name);
     predecessor
         .map(|(other, _)| format!("the replicas of member {other}, which this node replaces, are still being rebuilt"))
 }

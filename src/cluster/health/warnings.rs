@@ -11,7 +11,13 @@ pub(crate) fn own(node: &Node) -> Vec<String> {
     let name = &node.config().name;
     let mut warnings = Vec::from_iter(node.proposals().clock.warning(name).into_iter().chain(second_cluster(node)));
     let detours = node.peers().detours();
-    let members = if detours.is_empty() { Default::default() } else { node.members() };
+    let members = node.members();
+    let recorded = node.identity().and_then(|identity| members.get(&identity.node)).map(|member| &member.name);
+    if let Some(recorded) = recorded.filter(|it| *it != name && members.values().any(|other| other.name == *name)) {
+        warnings.push(format!(
+            "node {name} was started with the data directory of node {recorded}; give each node its own"
+        ));
+    }
     warnings.extend(detours.values().filter_map(|detour| members.get(&detour.node)).map(|other| {
         format!("node {name} reaches node {} only through another node; check the network between them", other.name)
     }));

@@ -46,6 +46,8 @@ pub(crate) enum ClientRequest {
     /// Asks a shard's leader for the page at byte `from` of a snapshot with all committed entries, for a backup. A snapshot
     /// has no records. Response: `Result<SnapshotPage, Fault>`. Older releases refuse the request.
     CurrentSnapshot { shard: ShardId, from: u64 },
+    /// The same, from a client that follows BACKUP-5. A node that has such a queue refuses the other request.
+    SnapshotForQueues { shard: ShardId, from: u64 },
 }
 
 /// A part of an encoded shard snapshot.

@@ -8,7 +8,7 @@
 //!
 //! All numbers are little-endian. The first eight bytes have the same layout in every version, so that incompatible
 //! peers can report the mismatch. A later version may append bytes, which earlier ones skip. Releases before 0.1.3
-//! send no addresses.
+//! send no addresses. An address only makes the client dial again; it does not authenticate the peer.
 
 use std::io;
 

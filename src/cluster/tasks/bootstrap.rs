@@ -23,7 +23,7 @@ use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::rpc::Lane;
 use crate::cluster::tasks::isr_monitor;
-use crate::cluster::tasks::shared_seed::SharedSeed;
+use crate::cluster::tasks::shared_seed::{SharedSeed, may_hide_nodes};
 use crate::common::error::Result;
 use crate::common::node_identity::Identity;
 use crate::common::shard_layout::Layout;
@@ -97,7 +97,8 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
             }
             None => {}
         }
-        node.peer_table.set_lacks_peers(is_late && is_new && new.len() < *expect as usize);
+        let is_unsure = may_hide_nodes(node, responses.iter().map(|(address, it)| (address, it.is_some())));
+        node.peer_table.set_lacks_peers(is_late && is_new && new.len() < *expect as usize && !is_unsure);
         new.compact_sort();
         new.dedup();
         let namesakes = new.windows(2).find(|pair| pair[0].0 == pair[1].0);

@@ -25,6 +25,7 @@ use crate::cluster::protocol::node::{Condition, NodeInfo, PeerReport, Request, d
 use crate::cluster::raft::NodeId;
 use crate::cluster::rpc::Lane;
 use crate::cluster::rpc::relay::Detour;
+use crate::cluster::tasks::shared_seed::may_hide_nodes;
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
 
@@ -87,10 +88,15 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
             conditions.contains_key(id) || peers.get(id).is_none_or(|at| responder(&responses, at).is_some())
         };
         let is_majority = |ids: Vec<NodeId>| 2 * ids.iter().filter(|id| runs(id)).count() > ids.len();
-        // The known voters may be outdated, so they do not suffice.
-        let could_elect =
-            is_majority(node.local_shard_info(0).voters) && is_majority(recorded.keys().copied().collect());
-        let is_lonely = !node.has_quorum(0) && !could_elect;
+        let lacks_voters = |shard| {
+            let voters = node.local_shard_info(shard).voters;
+            // The known voters of the metadata shard may be outdated, so they do not suffice.
+            let could_elect =
+                || is_majority(voters.clone()) && (shard > 0 || is_majority(recorded.keys().copied().collect()));
+            (shard == 0 || voters.contains(&own)) && !node.has_quorum(shard) && !could_elect()
+        };
+        let answered = responses.iter().map(|(address, response)| (address, response.is_ok()));
+        let is_lonely = node.shard_ids().any(lacks_voters) && !may_hide_nodes(&node, answered);
         lonely = if is_lonely { lonely + 1 } else { 0 };
         table.set_lacks_peers(lonely > QUIET_ROUNDS && node.is_complete(0) && node.has_voted());
         table.set_conditions(conditions);

@@ -44,7 +44,8 @@ fn next_down_set(node: &Node) -> Option<Item> {
     let (committed, members) = (node.shard(0).state.down(), node.members());
     let liveness = node.liveness();
     let nodes = liveness.down_after(committed.as_ref().unwrap_or(&SortedSet::new()));
-    let is_upgraded = !members.is_empty() && members.keys().all(|id| liveness.node_reports.contains_key(id));
+    let is_upgraded = !members.is_empty()
+        && members.keys().all(|id| liveness.node_reports.contains_key(id) && !liveness.silent.contains(id));
     committed.map_or(is_upgraded, |committed| committed != nodes).then_some(Item::SetDown { nodes })
 }
 

@@ -8,12 +8,29 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::cluster::node::Node;
 use crate::cluster::protocol::node::NodeInfo;
 use crate::cluster::rpc::transport::RESOLVED_TO;
 use crate::common::sorted::SortedSet;
 
 /// How long the same nodes must have responded.
 const STABLE_TIME: Duration = Duration::from_secs(3);
+
+fn is_v6(address: &str) -> bool {
+    address.contains(&format!("{RESOLVED_TO}["))
+}
+
+/// Returns whether nodes may be running that `node` cannot reach: its shared seed leads nowhere, or to an address that does not
+/// respond. `probed` has the probed addresses, each with whether it has responded.
+pub(super) fn may_hide_nodes<'a>(node: &Node, probed: impl Iterator<Item = (&'a String, bool)>) -> bool {
+    let Some(seed) = node.config().shared_seed() else { return false };
+    let of_seed = Vec::from_iter(probed.filter(|(address, _)| *address == seed || address.contains(RESOLVED_TO)));
+    let is_complete = |v6: bool| {
+        let mut family = of_seed.iter().filter(|(address, _)| is_v6(address) == v6).peekable();
+        family.peek().is_some() && family.all(|(_, has_responded)| *has_responded)
+    };
+    !is_complete(false) && !is_complete(true)
+}
 
 /// The names and addresses of the nodes behind the seed, and since when they have been the same.
 #[derive(Default)]
@@ -29,7 +46,6 @@ impl SharedSeed {
         responses: &[(String, Option<NodeInfo>)],
         expect: u32,
     ) -> Result<Vec<(String, String)>, String> {
-        let is_v6 = |address: &str| address.contains(&format!("{RESOLVED_TO}["));
         // A name such as `localhost` also has addresses of a family on which no node listens.
         let is_used =
             |address: &str| responses.iter().any(|(other, it)| it.is_some() && is_v6(other) == is_v6(address));

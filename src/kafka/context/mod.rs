@@ -240,6 +240,11 @@ impl RequestContext {
         }
     }
 
+    /// Returns whether this is a node that has yet to [join](ClusterView::has_joined) a cluster.
+    pub(crate) fn is_joining(&self) -> bool {
+        self.cluster().is_some_and(|cluster| !cluster.has_joined())
+    }
+
     /// Returns whether this is a node that has [lost contact](ClusterView::is_cut_off) with its cluster.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.is_cut_off())

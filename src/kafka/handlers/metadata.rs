@@ -136,6 +136,11 @@ pub(crate) async fn metadata(
             // Creating topics may block.
             session.blocking(|| asked_for(session, asked, may_create)).await
         }
+        // The list would be empty, and a response has no error code for that.
+        _ if session.is_joining() => {
+            session.hang_up();
+            return None;
+        }
         _ => listed(session).into_iter().map(|(name, entry)| found(session, &name, &entry, ALL)).collect(),
     };
     let nodes = session.nodes();
@@ -178,7 +183,7 @@ pub(crate) async fn metadata(
 fn avoid_unhealthy(session: &RequestContext, controller: i32, topics: &[MetadataResponseTopic<'_>]) -> Vec<i32> {
     let mut avoided = session.cluster().map(|cluster| cluster.avoided()).unwrap_or_default();
     let leaders = || topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.leader_id);
-    if (session.is_cut_off() || avoided.contains(&session.node_id()))
+    if (session.is_cut_off() || session.is_joining() || avoided.contains(&session.node_id()))
         && (topics.iter().any(|topic| topic.error_code != 0) || leaders().any(|leader| leader < 0))
     {
         session.hang_up();
@@ -300,7 +305,9 @@ fn find(session: &RequestContext, name: &str, may_create: bool, wanted: Range<i3
         Ok((name, entry)) => found(session, &name, &entry, wanted),
         Err(Error::Denied { .. }) => refused(error_code::TOPIC_AUTHORIZATION_FAILED),
         // The topic may have been created since this node last heard of the others.
-        Err(Error::UnknownTopic { .. }) if session.is_cut_off() => refused(error_code::LEADER_NOT_AVAILABLE),
+        Err(Error::UnknownTopic { .. }) if session.is_cut_off() || session.is_joining() => {
+            refused(error_code::LEADER_NOT_AVAILABLE)
+        }
         Err(error) => refused(error_code::code(&error)),
     }
 }

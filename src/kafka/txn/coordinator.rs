@@ -269,7 +269,7 @@ fn term(registry: &Registry) -> Option<u64> {
 }
 
 /// Returns the time by which transactions begin and time out. In a cluster it is not that of one node, because the next
-/// coordinator compares it with its own.
+/// coordinator compares it with its own. May block, so call it without a lock.
 pub(super) fn time(registry: &Registry) -> Timestamp {
     registry.context().deletion_time().unwrap_or_else(|| registry.context().clock.now())
 }
@@ -635,10 +635,10 @@ impl TransactionCoordinator {
             let log = partition.log();
             Some((log.partition_key(), self.oldest_needed_marker(log)?))
         });
-        let obsolete: Vec<_> = obsolete.collect();
+        let (obsolete, now) = (Vec::from_iter(obsolete), context.deletion_time().unwrap_or(Timestamp(0)));
         let end = {
             let mut table = self.store.table.write();
-            let mut changes = table.remove_expired_ids(context.deletion_time().unwrap_or(Timestamp(0)));
+            let mut changes = table.remove_expired_ids(now);
             obsolete.into_iter().for_each(|(place, before)| changes.extend(table.prune_aborted(place, before)));
             if changes.is_empty() {
                 return;

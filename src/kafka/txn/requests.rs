@@ -41,6 +41,7 @@ impl TransactionCoordinator {
             _ => Ok(()),
         };
         self.fence(broker, claim.name, before.is_some(), |producer| check(producer).is_ok()).map_err(failed)?;
+        let began = time(broker.registry());
         let (end, id, epoch) = {
             let mut table = self.store.table.write();
             let known = table.producers.get(claim.name);
@@ -54,7 +55,6 @@ impl TransactionCoordinator {
                 Some(producer) if producer.epoch < i16::MAX - 1 => (producer.id, producer.epoch + 1),
                 _ => (fresh, 0),
             };
-            let began = time(broker.registry());
             let producer = TransactionMetadata { began, before, ..TransactionMetadata::new(id, epoch, timeout) };
             (self.write_metadata(&mut table, claim.name, producer).map_err(failed)?, id, epoch)
         };
@@ -75,6 +75,7 @@ impl TransactionCoordinator {
         claim: ProducerIdAndEpoch<'_>,
         change: impl FnOnce(&mut TransactionMetadata) -> Result<(), i16>,
     ) -> Result<(), i16> {
+        let now = time(broker.registry());
         let end = {
             let mut table = self.store.table.write();
             let known = table.find(claim)?;
@@ -85,7 +86,7 @@ impl TransactionCoordinator {
                     return Err(error_code::CONCURRENT_TRANSACTIONS);
                 }
                 TransactionState::Fresh | TransactionState::Committed | TransactionState::Aborted => {
-                    (producer.stage, producer.began) = (TransactionState::Open, time(broker.registry()));
+                    (producer.stage, producer.began) = (TransactionState::Open, now);
                     producer.before = None;
                 }
             }
@@ -272,6 +273,7 @@ impl TransactionCoordinator {
         outcome: Outcome,
     ) -> Result<(i64, i16), i16> {
         let ((stage, done), before) = (states_of(outcome), Some((claim.id, claim.epoch)));
+        let now = time(broker.registry());
         let (id, epoch) = {
             let mut table = self.store.table.write();
             let known = table.producers.get(claim.name);
@@ -283,7 +285,7 @@ impl TransactionCoordinator {
                     let began = match producer.stage {
                         TransactionState::Open => producer.began,
                         _ if producer.is_in_progress() => return Err(error_code::PRODUCER_FENCED),
-                        _ if outcome == Outcome::Aborted => time(broker.registry()),
+                        _ if outcome == Outcome::Aborted => now,
                         _ => return Err(error_code::INVALID_TXN_STATE),
                     };
                     let epoch = claim.epoch.saturating_add(1);

@@ -202,6 +202,10 @@ impl QueuePartition {
         if !gone.is_empty() && table.append(row, &gone).is_ok() {
             missed += gone.len() as u64;
         }
+        // A backup trusts only this state, not the commit. If the append fails, more jobs run again after a restore.
+        if let Some(committed) = committed.filter(|at| *at > saved.base() && table.changelog().is_spread()) {
+            let _ = table.append(row, &[StateUpdate::Base(committed)]);
+        }
         saved.add(&StateUpdate::Base(committed.unwrap_or(0).max(start)));
         // A power failure may have lost acks that the commit has passed.
         table.advance_to(row, committed.unwrap_or(0));

@@ -99,6 +99,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`health`](Self::health).
+    #[doc(hidden)]
     pub fn checked_health(&mut self) -> Result<(Health, bool), ClientError> {
         self.describe_health(None, true)
     }

@@ -61,6 +61,9 @@ const RECORD_ERROR_BYTES: usize = 80;
 /// Decompressed batch size, in bytes, above which the handler yields so that other requests can run.
 const UNPACKED_AT_ONCE: usize = 1 << 20;
 
+/// The interval at which a request that waits for a quorum checks whether it [is stranded](PendingProduce::is_stranded).
+pub(crate) const QUORUM_CHECK: Duration = Duration::from_secs(1);
+
 /// A Produce request whose batches are appended or proposed, but may not be durable yet.
 pub(crate) struct PendingProduce {
     /// The response as far as it is known. A proposed batch counts as timed out until its result arrives.
@@ -133,6 +136,15 @@ impl PendingProduce {
         }
     }
 
+    /// Returns whether a batch waits for a quorum that this node has lost. The request should then time out at once, so that the
+    /// client looks for the new leader.
+    pub(crate) fn is_stranded(&self) -> bool {
+        let is_open = |(topic, partition): &PlaceInResponse| {
+            self.response.responses[*topic].partition_responses[*partition].error_code == error_code::REQUEST_TIMED_OUT
+        };
+        self.undecided.iter().any(|(place, batch)| is_open(place) && batch.is_stranded())
+    }
+
     /// Returns the result for the client.
     ///
     /// # Panics
@@ -155,8 +167,11 @@ pub(crate) async fn produce(
     version: i16,
 ) -> Option<ProduceResponse<'static>> {
     let mut pending = append(session, request, version).await.synced().await;
-    if let Some(timeout) = pending.commit_timeout() {
-        session.timeout(timeout, pending.until_committed()).await;
+    let mut left = pending.commit_timeout();
+    while let Some(timeout) = left
+        && session.timeout(timeout.min(QUORUM_CHECK), pending.until_committed()).await.is_none()
+    {
+        left = timeout.checked_sub(QUORUM_CHECK).filter(|_| !pending.is_stranded());
     }
     match pending.finish() {
         Outcome::Respond(response) => return Some(response),

@@ -99,6 +99,13 @@ impl ProposedBatch {
         self.batch.accepted(index, base_offset)
     }
 
+    /// Returns whether this node has lost the quorum that would have to commit the batch.
+    pub(super) fn is_stranded(&self) -> bool {
+        let replicated = self.batch.partition.replicated();
+        replicated
+            .is_some_and(|it| it.role.node().is_some_and(|node| !node.reaches_quorum(it.shard) && !node.is_disk_full()))
+    }
+
     /// Returns the latch that fails the producer's later batches if this one fails.
     pub(super) fn latch(&self) -> Option<FailureLatch> {
         self.latch.clone()
