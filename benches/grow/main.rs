@@ -1,7 +1,7 @@
 //! What a cluster gains from more nodes, and what each replica costs. Linux only.
 //!
 //! ```text
-//! cargo bench --features cli --bench grow -- [load] [throttled] [large] [idle] [--rounds N]
+//! cargo bench --features cli --bench grow -- [load] [throttled] [large] [idle] [fsyncs] [--rounds N]
 //! ```
 //! # Method
 //! Each node is a `headwater serve` with default settings. The cluster and its topic begin with three nodes. The nodes share
@@ -14,6 +14,9 @@
 //! - `large`: batches of 1 MB to 6 partitions. The peer is three standalone brokers on the same disk, which each get and fsync
 //!   a third of the batches. Its rate counts a third, because a cluster stores each batch three times.
 //! - `idle`: nine nodes with 1,800 partitions, for 10 s.
+//! - `fsyncs`: 1,200 operations of each kind, one at a time, at 3 and 9 nodes: remote takes and acks in twelve queues with a
+//!   backlog, commits of twelve groups, and transactions of one record. `strace` counts. `HEADWATER_PROGRAM` names another
+//!   build as the baseline.
 #![allow(clippy::print_stdout)]
 
 use std::path::Path;
@@ -26,6 +29,8 @@ use crate::log::{producer, value};
 use crate::nodes::{PROGRAM, Server, Servers, can_throttle};
 use crate::rounds::{Options, per_second, print_figure};
 
+mod fsyncs;
+mod kafka;
 #[path = "../common/log.rs"]
 #[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 mod log;
@@ -160,7 +165,13 @@ fn print_pairs(unit: &str, peer: &str, pairs: &[(f64, f64)]) {
 
 fn main() {
     type Row = (&'static str, fn(&Options));
-    let rows: [Row; 4] = [("load", |_| load()), ("throttled", |_| throttled()), ("large", large), ("idle", |_| idle())];
+    let rows: [Row; 5] = [
+        ("load", |_| load()),
+        ("throttled", |_| throttled()),
+        ("large", large),
+        ("idle", |_| idle()),
+        ("fsyncs", |_| fsyncs::run()),
+    ];
     let options = Options::parse(&rows.map(|(name, _)| name), &[]);
     // `cargo test` runs benchmarks too, without `--bench`.
     let is_measured = cfg!(target_os = "linux") && std::env::args().any(|word| word == "--bench");

@@ -68,6 +68,8 @@ pub(crate) fn can_throttle() -> bool {
 pub(crate) struct Server {
     process: Child,
     pub(crate) address: String,
+    /// The file to which `strace` writes a line per fsync.
+    trace: PathBuf,
     _disk: Option<ThrottledDisk>,
 }
 
@@ -76,6 +78,12 @@ impl Server {
     pub(crate) fn written(&self) -> u64 {
         let io = fs::read_to_string(format!("/proc/{}/io", self.process.id())).expect("cannot read /proc");
         io.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok()).expect("no I/O accounting")
+    }
+
+    /// Returns the number of fsyncs of a server in a [traced cluster](Servers::traced_cluster).
+    pub(crate) fn fsyncs(&self) -> u64 {
+        let trace = fs::read_to_string(&self.trace).expect("cannot read the trace");
+        trace.lines().filter(|line| line.contains("sync(") || line.contains("syncfs(")).count() as u64
     }
 
     /// Sums a counter of `ss --info`, such as `bytes_sent`, over the open connections of the process.
@@ -100,22 +108,39 @@ pub(crate) struct Servers {
     /// The cluster addresses of the first three. Empty for standalone brokers.
     seeds: Vec<String>,
     disk_rate: Option<u64>,
+    is_traced: bool,
     dir: TempDir,
 }
 
 impl Servers {
     /// Starts three nodes of `program`, each on a disk with this many bytes per second if there is a `disk_rate`.
     pub(crate) fn cluster(program: &Path, disk_rate: Option<u64>) -> Self {
+        Self::start_cluster(program, disk_rate, false)
+    }
+
+    /// Starts three nodes of `program` under `strace`, which stops them only at their fsyncs.
+    pub(crate) fn traced_cluster(program: &Path) -> Self {
+        Self::start_cluster(program, None, true)
+    }
+
+    fn start_cluster(program: &Path, disk_rate: Option<u64>, is_traced: bool) -> Self {
         let seeds = (0..3).map(|_| free_address()).collect();
-        let mut nodes = Self { all: Vec::new(), program: program.into(), seeds, disk_rate, dir: scratch_dir() };
+        let mut nodes =
+            Self { all: Vec::new(), program: program.into(), seeds, disk_rate, is_traced, dir: scratch_dir() };
         nodes.grow_to(3);
         nodes
     }
 
     /// Starts three standalone brokers.
     pub(crate) fn standalone() -> Self {
-        let mut brokers =
-            Self { all: Vec::new(), program: PROGRAM.into(), seeds: Vec::new(), disk_rate: None, dir: scratch_dir() };
+        let mut brokers = Self {
+            all: Vec::new(),
+            program: PROGRAM.into(),
+            seeds: Vec::new(),
+            disk_rate: None,
+            is_traced: false,
+            dir: scratch_dir(),
+        };
         (0..3).for_each(|_| brokers.start());
         brokers
     }
@@ -156,7 +181,13 @@ impl Servers {
         let (name, address) = (format!("n{}", self.all.len()), free_address());
         let dir = self.dir.path().join(&name);
         let disk = self.disk_rate.map(|rate| ThrottledDisk::mount(&dir, rate).expect("cannot mount a loop device"));
-        let mut command = Command::new(&self.program);
+        let (mut command, trace) = (Command::new(&self.program), dir.with_extension("trace"));
+        if self.is_traced {
+            command = Command::new("strace");
+            // With -D the server is this process's child, and `strace` ends with it.
+            command.args(["-D", "-f", "--seccomp-bpf", "-e", "trace=fsync,fdatasync,msync,syncfs", "-o"]);
+            command.arg(&trace).arg(&self.program);
+        }
         command.args(["serve", "--listen", &address, "--dir"]).arg(dir.join("data"));
         if !self.seeds.is_empty() {
             let own = self.seeds.get(self.all.len()).cloned().unwrap_or_else(free_address);
@@ -166,7 +197,7 @@ impl Servers {
         if let Some(disk) = &disk {
             fs::write(disk.cgroup.join("cgroup.procs"), process.id().to_string()).expect("cannot enter the cgroup");
         }
-        self.all.push(Server { process, address, _disk: disk });
+        self.all.push(Server { process, address, trace, _disk: disk });
     }
 
     /// Runs `work`, and returns by how much it has raised each server's `counters`.
