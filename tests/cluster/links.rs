@@ -7,7 +7,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// Length of the handshake that a node sends first. Its last eight bytes are the node ID.
+/// Length of the fixed part of the handshake that a node sends first. Its last eight bytes are the node ID.
 const HANDSHAKE_LEN: usize = 32;
 
 /// A fault on one direction of a link.

@@ -30,7 +30,9 @@ mod recovery;
 mod repair;
 mod retention;
 mod rules;
+mod self_healing;
 mod sick_nodes;
+mod spread_queues;
 #[cfg(unix)]
 mod processes;
 mod transport;

@@ -260,7 +260,11 @@ fn relay_as_old_release(address: &str, to: String, is_old: Arc<AtomicBool>) {
     /// The variant index of `Request::Recovery`.
     const RECOVERY: u8 = 27;
     fn forward(mut from: &TcpStream, mut to: &TcpStream, is_old: &AtomicBool) -> std::io::Result<()> {
-        std::io::copy(&mut from.take(32), &mut to)?; // the handshake
+        // The handshake, whose first eight bytes end with the length of the rest.
+        let mut head = [0; 8];
+        from.read_exact(&mut head)?;
+        to.write_all(&head)?;
+        std::io::copy(&mut from.take(u16::from_le_bytes([head[6], head[7]]).into()), &mut to)?;
         loop {
             let mut frame = vec![0; 17];
             from.read_exact(&mut frame)?;

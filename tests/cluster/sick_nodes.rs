@@ -119,6 +119,8 @@ fn full_node_takes_back_a_queue_that_no_other_node_wants() {
         nodes[0].group("workers").offsets().is_ok_and(|offsets| offsets.iter().any(|it| it.offset > 0))
     });
     assert!(status(&nodes[2]).is_short_of_space);
+    let reasons = || nodes[2].readiness_problems().expect("open");
+    until("the node to say why it is not ready", || reasons().iter().any(|it| it.to_string().contains("disk is full")));
 }
 
 #[test]
@@ -127,9 +129,9 @@ fn new_node_that_cannot_store_its_replicas_degrades_the_health() {
     let first = open(&disk(2 * RESERVE), config(0, &seeds[0], &[]).bootstrap_expect(1));
     create_topic(std::slice::from_ref(&first));
     let _second = open(&disk(FULL), config(1, &seeds[1], &seeds[..1]));
-    until("the full node to be reported", || {
+    until("the missing replica to be reported", || {
         let cluster = first.snapshot().expect("a snapshot").cluster.expect("a node");
         cluster.health() == ClusterHealth::Degraded
-            && cluster.problems().iter().any(|problem| problem.starts_with("node b cannot store records"))
+            && cluster.problems().iter().any(|problem| problem.starts_with("no node has room for a new replica"))
     });
 }

@@ -44,7 +44,7 @@ pub(crate) fn open() -> Vec<(Listener, Broker)> {
 
 /// A node's Metadata response: the brokers, the cluster ID, and the leader of partition 0 of one topic.
 pub(crate) struct Metadata {
-    nodes: Vec<SocketAddr>,
+    pub(crate) nodes: Vec<SocketAddr>,
     pub(crate) cluster: String,
     pub(crate) leader: Option<SocketAddr>,
 }
@@ -123,7 +123,7 @@ pub(crate) fn ask(address: SocketAddr, key: i16, version: i16, body: &[u8]) -> i
 
 /// A client that caches the address of the partition's leader.
 struct Client {
-    nodes: Vec<SocketAddr>,
+    pub(crate) nodes: Vec<SocketAddr>,
     leader: Option<SocketAddr>,
 }
 

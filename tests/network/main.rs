@@ -48,6 +48,8 @@ mod login;
 mod model;
 mod observe;
 mod offsets;
+#[cfg(feature = "dashboard")]
+mod operation;
 #[cfg(all(feature = "cli", unix))]
 mod pipelines;
 mod pipelining;

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::client::Group;
 use super::history::{Client, Event, PartitionOffset, Value};
-use super::turmoil::TurmoilNet;
+use super::operation::{PROBE_PARTITIONS, PROBE_TOPIC, Probes, StaleNames};
 use crate::placement::is_placed;
 use crate::random::Random;
 
@@ -26,6 +26,10 @@ use crate::random::Random;
 pub(crate) const FIRST_CLIENT_SEED: u64 = 1_000_000;
 /// The first of the seeds whose runs grow to nine hosts in three zones, so that shards split.
 pub(crate) const FIRST_GROWTH_SEED: u64 = 2_000_000;
+/// The first of the seeds whose runs have the faults of everyday operation, and check that shards make progress.
+pub(crate) const FIRST_OPERATION_SEED: u64 = 3_000_000;
+/// The free space that the nodes of such a run keep.
+pub(crate) const RESERVE: u64 = 4 << 20;
 pub(crate) const ZONES: usize = 3;
 /// The time after which such a run rebuilds the replicas of a host that is down.
 pub(crate) const REBUILD_AFTER: Duration = Duration::from_secs(8);
@@ -56,6 +60,7 @@ pub(crate) struct World {
     /// The hosts that stay down for good, although they remain members.
     pub(crate) dead: RefCell<Vec<usize>>,
     pub(crate) group: RefCell<Group>,
+    pub(crate) net: StaleNames,
 }
 
 impl World {
@@ -65,11 +70,15 @@ impl World {
     }
 
     pub(crate) fn has_clients(&self) -> bool {
-        self.seed >= FIRST_CLIENT_SEED && (!self.grows() || self.seed.is_multiple_of(3))
+        (FIRST_CLIENT_SEED..FIRST_OPERATION_SEED).contains(&self.seed) && (!self.grows() || self.seed.is_multiple_of(3))
     }
 
     pub(crate) fn grows(&self) -> bool {
-        self.seed >= FIRST_GROWTH_SEED
+        (FIRST_GROWTH_SEED..FIRST_OPERATION_SEED).contains(&self.seed)
+    }
+
+    pub(crate) fn checks_progress(&self) -> bool {
+        self.seed >= FIRST_OPERATION_SEED
     }
 
     pub(crate) fn names(&self) -> &'static [&'static str] {
@@ -117,6 +126,7 @@ pub(crate) struct Host {
     pub(crate) is_corrupted: Cell<bool>,
     /// Set to make the host start a new reader from offset 0.
     pub(crate) rereads: Cell<bool>,
+    pub(crate) probes: Probes,
 }
 
 impl Host {
@@ -137,6 +147,7 @@ impl Host {
             member_to_remove: Cell::new(None),
             is_corrupted: Cell::new(false),
             rereads: Cell::new(false),
+            probes: Probes::default(),
         }
     }
 
@@ -157,9 +168,10 @@ impl Host {
 
     async fn serve(self: Rc<Self>) -> headwater::Result<()> {
         let machine = self.machine.borrow().clone();
-        let broker = Broker::builder().fs(machine).data_dir("/data").min_free_bytes(0).clock(self.clock.clone());
+        let reserve = if self.world.checks_progress() { RESERVE } else { 0 };
+        let broker = Broker::builder().fs(machine).data_dir("/data").min_free_bytes(reserve).clock(self.clock.clone());
         let broker = open(broker)?;
-        start(&broker, &self.settings(), Arc::new(TurmoilNet)).await?;
+        start(&broker, &self.settings(), Arc::new(self.world.net.clone())).await?;
         *self.broker.borrow_mut() = Some(broker.clone());
         if self.world.has_clients() {
             spawn_local(coordinate_groups(broker.clone()));
@@ -175,7 +187,10 @@ impl Host {
                 sleep(Duration::from_millis(200)).await;
             }
         });
-        let topic = topic(&broker, self.world.partitions()).await?;
+        if self.world.checks_progress() {
+            spawn_local(Rc::clone(&self).probe(topic(&broker, PROBE_TOPIC, PROBE_PARTITIONS).await?));
+        }
+        let topic = topic(&broker, TOPIC, self.world.partitions()).await?;
         spawn_local(Rc::clone(&self).churn(broker.clone()));
         for number in 0..WRITERS {
             self.writers.set(self.writers.get() + 1);
@@ -206,6 +221,9 @@ impl Host {
             (true, _) => {
                 let zone = format!("zone-{}", usize::from(self.number) % ZONES);
                 stage_from(config.zone(zone).rebuild_after(REBUILD_AFTER), STAGED_BYTES)
+            }
+            (false, true) if self.world.checks_progress() => {
+                config.shards(3).replication_factor(3).rebuild_after(REBUILD_AFTER)
             }
             (false, true) => config.shards(3).replication_factor(3),
             (false, false) => config.shards(2).replication_factor(5),
@@ -346,15 +364,15 @@ impl Host {
     }
 }
 
-/// Opens the main topic, and creates it if no other host has.
-async fn topic(broker: &Broker, partitions: u32) -> headwater::Result<Topic> {
+/// Opens a topic, and creates it if no other host has.
+async fn topic(broker: &Broker, name: &str, partitions: u32) -> headwater::Result<Topic> {
     loop {
-        match broker.topic(TOPIC).open() {
+        match broker.topic(name).open() {
             Err(Error::UnknownTopic { .. }) => {}
             opened => return opened,
         }
         // Ignore errors: another host may have created the topic, or there may be no quorum.
-        let _ = create_topic(broker, TOPIC, config(partitions)).await;
+        let _ = create_topic(broker, name, config(partitions)).await;
         sleep(Duration::from_millis(100)).await;
     }
 }

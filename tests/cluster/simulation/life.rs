@@ -15,7 +15,8 @@ use turmoil::Sim;
 
 use super::client::CLIENT_NAMES;
 use super::history::{Event, violations};
-use super::host::{Host, INITIAL_MEMBERS, NAMES, REBUILD_AFTER, World, ZONES};
+use super::host::{Host, INITIAL_MEMBERS, NAMES, REBUILD_AFTER, RESERVE, World, ZONES};
+use super::operation::{Progress, Troubles};
 use crate::placement::is_placed;
 use crate::random::Random;
 
@@ -64,10 +65,17 @@ pub(crate) enum Fault {
     ZoneOutage,
     /// All hosts of a zone stay down for good.
     ZoneLoss,
+    /// Two hosts cannot reach each other, but both reach all others.
+    BrokenLink,
+    NearlyFullDisk,
+    /// Two hosts restart, and for a while each one's name leads to the other.
+    SwappedAddresses,
+    /// The clock of one host is wrong by up to a month, and stays so.
+    ClockSkew,
 }
 
 impl Fault {
-    const ALL: [(Self, &str); 23] = [
+    const ALL: [(Self, &str); 27] = [
         (Self::PowerCut, "power cuts"),
         (Self::PowerCutOfAll, "power cuts of all hosts"),
         (Self::Kill, "kills"),
@@ -91,6 +99,10 @@ impl Fault {
         (Self::ClientIsolation, "isolated clients"),
         (Self::ZoneOutage, "zone outages"),
         (Self::ZoneLoss, "zones that stay down"),
+        (Self::BrokenLink, "broken links"),
+        (Self::NearlyFullDisk, "nearly full disks"),
+        (Self::SwappedAddresses, "swapped addresses"),
+        (Self::ClockSkew, "skewed clocks"),
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -106,6 +118,8 @@ pub(crate) struct Report {
     pub(crate) events: Vec<Event>,
     /// The number of shards at the end.
     pub(crate) shards: usize,
+    /// The number of times that progress was checked during a fault.
+    pub(crate) probes: u64,
     /// Descriptions of the failures found.
     pub(crate) problems: Vec<String>,
 }
@@ -128,6 +142,8 @@ enum Step {
     HealDisk(usize),
     FreeDescriptors(usize),
     CutPower(usize),
+    FreeSpace(usize),
+    RefreshNames,
 }
 
 struct Simulation {
@@ -146,6 +162,10 @@ struct Simulation {
     has_lost_a_member: bool,
     /// The only host whose files may be lost or corrupted, so that a majority of each record's copies survives.
     unlucky: Option<usize>,
+    /// The only host whose clock may be skewed.
+    skewed: Option<usize>,
+    troubles: Troubles,
+    progress: Progress,
 }
 
 /// Runs a cluster for about one minute of simulated time.
@@ -172,6 +192,11 @@ pub(crate) fn run_seed(seed: u64) -> Report {
             life.later(FAULT_PHASE, Step::Join(at));
         }
     }
+    if life.world.checks_progress() {
+        some.retain(|fault| matches!(fault, Fault::PowerCut | Fault::Kill | Fault::Isolation | Fault::Join));
+        some.extend([Fault::BrokenLink, Fault::NearlyFullDisk, Fault::SwappedAddresses, Fault::ClockSkew]);
+        some.extend([Fault::BrokenLink, Fault::ClockSkew]);
+    }
     let mut next = Duration::from_secs(if life.random.one_in(4) { 0 } else { 4 });
     while life.sim.elapsed() < FAULT_PHASE && life.problems().is_empty() {
         if life.sim.elapsed() >= next {
@@ -180,15 +205,21 @@ pub(crate) fn run_seed(seed: u64) -> Report {
                 let fault = life.random.pick(&some);
                 life.inject(fault);
             }
+            // Progress is due only after a time without new faults.
+            next += Duration::from_secs(if life.world.checks_progress() && life.random.one_in(2) { 11 } else { 0 });
+        }
+        if life.world.checks_progress() && life.sim.elapsed().subsec_millis() % 250 == 0 {
+            let stalls = life.progress.check(life.sim.elapsed(), &life.hosts, &life.troubles);
+            stalls.into_iter().for_each(|stall| life.world.fail(stall));
         }
         life.tick();
     }
     life.recover();
     let shards =
         life.hosts.iter().filter_map(|host| host.cluster()).map(|it| it.status().shards.len()).max().unwrap_or(0);
-    let Simulation { sim, world, faults, .. } = life;
+    let Simulation { sim, world, faults, progress, .. } = life;
     let problems = world.failures.take();
-    Report { lasted: sim.elapsed(), faults, events: world.history.take(), shards, problems }
+    Report { lasted: sim.elapsed(), faults, events: world.history.take(), shards, probes: progress.checked, problems }
 }
 
 impl Simulation {
@@ -215,6 +246,7 @@ impl Simulation {
             is_writing: Cell::new(true),
             dead: RefCell::default(),
             group: RefCell::default(),
+            net: Default::default(),
         });
         let mut host = |(at, name): (usize, &&'static str)| {
             let machine = Simulated::new(random.next());
@@ -245,6 +277,9 @@ impl Simulation {
             has_link_fault: false,
             has_lost_a_member: false,
             unlucky: None,
+            skewed: None,
+            troubles: Troubles::default(),
+            progress: Progress::default(),
         }
     }
 
@@ -280,6 +315,14 @@ impl Simulation {
             Step::HealDisk(at) => self.hosts[at].delay_syncs(Duration::ZERO),
             Step::FreeDescriptors(at) => self.hosts[at].machine.borrow().set_descriptor_limit(u64::MAX),
             Step::CutPower(at) => self.cut_power(at),
+            Step::FreeSpace(at) => {
+                self.hosts[at].machine.borrow().set_capacity(u64::MAX);
+                self.troubles.full.remove(&at);
+            }
+            Step::RefreshNames => {
+                self.world.net.refresh();
+                self.troubles.misnamed = None;
+            }
         }
     }
 
@@ -301,6 +344,7 @@ impl Simulation {
         // Cut the power first, so that destructors cannot clean up on the disk.
         machine.cut_power();
         self.sim.crash(host.name);
+        host.probes.stop();
         host.broker.take();
         Some(what(&machine, self.random.next()))
     }
@@ -410,6 +454,32 @@ impl Simulation {
                     self.cut_power(at);
                 }
             }
+            Fault::NearlyFullDisk if self.hosts[one].reader.get().is_none() || !self.troubles.full.insert(one) => {
+                return;
+            }
+            Fault::NearlyFullDisk => {
+                const LARGE: u64 = 1 << 40;
+                let (machine, room) = (self.hosts[one].machine.borrow().clone(), self.random.below(300 << 10));
+                machine.set_capacity(LARGE);
+                let used = LARGE - machine.free_space("/data".as_ref()).expect("the space is known");
+                machine.set_capacity(used + RESERVE + room);
+                self.later(5 * SOON, Step::FreeSpace(one));
+            }
+            Fault::SwappedAddresses if others.is_empty() || self.troubles.misnamed.is_some() => return,
+            Fault::SwappedAddresses => {
+                let both = *self.troubles.misnamed.insert([one, self.random.pick(&others)]);
+                self.world.net.swap(NAMES[both[0]], NAMES[both[1]]);
+                for at in both {
+                    self.cut_power(at);
+                    self.later(SOON / 5, Step::Start(at));
+                }
+                self.later(SOON, Step::RefreshNames);
+            }
+            Fault::ClockSkew => {
+                const MONTH: i64 = 30 * 86_400_000;
+                let clock = &self.hosts[*self.skewed.get_or_insert(one)].clock;
+                clock.jump(Timestamp(clock.now().0 + self.random.below(2 * MONTH as u64) as i64 - MONTH));
+            }
             Fault::ClientKill => self.sim.bounce(self.random.pick(&CLIENT_NAMES)),
             Fault::Corruption => {
                 if !self.corrupt(one) {
@@ -417,6 +487,18 @@ impl Simulation {
                 }
             }
             _ if self.has_link_fault => return,
+            Fault::BrokenLink if others.is_empty() => return,
+            Fault::BrokenLink => {
+                let [one, other] =
+                    self.troubles.broken_link.insert([one, self.random.pick(&others)]).map(|at| NAMES[at]);
+                if self.random.one_in(3) {
+                    self.sim.partition_oneway(one, other)
+                } else {
+                    self.sim.partition(one, other)
+                }
+                self.has_link_fault = true;
+                self.after(3 * SOON, Step::HealLinks);
+            }
             Fault::ClientIsolation => {
                 let (client, is_total) = (self.random.pick(&CLIENT_NAMES), self.random.one_in(2));
                 for name in self.world.names().iter().filter(|_| is_total || self.random.one_in(2)) {
@@ -427,6 +509,7 @@ impl Simulation {
             }
             _ => {
                 self.inject_link_fault(fault, one, &others);
+                self.troubles.isolated = Some(one);
                 self.has_link_fault = true;
                 self.later(2 * SOON, Step::HealLinks);
             }
@@ -524,7 +607,7 @@ impl Simulation {
             }
             self.clients.iter().for_each(|client| self.sim.release(*one, client.name));
         }
-        self.has_link_fault = false;
+        (self.has_link_fault, self.troubles.isolated, self.troubles.broken_link) = (false, None, None);
     }
 
     /// Restarts the corrupted host if an fsync has found records missing that were not durable yet. The node then stops, as
@@ -535,6 +618,21 @@ impl Simulation {
         if failure.is_some_and(|failure| failure.contains("the kernel dropped records")) {
             self.cut_power(at);
             self.start(at);
+        }
+    }
+
+    /// Checks that the host with the skewed clock says so, and that no other blames its own.
+    fn check_clock_warnings(&self) {
+        let Some(skewed) = self.skewed.filter(|_| self.problems().is_empty()) else { return };
+        let skew = self.hosts[skewed].clock.now().0.abs_diff(self.hosts[(skewed + 1) % INITIAL_MEMBERS].clock.now().0);
+        for (at, host) in self.hosts.iter().enumerate().filter(|_| skew > 60_000) {
+            let snapshot = host.broker.borrow().as_ref().and_then(|broker| broker.snapshot().ok()?.cluster);
+            let Some(warnings) = snapshot.map(|it| it.warnings) else { continue };
+            if warnings.iter().any(|it| it.starts_with(&format!("the clock of node {} ", host.name))) != (at == skewed)
+            {
+                self.world
+                    .fail(format!("the clock of {} is skewed, and {} says {warnings:?}", NAMES[skewed], host.name));
+            }
         }
     }
 
@@ -579,6 +677,7 @@ impl Simulation {
         if scratch.windows(2).any(|pair| pair[0] != pair[1]) {
             self.world.fail(format!("the hosts have different topics under one name: {scratch:?}"));
         }
+        self.check_clock_warnings();
         self.world.check_group();
         let found = violations(&self.world.history.borrow());
         found.iter().take(10).for_each(|violation| self.world.fail(format!("{violation:?}")));

@@ -11,6 +11,8 @@
 //!   builds).
 //! - `HEADWATER_GROWTH_SEEDS`: the number of seeds with splits, zones and batches that are written once (default: 100 in
 //!   release builds, 2 in debug builds).
+//! - `HEADWATER_OPERATION_SEEDS`: the number of seeds with broken links, nearly full disks, swapped addresses and skewed
+//!   clocks, which also check progress (default: 100 in release builds, 2 in debug builds).
 //!
 //! The cluster clients here use a cluster port, and have no queues. `remote` tests the clients of Kafka listeners, with
 //! queues. Its faults also come from a seed, but it is not deterministic.
@@ -19,6 +21,7 @@ pub(crate) mod history;
 mod host;
 mod client;
 mod life;
+mod operation;
 mod failover;
 mod slow_link;
 mod scale;
@@ -96,6 +99,15 @@ fn simulated_faults_in_a_growing_cluster_lose_and_duplicate_no_record() {
     );
 }
 
+#[test]
+fn simulated_shards_with_a_quorum_make_progress() {
+    run_seeds(
+        "broken links, nearly full disks, swapped addresses and skewed clocks",
+        host::FIRST_OPERATION_SEED,
+        "HEADWATER_OPERATION_SEEDS",
+    );
+}
+
 /// Runs as many seeds from `first` on as the environment variable `count` says.
 fn run_seeds(what: &'static str, first: u64, count: &str) {
     let row = Row::begin(11, what, "seeds");
@@ -157,6 +169,9 @@ fn run_and_report(seed: u64) {
     println!("{TALLY}{} {SECONDS}", report.lasted.as_secs());
     println!("{TALLY}{} faults injected", report.faults.len());
     println!("{TALLY}{} records sent", report.sent());
+    if report.probes > 0 {
+        println!("{TALLY}{} acks of new producers during faults", report.probes);
+    }
     println!("{TALLY}{} shards at the end", report.shards);
     println!("{TALLY}{} {EVENTS}", order.finish());
     assert!(report.problems.is_empty(), "seed {seed}: {}", report.problems.join("\n"));

@@ -1,0 +1,212 @@
+//! What a cluster does by itself must not make a fault worse: readiness, rebuilds, wrong clocks, cut links and flapping.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use headwater::fs::simulated::Allocation;
+use headwater::fs::{Fs, Simulated};
+use headwater::time::Clock;
+use headwater::{Broker, ClusterConfig, Record, Retention, Timestamp};
+
+use crate::links::{LinkFault, Links};
+use crate::placement::{self, Machines, PARTITIONS, TIMEOUT, is_placed, status, until_spread};
+use crate::{addresses, read_numbers, send_numbers, until};
+
+fn is_ready(node: &Broker) -> bool {
+    node.readiness_problems().expect("open").is_empty()
+}
+
+fn warnings(node: &Broker) -> String {
+    node.snapshot().expect("a snapshot").cluster.map(|it| it.warnings.join("\n")).unwrap_or_default()
+}
+
+fn config(at: usize, seeds: &[String]) -> ClusterConfig {
+    ClusterConfig::new(format!("n{at}"), &seeds[at]).seeds(&seeds[..3]).bootstrap_expect(3).insecure()
+}
+
+#[test]
+fn node_with_an_empty_disk_is_ready_only_once_the_next_node_can_be_stopped() {
+    let seeds = addresses(3);
+    let open = |at: usize| Broker::builder().in_memory().cluster(config(at, &seeds)).open().expect("a node");
+    let mut nodes = Vec::from_iter((0..3).map(open));
+    placement::send(&placement::orders(&nodes[0]), 0..20);
+    // A rollout in which every node loses its disk.
+    for at in [2, 1, 0] {
+        until("all nodes to be ready", || nodes.iter().all(is_ready));
+        drop(nodes.remove(at));
+        nodes.insert(at, open(at));
+        until("the new node to be ready", || is_ready(&nodes[at]));
+        let view = status(&nodes[at]);
+        let id = view.node.expect("a member");
+        assert!(view.members.len() == 3 && view.shards.iter().all(|it| it.voters.contains(&id)), "{view:?}");
+    }
+    placement::Reader::new(&nodes[0]).read_to(20);
+}
+
+#[test]
+fn new_topic_is_known_to_every_node_when_its_creation_returns() {
+    let nodes = Machines::new().open_all(5);
+    until("all nodes to be ready", || nodes.iter().all(is_ready));
+    let has_all = |node: &Broker| status(node).shards[0].in_sync.len() == 5;
+    until("all nodes to be in sync", || nodes.iter().all(has_all));
+    for number in 0..30 {
+        let name = format!("topic-{number}");
+        nodes[number % 5].topic(&name).create().expect("created");
+        nodes.iter().rev().for_each(|node| _ = node.topic(&name).open().expect("the node knows the topic"));
+    }
+}
+
+#[test]
+fn one_clock_that_is_ahead_deletes_nothing_and_is_reported() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let (seeds, start) = (addresses(3), Timestamp(1_700_000_000_000));
+    let clocks = [(); 3].map(|()| Clock::manual(start));
+    let open = |at: usize| Broker::builder().in_memory().clock(clocks[at].clone()).cluster(config(at, &seeds)).open();
+    let nodes = [0, 1, 2].map(|at| open(at).expect("a node"));
+    until_spread(&nodes);
+    let orders = nodes[0].topic("orders").retention(Retention::default().age(7 * DAY)).create().expect("created");
+    send_numbers(&orders, 0..10);
+    let later = Timestamp(start.0 + (30 * DAY).as_millis() as i64);
+    // Each node has the wrong clock once, so one of them is the leader and one the coordinator.
+    for (at, clock) in clocks.iter().enumerate() {
+        clock.jump(later);
+        until("the warning", || {
+            nodes.iter().for_each(|node| drop(node.housekeep()));
+            warnings(&nodes[at]).contains(&format!("the clock of node n{at} is about 30 d ahead"))
+        });
+        assert_eq!(read_numbers(&nodes[at], "orders", 10), Vec::from_iter(0..10));
+        clock.jump(start);
+        until("the warning to end", || nodes.iter().all(|node| warnings(node).is_empty()));
+    }
+    assert_eq!(orders.offsets(0).expect("offsets"), 0..10);
+    clocks.iter().for_each(|clock| clock.jump(later));
+    until("retention", || {
+        nodes.iter().for_each(|node| drop(node.housekeep()));
+        orders.offsets(0).expect("offsets").start == 10
+    });
+}
+
+#[test]
+fn rebuild_copies_only_what_fits_and_reports_the_rest() {
+    const RESERVE: u64 = 4 << 20;
+    let (seeds, disks) = (addresses(4), [(); 4].map(|()| Simulated::memory().with_allocation(Allocation::Sparse)));
+    disks.iter().for_each(|disk| disk.set_capacity(1 << 30));
+    let open = |at: usize| {
+        let cluster = config(at, &seeds).shards(5).replication_factor(3).log_segment_bytes(64 << 10);
+        let builder = Broker::builder().fs(disks[at].clone()).data_dir("/data").min_free_bytes(RESERVE);
+        builder.cluster(cluster.rebuild_after(Duration::from_secs(3))).open().expect("a node")
+    };
+    let mut nodes = Vec::from_iter((0..4).map(open));
+    until_spread(&nodes);
+    let (orders, value) = (placement::orders(&nodes[0]), vec![7; 30_000]);
+    let send = |count: u32| {
+        let mut producer = orders.producer().expect("a producer");
+        (0..count).for_each(|at| _ = producer.send(Record::new(&value).partition(at % PARTITIONS)).expect("sent"));
+    };
+    // Each shard gets 6 MB, and each disk keeps room for less.
+    send(1000);
+    let free = |disk: &Simulated| disk.free_space("/data".as_ref()).expect("known");
+    disks.iter().for_each(|disk| disk.set_capacity((1 << 30) - free(disk) + RESERVE + (4 << 20)));
+    drop(nodes.pop());
+    until("the report", || nodes.iter().any(|node| warnings(node).contains("space")));
+    send(PARTITIONS);
+    assert!(nodes.iter().all(|node| !status(node).is_short_of_space));
+    disks.iter().for_each(|disk| disk.set_capacity(1 << 30));
+    until("the rebuild", || nodes.iter().all(|node| is_placed(&status(node)) && !warnings(node).contains("space")));
+}
+
+/// Three nodes whose connections all pass relays.
+fn open_behind_relays(links: &Arc<Links>) -> [Broker; 3] {
+    let (seeds, bound) = (addresses(3), addresses(3));
+    let nodes = [0, 1, 2].map(|at| {
+        links.relay(TcpListener::bind(&seeds[at]).expect("a free port"), at as u64 + 1, bound[at].clone());
+        Broker::builder().in_memory().cluster(config(at, &seeds).listen(&bound[at])).open().expect("a node")
+    });
+    until_spread(&nodes);
+    links.heal();
+    nodes
+}
+
+#[test]
+fn node_that_is_cut_off_delivers_no_job_until_it_is_back() {
+    let links = Arc::new(Links::default());
+    let nodes = open_behind_relays(&links);
+    let jobs = nodes[2].topic("jobs").create().expect("created");
+    let mut producer = jobs.producer().expect("a producer");
+    producer.send_batch(&vec![Record::new("job"); 5000]).expect("sent");
+    let build = || nodes[2].queue("workers").topic("jobs").visibility_timeout(10 * TIMEOUT).build();
+    let queue = build().expect("the queue opens");
+    let mut held = vec![queue.take(TIMEOUT).expect("a take").expect("a job")];
+    for other in 0..3 {
+        links.inject(3, other, LinkFault::Cut);
+        links.inject(other, 3, LinkFault::Cut);
+    }
+    // It must stop by itself, and not only when its writes time out.
+    until("the deliveries to stop", || {
+        std::thread::sleep(Duration::from_millis(20));
+        queue.take(Duration::ZERO).expect("a take").map(|job| held.push(job)).is_none()
+    });
+    assert!(queue.metrics().ready > 0);
+    links.heal();
+    drop((held, queue));
+    until("a job", || build().and_then(|queue| queue.take(Duration::from_secs(1))).is_ok_and(|job| job.is_some()));
+}
+
+#[test]
+fn leader_that_is_cut_off_sends_its_producer_elsewhere_before_the_request_times_out() {
+    let links = Arc::new(Links::default());
+    let nodes = open_behind_relays(&links);
+    let listeners = nodes.each_ref().map(|node| node.listen("127.0.0.1:0").expect("a port"));
+    let orders = nodes[0].topic("orders").create().expect("created");
+    let client = Broker::connect(listeners.iter().map(|it| it.addr().to_string())).insecure();
+    let client = client.request_timeout(Duration::from_secs(20)).open().expect("connected");
+    let mut producer = client.topic("orders").open().and_then(|it| it.producer()).expect("a producer");
+    producer.produce(Record::new("before")).expect("sent");
+    let leader = status(&nodes[0]).leader_of(&orders, 0).expect("a leader");
+    for other in 0..=3 {
+        links.inject(leader, other, LinkFault::Cut);
+        links.inject(other, leader, LinkFault::Cut);
+    }
+    producer.produce(Record::new("after")).expect("the new leader gets it in time");
+    links.heal();
+}
+
+#[test]
+fn nodes_with_each_others_directories_say_so() {
+    let (seeds, disks) = (addresses(3), [(); 3].map(|()| Simulated::memory()));
+    let open = |at: usize, disk: usize| {
+        let builder = Broker::builder().fs(disks[disk].clone()).data_dir("/data").min_free_bytes(0);
+        builder.cluster(config(at, &seeds)).open().expect("a node")
+    };
+    let mut nodes = vec![open(0, 0), open(1, 1), open(2, 2)];
+    until_spread(&nodes);
+    nodes.truncate(1);
+    nodes.extend([open(1, 2), open(2, 1)]);
+    until("the warning", || warnings(&nodes[0]).contains("node n1 was started with the data directory of node n2"));
+    until("all nodes to be ready", || nodes.iter().all(is_ready));
+}
+
+#[test]
+fn node_that_flaps_waits_for_its_leadership() {
+    let (seeds, disks) = (addresses(3), [(); 3].map(|()| Simulated::memory()));
+    let open = |at: usize| {
+        let builder = Broker::builder().fs(disks[at].clone()).data_dir("/data").min_free_bytes(0);
+        builder.cluster(config(at, &seeds)).open().expect("a node")
+    };
+    let mut nodes = Vec::from_iter((0..3).map(open));
+    until_spread(&nodes);
+    let mut waited = Duration::ZERO;
+    for _ in 0..3 {
+        drop(nodes.pop());
+        let is_missed = |node: &Broker| status(node).shards.iter().all(|it| it.in_sync.len() == 2);
+        until("the others to miss it", || nodes.iter().all(is_missed));
+        // An outage counts once it has lasted for a few checks.
+        std::thread::sleep(Duration::from_secs(3));
+        nodes.push(open(2));
+        let since = std::time::Instant::now();
+        until("it to lead", || status(&nodes[0]).shards.iter().any(|shard| shard.leader == Some(3)));
+        waited = since.elapsed();
+    }
+    assert!(waited >= Duration::from_secs(10), "it led again after {waited:?}");
+}
