@@ -64,6 +64,8 @@ fn node_that_nobody_can_reach_gives_up_its_queue_and_partitions() {
     (0..3).for_each(|from| links.inject(from, 3, LinkFault::Cut));
     until("the consumer to report the stall", || consumer.poll(Duration::ZERO).is_err());
     until_queue_opens(&nodes[0], &topic);
+    let warnings = || nodes[2].snapshot().expect("a snapshot").cluster.expect("a node").warnings;
+    until("the node to name the fault", || warnings().iter().any(|it| it.starts_with("no other node reaches node c")));
     // The consumer tries to join again, and must not get the partition back.
     let mut other = None;
     until("another consumer to take over", || {

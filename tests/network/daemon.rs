@@ -282,6 +282,9 @@ fn cluster_health_exits_by_state_and_status_marks_a_stale_view() {
         let (code, text, _) = three.run_at(0, "cluster health");
         code == 9 && text.contains("no leader in shards 0-3")
     });
+    // This takes long enough for the node to count as cut off.
+    let (code, _, refusal) = three.run_at(0, "cluster remove c");
+    assert!(code == 9 && refusal.contains("nothing was changed"), "{code}: {refusal}");
     let (code, _, warning) = three.run_at(0, "cluster status");
     assert!(code == 0 && warning.contains("stale"), "{code}: {warning}");
     for node in three.nodes(0) {

@@ -148,7 +148,8 @@ fn every_view_shows_the_same_lag_and_members() {
             assert!(later.is_some() == age.is_some() && later >= age, "{row}");
         }
     }
-    assert!(row("billing")["member_idle"].is_number());
+    // A Kafka client sends heartbeats from a thread of its own, so they do not tell when it polls.
+    assert!(row("billing")["member_idle"].is_null());
     let of_queue: Value =
         serde_json::from_str(&run(&["queues", "list", "--json", "--broker", &at.to_string()]).1).expect("JSON");
     assert_eq!(

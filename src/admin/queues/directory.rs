@@ -9,7 +9,7 @@ use crate::admin::queues::group_lag::Position;
 use crate::admin::queues::job_log::{JobLog, Visit, next_in, ranges_from};
 use crate::admin::queues::lag::WaitingRuns;
 use crate::admin::queues::local::Command;
-use crate::admin::queues::messages::{QueueReply, QueueRequest};
+use crate::admin::queues::messages::{QueueDescription, QueueReply, QueueRequest};
 use crate::admin::queues::state::StateHandle;
 use crate::admin::queues::view::{JobSource, QueueTopics, QueueView, partitions_of};
 use crate::broker::group::offset_record::{Entry as OffsetEntry, Key as OffsetKey};
@@ -162,7 +162,12 @@ impl StoredGroups {
             QueueRequest::Queue(name, command) => (name, Command::from(*command)),
             QueueRequest::Steer(name, steering) => (name, Command::Steer(steering.clone())),
         };
-        let state = self.state(name)?;
+        let state = match self.state(name) {
+            Err(error @ Error::NotOnThisNode { .. }) if command == Command::Describe => {
+                return Ok(QueueReply::Description(self.describe_without_state(name, &error)));
+            }
+            state => state?,
+        };
         let queue = self.queue(name, state);
         if !queue.is_queue() && !self.share_groups.contains(name) {
             return Err(Error::UnknownGroup { group: name.clone() });
@@ -178,6 +183,24 @@ impl StoredGroups {
             Command::Redrive(_) | Command::Purge(_) | Command::Steer(_) => {
                 Err(Error::Unsupported { what: "changing a queue needs a broker; send the request to one".into() })
             }
+        }
+    }
+
+    /// Describes a queue whose state only other nodes store, so that all its figures are unknown.
+    fn describe_without_state(&self, name: &str, cause: &Error) -> QueueDescription {
+        let queue = self.queue(name, StateHandle::Copy(Arc::default()));
+        let sources = QueueTopics::new(&queue, &self.topics).sources;
+        let unknown = |(name, _): (TopicPartition, _)| (name.topic.to_string(), name.partition, Default::default());
+        QueueDescription {
+            queue: name.into(),
+            topics: sources.iter().map(|(name, _)| name.to_string()).collect(),
+            dead_letter_topics: Vec::new(),
+            jobs: Default::default(),
+            dead: None,
+            partitions: partitions_of(&sources).map(unknown).collect(),
+            workers: None,
+            oldest_age: None,
+            warnings: vec![cause.to_string()],
         }
     }
 

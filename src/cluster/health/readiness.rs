@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::alert::Numbers;
-use crate::cluster::health::warnings::second_cluster;
+use crate::cluster::health::warnings::{second_cluster, unreachable};
 use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::protocol::node::Condition;
@@ -33,6 +33,9 @@ impl Readiness {
         };
         // A cluster that has never had a second member is the one that is in the way.
         if let Some(warning) = second_cluster(node).filter(|_| node.shard(0).state.members().last_id <= 1) {
+            return Some(warning);
+        }
+        if let Some(warning) = unreachable(node) {
             return Some(warning);
         }
         if DiskSpace(node).condition() == Condition::Full {

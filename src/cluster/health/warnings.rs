@@ -2,6 +2,7 @@
 //! nodes list the same ones.
 
 use crate::alert::Numbers;
+use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::Node;
 use crate::cluster::raft::NodeId;
 use crate::common::sorted::SortedSet;
@@ -9,7 +10,9 @@ use crate::common::sorted::SortedSet;
 /// Returns the problems that only this node can see.
 pub(crate) fn own(node: &Node) -> Vec<String> {
     let name = &node.config().name;
-    let mut warnings = Vec::from_iter(node.proposals().clock.warning(name).into_iter().chain(second_cluster(node)));
+    let mut warnings = Vec::from_iter(
+        node.proposals().clock.warning(name).into_iter().chain(second_cluster(node)).chain(unreachable(node)),
+    );
     let detours = node.peers().detours();
     let members = node.members();
     let recorded = node.identity().and_then(|identity| members.get(&identity.node)).map(|member| &member.name);
@@ -32,6 +35,14 @@ pub(super) fn second_cluster(node: &Node) -> Option<String> {
          second cluster, start it with an empty directory and their addresses as seeds",
         config.address, config.name
     ))
+}
+
+/// Describes the firewall or the wrong address that keeps the other members from calling this node, if there is one.
+pub(super) fn unreachable(node: &Node) -> Option<String> {
+    let ClusterConfig { name, address, .. } = node.config();
+    node.peer_table
+        .is_unreachable()
+        .then(|| format!("no other node reaches node {name} at {address}; check the firewall"))
 }
 
 /// Returns the problems that any member has reported, and the replicas that wait for disk space.

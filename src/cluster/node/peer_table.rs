@@ -35,6 +35,8 @@ struct State {
     claim: Option<(u128, Instant)>,
     /// Whether too few nodes have responded for several seconds to form a quorum, or a new cluster.
     lacks_peers: bool,
+    /// Whether this node reaches other members, and none has called it for several seconds.
+    is_unreachable: bool,
 }
 
 impl PeerTable {
@@ -113,6 +115,15 @@ impl PeerTable {
 
     pub(crate) fn lacks_peers(&self) -> bool {
         self.0.lock().lacks_peers
+    }
+
+    pub(crate) fn set_unreachable(&self, is_unreachable: bool) {
+        self.0.lock().is_unreachable = is_unreachable;
+    }
+
+    /// Returns whether this node reaches other members, and none has called it for several seconds.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.0.lock().is_unreachable
     }
 
     /// Returns the senders of the probes since the last call, with the addresses that they claim.

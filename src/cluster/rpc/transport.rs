@@ -5,9 +5,12 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::net::listening_socket::ListeningSocket;
 
@@ -47,6 +50,22 @@ pub trait Acceptor: Send {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sockets;
 
+/// Connects to the first address of a name that accepts. One that drops packets delays the next by 250 ms, as in RFC 8305.
+async fn connect_to_any(address: &str) -> io::Result<TcpStream> {
+    const HEAD_START: Duration = Duration::from_millis(250);
+    let (mut attempts, mut sockets) = (JoinSet::new(), lookup_host(address).await?);
+    let mut failure = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
+    loop {
+        sockets.next().into_iter().for_each(|socket| _ = attempts.spawn(TcpStream::connect(socket)));
+        match timeout(HEAD_START, attempts.join_next()).await {
+            Ok(Some(Ok(Ok(stream)))) => return Ok(stream),
+            Ok(Some(ended)) => failure = ended.map_err(io::Error::other).flatten().err().unwrap_or(failure),
+            Ok(None) => return Err(failure),
+            Err(_) => {}
+        }
+    }
+}
+
 impl Net for Sockets {
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Vec<SocketAddr>> {
         Box::pin(async move { lookup_host(address).await.into_iter().flatten().collect() })
@@ -54,7 +73,7 @@ impl Net for Sockets {
 
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
-            let stream = TcpStream::connect(address).await?;
+            let stream = connect_to_any(address).await?;
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         })

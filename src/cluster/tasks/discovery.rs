@@ -99,6 +99,8 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
         let is_lonely = node.shard_ids().any(lacks_voters) && !may_hide_nodes(&node, answered);
         lonely = if is_lonely { lonely + 1 } else { 0 };
         table.set_lacks_peers(lonely > QUIET_ROUNDS && node.is_complete(0) && node.has_voted());
+        let is_heard = round - last_called.unwrap_or(0) < QUIET_ROUNDS;
+        table.set_unreachable(!is_heard && conditions.values().any(|it| *it == Condition::Healthy) && has_rejoined);
         table.set_conditions(conditions);
 
         // ADDRESS-2

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::group::offsets::ClientKind;
 use crate::broker::topic::metadata::Entry;
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
@@ -128,6 +129,25 @@ pub(crate) async fn metadata(
         });
         return Some(MetadataResponse { topics: topics.collect(), ..Default::default() });
     }
+    // Some clients give up after any error for their topic, and an empty list has no error code. They ask another node if
+    // the connection closes. Headwater's clients know a response with topics and no brokers as one to retry.
+    if session.is_joining() && request.topics.as_ref().is_none_or(|asked| version == 0 || !asked.is_empty()) {
+        if session.client_kind() == ClientKind::Kafka {
+            session.hang_up();
+            return None;
+        }
+        let unknown = |name: Option<Cow<'_, str>>| MetadataResponseTopic {
+            error_code: error_code::LEADER_NOT_AVAILABLE,
+            name: Some(Cow::Owned(name.unwrap_or_default().into_owned())),
+            ..Default::default()
+        };
+        let topics = request.topics.map_or(vec![None], |asked| asked.into_iter().map(|topic| topic.name).collect());
+        return Some(MetadataResponse {
+            topics: topics.into_iter().map(unknown).collect(),
+            controller_id: -1,
+            ..Default::default()
+        });
+    }
     let mut topics: Vec<_> = match request.topics {
         Some(asked) if version > 0 || !asked.is_empty() => {
             // Without a controller, topic creation would block and delay the metadata of the other topics.
@@ -135,11 +155,6 @@ pub(crate) async fn metadata(
                 request.allow_auto_topic_creation && session.coordinator().is_some() && !session.is_cut_off();
             // Creating topics may block.
             session.blocking(|| asked_for(session, asked, may_create)).await
-        }
-        // The list would be empty, and a response has no error code for that.
-        _ if session.is_joining() => {
-            session.hang_up();
-            return None;
         }
         _ => listed(session).into_iter().map(|(name, entry)| found(session, &name, &entry, ALL)).collect(),
     };
@@ -183,7 +198,9 @@ pub(crate) async fn metadata(
 fn avoid_unhealthy(session: &RequestContext, controller: i32, topics: &[MetadataResponseTopic<'_>]) -> Vec<i32> {
     let mut avoided = session.cluster().map(|cluster| cluster.avoided()).unwrap_or_default();
     let leaders = || topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.leader_id);
-    if (session.is_cut_off() || session.is_joining() || avoided.contains(&session.node_id()))
+    // The CLI goes on to ask this node what is wrong.
+    let is_cut_off = session.is_cut_off() && session.client_kind() == ClientKind::Kafka;
+    if (is_cut_off || avoided.contains(&session.node_id()))
         && (topics.iter().any(|topic| topic.error_code != 0) || leaders().any(|leader| leader < 0))
     {
         session.hang_up();
@@ -305,9 +322,7 @@ fn find(session: &RequestContext, name: &str, may_create: bool, wanted: Range<i3
         Ok((name, entry)) => found(session, &name, &entry, wanted),
         Err(Error::Denied { .. }) => refused(error_code::TOPIC_AUTHORIZATION_FAILED),
         // The topic may have been created since this node last heard of the others.
-        Err(Error::UnknownTopic { .. }) if session.is_cut_off() || session.is_joining() => {
-            refused(error_code::LEADER_NOT_AVAILABLE)
-        }
+        Err(Error::UnknownTopic { .. }) if session.is_cut_off() => refused(error_code::LEADER_NOT_AVAILABLE),
         Err(error) => refused(error_code::code(&error)),
     }
 }

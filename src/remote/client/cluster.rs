@@ -60,7 +60,11 @@ impl Client {
     /// [`ClientError`].
     pub fn cluster(&mut self) -> Result<ClusterListing, ClientError> {
         self.topics.clear();
-        self.refresh_metadata(None)?;
+        match self.refresh_metadata(None) {
+            // The node has not joined its cluster, which its health explains.
+            Err(error) if error.code() == Some(error_code::LEADER_NOT_AVAILABLE) => {}
+            refreshed => refreshed?,
+        }
         let leaders: Vec<i32> = self.topics.values().flat_map(|topic| &topic.leaders).copied().collect();
         let (cluster_id, controller, brokers) = self.describe_cluster()?;
         let mut nodes = Vec::new();

@@ -9,8 +9,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use headwater::ClusterSnapshot;
 use headwater::client::{Client, ClusterListing, ClusterNode};
+use headwater::{ClusterSnapshot, ShardSnapshot};
 use serde::Serialize;
 
 use crate::backend::connection::{BROKER_ALIASES, SecurityOptions, parse_brokers};
@@ -306,9 +306,32 @@ fn find(nodes: Vec<ClusterNode>, name: &str) -> Result<ClusterNode, Failure> {
     })
 }
 
+/// Fails if a shard in which `node` votes stays without a leader. The removal could not finish, nor be taken back.
+fn check_removable(client: &mut Client, node: i32) -> Result<(), Failure> {
+    const ELECTION_WAIT: Duration = Duration::from_secs(5);
+    let since = Instant::now();
+    loop {
+        // A node of the first release has no such report.
+        let Ok((Some(view), _)) = client.health(None) else { return Ok(()) };
+        let is_stuck = |(_, shard): &(u32, &ShardSnapshot)| {
+            shard.leader.is_none() && u64::try_from(node).is_ok_and(|node| shard.voters.contains(&node))
+        };
+        let Some((shard, _)) = (0..).zip(&view.shards).find(is_stuck) else { return Ok(()) };
+        if since.elapsed() > ELECTION_WAIT {
+            let words = format!(
+                "shard {shard} has no quorum, so the node's replicas cannot move, and nothing was changed; start the nodes that \
+                 are down, or recover with `serve --recover-alone`"
+            );
+            return Err(Failure::new(Exit::Unavailable, "unavailable", words));
+        }
+        sleep(POLL_INTERVAL);
+    }
+}
+
 /// Requests the removal of `node` from the cluster, and blocks until it is no longer a member. Fails if that takes
 /// longer than `REMOVAL_TIMEOUT`.
 fn remove_node(client: &mut Client, node: i32) -> Result<(), Failure> {
+    check_removable(client, node)?;
     client.dismiss(node)?;
     let since = Instant::now();
     while client.has_node(node)? {
