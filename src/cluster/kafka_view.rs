@@ -8,7 +8,8 @@ use crate::cluster::node::replica_admin::ReplicaAdmin;
 use crate::cluster::node::{Node, is_upgraded};
 use crate::cluster::protocol::node::Condition;
 use crate::cluster::raft::NodeId;
-use crate::cluster::raft::snapshot::{Endpoint, Member};
+use crate::cluster::raft::placement::Endpoint;
+use crate::cluster::raft::snapshot::Member;
 use crate::cluster::rpc::transport;
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
@@ -168,6 +169,10 @@ impl ClusterView for Node {
     fn has_joined(&self) -> bool {
         let joined = Self::identity(self).zip(self.metadata_state());
         joined.is_some_and(|(identity, state)| state.members().last_id >= identity.node)
+    }
+
+    fn is_starting(&self) -> bool {
+        self.proposals().join_due.left().is_some()
     }
 
     fn announce(&self, name: &str, host: Option<String>, port: u16) {

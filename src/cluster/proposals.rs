@@ -79,6 +79,8 @@ pub(crate) struct Proposals {
     pub(crate) extra_checks: ExtraChecks,
     is_disk_full: AtomicBool,
     is_cut_off: AtomicBool,
+    /// The time by which a new node has usually joined its cluster.
+    pub(crate) join_due: Deadline,
     /// The addresses of the other members that were in sync with the metadata shard at the last check. The lock guards only
     /// this field.
     followers: Mutex<Vec<String>>,
@@ -277,6 +279,7 @@ impl Proposals {
             extra_checks: ExtraChecks::new(),
             is_disk_full: AtomicBool::new(false),
             is_cut_off: AtomicBool::new(false),
+            join_due: Deadline::after(Duration::from_secs(10)),
             followers: Mutex::default(),
             metadata: OnceLock::new(),
         }

@@ -62,6 +62,15 @@ mod tests {
     use crate::cluster::raft::placement::Profile;
 
     #[test]
+    fn id_matches_documented_format() {
+        // F-76
+        let id = TopicId::spread(5, 0xabcd);
+        assert_eq!(id, TopicId(0xabcd_4857_0000_0000_0000_0005));
+        assert_eq!(ShardKey::of("__queue_state.q", (id, 0)), ShardKey::of("orders", (id, 0)));
+        assert_eq!(ShardKey::of("__queue_state.q", (TopicId(5), 0)), ShardKey::METADATA);
+    }
+
+    #[test]
     fn twelve_queues_load_nine_nodes_equally() {
         let (layout, mut placement) =
             (Layout::new(4).with_slots(18), Placement { replication_factor: 3, voters: vec![] });

@@ -59,6 +59,9 @@ pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// Returns whether this node has received the cluster's metadata up to its own admission. Until then it lacks topics.
     fn has_joined(&self) -> bool;
 
+    /// Returns whether this node has started so recently that it may be about to join.
+    fn is_starting(&self) -> bool;
+
     /// Returns whether this node leads the Raft group `shard` and has a full disk. It may then be unable to become
     /// [ready](Self::leads) until records are deleted.
     fn leads_on_full_disk(&self, shard: u32) -> bool;

@@ -379,6 +379,7 @@ pub(crate) async fn answer<'a>(
     header: &RequestHeader<'_>,
     body: &mut Reader<'a>,
 ) -> Result<Option<Pieces>, Disconnect> {
+    not_coordinator::until_joined(session).await;
     if let Some(refused) = not_coordinator::refuse(session, header, body)? {
         return Ok(Some(refused));
     }

@@ -4,7 +4,6 @@
 pub(crate) mod prepared_gaps;
 pub(crate) mod writer_fence;
 pub(crate) mod changelog;
-mod deferred;
 pub(crate) mod table;
 pub(crate) mod owned;
 pub(crate) mod acls;

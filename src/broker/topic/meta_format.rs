@@ -167,7 +167,11 @@ pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<(List, Option<Extent>)>
         path: path.parent().map(PathBuf::from).unwrap_or_default(),
         reason: format!("`{META}` {reason}"),
     };
-    let corrupt = || no_meta("is corrupt (checksum mismatch); restore it from a backup");
+    let corrupt = || {
+        no_meta(
+            "is corrupt (checksum mismatch); restore it from a backup, or start a cluster node with an empty directory",
+        )
+    };
     let is_open = bytes.starts_with(format!("{FIRST_LINE}{VERSION}\n").as_bytes());
     let (bytes, appended) = bytes.split_at(if is_open { list_len(bytes) } else { bytes.len() });
     let text = std::str::from_utf8(bytes).map_err(|_| no_meta("is not valid UTF-8 text; restore it from a backup"))?;

@@ -71,8 +71,9 @@ use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::Replica;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, NodeInfo, Request, decode};
 
+use crate::cluster::raft::placement::Endpoint;
 use crate::cluster::raft::runtime::blocking;
-use crate::cluster::raft::snapshot::{Endpoint, Member};
+use crate::cluster::raft::snapshot::Member;
 use crate::cluster::raft::state_machine::{ShardCount, ShardState};
 use crate::cluster::raft::wal::Wal;
 use crate::cluster::raft::{NodeId, Raft, ShardId};

@@ -22,6 +22,15 @@ pub(crate) struct Placement {
     pub(crate) voters: Vec<Vec<NodeId>>,
 }
 
+/// The advertised address of a Kafka listener.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Endpoint {
+    /// The name that the corresponding listeners of all nodes share.
+    pub(crate) name: String,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+}
+
 impl Placement {
     /// Returns the voters assigned to a shard, preferred leader first.
     pub(crate) fn of(&self, shard: ShardId) -> &[NodeId] {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::raft::command::{ApplyResult, RawPartitionKey, RequestId, Settings};
-use crate::cluster::raft::placement::{Placement, Roster};
+use crate::cluster::raft::placement::{Endpoint, Placement, Roster};
 use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::{LogId, Membership, NodeId, ShardId};
 use crate::common::error::{Error, Result};
@@ -74,15 +74,6 @@ pub(crate) struct MemberFacts {
     /// The members that the leader of the metadata shard cannot reach.
     pub(crate) down: SortedSet<NodeId>,
     pub(crate) listeners: SortedMap<NodeId, Vec<Endpoint>>,
-}
-
-/// The advertised address of a Kafka listener.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Endpoint {
-    /// The name that the corresponding listeners of all nodes share.
-    pub(crate) name: String,
-    pub(crate) host: String,
-    pub(crate) port: u16,
 }
 
 /// A deduplication table with the last applied command of each of the 1000 most recently active cluster clients, least

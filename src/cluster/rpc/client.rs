@@ -6,25 +6,13 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 
-use crate::cluster::rpc::connection::{CallError, RpcConnection};
+use crate::cluster::rpc::connection::{CallError, Lane, RpcConnection};
 use crate::cluster::rpc::handshake::Hello;
 use crate::cluster::rpc::relay::{self, Detour};
 use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::{Net, RESOLVED_TO};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::platform::sync::plain::Mutex;
-
-/// The traffic class of a request. Each class (lane) has its own connection to a node, so a large request cannot delay
-/// a heartbeat.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lane {
-    /// Small, urgent requests such as heartbeats and votes.
-    Control = 0,
-    /// Requests or responses that may be large.
-    Bulk = 1,
-    /// Long polls, which the server holds until it has something to report.
-    LongPoll = 2,
-}
 
 /// An RPC client with a pool of connections to other nodes. Clones share the pool, which closes with the last clone.
 #[derive(Clone, Debug)]

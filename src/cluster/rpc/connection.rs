@@ -20,6 +20,18 @@ use crate::platform::sync::plain::Mutex;
 
 /// The timeout for connecting to a node and completing the handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
+/// The traffic class of a request. Each class (lane) has its own connection to a node, so a large request cannot delay
+/// a heartbeat.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Lane {
+    /// Small, urgent requests such as heartbeats and votes.
+    Control = 0,
+    /// Requests or responses that may be large.
+    Bulk = 1,
+    /// Long polls, which the server holds until it has something to report.
+    LongPoll = 2,
+}
+
 /// How long new calls use a connection to a node that advertises another address than the one that was dialled (RPC-5).
 const ALIAS_TIME: Duration = Duration::from_secs(2);
 /// The limit on request bytes queued for writing. Further callers wait (backpressure).

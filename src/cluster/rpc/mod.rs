@@ -28,8 +28,8 @@ pub(crate) mod turmoil;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use client::{Lane, RpcClient};
-pub(crate) use connection::{CallError, Failure};
+pub(crate) use client::RpcClient;
+pub(crate) use connection::{CallError, Failure, Lane};
 pub(crate) use handshake::{HandshakeError, Hello};
 pub(crate) use security::PeerSecurity;
 pub(crate) use server::{Caller, Limits, Service, serve};

@@ -11,7 +11,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::client::{Lane, RpcClient};
+use super::client::RpcClient;
+use super::connection::Lane;
 use super::connection::{CallError, Failure};
 use super::handshake::{HandshakeError, Hello};
 use super::security::PeerSecurity;

@@ -6,8 +6,8 @@
 
 pub(crate) mod executor;
 pub(crate) mod settings;
-pub(crate) mod connection_state;
 mod misdirection;
+pub(crate) mod connection_state;
 pub(crate) mod server_state;
 #[cfg(test)]
 pub(crate) mod testing;

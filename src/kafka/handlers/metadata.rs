@@ -129,13 +129,8 @@ pub(crate) async fn metadata(
         });
         return Some(MetadataResponse { topics: topics.collect(), ..Default::default() });
     }
-    // Some clients give up after any error for their topic, and an empty list has no error code. They ask another node if
-    // the connection closes. Headwater's clients know a response with topics and no brokers as one to retry.
+    // Only Headwater's clients get this far on such a node. They retry after a response with topics and no brokers.
     if session.is_joining() && request.topics.as_ref().is_none_or(|asked| version == 0 || !asked.is_empty()) {
-        if session.client_kind() == ClientKind::Kafka {
-            session.hang_up();
-            return None;
-        }
         let unknown = |name: Option<Cow<'_, str>>| MetadataResponseTopic {
             error_code: error_code::LEADER_NOT_AVAILABLE,
             name: Some(Cow::Owned(name.unwrap_or_default().into_owned())),

@@ -3,7 +3,10 @@
 //! Such a node's copy of the state may be stale, so it responds with `NOT_COORDINATOR`, and the client looks up the
 //! coordinator again. If only some requests of an API need the coordinator, that API's handler does the check itself.
 
+use std::time::Duration;
+
 use super::error_response::{Refuse, TopicFilter};
+use crate::broker::group::offsets::ClientKind;
 use crate::kafka::context::RequestContext;
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::consumer_groups::ConsumerGroupDescribeRequest;
@@ -23,6 +26,19 @@ use crate::wire::protocol::wire::{Message, Pieces, Reader, WireError};
 /// CreatePartitions, IncrementalAlterConfigs, AlterClientQuotas and AlterUserScramCredentials. A node that is cut off closes
 /// the connection, so that the client asks another node instead of waiting for a timeout.
 const ADMIN_WRITES: [i16; 8] = [20, 30, 31, 33, 37, 44, 49, 51];
+
+/// Returns whether a Kafka client has reached a node that has yet to join its cluster. A client keeps returning to a node that
+/// has answered its first request, so that is refused too.
+fn is_too_early(session: &RequestContext) -> bool {
+    session.client_kind() == ClientKind::Kafka && session.is_joining()
+}
+
+/// Holds a request that [is too early](is_too_early) for as long as the node may be about to join.
+pub(crate) async fn until_joined(session: &RequestContext) {
+    while is_too_early(session) && session.cluster().is_some_and(|cluster| cluster.is_starting()) {
+        session.timeout(Duration::from_millis(20), std::future::pending::<()>()).await;
+    }
+}
 
 /// Generates [`refuse`] for the coordinator-only APIs. Each line is `key: Request;`.
 macro_rules! for_the_coordinator {
@@ -50,7 +66,7 @@ macro_rules! for_the_coordinator {
                     let refused = request.refuse(&TopicFilter::All, error_code::NOT_CONTROLLER);
                     Ok(Some(response_frame(header.correlation_id, &refused, version)))
                 }
-                key if ADMIN_WRITES.contains(&key) && session.is_cut_off() => {
+                key if ADMIN_WRITES.contains(&key) && session.is_cut_off() || is_too_early(session) => {
                     session.hang_up();
                     Ok(Some(Pieces::default()))
                 }

@@ -534,19 +534,27 @@ impl NodeHooks for FeatureLevel {
         false
     }
 
+    fn reaches_quorum(&self, _: ShardKey) -> bool {
+        true
+    }
+
+    fn agreed_time(&self, own: Timestamp) -> Timestamp {
+        own
+    }
+
     fn knows_leader(&self, _: ShardKey) -> bool {
         true
     }
 
-    fn deletion_time(&self, own: crate::Timestamp) -> Option<crate::Timestamp> {
+    fn deletion_time(&self, own: Timestamp) -> Option<Timestamp> {
         Some(own)
     }
 
-    fn spread_id(&self, _: &crate::common::sorted::SortedSet<crate::TopicId>, _: u64) -> Option<crate::TopicId> {
+    fn spread_id(&self, _: &crate::common::sorted::SortedSet<types::TopicId>, _: u64) -> Option<types::TopicId> {
         None
     }
 
-    fn sync_metadata(&self) -> crate::Result<()> {
+    fn sync_metadata(&self) -> Result<()> {
         Ok(())
     }
 

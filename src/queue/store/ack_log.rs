@@ -18,15 +18,14 @@ use crate::common::byte_reader::ByteReader;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::queue::store::state_record::{Key, StateUpdate, decode_key, encode_key};
-use crate::queue::store::state_store::QUEUE_TOPIC;
 use crate::queue::store::stored_state::{RowId, StoredState};
 
-/// The name of the ack logs. A dot and the queue's name follow. It is as long as [`QUEUE_TOPIC`], so that the same names fit.
+/// The name of the ack logs. A dot and the queue's name follow. It is as long as `__queue_state`, so that the same names fit.
 pub(crate) const ACK_LOG_TOPIC: &str = "__headwater_a"; // F-77
 
 /// Returns the name of the ack log that belongs to a queue's changelog.
 pub(in crate::queue) fn name_for(changelog: &str) -> String {
-    changelog.replacen(QUEUE_TOPIC, ACK_LOG_TOPIC, 1)
+    format!("{ACK_LOG_TOPIC}{}", changelog.find('.').map_or("", |dot| &changelog[dot..]))
 }
 
 /// A record of an ack log.

@@ -1,7 +1,6 @@
 //! The stored state of queues: its encoding in `state_record`, its rows in `stored_state`, its changelog in `state_store`,
 //! and the copies of waiting jobs in `job_store`.
 
-pub(crate) mod ack_log;
 pub(crate) mod ranges;
 pub(crate) mod paged_set;
 pub(crate) mod job_ids;
@@ -11,4 +10,5 @@ pub(crate) mod state_record;
 pub(crate) mod stored_state;
 pub(crate) mod job_record;
 pub(crate) mod job_store;
+pub(crate) mod ack_log;
 pub(crate) mod state_store;

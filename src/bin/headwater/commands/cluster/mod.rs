@@ -258,8 +258,13 @@ pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(
 }
 
 fn status(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
-    let ClusterListing { id, nodes } = client.cluster()?;
-    let view = match client.health(None) {
+    let ClusterListing { id, mut nodes } = client.cluster()?;
+    // A node that has just stopped counts as in sync until the next check.
+    let report = match nodes.iter().all(|node| node.is_up) {
+        true => client.health(None),
+        false => client.checked_health().map(|(report, _)| report),
+    };
+    let view = match report {
         Ok((view, _)) => view,
         Err(error) => match Failure::from(error) {
             // Kafka's metadata alone does not need Headwater.
@@ -278,6 +283,10 @@ fn status(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
     {
         warn("the nodes are in only two zones, so losing one of them can stop the cluster; use three");
     }
+    for node in nodes.iter_mut().filter(|node| !node.is_up && is_up_in(view.as_ref(), node.id)) {
+        warn(&format!("node {} is up, but cannot be reached from here at {}", node.id, node.address));
+        node.is_up = true;
+    }
     let rows: Vec<_> = nodes.into_iter().map(|node| NodeRow::new(&id, node).checked(view.as_ref())).collect();
     if output.is_json() {
         return output.table(&rows);
@@ -288,6 +297,12 @@ fn status(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
     let factor = if view.replication_factor == 0 { UNKNOWN.into() } else { view.replication_factor.to_string() };
     writeln!(output, "\nreplication factor {factor}\n")?;
     output.table(&ShardRow::all(&view))
+}
+
+/// Returns whether a current view has the node as an in-sync replica of the metadata shard.
+fn is_up_in(view: Option<&ClusterSnapshot>, node: i32) -> bool {
+    let metadata = view.filter(|view| view.stale.is_none()).and_then(|view| view.shards.first());
+    metadata.zip(u64::try_from(node).ok()).is_some_and(|(shard, node)| shard.in_sync.contains(&node))
 }
 
 fn warn_if_stale(view: &ClusterSnapshot) {

@@ -12,7 +12,7 @@
 //!   its position in the log, and later changes follow it.
 //! - CHANGELOG-3: the records before the first chunk are deleted only after the last chunk is durable.
 //!
-//! A writer in a cluster may [defer](super::deferred) changes (CHANGELOG-6). Changes can continue between chunks and while a rewrite waits for the disk.
+//! A writer in a cluster may [defer](deferred) changes (CHANGELOG-6). Changes can continue between chunks and while a rewrite waits for the disk.
 //!
 //! A replicated changelog works in one of two modes:
 //!
@@ -20,6 +20,8 @@
 //!   waiting callers once a quorum has them. The other nodes may [follow](Changelog::follow).
 //! - All nodes follow, and any of them can [append conditionally](Changelog::append_at) at the offset up to which it
 //!   has read. CHANGELOG-1 holds because the append fails if another change came first.
+
+mod deferred;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -31,7 +33,7 @@ use crate::broker::atomic::write::{AtomicWrite, Outputs};
 use crate::broker::partition::Partition;
 use crate::broker::partition::append::Appendable;
 use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, PartitionBatch};
-use crate::broker::state_store::deferred::Deferred;
+use crate::broker::state_store::changelog::deferred::Deferred;
 use crate::broker::state_store::prepared_gaps;
 use crate::broker::state_store::writer_fence;
 use crate::broker::state_store::writer_fence::{Gate, WriterFence};
@@ -126,7 +128,7 @@ pub(crate) struct Change {
 }
 
 impl Change {
-    pub(super) fn record(&self) -> Record<'_> {
+    fn record(&self) -> Record<'_> {
         match &self.value {
             Some(value) => Record::new(value).key(&self.key),
             None => Record::tombstone(&self.key),
