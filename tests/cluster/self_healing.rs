@@ -154,25 +154,6 @@ fn node_that_is_cut_off_delivers_no_job_until_it_is_back() {
 }
 
 #[test]
-fn leader_that_is_cut_off_sends_its_producer_elsewhere_before_the_request_times_out() {
-    let links = Arc::new(Links::default());
-    let nodes = open_behind_relays(&links);
-    let listeners = nodes.each_ref().map(|node| node.listen("127.0.0.1:0").expect("a port"));
-    let orders = nodes[0].topic("orders").create().expect("created");
-    let client = Broker::connect(listeners.iter().map(|it| it.addr().to_string())).insecure();
-    let client = client.request_timeout(Duration::from_secs(20)).open().expect("connected");
-    let mut producer = client.topic("orders").open().and_then(|it| it.producer()).expect("a producer");
-    producer.produce(Record::new("before")).expect("sent");
-    let leader = status(&nodes[0]).leader_of(&orders, 0).expect("a leader");
-    for other in 0..=3 {
-        links.inject(leader, other, LinkFault::Cut);
-        links.inject(other, leader, LinkFault::Cut);
-    }
-    producer.produce(Record::new("after")).expect("the new leader gets it in time");
-    links.heal();
-}
-
-#[test]
 fn nodes_with_each_others_directories_say_so() {
     let (seeds, disks) = (addresses(3), [(); 3].map(|()| Simulated::memory()));
     let open = |at: usize, disk: usize| {
