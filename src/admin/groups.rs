@@ -296,16 +296,19 @@ impl Broker {
         // without that state.
         if let Some(queues) = table_if_any(self, group)? {
             // A queue also has state where its committed offset has expired, or where an earlier deletion has failed here.
-            let has_expired =
-                |key: &TopicIdPartition| places.is_none() || matches!(resume_points.of(*key), Some(Start::Offset(_)));
-            meant.extend(queues.partitions_of(group).into_iter().filter(is_meant).filter(has_expired));
+            // Its other rows say how far it has redriven its dead letters, and stay.
+            let has_expired = |key: &TopicIdPartition| matches!(resume_points.of(*key), Some(Start::Offset(_)));
+            let has_jobs = |key: &TopicIdPartition| {
+                queues.worker_settings(group, key.0).is_some()
+                    || (groups.share_groups.is_known(group) && !queues.has_worker_settings(group))
+            };
+            let is_left = |key: &TopicIdPartition| has_expired(key) || (places.is_none() && has_jobs(key));
+            meant.extend(queues.partitions_of(group).into_iter().filter(is_meant).filter(is_left));
             // A queue that continues to exist keeps the waiting jobs that have left their topic.
             let kept_before = if places.is_none() { 0 } else { Offset::MAX };
             let end = groups.while_empty(group, || {
-                let forgotten = if places.is_none() { queues.forget_worker_settings(group)? } else { 0 };
-                queues
-                    .rewind_partitions(group, meant.iter().map(|key| (*key, kept_before)))
-                    .map(|end| end.max(forgotten))
+                let end = queues.rewind_partitions(group, meant.iter().map(|key| (*key, 0, kept_before)))?;
+                Ok(end.max(if places.is_none() { queues.forget_worker_settings(group)? } else { 0 }))
             })?;
             queues.changelog().sync_to(end)?;
         }
@@ -629,7 +632,9 @@ impl GroupHandle {
             // Parked jobs before the commit are not read again, so they stay.
             let places = offsets.iter().map(|at| Ok((self.partition_key(&at.partition)?, at.offset.min(at.log.end))));
             let places: Vec<_> = places.collect::<Result<_>>()?;
-            queues.changelog().sync_to(queues.rewind_partitions(&self.name, places)?)?;
+            queues
+                .changelog()
+                .sync_to(queues.rewind_partitions(&self.name, places.into_iter().map(|(key, at)| (key, at, at)))?)?;
         }
         for at in offsets.into_iter().filter(|at| at.offset > at.log.end) {
             let (topic, partition) = self.partition_key(&at.partition)?;

@@ -191,6 +191,35 @@ fn forced_recovery_keeps_the_waiting_jobs_of_a_queue_whose_state_is_lost() {
     }
 }
 
+#[test]
+fn forced_recovery_and_a_backup_after_it_repeat_no_job_behind_a_waiting_one() {
+    let (machines, dir) = (Machines::new(), tempfile::tempdir().expect("a directory"));
+    let nodes = machines.open_all(3);
+    let mut producer = nodes[0].topic("jobs").create().and_then(|it| it.producer()).expect("a producer");
+    producer.send(Record::new("later").job(&JobOptions::new().delay(Duration::from_secs(3600)))).expect("sent");
+    let queue = open_queue(&nodes[0], "jobs");
+    let committed =
+        |node: &Broker| node.group("jobs").offsets().expect("the offsets").first().map_or(0, |it| it.offset);
+    until("the offset to pass the waiting job", || {
+        producer.produce(Record::new(&[0; 50_000])).expect("sent");
+        queue.take(TIMEOUT).expect("a take").expect("a job").ack().expect("acked");
+        committed(&nodes[0]) > 0
+    });
+    let passed = committed(&nodes[0]);
+    // These calls make all earlier updates durable.
+    for is_paused in [true, false] {
+        queue.set_paused(is_paused).expect("stored");
+    }
+    drop((queue, producer, nodes));
+    let node = || machines.builder(0).cluster(machines.cluster(0));
+    let node = node().recover(&node().plan_recovery(Duration::ZERO).expect("a plan")).expect("recovered");
+    assert!(committed(&node) >= passed, "{} < {passed}", committed(&node));
+    let backup = dir.path().join("backup");
+    ClusterBackup::new(&machines.addresses[..1]).insecure().min_free_bytes(0).run(&backup).expect("backed up");
+    let restored = Broker::builder().data_dir(backup).min_free_bytes(0).open().expect("the backup opens");
+    assert!(committed(&restored) >= passed, "{} < {passed}", committed(&restored));
+}
+
 /// What must become of a job that was sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Expected {

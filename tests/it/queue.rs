@@ -710,6 +710,32 @@ fn deleting_group_restarts_queue_but_does_not_repeat_redrive() {
 }
 
 #[test]
+fn repeated_deletion_of_a_queue_removes_the_state_that_a_crash_has_left() {
+    let fs = simulated_fs();
+    let broker = open_on(&fs);
+    let queue = with_jobs(&broker, 4);
+    let mut jobs = queue.take_batch(4, Duration::ZERO).expect("a take");
+    jobs.remove(3).reject().expect("a dead letter");
+    jobs.remove(1).ack().expect("an ack");
+    drop(jobs);
+    assert_eq!(queue.redrive(u64::MAX).expect("sent back"), 1);
+    drop(queue);
+    let images = Arc::new(Mutex::new(Vec::new()));
+    let taken = Arc::clone(&images);
+    fs.on_operation(move |fs, _| taken.lock().expect("not poisoned").push(fs.crash_keeping(|_| false)));
+    broker.group("mailers").delete().expect("deleted");
+    let images = std::mem::take(&mut *images.lock().expect("not poisoned"));
+    for (at, image) in images.into_iter().chain([fs.crash(0)]).enumerate() {
+        let broker = open_on(&image);
+        let deleted = broker.group("mailers").delete();
+        assert!(matches!(deleted, Ok(()) | Err(Error::UnknownGroup { .. })), "crash {at}: {deleted:?}");
+        let queue = mailers(&broker).build().expect("the queue opens");
+        assert_eq!(take_all(&queue), [(0, 1), (1, 1), (2, 1), (3, 1)], "crash {at}");
+        assert_eq!(queue.redrive(u64::MAX).expect("none"), 0, "crash {at}");
+    }
+}
+
+#[test]
 fn delivery_counts_survive_restart() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let mut fs = fs;

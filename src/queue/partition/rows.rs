@@ -163,7 +163,15 @@ impl Rows<'_> {
     ) -> Result<Loaded> {
         let Some(copy) = copy else { return loader.read(offset) };
         let bytes = self.table.job_store().map_or(Ok(None), |store| store.read(copy.position))?;
-        Ok(bytes.and_then(|bytes| assemble(bytes, offset)).map_or(Loaded::Gone(Some(COPY_LOST)), Loaded::Record))
+        if let Some(record) = bytes.and_then(|bytes| assemble(bytes, offset)) {
+            return Ok(Loaded::Record(record));
+        }
+        // The copy is lost, for example in a forced recovery, but the topic may still have the record.
+        let log = self.partition().log();
+        match (log.start()..log.end()).contains(&offset).then(|| loader.read(offset)).transpose()? {
+            Some(Loaded::Gone(_)) | None => Ok(Loaded::Gone(Some(COPY_LOST))),
+            Some(loaded) => Ok(loaded),
+        }
     }
 
     /// Gives up the parked jobs whose records were deleted before they were copied, all at once.

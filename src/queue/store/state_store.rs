@@ -41,8 +41,8 @@ const UPDATES_SLACK: usize = 512 << 10;
 const UPDATES_AT_ONCE: usize = 256;
 /// The number of parked jobs and job IDs that a rewrite copies within a few milliseconds.
 const ENTRIES_QUICK: usize = 16 << 10;
-/// How long the count of a job's first delivery to another process may wait for the next update, which is usually its ack.
-const FIRST_COUNT_DELAY: Duration = Duration::from_millis(200);
+/// How long an update that nobody waits for may wait for the next one, such as a job's first delivery count for its ack.
+const UPDATE_DELAY: Duration = Duration::from_millis(200);
 /// The partition in the key of a row that holds [`WorkerSettings`].
 pub(crate) const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
 
@@ -246,22 +246,22 @@ impl Table {
         Changelog::exists(registry, &topic_of(registry, QUEUE_TOPIC, queue))
     }
 
-    /// Discards the state that `queue` has for the partitions in `places`, but keeps the parked jobs before each
-    /// partition's offset that have a copy, because the topic may no longer have their records. Returns the offset up to
-    /// which the caller must fsync the [changelog](Self::changelog) to make that durable.
+    /// Does [`restart`](Self::restart) in the partitions of `queue` that `places` lists, each with its two offsets. The parked
+    /// jobs that have a copy can be kept, because the topic may no longer have their records. Returns the offset up to which
+    /// the caller must fsync the [changelog](Self::changelog) to make that durable.
     ///
     /// # Errors
     /// As [`append`](Self::append). Some partitions may have been reset.
     pub(crate) fn rewind_partitions(
         &self,
         queue: &str,
-        places: impl IntoIterator<Item = (TopicIdPartition, Offset)>,
+        places: impl IntoIterator<Item = (TopicIdPartition, Offset, Offset)>,
     ) -> Result<Offset> {
         let mut end = 0;
-        for ((topic, partition), kept_before) in places {
+        for ((topic, partition), offset, kept_before) in places {
             let key = Key { queue: queue.into(), topic, partition };
             if self.read(|state| state.row(&key).is_some()) {
-                end = self.restart(self.row(&key), 0, kept_before)?;
+                end = self.restart(self.row(&key), offset, kept_before)?;
             }
         }
         Ok(end)
@@ -298,6 +298,10 @@ impl Table {
     /// Returns the settings with which workers of `queue` last opened `topic`.
     pub(crate) fn worker_settings(&self, queue: &str, topic: TopicId) -> Option<WorkerSettings> {
         self.read(|state| worker_settings(state, Some(queue)).find(|it| it.1 == topic).map(|(.., settings)| settings))
+    }
+
+    pub(crate) fn has_worker_settings(&self, queue: &str) -> bool {
+        self.read(|state| worker_settings(state, Some(queue)).next().is_some())
     }
 
     /// Stores the settings with which workers of `queue` open `topic`, without an fsync, unless they are unchanged.
@@ -403,7 +407,7 @@ impl Table {
     /// As [`append`](Self::append).
     pub(in crate::queue) fn append_first_counts(&self, row: RowId, updates: &[StateUpdate]) -> Result<()> {
         let mut rows = self.store.table.lock();
-        self.changelog().append_within(FIRST_COUNT_DELAY, changes(&rows.state, row, updates).collect())?;
+        self.changelog().append_within(UPDATE_DELAY, changes(&rows.state, row, updates).collect())?;
         rows.apply(row, updates);
         Ok(())
     }
@@ -457,8 +461,15 @@ impl Table {
 
     /// Drops a queue partition's acks and delivery counts before `offset` from memory. The committed offset of the
     /// queue's consumer group already records those jobs as finished.
+    ///
+    /// A backup or a forced recovery trusts only a spread changelog, and not the commit, so that gets the offset too.
     pub(crate) fn advance_to(&self, row: RowId, offset: Offset) {
-        self.store.table.lock().state.update(row, &StateUpdate::Base(offset));
+        let (mut rows, base) = (self.store.table.lock(), StateUpdate::Base(offset));
+        if self.changelog().is_spread() && offset > rows.state.at(row).saved.base() {
+            // After a failure, a restore only runs more jobs again.
+            let _ = self.changelog().append_within(UPDATE_DELAY, changes(&rows.state, row, from_ref(&base)).collect());
+        }
+        rows.state.update(row, &base);
     }
 
     /// Compacts the internal topic that stores the queue state, if most of its records are obsolete. Compaction waits

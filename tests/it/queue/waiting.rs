@@ -86,6 +86,36 @@ fn waiting_job_outlives_its_record_with_all_its_fields() {
 }
 
 #[test]
+fn waiting_job_whose_copy_is_lost_is_read_from_its_topic() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let orders = broker.topic("orders").segment_bytes(SMALL).create().expect("a topic");
+    enqueue(&orders, "the waiting job", JobOptions::new().delay(WEEK));
+    let queue = mailers(&broker).build().expect("the queue opens");
+    pass_jobs(&broker, &queue, &clock);
+    drop(queue);
+    broker.close(MINUTE).expect("closed");
+    let find = |bytes: &[u8]| bytes.windows(15).position(|it| it == b"the waiting job");
+    let has_copy = |path: &std::path::PathBuf| {
+        path.starts_with(format!("{DATA}/topics"))
+            && is_internal_segment(path, &orders)
+            && find(&fs.read_file(path).expect("read")).is_some()
+    };
+    let store = fs.files().into_iter().find(has_copy).expect("the job has a copy");
+    let flip = |bytes: &mut Vec<u8>| {
+        let at = find(bytes).expect("the copy");
+        bytes[at] ^= 1;
+    };
+    fs.corrupt(store, flip).expect("changed");
+
+    let builder = Broker::builder().fs(fs.kill()).data_dir(DATA).min_free_bytes(0).clock(clock.clone());
+    let broker = builder.on_corruption(headwater::OnCorruption::Skip).open().expect("it opens");
+    let queue = mailers(&broker).build().expect("the queue opens");
+    clock.advance(WEEK);
+    assert_eq!((value(&take(&queue)).as_str(), queue.metrics().skipped), ("the waiting job", 0));
+}
+
+#[test]
 fn starving_job_does_not_hold_back_retention() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
