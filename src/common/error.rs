@@ -148,7 +148,7 @@ pub enum Error {
     },
     /// The disk is full, free space has fallen to `min_free_bytes`, or the broker's disk budget is exhausted and no
     /// topic can delete more data.
-    #[error("no space left for {}{}; existing records remain readable, and sends will succeed once you free space", path.display(), describe_shortage(*free, *needed, *min_free, *budget))]
+    #[error("no space left for {}{}; existing records remain readable; free some space and try again", path.display(), describe_shortage(*free, *needed, *min_free, *budget))]
     StorageFull {
         /// The file that could not grow.
         path: PathBuf,

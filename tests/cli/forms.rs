@@ -108,6 +108,19 @@ fn last_records_are_counted_across_compaction_gaps() {
 }
 
 #[test]
+fn verify_does_not_call_a_partition_whole_that_lacks_its_control_file() {
+    let dir = directory();
+    let data = dir.path().join("data");
+    let headwater: Headwater<'_> = &|arguments| run(&[&["--dir", data.to_str().unwrap()], arguments].concat());
+    fill(headwater);
+    for partition in std::fs::read_dir(data.join("topics")).unwrap() {
+        let _ = std::fs::remove_file(partition.unwrap().path().join("control"));
+    }
+    let (code, stdout, stderr) = headwater(&["verify", "t"]);
+    assert!(code == 5 && stdout.contains("unknown") && stderr.contains("`control`"), "{code} {stdout} {stderr}");
+}
+
+#[test]
 fn options_may_precede_the_subcommand_and_list_is_the_default() {
     let dir = directory();
     let data = dir.path().join("data");

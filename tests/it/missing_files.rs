@@ -139,6 +139,7 @@ fn verify_and_broker_agree_on_partition_corruption() {
         });
         let found = (report.damaged > 0, read.as_ref().is_err_and(Error::is_corrupt));
         assert_eq!(found, (is_damage, is_damage), "{what}, closed: {is_closed}: {report:?}, {read:?}");
+        assert!(is_damage || report.has_unknown_bounds, "{what}, closed: {is_closed}");
     }
 }
 

@@ -581,7 +581,7 @@ The command checks every byte, and that the directory's files belong together. T
 is a write that a crash interrupted before it was acknowledged as synced, and the next broker truncates it.
 
 JSON fields:
-  topic, partition, first, end, records, segments, state (whole, torn, damaged), damage (a list of corrupt ranges).";
+  topic, partition, first, end, records, segments, state (whole, torn, damaged, unknown), damage (a list of corrupt ranges).";
 
 /// The JSON form of a corrupt range, which `dump`, `verify` and `backup` share.
 pub(crate) const CORRUPT_RANGE_FIELDS: &str = "\

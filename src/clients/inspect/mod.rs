@@ -103,6 +103,9 @@ pub struct PartitionReport {
     /// The offsets of intact batches that come after the incomplete write ([`torn`](Self::torn)) in the same segment.
     /// Recovery removes these batches from the log and saves them in `quarantine/`.
     pub behind_torn: Option<Range<Offset>>,
+    /// Whether the partition has had records, and its `control` file is missing or invalid. Segments may then be missing at
+    /// either end without a trace. A broker opens what is there, and raises an alert.
+    pub has_unknown_bounds: bool,
 }
 
 impl Directory {

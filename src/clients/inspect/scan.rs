@@ -42,8 +42,16 @@ impl<'a> PartitionScan<'a> {
             }
         }
         let (partition, offsets) = (dir.name.clone(), view.bounds.log_start..view.bounds.log_start);
-        let report =
-            PartitionReport { partition, offsets, records: 0, segments: 0, damaged: 0, torn: None, behind_torn: None };
+        let report = PartitionReport {
+            partition,
+            offsets,
+            records: 0,
+            segments: 0,
+            damaged: 0,
+            torn: None,
+            behind_torn: None,
+            has_unknown_bounds: false,
+        };
         let mut scan = Self { dir, callback, is_stopped: false, report };
         while !scan.read_all(&view)? {
             let now = PartitionView::open(dir)?.with_wal(wal);
@@ -54,6 +62,7 @@ impl<'a> PartitionScan<'a> {
             (scan.report.offsets.end, view) = (next.max(now.bounds.log_start), now);
         }
         view.lost_after(scan.report.offsets.end).into_iter().for_each(|lost| scan.report_damage(lost));
+        scan.report.has_unknown_bounds = view.bounds.shutdown == Shutdown::Unknown && scan.report.offsets.end > 0;
         Ok(scan.report)
     }
 

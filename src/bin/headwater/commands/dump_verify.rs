@@ -177,6 +177,8 @@ fn report_corruption(damaged: &CorruptionReport, printer: &Printer, output: &mut
     Ok(())
 }
 
+const UNKNOWN_STATE: &str = "unknown";
+
 /// The result of verifying one partition.
 #[derive(Serialize)]
 struct Verified {
@@ -186,8 +188,8 @@ struct Verified {
     end: Offset,
     records: u64,
     segments: usize,
-    /// `whole` if the log is intact, `torn` if recovery will truncate an incomplete write at its end, or `damaged` if
-    /// it is corrupt.
+    /// `whole` if the log is intact, `torn` if recovery will truncate an incomplete write at its end, `damaged` if
+    /// it is corrupt, or `unknown` if segments may be missing.
     state: &'static str,
     damage: Vec<CorruptionReport>,
 }
@@ -195,6 +197,7 @@ struct Verified {
 impl Verified {
     fn new(report: &PartitionReport, damage: Vec<CorruptionReport>) -> Self {
         let state = match (&damage[..], &report.torn) {
+            ([], _) if report.has_unknown_bounds => UNKNOWN_STATE,
             ([], None) => "whole",
             ([], Some(_)) => "torn",
             _ => "damaged",
@@ -256,7 +259,7 @@ pub(crate) fn verify(options: &InspectOptions, output: &mut Output) -> Result<()
             ControlFlow::Continue(())
         });
         let is_shown = !place.topic.is_internal() || !options.topics().is_empty() || !damage.is_empty();
-        if let Some(report) = unless_deleted(report)?.filter(|_| is_shown) {
+        if let Some(report) = unless_deleted(report)?.filter(|report| is_shown || report.has_unknown_bounds) {
             if let Some(offsets) = report.behind_torn.as_ref().filter(|_| !output.is_json() && !damage.is_empty()) {
                 print_stderr(format_args!(
                     "{place}: valid batches of offsets {offsets:?} follow the torn tail; a broker quarantines them"
@@ -273,7 +276,18 @@ pub(crate) fn verify(options: &InspectOptions, output: &mut Output) -> Result<()
     }
     directory.check()?;
     directory.check_node()?;
-    conclude(damage().count() as u64)
+    conclude(damage().count() as u64)?;
+    match verified.iter().filter(|partition| partition.state == UNKNOWN_STATE).count() {
+        0 => Ok(()),
+        count => Err(Failure::new(
+            Exit::Corrupt,
+            "damaged",
+            format!(
+                "{count} partition(s) have no valid `control` file, so their first or last segments may be missing; \
+                 copy the directory again, or start a broker on it to accept the records that are there"
+            ),
+        )),
+    }
 }
 
 fn conclude(damaged: u64) -> Result<(), Failure> {
