@@ -38,7 +38,8 @@ pub(super) fn tls_client(_: &TlsConfig, _: Verify) -> Result<TlsClient, Connecto
 
 /// Connects as [`tcp::connect`] does.
 pub(super) fn connect(host: &str, port: u16, timeout: Duration) -> Result<TcpStream, ConnectorError> {
-    tcp::connect((tcp::without_brackets(host), port), timeout)
+    tcp::resolve(&tcp::address_of(host, port))
+        .and_then(|addresses| tcp::connect(&*addresses, timeout))
         .map_err(|error| ConnectorError::retry(format!("cannot connect to {host}:{port}: {error}")))
 }
 

@@ -1,8 +1,47 @@
 //! Opens TCP connections.
 
 use std::io::{self, ErrorKind};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::{Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
+
+/// The longest wait for a host name. glibc waits 5 s for a name server before it tries the next, so this allows for two that
+/// are down.
+pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The resolution of an address such as `broker:9092`. The system's resolver has no timeout that a caller can set, so it runs on
+/// a thread of its own.
+pub(crate) struct Lookup(Receiver<io::Result<Vec<SocketAddr>>>);
+
+impl Lookup {
+    pub(crate) fn start(address: &str) -> Self {
+        let ((sender, receiver), name) = (channel(), address.to_owned());
+        let is_literal = address.parse::<SocketAddr>().is_ok();
+        // The caller may have given up by then.
+        let resolve = move || _ = sender.send(name.to_socket_addrs().map(Vec::from_iter));
+        if is_literal || std::thread::Builder::new().name("headwater-dns".into()).spawn(resolve.clone()).is_err() {
+            resolve();
+        }
+        Self(receiver)
+    }
+
+    /// Blocks for the result.
+    ///
+    /// # Errors
+    /// The resolver's error, or [`ErrorKind::TimedOut`].
+    pub(crate) fn wait(self, timeout: Duration) -> io::Result<Vec<SocketAddr>> {
+        let late = |_| Err(io::Error::new(ErrorKind::TimedOut, "the DNS lookup of the host name timed out"));
+        self.0.recv_timeout(timeout).unwrap_or_else(late)
+    }
+}
+
+/// Resolves an address such as `broker:9092`.
+///
+/// # Errors
+/// The resolver's error, or [`ErrorKind::TimedOut`] after 12 s.
+pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    Lookup::start(address).wait(LOOKUP_TIMEOUT)
+}
 
 /// Connects to the first of `addresses` that answers within `timeout`, which also becomes the socket's read and write
 /// timeout.
@@ -20,6 +59,12 @@ pub fn connect(addresses: impl ToSocketAddrs, timeout: Duration) -> io::Result<T
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
     Ok(stream)
+}
+
+/// Joins a host and a port for [`resolve`]. An IPv6 address with a zone gets no brackets, because the resolver would see them.
+pub(crate) fn address_of(host: &str, port: u16) -> String {
+    let host = without_brackets(host);
+    if host.parse::<Ipv6Addr>().is_ok() { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Removes the brackets that a URL has around an IPv6 address.

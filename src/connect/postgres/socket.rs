@@ -1,14 +1,14 @@
 //! A TCP or Unix socket to PostgreSQL, with optional TLS. Every call returns after a bounded time.
 
 use std::io::{self, BufReader, ErrorKind, Read, Write};
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use socket2::{SockAddr, TcpKeepalive, Type};
 
 use crate::connect::postgres::url::{Host, Url};
-use crate::outbound::tcp::is_timeout;
+use crate::outbound::tcp::{self, is_timeout};
 
 /// The longest time for which a call blocks before its caller can check for a stop request.
 pub(super) const TICK: Duration = Duration::from_millis(50);
@@ -39,7 +39,7 @@ impl Socket {
         }
         let addresses = match address {
             Some(address) => vec![*address],
-            None => (name.as_str(), *port).to_socket_addrs()?.collect(),
+            None => tcp::resolve(&tcp::address_of(name, *port))?,
         };
         let timeout = url.connect_timeout / addresses.len().max(1) as u32;
         let mut result = Err(io::Error::other("the host has no address"));

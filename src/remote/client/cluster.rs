@@ -1,5 +1,7 @@
 //! Client calls that describe a cluster and remove its nodes.
 
+use std::io::ErrorKind;
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
@@ -8,7 +10,9 @@ use super::error::ClientError;
 use super::topics::format_address;
 use crate::common::error::Error;
 use crate::common::sorted::{CompactSort, SortedMap};
-use crate::monitoring::cluster::ClusterSnapshot;
+use crate::monitoring::cluster::{ClusterHealth, ClusterSnapshot};
+use crate::outbound::tcp::{LOOKUP_TIMEOUT, Lookup};
+use crate::platform::time::Deadline;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::topics::TopicRequest;
 use crate::wire::protocol::error_code;
@@ -69,11 +73,13 @@ impl Client {
         let (cluster_id, controller, brokers) = self.describe_cluster()?;
         let mut nodes = Vec::new();
         let has_several = brokers.len() > 1;
+        let unresolved = unresolved(brokers.iter().filter(|_| has_several).map(|(id, address, _)| (id, address)));
         for (id, address, name) in brokers {
             let replicas =
                 || self.topics.values().flat_map(|topic| &topic.replicas).filter(|it| it.nodes.contains(&id));
             // A standalone broker's advertised address may be unreachable from here.
-            let is_up = self.probe(if has_several { &address } else { &self.seed }).is_ok();
+            let is_up =
+                !unresolved.contains(&id) && self.probe(if has_several { &address } else { &self.seed }).is_ok();
             nodes.push(ClusterNode {
                 id,
                 name,
@@ -130,12 +136,31 @@ impl Client {
     }
 
     /// Returns the [`health`](Self::health) from a node of the cluster `id` whose view is not stale, if one can be reached.
+    /// Prefers a node that knows a leader of every shard.
     pub fn current_health(&mut self, id: &str) -> Option<(Option<ClusterSnapshot>, Vec<String>)> {
-        let is_current = |view: &ClusterSnapshot| view.stale.is_none() && view.cluster.as_deref() == Some(id);
-        self.nodes.clone().into_keys().find_map(|node| {
-            let health = self.is_reachable(node).then(|| self.describe_health(Some(node), true).ok())?.map(|it| it.0);
-            health.filter(|(view, _)| view.as_ref().is_some_and(is_current))
-        })
+        let (unresolved, mut first) = (unresolved(self.nodes.iter().filter(|_| self.nodes.len() > 1)), None);
+        for node in self.nodes.clone().into_keys().filter(|node| !unresolved.contains(node)) {
+            let health = self.is_reachable(node).then(|| self.describe_health(Some(node), true));
+            let Some(Ok(((Some(view), problems), _))) = health else { continue };
+            if view.stale.is_none() && view.cluster.as_deref() == Some(id) {
+                if view.health() != ClusterHealth::Unavailable {
+                    return Some((Some(view), problems));
+                }
+                first.get_or_insert((Some(view), problems));
+            }
+        }
+        first
+    }
+
+    /// Returns the IDs of the nodes, for a request that each must answer.
+    ///
+    /// # Errors
+    /// `LEADER_NOT_AVAILABLE` if the broker lists none, because it has not joined its cluster.
+    pub(super) fn all_nodes(&mut self) -> Result<Vec<i32>, ClientError> {
+        if self.nodes.is_empty() {
+            self.refresh_metadata(None)?;
+        }
+        Ok(self.nodes.keys().copied().collect())
     }
 
     /// Returns the cluster's ID, its controller, and all its nodes, including those that are down. Before Kafka 2.8,
@@ -215,6 +240,16 @@ impl Client {
         let address = self.nodes.get(&node).filter(|_| self.nodes.len() > 1);
         self.probe(address.unwrap_or(&self.seed)).is_ok()
     }
+}
+
+/// Looks up the addresses of `nodes` at the same time, and returns the nodes for which DNS gives no answer.
+fn unresolved<'a>(nodes: impl Iterator<Item = (&'a i32, &'a String)>) -> Vec<i32> {
+    let (lookups, deadline) =
+        (Vec::from_iter(nodes.map(|(id, address)| (*id, Lookup::start(address)))), Deadline::after(LOOKUP_TIMEOUT));
+    let is_late = |lookup: Lookup| {
+        lookup.wait(deadline.left().unwrap_or_default()).is_err_and(|it| it.kind() == ErrorKind::TimedOut)
+    };
+    lookups.into_iter().filter_map(|(id, lookup)| is_late(lookup).then_some(id)).collect()
 }
 
 /// Converts a cluster ID from Kafka's base64 to this crate's hex format. An ID that is not 128 bits of base64 is

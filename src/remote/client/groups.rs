@@ -79,7 +79,7 @@ impl Client {
     /// [`ClientError`], also if any node in the metadata is unreachable, because it may coordinate groups. Retry after
     /// [`look_elsewhere`](Self::look_elsewhere) if the error [may pass](ClientError::may_pass).
     pub fn group_summaries(&mut self) -> Result<Vec<GroupSummary>, ClientError> {
-        let nodes: Vec<i32> = self.nodes.keys().copied().collect();
+        let nodes = self.all_nodes()?;
         let mut listed = Vec::new();
         for &node in &nodes {
             if nodes.len() > 1 {

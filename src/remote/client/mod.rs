@@ -47,7 +47,7 @@ pub use crate::admin::queues::messages::{
     JobCounts, JobStatus, PartitionProgress, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest,
     WorkerDescription,
 };
-pub use crate::outbound::tcp::connect as connect_tcp;
+pub use crate::outbound::tcp::{connect as connect_tcp, resolve as resolve_address};
 pub use crate::queue::job_info::Steering;
 pub use crate::wire::protocol::transactions::TransactionDescription;
 pub use cluster::{ClusterListing, ClusterNode};

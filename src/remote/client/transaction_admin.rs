@@ -22,7 +22,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn transactions(&mut self) -> Result<Vec<TransactionDescription>, ClientError> {
-        let nodes: Vec<i32> = self.nodes.keys().copied().collect();
+        let nodes = self.all_nodes()?;
         let mut all = Vec::new();
         for &node in &nodes {
             // Skip unreachable nodes: they no longer coordinate any transaction.

@@ -3,13 +3,13 @@
 use std::env::var;
 use std::fs::read_to_string;
 use std::io::{self, IsTerminal, stderr, stdin};
-use std::net::{Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{Ipv6Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use console::Term;
-use headwater::client::{CLIENT_ID, Client, Dial, Login, Stream, connect_tcp};
+use headwater::client::{CLIENT_ID, Client, Dial, Login, Stream, connect_tcp, resolve_address};
 use headwater::{Broker, ClusterClientBuilder, SaslMechanism};
 
 use crate::exit::Failure;
@@ -94,7 +94,7 @@ impl SecurityOptions {
     pub(crate) fn is_unencrypted_remote(&self, addresses: &str) -> bool {
         let is_remote = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
         // Addresses that do not resolve are ignored here; `connect` reports them.
-        !self.uses_tls() && addresses.split(',').flat_map(str::to_socket_addrs).flatten().any(is_remote)
+        !self.uses_tls() && addresses.split(',').flat_map(resolve_address).flatten().any(is_remote)
     }
 
     fn uses_tls(&self) -> bool {
@@ -177,7 +177,7 @@ pub(crate) fn parse_brokers(list: &str) -> Result<String, String> {
 }
 
 fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
-    let stream = connect_tcp(address, CONNECT_TIMEOUT.min(timeout))?;
+    let stream = connect_tcp(&*resolve_address(address)?, CONNECT_TIMEOUT.min(timeout))?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
     Ok(stream)

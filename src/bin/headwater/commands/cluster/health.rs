@@ -51,14 +51,19 @@ pub(super) fn health(client: &mut Client, output: &mut Output) -> Result<(), Fai
 /// A cluster as one broker sees it, and the other problems that this broker knows.
 type Report = (Option<ClusterSnapshot>, Vec<String>);
 
-/// Returns the broker's report, and whether it rests on a new check of the members. If the broker is cut off or has left,
-/// prefers the report of a node that is not.
+/// Returns the broker's report, and whether it rests on a new check of the members. If the broker has left, or is cut off
+/// from a shard, prefers the report of a node that is not.
 fn current_report(client: &mut Client) -> Result<(Report, bool), Failure> {
     let (report, is_checked) = client.checked_health()?;
-    let stale = report.0.as_ref().and_then(|it| it.cluster.as_ref().zip(it.stale.as_ref()));
-    if let Some((id, reason)) = stale
+    let Some((id, view)) = report.0.as_ref().and_then(|view| view.cluster.as_ref().zip(Some(view))) else {
+        return Ok((report, is_checked));
+    };
+    let is_unavailable = |view: &ClusterSnapshot| view.health() == ClusterHealth::Unavailable;
+    if (view.stale.is_some() || is_unavailable(view))
         && let Some(current) = client.current_health(id)
+        && (view.stale.is_some() || !current.0.as_ref().is_some_and(is_unavailable))
     {
+        let reason = view.stale.as_deref().unwrap_or("this node does not hear the leaders of all shards");
         warn(&format!("{reason}; showing the view of another node"));
         return Ok((current, false));
     }
