@@ -6,6 +6,7 @@
 //! - ROOM-2: a replica that fits nowhere stays assigned to its old member, even one that is down or leaving.
 //! - ROOM-3: a move is cancelled if its target is gone, or if the member that it replaces is back. That member is still a
 //!   voter, so no tombstone that it lacks has been removed.
+//! - ROOM-4: a lost replica is rebuilt on a member that is down only if no other can take it.
 //!
 //! Unknown sizes hold back nothing, because earlier releases report none.
 
@@ -25,6 +26,8 @@ pub(crate) struct Usage {
     pub(crate) disks: SortedMap<NodeId, Disk>,
     /// The members that count as absent, and respond again.
     pub(crate) returned: SortedSet<NodeId>,
+    /// The members that do not respond, including those that do not count as absent yet.
+    pub(crate) down: SortedSet<NodeId>,
 }
 
 pub(crate) struct ShardUsage {
@@ -87,6 +90,24 @@ impl Usage {
         }
     }
 
+    /// Gives the rebuilds that are not `running` yet another target if theirs is down (ROOM-4).
+    pub(crate) fn avoid_down_targets(
+        &self,
+        placement: &mut Placement,
+        running: &Placement,
+        present: &SortedMap<NodeId, Profile>,
+    ) {
+        for (number, (voters, shard)) in (0..).zip(placement.voters.iter_mut().zip(&self.shards)) {
+            let is_rebuild = shard.holders.iter().any(|id| !present.contains_key(id));
+            let is_new = |id: &NodeId| !shard.holders.contains(id) && !running.of(number).contains(id);
+            for target in self.down.iter().filter(|id| is_rebuild && is_new(id)) {
+                let Some(at) = voters.iter().position(|id| id == target) else { continue };
+                let others = Vec::from_iter(voters.iter().copied().filter(|id| id != target));
+                voters[at] = self.emptiest_target(shard, &others, present, &mut self.disks.clone()).unwrap_or(*target);
+            }
+        }
+    }
+
     /// Changes `placement` so that every copy fits. The copies in `running` have begun, and get their room first.
     pub(crate) fn fit(&self, placement: &mut Placement, running: &Placement, present: &SortedMap<NodeId, Profile>) {
         let (mut disks, replicas) = (self.disks.clone(), present.len().min(placement.replication_factor as usize));
@@ -105,28 +126,29 @@ impl Usage {
             while voters.len() < replicas {
                 let spare = || shard.holders.iter().copied().filter(|id| !voters.contains(id));
                 let stays = spare().find(|id| present.contains_key(id));
-                let target = stays.or_else(|| emptiest_target(shard, voters, present, &mut disks));
+                let target = stays.or_else(|| self.emptiest_target(shard, voters, present, &mut disks));
                 let Some(member) = target.or_else(|| spare().next()) else { break }; // ROOM-2
                 voters.push(member);
             }
         }
     }
-}
 
-/// Reserves room for one more replica of `shard`, on the member with the most free space in the least used zones.
-fn emptiest_target(
-    shard: &ShardUsage,
-    voters: &[NodeId],
-    present: &SortedMap<NodeId, Profile>,
-    disks: &mut SortedMap<NodeId, Disk>,
-) -> Option<NodeId> {
-    let zone = |id: &NodeId| present.get(id)?.zone.as_ref();
-    let rivals = |id: &NodeId| voters.iter().filter(|voter| zone(id).is_some() && zone(voter) == zone(id)).count();
-    let others = || present.keys().copied().filter(|id| !voters.contains(id));
-    let fewest = others().map(|id| rivals(&id)).min()?;
-    let mut targets = Vec::from_iter(others().filter(|id| rivals(id) == fewest));
-    targets.sort_by_key(|id| std::cmp::Reverse(disks.get(id).map(|disk| disk.free)));
-    targets.into_iter().find(|id| shard.reserve(disks, *id, false))
+    /// Reserves room for one more replica of `shard`, on the running member with the most free space in the least used zones.
+    fn emptiest_target(
+        &self,
+        shard: &ShardUsage,
+        voters: &[NodeId],
+        present: &SortedMap<NodeId, Profile>,
+        disks: &mut SortedMap<NodeId, Disk>,
+    ) -> Option<NodeId> {
+        let zone = |id: &NodeId| present.get(id)?.zone.as_ref();
+        let rivals = |id: &NodeId| voters.iter().filter(|voter| zone(id).is_some() && zone(voter) == zone(id)).count();
+        let others = || present.keys().copied().filter(|id| !voters.contains(id));
+        let fewest = others().map(|id| rivals(&id)).min()?;
+        let mut targets = Vec::from_iter(others().filter(|id| rivals(id) == fewest));
+        targets.sort_by_key(|id| (self.down.contains(id), std::cmp::Reverse(disks.get(id).map(|disk| disk.free))));
+        targets.into_iter().find(|id| shard.reserve(disks, *id, false))
+    }
 }
 
 #[cfg(test)]
@@ -145,6 +167,7 @@ mod tests {
             shards: vec![shard(), shard(), shard()],
             disks: (1..).zip(free).map(|(id, free)| (id, Disk { free, size: 1000 })).collect(),
             returned: SortedSet::from_iter(is_back.then_some(3)),
+            down: SortedSet::new(),
         };
         let present = [1, 2, 4, 5].map(|id| (id, Profile::default())).into();
         let mut planned = placement(planned);
@@ -161,6 +184,22 @@ mod tests {
         assert_eq!(plan([0, 0, 0, 749, 450], old, to_four, false), [[1, 2, 4], [1, 2, 5]]);
         assert_eq!(plan([0, 0, 0, 449, 449], old, to_four, false), old);
         assert_eq!(plan([0, 0, 0, 449, 450], old, old, false), [[1, 2, 5], [1, 2, 3]], "room has appeared");
+    }
+
+    #[test]
+    fn rebuild_prefers_a_target_that_is_up() {
+        let placement = |voters: [NodeId; 3]| Placement { replication_factor: 3, voters: vec![voters.to_vec(); 2] };
+        let shard = || ShardUsage { holders: vec![1, 2, 3], in_sync: vec![1, 2], sizes: SortedMap::new() };
+        let (shards, (disks, returned)) = (vec![shard(), shard()], Default::default());
+        let usage = Usage { shards, disks, returned, down: [3, 4].into() };
+        for (present, expected) in
+            [(&[1, 2, 4, 5][..], [1, 2, 5]), (&[1, 2, 4], [1, 2, 4]), (&[1, 2, 3, 4, 5], [1, 2, 4])]
+        {
+            let (mut planned, present) =
+                (placement([1, 2, 4]), present.iter().map(|id| (*id, Profile::default())).collect());
+            usage.avoid_down_targets(&mut planned, &placement([1, 2, 3]), &present);
+            assert_eq!(planned, placement(expected));
+        }
     }
 
     #[test]

@@ -59,6 +59,7 @@ pub(super) fn next_placement(node: &Node, staying: &SortedSet<NodeId>) -> Option
     let running = placement.clone();
     if !is_current {
         spread(&mut placement, &present, &weights(node, layout));
+        usage.avoid_down_targets(&mut placement, &running, &present);
     }
     usage.fit(&mut placement, &running, &present);
     (placement != before || roster != known).then_some(Item::Arrange { placement, roster })
@@ -92,6 +93,7 @@ fn usage(node: &Node, layout: Layout, placement: &Placement, roster: &Roster) ->
         shards: (0..).zip(sources.iter().zip(views)).map(describe).collect(),
         disks: roster.profiles.iter().filter_map(disk).collect(),
         returned: roster.absent.iter().filter(has_returned).copied().collect(),
+        down: members.keys().copied().filter(|id| liveness.progress(*id).is_down()).collect(),
     }
 }
 
