@@ -445,6 +445,8 @@ impl BrokerBuilder {
             disk_size.map(|size| size.saturating_sub(min_free)),
             compaction_memory,
         );
+        // Maintenance compares the node's own time with that of the majority.
+        let clock = if is_node { clock.correctable() } else { clock };
         let limiter = Arc::new(QuotaManager::new(clock.clone()));
         let watcher: Weak<QuotaManager> = Arc::downgrade(&limiter);
         clock.watch(watcher);

@@ -121,8 +121,14 @@ impl FeatureLevels {
             }
             Capability::SteeredJobs | Capability::TableStates => self.feature_level().map(|level| level >= 4),
             // Relaxed: see `set_level_committed`.
-            Capability::SpreadQueues if self.is_level_committed.load(Ordering::Relaxed) => Some(true),
-            Capability::SpreadQueues => self.feature_level().filter(|level| *level < 4).map(|_| false),
+            Capability::SpreadQueues | Capability::LeaderAdmissions
+                if self.is_level_committed.load(Ordering::Relaxed) =>
+            {
+                Some(true)
+            }
+            Capability::SpreadQueues | Capability::LeaderAdmissions => {
+                self.feature_level().filter(|level| *level < 4).map(|_| false)
+            }
         }
     }
 

@@ -44,7 +44,7 @@ impl Node {
 fn address_for(listeners: &[Endpoint], name: &str) -> Option<(String, u16)> {
     let protocol = |name: &str| name.split(LISTENER_NUMBER).next().map(str::to_owned);
     let similar = || listeners.iter().find(|it| protocol(&it.name) == protocol(name));
-    let found = listeners.iter().find(|it| it.name == name).or_else(similar).or(listeners.last())?;
+    let found = listeners.iter().find(|it| it.name == name).or_else(similar)?;
     Some((found.host.clone(), found.port))
 }
 
@@ -64,7 +64,8 @@ impl ClusterView for Node {
             // Use the local value for this node: the member list is stale after a restart until a quorum is reached.
             let (host, port) = match self.is(id) {
                 true => address_for(&self.listeners(), listener),
-                false => facts.listeners.get(&id).and_then(|all| address_for(all, listener)).or(member.clients),
+                // A node of an earlier release announces one address, without its protocol.
+                false => facts.listeners.get(&id).map_or(member.clients, |all| address_for(all, listener)),
             }?;
             Some(cluster_view::Node {
                 id: wire_id(id),
@@ -168,7 +169,7 @@ impl ClusterView for Node {
 
     fn has_joined(&self) -> bool {
         let joined = Self::identity(self).zip(self.metadata_state());
-        joined.is_some_and(|(identity, state)| state.members().last_id >= identity.node)
+        joined.is_some_and(|(identity, state)| state.last_node_id() >= identity.node)
     }
 
     fn is_starting(&self) -> bool {
@@ -194,5 +195,18 @@ impl ClusterView for Node {
 
     fn is_upgraded(&self) -> bool {
         is_upgraded(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_is_never_sent_to_a_listener_with_another_protocol() {
+        let endpoint = |name: &str, port| Endpoint { name: name.into(), host: "h".into(), port };
+        let listeners = [endpoint("SSL", 1), endpoint("PLAINTEXT", 2)];
+        let port = |name: &str| address_for(&listeners, name).map(|(_, port)| port);
+        assert_eq!(["SSL", &format!("SSL{LISTENER_NUMBER}2"), "SASL_SSL"].map(port), [Some(1), Some(1), None]);
     }
 }

@@ -3,6 +3,9 @@
 //! - CLOCK-1: nothing is deleted for its age until the clocks of a majority of the members say that it is old enough.
 //! - CLOCK-2: a node whose clock differs from one on which a majority agrees uses theirs for the entries that it proposes.
 //!   A shard's logical clock never goes back, so one entry from the future would otherwise expire its producers.
+//! - CLOCK-3: such a node also [corrects](crate::time::Clock::correct) its broker's clock, so its producers stamp no time that
+//!   retention has passed. It never goes back before the last metadata entry, because the majority may have booted with an
+//!   old time.
 //!
 //! The members report their clocks in each [check](crate::cluster::tasks::isr_monitor). Between checks the monotonic clock
 //! counts.
@@ -13,9 +16,7 @@ use tokio::time::Instant;
 
 use crate::common::types::Timestamp;
 use crate::platform::sync::plain::Mutex;
-
-/// The largest difference between two clocks that agree, in milliseconds. It is far above the duration of a check.
-const TOLERANCE_MS: u64 = 30_000;
+use crate::platform::time::CLOCK_TOLERANCE_MS;
 
 /// The clocks at the last checks. The lock guards only this state.
 #[derive(Debug, Default)]
@@ -48,20 +49,23 @@ impl Reading {
 }
 
 fn agree(one: Timestamp, other: Timestamp) -> bool {
-    one.0.abs_diff(other.0) <= TOLERANCE_MS
+    one.0.abs_diff(other.0) <= CLOCK_TOLERANCE_MS
 }
 
 impl MajorityClock {
     /// Records a check of a cluster with this many `members`. `times` has the clocks of those that have responded.
-    pub(crate) fn record(&self, own: Timestamp, mut times: Vec<Timestamp>, members: usize) {
+    /// Returns the time on which a majority agrees, if one does.
+    pub(crate) fn record(&self, own: Timestamp, mut times: Vec<Timestamp>, members: usize) -> Option<Timestamp> {
         times.sort_unstable();
         let mut state = self.0.lock();
         state.own = Some(Reading::of(own));
-        let Some(reached) = times.iter().nth_back(members / 2).copied() else { return state.is_disputed = false };
-        state.reached = Some(Reading::of(reached));
-        let agreed = times.windows(members / 2 + 1).find(|majority| agree(majority[0], majority[members / 2]));
+        state.is_disputed = false;
+        state.reached = Some(Reading::of(*times.iter().nth_back(members / 2)?));
+        let majority = times.windows(members / 2 + 1).find(|majority| agree(majority[0], majority[members / 2]));
+        let agreed = majority.map(|majority| majority[members / 4]);
         state.is_disputed = agreed.is_none();
-        state.agreed = agreed.map(|majority| Reading::of(majority[members / 4])).or(state.agreed);
+        state.agreed = agreed.map(Reading::of).or(state.agreed);
+        agreed
     }
 
     /// Returns whether this node's clock, which shows `own`, has jumped since the last check. Only the first call says so.
@@ -100,6 +104,18 @@ impl MajorityClock {
     }
 }
 
+/// Returns the time to assume until the first check, if the clock shows `own` and the last metadata entry has the time
+/// `last_entry`. Only a clock that was reset is replaced, because an earlier release has accepted entries from the future.
+pub(crate) fn time_at_start(own: Timestamp, last_entry: Timestamp) -> Timestamp {
+    const YEAR_MS: i64 = 365 * 86_400_000;
+    if own.0 < last_entry.0.saturating_sub(YEAR_MS) { last_entry } else { own }
+}
+
+/// Returns the time to which to correct a clock that shows `own` (CLOCK-3).
+pub(crate) fn corrected_time(own: Timestamp, agreed: Timestamp, last_entry: Timestamp) -> Timestamp {
+    if agreed < last_entry && !agree(agreed, last_entry) { own.max(agreed) } else { agreed }
+}
+
 /// Formats milliseconds so coarsely that the text stays the same from check to check.
 fn roughly(millis: u64) -> String {
     const UNITS: [(u64, &str); 3] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")];
@@ -117,6 +133,14 @@ mod tests {
         let clock = MajorityClock::default();
         clock.record(Timestamp(own), others.iter().chain([&own]).map(|time| Timestamp(*time)).collect(), members);
         clock
+    }
+
+    #[test]
+    fn clock_is_not_corrected_to_a_time_before_the_last_entry() {
+        let [reset, old, right, ahead] = [0, 970, 1000, 1030].map(|days| Timestamp(days * DAY));
+        assert_eq!([old, ahead].map(|own| corrected_time(own, right, right)), [right; 2]);
+        assert_eq!(corrected_time(right, old, right), right);
+        assert_eq!([time_at_start(reset, right), time_at_start(right, ahead)], [right; 2]);
     }
 
     #[tokio::test(start_paused = true)]

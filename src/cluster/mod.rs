@@ -464,20 +464,27 @@ impl GroupTransport for RunningNode {
     }
 }
 
+impl RunningNode {
+    /// Runs `forwarding` as a task, so that the caller need not wait for the response.
+    fn forward(
+        &self,
+        forwarding: impl Future<Output = QueueResponse> + Send + 'static,
+    ) -> BoxFuture<'static, QueueResponse> {
+        let (sender, receiver) = oneshot::channel();
+        self.tasks.spawn(async move { _ = sender.send(forwarding.await) });
+        Box::pin(async { receiver.await.unwrap_or(QueueResponse::NotOpen) })
+    }
+}
+
 impl QueueTransport for RunningNode {
     fn send(&self, request: QueueRequest) -> BoxFuture<'static, QueueResponse> {
         let (node, hosts) = (Arc::clone(&self.node), Arc::clone(&self.queue_hosts));
-        let (sender, receiver) = oneshot::channel();
-        // The caller need not wait for the response.
-        self.tasks.spawn(async move { _ = sender.send(hosts.forward(&node, request).await) });
-        Box::pin(async { receiver.await.unwrap_or(QueueResponse::NotOpen) })
+        self.forward(async move { hosts.forward(&node, request).await })
     }
 
     fn send_to_state(&self, request: QueueRequest) -> BoxFuture<'static, QueueResponse> {
         let (node, hosts) = (Arc::clone(&self.node), Arc::clone(&self.queue_hosts));
-        let (sender, receiver) = oneshot::channel();
-        self.tasks.spawn(async move { _ = sender.send(hosts.forward_to_state(&node, request).await) });
-        Box::pin(async { receiver.await.unwrap_or(QueueResponse::NotOpen) })
+        self.forward(async move { hosts.forward_to_state(&node, request).await })
     }
 
     fn administer(&self, queue: &str, command: &AuthorizedCommand, principal: String) -> Option<Result<QueueReply>> {

@@ -405,11 +405,12 @@ impl Proposals {
     /// Queues `item` for a shard without blocking, and returns a handle to its result.
     pub(crate) fn propose(&self, shard: ShardKey, item: Item) -> Arc<ProposalResult> {
         let answer = Arc::new(ProposalResult { outcome: OnceLock::new(), done: Notify::new() });
-        self.put(shard, item, Responder::Other(Arc::clone(&answer)));
+        self.put(shard, item, Some(Responder::Other(Arc::clone(&answer))));
         answer
     }
 
-    fn put(&self, key: ShardKey, item: Item, asker: Responder) {
+    /// Queues `item`. Without a `responder`, it waits for the shard's next proposal.
+    fn put(&self, key: ShardKey, item: Item, responder: Option<Responder>) {
         // Closing waits only for records. The last node of a cluster to shut down would wait in vain for anything that a
         // node proposes by itself, such as a placement, a trim or a coordinator's writer fence (a batch without records).
         let has_records = match &item {
@@ -417,14 +418,18 @@ impl Proposals {
             item => matches!(item, Item::Atomic { .. }),
         };
         let open = has_records.then(|| PendingGuard::new(&self.open));
-        let asked = Proposal { item, key, since: Instant::now(), responder: Some(asker), open };
+        let is_awaited = responder.is_some();
+        let asked = Proposal { item, key, since: Instant::now(), responder, open };
         // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
         let ended = self.ended.lock();
         let rejection = match (self.queue_to_join(key), &*ended) {
             (Some(queue), None) => {
                 queue.waiting.lock().push_back(asked);
                 drop(ended);
-                return queue.queued.notify_one();
+                if is_awaited {
+                    queue.queued.notify_one();
+                }
+                return;
             }
             (_, Some(reason)) => reason.clone(),
             (None, None) => self.timeout_error(),
@@ -572,12 +577,12 @@ impl Replication for Proposals {
         }
         let (place, batch) = ((place.0.0, place.1), Bytes::from(bytes));
         let item = Item::Append { place, expected, count, max_timestamp: max_timestamp.0, batch };
-        self.put(shard, item, Responder::Batch { completion, count });
+        self.put(shard, item, Some(Responder::Batch { completion, count }));
     }
 
     fn submit_atomic(&self, expected: Option<Offset>, batches: Vec<PartitionBatch>, completion: Arc<Completion>) {
         let count = batches.first().map_or(0, |first| first.count);
-        self.put(ShardKey::METADATA, Item::Atomic { expected, batches }, Responder::Batch { completion, count });
+        self.put(ShardKey::METADATA, Item::Atomic { expected, batches }, Some(Responder::Batch { completion, count }));
     }
 
     fn change(&self, shard: ShardKey, mut change: ControlCommand) -> Result<bool> {
@@ -676,10 +681,6 @@ impl NodeHooks for Proposals {
         self.clock.deletion_time(own)
     }
 
-    fn agreed_time(&self, own: Timestamp) -> Timestamp {
-        self.clock.entry_time(own)
-    }
-
     fn spread_id(&self, topics: &SortedSet<TopicId>, random: u64) -> Option<TopicId> {
         self.levels.wait_for_committed_level().then_some(())?;
         let placement = self.metadata.get()?.upgrade()?.placement();
@@ -695,6 +696,13 @@ impl NodeHooks for Proposals {
         let ask =
             async move { Ok(routes.call(&leader, Lane::Control, &Request::LogEnd(raw(place)), ATTEMPT_TIMEOUT).await) };
         decode::<Result<Offset, Fault>>(&self.routes.wait_blocking(ask).ok()?.ok()?)?.ok()
+    }
+
+    fn admit_since(&self, shard: ShardKey, place: TopicIdPartition, (producer_id, epoch): (i64, i16), since: Offset) {
+        // `levels` learns of the commit a moment later, and the coordinator may already rely on it.
+        if self.metadata.get().and_then(Weak::upgrade).is_some_and(|metadata| metadata.down().is_some()) {
+            self.put(shard, Item::AdmitSince { place: raw(place), producer_id, epoch, since }, None);
+        }
     }
 
     /// Returns whether the metadata shard has a quorum. While another shard has one, an election there does not count.

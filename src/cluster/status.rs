@@ -35,8 +35,8 @@ use crate::common::types::PartitionId;
 /// - **A write or fsync fails.** The node stops participating, and others take over, including its consumers'
 ///   partitions, queues and pipelines. `status().failure` gives the cause. Check the disk and restart the node.
 /// - **A clock is wrong by more than 30 s.** The node raises an alert, and the cluster is `degraded`. Records, tombstones and
-///   offsets expire only by the clocks of a majority. Records still carry their sender's time, and jobs are due by the clock
-///   of the node that has their queue open.
+///   offsets expire only by the clocks of a majority. The node's producers and queues use that time too. Records from
+///   another process carry their sender's time.
 /// - **The directory `cluster/` is missing.** Opening fails with [`Error::NotADataDirectory`]. Start the node with an
 ///   empty directory and the same name.
 ///

@@ -219,6 +219,9 @@ pub(crate) trait ClusterObserver: Send + Sync {
     /// Returns why the node's replicas do not count yet, if they do not.
     fn unreadiness(&self) -> Option<String>;
 
+    /// Returns why the node cannot form, join or rejoin its cluster, if it knows that.
+    fn refusal(&self) -> Option<String>;
+
     /// Returns whether the node has been waiting for some seconds for nodes that seem not to be running.
     #[cfg(feature = "network")]
     fn lacks_peers(&self) -> bool;

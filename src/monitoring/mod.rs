@@ -446,11 +446,13 @@ impl Broker {
         let is_full = wanted_bytes > 0 && !disk.has_room(wanted_bytes);
         let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
         let is_alone = context.role().node().is_some_and(|node| !node.has_majority());
-        let behind = || Some(NotReadyReason::OutOfSync { reason: self.cluster_observer()?.unreadiness()? });
         let alone = is_alone.then_some(NotReadyReason::NoMajority);
         // A replica that waits for disk space hears no leader either.
         let is_node_full = context.role().node().is_some_and(|node| node.is_disk_full());
-        let behind = (!is_alone || is_node_full).then(behind).flatten();
+        let reason = self
+            .cluster_observer()
+            .and_then(|node| if is_alone && !is_node_full { node.refusal() } else { node.unreadiness() });
+        let behind = reason.map(|reason| NotReadyReason::OutOfSync { reason });
         let outage = context.role().remote().and_then(|remote| remote.outage());
         let unreachable = outage.map(|error| NotReadyReason::Unreachable { error });
         opening.chain(fenced).chain(refused).chain(full).chain(alone).chain(behind).chain(unreachable).collect()

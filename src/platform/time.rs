@@ -3,7 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "this module wraps the system clock")]
 
 use std::fmt;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,24 @@ use crate::platform::sync::plain::Mutex;
 /// assert_eq!(clock.now(), Timestamp(3_000));
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct Clock(Source);
+pub struct Clock {
+    source: Source,
+    /// Set for the clock of a cluster node.
+    correction: Option<Arc<Correction>>,
+}
+
+/// The largest difference between two clocks that agree, in milliseconds.
+pub(crate) const CLOCK_TOLERANCE_MS: u64 = 30_000;
+
+/// The time that a node uses while its own clock is wrong. Its atomics are relaxed, because they publish no other data.
+#[derive(Debug)]
+struct Correction {
+    /// The time at which the uptime was zero, according to the cluster.
+    origin: AtomicI64,
+    /// Whether the node's own clock was ahead when `origin` was set. A clock that has only jumped ahead since may be right,
+    /// because the uptime stands still while the machine is suspended.
+    is_ahead: AtomicBool,
+}
 
 #[derive(Clone, Debug, Default)]
 enum Source {
@@ -51,17 +68,18 @@ impl Clock {
     /// Returns the system clock. Its resolution is one kernel tick, 1 to 10 ms on Linux. Kafka's timestamps are whole
     /// milliseconds, and reading the coarse clock costs a quarter as much as reading the precise one.
     pub fn system() -> Self {
-        Self(Source::System)
+        Self::default()
     }
 
     /// Creates a clock that starts at `start` and moves only when you call [`advance`](Self::advance) or
     /// [`jump`](Self::jump).
     pub fn manual(start: Timestamp) -> Self {
-        Self(Source::Manual(Arc::new(Manual {
+        let source = Source::Manual(Arc::new(Manual {
             now: AtomicI64::new(start.0),
             uptime: AtomicU64::new(0),
             watchers: Mutex::default(),
-        })))
+        }));
+        Self { source, correction: None }
     }
 
     /// Moves a manual clock and all its clones forward, at most to the largest timestamp. Does nothing to the system
@@ -69,7 +87,7 @@ impl Clock {
     ///
     /// Kafka clients whose group sessions expire as a result have been removed from their groups when this returns.
     pub fn advance(&self, by: Duration) {
-        if let Source::Manual(clock) = &self.0 {
+        if let Source::Manual(clock) = &self.source {
             let by = u64::try_from(by.as_millis()).unwrap_or(u64::MAX);
             let later = |now: i64| Some(now.saturating_add_unsigned(by));
             // Relaxed (both): the time does not synchronize any other data.
@@ -86,13 +104,13 @@ impl Clock {
 
     /// Returns whether this is a manual clock.
     pub(crate) fn is_manual(&self) -> bool {
-        matches!(self.0, Source::Manual(_))
+        matches!(self.source, Source::Manual(_))
     }
 
     /// Registers an observer that is called whenever a manual clock advances, until the observer is dropped. Does
     /// nothing for the system clock.
     pub(crate) fn watch(&self, watcher: Weak<dyn ClockObserver>) {
-        if let Source::Manual(clock) = &self.0 {
+        if let Source::Manual(clock) = &self.source {
             clock.watchers.lock().push(watcher);
         }
     }
@@ -100,7 +118,7 @@ impl Clock {
     /// Sets a manual clock and all its clones to an earlier or later time, as an operator or NTP may do to a system
     /// clock. Timeouts are not affected. Does nothing to the system clock.
     pub fn jump(&self, to: Timestamp) {
-        if let Source::Manual(clock) = &self.0 {
+        if let Source::Manual(clock) = &self.source {
             // Relaxed: the time does not synchronize any other data.
             clock.now.store(to.0, Ordering::Relaxed);
         }
@@ -109,7 +127,43 @@ impl Clock {
     /// Returns the current time.
     #[inline]
     pub fn now(&self) -> Timestamp {
-        match &self.0 {
+        let own = self.own_time();
+        self.correction.as_ref().map_or(own, |correction| self.corrected(own, correction))
+    }
+
+    fn corrected(&self, own: Timestamp, correction: &Correction) -> Timestamp {
+        // Relaxed (both): see `Correction`.
+        let (origin, is_ahead) =
+            (correction.origin.load(Ordering::Relaxed), correction.is_ahead.load(Ordering::Relaxed));
+        let expected = Timestamp(origin.saturating_add(self.uptime_millis()));
+        let is_wrong = own.0.abs_diff(expected.0) > CLOCK_TOLERANCE_MS && (own < expected || is_ahead);
+        if is_wrong { expected } else { own }
+    }
+
+    fn uptime_millis(&self) -> i64 {
+        i64::try_from(self.uptime().as_millis()).unwrap_or(i64::MAX)
+    }
+
+    /// Returns a clock with the same source that can be [corrected](Self::correct).
+    pub(crate) fn correctable(self) -> Self {
+        let correction = Correction { origin: AtomicI64::new(i64::MIN), is_ahead: AtomicBool::new(false) };
+        Self { correction: Some(Arc::new(correction)), ..self }
+    }
+
+    /// Records that it is `time` now. [`now`](Self::now) continues from there while the source differs by more than the tolerance.
+    #[cfg(feature = "network")]
+    pub(crate) fn correct(&self, time: Timestamp) {
+        let Some(correction) = &self.correction else { return };
+        let is_ahead = self.own_time().0 > time.0.saturating_add_unsigned(CLOCK_TOLERANCE_MS);
+        // Relaxed (both): see `Correction`.
+        correction.origin.store(time.0.saturating_sub(self.uptime_millis()), Ordering::Relaxed);
+        correction.is_ahead.store(is_ahead, Ordering::Relaxed);
+    }
+
+    /// Returns the time of the source, without a correction.
+    #[inline]
+    pub(crate) fn own_time(&self) -> Timestamp {
+        match &self.source {
             Source::System => system_now(),
             // Relaxed: the time does not synchronize any other data.
             Source::Manual(clock) => Timestamp(clock.now.load(Ordering::Relaxed)),
@@ -124,7 +178,7 @@ impl Clock {
     /// Returns a monotonic time for measuring timeouts. Its origin is arbitrary, so only differences are meaningful.
     pub(crate) fn uptime(&self) -> Duration {
         static SINCE: LazyLock<Instant> = LazyLock::new(Instant::now);
-        match &self.0 {
+        match &self.source {
             Source::System => SINCE.elapsed(),
             // Relaxed: the time does not synchronize any other data.
             Source::Manual(clock) => Duration::from_millis(clock.uptime.load(Ordering::Relaxed)),

@@ -10,9 +10,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
-use crate::kafka::handlers::produce::{Outcome, PendingProduce, QUORUM_CHECK};
+use crate::kafka::handlers::produce::{Outcome, PendingProduce};
 use crate::server::listener_state::ListenerState;
 use crate::server::memory_pool::BUFFER_FREE;
 use crate::wire::protocol::messages::header::{RequestHeader, response_frame};
@@ -74,19 +74,10 @@ impl ProducePipeline {
         self.unreserved += if reservation.is_none() { memory } else { 0 };
         self.batch_bytes += batch_bytes;
 
-        let waits = request.commit_timeout().map(|timeout| (Instant::now(), timeout));
-        let synced = request.synced();
+        let (since, synced) = (Instant::now(), request.synced());
         let outcome = Box::pin(async move {
             let mut request = synced.await;
-            if let Some((since, timeout)) = waits {
-                let mut waited = QUORUM_CHECK;
-                while timeout_at(since + waited.min(timeout), request.until_committed()).await.is_err()
-                    && waited < timeout
-                    && !request.is_stranded()
-                {
-                    waited += QUORUM_CHECK;
-                }
-            }
+            request.wait_for_quorum(|waited| sleep_until(since + waited)).await;
             request.finish()
         });
         let (correlation_id, version) = (header.correlation_id, header.api_version);

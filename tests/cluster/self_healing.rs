@@ -7,7 +7,7 @@ use std::time::Duration;
 use headwater::fs::simulated::Allocation;
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
-use headwater::{Broker, ClusterConfig, Record, Retention, Timestamp};
+use headwater::{Broker, ClusterConfig, JobOptions, Record, Retention, Timestamp};
 
 use crate::links::{LinkFault, Links};
 use crate::placement::{self, Machines, PARTITIONS, TIMEOUT, is_placed, status, until_spread};
@@ -84,6 +84,44 @@ fn one_clock_that_is_ahead_deletes_nothing_and_is_reported() {
     until("retention", || {
         nodes.iter().for_each(|node| drop(node.housekeep()));
         orders.offsets(0).expect("offsets").start == 10
+    });
+}
+
+#[test]
+fn producers_and_queues_on_a_node_with_a_wrong_clock_use_the_time_of_the_others() {
+    const DAY: i64 = 86_400_000;
+    let (seeds, start) = (addresses(3), Timestamp(1_700_000_000_000));
+    let clocks = [(); 3].map(|()| Clock::manual(start));
+    let open = |at: usize| Broker::builder().in_memory().clock(clocks[at].clone()).cluster(config(at, &seeds)).open();
+    let nodes = [0, 1, 2].map(|at| open(at).expect("a node"));
+    until_spread(&nodes);
+    let jobs = nodes[0].topic("jobs").create().expect("created");
+    let queue = nodes[0].queue("workers").topic("jobs").build().expect("the queue opens");
+    let mut producer = jobs.producer().expect("a producer");
+    // Retention would delete a record with the node's own time.
+    clocks[0].jump(Timestamp(start.0 - 30 * DAY));
+    producer.send(Record::new("now")).expect("sent");
+    let job = queue.take(TIMEOUT).expect("a take").expect("a job");
+    assert_eq!(job.record().timestamp(), start);
+    job.ack().expect("acked");
+
+    clocks[0].jump(Timestamp(start.0 + 30 * DAY));
+    until("the warning", || warnings(&nodes[0]).contains("ahead"));
+    let tomorrow = JobOptions::new().at(Timestamp(start.0 + DAY));
+    producer.send_batch(&[Record::new("tomorrow").job(&tomorrow), Record::new("now")]).expect("sent");
+    assert_eq!(queue.take(TIMEOUT).expect("a take").expect("a job").record().value(), b"now");
+}
+
+#[test]
+fn node_with_the_name_of_another_says_so_in_its_readiness() {
+    let seeds = addresses(4);
+    let open = |cluster| Broker::builder().in_memory().cluster(cluster).open().expect("a node");
+    let nodes = [0, 1, 2].map(|at| open(config(at, &seeds)));
+    until_spread(&nodes);
+    let twin = open(ClusterConfig::new("n1", &seeds[3]).seeds(&seeds[..3]).insecure());
+    until("the reason", || {
+        let (problems, failure) = (twin.readiness_problems().expect("open"), status(&twin).failure);
+        failure.is_some_and(|failure| problems.iter().any(|problem| problem.to_string() == failure))
     });
 }
 

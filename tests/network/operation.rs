@@ -1,12 +1,13 @@
 //! Every node of a cluster gives clients and operators the same answer, or says that it cannot.
 
 use std::io::Write;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
+use headwater::client::Dial;
 use headwater::{Broker, ClusterConfig, Record, Start};
 
-use crate::client::{Client, FETCH, METADATA, fetch_v4};
+use crate::client::{Client, FETCH, METADATA, PRODUCE, fetch_v4, produce_v3};
 use crate::cluster::{self, Metadata};
 use crate::dashboard::api_response;
 use crate::observe::ask;
@@ -44,6 +45,31 @@ fn client_that_keeps_asking_the_wrong_node_is_disconnected() {
         socket.write_all(&request).is_err()
     });
     Client::connect(wrong).check_served();
+}
+
+#[test]
+fn leader_that_has_lost_its_quorum_answers_before_the_request_times_out() {
+    let seeds = addresses(3);
+    let open = |at: usize| {
+        let cluster = ClusterConfig::new(format!("n{at}"), &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
+        let cluster = cluster.shards(1).request_timeout(10 * TEST_TIMEOUT);
+        let node = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
+        (node.listen("127.0.0.1:0").expect("a port"), node)
+    };
+    let mut nodes = Vec::from_iter((0..3).map(open));
+    nodes[0].1.topic("orders").create().expect("created");
+    let mut leader = None;
+    wait_until("a leader", || {
+        leader = Metadata::ask_of(nodes[0].0.addr(), "orders").ok().and_then(|known| known.leader);
+        leader.is_some()
+    });
+    nodes.retain(|(listener, _)| Some(listener.addr()) == leader);
+    let mut request = produce_v3("orders", -1, &cluster::batch(7, 0));
+    request[4..8].copy_from_slice(&i32::MAX.to_be_bytes());
+    let mut response = cluster::ask(nodes[0].0.addr(), PRODUCE, 3, &request).expect("a response");
+    let _topic = (response.number::<4>(), response.text(), response.number::<8>());
+    // REQUEST_TIMED_OUT, or NOT_LEADER_OR_FOLLOWER if the node has noticed its state before the request.
+    assert!([7, 6].contains(&response.number::<2>()));
 }
 
 #[test]
@@ -89,6 +115,34 @@ fn node_that_waits_for_its_peers_is_alive_and_lets_an_ordered_start_go_on() {
     let listener = first.listen("127.0.0.1:0").expect("a port");
     let all_topics = [&(-1_i32).to_be_bytes()[..], &[0]].concat();
     assert!(cluster::ask(listener.addr(), METADATA, 4, &all_topics).is_err());
+    let dial: Dial = Box::new(|address, _| Ok(Box::new(TcpStream::connect(address)?)));
+    let mut client =
+        headwater::client::Client::connect(vec![listener.addr().to_string()], dial, None).expect("connected");
+    assert!(client.group_summaries().is_err() && client.transactions().is_err());
     let _others = [open(1), open(2)];
     wait_until("the node to be ready", || statuses() == [200; 3]);
+}
+
+#[test]
+fn node_whose_peers_are_silent_holds_up_an_ordered_rollout() {
+    let seeds = addresses(3);
+    let open = |at: usize| {
+        let cluster = ClusterConfig::new(format!("n{at}"), &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
+        Broker::builder().in_memory().cluster(cluster).open().expect("a node")
+    };
+    // Sockets that never respond stand for a firewall that drops packets.
+    let silence = || [1, 2].map(|at| TcpListener::bind(&seeds[at]).expect("a free port"));
+    let first = open(0);
+    let probes = first.serve_metrics("127.0.0.1:0").expect("a port");
+    for is_member in [false, true] {
+        if is_member {
+            let _others = [open(1), open(2)];
+            wait_until("the node to be ready", || status_of(probes.addr(), "/ready") == 200);
+        }
+        wait_until("the node to miss its peers", || {
+            ["/ready", "/ready?ordered"].map(|path| status_of(probes.addr(), path)) == [503, 200]
+        });
+        let _sockets = silence();
+        wait_until("the node to be unsure", || status_of(probes.addr(), "/ready?ordered") == 503);
+    }
 }

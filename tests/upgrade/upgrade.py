@@ -310,6 +310,27 @@ def check_steering(address, is_upgraded):
     until("steering to work" if is_upgraded else "steering to be refused", is_as_expected)
 
 
+def check_released_backup(settings, seed, root):
+    """Checks that the tool of 0.1.2 backs up the upgraded cluster, until that has a queue which it would copy wrongly."""
+
+    def backup(program, name):
+        command = [program, "backup", "--cluster", seed, "--cluster-insecure", f"{root}/{name}"]
+        return subprocess.run(command, capture_output=True, text=True, check=False)
+
+    done = backup(RELEASED, "by-release")
+    assert done.returncode == 0, done
+    verify(f"{root}/by-release")
+    with share_consumer(settings, "spread", "plain") as consumer:
+
+        def is_refused():
+            consumer.poll(0.5)
+            return "0.1.3 or later" in backup(RELEASED, f"refused-{time.monotonic()}").stderr
+
+        until("the backup to be refused", is_refused)
+    done = backup(CURRENT, "current")
+    assert done.returncode == 0, done
+
+
 def is_placed(address, replicas):
     command = [CURRENT, "cluster", "shards", "--broker", address, "--json"]
     shards = list(map(json.loads, subprocess.run(command, capture_output=True, check=False).stdout.splitlines()))
@@ -351,6 +372,9 @@ def upgrade_cluster():
                     check_new_setting(clients[at], is_upgraded=at == 2)
                 else:
                     check_steering(clients[at], is_upgraded=at == 2)
+        if VERSION == "0.1.2":
+            workload.write()
+            check_released_backup(workload.settings, peers[0], root)
         if sharers:
             sharers.check_job_options(clients[0])
         # The upgraded cluster splits its shards for new nodes, and keeps its release's replication factor.

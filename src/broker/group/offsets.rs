@@ -192,13 +192,6 @@ impl Offsets {
         &self.end_check
     }
 
-    /// Returns the time for a commit. In a cluster, offsets expire by the clocks of a majority, and this one may be behind.
-    fn commit_time(&self) -> Timestamp {
-        let own = self.clock.now();
-        let agreed = self.context.upgrade().and_then(|context| Some(context.role().node()?.agreed_time(own)));
-        agreed.unwrap_or(own).max(own)
-    }
-
     /// Compares the committed offsets in the open partitions with their log ends, and raises an alert for each that is
     /// beyond. An offset that was loaded from the disk is also compared with the end that its log had when it was
     /// opened, because new records may have passed it since.
@@ -464,7 +457,7 @@ impl Offsets {
         }
         let group: Arc<str> = group.into();
         let mut table = self.store.table.lock();
-        let committed_at = self.commit_time().max(table.latest);
+        let committed_at = self.clock.now().max(table.latest);
         let client = notes.first().and_then(|note| self.client_entry(&table, &group, note.client));
         let mut entries: Vec<_> =
             client.into_iter().chain(notes.iter().map(|note| note.entry(&group, committed_at))).collect();
@@ -510,7 +503,7 @@ impl Offsets {
         notes: impl IntoIterator<Item = (&'a str, OffsetAndMetadata<'a>)>,
     ) -> Result<Offset> {
         let mut table = self.store.table.lock();
-        let (committed_at, mut entries) = (self.commit_time().max(table.latest), Vec::new());
+        let (committed_at, mut entries) = (self.clock.now().max(table.latest), Vec::new());
         for (group, note) in notes {
             let key = Key::new(note.commit.topic, note.commit.partition, group);
             let rank = table.pending.get(&(key.clone(), transaction)).copied();
@@ -543,7 +536,7 @@ impl Offsets {
     ) -> Result<Offset> {
         let group: Arc<str> = group.into();
         let mut table = self.store.table.lock();
-        let committed_at = self.commit_time().max(table.latest);
+        let committed_at = self.clock.now().max(table.latest);
         let mut entries: Vec<_> =
             commits.iter().map(|commit| OffsetAndMetadata::from(*commit).entry(&group, committed_at)).collect();
         entries.extend(table.client_entry(&group, ClientKind::Headwater));

@@ -57,11 +57,8 @@ impl FailureLatch {
     /// Records `error`, unless it is the partition's verdict on the batch. The producer does not simply resend such a
     /// batch, so the next ones need verdicts of their own.
     fn record(&self, error: &Error) {
-        use Error::{InvalidRecord, NoTransaction, OutOfOrderSequence, ProducerFenced};
-        if !matches!(
-            error,
-            OutOfOrderSequence { .. } | ProducerFenced { .. } | NoTransaction { .. } | InvalidRecord { .. }
-        ) {
+        use Error::{InvalidRecord, OutOfOrderSequence, ProducerFenced};
+        if !matches!(error, OutOfOrderSequence { .. } | ProducerFenced { .. } | InvalidRecord { .. }) {
             self.0.get_or_init(|| error.clone());
         }
     }

@@ -176,7 +176,10 @@ impl Appender {
         // A batch without a sequence is a transaction marker, which needs no sequence check.
         let Some(claim) = BatchSequence::of(&batch).map_err(invalid)? else {
             let (producer_id, epoch) = (batch.header().producer_id, batch.header().producer_epoch);
-            return self.write(appending).inspect(|_| self.producers.states.end_transaction(producer_id, epoch));
+            let offset = self.write(appending)?;
+            self.producers.states.end_transaction(producer_id, epoch);
+            self.producers.states.transactions.record_marker(producer_id, offset);
+            return Ok(offset);
         };
         self.shared.note_transactions(claim.is_transactional);
         let now = self.producers.clock.now();

@@ -206,4 +206,13 @@ impl Partition {
     pub(crate) fn apply_admission(&self, producer_id: i64, epoch: i16, coordinator: i32) -> Result<()> {
         self.with_appender(|appender| appender.producers.states.transactions.admit(producer_id, epoch, coordinator))
     }
+
+    /// Calls `access` with the replica's open transactions and its log end offset.
+    #[cfg(feature = "network")]
+    pub(crate) fn with_transactions<R>(&self, access: impl FnOnce(&mut OpenTransactions, Offset) -> R) -> R {
+        self.with_appender(|appender| {
+            let end = appender.end();
+            access(&mut appender.producers.states.transactions, end)
+        })
+    }
 }

@@ -97,9 +97,6 @@ pub(crate) trait NodeHooks: Replication {
     /// agrees. Returns `None` until they have reported. Blocks for a moment after this node's clock has jumped.
     fn deletion_time(&self, own: Timestamp) -> Option<Timestamp>;
 
-    /// Returns the time on which a majority has last agreed, which is `own` if this node's clock agrees. Never blocks.
-    fn agreed_time(&self, own: Timestamp) -> Timestamp;
-
     /// Returns an ID that places a new queue's state in a lightly loaded shard, given the IDs of the topics that exist.
     /// Returns `None` if it must stay in the metadata shard. May block for a moment in a new cluster.
     fn spread_id(&self, topics: &SortedSet<TopicId>, random: u64) -> Option<TopicId>;
@@ -114,6 +111,10 @@ pub(crate) trait NodeHooks: Replication {
     /// Asks a partition's leader for the offset after all committed records, which needs a quorum but no fsync. Blocks,
     /// and returns `None` if that leader does not confirm it.
     fn committed_end(&self, shard: ShardKey, place: TopicIdPartition) -> Option<Offset>;
+
+    /// Queues the admission of a producer, given by its ID and epoch, whose transaction was open at the offset `since`. It is
+    /// proposed with the next batch. Does nothing before [`Capability::LeaderAdmissions`]. Never blocks.
+    fn admit_since(&self, shard: ShardKey, place: TopicIdPartition, producer: (i64, i16), since: Offset);
 }
 
 /// Something that the nodes of an earlier release cannot do.
@@ -136,6 +137,8 @@ pub(crate) enum Capability {
     TableStates,
     /// Keeping the state of queues outside the metadata shard (F-76), and the messages that come with that.
     SpreadQueues,
+    /// Admitting a producer with the first batch of its transaction.
+    LeaderAdmissions,
 }
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.

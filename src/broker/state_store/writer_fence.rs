@@ -136,7 +136,7 @@ impl WriterFence {
     pub(crate) fn confirm(&self) -> Result<()> {
         let end = committed_ends(&[&self.partition])?.into_iter().max().unwrap_or(0);
         let lost = Error::NotCoordinator { what: self.partition.name().topic.to_string() };
-        if self.settled(|state| end > state.submitted()) {
+        if !self.is_writer_at(end) {
             self.give_up(lost.clone());
         }
         if self.is_lost() { Err(lost) } else { Ok(()) }
@@ -145,8 +145,12 @@ impl WriterFence {
     /// Returns whether the partition's leader confirms that no other node has taken over. Unlike [`confirm`](Self::confirm),
     /// this needs no Raft entry, and `false` proves nothing. Blocks.
     pub(crate) fn is_confirmed_by_leader(&self) -> bool {
-        let end = self.partition.replicated().and_then(|it| it.role.node()?.committed_end(it.shard, it.place));
-        end.is_some_and(|end| self.settled(|state| state.lost.is_none() && end <= state.submitted()))
+        leader_end(&self.partition).is_some_and(|end| self.is_writer_at(end))
+    }
+
+    /// Returns whether this node still writes the changelog, given that its committed records end at `end`.
+    fn is_writer_at(&self, end: Offset) -> bool {
+        self.settled(|state| state.lost.is_none() && end <= state.submitted())
     }
 
     /// Holds back the batches that are appended from now on, until the result is opened.
@@ -306,6 +310,11 @@ pub(crate) fn catch_up(partitions: &[&Arc<Partition>]) -> Result<()> {
         .iter()
         .zip(committed_ends(partitions)?)
         .try_for_each(|(partition, end)| partition.wait_until_applied(end))
+}
+
+/// Asks the partition's leader for the offset after its committed records, which needs no Raft entry. Blocks.
+pub(crate) fn leader_end(partition: &Partition) -> Option<Offset> {
+    partition.replicated().and_then(|it| it.role.node()?.committed_end(it.shard, it.place))
 }
 
 /// Asks a quorum for the offset after the records that were committed to each partition before the call.

@@ -123,7 +123,7 @@ pub(crate) struct PartitionDirs {
 impl BrokerContext {
     /// Returns the time against which to measure the age of data, as [`Role::deletion_time`] does.
     pub(crate) fn deletion_time(&self) -> Option<crate::common::types::Timestamp> {
-        self.role().deletion_time(self.clock.now())
+        self.role().deletion_time(self.clock.own_time())
     }
 
     pub(crate) fn role(&self) -> &Role {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 
+use crate::broker::partition::producer_state::snapshot::without_markers;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::client::SnapshotPage;
 use crate::cluster::protocol::node::{Fault, encode};
@@ -35,9 +36,20 @@ pub(super) async fn current_snapshot(node: &Node, shard: ShardId, from: u64) -> 
         }
     };
     timeout(SNAPSHOT_WAIT, catching_up).await.map_err(|_| Fault::NotReady)?;
-    let read = blocking(|| ShardSnapshot::read(node.registry().context(), shard).map(|snapshot| encode(&snapshot)));
+    let read = blocking(|| ShardSnapshot::read(node.registry().context(), shard).map(|it| encode(&for_backup(it))));
     let whole = read.map_err(|_| Fault::NotReady)?;
     let rest = usize::try_from(from).ok().and_then(|from| whole.get(from..)).unwrap_or_default();
     let bytes = Bytes::copy_from_slice(&rest[..rest.len().min(PAGE_BYTES)]);
     Ok(SnapshotPage { checksum: crc32fast::hash(&whole), is_last: bytes.len() == rest.len(), bytes })
+}
+
+/// Removes the recent transaction markers, which a backup does not need and the tool of 0.1.2 cannot read.
+fn for_backup(mut snapshot: ShardSnapshot) -> ShardSnapshot {
+    for partition in &mut snapshot.partitions {
+        if let Some(producers) = without_markers(&partition.producers) {
+            partition.producers = producers;
+        }
+    }
+    snapshot.children = snapshot.children.into_iter().map(|(shard, child)| (shard, for_backup(child))).collect();
+    snapshot
 }

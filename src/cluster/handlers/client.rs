@@ -22,7 +22,8 @@ use crate::cluster::raft::catalog::listed;
 use crate::cluster::raft::command::{Command, Item, RawPartitionKey, RequestId, place};
 use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::runtime::blocking;
-use crate::cluster::raft::{Raft, ShardId};
+use crate::cluster::raft::{NodeId, Raft, ShardId};
+use crate::cluster::rpc::Hello;
 use crate::cluster::status::ClusterStatus;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
@@ -72,7 +73,9 @@ fn checked(mut items: Vec<Item>) -> Result<Vec<Item>> {
 impl Node {
     /// Handles a request that a cluster client may make, and returns the encoded response. A member may also read the state
     /// of queues.
-    pub(crate) async fn handle_client_request(&self, visit: ClientRequest, is_member: bool) -> Vec<u8> {
+    pub(crate) async fn handle_client_request(&self, visit: ClientRequest, from: NodeId) -> Vec<u8> {
+        // A backup greets as a node without an ID.
+        let (is_member, is_backup) = (from != Hello::CLIENT, from == 0);
         match visit {
             ClientRequest::Metadata { seen, after, hold_ms } => {
                 encode(&self.metadata(seen, after, hold(hold_ms)).await)
@@ -96,7 +99,7 @@ impl Node {
             })),
             // The backup of 0.1.2 would miss waiting jobs of such queues.
             ClientRequest::CurrentSnapshot { .. }
-                if !is_member && self.registry().ids().iter().any(|id| id.is_spread()) =>
+                if (is_backup || !is_member) && self.registry().ids().iter().any(|id| id.is_spread()) =>
             {
                 encode(&Err::<(), _>(Fault::Refused(
                     "the cluster has queues that need a backup tool of 0.1.3 or later".into(),

@@ -157,7 +157,7 @@ impl Node {
                 self.release_leader(replica, vote).await;
                 encode(&())
             }
-            Request::Client(visit) => self.handle_client_request(visit, !is_visitor).await,
+            Request::Client(visit) => self.handle_client_request(visit, from).await,
             Request::GroupAdmin(inquiry) => encode(
                 &self.run_blocking(|| self.broker().handle_group_admin(&inquiry).map_err(CoordinatorError::from)).await,
             ),

@@ -86,6 +86,10 @@ impl ClusterObserver for HealthMonitor {
         self.node.failure().map(|error| error.to_string()).or_else(|| self.readiness.lock().check(&self.node))
     }
 
+    fn refusal(&self) -> Option<String> {
+        self.node.refusal()
+    }
+
     fn lacks_peers(&self) -> bool {
         self.node.failure().is_none() && self.node.peer_table.lacks_peers()
     }

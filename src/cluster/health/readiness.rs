@@ -32,7 +32,7 @@ impl Readiness {
             return Some("this node has not joined a cluster yet".into());
         };
         // A cluster that has never had a second member is the one that is in the way.
-        if let Some(warning) = second_cluster(node).filter(|_| node.shard(0).state.members().last_id <= 1) {
+        if let Some(warning) = second_cluster(node).filter(|_| node.shard(0).state.last_node_id() <= 1) {
             return Some(warning);
         }
         if let Some(warning) = unreachable(node) {

@@ -44,6 +44,10 @@ pub(crate) fn without_partitions(node: &Node) -> ClusterSnapshot {
         _ if cluster.shards.first().is_none_or(|metadata| metadata.leader.is_none()) => {
             Some("this node cannot reach a quorum of its cluster".into())
         }
+        // Its own leaders reach their followers, but the other leaders do not reach it.
+        _ if node.peer_table.is_unreachable() && cluster.shards.iter().any(|shard| shard.leader.is_none()) => {
+            warnings::unreachable(node)
+        }
         _ if !is_listed => Some("this node is still joining its cluster, or has left it".into()),
         _ => None,
     };

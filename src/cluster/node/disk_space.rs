@@ -166,7 +166,9 @@ impl DiskSpace<'_> {
     pub(crate) fn has_user_records(self, item: &Item) -> bool {
         let is_users = |topic| !self.0.registry().context().meta.is_internal(topic);
         match item {
-            Item::Append { place, .. } | Item::AppendHeader { place, .. } => is_users(TopicId(place.0)),
+            Item::Append { place, .. } | Item::AppendHeader { place, .. } | Item::AdmitSince { place, .. } => {
+                is_users(TopicId(place.0))
+            }
             Item::Atomic { batches, .. } => batches.iter().any(|batch| is_users(batch.place.0)),
             _ => false,
         }

@@ -53,6 +53,7 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::registry::Registry;
 use crate::cluster::append_only::AppendOnly;
 use crate::cluster::config::ClusterConfig;
+use crate::cluster::majority_clock::time_at_start;
 use crate::cluster::node::access_cache::AccessCache;
 use crate::cluster::node::disk_space::Shortfall;
 use crate::cluster::node::files::prepare_shards;
@@ -264,6 +265,8 @@ impl Node {
                 .iter()
                 .for_each(|forced| states.iter().for_each(|state| state.set_forced_membership(forced.clone())));
             let queue = |(shard, state): (_, &Arc<ShardState>)| (Arc::clone(state.places()), identity.locality(shard));
+            let (clock, last_entry_at) = (&self.registry.context().clock, states[0].places().clock().now());
+            clock.correct(time_at_start(clock.own_time(), last_entry_at)); // CLOCK-3
             self.proposals.open(identity.layout, (0..).zip(&states).map(queue));
             self.proposals.metadata.get_or_init(|| Arc::downgrade(&states[0]));
             self.peers.set_hello(Hello { cluster: identity.cluster, node: identity.node });

@@ -41,11 +41,12 @@ impl Node {
     /// Returns the time for a new entry (CLOCK-2). First compares the clocks if this node has not, or its own has jumped.
     pub(crate) async fn entry_time(&self) -> Timestamp {
         let (clock, majority) = (&self.registry().context().clock, &self.proposals().clock);
-        let is_unknown = majority.deletion_time(clock.now()).is_none() && self.shard(0).state.count_staying(None) > 0;
-        if is_unknown || majority.take_jump(clock.now()) {
+        let is_unknown =
+            majority.deletion_time(clock.own_time()).is_none() && self.shard(0).state.count_staying(None) > 0;
+        if is_unknown || majority.take_jump(clock.own_time()) {
             let _ = timeout(CHECK_WAIT, self.proposals().extra_checks.until_checked()).await;
         }
-        majority.entry_time(clock.now())
+        majority.entry_time(clock.own_time())
     }
 
     /// Sends `command` to the shard's current leader, retrying until the deadline `late`. Returns the log ID of the

@@ -202,6 +202,13 @@ pub(crate) enum Item {
     },
     /// Has no effect. A node that has applied it has applied everything that was committed before it was proposed.
     Barrier,
+    /// Does [`Admit`](Self::Admit) for a transaction that was open at the offset `since`. Yields 0 if it may have ended.
+    AdmitSince {
+        place: RawPartitionKey,
+        producer_id: i64,
+        epoch: i16,
+        since: Offset,
+    },
 }
 
 /// A topic ID and partition number in serialized form.
@@ -328,7 +335,7 @@ impl Item {
     /// Returns whether applying this operation only copies at most 64 KiB into the page cache, so that it may run
     /// directly on an async worker thread.
     pub(crate) fn is_quick(&self) -> bool {
-        matches!(self, Self::Append { batch, .. } if batch.len() <= 64 << 10)
+        matches!(self, Self::Append { batch, .. } if batch.len() <= 64 << 10) || matches!(self, Self::AdmitSince { .. })
     }
 
     /// Returns whether this operation deletes records, or changes settings such as retention that can cause a deletion.
@@ -352,7 +359,8 @@ impl Item {
             | Self::AppendHeader { place: at, .. }
             | Self::Trim { place: at, .. }
             | Self::RaiseEpoch { place: at, .. }
-            | Self::Admit { place: at, .. } => Some(place(*at)),
+            | Self::Admit { place: at, .. }
+            | Self::AdmitSince { place: at, .. } => Some(place(*at)),
             _ => None,
         }
     }

@@ -66,6 +66,14 @@ pub(crate) enum Failure {
     },
 }
 
+impl Failure {
+    /// Returns whether the address was silent, as opposed to unknown or closed.
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Timeout(_))
+            || matches!(self, Self::Broken(error) if error.kind() == io::ErrorKind::TimedOut)
+    }
+}
+
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         Self::Broken(Arc::new(error))

@@ -53,12 +53,14 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
     }
     let (since, mut shared_seed) = (Instant::now(), node.config().shared_seed().map(|_| SharedSeed::default()));
     loop {
-        let (mut new, mut rejection, mut responses) = (Vec::new(), None, Vec::new());
+        let (mut new, mut rejection, mut responses, mut is_unsure) = (Vec::new(), None, Vec::new(), false);
         if founders.contains(address) {
             new.push((name.clone(), address.clone()));
         }
         for seed in node.seeds().await {
-            let greeting = greet(node, &seed).await;
+            let (asked_at, greeting) = (Instant::now(), greet(node, &seed).await);
+            // A seed that has not started refuses the connection, or has no address yet. Silence may be a firewall.
+            is_unsure |= greeting.is_none() && asked_at.elapsed() >= RPC_TIMEOUT && node.config().seeds.contains(&seed);
             responses.push((seed.clone(), greeting.clone()));
             let Some(greeting) = greeting else { continue };
             if greeting.cluster.is_some() {
@@ -97,7 +99,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
             }
             None => {}
         }
-        let is_unsure = may_hide_nodes(node, responses.iter().map(|(address, it)| (address, it.is_some())));
+        is_unsure |= may_hide_nodes(node, responses.iter().map(|(address, it)| (address, it.is_some())));
         node.peer_table.set_lacks_peers(is_late && is_new && new.len() < *expect as usize && !is_unsure);
         new.compact_sort();
         new.dedup();

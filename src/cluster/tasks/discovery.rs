@@ -14,6 +14,7 @@
 //! The address of another node does no harm, because each Raft request names its replica, and the handshake its cluster.
 //! A copy does: it has the same ID and an older log and vote. These rules catch that mistake, but cannot exclude it.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ use tokio::time::sleep;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{Condition, NodeInfo, PeerReport, Request, decode, encode};
 use crate::cluster::raft::NodeId;
-use crate::cluster::rpc::Lane;
 use crate::cluster::rpc::relay::Detour;
+use crate::cluster::rpc::{Failure, Lane};
 use crate::cluster::tasks::shared_seed::may_hide_nodes;
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
@@ -35,7 +36,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const QUIET_ROUNDS: u32 = 5;
 
 /// The response from each probed address, or the reason why there was none.
-type Responses = SortedMap<String, Result<(NodeInfo, PeerReport), String>>;
+type Responses = SortedMap<String, Result<(NodeInfo, PeerReport), Failure>>;
 
 /// Probes the other nodes for as long as the node `own` runs.
 pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
@@ -96,7 +97,12 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
             (shard == 0 || voters.contains(&own)) && !node.has_quorum(shard) && !could_elect()
         };
         let answered = responses.iter().map(|(address, response)| (address, response.is_ok()));
-        let is_lonely = node.shard_ids().any(lacks_voters) && !may_hide_nodes(&node, answered);
+        // A seed that has not started refuses the connection, or has no address yet. Silence may be a firewall. A member's
+        // old address is often silent too, so it does not count.
+        let is_silent =
+            |seed: &String| responses.get(seed).is_some_and(|it| it.as_ref().is_err_and(Failure::is_timeout));
+        let is_unsure = node.config().seeds.iter().any(is_silent) || may_hide_nodes(&node, answered);
+        let is_lonely = node.shard_ids().any(lacks_voters) && !is_unsure;
         lonely = if is_lonely { lonely + 1 } else { 0 };
         table.set_lacks_peers(lonely > QUIET_ROUNDS && node.is_complete(0) && node.has_voted());
         let is_heard = round - last_called.unwrap_or(0) < QUIET_ROUNDS;
@@ -152,11 +158,11 @@ async fn probe_all(node: &Arc<Node>, addresses: SortedSet<String>) -> Responses 
         let (node, request) = (Arc::clone(node), request.clone());
         probes.spawn(async move {
             let response = node.peers().call_directly(&address, Lane::Control, encode(&request), INTERVAL).await;
-            let response = response.map_err(|error| error.source.to_string()).and_then(|bytes| {
+            let response = response.map_err(|error| error.source).and_then(|bytes| {
                 // Older releases send no report.
                 let report = PeerReport { condition: Condition::Healthy, addresses: Vec::new() };
                 let decoded = decode(&bytes).or_else(|| Some((decode(&bytes)?, report)));
-                decoded.ok_or_else(|| "its response cannot be decoded".into())
+                decoded.ok_or_else(|| io::Error::other("its response cannot be decoded").into())
             });
             if response.as_ref().is_ok_and(|(info, _): &(NodeInfo, _)| info.address != address) {
                 node.peers().mark_alias(&address);
@@ -202,7 +208,7 @@ fn explain_isolation(node: &Node, responses: &Responses, is_called: bool) -> Opt
             )
         });
     }
-    let describe = |(address, response): (&String, &Result<_, String>)| match response {
+    let describe = |(address, response): (&String, &Result<_, Failure>)| match response {
         Ok(_) => format!("{address}: the node there is not a member"),
         Err(reason) => format!("{address}: {reason}"),
     };

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::compat::{FEATURE_LEVEL, SPLIT_LEVEL, release_of};
 use crate::cluster::health::warnings;
+use crate::cluster::majority_clock::corrected_time;
 use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::liveness::Check;
@@ -159,9 +160,12 @@ async fn ask_all(node: &Arc<Node>) -> Responses {
     }
     let responses = Responses::from_iter(asking.join_all().await.into_iter().flatten());
     // An earlier release does not tell its time, and trusts each node's clock.
-    let own = node.registry().context().clock.now();
+    let clock = &node.registry().context().clock;
+    let own = clock.own_time();
     let times = responses.values().map(|it| it.report.as_ref().map_or(own, |report| Timestamp(report.now)));
-    node.proposals().clock.record(own, times.collect(), members.len());
+    if let Some(agreed) = node.proposals().clock.record(own, times.collect(), members.len()) {
+        clock.correct(corrected_time(own, agreed, node.shard(0).state.places().clock().now()));
+    }
     let mut liveness = node.liveness();
     liveness.node_reports.extend(responses.iter().filter_map(|(id, it)| Some((*id, it.report.clone()?))));
     liveness.silent = members.into_keys().filter(|id| !responses.contains_key(id)).collect();
@@ -175,7 +179,7 @@ impl Node {
         NodeReport {
             node,
             incarnation,
-            now: self.registry().context().clock.now().0,
+            now: self.registry().context().clock.own_time().0,
             free_bytes: DiskSpace(self).usable(),
             shard_bytes: DiskSpace(self).shard_bytes(),
             warnings: warnings::own(self),

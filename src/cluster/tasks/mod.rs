@@ -145,8 +145,9 @@ async fn maintenance_loop(node: &Node) -> Result<Infallible> {
         for shard in node.shard_ids() {
             node.proposals().queue(shard).set_majority(node.has_quorum(shard));
         }
-        // A replica that waits for disk space hears no leader either. It reports that instead.
-        if node.has_quorum(0) || node.is_short_of_space() {
+        // A replica that waits for disk space hears no leader either, so only the probes show whether its links work.
+        let reaches_majority = || 2 * (node.peer_table.conditions().len() + 1) > node.members().len();
+        if node.has_quorum(0) || node.is_short_of_space() && reaches_majority() {
             cut_off_at = Instant::now() + CUT_OFF_AFTER;
         }
         node.proposals().set_cut_off(Instant::now() > cut_off_at);
@@ -280,8 +281,6 @@ async fn reconcile(node: Arc<Node>, id: NodeId) {
     loop {
         let (address, listeners) = (node.config().address.clone(), node.listeners());
         let clients = listeners.last().map(|last| (last.host.clone(), last.port));
-        // The last listener is all that a node with only one has to say.
-        let listeners = if listeners.len() > 1 { listeners } else { Vec::new() };
         let facts = node.shard(0).state.facts().filter(|_| node.peer_table.address_of(id).is_some()); // ADDRESS-2
         if facts.is_some_and(|facts| facts.listeners.get(&id).map_or(&[][..], Vec::as_slice) != listeners) {
             // A failure is retried in the next round.

@@ -14,12 +14,14 @@ use crate::batch::txn_marker::Outcome;
 use crate::batch::{BatchBuilder, ProducerStamp};
 use crate::broker::Broker;
 use crate::broker::partition::Partition;
+use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::changelog::Changelog;
 use crate::cluster::config::ClusterConfig;
 use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::record::Record;
 use crate::common::types::{Offset, Timestamp};
+use crate::kafka::txn::admission;
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch, TransactionState};
 use crate::log::writer::EncodedBatch;
@@ -114,8 +116,24 @@ impl Loader {
         txn_coordinator(coordinator).end(coordinator, self.claim(), outcome).expect("it ends");
     }
 
-    /// Appends a batch through any node without the handler's checks, as if the batch had been delayed in the network.
+    /// Returns the offset with which `node` would admit the producer.
+    fn open_since(&self, node: &Broker, index: u32) -> Option<Offset> {
+        let mut found = None;
+        until("a quorum", || {
+            found = admission::open_since(node, self.claim(), &partition(node, index)).ok();
+            found.is_some()
+        });
+        found?.ok()
+    }
+
+    /// Sends a batch through any node, with an admission if the transaction is open.
     fn send(&self, node: &Broker, index: u32, base_sequence: i32) -> Result<Offset> {
+        self.open_since(node, index).inspect(|since| admission::admit(&partition(node, index), self.claim(), *since));
+        self.append(node, index, base_sequence)
+    }
+
+    /// Appends a batch without the handler's checks, as if the batch had been delayed in the network.
+    fn append(&self, node: &Broker, index: u32, base_sequence: i32) -> Result<Offset> {
         let mut builder = BatchBuilder::new();
         builder.stamp(ProducerStamp { id: self.id, epoch: self.epoch, base_sequence });
         builder.push(&Record::new(b"value"), Timestamp(0)).expect("it fits");
@@ -176,12 +194,33 @@ fn batch_after_transaction_end_is_rejected_by_all_nodes() {
     // A producer that is unsure of a batch's outcome continues with the next epoch, and so does its successor.
     let successor = Loader::begin(coordinator, "loader", TIMEOUT);
     successor.add(coordinator);
-    assert_eq!(refused(loader.send(other, 0, 2)), Err("producer_fenced"));
     successor.send(other, 0, 0).expect("it is open");
+    assert_eq!(refused(loader.send(other, 0, 2)), Err("producer_fenced"));
     successor.end(coordinator, Outcome::Committed);
     until("all read of the abort", || nodes.iter().all(|node| aborted(node, 0) == [(0, loader.id)]));
     until("the last marker", || partition(other, 0).log().end() >= 6);
     assert_eq!(partition(other, 0).log().end(), 6, "three records and their markers");
+}
+
+#[test]
+fn admission_that_is_delayed_past_the_abort_lets_no_batch_in() {
+    let (nodes, at) = open();
+    let (coordinator, other) = (&nodes[at], &nodes[(at + 1) % 3]);
+    let role = coordinator.registry().context().role();
+    until("feature level 4", || role.supports(Capability::LeaderAdmissions) == Some(true));
+    let loader = Loader::begin(coordinator, "loader", TIMEOUT);
+    // The partition tracks its markers only from the first round on.
+    for round in 0..2 {
+        loader.add(coordinator);
+        let sent = loader.append(other, 0, 0).map_err(|error| error.kind());
+        assert_eq!(sent, Err("no_transaction"), "the coordinator has spent an entry on the admission");
+        let since = loader.open_since(other, 0).expect("it is open");
+        loader.end(coordinator, Outcome::Aborted);
+        admission::admit(&partition(other, 0), loader.claim(), since);
+        assert_eq!(loader.append(other, 0, 0).map_err(|error| error.kind()), Err("no_transaction"), "round {round}");
+    }
+    loader.add(coordinator);
+    assert_eq!(loader.send(other, 0, 0).expect("it is open"), 2);
 }
 
 #[test]
@@ -281,7 +320,7 @@ fn restarted_or_new_replica_knows_open_transactions() {
     nodes.push(open(3));
     until("they have heard of it", || nodes.iter().all(|node| node.topic("t").open().is_ok()));
     let at = coordinator(&nodes);
-    loader.send(&nodes[at], 0, 1).expect("it is open");
+    loader.append(&nodes[at], 0, 1).expect("it is admitted");
     until("all have it", || nodes.iter().all(|node| partition(node, 0).log().end() == 2));
     loader.end(&nodes[at], Outcome::Committed);
     until("it is over everywhere", || nodes.iter().all(|node| ends(node, 0) == (3, 3)));
@@ -308,7 +347,7 @@ fn transactions_that_cross_a_split_stay_exact() {
 
     // The two partitions were in one shard, so at least one is now in a new one.
     for index in [0, 1] {
-        assert_eq!(kept.send(&nodes[0], index, 0).expect("a retry succeeds"), 0, "the retry is stored again");
+        assert_eq!(kept.append(&nodes[0], index, 0).expect("a retry succeeds"), 0, "the retry is stored again");
         assert_eq!(kept.send(&nodes[0], index, 1).expect("sent"), 2);
         until("the open transactions to hold back readers", || nodes.iter().all(|node| ends(node, index) == (0, 3)));
     }

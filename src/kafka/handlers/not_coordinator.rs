@@ -20,12 +20,21 @@ use crate::wire::protocol::messages::topics::CreateTopicsRequest;
 use crate::wire::protocol::messages::transactions::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, TxnOffsetCommitRequest,
 };
+use crate::wire::protocol::messages::{acls, configs, quotas, scram, topics};
 use crate::wire::protocol::wire::{Message, Pieces, Reader, WireError};
 
-/// The other APIs that need a quorum of the metadata shard: DeleteTopics, CreateAcls, DeleteAcls, AlterConfigs,
-/// CreatePartitions, IncrementalAlterConfigs, AlterClientQuotas and AlterUserScramCredentials. A node that is cut off closes
-/// the connection, so that the client asks another node instead of waiting for a timeout.
-const ADMIN_WRITES: [i16; 8] = [20, 30, 31, 33, 37, 44, 49, 51];
+/// The other APIs that need a quorum of the metadata shard. A node that is cut off closes the connection, so that the client
+/// asks another node instead of waiting for a timeout.
+const ADMIN_WRITES: [i16; 8] = [
+    topics::DeleteTopicsRequest::KEY,
+    topics::CreatePartitionsRequest::KEY,
+    acls::CreateAclsRequest::KEY,
+    acls::DeleteAclsRequest::KEY,
+    configs::AlterConfigsRequest::KEY,
+    configs::IncrementalAlterConfigsRequest::KEY,
+    quotas::AlterClientQuotasRequest::KEY,
+    scram::AlterUserScramCredentialsRequest::KEY,
+];
 
 /// Returns whether a Kafka client has reached a node that has yet to join its cluster. A client keeps returning to a node that
 /// has answered its first request, so that is refused too.

@@ -538,9 +538,7 @@ impl NodeHooks for FeatureLevel {
         true
     }
 
-    fn agreed_time(&self, own: Timestamp) -> Timestamp {
-        own
-    }
+    fn admit_since(&self, _: ShardKey, _: TopicIdPartition, _: (i64, i16), _: Offset) {}
 
     fn knows_leader(&self, _: ShardKey) -> bool {
         true

@@ -6,8 +6,8 @@
 //!   transaction will be completed, after a restart if necessary. Completion is idempotent.
 //! - TXN-3: A transactional batch is appended while the table lock is held, so no batch lands after its transaction's
 //!   marker. In a cluster the table may be on another node, so each partition
-//!   [tracks](crate::broker::partition::producer_state::transactions) its own open transactions. A producer is admitted
-//!   to the partition after TXN-1 and before it gets its response, and the marker ends the admission on all replicas.
+//!   [tracks](crate::broker::partition::producer_state::transactions) its own open transactions. A producer is
+//!   [admitted](super::admission) to the partition after TXN-1, and the marker ends the admission on all replicas.
 //! - TXN-4: A transaction counts as complete only when its markers are on disk. A consumer that was told of an aborted
 //!   transaction skips that producer's records until it sees the marker.
 //!

@@ -8,11 +8,11 @@ use crate::batch::txn_marker::Outcome;
 use crate::broker::Broker;
 use crate::broker::group::offset_record::Key;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication;
+use crate::broker::partition::replication::{self, Capability};
 use crate::broker::state_store::writer_fence::catch_up;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
-use crate::common::types::TopicIdPartition;
+use crate::common::types::{Offset, TopicIdPartition};
 use crate::log::sync_many::sync_all;
 
 use super::coordinator::{CompletionResult, TransactionCoordinator, failed, time};
@@ -122,7 +122,8 @@ impl TransactionCoordinator {
             }
             Ok(())
         })?;
-        if replicated.is_empty() { Ok(()) } else { self.admit(claim, &replicated) }
+        let do_leaders_admit = broker.registry().context().role().supports(Capability::LeaderAdmissions) == Some(true);
+        if do_leaders_admit || replicated.is_empty() { Ok(()) } else { self.admit(claim, &replicated) }
     }
 
     /// Waits until this node's replicas of `partitions` have every transaction marker that the previous coordinator
@@ -213,15 +214,25 @@ impl TransactionCoordinator {
         claim: ProducerIdAndEpoch<'_>,
         place: TopicIdPartition,
     ) -> Result<impl Drop + '_, i16> {
+        self.open_in(claim, place).map(|(table, _)| table)
+    }
+
+    /// Returns the locked table, and the offset at which the producer's open transaction starts in the partition `place`.
+    ///
+    /// # Errors
+    /// As [`writing`](Self::writing).
+    pub(super) fn open_in(
+        &self,
+        claim: ProducerIdAndEpoch<'_>,
+        place: TopicIdPartition,
+    ) -> Result<(impl Drop + '_, Offset), i16> {
         let table = self.store.table.read();
         let producer = table.find(claim).map_err(|code| match code {
             error_code::PRODUCER_FENCED => error_code::INVALID_PRODUCER_EPOCH,
             code => code,
         })?;
-        if producer.stage != TransactionState::Open || !producer.partitions.contains_key(&place) {
-            return Err(error_code::INVALID_TXN_STATE);
-        }
-        Ok(table)
+        let start = producer.partitions.get(&place).copied().filter(|_| producer.stage == TransactionState::Open);
+        Ok((table, start.ok_or(error_code::INVALID_TXN_STATE)?))
     }
 
     /// Checks that producer `id` is not registered under a transactional ID other than `name`, in this node's copy of

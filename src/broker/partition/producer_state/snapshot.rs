@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::broker::partition::producer_state::state::{BATCHES_KEPT, Entry, KnownBatch, ProducerStates};
-use crate::broker::partition::producer_state::transactions::OpenTransactions;
+use crate::broker::partition::producer_state::transactions::{OpenTransactions, RecentMarkers};
 use crate::common::byte_reader::ByteReader;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::CompactSort;
@@ -26,7 +26,9 @@ use crate::storage::control_file::Owner;
 use crate::storage::file_name::FileName;
 
 const MAGIC: &[u8; 8] = b"HWPRODS\0"; // F-20
-const VERSION: u32 = 2; // F-18
+const VERSION: u32 = 3; // F-18
+/// The snapshot format version that has open transactions, but no recent markers.
+const ADMISSIONS_VERSION: u32 = 2; // F-18
 /// The snapshot format version that has no section for open transactions. A standalone broker always writes this
 /// version.
 const PLAIN_VERSION: u32 = 1; // F-18
@@ -284,10 +286,22 @@ pub(crate) fn empty(offset: Offset, owner: Owner) -> Vec<u8> {
     encode(&ProducerStates::default(), offset, owner)
 }
 
+/// Converts an encoded snapshot to the version that earlier releases read. Returns `None` if it has that version already, or
+/// is corrupt.
+#[cfg(any(test, feature = "network"))]
+pub(crate) fn without_markers(bytes: &[u8]) -> Option<Vec<u8>> {
+    let mut header = ByteReader::new(bytes.get(SUMMED_FROM..)?);
+    let owner = Owner { topic: TopicId(header.u128()?), partition: header.u32()? };
+    let (_count, offset) = (header.u32()?, header.u64()?);
+    let Found::Whole(mut states) = decode(bytes, offset, owner) else { return None };
+    states.transactions.markers.take().map(|_| encode(&states, offset, owner))
+}
+
 fn encode(states: &ProducerStates, offset: Offset, owner: Owner) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_LEN + states.entries.len() * (ENTRY_LEN + BATCHES_KEPT * BATCH_LEN));
     let transactions = (states.transactions != OpenTransactions::default()).then_some(&states.transactions);
-    let version = if transactions.is_some() { VERSION } else { PLAIN_VERSION };
+    let version =
+        transactions.map_or(PLAIN_VERSION, |it| if it.markers.is_some() { VERSION } else { ADMISSIONS_VERSION });
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&version.to_le_bytes());
     bytes.extend_from_slice(&[0; 4]); // the checksum
@@ -320,7 +334,16 @@ fn encode(states: &ProducerStates, offset: Offset, owner: Owner) -> Vec<u8> {
             bytes.extend_from_slice(&batch.base_offset.to_le_bytes());
         }
     }
-    if let Some(OpenTransactions { coordinator, open }) = transactions {
+    if let Some(OpenTransactions { coordinator, open, markers }) = transactions {
+        if let Some(RecentMarkers { complete_from, last }) = markers {
+            bytes.extend_from_slice(&complete_from.to_le_bytes());
+            let count = u32::try_from(last.len()).expect("the number of markers is bounded");
+            bytes.extend_from_slice(&count.to_le_bytes());
+            for (id, offset) in last {
+                bytes.extend_from_slice(&id.to_le_bytes());
+                bytes.extend_from_slice(&offset.to_le_bytes());
+            }
+        }
         bytes.extend_from_slice(&coordinator.to_le_bytes());
         for (id, epoch) in open {
             bytes.extend_from_slice(&id.to_le_bytes());
@@ -384,6 +407,11 @@ fn decode_body(mut bytes: ByteReader<'_>, version: u32, offset: Offset, owner: O
             return None;
         }
         states.entries.insert(id, Entry { epoch, batches, seen, end, last_number, transaction_start, marker_epoch });
+    }
+    if version > ADMISSIONS_VERSION {
+        let complete_from = bytes.u64()?;
+        let last = (0..bytes.u32()?).map(|_| bytes.i64().zip(bytes.u64())).collect::<Option<_>>()?;
+        states.transactions.markers = Some(RecentMarkers { complete_from, last });
     }
     if version > PLAIN_VERSION {
         states.transactions.coordinator = bytes.i32()?;
@@ -457,15 +485,15 @@ mod tests {
         assert!(matches!(decode(&bytes, 61, OWNER), Found::Broken), "another offset's");
         assert!(matches!(decode(&bytes, 60, other), Found::Broken), "another partition's");
         let mut later = bytes;
-        later[8] = 3;
+        later[8] = 4;
         let crc = checksum(&later);
         later[CRC_AT..SUMMED_FROM].copy_from_slice(&crc.to_le_bytes());
-        assert!(matches!(decode(&later, 60, OWNER), Found::Version(3)), "a later version's");
+        assert!(matches!(decode(&later, 60, OWNER), Found::Version(4)), "a later version's");
     }
 
     #[test]
     fn snapshot_round_trips_open_transactions() {
-        let transactions = OpenTransactions { coordinator: 9, open: [(4, 2), (5, i16::MAX)].into() };
+        let transactions = OpenTransactions { coordinator: 9, open: [(4, 2), (5, i16::MAX)].into(), markers: None };
         let states = ProducerStates { transactions, ..sample() };
         let (bytes, plain) = (encode(&states, 60, OWNER), encode(&sample(), 60, OWNER));
         let Found::Whole(read) = decode(&bytes, 60, OWNER) else { panic!("the snapshot is intact") };
@@ -474,6 +502,21 @@ mod tests {
         (0..bytes.len()).for_each(|len| {
             assert!(matches!(decode(&bytes[..len], 60, OWNER), Found::Broken), "it was cut at {len}");
         });
+    }
+
+    #[test]
+    fn recent_markers_match_documented_format() {
+        // F-20
+        let markers = Some(RecentMarkers { complete_from: 5, last: [(4, 6)].into() });
+        let transactions = OpenTransactions { coordinator: 9, open: [(4, 2)].into(), markers };
+        let states = ProducerStates { transactions, ..ProducerStates::default() };
+        let (bytes, word) = (encode(&states, 60, OWNER), |low| [low, 0, 0, 0, 0, 0, 0, 0]);
+        let golden = [&word(5)[..], &[1, 0, 0, 0], &word(4), &word(6), &[9, 0, 0, 0], &word(4), &[2, 0]].concat();
+        assert_eq!((bytes[8], &bytes[HEADER_LEN..]), (3, &golden[..]));
+        assert!(matches!(decode(&bytes, 60, OWNER), Found::Whole(decoded) if decoded == states));
+        let older = without_markers(&bytes).expect("it has markers");
+        let transactions = OpenTransactions { markers: None, ..states.transactions };
+        assert_eq!(older, encode(&ProducerStates { transactions, ..states }, 60, OWNER));
     }
 
     #[test]

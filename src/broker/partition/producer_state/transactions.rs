@@ -4,13 +4,20 @@
 //! node, and the local copy may be stale. So the partition's own Raft entries decide which transactional batches are
 //! accepted: an entry admits a producer, its marker ends the admission, and every replica rejects a batch without one.
 //! Admissions are not in the partition's log, so they are stored in the replica's Raft snapshot.
+//!
+//! The partition's leader proposes the admission together with the transaction's first batch. The transaction may end while
+//! that entry is on its way, so the admission names an offset at which it was still open. It has no effect if the producer has
+//! a marker from there on. While a member runs an earlier release, the coordinator proposes the admission instead.
 
 use crate::batch::BatchView;
 use crate::batch::header::TRANSACTIONAL_BIT;
 use crate::batch::txn_marker::coordinator_of;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
-use crate::common::types::TopicPartition;
+use crate::common::types::{Offset, TopicPartition};
+
+/// The number of producers whose last marker a partition remembers.
+const MARKERS_KEPT: usize = 512;
 
 /// The producers that may currently write transactional batches to a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -20,6 +27,17 @@ pub(crate) struct OpenTransactions {
     pub(crate) coordinator: i32,
     /// The epoch of each producer that has an open transaction in this partition, by producer ID.
     pub(crate) open: SortedMap<i64, i16>,
+    /// `None` until the first [`admit_since`](Self::admit_since), because earlier releases do not track the markers.
+    pub(crate) markers: Option<RecentMarkers>,
+}
+
+/// The transaction markers near the end of a partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct RecentMarkers {
+    /// The offset from which no producer's last marker is missing.
+    pub(crate) complete_from: Offset,
+    /// The offset of each producer's last marker.
+    pub(crate) last: SortedMap<i64, Offset>,
 }
 
 impl OpenTransactions {
@@ -37,6 +55,32 @@ impl OpenTransactions {
                 self.open.insert(producer_id, epoch);
                 Ok(())
             }
+        }
+    }
+
+    /// Admits a producer whose transaction was open at the offset `since`, unless that may have ended. `end` is the log end
+    /// offset. Returns whether it has admitted the producer.
+    #[cfg(feature = "network")]
+    pub(crate) fn admit_since(&mut self, producer_id: i64, epoch: i16, since: Offset, end: Offset) -> bool {
+        self.markers.get_or_insert_with(|| RecentMarkers { complete_from: end, last: SortedMap::new() });
+        self.has_no_marker_since(producer_id, since, end) && self.admit(producer_id, epoch, self.coordinator).is_ok()
+    }
+
+    /// Returns whether the producer is known to have no marker from the offset `since` to the log end offset `end`.
+    #[cfg(feature = "network")]
+    pub(crate) fn has_no_marker_since(&self, producer_id: i64, since: Offset, end: Offset) -> bool {
+        self.markers.as_ref().map_or(end <= since, |markers| {
+            markers.complete_from <= since && markers.last.get(&producer_id).is_none_or(|marker| *marker < since)
+        })
+    }
+
+    /// Records that a marker of the producer has been appended at `offset`.
+    pub(crate) fn record_marker(&mut self, producer_id: i64, offset: Offset) {
+        let Some(RecentMarkers { complete_from, last }) = &mut self.markers else { return };
+        last.insert(producer_id, offset);
+        if last.len() > MARKERS_KEPT {
+            *complete_from = last.values().min().map_or(offset, |oldest| oldest + 1);
+            last.retain(|_, marker| marker >= complete_from);
         }
     }
 
@@ -120,6 +164,23 @@ mod tests {
         assert_eq!(judged(&mut open, &batch), Err("producer_fenced"), "the next transaction is another's");
         assert_eq!(judged(&mut open, &records(7, 5, TRANSACTIONAL_BIT)), Err("no_transaction"));
         assert_eq!(open.admit(7, 3, 1).map_err(|error| error.kind()), Err("producer_fenced"));
+    }
+
+    #[test]
+    #[cfg(feature = "network")]
+    fn admission_that_may_come_after_its_marker_has_no_effect() {
+        let mut open = OpenTransactions::default();
+        assert!(!open.admit_since(7, 0, 9, 10), "the batch at offset 9 may be a marker");
+        assert!(open.admit_since(7, 0, 10, 12));
+        assert_eq!(judged(&mut open, &marker(7, 0, 1, Outcome::Aborted)), Ok(()));
+        open.record_marker(7, 12);
+        assert!(!open.admit_since(7, 0, 12, 13));
+        assert_eq!(judged(&mut open, &records(7, 0, TRANSACTIONAL_BIT)), Err("no_transaction"));
+        assert!(open.admit_since(8, 0, 12, 13), "the marker is another producer's");
+        (0..512).for_each(|other| open.record_marker(100 + other, 13 + other.cast_unsigned()));
+        assert!(!open.admit_since(7, 0, 12, 525), "its marker is forgotten");
+        assert!(open.admit_since(7, 0, 13, 525));
+        assert_eq!(open.markers.map(|markers| markers.last.len()), Some(512));
     }
 
     #[test]

@@ -33,6 +33,8 @@ use crate::broker::atomic::write::{AtomicWrite, Outputs};
 use crate::broker::partition::Partition;
 use crate::broker::partition::append::Appendable;
 use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, PartitionBatch};
+#[cfg(feature = "network")]
+use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::changelog::deferred::Deferred;
 use crate::broker::state_store::prepared_gaps;
 use crate::broker::state_store::writer_fence;
@@ -282,6 +284,20 @@ impl Changelog {
     /// [`Error::Timeout`].
     pub(crate) fn wait_until_local(&self, end: Offset) -> Result<()> {
         self.partition.wait_until_applied(end)
+    }
+
+    /// Blocks until this node has every record that was committed before the call. Usually that needs no fsync.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`] if the changelog's leader does not respond, or [`Error::Timeout`].
+    #[cfg(feature = "network")]
+    pub(crate) fn wait_until_current(&self) -> Result<()> {
+        let role = self.partition.replicated().map(|replicated| &replicated.role);
+        if role.is_some_and(|role| role.supports(Capability::LeaderAdmissions) == Some(false)) {
+            return writer_fence::catch_up(&[&self.partition]);
+        }
+        let unconfirmed = || Error::NotCoordinator { what: self.partition.name().topic.to_string() };
+        self.wait_until_local(writer_fence::leader_end(&self.partition).ok_or_else(unconfirmed)?)
     }
 
     /// Returns whether a follower has records to [catch up](Self::catch_up) on.

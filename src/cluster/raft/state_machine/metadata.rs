@@ -34,6 +34,11 @@ impl ShardState {
         self.members.lock().clone()
     }
 
+    /// Returns the highest node ID that the cluster has assigned.
+    pub(crate) fn last_node_id(&self) -> NodeId {
+        self.members.lock().last_id
+    }
+
     /// Returns the target replica assignment.
     pub(crate) fn placement(&self) -> Placement {
         self.assignment.lock().placement.clone()

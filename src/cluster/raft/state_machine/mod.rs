@@ -686,6 +686,10 @@ impl ShardState {
                 });
                 applied.map_err(|error| self.explain(place(at), error))
             }
+            Item::AdmitSince { place: at, producer_id, epoch, since } => {
+                let partition = self.partition(state, place(at)).map_err(|error| self.explain(place(at), error))?;
+                Ok(partition.with_transactions(|open, end| open.admit_since(producer_id, epoch, since, end)).into())
+            }
             Item::Atomic { expected, batches } => self.append_all(state, expected, batches),
             Item::Split { shards } => self.split(state, shards).map(|()| 1),
             Item::FinishSplit { child } => {

@@ -35,6 +35,7 @@ use crate::kafka::handlers::produce::validation::{RawBatch, check_request};
 use crate::kafka::resolve::{check_leader, open_for_appends};
 use crate::log::Log;
 use crate::log::until_durable::{UntilDurable, until_each_durable};
+use crate::net::task::unless;
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::produce::{
     LeaderIdAndEpoch, NodeEndpoint, PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
@@ -62,7 +63,7 @@ const RECORD_ERROR_BYTES: usize = 80;
 const UNPACKED_AT_ONCE: usize = 1 << 20;
 
 /// The interval at which a request that waits for a quorum checks whether it [is stranded](PendingProduce::is_stranded).
-pub(crate) const QUORUM_CHECK: Duration = Duration::from_secs(1);
+const QUORUM_CHECK: Duration = Duration::from_secs(1);
 
 /// A Produce request whose batches are appended or proposed, but may not be durable yet.
 pub(crate) struct PendingProduce {
@@ -120,16 +121,24 @@ impl PendingProduce {
         }
     }
 
-    /// Returns how long the client waits for a quorum, or `None` if no batch was proposed.
+    /// Waits until the proposed batches are committed or rejected, the request times out, or it is stranded. `sleep(waited)`
+    /// must end when that much time has passed since the batches were proposed.
     ///
     /// A batch that times out may still commit. The producer retries, and idempotence prevents a duplicate.
-    pub(crate) fn commit_timeout(&self) -> Option<Duration> {
-        (!self.undecided.is_empty()).then_some(self.timeout)
+    pub(crate) async fn wait_for_quorum<F: Future<Output = ()>>(&mut self, sleep: impl Fn(Duration) -> F) {
+        let mut waited = Duration::ZERO;
+        while !self.undecided.is_empty() {
+            waited = self.timeout.min(waited + QUORUM_CHECK);
+            let is_decided = unless(sleep(waited), self.until_committed()).await.is_some();
+            if is_decided || waited == self.timeout || self.is_stranded(waited) {
+                return;
+            }
+        }
     }
 
     /// Waits until the proposed batches are committed or rejected. If this is cancelled, the response keeps the results
     /// that have been collected.
-    pub(crate) async fn until_committed(&mut self) {
+    async fn until_committed(&mut self) {
         for (place, batch) in &self.undecided {
             let answer = &mut self.response.responses[place.0].partition_responses[place.1];
             *answer = batch.response(answer.index).await;
@@ -138,11 +147,11 @@ impl PendingProduce {
 
     /// Returns whether a batch waits for a quorum that this node has lost. The request should then time out at once, so that the
     /// client looks for the new leader.
-    pub(crate) fn is_stranded(&self) -> bool {
+    fn is_stranded(&self, waited: Duration) -> bool {
         let is_open = |(topic, partition): &PlaceInResponse| {
             self.response.responses[*topic].partition_responses[*partition].error_code == error_code::REQUEST_TIMED_OUT
         };
-        self.undecided.iter().any(|(place, batch)| is_open(place) && batch.is_stranded())
+        self.undecided.iter().any(|(place, batch)| is_open(place) && batch.is_stranded(waited))
     }
 
     /// Returns the result for the client.
@@ -167,12 +176,10 @@ pub(crate) async fn produce(
     version: i16,
 ) -> Option<ProduceResponse<'static>> {
     let mut pending = append(session, request, version).await.synced().await;
-    let mut left = pending.commit_timeout();
-    while let Some(timeout) = left
-        && session.timeout(timeout.min(QUORUM_CHECK), pending.until_committed()).await.is_none()
-    {
-        left = timeout.checked_sub(QUORUM_CHECK).filter(|_| !pending.is_stranded());
-    }
+    let check_interval = pending.timeout.min(QUORUM_CHECK);
+    pending
+        .wait_for_quorum(|_| async { _ = session.timeout(check_interval, std::future::pending::<()>()).await })
+        .await;
     match pending.finish() {
         Outcome::Respond(response) => return Some(response),
         Outcome::Silent => {}

@@ -1,6 +1,7 @@
 //! Stores the batches of a Produce request: appends each to its log, or proposes it to Raft in a cluster.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::header::{BatchHeader, TimestampType};
 use crate::batch::rewrite::Compressor;
@@ -15,6 +16,7 @@ use crate::common::types::Offset;
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::produce::error::ProduceError;
 use crate::kafka::handlers::produce::validation::{RawBatch, check_content, check_stored_size};
+use crate::kafka::txn::admission;
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 use crate::kafka::txn::metadata::ProducerIdAndEpoch;
 use crate::log::config::Settings;
@@ -83,6 +85,13 @@ impl ProposedBatch {
         let partition = &self.batch.partition;
         let base_offset = match self.append.until_committed().await {
             Ok(base_offset) => base_offset,
+            // The leader has checked the transaction before the proposal, and checks it again when the batch is retried.
+            Err(Error::NoTransaction { .. }) => {
+                let message = "the partition could not confirm that the transaction is open; send the batch again";
+                return ProduceError::of_all(error_code::NOT_ENOUGH_REPLICAS, message)
+                    .in_partition(partition)
+                    .into_response(index);
+            }
             Err(error) => {
                 return ProduceError::from(error)
                     .in_partition(partition)
@@ -100,8 +109,12 @@ impl ProposedBatch {
     }
 
     /// Returns whether this node has lost the quorum that would have to commit the batch.
-    pub(super) fn is_stranded(&self) -> bool {
-        let replicated = self.batch.partition.replicated();
+    ///
+    /// The batch may still commit. A retry would then store it twice unless it is idempotent, so other batches wait longer.
+    pub(super) fn is_stranded(&self, waited: Duration) -> bool {
+        const PATIENCE_WITHOUT_IDEMPOTENCE: Duration = Duration::from_secs(10);
+        let may_give_up = self.latch.is_some() || waited >= PATIENCE_WITHOUT_IDEMPOTENCE;
+        let replicated = self.batch.partition.replicated().filter(|_| may_give_up);
         replicated
             .is_some_and(|it| it.role.node().is_some_and(|node| !node.reaches_quorum(it.shard) && !node.is_disk_full()))
     }
@@ -140,7 +153,7 @@ impl<'a> Storing<'a> {
         topic: &Topic,
         partition: &Arc<Partition>,
         batch: RawBatch<'_>,
-        latch: Option<FailureLatch>,
+        mut latch: Option<FailureLatch>,
     ) -> Result<Stored, ProduceError> {
         partition.check_in_sync(self.acks)?;
         let settings = partition.log().settings();
@@ -163,8 +176,30 @@ impl<'a> Storing<'a> {
                 error => error.into(),
             })?;
         }
+        if let Some(producer) = checked.transaction.filter(|_| partition.is_replicated()) {
+            let follows_another = latch.as_mut().is_some_and(|latch| !latch.is_spent());
+            self.admit(partition, producer, follows_another).await.map_err(|error| error.for_version(self.version))?;
+        }
         let latch = producer.filter(|_| partition.is_replicated()).map(|_| latch.unwrap_or_default());
         self.submit(partition, &checked, latch).map_err(|error| error.for_version(self.version))
+    }
+
+    /// Makes the replicas of `partition` accept the next batch of a transactional producer, if its transaction is open.
+    ///
+    /// A batch that follows another one in flight shares that one's admission. With its own, it could be stored alone.
+    async fn admit(
+        &self,
+        partition: &Partition,
+        (id, epoch): (i64, i16),
+        follows_another: bool,
+    ) -> Result<(), ProduceError> {
+        let claim = ProducerIdAndEpoch { name: self.writer.check(id)?, id, epoch };
+        if !follows_another && !admission::is_admitted(partition, claim) {
+            let since =
+                self.session.blocking(|| admission::open_since(self.session.broker(), claim, partition)).await?;
+            admission::admit(partition, claim, since.map_err(no_transaction)?);
+        }
+        Ok(())
     }
 
     /// Validates `batch`, and copies it into the buffer. A few kilobytes can take a core for a long time to decompress, so
@@ -197,10 +232,9 @@ impl<'a> Storing<'a> {
         let (count, end_before) = (checked.count, partition.log().end());
         let batch = SubmittedBatch { partition: Arc::clone(partition), count, end_before };
         let _transaction = match checked.transaction {
+            Some((id, epoch)) if !partition.is_replicated() => Some(writer.may_write(id, epoch, partition)?),
             // The partition's replicas check that the transaction is open.
-            Some((id, _)) if partition.is_replicated() => writer.check(id).map(|_| None)?,
-            Some((id, epoch)) => Some(writer.may_write(id, epoch, partition)?),
-            None => None,
+            _ => None,
         };
         Ok(match partition.start_append(ProducedBatch { buffer, checked, latch: &latch, _transaction }, None)? {
             Append::Done(base_offset) => Stored::Here { batch, base_offset },
