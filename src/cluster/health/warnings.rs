@@ -48,6 +48,8 @@ pub(super) fn unreachable(node: &Node) -> Option<String> {
 /// Returns the problems that any member has reported, and the replicas that wait for disk space.
 pub(super) fn all(node: &Node) -> Vec<String> {
     let Some(metadata) = node.metadata_state() else { return Vec::new() };
+    // The age of the last check is measured on the node's clock, which in a simulation is not the caller's.
+    let _clock = node.runtime.enter();
     let (placement, roster, mut warnings) = (metadata.placement(), metadata.roster(), SortedSet::from_iter(own(node)));
     let own_id = node.identity().map(|identity| identity.node);
     let liveness = node.liveness();
