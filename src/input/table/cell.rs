@@ -122,7 +122,7 @@ impl CellRules {
         };
         if matches!(text.as_bytes(), [b'\'' | b'=', ..])
             && !self.keep_apostrophes
-            && let Some(text) = unguard(text)
+            && let Some(text) = unguard(text, form)
         {
             return Some(Cell { text, hint: Hint::Text });
         }
@@ -133,7 +133,7 @@ impl CellRules {
     pub(super) fn is_guarded(&self, row: &RawRow, index: usize) -> bool {
         let (text, form) = row.get(index);
         let text = if form == Form::Bare && !self.keep_spaces { trim(text) } else { text };
-        form != Form::String && !self.keep_apostrophes && unguard(text).is_some()
+        form != Form::String && !self.keep_apostrophes && unguard(text, form).is_some()
     }
 
     /// Returns whether `text`, which is trimmed, is null in a column of numbers or booleans.
@@ -143,8 +143,10 @@ impl CellRules {
 }
 
 /// Removes what keeps a spreadsheet from interpreting a text: the apostrophe of `'=1+1`, or the formula `="02134"`.
-fn unguard(text: &str) -> Option<&str> {
+fn unguard(text: &str, form: Form) -> Option<&str> {
     match text.strip_prefix('\'') {
+        // These are single quotes, as in `'-1'`. An export puts a guarded cell in double quotes.
+        Some(rest) if form == Form::Bare && rest.ends_with('\'') => None,
         Some(rest) => rest.trim_start_matches('\'').starts_with(['=', '+', '-', '@', '\t', '\r']).then_some(rest),
         None => text.strip_prefix("=\"")?.strip_suffix('"').filter(|inner| !inner.contains('"')),
     }

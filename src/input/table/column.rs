@@ -21,9 +21,18 @@ pub struct Column {
     pub omitted: bool,
     #[serde(skip)]
     pub(super) decimal: DecimalMark,
+    /// Whether a fraction or a minus sign shows that its numbers are quantities.
+    #[serde(skip)]
+    pub(super) has_quantities: bool,
 }
 
 impl Column {
+    /// Returns whether `cell` would have made this a text column if it had been scanned, as `02134` and `+4930123` do.
+    pub(crate) fn takes_for_identifier(&self, cell: &str) -> bool {
+        let number = Number::parse(trim(cell), self.decimal);
+        number.is_some_and(|number| number.is_padded() || (number.may_be_code() && !self.has_quantities))
+    }
+
     /// Returns whether `cell` is null in a column of this type.
     #[inline]
     pub(super) fn is_null(&self, cell: Cell<'_>, rules: &CellRules) -> bool {
@@ -124,7 +133,7 @@ pub(super) struct ColumnStats {
     padded: Tally,
     /// Numbers that may be codes. They are numbers only beside quantities.
     codes: Tally,
-    has_quantities: bool,
+    pub(super) has_quantities: bool,
     /// Negative numbers as accountants write them: `(5)` and `5-`.
     accounting: Tally,
     /// Numbers that need a decimal point, that need a decimal comma, and that have a different value with each.

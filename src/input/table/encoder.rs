@@ -31,7 +31,13 @@ impl RowEncoder {
         let decimal = options.decimal.unwrap_or(DecimalMark::Point);
         let columns = layout.names.iter().zip(layout.declared_types(options)?).map(|(name, kind)| {
             (
-                Column { name: name.clone(), kind: kind.unwrap_or(ColumnType::Text), omitted: false, decimal },
+                Column {
+                    name: name.clone(),
+                    kind: kind.unwrap_or(ColumnType::Text),
+                    omitted: false,
+                    decimal,
+                    has_quantities: false,
+                },
                 kind.is_some(),
             )
         });

@@ -149,6 +149,7 @@ impl Plan {
             kind: kind.unwrap_or(ColumnType::Text),
             omitted: false,
             decimal: DecimalMark::Point,
+            has_quantities: false,
         };
         let mut plan = Self {
             delimiter: sheet.is_none().then(|| delimiter_name(layout.dialect.delimiter)),
@@ -215,6 +216,7 @@ impl Plan {
         let may_have_lists = given_mark.is_none() && delimiter != b';' && !stats.iter().any(is_proof);
         for (index, (column, stats)) in self.columns.iter_mut().zip(stats).enumerate() {
             column.kind = declared[index].unwrap_or_else(|| stats.infer_type(given_mark));
+            column.has_quantities = stats.has_quantities;
             column.omitted = layout.unnamed[index] && !stats.has_values();
             if layout.unnamed[index] && !column.omitted {
                 self.notes.push(format!(

@@ -405,3 +405,13 @@ mod workbooks {
         assert!(message.contains("exceeds the limit of 16 MiB"), "{message}");
     }
 }
+
+#[test]
+fn single_quotes_around_a_negative_number_stay() {
+    assert_eq!(column(&["'-1'", "'a'"]), r#""'-1'" "'a'""#);
+}
+
+#[test]
+fn first_row_of_numbers_and_missing_values_is_no_header() {
+    assert!(json("1,?,3\n4,5,6\n7,8,9\n").contains("the header is ambiguous"));
+}

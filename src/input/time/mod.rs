@@ -19,6 +19,8 @@ use jiff::{Timestamp, ZonedDateTime};
 
 use crate::input::time::number::Number;
 pub use crate::input::time::number::NumberUnit;
+#[cfg(feature = "parquet")]
+pub(crate) use crate::input::time::number::likely_unit;
 pub use crate::input::time::written::DateOrder;
 use crate::input::time::written::{Written, abbreviation_offset};
 

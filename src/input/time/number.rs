@@ -116,3 +116,9 @@ impl Number {
 pub(super) fn split_digits(text: &str) -> (&str, &str) {
     text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
 }
+
+/// Returns the unit that the size of the number in `text` suggests, as a column of times would read it.
+#[cfg(feature = "parquet")]
+pub(crate) fn likely_unit(text: &str) -> Option<NumberUnit> {
+    Number::parse(text)?.likely_unit()
+}
