@@ -76,6 +76,17 @@ pub struct SnapshotProgress {
     pub estimated_rows: Option<u64>,
 }
 
+/// A file that a source has not read to its end.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct FileLag {
+    /// The path at which the file was last seen.
+    pub path: String,
+    /// The bytes of the file that are not stored yet.
+    pub bytes: u64,
+}
+
 /// The state and counters of one pipeline. The counters start at zero when the pipeline is started.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize, serde::Deserialize))]
@@ -95,7 +106,7 @@ pub struct PipelineStatus {
     pub bytes: u64,
     /// The records written to the dead-letter topic.
     pub dead_letters: u64,
-    /// The gaps in the data that the pipeline has reported and passed, because it allows data loss.
+    /// The gaps in the data that the pipeline has reported and passed, because it allows data loss or has other files to follow.
     #[cfg_attr(feature = "json", serde(default))]
     pub gaps: u64,
     /// The attempts that have failed.
@@ -104,6 +115,15 @@ pub struct PipelineStatus {
     pub error: Option<String>,
     /// The records that a sink has not committed yet, or that a source knows it has not read.
     pub lag: Option<u64>,
+    /// The bytes that a running source has yet to store of its files.
+    #[cfg_attr(feature = "json", serde(default))]
+    pub lag_bytes: Option<u64>,
+    /// The files that are behind, the furthest first, and at most 100.
+    #[cfg_attr(feature = "json", serde(default))]
+    pub files_behind: Vec<FileLag>,
+    /// The records that a mirror has left out, because they are copies that would return to where they came from.
+    #[cfg_attr(feature = "json", serde(default))]
+    pub copies_left_out: u64,
     /// The bytes that the other system keeps for this source, such as the WAL of a replication slot.
     pub retained_bytes: Option<u64>,
     /// The progress of a running snapshot.
@@ -124,6 +144,9 @@ impl PipelineStatus {
             errors: 0,
             error: None,
             lag: None,
+            lag_bytes: None,
+            files_behind: Vec::new(),
+            copies_left_out: 0,
             retained_bytes: None,
             snapshot: None,
         }

@@ -3,6 +3,7 @@
 use serde::de::IgnoredAny;
 
 use crate::common::json_record::{Envelope, JsonHeader, Spelling};
+use crate::connect::log_event::LogFields;
 use crate::connect::runtime::sink::SinkRecord;
 
 /// How a sink writes a record as one line of JSON.
@@ -25,14 +26,25 @@ pub enum JsonFormat {
     /// and the value of a header, is a string. Anything else is in base64, in the field `key_base64` or `value_base64`
     /// instead. A missing key or value is `null`. The timestamp is in milliseconds since 1970.
     Envelope,
+    /// A log event, whose fields have the same types for every record, so that one index or data stream takes them all:
+    ///
+    /// ```json
+    /// {"@timestamp":"2030-01-31T08:00:00.000Z","host":{"name":"web-1"},"log":{"file":{"path":"/var/log/app.log"}},"message":"ready"}
+    /// ```
+    ///
+    /// `message` is the value as a string, also if that is JSON. Bytes that are not UTF-8 become U+FFFD. The host, the file
+    /// and a container's `stream` come from the headers of the tail source. The sink can add constant fields.
+    Log,
 }
 
 impl JsonFormat {
     /// Appends `record` to `out`, without a line end. If it is a bad record, returns the reason and appends nothing.
-    pub(super) fn write(self, record: &SinkRecord<'_>, out: &mut Vec<u8>) -> Result<(), String> {
+    pub(super) fn write(self, fields: &LogFields, record: &SinkRecord<'_>, out: &mut Vec<u8>) -> Result<(), String> {
         match self {
-            Self::Value => write_value(record.value().unwrap_or(b"null"), out)
-                .map_err(|error| format!("its value is not JSON ({error}); the envelope format can write any record")),
+            Self::Value => write_value(record.value().unwrap_or(b"null"), out).map_err(|error| {
+                format!("its value is not JSON ({error}); the envelope and log formats can write any record")
+            }),
+            Self::Log => fields.write_event(record, out),
             Self::Envelope => {
                 let (topic, partition, offset) = (record.topic().as_str(), record.partition(), record.offset());
                 let (spelling, headers) =

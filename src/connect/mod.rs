@@ -144,6 +144,10 @@ mod runtime;
 #[cfg(any(feature = "postgres", feature = "http", feature = "kafka"))]
 mod dial;
 #[cfg(any(feature = "http", feature = "files"))]
+mod parallel;
+#[cfg(any(feature = "http", feature = "files"))]
+mod log_event;
+#[cfg(any(feature = "http", feature = "files"))]
 mod json_record;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod sql;
@@ -179,4 +183,4 @@ pub use runtime::sink::{Sink, SinkRecord, Uncommitted};
 pub use runtime::source::{RetentionProbe, Source};
 pub use runtime::transform::TransformError;
 
-pub use crate::broker::pipeline_status::{PipelineKind, PipelineState, PipelineStatus, SnapshotProgress};
+pub use crate::broker::pipeline_status::{FileLag, PipelineKind, PipelineState, PipelineStatus, SnapshotProgress};

@@ -297,13 +297,23 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
     counter("headwater_pipeline_dead_letters_total", "Dead letters written", Pipeline(|it| Some(it.dead_letters))),
     counter(
         "headwater_pipeline_gaps_total",
-        "Gaps that a pipeline which allows data loss has passed",
+        "Gaps in the data that a pipeline has reported and passed",
         Pipeline(|it| Some(it.gaps)),
     ),
     gauge(
         "headwater_pipeline_lag",
         "Records that a sink has not committed, or a source has not read",
         Pipeline(|it| it.lag),
+    ),
+    gauge(
+        "headwater_pipeline_lag_bytes",
+        "Bytes that a source has yet to store of its files",
+        Pipeline(|it| it.lag_bytes),
+    ),
+    counter(
+        "headwater_pipeline_copies_left_out_total",
+        "Copies that a mirror has not copied back",
+        Pipeline(|it| Some(it.copies_left_out)),
     ),
     gauge(
         "headwater_pipeline_retained_bytes",

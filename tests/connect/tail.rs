@@ -7,6 +7,7 @@ mod many_files;
 #[cfg(unix)]
 mod model;
 mod records;
+mod trouble;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -297,8 +298,8 @@ fn reused_inode_is_a_new_file() {
     logs.append("b.log", "ID\n1\n");
     assert_eq!(logs.run(logs.source("*.log")), ["ID", "1"]);
     logs.remove("b.log");
-    logs.append("b.log", "ID\n1\n2\n");
-    assert_eq!(logs.run(logs.source("*.log")), ["ID", "1", "2"]);
+    logs.append("b.log", "ID\n2\n3\n");
+    assert_eq!(logs.run(logs.source("*.log")), ["ID", "2", "3"]);
 }
 
 /// Guards against this: files with the same head are taken for one file, and short files are never read.

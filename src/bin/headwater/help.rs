@@ -426,7 +426,8 @@ has filled up. If another kind of process has the directory open, the exit code 
 
 JSON fields:
   pipeline, kind, connector, state (starting, running, retrying, standby, paused, failed, stopped), records, bytes, \
-  lag, retained_bytes (held by a replication slot), errors, dead_letters, gaps, snapshot (table, rows, \
+  lag, lag_bytes, files_behind (path, bytes), copies_left_out, \
+  retained_bytes (held by a replication slot), errors, dead_letters, gaps, snapshot (table, rows, \
   estimated_rows), error.";
 
 pub(crate) const PIPELINES_VERIFY: &str = "\

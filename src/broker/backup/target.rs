@@ -11,6 +11,11 @@ use crate::common::error::{Error, Result};
 use crate::platform::fs::Fs;
 use crate::storage::activity::layout::ACTIVITY;
 
+/// The name prefix of the empty files that show that a directory is a backup, or was restored from one (F-78).
+pub(crate) const TIMELINE_MARKER: &str = "timeline-";
+/// The marker that a backup gets.
+pub(crate) const NEW_TIMELINE: &str = "timeline-new";
+
 /// The target directory of a backup.
 pub(crate) struct Target<'a> {
     fs: &'a dyn Fs,
@@ -48,7 +53,9 @@ impl<'a> Target<'a> {
         self.check_empty(BACKUP_UNFINISHED).inspect_err(|_| _ = fs.remove(&marker))?;
 
         let written = data_dir::sync_names(*fs, dir).and_then(|()| write());
-        let written = written.and_then(|written| sync().map(|()| written)).inspect_err(|_| _ = self.discard())?;
+        let timeline = dir.join(NEW_TIMELINE);
+        let finish = || fs.create(&timeline).map_err(|e| Error::io("create", &timeline, e)).and_then(|_| sync());
+        let written = written.and_then(|written| finish().map(|()| written)).inspect_err(|_| _ = self.discard())?;
         fs.remove(&marker).map_err(|e| Error::io("remove", &marker, e))?;
         sync().map(|()| written)
     }
@@ -84,5 +91,5 @@ fn is_written_by_backup(name: &str) -> bool {
     // A file that is being replaced has a temporary name.
     let name = name.strip_suffix(".new").unwrap_or(name);
     [LOCK, META, INITIALIZED, PRODUCERS, ACTIVITY].contains(&name)
-        || [NEXT_ID_MARKER, EPOCH_MARKER].iter().any(|prefix| name.starts_with(prefix))
+        || [NEXT_ID_MARKER, EPOCH_MARKER, TIMELINE_MARKER].iter().any(|prefix| name.starts_with(prefix))
 }

@@ -7,6 +7,7 @@ use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 
 use crate::connect::files::schema::{DECIMAL_DIGITS, Kind, text_of};
+use crate::input::time::{NumberUnit, likely_unit};
 
 /// The type of a declared column.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,8 +76,13 @@ impl Declared {
                 microseconds(midnight)? / 86_400_000_000
             }
             Self::Timestamp if !json.starts_with('"') => {
-                // A lower number could be seconds.
-                i64::try_from(scaled(&text, 3)?).ok().filter(|it| it.unsigned_abs() >= 10_u64.pow(14))?.into()
+                // From March 1973, because a lower number could be seconds, to the year 9999, a common "never".
+                let is_usual = |micros: &i128| (10_i128.pow(14)..=253_402_300_799_999_999).contains(&micros.abs());
+                scaled(&text, 3).filter(is_usual).or_else(|| match likely_unit(&text)? {
+                    NumberUnit::Microseconds => scaled(&text, 0),
+                    NumberUnit::Nanoseconds => Some(scaled(&text, 0).filter(|it| it % 1000 == 0)? / 1000),
+                    _ => None,
+                })?
             }
             Self::Timestamp => match text.parse::<jiff::Timestamp>() {
                 Ok(time) => exact_microseconds(time)?,
@@ -135,6 +141,10 @@ mod tests {
             ("timestamp", r#""1970-01-01T01:00:01.5+01:00""#, Some("1500000")),
             ("timestamp", r#""1970-01-01 00:00:02""#, Some("2000000")),
             ("timestamp", "1798400000500", Some("1798400000500000")),
+            ("timestamp", "1798400000500001", Some("1798400000500001")),
+            ("timestamp", "1798400000500001000", Some("1798400000500001")),
+            ("timestamp", "1798400000500001001", None),
+            ("timestamp", "253402300799000", Some("253402300799000000")),
             ("timestamp", "1798400000", None),
             ("int64", r#""01234""#, None),
             ("timestamp", r#""1970-01-01T00:00:00.000000001Z""#, None),

@@ -11,6 +11,7 @@ use crate::connect::files::parquet::{self, Layout};
 use crate::connect::files::schema::{COLUMNS_MAX, is_column_name};
 use crate::connect::files::state::TopicState;
 use crate::connect::json_record::JsonFormat;
+use crate::connect::log_event::LogFields;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::sink::SinkRecord;
 use crate::input::compression::zstd_frame;
@@ -32,6 +33,8 @@ pub enum FileFormat {
     /// One line of JSON per record, in files that end in `.jsonl`. pyarrow reads only lines that are objects, so choose
     /// [`JsonFormat::Envelope`] for it if the topic has tombstones or other values.
     JsonLines(JsonFormat),
+    /// Each value as it is, followed by LF, in files that end in `.log`. A tombstone is an empty line.
+    Text,
     /// Parquet with a column for each field of the value, which must be a JSON object. A tombstone is a row of nulls
     /// in which `_hw_tombstone` is true.
     ///
@@ -64,16 +67,16 @@ impl Default for FileFormat {
     }
 }
 
-/// The compression of JSON Lines files.
+/// The compression of JSON Lines and text files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum FileCompression {
     /// None.
     #[default]
     None,
-    /// gzip, in files that end in `.jsonl.gz`.
+    /// gzip, in files that end in `.gz`.
     Gzip,
-    /// Zstandard, in files that end in `.jsonl.zst`.
+    /// Zstandard, in files that end in `.zst`.
     Zstd,
 }
 
@@ -95,6 +98,7 @@ impl FileCompression {
 pub(super) struct Encoder {
     pub(super) format: FileFormat,
     pub(super) compression: FileCompression,
+    pub(super) fields: LogFields,
     #[cfg(feature = "parquet")]
     pub(super) columns: Vec<(String, Declared)>,
 }
@@ -106,6 +110,9 @@ impl Encoder {
             (FileFormat::JsonLines(_), FileCompression::None) => ".jsonl",
             (FileFormat::JsonLines(_), FileCompression::Gzip) => ".jsonl.gz",
             (FileFormat::JsonLines(_), FileCompression::Zstd) => ".jsonl.zst",
+            (FileFormat::Text, FileCompression::None) => ".log",
+            (FileFormat::Text, FileCompression::Gzip) => ".log.gz",
+            (FileFormat::Text, FileCompression::Zstd) => ".log.zst",
             #[cfg(feature = "parquet")]
             _ => ".parquet",
         }
@@ -115,6 +122,7 @@ impl Encoder {
         if self.extension() == ".parquet" && self.compression != FileCompression::None {
             return Err("`compression` is for JSON Lines; Parquet files always use Snappy".into());
         }
+        self.fields.validate(self.format == FileFormat::JsonLines(JsonFormat::Log))?;
         #[cfg(feature = "parquet")]
         for (index, (name, _)) in self.columns.iter().enumerate() {
             if !matches!(self.format, FileFormat::Parquet | FileFormat::ParquetChanges) {
@@ -150,7 +158,12 @@ impl Encoder {
         buffer: &mut Vec<u8>,
     ) -> Result<(), String> {
         match self.format {
-            FileFormat::JsonLines(format) => format.write(record, buffer).map(|()| buffer.push(b'\n')),
+            FileFormat::JsonLines(format) => format.write(&self.fields, record, buffer).map(|()| buffer.push(b'\n')),
+            FileFormat::Text => {
+                buffer.extend_from_slice(record.value().unwrap_or_default());
+                buffer.push(b'\n');
+                Ok(())
+            }
             #[cfg(feature = "parquet")]
             _ => parquet::append(self.layout(), record, &mut topic.schema, buffer),
         }
@@ -164,7 +177,7 @@ impl Encoder {
         buffer: Vec<u8>,
     ) -> Result<Vec<u8>, ConnectorError> {
         let encoded = match self.format {
-            FileFormat::JsonLines(_) => self.compression.compress(buffer),
+            FileFormat::JsonLines(_) | FileFormat::Text => self.compression.compress(buffer),
             #[cfg(feature = "parquet")]
             _ => parquet::encode(self.layout(), &topic.schema, partition, &buffer).map_err(io::Error::other),
         };

@@ -112,7 +112,15 @@ impl FileSink {
         self
     }
 
-    /// Sets the compression of JSON Lines files. Default: none.
+    /// Adds a constant field, such as `service.name`, to each [log event](crate::connect::JsonFormat::Log). It must not hide
+    /// another field.
+    #[must_use]
+    pub fn field(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.options.encoder.fields.0.push((name.into(), value.into()));
+        self
+    }
+
+    /// Sets the compression of JSON Lines and text files. Default: none.
     #[must_use]
     pub fn compression(mut self, compression: FileCompression) -> Self {
         self.options.encoder.compression = compression;
@@ -135,7 +143,7 @@ impl FileSink {
     /// | `boolean` | `true` and `false` |
     /// | `int32`, `int64`, `double`, `decimal(PRECISION,SCALE)` | A number, also in quotes |
     /// | `date` | `"2030-01-31"` |
-    /// | `timestamp` | ISO 8601 with up to microseconds, in UTC if it has no offset; or a number of Unix milliseconds from March 1973 on, since a lower one could be seconds |
+    /// | `timestamp` | ISO 8601 with up to microseconds, in UTC if it has no offset; or a number of Unix milliseconds from March 1973 to 9999, or a larger one of microseconds or nanoseconds |
     /// | `string` | Anything. What is not a string becomes JSON text |
     #[cfg(feature = "parquet")]
     #[must_use]

@@ -21,17 +21,17 @@ use crate::connect::files::format::Encoder;
 use crate::connect::files::size_limit::SizeLimit;
 use crate::connect::files::state::{PlannedFile, State, TopicState};
 use crate::connect::files::target::{Publication, Target};
+use crate::connect::parallel::in_parallel;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
-use crate::platform::sync::plain::Mutex;
 
 pub(super) const FILE_BYTES_DEFAULT: u64 = 64 << 20;
-/// The most files that are planned together. Their plans must fit in the saved state.
+/// The number of files from which no further partition joins those that are planned together. Their plans must fit in the saved state.
 const BATCH_FILES_MAX: usize = 256;
 /// The most folders by date that the records of one buffer go to.
-const FOLDERS_MAX: usize = 16;
+const FOLDERS_MAX: usize = 1024;
 /// The most files that are open or being uploaded at one time.
 const PARALLEL_FILES_MAX: usize = 8;
 
@@ -238,29 +238,33 @@ impl Writer {
 
     /// Publishes the buffer of each of these partitions.
     fn publish(&mut self, partitions: &[Partition]) -> Result<(), ConnectorError> {
-        let folders = if self.options.folders == DateFolders::None { 1 } else { FOLDERS_MAX };
-        for partitions in partitions.chunks(BATCH_FILES_MAX / folders) {
-            let (batch, mut uploads) = (random(), Vec::new());
-            for partition in partitions {
-                let index = uploads.iter().map(|upload: &Upload<'_>| upload.contents.len()).sum();
-                uploads.extend(self.plan(partition, batch, index)?);
+        let mut partitions = partitions.iter();
+        while partitions.len() > 0 {
+            let (batch, mut uploads, mut files) = (random(), Vec::<Upload<'_>>::new(), 0);
+            while files < BATCH_FILES_MAX
+                && let Some(partition) = partitions.next()
+            {
+                let upload = self.plan(partition, batch, files)?;
+                files += upload.as_ref().map_or(0, |upload| upload.contents.len());
+                uploads.extend(upload);
             }
             if uploads.is_empty() {
                 continue;
             }
             let target = &*self.target;
             target.begin(batch)?;
-            let (_, staged) = in_parallel(&uploads, |Upload { at, plan, contents, .. }| {
+            let (_, staged) = in_parallel(&uploads, PARALLEL_FILES_MAX, |Upload { at, plan, contents, .. }| {
                 plan.parts(at.0.as_str()).zip(contents).try_for_each(|(part, content)| target.stage(&part, content))
             });
             // A full disk gets its space back at once.
             staged.and_then(|()| target.seal()).inspect_err(|_| target.clean(None))?;
             self.state.save(&self.context)?;
-            let (outcomes, mut result) = in_parallel(&uploads, |Upload { at, plan, contents, is_repeat, .. }| {
-                let mut outcomes =
-                    plan.parts(at.0.as_str()).zip(contents).map(|(part, it)| target.publish(&part, it, *is_repeat));
-                outcomes.find(|outcome| !matches!(outcome, Ok(Publication::Done))).unwrap_or(Ok(Publication::Done))
-            });
+            let (outcomes, mut result) =
+                in_parallel(&uploads, PARALLEL_FILES_MAX, |Upload { at, plan, contents, is_repeat, .. }| {
+                    let mut outcomes =
+                        plan.parts(at.0.as_str()).zip(contents).map(|(part, it)| target.publish(&part, it, *is_repeat));
+                    outcomes.find(|outcome| !matches!(outcome, Ok(Publication::Done))).unwrap_or(Ok(Publication::Done))
+                });
             if !outcomes.is_empty() {
                 for (upload, outcome) in outcomes {
                     result = result.and(self.settle(upload, outcome));
@@ -373,33 +377,4 @@ fn topic_of<'a>(state: &'a mut State, (topic, _): &Partition) -> &'a mut TopicSt
 
 fn random() -> u64 {
     RandomState::new().hash_one(())
-}
-
-/// Runs `task` for the items on several threads, until one fails. Returns the items that succeeded with their results, and
-/// the first error.
-fn in_parallel<T: Sync, R: Send>(
-    items: &[T],
-    task: impl Fn(&T) -> Result<R, ConnectorError> + Sync,
-) -> (Vec<(&T, R)>, Result<(), ConnectorError>) {
-    let (waiting, outcome) = (Mutex::new(items.iter()), Mutex::new((Vec::new(), Ok(()))));
-    let next = || waiting.lock().next().filter(|_| outcome.lock().1.is_ok());
-    let work = || {
-        while let Some(item) = next() {
-            let result = task(item);
-            let (done, first_error) = &mut *outcome.lock();
-            match result {
-                Ok(result) => done.push((item, result)),
-                Err(error) if first_error.is_ok() => *first_error = Err(error),
-                Err(_) => {}
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 1..items.len().min(PARALLEL_FILES_MAX) {
-            // If a thread cannot start, the others do its share.
-            let _ = std::thread::Builder::new().name("hw-file-sink".into()).spawn_scoped(scope, work);
-        }
-        work();
-    });
-    outcome.into_inner()
 }

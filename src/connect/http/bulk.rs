@@ -8,8 +8,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::common::sorted::SortedMap;
-use crate::connect::http::options::HttpBody;
-use crate::connect::json_record::JsonFormat;
+use crate::connect::http::options::{HttpBody, Options};
 use crate::connect::runtime::sink::SinkRecord;
 
 /// The room in a response for the result of one document. An error can quote parts of it.
@@ -17,21 +16,22 @@ pub(super) const RESULT_BYTES_MAX: u64 = 8 << 10;
 /// The longest ID of a document.
 const ID_BYTES_MAX: usize = 512;
 
-/// Appends the action and the document for a record, or returns the reason why it is bad.
+/// Appends the action and the document for a record, or returns the reason why it is bad. `id_suffix` ends an ID that is made of
+/// the record's position.
 pub(super) fn write(
-    body: HttpBody,
-    format: JsonFormat,
+    options: &Options,
+    id_suffix: &str,
     record: &SinkRecord<'_>,
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
-    let (action, id) = match (body, record.key().map(str::from_utf8)) {
+    let (action, id) = match (options.body, record.key().map(str::from_utf8)) {
         (HttpBody::ElasticsearchByKey, Some(Ok(key))) if (1..=ID_BYTES_MAX).contains(&key.len()) => {
             (if record.value().is_some() { "index" } else { "delete" }, key.to_owned())
         }
         (HttpBody::ElasticsearchByKey, _) => {
             return Err(format!("its key is not the ID of a document: 1 to {ID_BYTES_MAX} bytes of UTF-8"));
         }
-        _ => ("create", format!("{}-{}-{}", record.topic_id(), record.partition(), record.offset())),
+        _ => ("create", format!("{}-{}-{}{id_suffix}", record.topic_id(), record.partition(), record.offset())),
     };
     let start = out.len();
     out.extend_from_slice(format!("{}\n", json!({ action: { "_id": id } })).as_bytes());
@@ -39,9 +39,9 @@ pub(super) fn write(
         return Ok(());
     }
     let document = out.len();
-    let written = format.write(record, out).and_then(|()| match out[document] {
+    let written = options.format.write(&options.fields, record, out).and_then(|()| match out[document] {
         b'{' => Ok(()),
-        _ => Err("its value is not a JSON object; the envelope format makes one of any record".into()),
+        _ => Err("its value is not a JSON object; the log and envelope formats make one of any record".into()),
     });
     written.map(|()| out.push(b'\n')).inspect_err(|_| out.truncate(start))
 }
@@ -82,16 +82,29 @@ pub(super) fn has_errors(response: &[u8]) -> bool {
     }
 }
 
+/// Describes an error with its innermost cause, which often says more.
+fn describe(error: &Value) -> String {
+    /// The part of the outer reason that leaves room for the cause in a message.
+    const OUTER_CHARS: usize = 150;
+    let text = |error: &Value| match (error["type"].as_str(), error["reason"].as_str()) {
+        (Some(kind), Some(reason)) => format!("{kind}: {reason}"),
+        _ => error.to_string(),
+    };
+    match std::iter::successors(error.get("caused_by"), |cause| cause.get("caused_by")).last() {
+        Some(cause) => {
+            format!("{}; caused by {}", String::from_iter(text(error).chars().take(OUTER_CHARS)), text(cause))
+        }
+        None => text(error),
+    }
+}
+
 /// Returns the verdict on each action, or `None` if `response` is not that of a bulk request. With `owns_ids`, a document
 /// that exists already is a repeat.
 pub(super) fn verdicts(response: &[u8], owns_ids: bool) -> Option<Vec<Verdict>> {
     let verdict = |mut item: SortedMap<String, Item<'_>>| {
         let (action, Item { status, error }) = item.pop_first()?;
         let cause = error.and_then(|error| serde_json::from_str::<Value>(error.get()).ok()).unwrap_or_default();
-        let text = match (cause["type"].as_str(), cause["reason"].as_str()) {
-            (Some(kind), Some(reason)) => format!("{kind}: {reason}"),
-            _ => cause.to_string(),
-        };
+        let text = describe(&cause);
         // These come with 400 or 404, but concern the whole index.
         let is_index_error =
             ["index_", "invalid_index", "invalid_alias", "validation_"].iter().any(|kind| text.starts_with(kind))

@@ -24,6 +24,8 @@ use crate::platform::time::{Deadline, Stopwatch};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of a response's body is read by default.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+/// The most requests that a client has in flight, and so the most connections that it keeps.
+pub(super) const IN_FLIGHT_MAX: usize = 256;
 /// How often a timeout is doubled at most.
 const DOUBLINGS_MAX: u32 = 3;
 
@@ -51,6 +53,8 @@ impl HttpClient {
             .http_status_as_error(false)
             .max_redirects(0)
             .proxy(None)
+            .max_idle_connections(IN_FLIGHT_MAX)
+            .max_idle_connections_per_host(IN_FLIGHT_MAX)
             .user_agent(concat!("headwater/", env!("CARGO_PKG_VERSION")))
             .build();
         let tls = tls.map(|tls| dial::tls_client(tls, Verify::Full)).transpose()?;

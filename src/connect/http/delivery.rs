@@ -8,17 +8,21 @@ use flate2::write::GzEncoder;
 use ureq::http::header::{CONTENT_ENCODING, DATE, RETRY_AFTER};
 use ureq::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 
-use crate::common::sorted::SortedSet;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::Offset;
 use crate::connect::http::bulk::{self, Verdict};
 use crate::connect::http::client::{HttpClient, Patience};
 use crate::connect::http::endpoint::Endpoint;
 use crate::connect::http::options::{HttpBody, Options};
-use crate::connect::http::progress::Progress;
+use crate::connect::http::progress::{Progress, Sent};
+use crate::connect::http::timeline;
+use crate::connect::parallel::in_parallel;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering};
 
 /// The most runs of consecutive offsets in a request. It keeps their header well below the 8 KiB that servers accept.
 const RUNS_MAX: usize = 100;
@@ -36,62 +40,90 @@ pub(super) struct Delivery {
     endpoint: Endpoint,
     client: HttpClient,
     context: Context,
-    progress: Progress,
+    /// The lock guards only this field, as does that of `batch_bytes`.
+    progress: Mutex<Progress>,
+    /// What ends the IDs and keys: nothing, or `-` and the timeline.
+    id_suffix: String,
+    /// Whether a request of the present write has failed, so that no other starts. It orders no other memory.
+    has_failed: AtomicBool,
     /// The progress that the broker stores.
     saved: Vec<u8>,
     has_written: bool,
     /// The present limit of a body. A 413 halves it, and it then grows back slowly.
-    batch_bytes: usize,
+    batch_bytes: Mutex<usize>,
 }
 
 impl Delivery {
     pub(super) fn open(options: &Options, patience: &Patience, context: &Context) -> Result<Self, ConnectorError> {
         let (endpoint, saved) = (Endpoint::new(options)?, context.saved_state());
-        Ok(Self {
+        let broker = context.ownership.broker().registry().context();
+        let (origin, mut progress) = (timeline::origin(broker)?, Progress::decode(&saved));
+        // A sink that an earlier release has run in this cluster keeps its IDs.
+        let has_run =
+            !broker.role().is_standalone() && context.ownership.committed().values().any(|offset| *offset > 0);
+        let first_origin = *progress.first_origin.get_or_insert(if has_run { origin } else { 0 });
+        let mut this = Self {
             client: HttpClient::new(endpoint.tls.as_ref(), (options.timeout, patience.clone()), Some(context))?,
             endpoint,
             options: options.clone(),
             context: context.clone(),
-            progress: Progress::decode(&saved),
+            progress: Mutex::new(progress),
+            id_suffix: if origin == first_origin { String::new() } else { format!("-{origin:x}") },
+            has_failed: AtomicBool::new(false),
             saved,
             has_written: false,
-            batch_bytes: options.batch_bytes,
-        })
+            batch_bytes: Mutex::new(options.batch_bytes),
+        };
+        this.save().map(|()| this)
     }
 
     pub(super) fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
-        self.has_written = true;
-        let (mut buffer, mut encoded) = (Vec::new(), Vec::new());
-        for partition in records.chunk_by(|a, b| (a.topic_id(), a.partition()) == (b.topic_id(), b.partition())) {
-            buffer.clear();
-            encoded.clear();
-            let sent = self.progress.of(&partition[0]);
-            for record in Vec::from_iter(partition.iter().filter(|record| !sent.is_done(record.offset()))) {
-                let start = buffer.len();
-                match self.encode(record, &mut buffer) {
-                    Ok(()) => encoded.push(Encoded { record, bytes: start..buffer.len() }),
-                    Err(reason) => self.context.reject(&record.position(), reason)?,
-                }
-            }
-            let mut rest = &encoded[..];
-            while !rest.is_empty() {
-                let batch;
-                (batch, rest) = rest.split_at(self.batch_len(rest));
-                self.deliver(batch, &buffer)?;
+        (self.has_written, self.has_failed) = (true, AtomicBool::new(false));
+        let mut partitions = SortedMap::<_, Vec<&SinkRecord<'_>>>::new();
+        for run in records.chunk_by(|a, b| (a.topic_id(), a.partition()) == (b.topic_id(), b.partition())) {
+            partitions.entry((run[0].topic_id(), run[0].partition())).or_default().extend(run);
+        }
+        // Relaxed: see `has_failed`.
+        let write = |records: &Vec<_>| {
+            self.write_partition(records).inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
+        };
+        in_parallel(&Vec::from_iter(partitions.into_values()), self.options.max_in_flight, write).1
+    }
+
+    /// Posts the records of one partition in order. Stops early if another partition fails.
+    fn write_partition(&self, records: &[&SinkRecord<'_>]) -> Result<(), ConnectorError> {
+        let (mut buffer, mut encoded, mut open) = (Vec::new(), Vec::new(), records.to_vec());
+        self.with_sent(records[0], |sent| open.retain(|record| !sent.is_done(record.offset())));
+        for record in open {
+            let start = buffer.len();
+            match self.encode(record, &mut buffer) {
+                Ok(()) => encoded.push(Encoded { record, bytes: start..buffer.len() }),
+                Err(reason) => self.context.reject(&record.position(), reason)?,
             }
         }
+        let mut rest = &encoded[..];
+        // Relaxed: see `has_failed`.
+        while !rest.is_empty() && !self.has_failed.load(Ordering::Relaxed) {
+            let batch;
+            (batch, rest) = rest.split_at(self.batch_len(rest));
+            self.deliver(batch, &buffer)?;
+        }
         Ok(())
+    }
+
+    fn with_sent<T>(&self, record: &SinkRecord<'_>, access: impl FnOnce(&mut Sent) -> T) -> T {
+        access(self.progress.lock().of(record))
     }
 
     /// Forgets the progress that the runtime is about to store as offsets.
     pub(super) fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
         // A commit before the first write follows a reset, after which everything is posted again.
-        next.iter().for_each(|next| self.progress.forget(next, !self.has_written));
-        if self.saved.is_empty() { Ok(()) } else { self.save() }
+        next.iter().for_each(|next| self.progress.lock().forget(next, !self.has_written));
+        self.save()
     }
 
     pub(super) fn save(&mut self) -> Result<(), ConnectorError> {
-        let progress = self.progress.encode();
+        let progress = self.progress.lock().encode();
         if progress != self.saved {
             self.context.save_state(&progress)?;
             self.saved = progress;
@@ -103,38 +135,39 @@ impl Delivery {
         if self.options.body == HttpBody::Raw {
             buffer.extend_from_slice(record.value().unwrap_or_default());
         } else if self.options.body.is_bulk() {
-            bulk::write(self.options.body, self.options.format, record, buffer)?;
+            bulk::write(&self.options, &self.id_suffix, record, buffer)?;
         } else {
-            self.options.format.write(record, buffer)?;
+            self.options.format.write(&self.options.fields, record, buffer)?;
             buffer.push(if self.options.body == HttpBody::JsonArray { b',' } else { b'\n' });
         }
         Ok(())
     }
 
     /// Returns how many of `records` go into the next request: at least one.
-    fn batch_len(&mut self, records: &[Encoded<'_>]) -> usize {
+    fn batch_len(&self, records: &[Encoded<'_>]) -> usize {
         let limit = if self.options.body == HttpBody::Raw { 1 } else { self.options.batch_records };
         let start = records[0].bytes.start;
         let bracket = usize::from(self.options.body == HttpBody::JsonArray);
-        let last_attempted = self.progress.of(records[0].record).last_attempted;
+        let (last_attempted, batch_bytes) =
+            (self.with_sent(records[0].record, |sent| sent.last_attempted), *self.batch_bytes.lock());
         let mut runs = 1;
         let fits = |pair: &&[Encoded<'_>]| {
             let (previous, offset) = (pair[0].record.offset(), pair[1].record.offset());
             runs += usize::from(offset != previous + 1);
             let bytes = pair[1].bytes.end - start + bracket;
-            runs <= RUNS_MAX && bytes <= self.batch_bytes && Some(previous) != last_attempted
+            runs <= RUNS_MAX && bytes <= batch_bytes && Some(previous) != last_attempted
         };
         1 + records.windows(2).take(limit - 1).take_while(fits).count()
     }
 
     /// Posts a batch. If the server refuses its content or size, posts its halves, down to the record that is at fault.
-    fn deliver(&mut self, batch: &[Encoded<'_>], buffer: &[u8]) -> Result<(), ConnectorError> {
+    fn deliver(&self, batch: &[Encoded<'_>], buffer: &[u8]) -> Result<(), ConnectorError> {
         if self.context.is_stopping() {
             return Err(ConnectorError::retry("the pipeline is stopping"));
         }
         let (first, last) = (&batch[0], &batch[batch.len() - 1]);
         let bytes = &buffer[first.bytes.start..last.bytes.end];
-        self.progress.of(last.record).last_attempted = Some(last.record.offset());
+        self.with_sent(last.record, |sent| sent.last_attempted = Some(last.record.offset()));
         let response = self.post(batch, bytes)?;
 
         let status = response.status();
@@ -150,25 +183,27 @@ impl Delivery {
             }
             // This resets the backoff, which would otherwise grow with each 429 of a long write.
             self.context.control.progressed(0, 0);
-            self.batch_bytes = self.batch_bytes.saturating_add(self.batch_bytes / 64 + 1).min(self.options.batch_bytes);
+            let mut limit = self.batch_bytes.lock();
+            *limit = limit.saturating_add(*limit / 64 + 1).min(self.options.batch_bytes);
         } else if !is_refused {
             return Err(ConnectorError::Retry { after, reason: self.endpoint.describe(status, response.body()) });
         } else if batch.len() == 1 {
             self.context.reject(&last.record.position(), self.endpoint.describe(status, response.body()))?;
         } else {
             if is_too_large {
-                self.batch_bytes = self.batch_bytes.min(bytes.len() / 2);
+                let mut limit = self.batch_bytes.lock();
+                *limit = (bytes.len() / 2).min(*limit);
             }
             let (left, right) = batch.split_at(batch.len() / 2);
             self.deliver(left, buffer)?;
             self.deliver(right, buffer)?;
         }
-        self.progress.of(last.record).advance(last.record.offset() + 1);
+        self.with_sent(last.record, |sent| sent.advance(last.record.offset() + 1));
         Ok(())
     }
 
     /// Acts on the result of each action of a bulk request. If some must be repeated, the others are noted as done.
-    fn settle_bulk(&mut self, batch: &[Encoded<'_>], bytes: &[u8], response: &[u8]) -> Result<(), ConnectorError> {
+    fn settle_bulk(&self, batch: &[Encoded<'_>], bytes: &[u8], response: &[u8]) -> Result<(), ConnectorError> {
         let start = batch[0].bytes.start;
         let spans = batch.iter().map(|it| it.bytes.start - start..it.bytes.end - start);
         let verdicts = bulk::verdicts(response, self.options.body == HttpBody::Elasticsearch).unwrap_or_default();
@@ -207,7 +242,7 @@ impl Delivery {
                     continue;
                 }
             }
-            self.progress.of(record).done.insert(record.offset());
+            self.with_sent(record, |sent| sent.done.insert(record.offset()));
             has_progressed = true;
         }
         stop.map_or(Ok(()), Err)?;
@@ -226,13 +261,16 @@ impl Delivery {
         let packed = self.options.is_gzip.then(|| gzip(body)).transpose().map_err(ConnectorError::retry)?;
         let offsets: Vec<_> = batch.iter().map(|encoded| encoded.record.offset()).collect();
         let mut request = Request::post(&self.endpoint.url.uri)
-            .header("idempotency-key", format!("{topic_id}-{partition}-{}-{last}", first.offset()))
+            .header("idempotency-key", format!("{topic_id}-{partition}-{}-{last}{}", first.offset(), self.id_suffix))
             .header("headwater-topic", first.topic().as_str())
             .header("headwater-topic-id", topic_id.to_string())
             .header("headwater-partition", partition)
             .header("headwater-offsets", runs(&offsets))
             .body(packed.as_deref().unwrap_or(body))
             .map_err(ConnectorError::fatal)?;
+        if let Some(timeline) = self.id_suffix.strip_prefix('-').and_then(|it| HeaderValue::try_from(it).ok()) {
+            request.headers_mut().insert("headwater-timeline", timeline);
+        }
         request.headers_mut().extend(self.endpoint.headers.clone());
         request.headers_mut().extend(packed.as_ref().map(|_| (CONTENT_ENCODING, HeaderValue::from_static("gzip"))));
         self.client.send(request, batch.len() as u64 * bulk::RESULT_BYTES_MAX).map_err(|error| match error {

@@ -5,6 +5,7 @@ mod options;
 mod endpoint;
 mod progress;
 mod bulk;
+mod timeline;
 mod delivery;
 mod sink;
 

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use ureq::http::{HeaderName, HeaderValue};
 
+use crate::connect::http::client::IN_FLIGHT_MAX;
 use crate::connect::json_record::JsonFormat;
+use crate::connect::log_event::LogFields;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::secret::Secret;
 use crate::outbound::config::TlsConfig;
@@ -55,6 +57,8 @@ pub(super) struct Options {
     pub(super) url: Secret,
     pub(super) body: HttpBody,
     pub(super) format: JsonFormat,
+    pub(super) fields: LogFields,
+    pub(super) max_in_flight: usize,
     pub(super) headers: Vec<(String, Secret)>,
     pub(super) authorization: Option<Authorization>,
     pub(super) tls: Option<TlsConfig>,
@@ -72,6 +76,8 @@ impl Options {
             url,
             body: HttpBody::default(),
             format: JsonFormat::default(),
+            fields: LogFields::default(),
+            max_in_flight: 16,
             headers: Vec::new(),
             authorization: None,
             tls: None,
@@ -87,13 +93,16 @@ impl Options {
     /// Checks everything but the secrets.
     pub(super) fn validate(&self) -> Result<(), ConnectorError> {
         self.headers.iter().try_for_each(|(name, _)| header_name(name).map(drop))?;
+        self.fields.validate(self.format == JsonFormat::Log).map_err(ConnectorError::fatal)?;
         let has_header = self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization"));
         let problem = if self.batch_records == 0 || self.batch_bytes == 0 || self.timeout.is_zero() {
             "batch_records, batch_bytes and timeout must be greater than zero"
+        } else if !(1..=IN_FLIGHT_MAX).contains(&self.max_in_flight) {
+            "max_in_flight must be between 1 and 256"
         } else if self.bad_record_statuses.iter().any(|status| !(400..600).contains(status)) {
             "bad_record_statuses must be between 400 and 599"
         } else if self.body == HttpBody::Raw && self.format != JsonFormat::Value {
-            "a raw body cannot have the envelope format; choose JSON Lines or a JSON array"
+            "a raw body cannot have the envelope format or log events; choose JSON Lines or a JSON array"
         } else if matches!(&self.authorization, Some(Authorization::Basic(user, _)) if user.contains(':')) {
             "the user name of basic authentication cannot contain a colon"
         } else if self.is_gzip && self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-encoding")) {

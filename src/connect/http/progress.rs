@@ -44,12 +44,23 @@ struct Row(
     #[serde(default, skip_serializing_if = "Vec::is_empty")] Vec<Offset>,
 );
 
+/// The stored form of a sink's state. Earlier releases stored only the list.
+#[derive(Serialize, Deserialize)]
+struct WithOrigin {
+    first_origin: Option<u128>,
+    sent: Vec<Row>,
+}
+
 #[derive(Default)]
-pub(super) struct Progress(SortedMap<(u128, PartitionId), Sent>);
+pub(super) struct Progress {
+    sent: SortedMap<(u128, PartitionId), Sent>,
+    /// The [origin](crate::connect::http::timeline) whose IDs have no timeline.
+    pub(super) first_origin: Option<u128>,
+}
 
 impl Progress {
     pub(super) fn of(&mut self, record: &SinkRecord<'_>) -> &mut Sent {
-        self.0.entry((record.topic_id().0, record.partition())).or_default()
+        self.sent.entry((record.topic_id().0, record.partition())).or_default()
     }
 
     /// Forgets a partition if `next` is past all of its requests, or if it `is_reset`.
@@ -57,21 +68,22 @@ impl Progress {
         let key = (next.topic_id.0, next.partition);
         if is_reset
             || self
-                .0
+                .sent
                 .get(&key)
                 .is_some_and(|sent| sent.last_attempted.max(sent.done.last().copied()) < Some(next.offset))
         {
-            self.0.remove(&key);
+            self.sent.remove(&key);
         }
     }
 
-    /// Encodes the progress as JSON. No progress is no bytes.
+    /// Encodes the progress as JSON.
     pub(super) fn encode(&self) -> Vec<u8> {
         // Distances are shorter than offsets.
         let done = |sent: &Sent| sent.done.iter().map(|offset| offset - sent.next).collect();
-        let rows =
-            Vec::from_iter(self.0.iter().map(|(place, sent)| Row(*place, sent.next, sent.last_attempted, done(sent))));
-        if rows.is_empty() { Vec::new() } else { serde_json::to_vec(&rows).unwrap_or_default() }
+        let rows = Vec::from_iter(
+            self.sent.iter().map(|(place, sent)| Row(*place, sent.next, sent.last_attempted, done(sent))),
+        );
+        serde_json::to_vec(&WithOrigin { first_origin: self.first_origin, sent: rows }).unwrap_or_default()
     }
 
     /// Decodes the progress. Ignoring what cannot be decoded is safe: it only repeats requests.
@@ -79,6 +91,10 @@ impl Progress {
         let sent = |Row(place, next, last_attempted, done)| {
             (place, Sent { next, last_attempted, done: done.into_iter().map(|it| next.saturating_add(it)).collect() })
         };
-        Self(serde_json::from_slice::<Vec<Row>>(bytes).unwrap_or_default().into_iter().map(sent).collect())
+        let (first_origin, rows) = match serde_json::from_slice(bytes) {
+            Ok(WithOrigin { first_origin, sent }) => (first_origin, sent),
+            Err(_) => (None, serde_json::from_slice(bytes).unwrap_or_default()),
+        };
+        Self { sent: rows.into_iter().map(sent).collect(), first_origin }
     }
 }

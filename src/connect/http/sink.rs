@@ -16,7 +16,7 @@ use crate::connect::runtime::secret::Secret;
 use crate::connect::runtime::sink::{Sink, SinkRecord};
 use crate::outbound::config::{TlsConfig, Verify};
 
-/// A sink that posts records to a URL, at least once and in order, one request at a time.
+/// A sink that posts records to a URL, at least once and in order within each partition.
 ///
 /// ```
 /// use headwater::connect::{Secret, http::HttpSink};
@@ -45,13 +45,15 @@ use crate::outbound::config::{TlsConfig, Verify};
 ///
 /// | Header | Value |
 /// |---|---|
-/// | `Idempotency-Key` | The topic's ID, the partition, and the first and last offset, joined by `-` |
+/// | `Idempotency-Key` | The topic's ID, the partition, and the first and last offset, and the timeline if there is one, joined by `-` |
 /// | `Headwater-Topic`, `Headwater-Topic-Id`, `Headwater-Partition` | Where the records are from |
 /// | `Headwater-Offsets` | The offset of each record, in order, as inclusive ranges: `3-7,9-9` |
+/// | `Headwater-Timeline` | Changes when offsets may be used again: at the restore of a backup, a forced recovery, or the conversion to a cluster. It is absent on a standalone broker that was never restored |
 ///
 /// After a failure or a stop, the sink repeats only the request that was not accepted, with the same key. After a crash
 /// it repeats everything since its last commit, possibly in other batches. To drop every duplicate, a server keeps the
-/// highest offset for each topic ID and partition.
+/// highest offset for each topic ID, partition and timeline. A copy of the data directory that is no
+/// [backup](crate::Broker::backup) keeps its timeline; before you start it, add an empty file `timeline-new` to it.
 #[must_use = "a sink does nothing until a pipeline is started with it"]
 pub struct HttpSink {
     options: Options,
@@ -89,6 +91,18 @@ impl HttpSink {
     /// Sets how a record becomes JSON. Default: [`JsonFormat::Value`].
     pub fn format(mut self, format: JsonFormat) -> Self {
         self.options.format = format;
+        self
+    }
+
+    /// Adds a constant field, such as `service.name`, to each [log event](JsonFormat::Log). It must not hide another field.
+    pub fn field(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.options.fields.0.push((name.into(), value.into()));
+        self
+    }
+
+    /// Limits the requests in flight, from 1 to 256. A partition has at most one. Default: 16.
+    pub fn max_in_flight(mut self, requests: usize) -> Self {
+        self.options.max_in_flight = requests;
         self
     }
 

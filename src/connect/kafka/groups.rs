@@ -17,16 +17,12 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
 use crate::connect::kafka::remote::Remote;
 use crate::connect::kafka::via::Hop;
-use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::reader::read_range;
-use crate::platform::time::Deadline;
 use crate::remote::client::error::ClientError;
 use crate::remote::client::fetch::VisitError;
 use crate::wire::protocol::error_code;
 
-/// The time between two rounds.
-const INTERVAL: Duration = Duration::from_secs(5);
 /// The number of offsets in one read of a local log.
 const LOCAL_READ: u64 = 64;
 
@@ -174,33 +170,29 @@ fn translate(
     Ok(Translation { original, copy: rest.start, valid_up_to })
 }
 
+/// The copy of each topic, and the way to it.
+pub(super) type Copies = SortedMap<TopicName, (TopicName, Hop)>;
+
 /// The groups that a connector carries over, and what it has done for them.
-pub(super) struct GroupCarrier {
+pub(super) struct CarriedGroups {
     /// Names, or patterns with `*` and `?`.
     patterns: Vec<String>,
-    due: Deadline,
     /// The last translation for each group and partition of a copy, and the offset that the carrier has last committed.
     known: SortedMap<(String, TopicPartition), (Translation, Option<Offset>)>,
 }
 
-impl GroupCarrier {
+impl CarriedGroups {
     pub(super) fn new(patterns: &[String]) -> Self {
-        Self { patterns: patterns.into(), due: Deadline::after(Duration::ZERO), known: SortedMap::new() }
+        Self { patterns: patterns.into(), known: SortedMap::new() }
     }
 
-    /// Returns whether it is time for a round. Someone who waits for the pipeline to catch up waits for that too.
-    pub(super) fn is_due(&self, context: &Context) -> bool {
-        !self.patterns.is_empty() && (self.due.left().is_none() || context.control.catch_up_request().is_some())
-    }
-
-    /// Carries the offsets over. `copies` has the copy of each topic. A group's trouble is a problem of the pipeline,
-    /// and stops nothing else.
+    /// Carries the offsets over until `is_cancelled`, and returns the problems. A group's trouble stops nothing else.
     pub(super) fn run(
         &mut self,
-        context: &Context,
         (from, to): (&mut dyn Side, &mut dyn Side),
-        copies: &SortedMap<TopicName, (TopicName, Hop)>,
-    ) {
+        copies: &Copies,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Vec<String> {
         let (patterns, names): (Vec<_>, Vec<_>) = self.patterns.iter().cloned().partition(|it| it.contains(['*', '?']));
         let mut problems = Vec::new();
         let listed = if patterns.is_empty() { Ok(Vec::new()) } else { from.groups() };
@@ -211,21 +203,15 @@ impl GroupCarrier {
         groups.retain(|group| !group.starts_with("__") && patterns.iter().any(|pattern| glob_matches(pattern, group)));
         groups.extend(names);
         self.known.retain(|(group, _), _| groups.contains(group));
-        for group in groups.iter().take_while(|_| !context.is_stopping()) {
+        for group in groups.iter().take_while(|_| !is_cancelled()) {
             if let Err(error) = self.carry(group, (from, to), copies) {
                 problems.push(format!("cannot carry the offsets of the group {group:?} over: {error}"));
             }
         }
-        context.control.set_problems("groups", problems);
-        self.due = Deadline::after(INTERVAL);
+        problems
     }
 
-    fn carry(
-        &mut self,
-        group: &str,
-        (from, to): (&mut dyn Side, &mut dyn Side),
-        copies: &SortedMap<TopicName, (TopicName, Hop)>,
-    ) -> Outcome<()> {
+    fn carry(&mut self, group: &str, (from, to): (&mut dyn Side, &mut dyn Side), copies: &Copies) -> Outcome<()> {
         let mut originals = from.committed(group)?;
         originals.retain(|(place, _)| copies.contains_key(&place.topic));
         if originals.is_empty() {

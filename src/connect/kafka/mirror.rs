@@ -12,12 +12,12 @@ use crate::common::config::Start;
 use crate::common::record::Record;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
-use crate::connect::kafka::groups::GroupCarrier;
+use crate::connect::kafka::group_rounds::{Direction, GroupCarrier};
 use crate::connect::kafka::mirror_state::{MirrorState, PartitionState, fingerprint};
 use crate::connect::kafka::mirror_topics::{MirrorTopics, Options, Trouble, missing};
 use crate::connect::kafka::remote::{Remote, quick_retries};
 use crate::connect::kafka::settings::raise_message_bytes;
-use crate::connect::kafka::via::{VIA_HEADER, circle_warning};
+use crate::connect::kafka::via::{Kind, circle_warning};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
@@ -114,7 +114,7 @@ impl Mirror {
                 has_started: from.is_some(),
                 ..MirrorTopics::default()
             },
-            groups: GroupCarrier::new(&options.groups),
+            groups: GroupCarrier::new(&options.groups, &options.config, Direction::FromRemote),
             has_changed: false,
             readers: Vec::new(),
             fetched: VecDeque::new(),
@@ -222,7 +222,7 @@ impl Mirror {
         if self.groups.is_due(context) {
             let copies =
                 self.topics.mirrored.iter().map(|(name, it)| (name.clone(), (it.local.clone(), it.hop))).collect();
-            self.groups.run(context, (&mut self.remote, &mut context.ownership.broker().clone()), &copies);
+            self.groups.start_round(context, copies);
         }
     }
 
@@ -391,15 +391,19 @@ impl Mirror {
                 }
                 let (key, value, headers, via) =
                     (record.key, record.value, record.headers().collect(), topic.hop.value(record.offset()));
+                let seal;
                 let mut copy =
                     Record { key, value, headers, timestamp: Some(record.timestamp), partition: Some(place.partition) };
                 if options.has_via_header {
-                    if topic.hop.would_circle(copy.headers.iter().copied()) {
+                    let kind = topic.hop.judge(&record);
+                    if kind == Kind::Circling {
                         let is_first = !std::mem::replace(&mut self.has_seen_circle, true);
                         out.context().control.warn(is_first.then(|| circle_warning(place.topic.as_str())));
+                        out.context().control.update(|status| status.copies_left_out += 1);
                         return Ok(());
                     }
-                    copy = copy.header(VIA_HEADER, &via);
+                    seal = (!out.has_transforms()).then(|| topic.hop.seal(key, value));
+                    kind.stamp(&mut copy, seal.as_ref(), &via);
                 }
                 // The remote topic has taken the record, perhaps because it was compressed.
                 let size = encoded_len(&copy) + RECORD_MARGIN;

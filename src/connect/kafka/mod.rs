@@ -32,6 +32,7 @@ mod remote;
 mod remote_offsets;
 mod via;
 mod groups;
+mod group_rounds;
 mod settings;
 mod transaction_size;
 mod sink;

@@ -15,12 +15,12 @@ use crate::common::record::{Header, Record};
 use crate::common::sorted::{Entry, SortedMap};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
-use crate::connect::kafka::groups::GroupCarrier;
+use crate::connect::kafka::group_rounds::{Direction, GroupCarrier};
 use crate::connect::kafka::remote::{Remote, check_distinct, not_open, quick_retries};
 use crate::connect::kafka::remote_offsets::RemoteOffsets;
 use crate::connect::kafka::settings::to_copy;
 use crate::connect::kafka::transaction_size::TransactionSize;
-use crate::connect::kafka::via::{Hop, VIA_HEADER, circle_warning};
+use crate::connect::kafka::via::{Hop, Kind, circle_warning};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::dead_letter::ORIGIN_HEADER;
 use crate::connect::runtime::error::ConnectorError;
@@ -116,8 +116,8 @@ struct Outbox {
     indexes: SortedMap<TopicIdPartition, usize>,
     /// The pipeline's offsets when the sink was last closed.
     committed: SortedMap<TopicIdPartition, Offset>,
-    /// Whether a record was left out because it would circle.
-    has_seen_circle: bool,
+    /// The number of records that were left out because they would circle.
+    circling: u64,
 }
 
 /// A sink between `open` and `close`.
@@ -191,8 +191,8 @@ impl KafkaSink {
         self
     }
 
-    /// Sets whether each record gets the header `hw-via`, of 24 bytes. With it, a record is never copied back to a topic
-    /// that it has come from, and never passes a pipeline twice. Default: `true`.
+    /// Sets whether each record gets two headers `hw-via`, of 12 and 24 bytes. With them, a record is never copied back to a
+    /// topic that it has come from, and never passes a pipeline twice. Default: `true`.
     #[must_use]
     pub fn via_header(mut self, has_header: bool) -> Self {
         self.options.has_via_header = has_header;
@@ -325,7 +325,7 @@ impl KafkaSink {
             return Ok(());
         }
         let (mut copies, mut problems) = (SortedMap::new(), Vec::new());
-        let mut broker = session.context.ownership.broker().clone();
+        let broker = session.context.ownership.broker().clone();
         for (name, id) in session.context.ownership.state().topics {
             let Ok(local) = open_by_id(&broker, &name, id) else { continue };
             match self.options.route(session, &mut self.outbox, &local) {
@@ -339,7 +339,7 @@ impl KafkaSink {
             }
         }
         session.context.control.set_problems("group topics", problems);
-        session.groups.run(&session.context, (&mut broker, &mut session.remote), &copies);
+        session.groups.start_round(&session.context, copies);
         Ok(())
     }
 
@@ -448,13 +448,7 @@ impl Outbox {
             Compression::Zstd => batch::Compression::Zstd,
         };
         let producer = Producer::new(codec, transactions).paced();
-        Self {
-            producer,
-            taken: Vec::new(),
-            indexes: SortedMap::new(),
-            committed: SortedMap::new(),
-            has_seen_circle: false,
-        }
+        Self { producer, taken: Vec::new(), indexes: SortedMap::new(), committed: SortedMap::new(), circling: 0 }
     }
 
     /// Gives the producer those `records` of one local partition that it has not had yet.
@@ -474,16 +468,19 @@ impl Outbox {
                 ends.push(origins.len());
             }
         }
-        let vias =
-            Vec::from_iter(route.hop.iter().flat_map(|hop| records.iter().map(|record| hop.value(record.offset()))));
+        let stamp = |hop: Hop, record: &SinkRecord<'_>| {
+            (hop.judge(&record.stored), hop.seal(record.key(), record.value()), hop.value(record.offset()))
+        };
+        let vias = Vec::from_iter(route.hop.iter().flat_map(|hop| records.iter().map(|record| stamp(*hop, record))));
         let (mut copy, mut ends, mut vias, mut start) = (Record::new(""), ends.into_iter(), vias.iter(), 0);
         for record in records {
             (copy.key, copy.value) = (record.key(), record.value());
             copy.headers.clear();
             // Only one remote partition would get the end of a source transaction, and sinks would wait in the others.
             copy.headers.extend(record.headers().filter(|it| route.keeps_partitions || it.name != CONTINUES_HEADER));
-            let would_circle = route.hop.is_some_and(|hop| hop.would_circle(copy.headers.iter().copied()));
-            copy.headers.extend(vias.next().map(|via| Header { name: VIA_HEADER, value: Some(via) }));
+            let via = vias.next();
+            let would_circle = via.is_some_and(|(kind, ..)| *kind == Kind::Circling);
+            via.into_iter().for_each(|(kind, seal, via)| kind.stamp(&mut copy, Some(seal), via));
             if let Some(end) = ends.next() {
                 let origin = &origins.as_bytes()[std::mem::replace(&mut start, end)..end];
                 copy.headers.push(Header { name: ORIGIN_HEADER, value: Some(origin) });
@@ -494,7 +491,7 @@ impl Outbox {
             if !would_circle {
                 self.producer.push(queue, &copy, record.timestamp(), (index, record.offset()));
             }
-            self.has_seen_circle |= would_circle;
+            self.circling += u64::from(would_circle);
             self.taken[index].offset = record.offset() + 1;
         }
     }
@@ -546,7 +543,7 @@ impl Sink for KafkaSink {
         self.validate()?;
         let remote = Remote::connect(&self.options.config, Some(context))?;
         let (routes, routes_expire) = (SortedMap::new(), Deadline::after(ROUTE_AGE_MAX));
-        let groups = GroupCarrier::new(&self.options.groups);
+        let groups = GroupCarrier::new(&self.options.groups, &self.options.config, Direction::ToRemote);
         let mut session = Session { context: context.clone(), remote, routes, routes_expire, offsets: None, groups };
         session.remote.client.set_isolation_level(IsolationLevel::ReadCommitted);
         let stored = self.options.is_exactly_once.then(|| self.open_transactions(&mut session));
@@ -575,11 +572,12 @@ impl Sink for KafkaSink {
                     return Err(error);
                 }
             };
-            let had_seen_circle = self.outbox.has_seen_circle;
+            let before = self.outbox.circling;
             self.outbox.take(records, route, self.options.has_origin_header);
-            context
-                .control
-                .warn((self.outbox.has_seen_circle != had_seen_circle).then(|| circle_warning(local.name().as_str())));
+            if self.outbox.circling > before {
+                context.control.update(|status| status.copies_left_out += self.outbox.circling - before);
+                context.control.warn((before == 0).then(|| circle_warning(local.name().as_str())));
+            }
         }
         if self.options.is_exactly_once {
             self.transaction_size.add(records.len());

@@ -100,8 +100,8 @@ impl KafkaSource {
         self
     }
 
-    /// Sets whether each record gets the header `hw-via`, of 24 bytes. With it, a record is never copied back to a topic
-    /// that it has come from, and never passes a pipeline twice. Default: `true`.
+    /// Sets whether each record gets two headers `hw-via`, of 12 and 24 bytes. With them, a record is never copied back to a
+    /// topic that it has come from, and never passes a pipeline twice. Default: `true`.
     #[must_use]
     pub fn via_header(mut self, has_header: bool) -> Self {
         self.options.has_via_header = has_header;

@@ -90,6 +90,7 @@ impl State {
         (status.state, status.errors, status.error) = (state, status.errors + u64::from(error.is_some()), error);
         // A source's lag can only have grown, so zero would mislead. That of a sink is computed on request.
         status.lag = status.lag.filter(|lag| *lag > 0);
+        status.lag_bytes = status.lag_bytes.filter(|lag| *lag > 0);
     }
 }
 
@@ -175,8 +176,13 @@ impl Control {
 
     /// Counts a gap that the pipeline is allowed to pass, and raises an alert.
     pub(in crate::connect) fn passed_gap(&self, loss: String) {
+        self.count_gap(format!("{loss}; the pipeline allows data loss, and continues"));
+    }
+
+    /// Counts a gap, and raises an alert with `message`.
+    pub(in crate::connect) fn count_gap(&self, message: String) {
         self.update(|status| status.gaps += 1);
-        self.warn([format!("{loss}; the pipeline allows data loss, and continues")]);
+        self.warn([message]);
     }
 
     pub(in crate::connect) fn request_snapshot(&self, request: SnapshotRequest) {
@@ -366,6 +372,7 @@ impl Control {
         self.update(|status| {
             (status.state, status.error, status.lag) = (PipelineState::Standby, None, None);
             (status.retained_bytes, status.snapshot) = (None, None);
+            (status.lag_bytes, status.files_behind) = (None, Vec::new());
         });
     }
 

@@ -94,6 +94,12 @@ impl Emitter<'_> {
         self.0.emit(Some(topic), position.into(), record)
     }
 
+    /// Returns whether records may be changed before they are stored.
+    #[cfg(feature = "kafka")]
+    pub(in crate::connect) fn has_transforms(&self) -> bool {
+        !self.0.transforms.is_empty()
+    }
+
     /// Returns the number of records that have become dead letters in this session.
     #[cfg(any(feature = "postgres", feature = "sqlite"))]
     pub(in crate::connect) fn rejected(&self) -> u64 {

@@ -8,7 +8,7 @@ use std::io::Read;
 use crate::connect::tail::format::TextFormat;
 use crate::input::error::InputError;
 use crate::input::table::{
-    ColumnType, DecimalMark, Dialect, Layout, Plan, RawRow, RowEncoder, Source, TableOptions, split_row,
+    Column, ColumnType, DecimalMark, Dialect, Layout, Plan, RawRow, RowEncoder, Source, TableOptions, split_row,
 };
 
 /// The columns of one file.
@@ -19,8 +19,8 @@ pub(super) struct Table {
     pub(super) guesses: Vec<String>,
     dialect: Dialect,
     encoder: RowEncoder,
-    /// The index and name of each column that has only been seen to hold numbers.
-    inferred_numbers: Vec<(usize, String)>,
+    /// Each column that has only been seen to hold numbers, with its index.
+    inferred_numbers: Vec<(usize, Column)>,
     row: RawRow,
     json: Vec<u8>,
 }
@@ -71,7 +71,7 @@ impl Table {
                 .collect(),
             dialect: layout.dialect,
             encoder: RowEncoder::new(&layout, &typed).map_err(explain)?,
-            inferred_numbers: inferred.map(|(index, column)| (index, column.name.clone())).collect(),
+            inferred_numbers: inferred.map(|(index, column)| (index, column.clone())).collect(),
             row: RawRow::default(),
             json: Vec::new(),
         }))
@@ -113,8 +113,9 @@ impl Table {
         if !self.encoder.encode(&self.row, &mut self.json).map_err(explain)? {
             return Ok(None);
         }
-        for (index, name) in &self.inferred_numbers {
-            if let Some(cell) = self.encoder.text(&self.row, *index).filter(|cell| is_identifier(cell)) {
+        for (index, column) in &self.inferred_numbers {
+            if let Some(cell) = self.encoder.text(&self.row, *index).filter(|cell| column.takes_for_identifier(cell)) {
+                let name = &column.name;
                 return Err(format!(
                     "{cell:?} looks like an identifier, but column {name:?} has held numbers; set its type in `types`"
                 ));
@@ -122,13 +123,6 @@ impl Table {
         }
         Ok(Some(&self.json))
     }
-}
-
-/// Returns whether reading `cell` as a number could change it, as it would `02134` and `12E3`.
-fn is_identifier(cell: &str) -> bool {
-    let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    matches!(cell.trim().as_bytes(), [b'0', b'0'..=b'9', ..])
-        || cell.trim().split_once(['e', 'E']).is_some_and(|(before, after)| is_digits(before) && is_digits(after))
 }
 
 /// Types the columns of `sample` by its well-formed rows. The others become bad records when they are read.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::common::sorted::SortedSet;
+use crate::connect::parallel::in_parallel;
 use crate::connect::runtime::error::ConnectorError;
 
 /// What identifies a file across renames and reboots, together with its content.
@@ -124,21 +125,13 @@ impl Change<'_> {
 /// Errors are ignored. They come from file systems that have nothing to write or that the writer must sync, and from files
 /// that have gone, which the next scan notices.
 pub(super) fn make_durable(files: &[Change<'_>]) {
-    /// The number of files from which one call for the whole file system is quicker.
-    #[cfg(target_os = "linux")]
-    const MANY: usize = 32;
-    #[cfg(target_os = "linux")]
-    if files.len() >= MANY {
-        let mut synced = SortedSet::new();
-        for change in files {
-            let (device, _) = change.stat.key;
-            if !synced.contains(&device) && change.open().is_ok_and(|file| rustix::fs::syncfs(file).is_ok()) {
-                synced.insert(device);
-            }
-        }
-        return;
-    }
-    files.iter().for_each(|change| _ = change.open().and_then(|file| file.sync_data()));
+    /// The number of fsyncs that run at once, and so share the commits of the file system's journal.
+    const THREADS: usize = 8;
+    let sync = |change: &Change<'_>| {
+        let _ = change.open().and_then(|file| file.sync_data());
+        Ok(())
+    };
+    let _ = in_parallel(files, THREADS, sync);
     let moved = files.iter().filter(|change| change.has_moved).filter_map(|change| change.stat.path.parent());
     SortedSet::from_iter(moved)
         .into_iter()

@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::broker::pipeline_status::FileLag;
 use crate::common::sorted::CompactSort;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::dead_letter::stopping_error;
@@ -109,6 +110,17 @@ impl FileSet {
         !self.held.is_empty() || self.list.iter().any(is_behind)
     }
 
+    /// Shows the bytes that are not stored yet in the pipeline's status.
+    pub(super) fn report_lag(&self) {
+        const FILES_SHOWN: usize = 100;
+        let mut behind = Vec::from_iter(self.list.iter().filter(|file| file.unread() > 0));
+        let total = behind.iter().map(|file| file.unread()).sum();
+        behind.compact_sort_by_key(|file| std::cmp::Reverse(file.unread()));
+        let lag = |file: &&Followed| FileLag { path: file.path.display().to_string(), bytes: file.unread() };
+        let files = behind.iter().take(FILES_SHOWN).map(lag).collect();
+        self.context.control.update(|status| (status.lag_bytes, status.files_behind) = (Some(total), files));
+    }
+
     pub(super) fn is_in_round(&self) -> bool {
         self.list.iter().any(|file| file.has_lines_before(file.goal))
     }
@@ -165,7 +177,20 @@ impl FileSet {
                     continue;
                 }
                 Fate::Gone { loss, may_return, .. } => {
-                    loss.into_iter().for_each(|loss| self.context.control.passed_gap(loss));
+                    let control = &self.context.control;
+                    let was_replaced_unseen =
+                        may_return && file.head.is_none() && file.absent_since == 0 && !file.is_rotated();
+                    match loss {
+                        Some(loss) if self.options.skip_lost_data => control.passed_gap(loss),
+                        Some(loss) => control.count_gap(format!("{loss}; the source continues with the other files")),
+                        None if was_replaced_unseen && view.at(&file.origin).is_some() => control.warn([format!(
+                            "{} was replaced while the source was not running, and lines after byte {} of its earlier file \
+                             may be missing; if it is rotated into another directory, add that to `paths`",
+                            file.origin.display(),
+                            file.size
+                        )]),
+                        None => {}
+                    }
                     (file.place, file.handle, file.head) = (Place::Gone { may_return }, None, None);
                     continue;
                 }
@@ -275,12 +300,13 @@ impl FileSet {
         }
     }
 
-    /// Returns the files to follow from now on, oldest first and still without a stream. Fails if data is lost. That is no
-    /// final gap: the checkpoint keeps the evidence, and the pipeline continues if the file comes back.
+    /// Returns the files to follow from now on, oldest first and still without a stream. Fails if the only log has
+    /// lost data. That is no final gap: the checkpoint keeps the evidence, and the pipeline continues if the file comes back.
     fn find_new(&mut self, fates: &[Fate], view: &mut View<'_>) -> Result<Vec<(Followed, Stat)>, Interruption> {
         let (mut new, has_new_files) = (Vec::new(), !view.unclaimed_matches().is_empty());
         for ((file, fate), successor) in self.list.iter().zip(fates).zip(self.successors()) {
-            if let (Fate::Gone { loss: Some(loss), .. }, false) = (fate, self.options.skip_lost_data || file.is_refused)
+            if let Fate::Gone { loss: Some(loss), .. } = fate
+                && !(self.options.skip_lost_data || file.is_refused || self.has_other_log(file, fates, view))
             {
                 let message = format!("{loss}, or set `skip_lost_data` to continue without those lines");
                 return Err(ConnectorError::fatal(message).into());
@@ -356,6 +382,14 @@ impl FileSet {
         self.skip_known_archives(&mut new, fates, &mut held)?;
         self.held = held;
         Ok(new)
+    }
+
+    /// Returns whether a log is present that is no generation of `file`. If none is, their volume may only be away.
+    fn has_other_log(&self, file: &Followed, fates: &[Fate], view: &View<'_>) -> bool {
+        let is_other = |path: &Path| path != file.origin && !is_rotated(path, &file.origin, None);
+        let is_present = |fate: &Fate| !matches!(fate, Fate::Gone { .. } | Fate::Offline);
+        self.list.iter().zip(fates).any(|(other, fate)| is_present(fate) && is_other(&other.origin))
+            || view.unclaimed_matches().iter().any(|it| is_other(&it.path))
     }
 
     /// Marks the new archives as read whose lines come from a followed file, and holds back those that may yet turn

@@ -15,6 +15,8 @@ use crate::input::compression::Compression;
 
 /// The largest dead letter with a piece of a long line or of a rejected file.
 const PIECE_BYTES: usize = 128 << 10;
+/// The position up to which a rejected file goes to the dead letters.
+pub(super) const REJECTED_BYTES_MAX: u64 = 16 << 20;
 /// The most lines that are emitted together.
 const RUN_LINES: usize = 1024;
 
@@ -82,6 +84,14 @@ pub(super) fn emit(
     let origin = file.origin.to_string_lossy().into_owned();
     let mut records = Records::new(options, file.stream, origin, out.context().now());
     let used = match (file.expecting, file.text) {
+        (Expecting::Rejected, _) if file.position() >= REJECTED_BYTES_MAX => {
+            let (path, byte) = (file.path.display(), file.position());
+            out.context().control.warn([format!(
+                "{path} was rejected, and its bytes from {byte} on are not in the dead letters; `exclude` can leave the file out"
+            )]);
+            file.expecting = Expecting::FileEnd;
+            bytes.len()
+        }
         (Expecting::Rejected, _) => reject_pieces(file, &mut records, bytes, ending, out)?,
         (Expecting::FileEnd, _) => bytes.len(),
         (_, None) => {

@@ -43,6 +43,8 @@ pub enum TailFormat {
 pub(super) struct Options {
     pub(super) paths: Vec<PathBuf>,
     pub(super) exclude: Vec<String>,
+    /// The name of this machine, if it has one.
+    pub(super) host: Option<String>,
     pub(super) start: TailStart,
     pub(super) format: TailFormat,
     pub(super) encoding: Option<Encoding>,

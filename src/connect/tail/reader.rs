@@ -78,6 +78,12 @@ pub(super) fn read(
     while has_work(file, ending, out) {
         let used = match file.unpacked {
             Some(offset) => read_archive_chunk(file, offset, chunk, options, out)?,
+            // A sparse file can have terabytes of holes.
+            None if file.expecting == Expecting::FileEnd
+                && file.goal - file.fingerprint.offset > lines::REJECTED_BYTES_MAX =>
+            {
+                return file.skip_to(file.goal).map(|()| Pause::Done).map_err(at(&file.path));
+            }
             None => read_chunk(file, chunk, ending, options, out)?,
         };
         chunk = if used == 0 { longest_read(file, options).max(CHUNK) } else { CHUNK };

@@ -5,6 +5,7 @@
 
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
+use crate::connect::log_event::{HOST_HEADER, PATH_HEADER, STREAM_HEADER};
 use crate::connect::runtime::dead_letter::stopping_error;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
@@ -12,10 +13,6 @@ use crate::connect::runtime::position::SourcePosition;
 use crate::connect::tail::container::{self, Part};
 use crate::connect::tail::options::Options;
 
-/// The header with the path of a record's file.
-const PATH_HEADER: &str = "hw-path";
-/// The header with the stream of a container's log.
-const STREAM_HEADER: &str = "hw-stream";
 /// The empty header of a record that continues in a later one, because of the size limit or a rotation.
 const CUT_HEADER: &str = "hw-cut";
 /// The header with the offset in the file of a dead letter that is a piece of something longer.
@@ -101,6 +98,10 @@ impl<'a> Records<'a> {
         out: &mut Emitter<'_>,
     ) -> Result<(), ConnectorError> {
         self.check_rejectable(reason, out)?;
+        // The first piece has the reason. After it, a hole of a sparse file says nothing.
+        if byte > Some(0) && value.iter().all(|byte| *byte == 0) {
+            return Ok(());
+        }
         let byte = byte.map(|byte| byte.to_string());
         let record = byte.iter().fold(self.record(value), |record, byte| record.header(BYTE_HEADER, byte));
         out.reject(SourcePosition { stream: self.stream, at }, record, reason)
@@ -116,7 +117,8 @@ impl<'a> Records<'a> {
 
     #[inline]
     fn record<'r>(&'r self, value: &'r [u8]) -> Record<'r> {
-        Record::new::<[u8]>(value).header(PATH_HEADER, self.origin.as_bytes())
+        let record = Record::new::<[u8]>(value).header(PATH_HEADER, self.origin.as_bytes());
+        self.options.host.iter().fold(record, |record, host| record.header(HOST_HEADER, host.as_bytes()))
     }
 
     #[inline]

@@ -8,14 +8,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::common::sorted::CompactSort;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::connect::tail::archive::{Unpacker, if_intact};
 use crate::connect::tail::file::{Interruption, Stat, at, checksum_of, link_target, read_at};
 use crate::connect::tail::followed::{Followed, Place, REREAD_BYTES_MAX, WINDOW, bytes_before};
 use crate::connect::tail::names::{age_order, is_between, is_rotated, may_be_rotated, uncompressed};
 use crate::connect::tail::view::View;
 use crate::input::compression::Compression;
-use crate::platform::time::Stopwatch;
+use crate::platform::time::{Deadline, Stopwatch};
 
 /// The size up to which a file may have nothing but a header, which each of its generations starts with.
 const HEADER_BYTES_MAX: u64 = 16 << 10;
@@ -47,28 +47,38 @@ pub(super) struct Allowance {
     refilled: Stopwatch,
     /// The first stream whose turn it is while the allowance is short.
     turn: u64,
+    /// The large files that were read again lately, by stream: the bytes that were read, and the end of their pause.
+    recent: SortedMap<u64, (u64, Deadline)>,
 }
 
 impl Allowance {
     /// The bytes per second, and the most that are saved up.
     const RATE: f64 = 8e6;
     const FULL: i64 = 256 << 20;
+    /// The size above which a file is read again only after it has grown by a quarter, or after the pause. What is read thus
+    /// stays in proportion to what is appended.
+    const SMALL: u64 = 256 << 10;
+    const PAUSE: Duration = Duration::from_secs(600);
 
     pub(super) fn new() -> Self {
-        Self { bytes: Self::FULL, refilled: Stopwatch::start(), turn: 0 }
+        Self { bytes: Self::FULL, refilled: Stopwatch::start(), turn: 0, recent: SortedMap::new() }
     }
 
     /// Prepares for a scan.
     pub(super) fn refill(&mut self) {
         let elapsed = Duration::from_nanos(std::mem::replace(&mut self.refilled, Stopwatch::start()).elapsed_ns());
+        self.recent.retain(|_, (_, pause)| pause.left().is_some());
         self.turn = if self.bytes > 0 { 0 } else { self.turn };
         self.bytes = self.bytes.saturating_add((elapsed.as_secs_f64() * Self::RATE) as i64).min(Self::FULL);
     }
 
     pub(super) fn take(&mut self, file: &Followed) -> bool {
-        let is_allowed = self.bytes > 0 && file.stream >= self.turn;
+        let offset = file.fingerprint.offset;
+        let is_due = self.recent.get(&file.stream).is_none_or(|(read, _)| offset >= read + read / 4);
+        let is_allowed = is_due && self.bytes > 0 && file.stream >= self.turn;
         if is_allowed {
-            (self.bytes, self.turn) = (self.bytes.saturating_sub_unsigned(file.fingerprint.offset), file.stream + 1);
+            self.recent.extend((offset > Self::SMALL).then(|| (file.stream, (offset, Deadline::after(Self::PAUSE)))));
+            (self.bytes, self.turn) = (self.bytes.saturating_sub_unsigned(offset), file.stream + 1);
         }
         is_allowed
     }
@@ -241,7 +251,7 @@ fn find_copy(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, I
             // Someone who delivers the same file again after it was deleted wants it read again.
             let is_same = stat.modified == file.modified || stat.id.created == file.id.created && file.id.created != 0;
             let is_plausible = match (file.absent_since, stat.path == file.path) {
-                (0, true) => is_distinctive,
+                (0, true) => is_distinctive || stat.size > file.size && !file.is_rotated(),
                 // Files with other names often have the same header.
                 (0, false) => is_distinctive && stat.modified == file.modified || fingerprint.is_sample(),
                 (_, has_path) => has_path && (is_same || fingerprint.is_distinctive() && stat.size > file.size),

@@ -71,6 +71,7 @@ impl Session {
             }
             self.files.read(out)
         })?;
+        self.files.report_lag();
         let checkpoint = self.files.checkpoint(out)?;
         let is_new = self.reported.as_ref() != Some(&checkpoint);
         if pause.is_none() {

@@ -41,9 +41,9 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 ///
 /// # Lines
 /// A record's value is the line without its LF, CRLF or CR CR LF. CR alone ends a line only in a file whose first line
-/// ends that way. A record has no key. The header `hw-path` has the path under which the file was written. Byte order
-/// marks at the start of a line and zero bytes at the start of a file are skipped. A line waits for its end, unless its
-/// file has been rotated, truncated or deleted, or is [finished](Self::last_line_wait).
+/// ends that way. A record has no key. The header `hw-path` has the path under which the file was written, and `hw-host`
+/// the name of the machine. Byte order marks at the start of a line and zero bytes at the start of a file are skipped. A
+/// line waits for its end, unless its file has been rotated, truncated or deleted, or is [finished](Self::last_line_wait).
 ///
 /// UTF-16 and UTF-32 are recognised and converted to UTF-8. Other lines are stored as they are, unless you set the
 /// [`encoding`](Self::encoding). A binary file is a bad record.
@@ -52,8 +52,9 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// Without a dead-letter topic, a bad line or file holds up only its file, until that is corrected or removed. The pipeline
 /// fails if it has no other file.
 ///
-/// Whatever is rejected is whole in the dead letters. A file that cannot be read as text or CSV, and a line that is too
-/// long, come in pieces of up to 128 KiB, whose header `hw-byte` has their offset in the file.
+/// The dead letters get what is rejected, but of a file that cannot be read as text or CSV only the first 16 MiB; an alert
+/// reports the rest. Such a file, and a line that is too long, come in pieces of up to 128 KiB, whose header `hw-byte` has
+/// their offset in the file. Pieces of only zeros, as in a sparse file, are left out.
 /// `headwater consume DEAD --from OFFSET -n COUNT -D ''` joins them. A CSV row comes without its file's header. Files
 /// in zip and bzip2 are bad records.
 ///
@@ -80,15 +81,16 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 ///   a restart, and so are files such as `app.log.1` that were created and rotated in the meantime.
 /// - A truncated file is finished from its copy, if one such as `app.log.1` or `app-2030.log` is next to it, and is
 ///   then read from the start. So is a file that was edited in place. A log above 64 MiB that is rewritten and grows at
-///   once is compared only in its first KiB and the last KiB that was read. `copytruncate` itself loses what is written
-///   between the copy and the truncation.
-/// - A file that is replaced by a longer copy of itself is continued if at least 1 KiB was read. A shorter one could be
-///   a new file with the same header, and is read again.
+///   once is compared only in its first KiB and the last KiB that was read, and one above 256 KiB can take ten minutes to be
+///   compared whole. `copytruncate` itself loses what is written between the copy and the truncation.
+/// - A file that is replaced by a longer copy of itself is continued.
 /// - A file that was compressed before it was read to its end is finished from its archive, such as `app.log.1.gz`, and
 ///   so are later generations, whether or not a pattern matches them.
 /// - A file that is absent, as under a mount point before the mount, is continued if it comes back within 7 days.
-/// - If lines are known to be lost, the pipeline fails until their file is back. The source cannot know of lines that were written and then
-///   deleted, moved to another directory or compressed with bzip2 while it was not running.
+/// - Lines that are known to be lost count as a gap, with an alert. If no other log is present, the pipeline fails instead,
+///   until the file is back.
+/// - An alert reports a log that was replaced while the source was not running, if its earlier file cannot be found. Add the
+///   directory to which it is rotated to the patterns.
 /// - Use logrotate's `delaycompress` with `copytruncate`. Otherwise the source misses the lines of an empty file that
 ///   is written, copied, truncated and compressed between two scans, unless a pattern matches the archive.
 ///
@@ -116,6 +118,7 @@ impl TailSource {
         let options = Options {
             paths: paths.into_iter().map(Into::into).collect(),
             exclude: Vec::new(),
+            host: host_name(),
             start: TailStart::default(),
             format: TailFormat::default(),
             encoding: None,
@@ -333,7 +336,8 @@ impl TailSource {
         self
     }
 
-    /// Sets whether to report lines that are known to be lost and continue, instead of failing. Default: `false`.
+    /// Sets whether to report lines that are known to be lost and continue, even if no other log is
+    /// followed. Default: `false`.
     pub fn skip_lost_data(mut self, skip: bool) -> Self {
         self.options.skip_lost_data = skip;
         self
@@ -367,6 +371,14 @@ impl TailSource {
         }
         Patterns::new(&self.options).map(drop)
     }
+}
+
+fn host_name() -> Option<String> {
+    #[cfg(unix)]
+    let name = rustix::system::uname().nodename().to_str().ok().map(String::from);
+    #[cfg(not(unix))]
+    let name = std::env::var("COMPUTERNAME").ok();
+    name.filter(|name| !name.is_empty())
 }
 
 fn regex(pattern: &str) -> Result<Regex, String> {

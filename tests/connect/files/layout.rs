@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use headwater::connect::files::{DateFolders, FileCompression, FileSink};
+use headwater::connect::files::{DateFolders, FileCompression, FileFormat, FileSink};
 use headwater::{Broker, Record, Timestamp};
 use tempfile::tempdir;
 
@@ -78,4 +78,27 @@ fn compressed_lines_are_read_by_other_decoders() {
         assert!(name.ends_with(extension) && fs::metadata(path).unwrap().len() < plain.len() as u64 / 3, "{name}");
         assert_each_once(&[(name.clone(), String::from_utf8(plain).unwrap())].into(), 0..5000);
     }
+}
+
+#[test]
+fn unordered_records_make_one_file_for_each_folder() {
+    let (lake, broker) = (tempdir().unwrap(), Broker::in_memory().unwrap());
+    let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
+    for hour in (0..500).map(|number| number % 48) {
+        producer.send(Record::new("{}").timestamp(Timestamp(hour * 3_600_000))).unwrap();
+    }
+    drain(&broker, FileSink::directory(lake.path()).date_folders(DateFolders::Hour));
+    let folder = |hour: u32| lake.path().join(format!("orders/dt=1970-01-0{}/hr={:02}", 1 + hour / 24, hour % 24));
+    assert_eq!(Vec::from_iter((0..48).map(|hour| names(&folder(hour)).len())), [1; 48]);
+}
+
+#[test]
+fn text_archive_has_the_lines_as_they_were() {
+    let (lake, broker) = (tempdir().unwrap(), Broker::in_memory().unwrap());
+    let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
+    producer.send_batch(&[Record::new("a \"b\""), Record::new(b"caf\xe9")]).unwrap();
+    drain(&broker, FileSink::directory(lake.path()).format(FileFormat::Text));
+    let [name] = &names(&lake.path().join("orders"))[..] else { panic!("not one file") };
+    assert!(name.ends_with(".log"), "{name}");
+    assert_eq!(fs::read(lake.path().join("orders").join(name)).unwrap(), b"a \"b\"\ncaf\xe9\n");
 }

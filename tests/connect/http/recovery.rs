@@ -37,7 +37,7 @@ type Index = Mutex<Vec<(String, Value)>>;
 
 /// The documents of an index, as Elasticsearch would keep them. It throttles each document with `"busy"` once, and refuses
 /// those with `"bad"`. The results are those of the bulk API's reference.
-fn elasticsearch() -> (Server, Arc<Index>) {
+pub(super) fn elasticsearch() -> (Server, Arc<Index>) {
     let (index, throttled) = (Arc::new(Mutex::new(Vec::<(String, Value)>::new())), Mutex::new(Vec::new()));
     let documents = Arc::clone(&index);
     let server = Server::start(move |_, request| {
@@ -75,7 +75,7 @@ fn elasticsearch() -> (Server, Arc<Index>) {
     (server, index)
 }
 
-fn contents(index: &Index) -> String {
+pub(super) fn contents(index: &Index) -> String {
     Vec::from_iter(index.lock().unwrap().iter().map(|(_, document)| document.to_string())).join(" ")
 }
 

@@ -119,7 +119,46 @@ fn records_do_not_circle_between_two_brokers() {
         let pipelines = [there(&one, &two), back(&two, &one)];
         pipelines.iter().cycle().take(6).for_each(catch_up);
         assert_eq!([values(&one.broker, "t"), values(&two.broker, "t")], [["one", "two"], ["two", "one"]]);
+        assert_eq!(pipelines.map(|pipeline| pipeline.status().copies_left_out), [1, 1]);
     }
+}
+
+/// A stream processor passes the headers of its input on to its output.
+#[test]
+fn new_record_with_inherited_headers_is_copied() {
+    type Link = fn(&Hub, &Hub) -> Pipeline;
+    let (pull, push): (Link, Link) =
+        (|from, to| mirror(&to.broker, from.source()), |from, to| forward(&from.broker, to.sink()));
+    for link in [pull, push] {
+        let (one, two) = (Hub::new(), Hub::new());
+        send_to(&one.broker, "t", "order");
+        finish(&link(&one, &two));
+        send(&two.broker, 0, [OwnedRecord { value: Some("invoice".into()), ..records(&two.broker, "t").remove(0) }]);
+        finish(&link(&two, &one));
+        assert_eq!(values(&one.broker, "t"), ["order", "invoice"]);
+    }
+}
+
+#[test]
+fn copy_that_a_transform_has_changed_is_not_copied_back() {
+    let (one, two) = (Hub::new(), Hub::new());
+    send_to(&one.broker, "t", "order");
+    let change = |_: &str, record| Ok(Some(OwnedRecord { value: Some("changed".into()), ..record }));
+    finish(&two.broker.source("in", one.source()).transform(change).start().unwrap());
+    finish(&mirror(&one.broker, two.source()));
+    assert_eq!([values(&one.broker, "t"), values(&two.broker, "t")], [["order"], ["changed"]]);
+}
+
+#[test]
+fn records_do_not_wait_for_groups() {
+    let (hub, local) = (Hub::new(), broker());
+    send_to(&hub.broker, "t", "first");
+    hub.inject(Fault::delay(Api::OffsetFetch, 2 * LONG).always());
+    let source = KafkaSource::new(hub.config().timeout(3 * LONG), ["t"]);
+    let _pipeline = mirror(&local, source.groups(["slow"]));
+    until("the first record", || values(&local, "t").len() == 1);
+    send_to(&hub.broker, "t", "second");
+    until("the second record", || values(&local, "t").len() == 2);
 }
 
 #[test]

@@ -122,6 +122,8 @@ fn file_options(section: &mut Section<'_>, sink: FileSink) -> Box<dyn Sink> {
     let formats = [
         ("jsonl", Some(FileFormat::JsonLines(JsonFormat::Value))),
         ("jsonl-envelope", Some(FileFormat::JsonLines(JsonFormat::Envelope))),
+        ("jsonl-log", Some(FileFormat::JsonLines(JsonFormat::Log))),
+        ("text", Some(FileFormat::Text)),
         ("parquet", parquet[0]),
         ("parquet-changes", parquet[1]),
         ("parquet-raw", parquet[2]),
@@ -131,6 +133,9 @@ fn file_options(section: &mut Section<'_>, sink: FileSink) -> Box<dyn Sink> {
         section.refuse("format", missing_feature("parquet"));
     }
     let sink = with(sink, format.flatten(), FileSink::format);
+    let sink = section.apply(sink, "fields", |sink, Pairs::<String>(fields)| {
+        fields.into_iter().fold(sink, |sink, (name, value)| sink.field(name, value))
+    });
     let codecs = [("none", FileCompression::None), ("gzip", FileCompression::Gzip), ("zstd", FileCompression::Zstd)];
     let sink = with(sink, section.choice("compression", &codecs), FileSink::compression);
     let sink = section.validated("compression", sink);

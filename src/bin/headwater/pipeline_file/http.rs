@@ -35,9 +35,13 @@ pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
         ("elasticsearch-by-key", HttpBody::ElasticsearchByKey),
     ];
     let sink = with(sink, section.choice("body", &bodies), HttpSink::body);
-    let formats = [("value", JsonFormat::Value), ("envelope", JsonFormat::Envelope)];
+    let formats = [("value", JsonFormat::Value), ("envelope", JsonFormat::Envelope), ("log", JsonFormat::Log)];
     let sink = with(sink, section.choice("format", &formats), HttpSink::format);
     let sink = section.validated("format", sink);
+    let sink = section.apply(sink, "fields", |sink, Pairs::<String>(fields)| {
+        fields.into_iter().fold(sink, |sink, (name, value)| sink.field(name, value))
+    });
+    let sink = section.apply(sink, "max_in_flight", HttpSink::max_in_flight);
     let sink = headers(section, sink);
     let sink = authentication(section, sink);
     let sink = with(sink, tls(section), HttpSink::tls);

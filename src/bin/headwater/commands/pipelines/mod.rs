@@ -170,6 +170,9 @@ pub(crate) struct StatusRow<'a> {
     records: u64,
     bytes: u64,
     lag: Option<u64>,
+    lag_bytes: Option<u64>,
+    files_behind: &'a [headwater::connect::FileLag],
+    copies_left_out: u64,
     retained_bytes: Option<u64>,
     errors: u64,
     dead_letters: u64,
@@ -188,6 +191,9 @@ impl<'a> From<&'a PipelineStatus> for StatusRow<'a> {
             records: status.records,
             bytes: status.bytes,
             lag: status.lag,
+            lag_bytes: status.lag_bytes,
+            files_behind: &status.files_behind,
+            copies_left_out: status.copies_left_out,
             retained_bytes: status.retained_bytes,
             errors: status.errors,
             dead_letters: status.dead_letters,
@@ -207,8 +213,15 @@ impl Row for StatusRow<'_> {
         let numbers = [Some(self.records), self.lag, self.retained_bytes, Some(self.errors), Some(self.dead_letters)];
         let numbers = numbers.map(|number| number.map_or("-".into(), |number| number.to_string()));
         let gaps = (self.gaps > 0).then(|| format!("gaps passed: {}", self.gaps));
-        let detail =
-            self.error.map(String::from).or(self.snapshot.map(describe_snapshot)).or(gaps).unwrap_or("-".into());
+        let behind = self.files_behind.first().zip(self.lag_bytes);
+        let behind = behind.map(|(file, all)| format!("{all} bytes behind, {} of them in {}", file.bytes, file.path));
+        let detail = self
+            .error
+            .map(String::from)
+            .or(self.snapshot.map(describe_snapshot))
+            .or(behind)
+            .or(gaps)
+            .unwrap_or("-".into());
         words.into_iter().chain(numbers).chain([detail]).collect()
     }
 }

@@ -1,0 +1,86 @@
+//! Log events, the IDs of documents after a restore, and requests in flight.
+
+use serde_json::{Value, json};
+
+use super::recovery::{contents, elasticsearch};
+use super::*;
+
+#[test]
+fn every_line_is_an_event_of_the_same_shape() {
+    let ((server, index), broker) = (elasticsearch(), broker_with([""; 0]));
+    let mut producer = broker.topic("events").open().unwrap().producer().unwrap();
+    for line in [&b"4711"[..], br#"{"level":"info"}"#, b"caf\xe9"] {
+        let record = Record::new(line).header("hw-host", "web-1").header("hw-path", "/log/a");
+        producer.send(record.timestamp(Timestamp(86_400_005))).unwrap();
+    }
+    let sink = server.sink().body(HttpBody::Elasticsearch).format(JsonFormat::Log);
+    run(pipeline(&broker, sink.field("host.rack", "7").field("env", "prod")));
+    let event = |message| {
+        json!({"@timestamp": "1970-01-02T00:00:00.005Z", "message": message, "env": "prod",
+               "host": {"name": "web-1", "rack": "7"}, "log": {"file": {"path": "/log/a"}}})
+    };
+    let found: Vec<Value> = index.lock().unwrap().iter().map(|(_, document)| document.clone()).collect();
+    assert_eq!(found, ["4711", r#"{"level":"info"}"#, "caf\u{fffd}"].map(event));
+}
+
+#[test]
+fn field_that_would_hide_another_is_refused() {
+    let sink = || HttpSink::new("http://127.0.0.1:1/").format(JsonFormat::Log).field("app.name", "shop");
+    for (name, hidden) in [("host", "host.name"), ("message.text", "message"), ("app", "app.name")] {
+        let error = sink().field(name, "x").validate().unwrap_err().to_string();
+        assert!(error.contains(&format!("would hide {hidden:?}")), "{error}");
+    }
+    sink().field("hostname", "x").validate().unwrap();
+    assert!(sink().format(JsonFormat::Value).validate().unwrap_err().to_string().contains("needs the format"));
+}
+
+/// The backup is restored twice, and each of the three histories has its own record at offset 1.
+#[test]
+fn new_records_after_a_restore_get_new_ids() {
+    let ((server, index), root) = (elasticsearch(), tempfile::tempdir().unwrap());
+    let open = |name: &str| Broker::open(root.path().join(name)).unwrap();
+    let sink = |broker: &Broker| pipeline(broker, server.sink().body(HttpBody::Elasticsearch));
+    let ship = |broker: &Broker, number: u32| {
+        send(broker, [json!({"n": number}).to_string()]);
+        run(sink(broker));
+    };
+    let original = open("data");
+    ship(&original, 0);
+    ["first", "second"].iter().for_each(|name| _ = original.backup(root.path().join(name)).unwrap());
+    ship(&original, 1);
+    ship(&open("first"), 2);
+    ship(&open("second"), 3);
+    assert_eq!(contents(&index), r#"{"n":0} {"n":1} {"n":2} {"n":3}"#);
+    assert_eq!(index.lock().unwrap()[1].0, format!("{}-0-1", original.topic("events").open().unwrap().id()));
+
+    let restarted = open("second");
+    sink(&restarted).reset(Start::Offset(1)).unwrap();
+    run(sink(&restarted));
+    assert_eq!((server.requests().len(), index.lock().unwrap().len()), (5, 4), "a restart keeps the IDs");
+}
+
+#[test]
+fn error_of_a_document_names_its_innermost_cause() {
+    let inner = json!({"type": "outer", "reason": "vague", "caused_by": {"type": "inner", "reason": "not a date"}});
+    let error = json!({"type": "mapper_parsing_exception", "reason": "failed to parse", "caused_by": inner});
+    let answer = json!({"errors": true, "items": [{"create": {"status": 400, "error": error}}]}).to_string();
+    let (server, broker) = (Server::start(move |_, _| reply(200, "", &answer)), broker_with(["{}"]));
+    let error = failure(&pipeline(&broker, server.sink().body(HttpBody::Elasticsearch)).start().unwrap());
+    assert!(error.contains("failed to parse; caused by inner: not a date"), "{error}");
+}
+
+#[test]
+fn partitions_are_posted_at_once_up_to_the_limit() {
+    let (broker, silent) = (Broker::in_memory().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut producer = broker.topic("events").partitions(8).create().unwrap().producer().unwrap();
+    (0..8).for_each(|partition| _ = producer.send(Record::new("1").partition(partition)).unwrap());
+    let sink = HttpSink::new(format!("http://{}/", silent.local_addr().unwrap())).timeout(10 * LONG);
+    let (_pipeline, mut waiting) = (pipeline(&broker, sink.max_in_flight(3)).start().unwrap(), Vec::new());
+    silent.set_nonblocking(true).unwrap();
+    until("three requests", || {
+        waiting.extend(silent.accept());
+        waiting.len() == 3
+    });
+    std::thread::sleep(Duration::from_millis(200));
+    assert!(silent.accept().is_err());
+}
