@@ -1,7 +1,7 @@
 //! Connectors beside their peers: `cargo bench --features connectors --bench connect [WORD...]`.
 //!
 //! `tests/connect/run bench` installs the servers and peers first. A word selects `verify`, `repair`, `capture`,
-//! `debezium`, `apply`, `forward` or `tail`.
+//! `debezium`, `apply`, `forward`, `tail` or `http`.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 #[path = "../../tests/connect/postgres_server.rs"]
@@ -14,10 +14,11 @@ mod debezium;
 mod apply;
 mod forward;
 mod tail;
+mod http;
 
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
-    let parts: [(&str, fn()); 7] = [
+    let parts: [(&str, fn()); 8] = [
         ("verify", verify::run),
         ("repair", repair::run),
         ("capture", capture::run),
@@ -25,6 +26,7 @@ fn main() {
         ("apply", apply::run),
         ("forward", forward::run),
         ("tail", tail::run),
+        ("http", http::run),
     ];
     rounds::print_header();
     for (name, run) in parts {
