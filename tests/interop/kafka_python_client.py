@@ -58,8 +58,8 @@ def consumer(group=None, **config):
     return KafkaConsumer(bootstrap_servers=BROKER, group_id=group, **{**defaults, **config})
 
 
-def poll(reader):
-    return [record for records in reader.poll(200).values() for record in records]
+def poll(reader, timeout_ms=200):
+    return [record for records in reader.poll(timeout_ms).values() for record in records]
 
 
 def read(topic, count, offset=0, **config):
@@ -180,7 +180,8 @@ def commits():
     reader = consumer(name)
     reader.subscribe([topic])
     first = []
-    until(lambda: first.extend(poll(reader)) or first, "a record")
+    # This client drops an assignment that arrives as its poll times out.
+    until(lambda: first.extend(poll(reader, 10_000)) or first, "a record")
     expect(first[0].offset, 4, "first offset")
     reader.close()
 
