@@ -179,6 +179,7 @@ fn pipeline_settings() {
         }),
         row("HttpSink::batch_records", Fails("batch_records"), Works, |v| http(|h| h.batch_records(v))),
         row("HttpSink::batch_bytes", Fails("batch_bytes"), Works, |v| http(|h| h.batch_bytes(v))),
+        row("HttpSink::max_in_flight", Fails("max_in_flight"), Fails("max_in_flight"), |v| http(|h| h.max_in_flight(v))),
         row("HttpSink::timeout", Fails("timeout"), Works, |v| http(|h| h.timeout(v))),
         row("HttpSink::bad_record_statuses", Fails("bad_record_statuses"), Fails("bad_record_statuses"), |v| http(|h| h.bad_record_statuses([v]))),
         row("KafkaConfig::timeout", Fails("timeout"), Fails("timeout"), |v| {

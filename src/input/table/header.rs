@@ -160,8 +160,9 @@ impl HeaderSearch<'_> {
             && self.cells(index + 1).filter(is_period).count() < values.len();
         // A sign such as `?` is a missing value more often than a name.
         let has_name = self.cells(index).any(|cell| !cell.is_value() && cell.text.contains(char::is_alphabetic));
+        let is_header = || names_periods || has_name && self.labels_values(index);
         match values.first() {
-            Some(value) if !names_periods && !(has_name && self.labels_values(index)) => Err(InputError::at(
+            Some(value) if !is_header() => Err(InputError::at(
                 row.line,
                 format_args!(
                     "the header is ambiguous: {} looks like data, not like a column name; pass --no-header or \

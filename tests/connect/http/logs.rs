@@ -34,7 +34,7 @@ fn field_that_would_hide_another_is_refused() {
     assert!(sink().format(JsonFormat::Value).validate().unwrap_err().to_string().contains("needs the format"));
 }
 
-/// The backup is restored twice, and each of the three histories has its own record at offset 1.
+/// F-78: each of two restored backups and the original has its own record at offset 1.
 #[test]
 fn new_records_after_a_restore_get_new_ids() {
     let ((server, index), root) = (elasticsearch(), tempfile::tempdir().unwrap());
