@@ -3,11 +3,10 @@
 use std::borrow::Cow;
 use std::str::FromStr;
 
-use jiff::civil::{Date, DateTime};
-use jiff::tz::TimeZone;
-
 use crate::connect::files::schema::{DECIMAL_DIGITS, Kind, text_of};
-use crate::input::time::{NumberUnit, likely_unit};
+use crate::input::time::{NumberUnit, likely_unit, parse_instant};
+
+const DAY_MICROS: i128 = 86_400_000_000;
 
 /// The type of a declared column.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,33 +71,29 @@ impl Declared {
                 scaled(&text, scale).filter(|it| it.abs() < 10_i128.pow(precision.into()))?
             }
             Self::Date => {
-                let midnight = text.parse::<Date>().ok().filter(|_| text.len() == 10)?.at(0, 0, 0, 0);
-                microseconds(midnight)? / 86_400_000_000
+                let midnight = microseconds(&text).filter(|time| time % DAY_MICROS == 0 && !text.contains(':'));
+                midnight? / DAY_MICROS
             }
-            Self::Timestamp if !json.starts_with('"') => {
-                // From March 1973, because a lower number could be seconds, to the year 9999, a common "never".
-                let is_usual = |micros: &i128| (10_i128.pow(14)..=253_402_300_799_999_999).contains(&micros.abs());
-                scaled(&text, 3).filter(is_usual).or_else(|| match likely_unit(&text)? {
-                    NumberUnit::Microseconds => scaled(&text, 0),
-                    NumberUnit::Nanoseconds => Some(scaled(&text, 0).filter(|it| it % 1000 == 0)? / 1000),
-                    _ => None,
-                })?
-            }
-            Self::Timestamp => match text.parse::<jiff::Timestamp>() {
-                Ok(time) => exact_microseconds(time)?,
-                Err(_) => microseconds(text.parse().ok()?)?,
+            Self::Timestamp => match likely_unit(&text) {
+                Some(NumberUnit::Seconds) => scaled(&text, 6)?,
+                Some(NumberUnit::Microseconds) if !is_far_future(&text) => scaled(&text, 0)?,
+                Some(NumberUnit::Nanoseconds) => scaled(&text, 0).filter(|it| it % 1000 == 0)? / 1000,
+                Some(NumberUnit::Milliseconds | NumberUnit::Microseconds) => scaled(&text, 3)?,
+                None if is_far_future(&text) => scaled(&text, 3)?,
+                _ => microseconds(&text)?,
             },
         };
         Some(integer.to_string().into())
     }
 }
 
-fn microseconds(time: DateTime) -> Option<i128> {
-    exact_microseconds(time.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp())
+/// Returns whether `text` is a number of milliseconds from 2286 to the year 9999, which is a common "never".
+fn is_far_future(text: &str) -> bool {
+    scaled(text, 0).is_some_and(|number| (10_i128.pow(13)..253_402_300_800_000).contains(&number.abs()))
 }
 
-fn exact_microseconds(time: jiff::Timestamp) -> Option<i128> {
-    (time.as_nanosecond() % 1000 == 0).then(|| time.as_nanosecond() / 1000)
+fn microseconds(text: &str) -> Option<i128> {
+    parse_instant(text).map(jiff::Timestamp::as_nanosecond).filter(|time| time % 1000 == 0).map(|time| time / 1000)
 }
 
 /// Returns a decimal number times 10 to the power of `scale`, if that is an integer.
@@ -145,7 +140,13 @@ mod tests {
             ("timestamp", "1798400000500001000", Some("1798400000500001")),
             ("timestamp", "1798400000500001001", None),
             ("timestamp", "253402300799000", Some("253402300799000000")),
-            ("timestamp", "1798400000", None),
+            ("timestamp", "1798400000.5", Some("1798400000500000")),
+            ("timestamp", "20240304103000", Some("1709548200000000")),
+            ("timestamp", r#""04/Mar/2024:11:30:00 +0100""#, Some("1709548200000000")),
+            ("timestamp", r#""Mon, 04 Mar 2024 10:30:00 GMT""#, Some("1709548200000000")),
+            ("timestamp", r#""04/03/2024 10:30""#, None),
+            ("timestamp", "45000", None),
+            ("date", r#""4 March 2024""#, Some("19786")),
             ("int64", r#""01234""#, None),
             ("timestamp", r#""1970-01-01T00:00:00.000000001Z""#, None),
             ("string", "[1]", Some("[1]")),

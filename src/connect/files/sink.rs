@@ -143,7 +143,7 @@ impl FileSink {
     /// | `boolean` | `true` and `false` |
     /// | `int32`, `int64`, `double`, `decimal(PRECISION,SCALE)` | A number, also in quotes |
     /// | `date` | `"2030-01-31"` |
-    /// | `timestamp` | ISO 8601 with up to microseconds, in UTC if it has no offset; or a number of Unix milliseconds from March 1973 to 9999, or a larger one of microseconds or nanoseconds |
+    /// | `timestamp` | An unambiguous time as `headwater import` reads it, with up to microseconds, in UTC if it has no offset. The size of a number from March 1973 on shows its unit |
     /// | `string` | Anything. What is not a string becomes JSON text |
     #[cfg(feature = "parquet")]
     #[must_use]

@@ -230,7 +230,12 @@ impl TimeColumn {
     /// [`TimeError`] if `text` is not a time, or if the values observed so far leave it ambiguous.
     pub fn milliseconds(&mut self, line: u64, text: &str) -> Result<i64, TimeError> {
         let text = text.trim();
-        self.read(text).map_err(|kind| TimeError::new(line, text, kind))
+        let has_pattern = matches!(self.options.format, Some(TimeFormat::Pattern(_)));
+        let time = match Number::parse(text).filter(|_| !has_pattern) {
+            Some(number) => self.read_number(number),
+            None => self.read_text(text).map(Timestamp::as_millisecond),
+        };
+        time.map_err(|kind| TimeError::new(line, text, kind))
     }
 
     /// Describes what was detected or assumed, such as `day first` or `Unix seconds`. It is empty for ISO 8601 times
@@ -247,31 +252,28 @@ impl TimeColumn {
         DateOrder::ALL.into_iter().zip(self.ruled_out).filter(|(_, line)| line.is_none()).map(|(order, _)| order)
     }
 
-    fn read(&mut self, text: &str) -> Result<i64, TimeErrorKind> {
+    fn read_text(&mut self, text: &str) -> Result<Timestamp, TimeErrorKind> {
         if let Some(TimeFormat::Pattern(pattern)) = &self.options.format {
             let mismatch = |error: jiff::Error| TimeErrorKind::Mismatch(error.to_string());
             let parts = BrokenDownTime::parse(pattern, text).map_err(mismatch)?;
             return match parts.iana_time_zone() {
-                Some(_) => parts.to_zoned_datetime().map(|time| time.timestamp().as_millisecond()).map_err(mismatch),
+                Some(_) => parts.to_zoned_datetime().map(|time| time.timestamp()).map_err(mismatch),
                 None if parts.offset().is_some() || parts.timestamp().is_some() => {
-                    parts.to_timestamp().map(Timestamp::as_millisecond).map_err(mismatch)
+                    parts.to_timestamp().map_err(mismatch)
                 }
                 None => self.read_local(parts.to_datetime().map_err(mismatch)?),
             };
         }
-        if let Some(number) = Number::parse(text) {
-            return self.read_number(number);
-        }
         // ISO 8601 with an offset is the most common spelling.
         if let Ok(time) = text.parse::<Timestamp>() {
-            return Ok(time.as_millisecond());
+            return Ok(time);
         }
         if let Some(written) = Written::parse(text) {
             return self.read_written(&written);
         }
         if text.ends_with(']') {
             let time = text.parse::<ZonedDateTime>().map_err(|_| TimeErrorKind::Invalid)?;
-            return Ok(time.timestamp().as_millisecond());
+            return Ok(time.timestamp());
         }
         self.read_local(text.parse().map_err(|_| TimeErrorKind::Invalid)?)
     }
@@ -290,20 +292,22 @@ impl TimeColumn {
             (_, None) if number.is_zero() => NumberUnit::Milliseconds,
             (_, None) => return Err(TimeErrorKind::AmbiguousUnit),
         };
+        let mut local =
+            |time: Option<DateTime>| time.map(|it| self.read_local(it).map(Timestamp::as_millisecond)).transpose();
         let milliseconds = match unit {
             NumberUnit::Seconds => number.unix_milliseconds(1),
             NumberUnit::Milliseconds => number.unix_milliseconds(1_000),
             NumberUnit::Microseconds => number.unix_milliseconds(1_000_000),
             NumberUnit::Nanoseconds => number.unix_milliseconds(1_000_000_000),
-            NumberUnit::SpreadsheetDays => number.spreadsheet_date().map(|time| self.read_local(time)).transpose()?,
-            NumberUnit::CompactDate => number.compact_date().map(|time| self.read_local(time)).transpose()?,
+            NumberUnit::SpreadsheetDays => local(number.spreadsheet_date())?,
+            NumberUnit::CompactDate => local(number.compact_date())?,
         };
         let is_in_calendar =
             |time: &i64| unit == NumberUnit::Milliseconds || Timestamp::from_millisecond(*time).is_ok();
         milliseconds.filter(is_in_calendar).ok_or(TimeErrorKind::Invalid)
     }
 
-    fn read_written(&mut self, written: &Written<'_>) -> Result<i64, TimeErrorKind> {
+    fn read_written(&mut self, written: &Written<'_>) -> Result<Timestamp, TimeErrorKind> {
         let date = match (&self.options.format, written.evident_order()) {
             (Some(TimeFormat::Order(order)), _) => written.date(*order),
             (_, Some(order)) => written.date(order),
@@ -321,23 +325,22 @@ impl TimeColumn {
             (Some(offset), _) => offset,
             (None, None) => return self.read_local(time),
             (None, Some(abbreviation)) => match self.read_in_zone_as(time, abbreviation) {
-                Some(milliseconds) => return Ok(milliseconds),
+                Some(time) => return Ok(time),
                 None => abbreviation_offset(abbreviation).ok_or(TimeErrorKind::AmbiguousZone)?,
             },
         };
-        offset.to_timestamp(time).map(Timestamp::as_millisecond).map_err(|_| TimeErrorKind::Invalid)
+        offset.to_timestamp(time).map_err(|_| TimeErrorKind::Invalid)
     }
 
     /// Reads `time` in the user's zone, if that zone has `abbreviation` at that time.
-    fn read_in_zone_as(&self, time: DateTime, abbreviation: &str) -> Option<i64> {
+    fn read_in_zone_as(&self, time: DateTime, abbreviation: &str) -> Option<Timestamp> {
         let zone = self.options.zone.as_ref()?;
         let readings = zone.to_ambiguous_timestamp(time);
         let mut readings = [readings.earlier(), readings.later()].into_iter().flatten();
-        let found = readings.find(|it| zone.to_offset_info(*it).abbreviation().eq_ignore_ascii_case(abbreviation));
-        found.map(Timestamp::as_millisecond)
+        readings.find(|it| zone.to_offset_info(*it).abbreviation().eq_ignore_ascii_case(abbreviation))
     }
 
-    fn read_local(&mut self, time: DateTime) -> Result<i64, TimeErrorKind> {
+    fn read_local(&mut self, time: DateTime) -> Result<Timestamp, TimeErrorKind> {
         self.has_local_times = true;
         let utc = TimeZone::UTC;
         let readings = self.options.zone.as_ref().unwrap_or(&utc).to_ambiguous_timestamp(time);
@@ -347,6 +350,17 @@ impl TimeColumn {
             (_, Some(ClockChange::Later)) => readings.later(),
             _ => readings.earlier(),
         };
-        reading.map(Timestamp::as_millisecond).map_err(|_| TimeErrorKind::Invalid)
+        reading.map_err(|_| TimeErrorKind::Invalid)
+    }
+}
+
+/// Returns the instant in a text that shows its own meaning, with all its digits. Without an offset, it is in UTC.
+#[cfg(feature = "parquet")]
+pub(crate) fn parse_instant(text: &str) -> Option<Timestamp> {
+    let mut column = TimeColumn::new(TimeOptions::default());
+    match Number::parse(text.trim()) {
+        Some(number) if number.is_recent_compact_date() => column.read_local(number.compact_date()?).ok(),
+        Some(_) => None,
+        None => column.read_text(text.trim()).ok(),
     }
 }
