@@ -48,12 +48,13 @@ use crate::outbound::config::{TlsConfig, Verify};
 /// | `Idempotency-Key` | The topic's ID, the partition, and the first and last offset, and the timeline if there is one, joined by `-` |
 /// | `Headwater-Topic`, `Headwater-Topic-Id`, `Headwater-Partition` | Where the records are from |
 /// | `Headwater-Offsets` | The offset of each record, in order, as inclusive ranges: `3-7,9-9` |
-/// | `Headwater-Timeline` | Changes when offsets may be used again: at the restore of a backup, a forced recovery, or the conversion to a cluster. It is absent on a standalone broker that was never restored |
+/// | `Headwater-Timeline` | Changes when offsets may be used again: at the restore of a backup or copy, a forced recovery, or the conversion to a cluster. It is absent on a standalone broker that was never restored |
 ///
 /// After a failure or a stop, the sink repeats only the request that was not accepted, with the same key. After a crash
 /// it repeats everything since its last commit, possibly in other batches. To drop every duplicate, a server keeps the
-/// highest offset for each topic ID, partition and timeline. A copy of the data directory that is no
-/// [backup](crate::Broker::backup) keeps its timeline; before you start it, add an empty file `timeline-new` to it.
+/// highest offset for each topic ID, partition and timeline. The sink recognises a [backup](crate::Broker::backup), and
+/// a copy of the data directory by its files' time of creation. A snapshot of a volume keeps that time, so add an empty file
+/// `timeline-new` to a directory that you restore from one.
 #[must_use = "a sink does nothing until a pipeline is started with it"]
 pub struct HttpSink {
     options: Options,

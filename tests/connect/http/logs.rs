@@ -59,6 +59,28 @@ fn new_records_after_a_restore_get_new_ids() {
     assert_eq!((server.requests().len(), index.lock().unwrap().len()), (5, 4), "a restart keeps the IDs");
 }
 
+/// F-78.
+#[test]
+#[cfg(target_os = "linux")]
+fn new_records_in_a_plain_copy_get_new_ids() {
+    let ((server, index), root) = (elasticsearch(), tempfile::tempdir().unwrap());
+    let ship = |name: &str, number: u32| {
+        let broker = Broker::open(root.path().join(name)).unwrap();
+        send(&broker, [json!({"n": number}).to_string()]);
+        run(pipeline(&broker, server.sink().body(HttpBody::Elasticsearch)));
+        broker.close(LONG).unwrap();
+    };
+    ship("data", 0);
+    assert!(
+        std::process::Command::new("cp").args(["-a", "data", "copy"]).current_dir(&root).status().unwrap().success()
+    );
+    std::fs::rename(root.path().join("data"), root.path().join("moved")).unwrap();
+    ship("moved", 1);
+    ship("copy", 2);
+    assert_eq!(contents(&index), r#"{"n":0} {"n":1} {"n":2}"#);
+    assert!(index.lock().unwrap()[1].0.ends_with("-0-1"), "a directory that is only renamed keeps its IDs");
+}
+
 #[test]
 fn error_of_a_document_names_its_innermost_cause() {
     let inner = json!({"type": "outer", "reason": "vague", "caused_by": {"type": "inner", "reason": "not a date"}});
