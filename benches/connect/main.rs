@@ -1,7 +1,7 @@
 //! Connectors beside their peers: `cargo bench --features connectors --bench connect [WORD...]`.
 //!
 //! `tests/connect/run bench` installs the servers and peers first. A word selects `verify`, `repair`, `capture`,
-//! `debezium`, `apply`, `forward`, `tail` or `http`.
+//! `debezium`, `apply`, `forward`, `tail`, `http` or `costs`.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 #[path = "../../tests/connect/postgres_server.rs"]
@@ -15,10 +15,12 @@ mod apply;
 mod forward;
 mod tail;
 mod http;
+mod costs;
 
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
-    let parts: [(&str, fn()); 8] = [
+    let parts: [(&str, fn()); 9] = [
+        ("costs", costs::run),
         ("verify", verify::run),
         ("repair", repair::run),
         ("capture", capture::run),
