@@ -67,6 +67,31 @@ impl BatchBuilder {
     /// [`BatchError::TooLarge`] if the batch would exceed the format's size limit. The batch is then unchanged.
     #[inline]
     pub(crate) fn push(&mut self, record: &Record<'_>, now: Timestamp) -> Result<u32, BatchError> {
+        let (deltas, body_len) = self.make_room(record, 0, now)?;
+        self.end = put_record(&mut self.buffer, self.end, record, deltas, body_len, 0);
+        Ok(deltas.offset.unsigned_abs())
+    }
+
+    /// Adds a record without a key, as [`push`](Self::push) does. `headers` is the result of [`encode_headers`].
+    ///
+    /// # Errors
+    /// Those of `push`.
+    #[cfg(feature = "files")]
+    #[inline]
+    pub(crate) fn push_value(&mut self, value: &[u8], headers: &[u8], timestamp: Timestamp) -> Result<(), BatchError> {
+        let (bare, extra) = (Record::new(value), headers.len() - 1);
+        let (deltas, body_len) = self.make_room(&bare, extra, timestamp)?;
+        // The count of `bare`'s headers is one byte, which `headers` replaces.
+        let end = put_record(&mut self.buffer, self.end, &bare, deltas, body_len, extra);
+        self.buffer[end - 1..end + extra].copy_from_slice(headers);
+        self.end = end + extra;
+        Ok(())
+    }
+
+    /// Counts `record`, and makes the buffer hold it and `extra` more bytes. Returns its deltas, and the length of its body
+    /// with those bytes.
+    #[inline(always)]
+    fn make_room(&mut self, record: &Record<'_>, extra: usize, now: Timestamp) -> Result<(Deltas, usize), BatchError> {
         let timestamp = record.timestamp.unwrap_or(now).0;
         if self.count == 0 {
             self.base_timestamp = timestamp;
@@ -75,7 +100,7 @@ impl BatchBuilder {
         // The delta wraps, as in Kafka's clients. The reader's wrapping addition restores any timestamp.
         let deltas = Deltas { timestamp: timestamp.wrapping_sub(self.base_timestamp), offset: self.count };
 
-        let body_len = body_len(record, deltas);
+        let body_len = body_len(record, deltas).saturating_add(extra);
         let size = self.end.saturating_add(varint::I32_LEN_MAX).saturating_add(body_len);
         // If the batch length fits in an `i32`, so does every field length. So does the count, since a record takes at
         // least 7 bytes.
@@ -86,10 +111,9 @@ impl BatchBuilder {
             self.grow(size);
         }
 
-        self.end = put_record(&mut self.buffer, self.end, record, deltas, body_len);
         self.max_timestamp = self.max_timestamp.max(timestamp);
         self.count += 1;
-        Ok(deltas.offset.unsigned_abs())
+        Ok((deltas, body_len))
     }
 
     /// Writes the header and CRC, and returns the encoded batch. Its base offset and leader epoch are 0 until the log
@@ -218,22 +242,36 @@ fn count_len(count: usize) -> usize {
 }
 
 /// Encodes `record` into `out` at byte position `at`, and returns the position after it. `body_len` is the record's
-/// encoded length without its length prefix.
+/// encoded length without its length prefix, and includes `extra` bytes that the caller writes.
 #[inline(always)]
-fn put_record(out: &mut [u8], at: usize, record: &Record<'_>, deltas: Deltas, body_len: usize) -> usize {
+fn put_record(out: &mut [u8], at: usize, record: &Record<'_>, deltas: Deltas, body_len: usize, extra: usize) -> usize {
     let body = varint::put(out, at, as_i64(body_len));
     out[body] = 0; // attributes
     let mut at = varint::put(out, body + ATTRIBUTES_LEN, deltas.timestamp);
     at = varint::put(out, at, deltas.offset.into());
     at = put_bytes(out, at, record.key);
     at = put_bytes(out, at, record.value);
-    at = varint::put(out, at, as_i64(record.headers.len()));
-    for header in &record.headers {
+    at = put_headers(out, at, &record.headers);
+    debug_assert_eq!(at + extra, body + body_len, "the encoded record differs from its computed length");
+    at
+}
+
+#[inline(always)]
+fn put_headers(out: &mut [u8], at: usize, headers: &[Header<'_>]) -> usize {
+    let mut at = varint::put(out, at, as_i64(headers.len()));
+    for header in headers {
         at = put_bytes(out, at, Some(header.name.as_bytes()));
         at = put_bytes(out, at, header.value);
     }
-    debug_assert_eq!(at, body + body_len, "the encoded record differs from its computed length");
     at
+}
+
+/// Encodes the headers that many records share, for [`BatchBuilder::push_value`]. The result ends with the last value.
+#[cfg(feature = "files")]
+pub(crate) fn encode_headers(headers: &[Header<'_>]) -> Vec<u8> {
+    let mut out = vec![0; headers_len(headers)];
+    put_headers(&mut out, 0, headers);
+    out
 }
 
 #[inline(always)]

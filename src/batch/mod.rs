@@ -33,6 +33,8 @@ pub(crate) mod numbering;
 
 pub(crate) use decode::BatchView;
 pub use decode::Headers;
+#[cfg(feature = "files")]
+pub(crate) use encode::encode_headers;
 pub(crate) use encode::{BatchBuilder, ProducerStamp, encoded_len};
 pub(crate) use header::{Compression, HEADER_LEN, filler, has_producer, patch};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::broker::partition::replication::Capability;
 use crate::common::config::PAGE;
-use crate::common::config::topic_settings::{Effect, FIRST_RELEASE_COUNT, SETTINGS, Setting};
+use crate::common::config::topic_settings::{AGE_FROM_APPEND, Effect, FIRST_RELEASE_COUNT, SETTINGS, Setting};
 use crate::common::config::{CleanupPolicy, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
@@ -16,8 +16,8 @@ use crate::ring::Notify;
 /// The feature level of this release, which nodes exchange so that they use a feature only if every member supports it.
 /// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits. Level 2 adds
 /// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks. Level 3
-/// adds splits, zones and staged batches. Level 4 adds the steering of jobs, the committed facts about members, and
-/// queue state outside the metadata shard.
+/// adds splits, zones and staged batches. Level 4 adds the steering of jobs, the committed facts about members,
+/// queue state outside the metadata shard, and `retention.from.append`.
 pub(crate) const FEATURE_LEVEL: u32 = 4;
 /// The feature level from which nodes can split shards, place them by zone, and stage batches.
 pub(crate) const SPLIT_LEVEL: u32 = 3;
@@ -102,6 +102,12 @@ impl FeatureLevels {
     /// # Errors
     /// [`Error::InvalidConfig`] if a member is known to lack one of the settings.
     pub(crate) fn for_members(&self, before: Option<&TopicConfig>, wanted: &TopicConfig) -> Result<TopicConfig> {
+        if wanted.has_override(AGE_FROM_APPEND)
+            && !before.is_some_and(|before| before.has_override(AGE_FROM_APPEND))
+            && !self.wait_for_committed_level()
+        {
+            return Err(needs_upgrade(AGE_FROM_APPEND, wanted.age_from_append.to_string()));
+        }
         let suits_older = |config: &TopicConfig| config.for_mixed_cluster().is_ok_and(|it| it.is_identical(config));
         // If the topic already has something that the first release cannot read, no member runs that release.
         let is_in_doubt = !suits_older(wanted) && before.is_none_or(suits_older) && !self.wait_for_feature_levels();
@@ -150,6 +156,11 @@ impl FeatureLevels {
     }
 }
 
+fn needs_upgrade(setting: &'static str, value: String) -> Error {
+    let limit = "a node of the cluster runs a release without this setting; upgrade all nodes first".into();
+    Error::InvalidConfig { setting, value, limit }
+}
+
 impl TopicConfig {
     /// Returns the nearest configuration that the first release can read. It lacks the newer settings, and
     /// `segment_bytes` is rounded up to whole pages, and to at least four batches of `max_message_bytes`.
@@ -173,8 +184,13 @@ impl TopicConfig {
             Effect::Inert { default } => setting.given_in(self).is_some_and(|value| value != default),
         };
         let Some(setting) = SETTINGS.iter().find(is_lost) else { return Ok(()) };
-        let limit = "a node of the cluster runs a release without this setting; upgrade all nodes first".into();
-        Err(Error::InvalidConfig { setting: setting.name, value: setting.override_in(self).unwrap_or_default(), limit })
+        Err(needs_upgrade(setting.name, setting.override_in(self).unwrap_or_default()))
+    }
+
+    /// Returns what the clients of a cluster port are told. One of an earlier release skips a topic with a setting that it
+    /// does not know, so they get only what matters to them.
+    pub(crate) fn for_cluster_clients(&self) -> Self {
+        Self { age_from_append: false, ..self.fields_only() }
     }
 
     /// Returns this configuration in a form that a cluster with a node of the first release can store. It behaves the
@@ -203,12 +219,13 @@ impl TopicConfig {
     /// Applies a request to alter the topic from `seen` to `wanted`, and returns the new configuration. Returns `None`
     /// if the request is based on outdated settings.
     ///
-    /// `seen` may also be the view of an [older release](Self::for_older_nodes). What that view lacks is kept.
+    /// `seen` may also be the view of an [older release](Self::for_older_nodes) or of a [client](Self::for_cluster_clients).
+    /// What that view lacks is kept.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if `wanted` conflicts with a setting that the view lacks.
     pub(crate) fn altered(&self, seen: &Self, wanted: &Self) -> Result<Option<Self>> {
-        if self != seen && self.for_older_nodes() != *seen {
+        if self != seen && self.for_older_nodes() != *seen && self.for_cluster_clients() != *seen {
             return Ok(None);
         }
         let mut after = wanted.clone();
@@ -239,6 +256,22 @@ mod tests {
         assert_eq!(stored(Some(&wanted)), wanted.stored());
         levels.set_feature_levels_known();
         assert_eq!(stored(None), wanted.stored());
+    }
+
+    #[test]
+    fn age_from_append_waits_for_all_members_and_is_hidden_from_clients() {
+        let (levels, wanted) = (FeatureLevels::new(), with(&[(AGE_FROM_APPEND, "true"), ("compression.type", "gzip")]));
+        levels.set_lowest_level(3);
+        levels.set_feature_levels_known();
+        let refusal = levels.for_members(None, &wanted).expect_err("0.1.2 lacks the setting");
+        assert!(matches!(refusal, Error::InvalidConfig { setting: AGE_FROM_APPEND, .. }), "{refusal}");
+        levels.set_level_committed();
+        assert_eq!(levels.for_members(None, &wanted).expect("storable"), wanted);
+
+        let seen = wanted.for_cluster_clients();
+        assert!(seen.stored().iter().all(|(name, _)| !name.ends_with(AGE_FROM_APPEND)));
+        let after = wanted.altered(&seen, &TopicConfig { partitions: 4, ..seen.clone() }).expect("valid");
+        assert_eq!(after, Some(TopicConfig { partitions: 4, ..wanted }));
     }
 
     #[test]

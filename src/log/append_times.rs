@@ -2,8 +2,8 @@
 //!
 //! A record may have no timestamp (a negative one), or one far in the future, such as microseconds instead of
 //! milliseconds. Judged by timestamp, the first kind would expire at once, and the second would block retention
-//! forever. Retention therefore measures their age from the time of their append. Segments without such records have no
-//! entry here, and most logs have no `append-times` file.
+//! forever. Retention therefore measures their age from the time of their append. It does so for all records of a topic
+//! with `retention.from.append`. Other segments have no entry here, and most logs have no `append-times` file.
 //!
 //! Entries are keyed by offsets, not by files, so they stay valid when compaction or a repair rewrites segments. They
 //! are saved by periodic maintenance and when the log closes. If a crash loses an entry, the time of the next broker
@@ -109,6 +109,7 @@ pub(crate) fn needs_append_time(spec: &LogSpec, batch: &[u8], max_timestamp: Tim
 
 fn is_usable(spec: &LogSpec, timestamp: Timestamp, now: Timestamp) -> bool {
     (0..=now.0.saturating_add_unsigned(spec.settings.trusted_ahead_ms())).contains(&timestamp.0)
+        && !spec.settings.ages_from_append()
 }
 
 impl Log {

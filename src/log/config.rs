@@ -75,6 +75,8 @@ pub(crate) struct Settings {
     has_cleanup: AtomicU64,
     /// 1 if the topic has `LogAppendTime`, otherwise 0.
     stamps_append_time: AtomicU64,
+    /// 1 if the topic has `retention.from.append`, otherwise 0.
+    ages_from_append: AtomicU64,
     /// 1 if the topic does not keep the producer's codec, otherwise 0.
     has_codec: AtomicU64,
     min_in_sync: AtomicU64,
@@ -95,6 +97,7 @@ impl Settings {
             compacts: AtomicU64::new(0),
             has_cleanup: AtomicU64::new(0),
             stamps_append_time: AtomicU64::new(0),
+            ages_from_append: AtomicU64::new(0),
             has_codec: AtomicU64::new(0),
             min_in_sync: AtomicU64::new(0),
             sizer: None,
@@ -135,6 +138,7 @@ impl Settings {
         set(&self.compacts, u64::from(config.cleanup_policy.compacts()));
         set(&self.has_cleanup, u64::from(config.has_cleanup()));
         set(&self.stamps_append_time, u64::from(config.timestamp_type == TimestampType::LogAppendTime));
+        set(&self.ages_from_append, u64::from(config.age_from_append));
         set(&self.has_codec, u64::from(Compressor::of(&config).is_some()));
         set(&self.min_in_sync, u64::from(config.min_insync_replicas));
         *self.config.write() = config;
@@ -172,6 +176,12 @@ impl Settings {
     #[inline]
     pub(crate) fn stamps_append_time(&self) -> bool {
         get(&self.stamps_append_time) != 0
+    }
+
+    /// Returns whether retention ignores the timestamps of records.
+    #[inline]
+    pub(crate) fn ages_from_append(&self) -> bool {
+        get(&self.ages_from_append) != 0
     }
 
     /// Returns the compressor for the topic's `compression.type`, or `None` if it keeps the producer's codec.

@@ -8,7 +8,7 @@ use super::topics::{Scope, TopicMirror};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::metadata::Entry;
 use crate::common::config::TopicConfig;
-use crate::common::config::topic_settings::{DELETION_SETTINGS, PARTITIONS, SETTINGS};
+use crate::common::config::topic_settings::{AGE_FROM_APPEND, DELETION_SETTINGS, PARTITIONS, SETTINGS};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::platform::time::Deadline;
@@ -19,7 +19,8 @@ use crate::wire::native::topics::{StoredConfig, TopicRequest};
 use crate::wire::protocol::error_code;
 
 /// The topic settings that Apache Kafka does not have.
-const HEADWATER_SETTINGS: [&str; 4] = ["retention.records", "retention.consumed", "disk.priority", "atomic.batches"];
+const HEADWATER_SETTINGS: [&str; 5] =
+    ["retention.records", "retention.consumed", AGE_FROM_APPEND, "disk.priority", "atomic.batches"];
 const LOOKUP_PAUSE: Duration = Duration::from_millis(20);
 
 impl TopicMirror {

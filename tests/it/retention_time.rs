@@ -279,3 +279,18 @@ fn housekeeping_opens_more_partitions_than_there_are_file_descriptors() {
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_deleted, 40);
     send_at(&broker.topic("new").segment_bytes(SMALL).create().expect("descriptors are left"), START.0);
 }
+
+#[test]
+fn old_records_age_from_append_on_request_also_after_a_crash() {
+    for crashes in [false, true] {
+        let (fs, clock) = (simulated_fs(), Clock::manual(START));
+        let broker = open(&fs, &clock);
+        kept_for_a_day(&broker).alter(|config| config.age_from_append = true).expect("altered");
+        send_at(&kept_for_a_day(&broker), 1);
+        let broker = if crashes { open(&fs.crash(0), &clock) } else { broker };
+        clock.advance(DAY);
+        assert_eq!(left(&broker), 1, "crashes: {crashes}");
+        clock.advance(MILLISECOND);
+        assert_eq!(left(&broker), 0, "crashes: {crashes}");
+    }
+}

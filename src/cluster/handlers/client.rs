@@ -127,9 +127,8 @@ impl Node {
         // Read these before the list, so that the list covers `applied` and is at least as new as `version`.
         let (applied, version) = (state.applied().index(), self.registry().version());
         let seen_now = now(version);
-        // A client of the first release skips a topic with a setting that it does not know, so send only what matters.
         let for_client =
-            |(name, Entry { id, config })| listed(&name, &Entry { id, config: Arc::new(config.fields_only()) });
+            |(name, Entry { id, config })| listed(&name, &Entry { id, config: Arc::new(config.for_cluster_clients()) });
         let topics = || self.registry().context().meta.topics().into_iter().map(for_client).collect();
         let topics = (seen != Some(seen_now)).then(|| blocking(topics));
         // PLACE-2: the list must not be ahead of `applied` either.

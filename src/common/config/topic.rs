@@ -70,6 +70,13 @@ pub struct TopicConfig {
     /// often sees every deletion. Default: 24 hours.
     #[doc(alias = "delete.retention.ms")]
     pub delete_retention: Duration,
+    /// Whether a record's age counts from its append to this broker, whatever its timestamp. Records from before the change
+    /// count from the broker's start at the latest. Default: `false`.
+    ///
+    /// A source pipeline sets this when it stores an old record in a topic with a [`Retention::age`], unless its
+    /// configuration sets it to `false`.
+    #[doc(alias = "retention.from.append")]
+    pub age_from_append: bool,
     /// The topic's priority when the broker's disk budget is exhausted. Data is deleted first from the topics with the
     /// lowest number. Default: 0.
     pub disk_priority: u8,
@@ -206,7 +213,7 @@ pub struct Retention {
     /// the [disk budget](crate::BrokerBuilder::disk_budget) for that.
     #[doc(alias = "retention.bytes")]
     pub bytes: Option<u64>,
-    /// Deletes a segment once its latest timestamp is older than this.
+    /// Deletes a segment once its latest timestamp is older than this, or [its last append](TopicConfig::age_from_append).
     #[doc(alias = "retention.ms")]
     pub age: Option<Duration>,
     /// The minimum number of records to keep in each partition. The oldest segment is deleted only if at least this
@@ -383,6 +390,7 @@ impl Default for TopicConfig {
             timestamp_after_max: None,
             timestamp_difference_max: None,
             delete_retention: Duration::from_secs(86_400),
+            age_from_append: false,
             disk_priority: 0,
             atomic_batches: false,
             timestamp_type: TimestampType::default(),
@@ -604,6 +612,7 @@ mod tests {
             timestamp_after_max: Some(Duration::ZERO),
             timestamp_difference_max: Some(Duration::from_secs(7)),
             delete_retention: Duration::from_secs(4),
+            age_from_append: true,
             disk_priority: 5,
             atomic_batches: true,
             ..Default::default()

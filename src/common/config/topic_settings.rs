@@ -42,6 +42,7 @@ pub(super) const LONG_MAX: &str = "9223372036854775807";
 pub(crate) const PARTITIONS: &str = "partitions";
 /// The settings that decide whether a broker deletes records. Kafka's defaults do, and Headwater's do not.
 pub(crate) const DELETION_SETTINGS: [&str; 3] = ["retention.ms", "retention.bytes", "cleanup.policy"];
+pub(crate) const AGE_FROM_APPEND: &str = "retention.from.append";
 pub(super) const ATOMIC_BATCHES: &str = "atomic.batches";
 
 impl Setting {
@@ -216,7 +217,7 @@ pub(crate) const FIRST_RELEASE_COUNT: usize = 16;
 
 /// All topic settings, in the order in which they are stored.
 #[rustfmt::skip]
-pub(crate) static SETTINGS: [Setting; 42] = [
+pub(crate) static SETTINGS: [Setting; 43] = [
     Setting::new(PARTITIONS, Syntax::Int(0, INT_MAX), field!(partitions), "The number of partitions."),
     Setting::new("segment.bytes", SEGMENT_SIZE, field!(segment_bytes),
         "The size of a segment file. At least 64 KiB. A value above 1 GiB acts as 1 GiB.")
@@ -294,6 +295,9 @@ pub(crate) static SETTINGS: [Setting; 42] = [
     Setting::new("internal.segment.bytes", Syntax::Int(0, INT_MAX), field!(internal_segment_bytes),
         "Replaces segment.bytes, for tests. A value below 64 KiB acts as 64 KiB.")
         .usable(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX).hidden(),
+    Setting::new(AGE_FROM_APPEND, Syntax::Boolean, field!(age_from_append),
+        "Whether a record's age counts from its append, and not from its timestamp. Not in Kafka.")
+        .hidden(),
     Setting::new("unclean.leader.election.enable", Syntax::Boolean, inert("false"),
         "Has no effect: only a replica with all committed records can become the leader.")
         .broker("unclean.leader.election.enable"),

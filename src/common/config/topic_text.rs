@@ -163,6 +163,12 @@ impl TopicConfig {
         settings.filter_map(|setting| Some((setting.name, setting.override_in(self)?))).collect()
     }
 
+    /// Returns whether this configuration overrides the setting called `name`, even if only with its default.
+    #[allow(dead_code, reason = "only pipelines and clusters ask")]
+    pub(crate) fn has_override(&self, name: &str) -> bool {
+        Setting::find(name).is_some_and(|setting| setting.override_in(self).is_some())
+    }
+
     /// Returns a copy that overrides the settings `names`, even where they have their default.
     pub(crate) fn with_explicit(&self, names: &[&str]) -> Self {
         let mut config = self.clone();

@@ -33,6 +33,8 @@ pub(in crate::connect) struct Destination {
     unsynced: SortedSet<PartitionId>,
     /// The topic's `max.message.bytes`, which is read again for the first record of each partition in a flush.
     limit: usize,
+    /// The lowest timestamp that was given to [`push`](Self::push) since the last append.
+    pub(in crate::connect) oldest: Option<Timestamp>,
     /// Empty builders from the last flush. Fresh memory would cost a page fault for every few records.
     spare: Vec<BatchBuilder>,
 }
@@ -70,7 +72,7 @@ impl Destination {
             (0..partitions).try_fold(None, |highest, id| Ok::<_, Error>(producer.last_sequence(id)?.max(highest)))?;
         let (next_number, limit) = (highest.map_or(0, |last| last + 1), topic.config().max_message_bytes as usize);
         let (batches, held, unsynced, spare) = Default::default();
-        Ok(Self { producer, partitions, next_number, batches, held, unsynced, limit, spare })
+        Ok(Self { producer, partitions, next_number, batches, held, unsynced, limit, oldest: None, spare })
     }
 
     pub(in crate::connect) fn topic(&self) -> &Topic {
@@ -128,6 +130,7 @@ impl Destination {
     ) -> Result<()> {
         let number = self.next_number.to_be_bytes();
         self.next_number += 1;
+        self.oldest = self.oldest.into_iter().chain(record.timestamp).min();
         let (batch, _) = self.batch_with_room(partition, size);
         let pushed = batch.builder.push(&record.header(SEQUENCE_HEADER, &number), now);
         pushed.map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
@@ -136,7 +139,7 @@ impl Destination {
         Ok(())
     }
 
-    /// Adds a record like `model` for each position and value. The size in `route` is that of one without its value.
+    /// Adds a record like `model`, which has no key, for each position and value. The size in `route` is that of one without its value.
     ///
     /// # Errors
     /// Those of [`push`](Self::push).
@@ -149,18 +152,20 @@ impl Destination {
         run: &[(u128, &'a [u8])],
         now: Timestamp,
     ) -> Result<()> {
-        let numbers = Vec::from_iter((self.next_number..).take(run.len()).map(u64::to_be_bytes));
+        let mut headers = crate::batch::encode_headers(&model.clone().header(SEQUENCE_HEADER, &[0; 8]).headers);
+        let (number_at, timestamp) = (headers.len() - 8, model.timestamp.unwrap_or(now));
+        let mut rest = run.iter().zip(self.next_number..).peekable();
         self.next_number += run.len() as u64;
-        let (mut record, mut rest) = (model.clone().header(SEQUENCE_HEADER, ""), run.iter().zip(&numbers).peekable());
         while let Some(((_, first), _)) = rest.peek() {
             let (batch, limit) = self.batch_with_room(partition, size + first.len());
             let mut last = None;
             while let Some(((at, value), number)) =
                 rest.next_if(|((_, value), _)| last.is_none() || batch.has_room(size + value.len(), limit))
             {
-                (record.value, record.headers[model.headers.len()].value) = (Some(*value), Some(&number[..]));
-                batch.builder.push(&record, now).map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
-                (last, batch.last_number) = (Some((stream, *at)), u64::from_be_bytes(*number));
+                headers[number_at..].copy_from_slice(&number.to_be_bytes());
+                let pushed = batch.builder.push_value(value, &headers, timestamp);
+                pushed.map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
+                (last, batch.last_number) = (Some((stream, *at)), number);
             }
             batch.positions.extend(last);
         }
@@ -236,6 +241,7 @@ impl Destination {
                 Self::start_sync(std::slice::from_ref(self));
             }
         }
+        self.oldest = None;
         let used = std::mem::take(&mut self.batches).into_values().flatten().map(|batch| batch.builder);
         self.spare = used.filter(|builder| (BATCH_BYTES / 2..=BATCH_BYTES).contains(&builder.len())).collect();
         self.spare.iter_mut().for_each(BatchBuilder::clear);

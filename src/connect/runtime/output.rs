@@ -465,13 +465,16 @@ impl Output {
     }
 
     fn try_flush(&mut self, keep_alive: KeepAlive<'_>, overlaps: bool) -> Result<(), ConnectorError> {
-        let Self { context, destinations, durable, .. } = self;
+        let Self { context, topics, destinations, durable, .. } = self;
         if self.syncing.is_some() {
             with_space(context, keep_alive, || Destination::sync(destinations))?;
             self.syncing.take().into_iter().for_each(|(flushed, _)| flushed.count(context));
         }
         // Recovery takes the planned batches of a deleted topic for stored, so they must not be planned after the deletion.
         destinations.iter().try_for_each(|destination| destination.topic().check_open())?;
+        for (topic, oldest) in destinations.iter().filter_map(|it| Some((it.topic(), it.oldest?))) {
+            with_space(context, keep_alive, || topics.keep_old_records(context, topic, oldest))?;
+        }
         let batches: Vec<_> = destinations.iter().flat_map(Destination::plan).collect();
         let mut after = durable.clone();
         batches.iter().for_each(|batch| after.marks.extend(&batch.marks));

@@ -1,11 +1,22 @@
 //! The topics that a source writes to, and their configuration.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
 use crate::common::config::TopicConfig;
+use crate::common::config::topic_settings::AGE_FROM_APPEND;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
+use crate::common::types::{Timestamp, TopicId};
+use crate::connect::runtime::context::Context;
+use crate::platform::time::Deadline;
+
+/// How old a record may be at its append, and still age by its timestamp. It is at most a tenth of the retention.
+const RECENT: Duration = Duration::from_secs(60);
+/// The time after which a topic that has refused [`AGE_FROM_APPEND`] is asked again.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(300);
 
 type Configure = Arc<dyn Fn(&mut TopicConfig) + Send + Sync>;
 
@@ -15,11 +26,13 @@ pub(in crate::connect) struct SourceTopics {
     /// The topic of the records for which the source names none.
     pub(in crate::connect) default: String,
     pub(in crate::connect) configure: Option<Configure>,
+    /// The end of the [`REFUSAL_PAUSE`] of each topic.
+    refusals: SortedMap<TopicId, Deadline>,
 }
 
 impl SourceTopics {
     pub(in crate::connect) fn new(default: &str) -> Self {
-        Self { default: default.into(), configure: None }
+        Self { default: default.into(), configure: None, refusals: SortedMap::new() }
     }
 
     /// Returns `config` with the user's settings.
@@ -54,5 +67,35 @@ impl SourceTopics {
             topic.alter(|config| *config = wanted(config.clone()))?;
         }
         Ok(topic)
+    }
+
+    /// Makes the age of `topic`'s records count from their append, if one that is about to be appended has the timestamp
+    /// `oldest`, and would otherwise expire early. Topics that never get old records keep settings that earlier releases read.
+    ///
+    /// # Errors
+    /// Those of altering the topic. If the broker lacks the setting, it raises an alert instead.
+    pub(in crate::connect) fn keep_old_records(
+        &mut self,
+        context: &Context,
+        topic: &Topic,
+        oldest: Timestamp,
+    ) -> Result<()> {
+        let config = topic.config();
+        let Some(age) = config.retention.age.filter(|_| !config.age_from_append) else { return Ok(()) };
+        if oldest.0 >= context.now().0.saturating_sub((age / 10).min(RECENT).as_millis() as i64)
+            || config.has_override(AGE_FROM_APPEND)
+            || self.refusals.get(&topic.id()).is_some_and(|pause| pause.left().is_some())
+            || !self.configured(TopicConfig { age_from_append: true, ..TopicConfig::clone(&config) }).age_from_append
+        {
+            return Ok(());
+        }
+        match topic.alter(|config| config.age_from_append = true) {
+            Err(error @ (Error::InvalidConfig { .. } | Error::Unsupported { .. } | Error::Denied { .. })) => {
+                self.refusals.insert(topic.id(), Deadline::after(REFUSAL_PAUSE));
+                context.control.warn([format!("old records of {} expire by their timestamps: {error}", topic.name())]);
+                Ok(())
+            }
+            altered => altered.map(drop),
+        }
     }
 }

@@ -165,6 +165,8 @@ pub(super) struct Followed {
     pub(super) holds_record: bool,
     /// Whether a record without a readable time has been reported.
     pub(super) lacks_times: bool,
+    /// How much of the present line has gone to the dead letters in this run, because it is too long.
+    pub(super) long_line_bytes: u32,
     /// Why the file is rejected or refused, unless that was in an earlier run.
     pub(super) rejection: Option<Box<str>>,
     /// The time since the file has last changed or moved.
@@ -208,6 +210,7 @@ impl Followed {
             before_half_line: Vec::new(),
             holds_record: false,
             lacks_times: false,
+            long_line_bytes: 0,
             rejection: None,
             idle: Stopwatch::start(),
             text: None,

@@ -15,7 +15,7 @@ use crate::input::compression::Compression;
 
 /// The largest dead letter with a piece of a long line or of a rejected file.
 const PIECE_BYTES: usize = 128 << 10;
-/// The position up to which a rejected file goes to the dead letters.
+/// How much of a rejected file, or of a line that is too long, goes to the dead letters.
 pub(super) const REJECTED_BYTES_MAX: u64 = 16 << 20;
 /// The most lines that are emitted together.
 const RUN_LINES: usize = 1024;
@@ -198,6 +198,7 @@ fn emit_lines(
                 outcome = records.reject(at(end, length.or(is_cut.then_some(0))), (line, Some(byte)), &reason, out);
             }
             is_cut |= length.is_none();
+            file.long_line_bytes = if is_inside { file.long_line_bytes } else { 0 } + line.len() as u32;
         } else if length.is_none() && !is_file_end {
             break;
         } else {
@@ -226,6 +227,13 @@ fn emit_lines(
         outcome?;
         file.expecting = match length {
             Some(length) => expecting_after(text, &rest[length..]),
+            None if is_cut && u64::from(file.long_line_bytes) >= REJECTED_BYTES_MAX => {
+                out.context().control.warn([format!(
+                    "a line of {path} is too long, and its bytes from {} on are not in the dead letters",
+                    offset + end as u64
+                )]);
+                Expecting::LineEnd
+            }
             None if is_cut => Expecting::LongLine,
             None if is_file_end => Expecting::Line,
             None => Expecting::LineEnd,

@@ -52,8 +52,8 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// Without a dead-letter topic, a bad line or file holds up only its file, until that is corrected or removed. The pipeline
 /// fails if it has no other file.
 ///
-/// The dead letters get what is rejected, but of a file that cannot be read as text or CSV only the first 16 MiB; an alert
-/// reports the rest. Such a file, and a line that is too long, come in pieces of up to 128 KiB, whose header `hw-byte` has
+/// The dead letters get what is rejected, but of a line that is too long, or a file that cannot be read as text or CSV,
+/// only the first 16 MiB; an alert reports the rest. Both come in pieces of up to 128 KiB, whose header `hw-byte` has
 /// their offset in the file. Pieces of only zeros, as in a sparse file, are left out.
 /// `headwater consume DEAD --from OFFSET -n COUNT -D ''` joins them. A CSV row comes without its file's header. Files
 /// in zip and bzip2 are bad records.

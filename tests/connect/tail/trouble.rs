@@ -1,5 +1,8 @@
 //! Trouble with one file: what is reported, what is bounded, and that the other files go on.
 
+use std::time::Duration;
+
+use headwater::Broker;
 use headwater::connect::tail::TailFormat;
 
 use crate::support::{LONG, alerts_until, header, records, until, values};
@@ -89,4 +92,38 @@ fn record_names_its_host() {
     logs.run(logs.source("app.log"));
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     assert_eq!(header(&records(&logs.broker, "logs")[0], "hw-host").unwrap(), host.trim());
+}
+
+#[test]
+fn old_lines_stay_for_the_age_of_their_buffer() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let logs = Logs::new();
+    let data = Broker::open(logs.path("data")).unwrap();
+    logs.append("app.log", "2001-01-01T00:00:00Z old\n");
+    for (name, has_times, declines, expected) in [
+        ("old", true, false, (true, 0..1)),
+        ("declined", true, true, (false, 1..1)),
+        ("new", false, false, (false, 0..1)),
+    ] {
+        let source = logs.source("app.log");
+        let source = data.source(name, if has_times { source.time_pattern(r"^\S+") } else { source });
+        let configured = source.topic_config(move |config| {
+            config.retention.age = Some(DAY);
+            config.age_from_append &= !declines;
+        });
+        configured.start().unwrap().wait_until_caught_up(LONG).unwrap();
+        data.housekeep().unwrap();
+        let topic = data.topic(name).open().unwrap();
+        assert_eq!((topic.config().age_from_append, topic.offsets(0).unwrap()), expected, "{name}");
+    }
+}
+
+#[test]
+fn dead_letters_of_a_long_line_are_bounded() {
+    let logs = Logs::new();
+    let mut alerts = logs.broker.alerts().unwrap();
+    logs.append("app.log", format!("1\n{}\n2\n", "x".repeat(20 << 20)));
+    assert_eq!(logs.caught_up(&logs.start_with_dead_letters(logs.source("app.log"))), ["1", "2"]);
+    assert_eq!(values(&logs.broker, "dead").concat().len(), 16 << 20);
+    alerts_until(&mut alerts, "are not in the dead letters");
 }
