@@ -20,7 +20,7 @@ use crate::connect::tail::file::{self, Change, FileKey, Interruption, Stat, at};
 use crate::connect::tail::followed::{Expecting, Followed, Place};
 use crate::connect::tail::journal::Journal;
 use crate::connect::tail::lines::Ending;
-use crate::connect::tail::names::{age_order, is_rotated, name, stems, uncompressed};
+use crate::connect::tail::names::{is_rotated, name, sort_by_age, stems, uncompressed};
 use crate::connect::tail::options::{Options, TailFormat};
 use crate::connect::tail::patterns::Patterns;
 use crate::connect::tail::reader::{self, Pause};
@@ -354,7 +354,7 @@ impl FileSet {
             };
             Vec::from_iter(stems(&name(&stat.path)).flat_map(nearest).copied())
         };
-        matched.sort_by_cached_key(|stat| (stat.modified, age_order(&stat.path)));
+        sort_by_age(&mut matched);
         let mut held = HashMap::new();
         for stat in matched {
             if !view.claim(&stat) {

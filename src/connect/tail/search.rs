@@ -12,7 +12,9 @@ use crate::common::sorted::{CompactSort, SortedMap};
 use crate::connect::tail::archive::{Unpacker, if_intact};
 use crate::connect::tail::file::{Interruption, Stat, at, checksum_of, link_target, read_at};
 use crate::connect::tail::followed::{Followed, Place, REREAD_BYTES_MAX, WINDOW, bytes_before};
-use crate::connect::tail::names::{age_order, is_between, is_rotated, may_be_rotated, uncompressed};
+use crate::connect::tail::names::{
+    age_order, is_between, is_dated_before, is_rotated, may_be_rotated, sort_by_age, uncompressed,
+};
 use crate::connect::tail::view::View;
 use crate::input::compression::Compression;
 use crate::platform::time::{Deadline, Stopwatch};
@@ -338,13 +340,15 @@ pub(super) fn unseen_generations(file: &Followed, rotated: Option<&Sighting>, vi
         }
         let plain = uncompressed(&stat.path);
         // Generations are compressed oldest first, and some programs give an archive a new time.
-        let is_older = exists && plain.is_some() && rotated.is_some_and(|rotated| uncompressed(rotated).is_none());
+        let is_before =
+            |rotated: &Path| exists && uncompressed(rotated).is_none() || is_dated_before(&stat.path, rotated);
+        let is_older = plain.is_some() && rotated.is_some_and(is_before);
         let was_target = targets.as_ref().is_some_and(|(first, last)| is_between(&stat.path, first, last));
         (was_target || file.origins().any(|origin| is_rotated(&stat.path, origin, rotated)))
             && !is_older
             && !view.patterns.is_excluded(plain.as_ref().unwrap_or(&stat.path))
     });
-    unseen.sort_by_cached_key(|stat| (stat.modified, age_order(&stat.path)));
+    sort_by_age(&mut unseen);
     unseen
 }
 

@@ -6,7 +6,7 @@ use headwater::Broker;
 use headwater::connect::tail::TailFormat;
 
 use crate::support::{LONG, alerts_until, header, records, until, values};
-use crate::tail::Logs;
+use crate::tail::{Logs, gzip};
 
 #[test]
 fn lost_lines_of_one_log_do_not_stop_the_others() {
@@ -126,4 +126,21 @@ fn dead_letters_of_a_long_line_are_bounded() {
     assert_eq!(logs.caught_up(&logs.start_with_dead_letters(logs.source("app.log"))), ["1", "2"]);
     assert_eq!(values(&logs.broker, "dead").concat().len(), 16 << 20);
     alerts_until(&mut alerts, "are not in the dead letters");
+}
+
+/// The kubelet compresses a generation at the next rotation, so the archive is newer than its successor.
+#[test]
+fn generations_that_are_compressed_late_are_read_once_and_in_order() {
+    let logs = Logs::new();
+    let name = |generation: u32| format!("0.log.20300107-10000{generation}");
+    logs.append(&name(0), "0\n");
+    logs.append("0.log", "1\n");
+    assert_eq!(logs.run(logs.source("*.log")), ["1"]);
+    for generation in 1..=3 {
+        logs.append(&format!("{}.gz", name(generation - 1)), gzip(&format!("{}\n", generation - 1)));
+        logs.remove(&name(generation - 1));
+        logs.rename("0.log", &name(generation));
+        logs.append("0.log", format!("{}\n", generation + 1));
+    }
+    assert_eq!(logs.run(logs.source("*.log")), ["2", "3", "4"]);
 }
