@@ -89,7 +89,11 @@ impl HttpClient {
         let mut bytes = Vec::new();
         match body.into_reader().take(RESPONSE_BYTES_MAX + more_bytes).read_to_end(&mut bytes) {
             // A server that refuses a request may reset the connection before its explanation has arrived.
-            Err(error) if head.status.is_success() => Err(transport_error(error.into())),
+            Err(error) if head.status.is_success() => Err(ConnectorError::retry(format!(
+                "the server answered {}, but did not finish that response: {}",
+                head.status,
+                transport_error(error.into())
+            ))),
             _ => Ok(Response::from_parts(head, bytes)),
         }
     }

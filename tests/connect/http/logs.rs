@@ -106,3 +106,13 @@ fn partitions_are_posted_at_once_up_to_the_limit() {
     std::thread::sleep(Duration::from_millis(200));
     assert!(silent.accept().is_err());
 }
+
+#[test]
+fn error_tells_an_unfinished_response_from_none() {
+    let (server, broker) = (Server::start(|_, _| "HTTP/1.1 200 OK\r\n\r\n".into()), broker_with(["1"]));
+    let pipeline = pipeline(&broker, server.sink().timeout(Duration::from_millis(200))).start().unwrap();
+    crate::support::until_error(
+        &pipeline,
+        "answered 200 OK, but did not finish that response: the request has timed out",
+    );
+}
