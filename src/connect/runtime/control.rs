@@ -50,6 +50,8 @@ struct State {
     has_failed: bool,
     /// Whether the pipeline has had nothing to do at some time since it last failed.
     was_idle: bool,
+    /// Whether a sink has yet to pass the bad record at which it has failed. Progress elsewhere is no recovery.
+    is_blocked: bool,
     /// The number of calls of `wait_until_caught_up` so far.
     asked: u64,
     /// The number of those calls that are answered.
@@ -109,6 +111,7 @@ impl Control {
             has_ended: false,
             has_failed: false,
             was_idle: false,
+            is_blocked: false,
             asked: 0,
             answered: 0,
             delivered: None,
@@ -282,15 +285,22 @@ impl Control {
     /// Records that the pipeline has committed `records`, or with zero that it has nothing to do. That ends an outage.
     pub(in crate::connect) fn progressed(&self, records: u64, bytes: u64) {
         let mut state = self.state.lock();
+        (state.status.records, state.status.bytes) = (state.status.records + records, state.status.bytes + bytes);
+        if state.is_blocked && state.status.state == PipelineState::Failed {
+            return;
+        }
         let has_recovered = state.is_in_trouble() && state.warning.is_none();
         state.was_idle |= records == 0;
-        let status = &mut state.status;
-        (status.records, status.bytes) = (status.records + records, status.bytes + bytes);
-        (status.state, status.error) = (PipelineState::Running, None);
+        (state.status.state, state.status.error) = (PipelineState::Running, None);
         drop(state);
         if has_recovered {
             self.alert(Alert::PipelineRecovered { pipeline: self.name.clone() });
         }
+    }
+
+    /// Sets whether a sink has yet to pass the bad record at which it has failed.
+    pub(in crate::connect) fn set_blocked(&self, is_blocked: bool) {
+        self.state.lock().is_blocked = is_blocked;
     }
 
     /// Returns the number of records that the pipeline has committed.

@@ -46,6 +46,8 @@ pub(in crate::connect) struct SinkTask {
     /// The partitions that end in the middle of a source transaction. Each is paused until its log grows.
     unfinished: Vec<Unfinished>,
     stalled: StalledTopics,
+    /// The bad record at which the sink has failed, until it is passed.
+    blocked_at: Option<(TopicIdPartition, Offset)>,
 }
 
 /// A partition that ends in the middle of a source transaction.
@@ -110,6 +112,8 @@ impl Task for SinkTask {
             let Some((at, message)) = context.rejects.take_stopped_by().filter(|_| outcome.is_err()) else {
                 return outcome;
             };
+            self.blocked_at = Some(((at.topic_id, at.partition), at.offset));
+            context.control.set_blocked(true);
             let earlier = bad.insert((at.topic_id, at.partition), (at.offset, message));
             if earlier.is_some_and(|(earlier, _)| earlier <= at.offset) {
                 return outcome;
@@ -121,7 +125,7 @@ impl Task for SinkTask {
 impl SinkTask {
     pub(in crate::connect) fn new(sink: Box<dyn Sink>, subscription: Subscription) -> Self {
         let (transforms, unfinished, stalled) = Default::default();
-        Self { sink, subscription, transforms, allows_data_loss: false, unfinished, stalled }
+        Self { sink, subscription, transforms, allows_data_loss: false, unfinished, stalled, blocked_at: None }
     }
 
     /// Leaves out `failed` for a while. Returns `false` if no other topic could go on instead.
@@ -264,6 +268,7 @@ impl Session<'_> {
         };
         self.task.unfinished.retain(is_current);
         self.set_open_transaction(None)?;
+        self.unblock(!state.resets.is_empty());
         self.publish_offsets();
         self.context.control.opened();
         Ok(())
@@ -298,6 +303,7 @@ impl Session<'_> {
                 }
                 if is_idle {
                     self.task.stalled.end_attempts(|_| true, control);
+                    self.unblock(true);
                     control.progressed(0, 0);
                 }
                 request.into_iter().for_each(|request| control.caught_up(request));
@@ -534,12 +540,21 @@ impl Session<'_> {
             self.context.ownership.commit(&changed, !self.stores_offsets)?;
             self.task.stalled.end_attempts(|topic| next.iter().any(|it| it.topic_id == topic), &self.context.control);
             self.committed.extend(changed);
+            self.unblock(false);
             self.publish_offsets();
         }
         if let Some((Uncommitted { records, bytes, .. }, _)) = self.uncommitted.take() {
             self.context.control.progressed(records, bytes);
         }
         Ok(())
+    }
+
+    /// Lets the pipeline recover if it has passed its bad record, or in any case if that `is_gone`.
+    fn unblock(&mut self, is_gone: bool) {
+        let is_passed = |(place, bad): &mut (_, Offset)| self.committed.get(place).is_none_or(|next| *next > *bad);
+        if self.task.blocked_at.take_if(|blocked| is_gone || is_passed(blocked)).is_some() {
+            self.context.control.set_blocked(false);
+        }
     }
 
     fn publish_offsets(&self) {

@@ -272,3 +272,18 @@ fn sink_holds_retention_while_it_is_down_and_until_it_no_longer_reads_the_topic(
     assert!(start_after_a_month("t") > 0);
     assert!(!broker.forget_pipeline("out").expect("looked up"));
 }
+
+#[test]
+fn progress_in_another_topic_is_no_recovery_from_a_bad_record() {
+    let (broker, sink) = (broker(), FakeSink::default());
+    send(&broker, "t", &["bad"]);
+    send(&broker, "u", &["1"]);
+    let mut alerts = broker.alerts().expect("subscribed");
+    let pipeline = broker.sink("out", Start::Earliest, sink.clone()).topics(["t", "u"]).start().expect("started");
+    failure(&pipeline);
+    send(&broker, "u", &["2"]);
+    until("the next attempt", || pipeline.status().records == 2);
+    pipeline.stop(LONG).ok();
+    let alerts = Vec::from_iter(std::iter::from_fn(|| alerts.recv_timeout(Duration::ZERO).expect("open")));
+    assert!(matches!(alerts[..], [headwater::Alert::PipelineFailed { .. }]), "{alerts:?}");
+}
