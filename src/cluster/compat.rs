@@ -102,11 +102,13 @@ impl FeatureLevels {
     /// # Errors
     /// [`Error::InvalidConfig`] if a member is known to lack one of the settings.
     pub(crate) fn for_members(&self, before: Option<&TopicConfig>, wanted: &TopicConfig) -> Result<TopicConfig> {
-        if wanted.has_override(AGE_FROM_APPEND)
-            && !before.is_some_and(|before| before.has_override(AGE_FROM_APPEND))
-            && !self.wait_for_committed_level()
-        {
-            return Err(needs_upgrade(AGE_FROM_APPEND, wanted.age_from_append.to_string()));
+        if wanted.has_override(AGE_FROM_APPEND) && !before.is_some_and(|before| before.has_override(AGE_FROM_APPEND)) {
+            if self.feature_levels_due.get().is_none() {
+                let what = format!("the client of a cluster port cannot set {AGE_FROM_APPEND}; connect to a listener");
+                return Err(Error::Unsupported { what });
+            } else if !self.wait_for_committed_level() {
+                return Err(needs_upgrade(AGE_FROM_APPEND, wanted.age_from_append.to_string()));
+            }
         }
         let suits_older = |config: &TopicConfig| config.for_mixed_cluster().is_ok_and(|it| it.is_identical(config));
         // If the topic already has something that the first release cannot read, no member runs that release.
@@ -261,6 +263,11 @@ mod tests {
     #[test]
     fn age_from_append_waits_for_all_members_and_is_hidden_from_clients() {
         let (levels, wanted) = (FeatureLevels::new(), with(&[(AGE_FROM_APPEND, "true"), ("compression.type", "gzip")]));
+        assert!(
+            matches!(levels.for_members(None, &wanted), Err(Error::Unsupported { .. })),
+            "a client knows no levels"
+        );
+        levels.expect_feature_levels();
         levels.set_lowest_level(3);
         levels.set_feature_levels_known();
         let refusal = levels.for_members(None, &wanted).expect_err("0.1.2 lacks the setting");

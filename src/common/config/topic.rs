@@ -71,10 +71,10 @@ pub struct TopicConfig {
     #[doc(alias = "delete.retention.ms")]
     pub delete_retention: Duration,
     /// Whether a record's age counts from its append to this broker, whatever its timestamp. Records from before the change
-    /// count from the broker's start at the latest. Default: `false`.
+    /// count from the next housekeeping pass at the latest. Default: `false`.
     ///
-    /// A source pipeline sets this when it stores an old record in a topic with a [`Retention::age`], unless its
-    /// configuration sets it to `false`.
+    /// A source pipeline sets this when it stores an old record in a topic with a [`Retention::age`], or shortens that age,
+    /// unless its configuration sets it to `false`.
     #[doc(alias = "retention.from.append")]
     pub age_from_append: bool,
     /// The topic's priority when the broker's disk budget is exhausted. Data is deleted first from the topics with the

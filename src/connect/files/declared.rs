@@ -93,7 +93,7 @@ fn is_far_future(text: &str) -> bool {
 }
 
 fn microseconds(text: &str) -> Option<i128> {
-    parse_instant(text).map(jiff::Timestamp::as_nanosecond).filter(|time| time % 1000 == 0).map(|time| time / 1000)
+    parse_instant(text).filter(|time| time % 1000 == 0).map(|time| time / 1000)
 }
 
 /// Returns a decimal number times 10 to the power of `scale`, if that is an integer.
@@ -146,6 +146,8 @@ mod tests {
             ("timestamp", r#""Mon, 04 Mar 2024 10:30:00 GMT""#, Some("1709548200000000")),
             ("timestamp", r#""04/03/2024 10:30""#, None),
             ("timestamp", "45000", None),
+            ("timestamp", r#""9999-12-31T23:59:59.999999Z""#, Some("253402300799999999")),
+            ("date", r#""9999-12-31""#, Some("2932896")),
             ("date", r#""4 March 2024""#, Some("19786")),
             ("int64", r#""01234""#, None),
             ("timestamp", r#""1970-01-01T00:00:00.000000001Z""#, None),

@@ -119,7 +119,13 @@ impl Target for Directory {
             }
             sync_directory(&directory).map(|()| Publication::Done)
         };
-        rename().map_err(|error| failed(&directory, &error))
+        rename().map_err(|error| match error.kind() {
+            ErrorKind::NotFound if !staged.exists() => ConnectorError::retry(format!(
+                "{} was deleted, and is written again; if another broker writes to this directory, give its sink another name",
+                staged.display()
+            )),
+            _ => failed(&directory, &error),
+        })
     }
 
     fn recover(&self, file: &Part<'_>) -> Result<Publication, ConnectorError> {

@@ -67,6 +67,7 @@ pub struct FileSink {
     /// It outlasts the writer.
     limit: SizeLimit,
     writer: Option<Writer>,
+    failed_topic: Option<TopicId>,
 }
 
 #[derive(Debug)]
@@ -102,6 +103,7 @@ impl FileSink {
             invalid: None,
             limit: SizeLimit::NONE,
             writer: None,
+            failed_topic: None,
         }
     }
 
@@ -252,7 +254,12 @@ impl Sink for FileSink {
         }
     }
 
+    fn take_failed_topic(&mut self) -> Option<TopicId> {
+        self.failed_topic.take()
+    }
+
     fn close(&mut self) {
+        self.failed_topic = self.writer.as_mut().and_then(|writer| writer.failed_topic.get_mut().take());
         self.limit = self.writer.take().map_or(self.limit, |writer| writer.limit);
     }
 

@@ -26,6 +26,7 @@ use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
+use crate::platform::sync::plain::Mutex;
 
 pub(super) const FILE_BYTES_DEFAULT: u64 = 64 << 20;
 /// The number of files from which no further partition joins those that are planned together. Their plans must fit in the saved state.
@@ -83,6 +84,8 @@ pub(super) struct Writer {
     buffered: u64,
     /// The record that is being added.
     row: Vec<u8>,
+    /// The topic whose folder the target has refused. The lock guards only this field.
+    pub(super) failed_topic: Mutex<Option<TopicId>>,
 }
 
 impl Writer {
@@ -97,7 +100,11 @@ impl Writer {
         let mut has_changed = false;
         for (name, topic) in &mut state.topics {
             for (partition, file) in topic.planned.clone() {
-                let outcomes = file.parts(name).map(|part| target.recover(&part)).collect::<Result<Vec<_>, _>>()?;
+                let outcomes = match file.parts(name).map(|part| target.recover(&part)).collect() {
+                    // The file is built again, and then fails for its topic alone.
+                    Err(ConnectorError::Fatal(_)) => vec![Publication::Unknown],
+                    outcomes => outcomes?,
+                };
                 if outcomes.contains(&Publication::NameTaken) {
                     context.control.warn([give_up_series(topic, name, partition, context)]);
                 } else if outcomes.iter().all(|outcome| *outcome == Publication::Done) {
@@ -111,7 +118,8 @@ impl Writer {
         }
         target.clean(None);
         let context = context.clone();
-        Ok(Self { context, target, options, limit, state, buffers: SortedMap::new(), buffered: 0, row: Vec::new() })
+        let (buffers, row, failed_topic) = Default::default();
+        Ok(Self { context, target, options, limit, state, buffers, buffered: 0, row, failed_topic })
     }
 
     /// Returns the offsets at which the sink continues.
@@ -263,7 +271,11 @@ impl Writer {
                 in_parallel(&uploads, PARALLEL_FILES_MAX, |Upload { at, plan, contents, is_repeat, .. }| {
                     let mut outcomes =
                         plan.parts(at.0.as_str()).zip(contents).map(|(part, it)| target.publish(&part, it, *is_repeat));
-                    outcomes.find(|outcome| !matches!(outcome, Ok(Publication::Done))).unwrap_or(Ok(Publication::Done))
+                    let outcome = outcomes.find(|outcome| !matches!(outcome, Ok(Publication::Done)));
+                    if let Some(Err(ConnectorError::Fatal(_))) = outcome {
+                        *self.failed_topic.lock() = self.state.topics.get(at.0.as_str()).map(|it| TopicId(it.id));
+                    }
+                    outcome.unwrap_or(Ok(Publication::Done))
                 });
             if !outcomes.is_empty() {
                 for (upload, outcome) in outcomes {

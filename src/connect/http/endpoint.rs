@@ -80,6 +80,15 @@ impl Endpoint {
         let url = Url::parse(&options.url.reveal()?, options)?;
         let path = url.uri.path_and_query().map_or("", |path| path.as_str());
         let mut secrets = vec![path.to_owned(), percent_decode_str(path).decode_utf8_lossy().into_owned()];
+        if options.body.is_bulk() {
+            // Errors name the index and the ingest pipeline. Some services use a token as the index, which is no short word.
+            let is_name = |word: &str| word.len() < 16 && word.bytes().all(|byte| byte.is_ascii_lowercase());
+            let index = url.uri.path().split('/');
+            let pipeline = url.uri.query().unwrap_or_default().split('&').filter(|it| it.starts_with("pipeline="));
+            for names in index.chain(pipeline).filter(|part| part.split(is_separator).all(is_name)) {
+                secrets.iter_mut().for_each(|secret| *secret = secret.replacen(names, "", 1));
+            }
+        }
         let mut headers = HeaderMap::new();
         for (name, value) in &options.headers {
             let value = value.reveal()?;

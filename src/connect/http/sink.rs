@@ -53,8 +53,8 @@ use crate::outbound::config::{TlsConfig, Verify};
 /// After a failure or a stop, the sink repeats only the request that was not accepted, with the same key. After a crash
 /// it repeats everything since its last commit, possibly in other batches. To drop every duplicate, a server keeps the
 /// highest offset for each topic ID, partition and timeline. The sink recognises a [backup](crate::Broker::backup), and
-/// a copy of the data directory by its files' time of creation. A snapshot of a volume keeps that time, so add an empty file
-/// `timeline-new` to a directory that you restore from one.
+/// a copy of the data directory by its files' time of creation. A snapshot of a volume and some copy tools keep that time, and
+/// some file systems have none. Add an empty file `timeline-new` to a directory that you restore in such a way.
 #[must_use = "a sink does nothing until a pipeline is started with it"]
 pub struct HttpSink {
     options: Options,

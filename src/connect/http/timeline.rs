@@ -29,7 +29,7 @@ pub(super) fn origin(context: &BrokerContext) -> Result<u128> {
     }
     let _renaming = RENAMING.lock();
     if fs.is_native() {
-        notice_copy(fs, dir).map_err(|error| Error::io("create", &dir.join(BIRTH_MARKER), error))?;
+        notice_copy(fs, dir).map_err(|error| Error::io("create", dir.join(BIRTH_MARKER), error))?;
     }
     let names = fs.list(dir).map_err(|error| Error::io("list", dir, error))?;
     let number = |name: &String| u128::from_str_radix(name.strip_prefix(TIMELINE_MARKER)?, 16).ok();

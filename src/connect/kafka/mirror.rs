@@ -415,8 +415,8 @@ impl Mirror {
                 out.emit_to(topic.local.as_str(), SourcePosition { stream, at: record.offset().into() }, copy)
             });
             let has_batch = match visited {
-                Ok(has_batch) => has_batch,
-                Err(VisitError::Visitor(error)) => return Err(error),
+                Ok(has_batch) => Ok(has_batch),
+                Err(VisitError::Visitor(error)) => Err(error),
                 Err(VisitError::Unreadable(error)) => {
                     let batch = (error.code() == Some(error_code::INVALID_RECORD)).then(|| fetched.skip_batch());
                     let Some((last_offset, bytes)) = batch.flatten() else {
@@ -424,10 +424,18 @@ impl Mirror {
                         continue;
                     };
                     let reason = format!("{error}; the bad record is the whole batch, up to offset {last_offset}");
-                    out.reject(SourcePosition { stream, at: last_offset.into() }, Record::new(&bytes), reason)?;
-                    state.next = state.next.max(last_offset + 1);
-                    true
+                    let rejected =
+                        out.reject(SourcePosition { stream, at: last_offset.into() }, Record::new(&bytes), reason);
+                    rejected.map(|()| state.next = state.next.max(last_offset + 1)).map(|()| true)
                 }
+            };
+            let has_batch = match has_batch {
+                Err(error @ ConnectorError::BadRecord(_)) => {
+                    self.has_changed |= *state != before;
+                    self.topics.note(&place.topic, Err(Trouble::Topic(error)))?;
+                    continue;
+                }
+                visited => visited?,
             };
             state.last = last.or(state.last);
             state.is_tentative &= !has_batch && fetched.stable_end.is_none_or(|end| end > state.next);

@@ -387,6 +387,11 @@ impl Output {
     ) -> Result<(), ConnectorError> {
         let reason = shorten(reason);
         let OnBadRecord::DeadLetter(topic) = self.context.rejects.policy().clone() else {
+            // The source may go on with its other streams, and try this record again.
+            if let Some(SourcePosition { stream, at }) = position {
+                self.uncovered.remove(&stream);
+                self.uncovered.extend(at.checked_sub(1).map(|before| (stream, before)));
+            }
             return Err(stopping_error(reason));
         };
         self.rejected += 1;

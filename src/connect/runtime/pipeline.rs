@@ -237,6 +237,10 @@ impl Running {
 struct Stopper(Arc<Running>);
 
 impl BrokerService for Stopper {
+    fn stops_slowly(&self) -> bool {
+        true
+    }
+
     fn drain(&self, deadline: Deadline) {
         self.end();
         let all = self.0.0.lock().clone();

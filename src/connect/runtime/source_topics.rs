@@ -64,6 +64,13 @@ impl SourceTopics {
             opened => opened?,
         };
         if !wanted(TopicConfig::clone(&topic.config())).is_identical(&topic.config()) {
+            let age = |config: &TopicConfig| config.retention.age.unwrap_or(Duration::MAX);
+            let has_records =
+                || (0..topic.partition_count()).any(|id| topic.offsets(id).is_ok_and(|it| !it.is_empty()));
+            // The records that are there may be old, and must not go as soon as the topic gets an age.
+            if age(&wanted(TopicConfig::clone(&topic.config()))) < age(&topic.config()) && has_records() {
+                self.age_from_append(&topic)?;
+            }
             topic.alter(|config| *config = wanted(config.clone()))?;
         }
         Ok(topic)
@@ -80,22 +87,30 @@ impl SourceTopics {
         topic: &Topic,
         oldest: Timestamp,
     ) -> Result<()> {
-        let config = topic.config();
-        let Some(age) = config.retention.age.filter(|_| !config.age_from_append) else { return Ok(()) };
-        if oldest.0 >= context.now().0.saturating_sub((age / 10).min(RECENT).as_millis() as i64)
-            || config.has_override(AGE_FROM_APPEND)
-            || self.refusals.get(&topic.id()).is_some_and(|pause| pause.left().is_some())
-            || !self.configured(TopicConfig { age_from_append: true, ..TopicConfig::clone(&config) }).age_from_append
+        let Some(age) = topic.config().retention.age else { return Ok(()) };
+        let is_old = oldest.0 < context.now().0.saturating_sub((age / 10).min(RECENT).as_millis() as i64);
+        if is_old
+            && self.refusals.get(&topic.id()).is_none_or(|pause| pause.left().is_none())
+            && let Some(refusal) = self.age_from_append(topic)?
         {
-            return Ok(());
+            self.refusals.insert(topic.id(), Deadline::after(REFUSAL_PAUSE));
+            context.control.warn([format!("old records of {} expire by their timestamps: {refusal}", topic.name())]);
+        }
+        Ok(())
+    }
+
+    /// Turns [`AGE_FROM_APPEND`] on, unless the user has chosen a value. Returns the error with which the broker refuses that.
+    fn age_from_append(&self, topic: &Topic) -> Result<Option<Error>> {
+        let config = topic.config();
+        let wanted = || self.configured(TopicConfig { age_from_append: true, ..TopicConfig::clone(&config) });
+        if config.age_from_append || config.has_override(AGE_FROM_APPEND) || !wanted().age_from_append {
+            return Ok(None);
         }
         match topic.alter(|config| config.age_from_append = true) {
             Err(error @ (Error::InvalidConfig { .. } | Error::Unsupported { .. } | Error::Denied { .. })) => {
-                self.refusals.insert(topic.id(), Deadline::after(REFUSAL_PAUSE));
-                context.control.warn([format!("old records of {} expire by their timestamps: {error}", topic.name())]);
-                Ok(())
+                Ok(Some(error))
             }
-            altered => altered.map(drop),
+            altered => altered.map(|_| None),
         }
     }
 }

@@ -28,6 +28,11 @@ pub(super) fn parse(format: TailFormat, line: &[u8]) -> Result<Part<'_>, &'stati
     }
 }
 
+/// Returns whether a CR at the end of `line` is content, because the runtime has divided a longer line there.
+pub(super) fn keeps_cr(format: TailFormat, line: &[u8]) -> bool {
+    format == TailFormat::Cri && line.ends_with(b"\r") && parse_cri(line).is_some_and(|part| part.is_partial)
+}
+
 /// The tag is `P` or `F`, which more tags may follow after a colon.
 fn parse_cri(line: &[u8]) -> Option<Part<'_>> {
     let mut fields = line.splitn(4, |byte| *byte == b' ');

@@ -29,6 +29,8 @@ impl EventTime {
 
     /// Returns the time in a record's value, or what is wrong with it.
     pub(super) fn read(&self, value: &[u8], now: Timestamp) -> Result<Timestamp, String> {
+        let value = String::from_utf8_lossy(value);
+        let value = value.as_bytes();
         let text = match (&self.pattern, &self.field) {
             (Some(pattern), _) => pattern
                 .captures(value)
@@ -51,7 +53,11 @@ impl EventTime {
             format => self.parse(format.clone(), &text),
         };
         time.map(Timestamp).ok_or_else(|| {
-            format!("its time {:?} is invalid or ambiguous; set `time_format`", &text[..text.floor_char_boundary(60)])
+            let advice = if self.options.format.is_some() { "check" } else { "set" };
+            format!(
+                "its time {:?} is invalid or ambiguous; {advice} `time_format`",
+                &text[..text.floor_char_boundary(60)]
+            )
         })
     }
 

@@ -25,6 +25,7 @@ use crate::connect::tail::options::{Options, TailFormat};
 use crate::connect::tail::patterns::Patterns;
 use crate::connect::tail::reader::{self, Pause};
 use crate::connect::tail::search::{self, Allowance, Fate, Overlap, Proof, Sighting};
+use crate::connect::tail::unreadable::Unreadable;
 use crate::connect::tail::view::View;
 use crate::platform::time::{Deadline, Stopwatch};
 
@@ -59,6 +60,7 @@ pub(super) struct FileSet {
     /// The new files that may be copies of a file that is about to be truncated, or incomplete archives of one, with
     /// their size and the end of the wait.
     held: HashMap<FileKey, (u64, Deadline)>,
+    unreadable: Unreadable,
     allowance: Allowance,
     /// The first error from reading a file in the present round.
     read_error: Option<ConnectorError>,
@@ -75,7 +77,7 @@ impl FileSet {
         gone.into_iter().for_each(|file| absent.add(file));
         let (options, context, needs_commit, allowance) =
             (options.clone(), context.clone(), from.is_none(), Allowance::new());
-        let (missed, held, read_error) = Default::default();
+        let (missed, held, unreadable, read_error) = Default::default();
         Ok(Self {
             options,
             context,
@@ -86,6 +88,7 @@ impl FileSet {
             needs_commit,
             missed,
             held,
+            unreadable,
             allowance,
             read_error,
         })
@@ -145,12 +148,17 @@ impl FileSet {
         self.list.iter().find(is_waiting).map(|file| &*file.path)
     }
 
+    /// Skips the present lines of each file. One that cannot be read now is later read from its start.
     pub(super) fn start_at_end(&mut self, patterns: &Patterns) -> Result<(), Interruption> {
         self.list.clear();
         let mut view = View::new(patterns);
         self.scan(&mut view)?;
-        view.error.map_or(Ok(()), Err)?;
-        self.list.iter_mut().try_for_each(|file| reader::skip_to_end(file, &self.options).map_err(at(&file.path)))
+        self.list.iter_mut().try_for_each(|file| {
+            match reader::skip_to_end(file, &self.options).map_err(at(&file.path)) {
+                Err(Interruption::Unreadable(_)) => Ok(()),
+                skipped => skipped,
+            }
+        })
     }
 
     /// Brings the list up to date. If it fails, no file in it has changed.
@@ -304,6 +312,7 @@ impl FileSet {
     /// lost data. That is no final gap: the checkpoint keeps the evidence, and the pipeline continues if the file comes back.
     fn find_new(&mut self, fates: &[Fate], view: &mut View<'_>) -> Result<Vec<(Followed, Stat)>, Interruption> {
         let (mut new, has_new_files) = (Vec::new(), !view.unclaimed_matches().is_empty());
+        let mut unreadable = Unreadable::default();
         for ((file, fate), successor) in self.list.iter().zip(fates).zip(self.successors()) {
             if let Fate::Gone { loss: Some(loss), .. } = fate
                 && !(self.options.skip_lost_data || file.is_refused || self.has_other_log(file, fates, view))
@@ -327,9 +336,10 @@ impl FileSet {
             if successor.is_none() && (has_left || may_have_missed) {
                 view.add_siblings(file)?;
                 for stat in search::unseen_generations(file, sighting, view) {
-                    if !search::is_pending_copy(&stat, &file.origin, view)? && view.claim(&stat) {
-                        let generation = follow(file.origin.clone(), stat.clone(), view)?;
-                        new.push((Followed { target: file.target.clone(), ..generation }, stat));
+                    if !unless_unreadable(search::is_pending_copy(&stat, &file.origin, view))? && view.claim(&stat) {
+                        let generation = follow(file.origin.clone(), stat.clone(), view);
+                        let generation = unreadable.note(&stat, generation, &mut view.error)?;
+                        new.extend(generation.map(|it| (Followed { target: file.target.clone(), ..it }, stat)));
                     }
                 }
             }
@@ -360,12 +370,7 @@ impl FileSet {
             if !view.claim(&stat) {
                 continue;
             }
-            // A file that cannot be read is reported below.
-            let may_be_copy = match self.may_be_copy(&stat, originals(&stat), fates, view) {
-                Err(Interruption::Unreadable(_)) => false,
-                result => result?,
-            };
-            if may_be_copy {
+            if unless_unreadable(self.may_be_copy(&stat, originals(&stat), fates, view))? {
                 let wait = self.options.rotation_wait.saturating_add(Duration::from_secs(stat.size / SYNC_RATE));
                 let hold = self.hold(stat.key, stat.size, wait);
                 if hold.1.left().is_some() {
@@ -373,14 +378,20 @@ impl FileSet {
                     continue;
                 }
             }
-            match follow(stat.path.clone(), stat.clone(), view) {
-                Ok(file) => new.push((file, stat)),
-                Err(Interruption::Unreadable(error)) => view.error = view.error.take().or(Some(error)),
-                Err(changed) => return Err(changed),
-            }
+            let file = follow(stat.path.clone(), stat.clone(), view);
+            new.extend(unreadable.note(&stat, file, &mut view.error)?.map(|file| (file, stat)));
+        }
+        let (moved, gone) = unreadable.search(&self.unreadable, view);
+        for stat in moved {
+            // Its successors may have been read, so it counts as a log of its own.
+            let file = follow(stat.path.clone(), stat.clone(), view);
+            new.extend(unreadable.note(&stat, file, &mut view.error)?.map(|file| (file, stat)));
         }
         self.skip_known_archives(&mut new, fates, &mut held)?;
-        self.held = held;
+        (self.held, self.unreadable) = (held, unreadable);
+        for path in gone {
+            self.context.control.count_gap(format!("{} has gone, and could never be read", path.display()));
+        }
         Ok(new)
     }
 
@@ -623,6 +634,11 @@ impl FileSet {
             file.handle = file::open(&file.path, file.id).ok();
         }
     }
+}
+
+/// Returns `false` for a file that cannot be read. Following it reports that.
+fn unless_unreadable(answer: Result<bool, Interruption>) -> Result<bool, Interruption> {
+    if matches!(answer, Err(Interruption::Unreadable(_))) { Ok(false) } else { answer }
 }
 
 fn follow(origin: PathBuf, stat: Stat, view: &mut View<'_>) -> Result<Followed, Interruption> {

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::tail::container;
 use crate::connect::tail::followed::{Expecting, Followed};
 use crate::connect::tail::format::TextFormat;
 use crate::connect::tail::options::Options;
@@ -171,7 +172,7 @@ fn emit_lines(
         if length.is_none() && is_file_end {
             line = text.trim_padding(line);
         }
-        line = text.trim(line);
+        line = if container::keeps_cr(options.format, line) { line } else { text.trim(line) };
         let at =
             |end: usize, length: Option<usize>| u128::from(offset) + (end + length.map_or(text.width, |_| 0)) as u128;
         let (stored, mut unterminated, mut outcome) =

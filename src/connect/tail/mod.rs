@@ -19,6 +19,7 @@ mod records;
 mod lines;
 mod reader;
 mod view;
+mod unreadable;
 mod search;
 mod file_set;
 mod session;

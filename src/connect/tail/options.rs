@@ -19,7 +19,7 @@ pub enum TailStart {
     /// At the first line.
     #[default]
     Beginning,
-    /// After the last complete line.
+    /// After the last complete line. A file that cannot be read at that time is later read from its start.
     End,
 }
 
@@ -75,10 +75,17 @@ impl Options {
     /// Returns whether the filters let `text` pass.
     #[inline]
     pub(super) fn keeps(&self, text: &[u8]) -> bool {
-        let matches = |pattern: &Regex| pattern.is_match(text);
+        let matches = |pattern: &Regex| is_match(pattern, text);
         (self.include_lines.is_empty() || self.include_lines.iter().any(matches))
             && !self.exclude_lines.iter().any(matches)
     }
+}
+
+/// Returns whether `pattern` matches `text`. A byte that is not UTF-8 also counts as a character, such as for `.` and `\S`.
+#[inline]
+pub(super) fn is_match(pattern: &Regex, text: &[u8]) -> bool {
+    pattern.is_match(text)
+        || str::from_utf8(text).is_err() && pattern.is_match(String::from_utf8_lossy(text).as_bytes())
 }
 
 type OnSync = Arc<dyn Fn(u64, u64) + Send + Sync>;

@@ -11,15 +11,15 @@ use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::SourcePosition;
 use crate::connect::tail::container::{self, Part};
-use crate::connect::tail::options::Options;
+use crate::connect::tail::options::{Options, is_match};
 
 /// The empty header of a record that continues in a later one, because of the size limit or a rotation.
 const CUT_HEADER: &str = "hw-cut";
 /// The header with the offset in the file of a dead letter that is a piece of something longer.
 const BYTE_HEADER: &str = "hw-byte";
 
-/// The longest time between two lines of a container's record across which its other stream can write, and the most records that
-/// wait for that.
+/// The time between two lines of a container's record across which its other stream can write, if `multiline_wait` is shorter,
+/// and the most records that wait for that.
 const INTERLEAVED_MS: i64 = 100;
 const INTERLEAVED_MAX: usize = 1000;
 
@@ -142,7 +142,7 @@ impl<'a> Records<'a> {
         problem.iter().try_for_each(|reason| self.check_rejectable(reason, out))?;
         let bad = || Part { content: line.into(), stream: None, time: None, is_partial: false };
         let Part { content, stream, time, is_partial } = parsed.unwrap_or_else(|_| bad());
-        let is_start = || self.options.multiline_start.as_ref().is_none_or(|start| start.is_match(&content));
+        let is_start = || self.options.multiline_start.as_ref().is_none_or(|start| is_match(start, &content));
         let last =
             self.open.iter().rposition(|it| it.stream == stream).filter(|last| self.open[*last].problem.is_none());
         let mut continued = last.filter(|last| problem.is_none() && (self.open[*last].is_partial || !is_start()));
@@ -181,8 +181,8 @@ impl<'a> Records<'a> {
 
     /// Returns whether a line of `stream` may have come between two lines of a record of the other stream.
     fn is_interleaved(&self, stream: Option<&str>, time: Option<Timestamp>) -> bool {
-        let is_recent =
-            |record: &Joined| time.zip(record.last_time).is_some_and(|(now, last)| now.0 - last.0 < INTERLEAVED_MS);
+        let wait = i64::try_from(self.options.multiline_wait.as_millis()).unwrap_or(i64::MAX).max(INTERLEAVED_MS);
+        let is_recent = |record: &Joined| time.zip(record.last_time).is_some_and(|(now, last)| now.0 - last.0 < wait);
         self.open.len() < INTERLEAVED_MAX && self.open.iter().any(|record| record.stream != stream && is_recent(record))
     }
 

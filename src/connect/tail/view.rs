@@ -65,17 +65,24 @@ impl<'a> View<'a> {
     /// Adds the files next to `file`, its origin, and the earlier and present target of its origin if that is a link.
     pub(super) fn add_siblings(&mut self, file: &Followed) -> Result<(), Interruption> {
         let target = file::link_target(&file.origin);
-        for directory in file.origins().chain([&*file.path]).chain(target.as_deref()).filter_map(Path::parent) {
-            if !self.listed.contains(directory) {
-                let paths = file::list(directory).map_err(at(directory))?;
-                self.listed.insert(directory.into());
-                for (path, _) in paths {
-                    // Unrelated files, such as a cycle of links, must not stop the pipeline.
-                    let _ = self.add_path(&path);
-                }
+        let paths = file.origins().chain([&*file.path]).chain(target.as_deref());
+        paths.filter_map(Path::parent).try_for_each(|directory| self.add_directory(directory))
+    }
+
+    pub(super) fn add_directory(&mut self, directory: &Path) -> Result<(), Interruption> {
+        if !self.listed.contains(directory) {
+            let paths = file::list(directory).map_err(at(directory))?;
+            self.listed.insert(directory.into());
+            for (path, _) in paths {
+                // Unrelated files, such as a cycle of links, must not stop the pipeline.
+                let _ = self.add_path(&path);
             }
         }
         Ok(())
+    }
+
+    pub(super) fn has_id(&self, id: FileId) -> bool {
+        self.by_id.contains_key(&id)
     }
 
     /// Returns the indexes of all names of a file.

@@ -233,7 +233,7 @@ impl TimeColumn {
         let has_pattern = matches!(self.options.format, Some(TimeFormat::Pattern(_)));
         let time = match Number::parse(text).filter(|_| !has_pattern) {
             Some(number) => self.read_number(number),
-            None => self.read_text(text).map(Timestamp::as_millisecond),
+            None => self.nanoseconds(text).map(|time| (time / 1_000_000) as i64),
         };
         time.map_err(|kind| TimeError::new(line, text, kind))
     }
@@ -250,6 +250,21 @@ impl TimeColumn {
 
     fn orders(&self) -> impl Iterator<Item = DateOrder> {
         DateOrder::ALL.into_iter().zip(self.ruled_out).filter(|(_, line)| line.is_none()).map(|(order, _)| order)
+    }
+
+    /// Returns the time in `text`, which is no number, as Unix nanoseconds.
+    fn nanoseconds(&mut self, text: &str) -> Result<i128, TimeErrorKind> {
+        // The last day of the year 9999 often means "never", but `Timestamp` ends before it. The calendar repeats after 400 years.
+        const CYCLE_NS: i128 = 146_097 * 86_400 * 1_000_000_000;
+        let earlier =
+            |this: &mut Self| this.read_text(&text.replacen("9999", "9599", 1)).ok().map(Timestamp::as_nanosecond);
+        match self.read_text(text) {
+            Err(error) if text.contains("9999") => earlier(self)
+                .filter(|time| *time > 240_000_000_000 * 1_000_000_000)
+                .map(|time| time + CYCLE_NS)
+                .ok_or(error),
+            time => time.map(Timestamp::as_nanosecond),
+        }
     }
 
     fn read_text(&mut self, text: &str) -> Result<Timestamp, TimeErrorKind> {
@@ -354,13 +369,15 @@ impl TimeColumn {
     }
 }
 
-/// Returns the instant in a text that shows its own meaning, with all its digits. Without an offset, it is in UTC.
+/// Returns the instant in a text that shows its own meaning, as Unix nanoseconds. Without an offset, it is in UTC.
 #[cfg(feature = "parquet")]
-pub(crate) fn parse_instant(text: &str) -> Option<Timestamp> {
+pub(crate) fn parse_instant(text: &str) -> Option<i128> {
     let mut column = TimeColumn::new(TimeOptions::default());
     match Number::parse(text.trim()) {
-        Some(number) if number.is_recent_compact_date() => column.read_local(number.compact_date()?).ok(),
+        Some(number) if number.is_recent_compact_date() => {
+            column.read_local(number.compact_date()?).ok().map(Timestamp::as_nanosecond)
+        }
         Some(_) => None,
-        None => column.read_text(text.trim()).ok(),
+        None => column.nanoseconds(text.trim()).ok(),
     }
 }

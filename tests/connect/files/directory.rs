@@ -288,3 +288,21 @@ fn json_lines_are_read_by_duckdb_and_pyarrow() {
         json!([{ "topic": "orders", "offset": 0, "note": "a\nb é" }])
     );
 }
+
+#[test]
+fn folder_that_cannot_be_written_holds_up_only_its_topic() {
+    let (broker, root) = (Broker::in_memory().unwrap(), tempfile::tempdir().unwrap());
+    let count = |topic: &str| fs::read_dir(root.path().join(topic)).map_or(0, Iterator::count);
+    fs::write(root.path().join("blocked"), "").unwrap();
+    broker.topic("blocked").create().unwrap().producer().unwrap().send(Record::new("1")).unwrap();
+    send(&broker, 1, 0..1);
+    let sink = FileSink::directory(root.path()).flush_interval(Duration::from_millis(10));
+    let pipeline = broker.sink("lake", Start::Earliest, sink).topics(["blocked", "orders"]).start().unwrap();
+    let is_shown = || pipeline.status().error.is_some_and(|error| error.contains("cannot deliver blocked"));
+    crate::support::until("the error and a file", || is_shown() && count("orders") == 1);
+    send(&broker, 1, 1..2);
+    crate::support::until("another file", || count("orders") == 2);
+    fs::remove_file(root.path().join("blocked")).unwrap();
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!((count("blocked"), count("orders")), (1, 2));
+}

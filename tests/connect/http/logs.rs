@@ -49,7 +49,9 @@ fn new_records_after_a_restore_get_new_ids() {
     ["first", "second"].iter().for_each(|name| _ = original.backup(root.path().join(name)).unwrap());
     ship(&original, 1);
     ship(&open("first"), 2);
-    ship(&open("second"), 3);
+    let second = open("second");
+    ship(&second, 3);
+    second.close(LONG).unwrap();
     assert_eq!(contents(&index), r#"{"n":0} {"n":1} {"n":2} {"n":3}"#);
     assert_eq!(index.lock().unwrap()[1].0, format!("{}-0-1", original.topic("events").open().unwrap().id()));
 
@@ -114,5 +116,17 @@ fn error_tells_an_unfinished_response_from_none() {
     crate::support::until_error(
         &pipeline,
         "answered 200 OK, but did not finish that response: the request has timed out",
+    );
+}
+
+#[test]
+fn error_of_a_bulk_request_shows_the_index_and_the_pipeline_but_no_token() {
+    let answer = reply(404, "", "pipeline with id [nginx] of web-logs in 4f9a-77c1 with key abc does not exist");
+    let (server, broker) = (Server::start(move |_, _| answer.clone()), broker_with(["{}"]));
+    let sink = HttpSink::new(format!("{}/4f9a-77c1/web-logs/_bulk?pipeline=nginx&key=abc", server.url()));
+    let pipeline = pipeline(&broker, sink.body(HttpBody::Elasticsearch)).start().unwrap();
+    crate::support::until_error(
+        &pipeline,
+        "pipeline with id [nginx] of web-logs in ***-*** with *** *** does not exist",
     );
 }

@@ -142,3 +142,18 @@ fn exactly_once_sink_shrinks_its_transactions_under_a_quota() {
     catch_up(&forward(&gateway, KafkaSink::new(hub.config().timeout(Duration::from_secs(1))).exactly_once()));
     assert_same(&stored(&hub.broker, "t", 0), &Vec::from_iter((0..1500).map(|number| line(&record(number)))));
 }
+
+#[test]
+fn mirror_goes_on_while_one_topic_has_a_bad_record() {
+    let (hub, local) = (Hub::new(), broker());
+    add_other(filled(&hub.broker));
+    let refuse_other = |topic: &str, record| if topic == "other" { Err("no good".into()) } else { Ok(Some(record)) };
+    let mut alerts = local.alerts().unwrap();
+    let source = local.source("in", KafkaSource::new(hub.config(), ["t", "other"]));
+    let pipeline = source.transform(refuse_other).start().unwrap();
+    until_problem(&pipeline, "other is not mirrored: ");
+    fill(&hub.broker, 0, 20..21);
+    until("the healthy topic", || stored(&local, "t", 0) == lines(0..21));
+    let alerts = Vec::from_iter(std::iter::from_fn(|| alerts.recv_timeout(Duration::ZERO).unwrap()));
+    assert!(matches!(alerts[..], [headwater::Alert::PipelineWarning { .. }]), "{alerts:?}");
+}

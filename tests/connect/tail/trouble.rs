@@ -116,6 +116,15 @@ fn old_lines_stay_for_the_age_of_their_buffer() {
         let topic = data.topic(name).open().unwrap();
         assert_eq!((topic.config().age_from_append, topic.offsets(0).unwrap()), expected, "{name}");
     }
+
+    for age in [None, Some(DAY)] {
+        let source = data.source("later", logs.source("app.log").time_pattern(r"^\S+"));
+        let pipeline = source.topic_config(move |config| config.retention.age = age).start().unwrap();
+        pipeline.wait_until_caught_up(LONG).unwrap();
+        pipeline.stop(LONG).unwrap();
+        data.housekeep().unwrap();
+        assert_eq!(data.topic("later").open().unwrap().offsets(0).unwrap(), 0..1, "{age:?}");
+    }
 }
 
 #[test]
@@ -143,4 +152,67 @@ fn generations_that_are_compressed_late_are_read_once_and_in_order() {
         logs.append("0.log", format!("{}\n", generation + 1));
     }
     assert_eq!(logs.run(logs.source("*.log")), ["2", "3", "4"]);
+}
+
+#[test]
+fn carriage_return_at_which_a_runtime_divides_a_line_stays() {
+    let logs = Logs::new();
+    logs.append("0.log", "2030-01-07T12:00:00Z stdout P 10%\r\n2030-01-07T12:00:00Z stdout F done\r\n");
+    assert_eq!(logs.run(logs.source("0.log").format(TailFormat::Cri)), ["10%\rdone"]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn unreadable_file_is_not_forgotten_and_holds_up_nothing() {
+    use std::os::unix::fs::PermissionsExt;
+    // Root can read any file. The change applies to this thread, and to those that it starts.
+    let as_nobody = std::thread::spawn(|| {
+        let _ = rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(65534));
+        let logs = Logs::new();
+        let set_mode = |name, mode| std::fs::set_permissions(logs.path(name), PermissionsExt::from_mode(mode)).unwrap();
+        for name in ["app.log", "other.log", "rotated.log", "deleted.log"] {
+            logs.append(name, format!("{name}\n"));
+        }
+        ["rotated.log", "deleted.log"].into_iter().for_each(|name| set_mode(name, 0o200));
+        let pipeline = logs.start(logs.source("*.log").start(headwater::connect::tail::TailStart::End));
+        until("the error", || pipeline.status().error.is_some());
+        logs.rename("rotated.log", "rotated.log.1");
+        logs.remove("deleted.log");
+        // A generation that the source has never seen under the name of its log.
+        logs.append("next", "");
+        set_mode("next", 0o200);
+        logs.append("next", "unseen\n");
+        logs.rename("next", "app.log.1");
+        logs.rename("app.log", "app.log.2");
+        logs.append("app.log", "1\n");
+        until("the log", || logs.lines() == ["1"]);
+        logs.append("other.log", "2\n");
+        until("the other log and the gap", || logs.lines() == ["1", "2"] && pipeline.status().gaps == 1);
+        ["rotated.log.1", "app.log.1"].into_iter().for_each(|name| set_mode(name, 0o600));
+        until("both files", || logs.lines().len() == 4 && pipeline.status().error.is_none());
+        let mut lines = logs.caught_up(&pipeline);
+        lines.sort();
+        assert_eq!(lines, ["1", "2", "rotated.log", "unseen"]);
+    });
+    as_nobody.join().unwrap();
+}
+
+#[test]
+fn patterns_take_a_byte_that_is_not_utf_8_for_a_character() {
+    let logs = Logs::new();
+    logs.append("app.log", b"andr\xe9 ERROR 1\n more\nandr\xe9 DEBUG 2\nandr\xe9 INFO 3\n");
+    let source = logs.source("app.log").multiline_start(r"^\S+ [A-Z]+").multiline_wait(Duration::ZERO);
+    logs.start(source.include_lines("^.*(ERROR|DEBUG)").exclude_lines("^.* DEBUG")).wait_until_caught_up(LONG).unwrap();
+    let stored = Vec::from_iter(records(&logs.broker, "logs").into_iter().filter_map(|record| record.value));
+    assert_eq!(stored, [b"andr\xe9 ERROR 1\n more"]);
+}
+
+#[test]
+fn other_stream_does_not_split_a_record_within_its_wait() {
+    let logs = Logs::new();
+    let lines = ["00.0Z stderr F 1 boom", "00.3Z stdout F 2 served", "00.6Z stderr F  at a"];
+    logs.append("0.log", String::from_iter(lines.map(|line| format!("2030-01-07T12:00:{line}\n"))));
+    let source =
+        logs.source("0.log").format(TailFormat::Cri).multiline_start(r"^\d").multiline_wait(Duration::from_secs(1));
+    assert_eq!(logs.run(source), ["2 served", "1 boom\n at a"]);
 }
