@@ -493,8 +493,8 @@
 //!
 //! # Platforms
 //!
-//! Headwater needs Rust 1.95 or newer. It is tested and tuned on 64-bit little-endian Linux. It compiles on macOS and
-//! Windows with portable fallbacks, but the guarantees are untested there.
+//! Headwater needs Rust 1.95 or newer. It is tuned for 64-bit little-endian Linux, and has portable fallbacks for macOS and
+//! Windows. The README says which tests have run where.
 //!
 //! # Further reading
 //!

@@ -25,6 +25,7 @@ use crate::common::types::{
 };
 use crate::log::Log;
 use crate::log::isolation::IsolationLevel;
+use crate::platform::blocking::Threads;
 use crate::queue::builder::table_if_any;
 
 pub use crate::admin::queues::group_members::GroupMember;
@@ -337,6 +338,10 @@ struct Target {
 }
 
 impl GroupHandle {
+    pub(super) fn admin_threads(&self) -> Threads {
+        self.broker.registry().context().fs.admin_threads()
+    }
+
     /// Returns the group's name.
     pub fn name(&self) -> &str {
         &self.name

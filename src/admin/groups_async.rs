@@ -5,7 +5,6 @@ use crate::broker::Broker;
 use crate::common::config::Start;
 use crate::common::error::Result;
 use crate::common::types::{Offset, TopicPartition};
-use crate::platform::blocking::Threads;
 
 impl Broker {
     /// Async form of [`groups`](Self::groups).
@@ -13,7 +12,7 @@ impl Broker {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn groups_async(&self) -> Result<Vec<GroupListing>> {
-        Threads::ALLOWED.unblock_with(self, Self::groups).await
+        self.registry().context().fs.admin_threads().unblock_with(self, Self::groups).await
     }
 }
 
@@ -24,7 +23,7 @@ impl GroupHandle {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn describe_async(&self) -> Result<GroupDescription> {
-        Threads::ALLOWED.unblock_with(self, Self::describe).await
+        self.admin_threads().unblock_with(self, Self::describe).await
     }
 
     /// Async form of [`offsets`](Self::offsets).
@@ -32,7 +31,7 @@ impl GroupHandle {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn offsets_async(&self) -> Result<Vec<GroupOffset>> {
-        Threads::ALLOWED.unblock_with(self, Self::offsets).await
+        self.admin_threads().unblock_with(self, Self::offsets).await
     }
 
     /// Async form of [`delete`](Self::delete).
@@ -40,7 +39,7 @@ impl GroupHandle {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn delete_async(&self) -> Result<()> {
-        Threads::ALLOWED.unblock_with(self, Self::delete).await
+        self.admin_threads().unblock_with(self, Self::delete).await
     }
 
     /// Async form of [`delete_offsets`](Self::delete_offsets).
@@ -49,7 +48,7 @@ impl GroupHandle {
     /// Returns the same errors as that method.
     pub async fn delete_offsets_async(&self, partitions: &[TopicPartition]) -> Result<usize> {
         let partitions = partitions.to_vec();
-        Threads::ALLOWED.unblock_with(self, move |group| group.delete_offsets(&partitions)).await
+        self.admin_threads().unblock_with(self, move |group| group.delete_offsets(&partitions)).await
     }
 
     /// Async form of [`reset`](Self::reset).
@@ -62,7 +61,7 @@ impl GroupHandle {
         topics: I,
     ) -> Result<Vec<(TopicPartition, Offset)>> {
         let topics = Vec::from_iter(topics.into_iter().map(|name| name.as_ref().to_owned()));
-        Threads::ALLOWED.unblock_with(self, move |group| group.reset(to, topics)).await
+        self.admin_threads().unblock_with(self, move |group| group.reset(to, topics)).await
     }
 
     /// Async form of [`set_offsets`](Self::set_offsets).
@@ -71,6 +70,6 @@ impl GroupHandle {
     /// Returns the same errors as that method.
     pub async fn set_offsets_async(&self, offsets: &[(TopicPartition, Offset)], note: &str) -> Result<()> {
         let (offsets, note) = (offsets.to_vec(), note.to_owned());
-        Threads::ALLOWED.unblock_with(self, move |group| group.set_offsets(&offsets, &note)).await
+        self.admin_threads().unblock_with(self, move |group| group.set_offsets(&offsets, &note)).await
     }
 }

@@ -205,6 +205,14 @@ pub enum Alert {
         /// The segment files, in offset order.
         paths: Vec<PathBuf>,
     },
+    /// The file of a deleted segment cannot be removed, so its space is not freed. Each housekeeping pass tries again.
+    #[non_exhaustive]
+    RemovalFailed {
+        /// The segment's partition.
+        partition: TopicPartition,
+        /// The file and the error.
+        reason: String,
+    },
     /// A file of the shared write-ahead log is corrupt, too short or missing. Its valid entries are still used. If the
     /// machine lost power, each partition that may have lost records follows the
     /// [corruption policy](crate::BrokerBuilder::on_corruption).
@@ -458,6 +466,9 @@ impl fmt::Display for Alert {
                 let cause = "are not read, because their offsets were skipped when the files were missing";
                 let remedy = "move them out, and see \"Salvage\" in the operations guide";
                 write!(f, "{} restored segment(s) of {partition} {cause}; {remedy}", paths.len())
+            }
+            Self::RemovalFailed { partition, reason } => {
+                write!(f, "a deleted segment of {partition} still takes space: {reason}")
             }
             Self::WalCorrupt { path, position } => {
                 let risk = "any partition that may have lost records by that gets an alert of its own";

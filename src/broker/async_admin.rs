@@ -25,7 +25,7 @@ impl BrokerBuilder {
     /// # Errors
     /// Returns the same errors as [`open`](Self::open).
     pub async fn open_async(self) -> Result<Broker> {
-        Threads::ALLOWED.unblock(move || self.open()).await
+        self.threads().unblock(move || self.open()).await
     }
 }
 
@@ -35,7 +35,7 @@ impl Broker {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn try_topics_async(&self) -> Result<Vec<TopicName>> {
-        Threads::ALLOWED.unblock_with(self, Self::try_topics).await
+        self.registry().context().fs.admin_threads().unblock_with(self, Self::try_topics).await
     }
 
     /// Opens the broker in the directory `path` asynchronously; see [`open`](Self::open). If the future is cancelled,
@@ -68,7 +68,7 @@ impl Broker {
     /// Returns the same errors as [`delete_topic`](Self::delete_topic).
     pub async fn delete_topic_async(&self, name: &str) -> Result<()> {
         let (broker, name) = (self.clone(), name.to_owned());
-        Threads::ALLOWED.unblock(move || broker.delete_topic(&name)).await
+        self.registry().context().fs.admin_threads().unblock(move || broker.delete_topic(&name)).await
     }
 
     /// Runs housekeeping asynchronously; see [`housekeep`](Self::housekeep). If the future is cancelled, the call
@@ -78,7 +78,7 @@ impl Broker {
     /// Returns the same errors as [`housekeep`](Self::housekeep).
     pub async fn housekeep_async(&self) -> Result<HousekeepingReport> {
         let broker = self.clone();
-        Threads::ALLOWED.unblock(move || broker.housekeep()).await
+        self.registry().context().fs.admin_threads().unblock(move || broker.housekeep()).await
     }
 
     /// Writes a backup asynchronously; see [`backup`](Self::backup). If the future is cancelled, the call continues in
@@ -99,7 +99,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`create`](Self::create).
     pub async fn create_async(self) -> Result<Topic> {
-        Threads::ALLOWED.unblock(move || self.create()).await
+        self.registry().context().fs.admin_threads().unblock(move || self.create()).await
     }
 
     /// Opens the topic asynchronously; see [`open`](Self::open). If the future is cancelled, the call continues in the
@@ -108,7 +108,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`open`](Self::open).
     pub async fn open_async(self) -> Result<Topic> {
-        Threads::ALLOWED.unblock(move || self.open()).await
+        self.registry().context().fs.admin_threads().unblock(move || self.open()).await
     }
 
     /// Opens or creates the topic asynchronously; see [`open_or_create`](Self::open_or_create). If the future is
@@ -117,7 +117,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`open_or_create`](Self::open_or_create).
     pub async fn open_or_create_async(self) -> Result<Topic> {
-        Threads::ALLOWED.unblock(move || self.open_or_create()).await
+        self.registry().context().fs.admin_threads().unblock(move || self.open_or_create()).await
     }
 
     /// Opens or creates the topic, and checks its settings, asynchronously; see
@@ -127,7 +127,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`open_or_create_strict`](Self::open_or_create_strict).
     pub async fn open_or_create_strict_async(self) -> Result<Topic> {
-        Threads::ALLOWED.unblock(move || self.open_or_create_strict()).await
+        self.registry().context().fs.admin_threads().unblock(move || self.open_or_create_strict()).await
     }
 
     /// Creates or alters the topic asynchronously; see [`create_or_alter`](Self::create_or_alter). If the future is
@@ -136,7 +136,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`create_or_alter`](Self::create_or_alter).
     pub async fn create_or_alter_async(self) -> Result<Topic> {
-        Threads::ALLOWED.unblock(move || self.create_or_alter()).await
+        self.registry().context().fs.admin_threads().unblock(move || self.create_or_alter()).await
     }
 }
 
@@ -146,17 +146,17 @@ impl Topic {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn offsets_async(&self, partition: PartitionId) -> Result<Range<Offset>> {
-        Threads::ALLOWED.unblock_with(self, move |topic| topic.offsets(partition)).await
+        self.context().fs.admin_threads().unblock_with(self, move |topic| topic.offsets(partition)).await
     }
 
-    /// Changes the topic's configuration asynchronously; see [`alter`](Self::alter). `change` runs on another thread.
+    /// Changes the topic's configuration asynchronously; see [`alter`](Self::alter). `change` may run on another thread.
     /// If the future is cancelled, the call continues in the background.
     ///
     /// # Errors
     /// Returns the same errors as [`alter`](Self::alter).
     pub async fn alter_async(&self, change: impl FnMut(&mut TopicConfig) + Send + 'static) -> Result<()> {
         let topic = self.clone();
-        Threads::ALLOWED.unblock(move || topic.alter(change)).await
+        self.context().fs.admin_threads().unblock(move || topic.alter(change)).await
     }
 
     /// Async form of [`try_config`](Self::try_config).
@@ -164,7 +164,7 @@ impl Topic {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn try_config_async(&self) -> Result<std::sync::Arc<TopicConfig>> {
-        Threads::ALLOWED.unblock_with(self, Self::try_config).await
+        self.context().fs.admin_threads().unblock_with(self, Self::try_config).await
     }
 
     /// Deletes a partition's oldest records asynchronously; see [`delete_records_before`](Self::delete_records_before).
@@ -174,7 +174,7 @@ impl Topic {
     /// Returns the same errors as [`delete_records_before`](Self::delete_records_before).
     pub async fn delete_records_before_async(&self, partition: PartitionId, offset: Offset) -> Result<Offset> {
         let topic = self.clone();
-        Threads::ALLOWED.unblock(move || topic.delete_records_before(partition, offset)).await
+        self.context().fs.admin_threads().unblock(move || topic.delete_records_before(partition, offset)).await
     }
 }
 
@@ -185,7 +185,7 @@ impl Acls {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn list_async(&self) -> Result<Vec<Acl>> {
-        Threads::ALLOWED.unblock_with(self, Self::list).await
+        self.admin_threads().unblock_with(self, Self::list).await
     }
 
     /// Async form of [`add`](Self::add).
@@ -194,7 +194,7 @@ impl Acls {
     /// Returns the same errors as that method.
     pub async fn add_async(&self, acls: impl IntoIterator<Item = Acl>) -> Result<()> {
         let acls = Vec::from_iter(acls);
-        Threads::ALLOWED.unblock_with(self, move |this| this.add(acls)).await
+        self.admin_threads().unblock_with(self, move |this| this.add(acls)).await
     }
 
     /// Async form of [`remove`](Self::remove).
@@ -202,7 +202,7 @@ impl Acls {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn remove_async(&self, which: impl Fn(&Acl) -> bool + Send + 'static) -> Result<Vec<Acl>> {
-        Threads::ALLOWED.unblock_with(self, move |this| this.remove(which)).await
+        self.admin_threads().unblock_with(self, move |this| this.remove(which)).await
     }
 }
 
@@ -213,7 +213,7 @@ impl Quotas {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn list_async(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
-        Threads::ALLOWED.unblock_with(self, Self::list).await
+        self.admin_threads().unblock_with(self, Self::list).await
     }
 
     /// Async form of [`set`](Self::set).
@@ -221,6 +221,6 @@ impl Quotas {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn set_async(&self, entity: QuotaEntity, quota: Quota) -> Result<()> {
-        Threads::ALLOWED.unblock_with(self, move |this| this.set(entity, quota)).await
+        self.admin_threads().unblock_with(self, move |this| this.set(entity, quota)).await
     }
 }

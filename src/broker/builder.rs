@@ -30,6 +30,8 @@ use crate::common::error::{Error, Result};
 use crate::log::Workers;
 use crate::log::shared_log::SharedLog;
 use crate::log::shared_log::files::WalSpec;
+use crate::platform::blocking::Threads;
+use crate::platform::fs::adapter::FsOptions;
 use crate::platform::fs::{Disk, Fs, Simulated};
 use crate::platform::parallel::Parallel;
 use crate::platform::sync::AtomicBool;
@@ -76,6 +78,7 @@ impl Broker {
             guard: AccessControlConfig::default(),
             is_node: false,
             is_in_memory: false,
+            fs_options: FsOptions::default(),
             is_backup: false,
         }
     }
@@ -105,6 +108,7 @@ pub struct BrokerBuilder {
     /// Whether the broker will run as a cluster node.
     is_node: bool,
     is_in_memory: bool,
+    fs_options: FsOptions,
     /// Whether the directory is the empty target of a backup, which is marked as unfinished.
     is_backup: bool,
 }
@@ -128,13 +132,36 @@ impl BrokerBuilder {
     /// # }
     /// ```
     pub fn in_memory(self) -> Self {
-        Self { fs: Arc::new(Simulated::memory()), is_in_memory: true, ..self }.data_dir("/memory").min_free_bytes(0)
+        let (fs, fs_options) = (Arc::new(Simulated::memory()), FsOptions { never_blocks: true, ..self.fs_options });
+        Self { fs, fs_options, is_in_memory: true, ..self }.data_dir("/memory").min_free_bytes(0)
+    }
+
+    /// Sets whether the broker may install a handler for `SIGBUS` on Linux. Default: `true`.
+    ///
+    /// Small batches are stored through a memory map, where a failing disk raises that signal. The handler turns it into an
+    /// error. It is installed before the first such store, keeps the flags of the application's handler, and passes every other
+    /// `SIGBUS` on to it. With `false`, the broker writes only with system calls. That is as safe, but slower for small batches with
+    /// [`Acks::Appended`](crate::Acks::Appended).
+    pub fn signal_handler(mut self, is_allowed: bool) -> Self {
+        self.fs_options.declines_stores = !is_allowed;
+        self
+    }
+
+    /// Keeps the topic list of a broker on another host in memory.
+    #[cfg(feature = "client")]
+    pub(crate) fn for_remote(self) -> Self {
+        Self { fs_options: FsOptions::default(), ..self.in_memory() }.max_topics(usize::MAX)
+    }
+
+    pub(super) fn threads(&self) -> Threads {
+        if self.fs_options.never_blocks { Threads::INLINE } else { Threads::ALLOWED }
     }
 
     /// Replaces the real disk with another file system, such as a simulated one that tests can crash.
     pub fn fs(mut self, fs: impl Fs) -> Self {
         self.fs = Arc::new(fs);
         self.backup_fs = Arc::clone(&self.fs);
+        self.fs_options.never_blocks = false;
         self
     }
 
@@ -343,7 +370,7 @@ impl BrokerBuilder {
 
     /// Allows opening a cluster node's data directory. The caller must then start the broker as a node.
     pub(crate) fn for_node(mut self) -> Self {
-        self.is_node = true;
+        (self.is_node, self.fs_options.never_blocks) = (true, false);
         self
     }
 
@@ -399,8 +426,10 @@ impl BrokerBuilder {
             guard,
             is_node,
             is_in_memory,
+            fs_options,
             is_backup,
         } = self;
+        let fs = fs_options.apply(fs);
         let dir = absolute_dir(&*fs, data_dir)?;
         if offsets_retention.time < housekeeping_interval.saturating_mul(16) {
             return Err(Error::InvalidConfig {

@@ -21,6 +21,10 @@ pub(crate) trait BrokerService: Any + Send + Sync {
     fn settle(&self) {}
     /// Waits briefly until the service has stopped. Called after the broker has closed or was dropped.
     fn wait_ended(&self);
+    /// Returns whether stopping may wait for other hosts or for the application, so that an async close needs a thread for it.
+    fn stops_slowly(&self) -> bool {
+        false
+    }
     /// Returns an error if the service has given up writes since [`end`](Self::end). A close calls this last.
     fn outcome(&self) -> Result<()> {
         Ok(())

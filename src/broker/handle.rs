@@ -112,6 +112,7 @@ impl Broker {
     }
 
     /// Opens a broker that keeps all data in memory and loses it when dropped. Use it for tests and temporary data.
+    /// Its async calls need no other thread, so they also work under tokio's paused time.
     ///
     /// # Errors
     /// Currently never fails.

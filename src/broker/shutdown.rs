@@ -7,6 +7,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::handle::Broker;
 use crate::broker::handle::Closing;
 use crate::common::error::{Error, Result};
+use crate::platform::blocking::Threads;
 use crate::platform::sync::Ordering;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
@@ -65,8 +66,18 @@ impl Broker {
         let closing = self.begin_close();
         let closed = closing.done.until(|| closing.outcome.get().cloned()).await;
         // Dropping the last handle joins the threads of the services.
-        self.registry.context().fs.threads().unblock(move || drop(self)).await;
+        self.closing_threads().unblock(move || drop(self)).await;
         closed
+    }
+
+    /// Returns the threads for closing. Listeners and pipelines can take a while also in an in-memory broker.
+    fn closing_threads(&self) -> Threads {
+        let fs = &self.registry.context().fs;
+        if fs.allows_threads() && self.services.services().iter().any(|it| it.stops_slowly()) {
+            Threads::ALLOWED
+        } else {
+            fs.threads()
+        }
     }
 
     /// Starts the shutdown on a background thread, because disk I/O can block indefinitely. Calls on other clones share
@@ -97,7 +108,7 @@ impl Broker {
                 debug_assert!(is_first, "a broker was closed twice");
                 theirs.done.notify_all();
             };
-            if self.registry.context().fs.allows_threads() {
+            if self.closing_threads().uses_pool() {
                 // If no thread can be started, close on this thread, even though that may exceed the timeout.
                 let refused = self.registry.context().closer.submit(Box::new(close));
                 refused.err().into_iter().for_each(|close| close());

@@ -817,8 +817,10 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 pub(crate) fn is_shortage(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
+    const ERROR_TOO_MANY_OPEN_FILES: i32 = 4;
     match error.raw_os_error() {
-        Some(code) => cfg!(unix) && matches!(code, ENFILE | EMFILE),
+        Some(code) if cfg!(windows) => code == ERROR_TOO_MANY_OPEN_FILES,
+        Some(code) => matches!(code, ENFILE | EMFILE),
         None => error.kind() == io::ErrorKind::OutOfMemory,
     }
 }

@@ -137,7 +137,17 @@ impl Log {
             None if offsets.is_empty() || is_compacted && latest.0 == i64::MIN => return latest,
             _ => {
                 let (inherited_end, started) = *times.inherited.lock();
-                let bound = if offsets.end <= inherited_end { started } else { self.spec.clock.now() };
+                let bound = |offsets: &Range<Offset>| {
+                    if offsets.end <= inherited_end { started } else { self.spec.clock.now() }
+                };
+                // Retention stops at this segment. If each got its time only in its turn, each would wait for a whole age.
+                let later =
+                    self.spec.settings.ages_from_append().then(|| self.segments.entries()).into_iter().flatten();
+                let later = later.map(|it| it.base..it.end.min(self.end())).filter(|it| it.start > offsets.start);
+                for offsets in later.filter(|it| !it.is_empty() && times.within(it.clone()).is_none()) {
+                    times.record(offsets.clone(), bound(&offsets));
+                }
+                let bound = bound(&offsets);
                 times.record(offsets, bound);
                 entry.map_or(bound, |entry| entry.last.max(bound))
             }

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::batch::header::BatchHeader;
 use crate::batch::{BatchError, BatchView, compression};
@@ -56,7 +57,31 @@ pub(crate) struct Fetched<B> {
     pub(crate) offsets: Range<Offset>,
     pub(crate) is_compressed: bool,
     /// The decompressed batch, once `inflate` has been called.
-    plain: Option<Arc<Vec<u8>>>,
+    plain: Option<Arc<Inflated>>,
+}
+
+/// The memory for the decompressed batches of all readers in the process, beyond which they keep none for later.
+const INFLATED_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 32 << 20 };
+/// The memory that decompressed batches take at present. It orders no other memory.
+static INFLATED_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// A decompressed batch, which counts in [`INFLATED_BYTES`].
+#[derive(Debug)]
+struct Inflated(Vec<u8>);
+
+impl Inflated {
+    fn new(bytes: Vec<u8>) -> Self {
+        // Relaxed: see `INFLATED_BYTES`.
+        INFLATED_BYTES.fetch_add(bytes.capacity(), Ordering::Relaxed);
+        Self(bytes)
+    }
+}
+
+impl Drop for Inflated {
+    fn drop(&mut self) {
+        // Relaxed: see `INFLATED_BYTES`.
+        INFLATED_BYTES.fetch_sub(self.0.capacity(), Ordering::Relaxed);
+    }
 }
 
 impl<B: BatchBody> Fetched<B> {
@@ -68,14 +93,14 @@ impl<B: BatchBody> Fetched<B> {
     /// Returns the batch's bytes as stored in the log, or decompressed after [`inflate`](Self::inflate).
     #[inline]
     pub(crate) fn bytes(&self) -> &[u8] {
-        self.plain.as_ref().map_or_else(|| self.body.bytes(), |plain| plain.as_slice())
+        self.plain.as_ref().map_or_else(|| self.body.bytes(), |plain| plain.0.as_slice())
     }
 
     /// Returns the batch's [`bytes`](Self::bytes), followed by those of the batches that [`BatchCursor::following`]
     /// returns.
     #[inline]
     pub(crate) fn buffer(&self) -> &[u8] {
-        self.plain.as_ref().map_or_else(|| self.body.buffer(), |plain| plain.as_slice())
+        self.plain.as_ref().map_or_else(|| self.body.buffer(), |plain| plain.0.as_slice())
     }
 
     /// Decompresses the batch if it is compressed, so that its records can be read. Later clones of this value share
@@ -86,9 +111,21 @@ impl<B: BatchBody> Fetched<B> {
     #[inline]
     pub(crate) fn inflate(&mut self) -> Result<(), BatchError> {
         if self.is_compressed && self.plain.is_none() {
-            self.plain = Some(Arc::new(compression::inflate(&BatchView::parse(self.bytes())?)?));
+            self.plain = Some(Arc::new(Inflated::new(compression::inflate(&BatchView::parse(self.bytes())?)?)));
         }
         Ok(())
+    }
+
+    /// Returns whether the batch is decompressed, and all such batches together exceed `times` their budget.
+    #[inline]
+    pub(crate) fn exceeds_budget(&self, times: usize) -> bool {
+        // Relaxed: see `INFLATED_BYTES`.
+        self.plain.is_some() && INFLATED_BYTES.load(Ordering::Relaxed) > times * INFLATED_BYTES_MAX
+    }
+
+    /// Lets go of the decompressed bytes, until the next call of [`inflate`](Self::inflate).
+    pub(crate) fn deflate(&mut self) {
+        self.plain = None;
     }
 
     /// Returns a parsed view of the batch.

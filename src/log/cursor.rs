@@ -1,11 +1,12 @@
-//! A reader's position in a log. A cursor returns verified batches in order, borrowed from a mapped segment or received
-//! from another node.
+//! A reader's position in a log. A cursor returns verified batches in order: borrowed from a mapped segment, copied
+//! from its file, or received from another node.
 
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use crate::log::following::Following;
+use crate::storage::segment::reader::FrameReader;
 
 use crate::batch::{BatchError, Compression};
 use crate::common::error::{Corruption, Error, Result};
@@ -42,6 +43,7 @@ pub(crate) struct Cursor {
     /// The segment whose repair the cursor last had to wait for.
     awaited: Option<RepairCandidate>,
     read_ahead: ReadAhead,
+    frames: FrameReader,
 }
 
 /// A verified batch of an open log.
@@ -52,6 +54,8 @@ pub(crate) type Fetched = batch_cursor::Fetched<Body>;
 pub(crate) enum Body {
     /// A byte range of a segment, which stays mapped.
     Mapped(Arc<Segment>, Range<u64>),
+    /// A copy of the batch at a byte position of a segment.
+    Copied(Arc<(Vec<u8>, Arc<Segment>, u64)>),
     /// A buffer received from another node.
     Received(Arc<Vec<u8>>),
 }
@@ -61,6 +65,7 @@ impl BatchBody for Body {
     fn bytes(&self) -> &[u8] {
         match self {
             Self::Mapped(segment, bytes) => segment.bytes(bytes.clone()),
+            Self::Copied(copy) => &copy.0,
             Self::Received(bytes) => bytes,
         }
     }
@@ -69,6 +74,7 @@ impl BatchBody for Body {
     fn buffer(&self) -> &[u8] {
         match self {
             Self::Mapped(segment, bytes) => segment.bytes(bytes.start..segment.committed()),
+            Self::Copied(copy) => &copy.0,
             Self::Received(bytes) => bytes,
         }
     }
@@ -85,7 +91,7 @@ impl Fetched {
     pub(crate) fn committed(&self) -> Committed {
         match &self.body {
             Body::Mapped(segment, _) => Committed(Body::Mapped(Arc::clone(segment), 0..segment.committed())),
-            received @ Body::Received(_) => Committed(received.clone()),
+            copy @ (Body::Copied(_) | Body::Received(_)) => Committed(copy.clone()),
         }
     }
 
@@ -96,6 +102,7 @@ impl Fetched {
                 let is_there = Arc::ptr_eq(segment, lent) && bytes.end <= committed.end;
                 is_there.then_some(bytes.start as usize..bytes.end as usize)
             }
+            (Body::Copied(copy), Body::Copied(lent)) => Arc::ptr_eq(copy, lent).then_some(0..copy.0.len()),
             (Body::Received(bytes), Body::Received(lent)) => Arc::ptr_eq(bytes, lent).then_some(0..bytes.len()),
             _ => None,
         }
@@ -105,6 +112,7 @@ impl Fetched {
     pub(crate) fn path(&self) -> &Path {
         match &self.body {
             Body::Mapped(segment, _) => segment.path(),
+            Body::Copied(copy) => copy.1.path(),
             Body::Received(_) => Path::new(Corruption::RECEIVED),
         }
     }
@@ -112,6 +120,7 @@ impl Fetched {
     pub(crate) fn position(&self) -> u64 {
         match &self.body {
             Body::Mapped(_, bytes) => bytes.start,
+            Body::Copied(copy) => copy.2,
             Body::Received(_) => 0,
         }
     }
@@ -128,17 +137,23 @@ impl AsRef<[u8]> for Committed {
 }
 
 impl Cursor {
-    /// Creates a cursor whose next read starts at `offset`.
+    /// Creates a cursor whose next read starts at `offset`. It copies the batches, so a failing disk causes an error.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
-        let (place, parked, reader, context, skipped, awaited, read_ahead) = Default::default();
-        Self { log, next: offset, resumed_at: 0, place, parked, reader, context, skipped, awaited, read_ahead }
+        let (place, parked, reader, context, skipped, awaited, read_ahead, frames) = Default::default();
+        Self { log, next: offset, resumed_at: 0, place, parked, reader, context, skipped, awaited, read_ahead, frames }
+    }
+
+    /// Creates a cursor for a consumer, which borrows the batches from the segments' maps.
+    pub(crate) fn mapped(log: Arc<Log>, offset: Offset) -> Self {
+        Self { frames: FrameReader::mapped(), ..Self::new(log, offset) }
     }
 
     /// Creates a cursor at the frame at byte `position` of `segment`. The position must come from the segment's index.
     pub(crate) fn at_position(log: Arc<Log>, segment: &Arc<Segment>, position: u64) -> Self {
-        let next = match segment.at(position) {
-            FrameRead::Batch { batch, .. } => batch.header().base_offset,
-            FrameRead::End | FrameRead::Hole(_) => segment.base_offset(),
+        let next = match FrameReader::default().at(segment, position) {
+            Ok(FrameRead::Batch { batch, .. }) => batch.header().base_offset,
+            Ok(FrameRead::End | FrameRead::Hole(_)) => segment.base_offset(),
+            Err(_) => return Self::new(Arc::clone(&log), segment.base_offset().max(log.start())),
         };
         // The log may begin within the segment.
         let next = next.max(log.start());
@@ -167,6 +182,7 @@ impl Cursor {
     pub(crate) fn park(&mut self) {
         if let Some((segment, position)) = self.place.take() {
             self.parked = Some((Arc::downgrade(&segment), position));
+            self.frames.release();
         }
     }
 
@@ -224,7 +240,7 @@ impl Cursor {
     /// # Errors
     /// [`Error::OffsetOutOfRange`] if the position is not in the log. [`Error::Damaged`] unless the policy is to skip
     /// corruption; the position then stays at the start of the corrupt range. [`Error::Io`] if a segment cannot be
-    /// opened. [`Error::Timeout`] if the log is a proxy and no replica responds.
+    /// opened or read. [`Error::Timeout`] if the log is a proxy and no replica responds.
     pub(crate) fn next(&mut self, visible: Offset) -> Result<Option<Fetched>> {
         if !self.log.is_superseded() {
             match self.read(visible) {
@@ -299,7 +315,12 @@ impl Cursor {
             if self.next >= segment_end {
                 continue;
             }
-            match segment.at_trusting(position, &self.read_ahead.verified(segment.map())) {
+            let is_copied = self.frames.copies(&segment);
+            let frame = match is_copied {
+                true => self.frames.at(&segment, position),
+                false => segment.at_trusting(position, &self.read_ahead.verified(segment.map())),
+            };
+            match frame.map_err(|error| Error::io("read", segment.path(), error))? {
                 FrameRead::Batch { batch, end } => {
                     let header = batch.header();
                     let offsets = header.base_offset..header.end_offset();
@@ -323,7 +344,11 @@ impl Cursor {
                     }
                     self.next = offsets.end;
                     let is_compressed = header.compression() != Compression::None;
-                    return Ok(Some(Fetched::new(Body::Mapped(segment, bytes), offsets, is_compressed)));
+                    let body = match is_copied {
+                        true => Body::Copied(Arc::new((batch.bytes().into(), Arc::clone(&segment), start))),
+                        false => Body::Mapped(segment, bytes),
+                    };
+                    return Ok(Some(Fetched::new(body, offsets, is_compressed)));
                 }
                 FrameRead::End => self.leave(&segment)?,
                 // The corrupt range precedes the position, so it does not affect this reader.
@@ -378,7 +403,8 @@ impl Cursor {
         match self.log.segments.open(&self.log, self.next) {
             Ok(segment) => {
                 let is_first = segment.base_offset() == self.next;
-                let position = if is_first { FIRST_FRAME } else { segment.position_before(self.next) };
+                let position =
+                    if is_first { FIRST_FRAME } else { segment.position_before(&mut self.frames, self.next) };
                 Ok(Some((segment, position)))
             }
             // Retention deleted the segment after the range check. This is not corruption.

@@ -793,10 +793,10 @@ impl Log {
         self.segments.abandon();
     }
 
-    /// Requests an immediate fsync of the log's own files on a sync thread. If none is allowed or can be started, the fsync
+    /// Requests an immediate fsync of the log's own files on a sync thread. If none is needed, allowed or can be started, the fsync
     /// runs in the calling thread.
     pub(crate) fn request_flush(self: &Arc<Self>) {
-        if !self.spec.fs.allows_threads() {
+        if !self.spec.fs.allows_threads() || self.spec.fs.never_blocks() {
             self.flush_in_background(FlushReason::Requested);
         } else if self.flush.request() {
             self.spec.workers.sync.submit(self);

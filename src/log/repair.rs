@@ -182,7 +182,7 @@ impl Repair {
     pub(crate) fn finish(mut self, damage: &Corruption) -> Result<bool> {
         let output = self.take_output()?;
         let (path, needed) = (output.path().to_path_buf(), output.len());
-        let finished = output.finish(self.offsets.end, self.offsets.start, self.offsets.end);
+        let finished = output.finish(self.log.file_cache(), self.offsets.end, self.offsets.start, self.offsets.end);
         let segment = finished.map_err(|e| self.log.space_error("write", &path, e, needed))?;
         self.log.spec.quarantine.save_copy(&*self.log.spec.fs, &damage.path);
         self.paused.swap(&self.bases, segment)

@@ -12,11 +12,13 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::alert::Alert;
 use crate::common::config::Retention;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::Log;
 use crate::log::segments::{Freed, SegmentEntry, Unit};
+use crate::storage::segment::reader::FrameReader;
 use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
 /// The inputs of one retention check.
@@ -80,8 +82,8 @@ impl Log {
             kept += pieces[count].stored(unit, || {
                 let segment = self.segments.open(self, pieces[count].base).ok()?;
                 Some(match unit {
-                    Unit::Bytes => stored_bytes(&segment),
-                    Unit::Records => self.stored_records(&segment),
+                    Unit::Bytes => stored_bytes(&segment)?,
+                    Unit::Records => self.stored_records(&segment).ok()?,
                 })
             });
         }
@@ -91,26 +93,26 @@ impl Log {
     /// Returns the size of all batches and their framing in bytes, without the unused space of their segments.
     #[allow(dead_code, reason = "only the Kafka listener reports this size")]
     pub(crate) fn stored_bytes(&self) -> u64 {
-        let measure = |base| Some(stored_bytes(&*self.segments.open(self, base).ok()?));
+        let measure = |base| stored_bytes(&*self.segments.open(self, base).ok()?);
         self.segments.entries().iter().map(|entry| entry.stored(Unit::Bytes, || measure(entry.base))).sum()
     }
 
     /// Counts the records of a segment, excluding transaction markers and offsets that compaction has emptied.
-    fn stored_records(&self, segment: &Segment) -> u64 {
+    fn stored_records(&self, segment: &Segment) -> std::io::Result<u64> {
         if segment.compacted().is_none() && !self.has_append_time(segment.file()) {
             let offsets = segment.base_offset()..segment.end_offset();
-            return offsets.end - offsets.start - self.losses.count_within(offsets);
+            return Ok(offsets.end - offsets.start - self.losses.count_within(offsets));
         }
-        let (mut position, mut records) = (FIRST_FRAME, 0);
+        let (mut position, mut records, mut reader) = (FIRST_FRAME, 0, FrameReader::default());
         loop {
-            match segment.at(position) {
+            match reader.at(segment, position)? {
                 FrameRead::Batch { batch, end } => {
                     let header = batch.header();
                     records += if header.is_control() { 0 } else { u64::from(header.records_count) };
                     position = end;
                 }
                 FrameRead::Hole(hole) if hole.resume_offset.is_some() => position = hole.resume,
-                FrameRead::Hole(_) | FrameRead::End => return records,
+                FrameRead::Hole(_) | FrameRead::End => return Ok(records),
             }
         }
     }
@@ -166,6 +168,18 @@ impl Log {
     pub(crate) fn trim_to(&self, offset: Offset) -> Result<Freed> {
         let start = self.segments.base_of(offset.min(self.flush.flushed()));
         self.move_start(|log| log.segments.base_of(log.spec.workers.holds.limit(log, start?)))
+    }
+
+    /// Tries again to delete the files of deleted segments, unless the log has been closed. Raises an alert for one that stays.
+    pub(crate) fn retry_removals(&self) {
+        if !self.segments.is_abandoned()
+            && self.failure().is_none()
+            && let Err(error) = self.segments.retry_removals(self)
+        {
+            self.spec
+                .alerts
+                .raise_once(Alert::RemovalFailed { partition: self.partition().clone(), reason: error.to_string() });
+        }
     }
 
     /// Deletes the sealed segments that lie entirely before the log start offset.
@@ -246,9 +260,10 @@ impl Log {
 }
 
 /// Returns the size of a segment's batches and their framing in bytes, excluding its header page and its unused space.
-fn stored_bytes(segment: &Segment) -> u64 {
+fn stored_bytes(segment: &Segment) -> Option<u64> {
     let end = segment.end_offset();
-    segment.position_of(end).unwrap_or_else(|| segment.position_before(end)).saturating_sub(FIRST_FRAME)
+    let estimate = || segment.position_before(&mut FrameReader::default(), end);
+    Some(segment.position_of(end).ok()?.unwrap_or_else(estimate).saturating_sub(FIRST_FRAME))
 }
 
 /// Returns whether `time` is more than `age` before `now`.

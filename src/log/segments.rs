@@ -44,6 +44,8 @@ pub(crate) struct Segments {
     preallocated: Mutex<PreallocatedPool>,
     append_times: AppendTimes,
     rewrites: AtomicU64,
+    /// The base offsets of the segments that have left the list, but whose files could not be deleted. No other lock is taken while this one is held.
+    unremoved: Mutex<Vec<Offset>>,
 }
 
 #[derive(Debug)]
@@ -178,6 +180,7 @@ impl Segments {
             preallocated: Mutex::default(),
             append_times: AppendTimes::default(),
             rewrites: AtomicU64::new(0),
+            unremoved: Mutex::default(),
         }
     }
 
@@ -420,15 +423,17 @@ impl Segments {
     }
 
     /// Deletes the files of segments that were removed from the list, and returns the freed space. A reader that still
-    /// uses such a segment keeps its mapping. A file that cannot be deleted now is deleted at the next open.
+    /// uses such a segment keeps its mapping. A file that cannot be deleted now is left for [`retry_removals`](Self::retry_removals).
     pub(crate) fn remove_files(&self, log: &Log, removed: &[SegmentEntry]) -> Freed {
         let mut freed = Freed::default();
         for piece in removed {
             let bytes = self.bytes_of(log, piece);
             let remove = |name: FileName| log.spec.fs.remove(&name.path(&log.spec.dir));
             let _ = remove(FileName::Index(piece.base));
-            if remove(FileName::Segment(piece.base)).is_ok() {
-                freed = Freed { segments: freed.segments + 1, bytes: freed.bytes + bytes };
+            match remove(FileName::Segment(piece.base)) {
+                Ok(()) => freed = Freed { segments: freed.segments + 1, bytes: freed.bytes + bytes },
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                Err(_) => self.unremoved.lock().push(piece.base),
             }
         }
         if freed.segments > 0 {
@@ -440,6 +445,21 @@ impl Segments {
         // The log start offset may have moved even if no file was deleted.
         log.spec.workers.announce_to_followers();
         freed
+    }
+
+    /// Tries again to delete the files for which that has failed.
+    ///
+    /// # Errors
+    /// [`Error::Io`] with the first file that is still there.
+    pub(crate) fn retry_removals(&self, log: &Log) -> Result<()> {
+        let (mut bases, mut first_error) = (std::mem::take(&mut *self.unremoved.lock()), None);
+        bases.retain(|base| {
+            let path = FileName::Segment(*base).path(&log.spec.dir);
+            let error = log.spec.fs.remove(&path).err().filter(|error| error.kind() != std::io::ErrorKind::NotFound);
+            error.map(|error| first_error.get_or_insert(Error::io("remove", path, error))).is_some()
+        });
+        self.unremoved.lock().extend(bases);
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Adopts the preallocated segment files that an earlier run left in the directory, given the sequence numbers in

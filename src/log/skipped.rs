@@ -3,26 +3,30 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::cursor::Cursor;
+use crate::storage::segment::reader::FrameReader;
 use crate::storage::segment::{FrameRead, Segment};
 
 /// Returns the offset at which the batches of the sealed `segment` end, if a skipped range reaches from there to
 /// `next_base`, the base offset of the next segment. Otherwise returns `next_base`.
-pub(super) fn end_before_loss(log: &Log, segment: &Segment, next_base: Offset) -> Offset {
+pub(super) fn end_before_loss(log: &Log, segment: &Segment, next_base: Offset) -> Result<Offset> {
     if !log.losses.covers(next_base.saturating_sub(1)..next_base) {
-        return next_base;
+        return Ok(next_base);
     }
     let last_batch_end = || {
-        let (mut position, mut next) = (segment.position_before(next_base), segment.base_offset());
-        while let FrameRead::Batch { batch, end } = segment.at(position) {
+        let mut reader = FrameReader::default();
+        let (mut position, mut next) = (segment.position_before(&mut reader, next_base), segment.base_offset());
+        while let FrameRead::Batch { batch, end } = reader.at(segment, position)? {
             (position, next) = (end, batch.header().end_offset());
         }
-        next
+        std::io::Result::Ok(next)
     };
-    let end = segment.compacted().map_or_else(last_batch_end, |compacted| compacted.end_offset);
-    if log.losses.covers(end..next_base) { end } else { next_base }
+    let end = segment.compacted().map_or_else(last_batch_end, |compacted| Ok(compacted.end_offset));
+    let end = end.map_err(|e| Error::io("read", segment.path(), e))?;
+    Ok(if log.losses.covers(end..next_base) { end } else { next_base })
 }
 
 /// Returns the skipped offsets that the log starts with, or else the empty range at the log start offset.

@@ -18,6 +18,7 @@ use crate::platform::fs::is_zeros;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::storage::segment::file::SegmentFile;
+use crate::storage::segment::reader::FrameReader;
 use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
 /// The state of one log's retriable fsync failures, which are caused by a full disk or a lack of file descriptors.
@@ -96,12 +97,13 @@ impl SyncRetry {
 /// pages after an fsync fails on a full disk.
 pub(super) fn verify(segment: &Segment, durable: Offset) -> io::Result<()> {
     let lost = || Err(io::Error::other("the kernel dropped records that it could not write to the full disk"));
-    if is_zeros(segment.bytes(0..FIRST_FRAME.min(segment.committed()))) {
+    let mut reader = FrameReader::default();
+    if is_zeros(reader.load(segment, 0..FIRST_FRAME.min(segment.committed()))?) {
         return lost();
     }
-    let mut position = segment.position_before(durable);
+    let mut position = segment.position_before(&mut reader, durable);
     loop {
-        position = match segment.at(position) {
+        position = match reader.at(segment, position)? {
             FrameRead::Batch { end, .. } => end,
             // Older corruption is reported to its readers.
             FrameRead::Hole(hole) if hole.resume_offset.is_some_and(|next| next <= durable) => hole.resume,

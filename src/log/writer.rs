@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::batch;
 use crate::batch::header::LEADER_EPOCH_AT;
 use crate::common::config::PAGE;
+use crate::common::config::SEGMENT_BYTES_MIN;
 use crate::common::error::{Error, Result, is_full, is_not_started};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 use crate::log::append_times::needs_append_time;
@@ -363,10 +364,15 @@ impl LogWriter {
         if let Some(current) = &mut self.current {
             reserve_seal(log, current)?;
         }
-        let spares = self.spares_wanted();
-        let LogSpec { fs, owner, settings, .. } = &log.spec;
+        let LogSpec { fs, dir, owner, settings, .. } = &log.spec;
+        let (full, used) = (settings.segment_bytes(), self.current.as_ref().map_or(0, SegmentWriter::position));
+        // Without sparse files, the unused part of a segment takes space, and recovery reads it. So a segment has at most twice
+        // what its predecessor has used, and starts small again when the log is idle.
+        let grown = || if len == 0 { 0 } else { (2 * used) / PAGE * PAGE };
+        let usual = if fs.has_sparse_files(dir) { full } else { grown().max(SEGMENT_BYTES_MIN).min(full) };
+        let spares = if usual == full { self.spares_wanted() } else { 0 };
         // A batch that is larger than a segment gets one that fits it (F-12).
-        let bytes = settings.segment_bytes().max(frame::end_of(FIRST_FRAME, len as u64).next_multiple_of(PAGE));
+        let bytes = usual.max(frame::end_of(FIRST_FRAME, len as u64).next_multiple_of(PAGE));
         let cache = log.file_cache();
         let allocate = || {
             let needed = bytes.min(frame::end_of(FIRST_FRAME, len as u64) + frame::HEAD_LEN);

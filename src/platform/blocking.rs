@@ -28,26 +28,39 @@ type Job = Box<dyn FnOnce() + Send>;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Threads {
     are_allowed: bool,
+    /// Whether blocking work runs on the caller's thread.
+    is_inline: bool,
 }
 
 impl dyn Fs {
     /// Returns the handle for work on this file system.
     pub(crate) fn threads(&self) -> Threads {
-        if self.allows_threads() { Threads::ALLOWED } else { Threads::FORBIDDEN }
+        if self.allows_threads() { self.admin_threads() } else { Threads::FORBIDDEN }
+    }
+
+    /// Returns the handle for calls that use the pool even in a simulation.
+    pub(crate) fn admin_threads(&self) -> Threads {
+        if self.never_blocks() { Threads::INLINE } else { Threads::ALLOWED }
     }
 }
 
 impl Threads {
-    pub(crate) const ALLOWED: Self = Self { are_allowed: true };
-    pub(crate) const FORBIDDEN: Self = Self { are_allowed: false };
+    pub(crate) const ALLOWED: Self = Self { are_allowed: true, is_inline: false };
+    pub(crate) const FORBIDDEN: Self = Self { are_allowed: false, is_inline: true };
+    /// The handle of an in-memory broker. A runtime with paused time jumps to its next timer whenever its tasks wait for a thread.
+    pub(crate) const INLINE: Self = Self { are_allowed: true, is_inline: true };
 
     pub(crate) fn are_allowed(self) -> bool {
         self.are_allowed
     }
 
+    pub(crate) fn uses_pool(self) -> bool {
+        !self.is_inline
+    }
+
     /// Forbids threads if the current task has no waker, because no other thread could wake it.
     pub(crate) async fn if_task_has_waker(self) -> Self {
-        Self { are_allowed: self.are_allowed && has_waker().await }
+        if self.are_allowed && has_waker().await { self } else { Self::FORBIDDEN }
     }
 
     /// Starts `work` on the pool, or runs it on this thread if threads are forbidden.
@@ -77,7 +90,7 @@ impl Threads {
     /// On a thread that runs async tasks, the pool does the work, and the process [waits](wait_for_drops) for it when it
     /// exits. A program that returns from an async `main` therefore still sends its last records.
     pub(crate) fn finish_drop(self, work: impl FnOnce() + Send + 'static) {
-        if !(self.are_allowed && runs_tasks()) {
+        if self.is_inline || !runs_tasks() {
             return work();
         }
         let (task, mut drops) = (self.spawn(work), UNFINISHED_DROPS.lock());
@@ -100,7 +113,7 @@ impl Threads {
                 IS_ON_EXECUTOR.set(self.0);
             }
         }
-        let _restore = Restore(IS_ON_EXECUTOR.replace(self.are_allowed));
+        let _restore = Restore(IS_ON_EXECUTOR.replace(!self.is_inline));
         work()
     }
 }
@@ -202,7 +215,7 @@ impl<R: Send + 'static> BlockingTask<R> {
             outcome.finished.notify_one();
             waker.into_iter().for_each(Waker::wake);
         };
-        if threads.are_allowed {
+        if !threads.is_inline {
             Pool::current().submit(Box::new(job));
         } else {
             job();

@@ -17,7 +17,7 @@ use crate::platform::time::Deadline;
 /// # Errors
 /// The errors of [`Connector::call`].
 pub(crate) fn open(connector: Connector) -> Result<Broker> {
-    let mut broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
+    let mut broker = Broker::builder().for_remote().open()?;
     let mirror = TopicMirror::new(&connector, broker.registry());
     // From here on, an error closes the connector, and so ends the threads that have started.
     let mut connection = Connection { connector: connector.clone(), parts: Vec::new() };

@@ -884,6 +884,10 @@ impl Listeners {
 }
 
 impl BrokerService for Listeners {
+    fn stops_slowly(&self) -> bool {
+        true
+    }
+
     fn end(&self) {
         let mut state = self.0.lock();
         match std::mem::take(&mut *state) {

@@ -31,6 +31,7 @@ use crate::batch::varint::{self, Reader};
 use crate::batch::{BatchView, Compression, HEADER_LEN, ProducerStamp, compression};
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, Timestamp};
+use crate::platform::fs::cache::FileCache;
 use crate::platform::fs::{File, Fs};
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::FileName;
@@ -452,7 +453,13 @@ impl Output {
     /// name.
     ///
     /// `next_base` is the base offset of the next segment. Readers report any offsets between `end_offset` and it as lost.
-    pub(crate) fn finish(mut self, end_offset: Offset, clean_to: Offset, next_base: Offset) -> io::Result<Segment> {
+    pub(crate) fn finish(
+        mut self,
+        cache: FileCache,
+        end_offset: Offset,
+        clean_to: Offset,
+        next_base: Offset,
+    ) -> io::Result<Segment> {
         if !self.buffer.is_empty() {
             self.write()?;
         }
@@ -472,7 +479,7 @@ impl Output {
             self.file.sync_data()?;
         }
         let dir = self.path.parent().expect("a segment path has a parent directory");
-        Segment::rewritten(header, dir, &*self.file, index, next_base)
+        Segment::rewritten(cache, header, dir, &*self.file, index, next_base)
     }
 }
 

@@ -2,23 +2,24 @@
 //!
 //! A store into a mapped file faults whenever the page has been written back since the last one. If the disk has failed
 //! or the file system has become read-only, the kernel answers with SIGBUS, which would end a program that only sends. No
-//! check in advance can rule that out. On Linux for x86-64, each store is therefore a leaf function in assembly, and a
+//! check in advance can rule that out. On Linux for x86-64 and ARM64, each store is therefore a leaf function in assembly, and a
 //! signal handler makes that function return. A frame is then written with `pwrite`, which reports the error. A word is
 //! only a hint for followers, and is left as it was.
 //!
-//! The handler passes every other SIGBUS on to the one that was installed before. If the application replaces it later,
-//! only this protection is lost. Other platforms do not have the protection.
+//! The handler is installed before the first store into a file. It keeps the flags and the mask of the one that was installed
+//! before, and passes every other SIGBUS on to that. If the application replaces it later, only this protection is lost. Other
+//! systems store nothing through a map, and Linux on other processors does not have the protection.
 #![allow(unsafe_code)] // Mapped memory and signal handlers have no safe API.
 
 /// The minimum length of a payload. A batch's header alone is longer.
 pub(super) const PAYLOAD_MIN: usize = 16;
 
-#[cfg(all(target_os = "linux", target_arch = "x86_64", not(miri)))]
+#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
 pub(super) use guarded::{increment_word, install_handler, store_frame, store_word};
-#[cfg(not(all(target_os = "linux", target_arch = "x86_64", not(miri))))]
+#[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri))))]
 pub(super) use plain::{increment_word, install_handler, store_frame, store_word};
 
-#[cfg(all(target_os = "linux", target_arch = "x86_64", not(miri)))]
+#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
 mod guarded {
     use std::ffi::{c_int, c_void};
     use std::sync::atomic::AtomicU32;
@@ -38,7 +39,7 @@ mod guarded {
     /// `len` is at least [`PAYLOAD_MIN`](super::PAYLOAD_MIN), and `payload` is valid for reads of that many bytes. `to` is
     /// aligned to 8 bytes and valid for writes of `16 + len` bytes, which no other thread accesses.
     #[unsafe(naked)]
-    pub(in crate::storage) unsafe extern "sysv64" fn store_frame(
+    pub(in crate::storage) unsafe extern "C" fn store_frame(
         to: *mut u8,
         payload: *const u8,
         len: usize,
@@ -47,6 +48,7 @@ mod guarded {
     ) -> bool {
         // It uses no stack, so the handler can move it from any instruction to the last two. On x86-64, other processors
         // see stores in program order.
+        #[cfg(target_arch = "x86_64")]
         std::arch::naked_asm!(
             "2:",
             "sub rdx, 16",
@@ -67,19 +69,58 @@ mod guarded {
             "xor eax, eax",
             "ret",
             failed_at = const FAILED_AT,
-        )
+        );
+        #[cfg(target_arch = "aarch64")]
+        std::arch::naked_asm!(
+            "2:",
+            "sub x2, x2, #16",
+            "mov x5, #0",
+            "add x6, x0, #16",
+            "3:",
+            "ldr q0, [x1, x5]",
+            "str q0, [x6, x5]",
+            "add x5, x5, #16",
+            "cmp x5, x2",
+            "b.lo 3b",
+            "ldr q0, [x1, x2]",
+            "str q0, [x6, x2]",
+            "str x3, [x0, #8]",
+            "stlr x4, [x0]",
+            "mov w0, #1",
+            "ret",
+            ".org 2b + {failed_at}",
+            "mov w0, #0",
+            "ret",
+            failed_at = const FAILED_AT,
+        );
     }
 
     /// Stores `value` in `word`, with at least release ordering.
     #[unsafe(naked)]
-    pub(in crate::storage) extern "sysv64" fn store_word(word: &AtomicU32, value: u32) {
-        std::arch::naked_asm!("2:", "mov [rdi], esi", "ret", ".org 2b + {at}, 0xcc", "ret", at = const FAILED_AT)
+    pub(in crate::storage) extern "C" fn store_word(word: &AtomicU32, value: u32) {
+        #[cfg(target_arch = "x86_64")]
+        std::arch::naked_asm!("2:", "mov [rdi], esi", "ret", ".org 2b + {at}, 0xcc", "ret", at = const FAILED_AT);
+        #[cfg(target_arch = "aarch64")]
+        std::arch::naked_asm!("2:", "stlr w1, [x0]", "ret", ".org 2b + {at}", "ret", at = const FAILED_AT);
     }
 
     /// Adds 1 to `word` atomically, with at least release ordering.
     #[unsafe(naked)]
-    pub(in crate::storage) extern "sysv64" fn increment_word(word: &AtomicU32) {
-        std::arch::naked_asm!("2:", "lock inc dword ptr [rdi]", "ret", ".org 2b + {at}, 0xcc", "ret", at = const FAILED_AT)
+    pub(in crate::storage) extern "C" fn increment_word(word: &AtomicU32) {
+        #[cfg(target_arch = "x86_64")]
+        std::arch::naked_asm!("2:", "lock inc dword ptr [rdi]", "ret", ".org 2b + {at}, 0xcc", "ret", at = const FAILED_AT);
+        #[cfg(target_arch = "aarch64")]
+        std::arch::naked_asm!(
+            "2:",
+            "ldxr w1, [x0]",
+            "add w1, w1, #1",
+            "stlxr w2, w1, [x0]",
+            "cbnz w2, 2b",
+            "ret",
+            ".org 2b + {at}",
+            "ret",
+            at = const FAILED_AT,
+        );
     }
 
     /// Installs the handler for SIGBUS, once per process.
@@ -94,7 +135,7 @@ mod guarded {
             }
             PREVIOUS.get_or_init(|| action);
             action.sa_sigaction = on_bus_error as *const () as usize;
-            action.sa_flags = action.sa_flags & !libc::SA_RESETHAND | libc::SA_SIGINFO | libc::SA_ONSTACK;
+            action.sa_flags = action.sa_flags & !libc::SA_RESETHAND | libc::SA_SIGINFO;
             // SAFETY: the handler has the signature that `SA_SIGINFO` calls for, and is async-signal-safe.
             unsafe { libc::sigaction(libc::SIGBUS, &raw const action, ptr::null_mut()) };
         });
@@ -107,12 +148,16 @@ mod guarded {
         // SAFETY: with `SA_SIGINFO`, the kernel passes valid details. A code above 0 means that it raised the signal.
         let is_fault = unsafe { (*info).si_code } > 0;
         // SAFETY: the kernel passes the registers of the interrupted thread, and restores them from there.
-        let next = unsafe { &mut (*context.cast::<libc::ucontext_t>()).uc_mcontext.gregs[libc::REG_RIP as usize] };
+        let registers = unsafe { &mut (*context.cast::<libc::ucontext_t>()).uc_mcontext };
+        #[cfg(target_arch = "x86_64")]
+        let next = &mut registers.gregs[libc::REG_RIP as usize];
+        #[cfg(target_arch = "aarch64")]
+        let next = &mut registers.pc;
         let starts =
             [store_frame as *const () as usize, store_word as *const () as usize, increment_word as *const () as usize];
         let is_in = |start: &usize| is_fault && (*start..start + FAILED_AT).contains(&(*next as usize));
         if let Some(start) = starts.into_iter().find(is_in) {
-            *next = (start + FAILED_AT) as i64;
+            *next = (start + FAILED_AT) as _;
             return;
         }
         let Some(previous) = PREVIOUS.get() else { return };
@@ -143,7 +188,7 @@ mod guarded {
     }
 }
 
-#[cfg(not(all(target_os = "linux", target_arch = "x86_64", not(miri))))]
+#[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri))))]
 mod plain {
     use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 

@@ -116,8 +116,30 @@ impl Map {
         // Relaxed: the flag orders no other memory; the swap only has to be atomic.
         let taken = self.has_writer.swap(true, Ordering::Relaxed);
         assert!(!taken, "the map already has a writer (MMAP-2)");
-        guarded_store::install_handler();
-        MapWriter { map: Arc::clone(self) }
+        MapWriter { map: Arc::clone(self), needs_handler: self.is_backed_by_file() }
+    }
+
+    /// Returns whether an access can fail, because the pages are those of a real file.
+    pub(crate) fn is_backed_by_file(&self) -> bool {
+        matches!(self.region, Region::Mapped(_))
+    }
+
+    /// Loads the pages of a range, if the system can do that without the risk of SIGBUS.
+    ///
+    /// # Errors
+    /// Fails for a page that the disk cannot deliver.
+    pub(crate) fn check_readable(&self, range: Range<u64>) -> std::io::Result<()> {
+        #[cfg(target_os = "linux")]
+        if let Region::Mapped(map) = &self.region {
+            let (start, len) = (range.start as usize, (range.end - range.start) as usize);
+            return match map.advise_range(memmap2::Advice::PopulateRead, start, len) {
+                // Linux before 5.14.
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => Ok(()),
+                loaded => loaded,
+            };
+        }
+        let _ = range;
+        Ok(())
     }
 
     /// Returns the length in bytes.
@@ -194,6 +216,8 @@ impl Map {
 #[derive(Debug)]
 pub(crate) struct MapWriter {
     map: Arc<Map>,
+    /// Whether the handler for SIGBUS must be installed before the next store.
+    needs_handler: bool,
 }
 
 impl MapWriter {
@@ -209,6 +233,10 @@ impl MapWriter {
     pub(crate) fn store_frame(&mut self, at: u64, head: [u8; HEAD_LEN as usize], payload: &[u8]) -> bool {
         self.check(at, head.len() + payload.len());
         assert!(at.is_multiple_of(8) && payload.len() >= PAYLOAD_MIN, "a payload of {} bytes at {at}", payload.len());
+        if self.needs_handler {
+            guarded_store::install_handler();
+            self.needs_handler = false;
+        }
         let [word, tail]: [u64; 2] = bytemuck::cast(head);
         // SAFETY: `check` has shown that `at` lies within the region (MMAP-1).
         let to = unsafe { self.map.base.add(at as usize) };

@@ -543,7 +543,10 @@ impl Recovered {
     /// Fsyncs the recovered log and advances the recovery point in the control file, before any record is read.
     /// `before` is the control file's state from before recovery.
     fn settle(&mut self, site: RecoveryContext<'_>, before: Control, boot_id: u128) -> Result<()> {
-        self.sync_or_fail(site, before)?;
+        // Only Linux has a boot ID. Elsewhere, what looks like a reboot may be a crash that left the records in the page cache.
+        if !(self.report.ended == ShutdownKind::MachineDied && seeded_bug!("macos_reboot_believed")) {
+            self.sync_or_fail(site, before)?;
+        }
         self.durable = self.end;
         let control = Control {
             log_start: self.log_start,

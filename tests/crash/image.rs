@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use headwater::fs::Simulated;
+use headwater::fs::simulated::Platform;
 use headwater::time::Clock;
 use headwater::{Alert, Broker, Error, ShutdownKind, Start, Timestamp, Topic, TopicPartition, Visibility};
 
@@ -106,7 +107,8 @@ fn check_reports(topic: &Topic, loss: Loss) -> Result<(), String> {
         let is_plausible = match report.ended {
             ShutdownKind::New | ShutdownKind::Closed => report.torn.is_none(),
             ShutdownKind::ProcessDied => loss != Loss::Power,
-            ShutdownKind::MachineDied => loss != Loss::Process,
+            // Only Linux can tell a crash of the process from one of the machine.
+            ShutdownKind::MachineDied => loss != Loss::Process || crate::report::platform() != Platform::Linux,
             _ => true,
         };
         if !is_plausible || !report.skipped.is_empty() || report.end_offset != metrics.log_end {

@@ -133,3 +133,24 @@ fn disk_budget_rejects_a_whole_batch() {
     assert!(sent > 0 && error.error.is_full(), "after {sent} batches: {error}");
     assert_eq!(values(&topic), Vec::from_iter((0..2 * sent).map(|number| number / 2)));
 }
+
+#[test]
+fn largest_default_poll_fits_into_an_atomic_batch() {
+    // The clock stands still, so the polls grow as fast as they can.
+    let clock = headwater::time::Clock::manual(headwater::Timestamp(1_800_000_000_000));
+    let broker = Broker::builder().in_memory().clock(clock).open().expect("a broker");
+    let [mut orders, mut invoices] = ["orders", "invoices"]
+        .map(|name| broker.topic(name).create().and_then(|it| it.producer()).expect("a producer"));
+    (0..25).for_each(|_| _ = orders.send_batch(&vec![Record::new(&[7; 1000]); 1000]).expect("sent"));
+    let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a consumer");
+    let mut largest = 0;
+    while let Some(batch) = billing.poll(std::time::Duration::ZERO).expect("polled") {
+        let mut output = AtomicBatch::new();
+        batch.iter().for_each(|order| _ = output.produce(&mut invoices, Record::new(order.value())).expect("it fits"));
+        largest = largest.max(batch.len());
+        output.send().expect("sent");
+        batch.commit().expect("committed");
+    }
+    assert!(largest >= 8000, "the polls stopped growing at {largest} records");
+    assert_eq!(broker.topic("invoices").open().and_then(|topic| topic.offsets(0)).expect("offsets"), 0..25_000);
+}

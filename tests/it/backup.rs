@@ -1,6 +1,7 @@
 //! Backups of a running broker. On the simulated file system, the workload runs between the backup's own writes.
 
 use std::collections::BTreeMap;
+#[cfg(unix)]
 use std::io::ErrorKind;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind, Operation};
 use headwater::fs::{Fs, Simulated};
 use headwater::inspect::{Directory, Item};
-use headwater::{Broker, CleanupPolicy, Error, OnCorruption, Principal, Record, Retention, Topic};
+use headwater::{Broker, CleanupPolicy, Error, OnCorruption, Record, Retention, Topic};
 
 use crate::support::{
     SMALL, builder_on, close, directory, drain, numbered, open_dir, open_on, partition_of, simulated_fs,
@@ -254,7 +255,8 @@ fn backup_target_must_be_empty_and_outside_the_source() {
     assert!(greedy.backup(dir.path().join("full")).expect_err("no disk is that large").is_full());
 
     let guarded = Broker::builder().in_memory().deny_by_default().open().expect("it opens");
-    let refusal = guarded.as_principal(Principal::user("plugin")).expect("a handle").backup(dir.path().join("theirs"));
+    let refusal =
+        guarded.as_principal(headwater::Principal::user("plugin")).expect("a handle").backup(dir.path().join("theirs"));
     assert_eq!(refusal.expect_err("no permission").kind(), "denied");
 }
 

@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
@@ -175,7 +175,7 @@ fn child_process_holds_directory_until_stdin_closes() {
 #[test]
 fn directory_is_locked_until_holding_process_dies() {
     let dir = directory();
-    let mut child = Command::new(std::env::current_exe().expect("this program"))
+    let mut child = crate::support::this_program()
         .args(["--ignored", "--exact", "broker::child_process_holds_directory_until_stdin_closes"])
         .env("HEADWATER_TEST_DIR", dir.path())
         .stdin(Stdio::piped())

@@ -4,10 +4,21 @@ use std::process::Command;
 
 use headwater::{Broker, Record};
 
-use crate::support::{close, directory, numbered, open_dir, small_topic, values};
+use crate::support::{close, directory, numbered, open_dir, small_topic, this_program, values};
 
 /// The variable that tells a test that it runs in a process of its own.
 const IS_HOST: &str = "HEADWATER_TEST_HOST";
+
+/// Runs `body` in a process of its own with an empty working directory, as the test `name`.
+#[cfg(target_os = "linux")]
+fn in_own_process(name: &str, body: impl FnOnce()) {
+    if std::env::var_os(IS_HOST).is_some() {
+        return body();
+    }
+    let dir = directory();
+    let output = this_program().arg(name).env(IS_HOST, "1").current_dir(&dir).output().expect("it starts");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+}
 
 #[test]
 fn relative_data_directory_survives_chdir() {
@@ -25,7 +36,7 @@ fn relative_data_directory_survives_chdir() {
     }
     let dir = directory();
     std::fs::create_dir(dir.path().join("elsewhere")).expect("a directory");
-    let mut host = Command::new(std::env::current_exe().expect("this test program"));
+    let mut host = this_program();
     let output = host.arg("host::relative_data").env(IS_HOST, "1").current_dir(&dir).output().expect("it starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     assert_eq!(std::fs::read_dir(dir.path().join("elsewhere")).expect("a directory").count(), 0);
@@ -51,7 +62,7 @@ fn spawned_program_inherits_no_broker_file() {
 
 /// A store beyond the end of a mapped file raises SIGBUS, as one to a failed disk does.
 #[test]
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 fn bus_error_does_not_end_a_sender_and_still_ends_others() {
     use std::os::unix::process::ExitStatusExt;
     if std::env::var_os(IS_HOST).is_some() {
@@ -69,9 +80,61 @@ fn bus_error_does_not_end_a_sender_and_still_ends_others() {
         segment.set_len(0).expect("truncated");
         return drop(values(&topic));
     }
-    let (dir, mut host) = (directory(), Command::new(std::env::current_exe().expect("this test program")));
+    let (dir, mut host) = (directory(), this_program());
     host.args(["host::bus_error", "--nocapture"]).env(IS_HOST, "1").current_dir(&dir);
     let output = host.output().expect("it starts");
     assert!(String::from_utf8_lossy(&output.stdout).contains("the send has returned"), "{output:?}");
     assert_eq!(output.status.signal(), Some(7), "the reader's SIGBUS was swallowed: {output:?}");
+}
+
+#[test]
+#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
+#[allow(unsafe_code, reason = "signal handlers have no safe API")]
+fn handler_is_installed_only_for_stores_into_files_and_keeps_the_flags() {
+    let action = || {
+        // SAFETY: zero is valid for every field.
+        let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
+        // SAFETY: without a new action, the call only fills in `action`.
+        unsafe { libc::sigaction(libc::SIGBUS, std::ptr::null(), &raw mut action) };
+        (action.sa_sigaction, action.sa_flags & libc::SA_ONSTACK)
+    };
+    let send = |builder: headwater::BrokerBuilder| {
+        let topic = builder.open().expect("a broker").topic("t").create().expect("a topic");
+        let mut producer = crate::support::unsynced_producer(&topic);
+        (0..5000).for_each(|_| _ = producer.send(Record::new(&[7; 1000])).expect("sent"));
+        assert_eq!(values(&topic).len(), 5000);
+    };
+    in_own_process("host::handler_is_installed", || {
+        // SAFETY: the default action is valid.
+        unsafe { libc::signal(libc::SIGBUS, libc::SIG_DFL) };
+        send(Broker::builder().in_memory());
+        send(Broker::builder().data_dir("declined").signal_handler(false));
+        assert_eq!(action(), (libc::SIG_DFL, 0));
+        send(Broker::builder().data_dir("data"));
+        assert!(matches!(action(), (1.., 0)), "{:?}", action());
+    });
+}
+
+/// Reading a mapped page beyond the end of its file raises SIGBUS, as reading one from a failed disk does.
+#[test]
+#[cfg(target_os = "linux")]
+fn work_of_the_broker_itself_reads_no_map() {
+    in_own_process("host::work_of_the_broker", || {
+        let broker = Broker::open("data").expect("a broker");
+        let topic = broker.topic("t").segment_bytes(1 << 20).cleanup_policy(headwater::CleanupPolicy::Compact);
+        let topic = topic.create().expect("a topic");
+        let mut producer = topic.producer().expect("a producer");
+        (0..30).for_each(|_| _ = producer.send(Record::new(&[7; 100_000]).key("k")).expect("sent"));
+        // A consumer keeps the first segment mapped at its full length.
+        let mut consumer = crate::support::reader(&topic);
+        let _held = consumer.poll(crate::support::TEST_TIMEOUT).expect("polled");
+        let partition = std::fs::read_dir("data/topics").expect("a directory").next().expect("one").expect("a name");
+        let segment = std::fs::File::options().write(true).open(partition.path().join(format!("{:020}.log", 0)));
+        segment.and_then(|segment| segment.set_len(8192)).expect("truncated");
+        broker.housekeep().expect("housekeeping leaves out the corrupt segment");
+        let seek = broker.consumer("g", headwater::Start::Timestamp(headwater::Timestamp(1))).topics(["t"]).build();
+        let error =
+            seek.and_then(|mut consumer| consumer.poll(crate::support::TEST_TIMEOUT).map(drop)).expect_err("corrupt");
+        assert!(error.is_corrupt(), "{error}");
+    });
 }

@@ -39,6 +39,7 @@ mod memory_task;
 mod missing_files;
 mod observe;
 mod permission;
+mod platforms;
 mod producer;
 mod queue;
 mod recovery;

@@ -123,7 +123,8 @@ fn verify_and_broker_agree_on_partition_corruption() {
         (0..14).for_each(|_| _ = producer.send(Record::new(&[7; 10_000])).expect("sent"));
         topic.producer().expect("built").send(Record::new("synced")).expect("sent");
         drop((producer, topic));
-        if is_closed {
+        // A dropped broker's threads may still have a segment mapped, which Windows then protects.
+        if is_closed || cfg!(windows) {
             close(broker)
         } else {
             drop(broker)

@@ -277,7 +277,7 @@ fn retention_deletes_nothing_if_log_start_cannot_be_persisted() {
     assert!(matches!(refusal, Error::Io { .. }), "{refusal}");
     fs.heal();
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_deleted, 3);
-    // A segment whose file cannot be removed still leaves the log. The next open removes the file.
+    // A segment whose file cannot be removed still leaves the log. The next open removes the file at the latest.
     fill(&topic, 1);
     fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::Remove));
     broker.housekeep().expect("housekeeping succeeds");
@@ -652,9 +652,8 @@ fn housekeeping_thread_runs_unprompted_and_keeps_no_broker_alive() {
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn housekeeping_thread_exists_only_while_needed() {
     // Runs in a separate process, because other tests in this one start housekeeping threads too.
-    let this = std::env::current_exe().expect("a path");
     let test = "retention::child_process_checks_housekeeping_thread_lifetime";
-    let status = std::process::Command::new(this).args([test, "--exact", "--ignored"]).status().expect("runs");
+    let status = crate::support::this_program().args([test, "--exact", "--ignored"]).status().expect("runs");
     assert!(status.success());
 }
 

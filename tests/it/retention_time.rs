@@ -294,3 +294,15 @@ fn old_records_age_from_append_on_request_also_after_a_crash() {
         assert_eq!(left(&broker), 0, "crashes: {crashes}");
     }
 }
+
+#[test]
+fn all_earlier_segments_age_from_the_change_of_the_setting() {
+    let clock = Clock::manual(START);
+    let broker = open(&simulated_fs(), &clock);
+    let mut producer = kept_for_a_day(&broker).producer().expect("a producer");
+    (0..5).for_each(|_| _ = producer.send(Record::new(&[b'x'; 40_000])).expect("sent"));
+    kept_for_a_day(&broker).alter(|config| config.age_from_append = true).expect("altered");
+    assert_eq!(left(&broker), 5);
+    clock.advance(DAY + MILLISECOND);
+    assert_eq!(left(&broker), 0);
+}

@@ -239,3 +239,12 @@ pub(crate) fn segments(fs: &Simulated, topic: &Topic) -> Vec<PathBuf> {
     let is_segment = |path: &PathBuf| !path.to_string_lossy().contains("spare-");
     files(fs, topic, ".log").into_iter().filter(is_segment).collect()
 }
+
+/// Returns a command that runs this test program. The kernel does not start an emulator for it, so `.ci/cross` names that.
+pub(crate) fn this_program() -> std::process::Command {
+    let program = std::env::current_exe().expect("this test program");
+    let mut words = std::env::var_os("HEADWATER_EMULATOR").filter(|_| cfg!(unix)).into_iter().chain([program.into()]);
+    let mut command = std::process::Command::new(words.next().expect("a program"));
+    command.args(words);
+    command
+}

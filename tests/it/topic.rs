@@ -520,6 +520,11 @@ fn sends_racing_with_delete_end_with_topic_deleted() {
             let told = join_thread("the sender ends", sender);
             assert!(matches!(*told, Error::TopicDeleted { .. }), "{told}");
         }
+        if cfg!(windows) {
+            // A file that is open or mapped can keep its directory.
+            drop(topic);
+            wait_until("the removal", || broker.housekeep().is_ok());
+        }
         assert_eq!(
             std::fs::read_dir(dir.path().join("topics")).expect("the directory exists").count(),
             0,
@@ -563,13 +568,11 @@ fn files_left_by_delete_are_removed_at_next_open() {
     let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    let (id, topics) = (topic.id().to_string(), format!("{DATA}/topics/"));
+    let id = topic.id().to_string();
     topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
     fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::RemoveDir));
     broker.delete_topic("t").expect("it is deleted");
-    let is_left = |fs: &headwater::fs::Simulated| {
-        fs.files().iter().any(|path| path.to_string_lossy().starts_with(&format!("{topics}{id}")))
-    };
+    let is_left = |fs: &headwater::fs::Simulated| fs.files().iter().any(|path| path.to_string_lossy().contains(&id));
     assert!(is_left(&fs));
     drop(topic);
     for fs in [fs.crash(0), fs.kill()] {

@@ -4,6 +4,7 @@
 mod cluster;
 mod fairness;
 mod forms;
+mod paused;
 #[cfg(feature = "stream")]
 mod streams;
 mod support;

@@ -18,6 +18,8 @@ use crate::common::types::{PartitionId, TopicId};
 /// The maximum total size, in bytes, of the records in an atomic batch (a write to several partitions in one Raft
 /// entry). Together with the consumer offsets that it commits, this fits into one RPC frame.
 pub(crate) const ATOMIC_BYTES_MAX: usize = 4 << 20;
+/// The same on a standalone broker in this process, where a default poll can be larger than that.
+pub(crate) const LOCAL_ATOMIC_BYTES_MAX: usize = 10 << 20;
 /// The maximum size, in bytes, of the consumer offset commit in an atomic batch (a write to several partitions in one
 /// Raft entry).
 ///

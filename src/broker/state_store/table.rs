@@ -15,6 +15,7 @@ use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedSet;
+use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
 
 /// The in-memory table of a state store. Readers access it directly, without the store's lock.
@@ -66,6 +67,10 @@ pub(crate) struct StateStore<T> {
 }
 
 impl<T: Table> StateStore<T> {
+    pub(crate) fn admin_threads(&self) -> Threads {
+        self.registry.context().fs.admin_threads()
+    }
+
     /// Replays the changelog into `table`, if the changelog exists. On a cluster node, replay is deferred until the
     /// node has started.
     ///

@@ -48,6 +48,10 @@ pub struct TopicBuilder {
 type CopySetting = fn(&TopicConfig, &mut TopicConfig);
 
 impl TopicBuilder {
+    pub(in crate::broker) fn registry(&self) -> &Registry {
+        &self.registry
+    }
+
     pub(crate) fn new(caller: &Caller, registry: &Arc<Registry>, name: &str) -> Self {
         Self {
             caller: caller.clone(),

@@ -198,7 +198,7 @@ impl Fetcher {
     }
 
     fn reader_at(&self, partition: &Partition, position: Offset, context: ReadContext) -> PartitionReader<LogMarkers> {
-        let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
+        let mut cursor = Cursor::mapped(Arc::clone(partition.log()), position);
         cursor.context = context;
         let is_filtered = self.isolation_level == IsolationLevel::ReadCommitted;
         PartitionReader::new(cursor, is_filtered.then(|| LogMarkers::filter(self.coordinator.as_ref())))
@@ -376,6 +376,13 @@ impl Fetcher {
                     self.release_maps();
                     return Err(error);
                 }
+                self.next_partition = at;
+                break;
+            }
+            if self.assigned[at].reader.exceeds_budget()
+                && !self.assigned[at].is_paused
+                && self.touched.last() == Some(&at)
+            {
                 self.next_partition = at;
                 break;
             }
@@ -719,6 +726,30 @@ mod tests {
         assert!(fetcher.fetch().expect("the remaining topic's records are returned first"));
         assert_eq!(fetcher.len(), 1);
         assert!(matches!(fetcher.fetch(), Err(Error::TopicDeleted { .. })));
+    }
+
+    #[test]
+    #[cfg(feature = "compression")]
+    fn decompressed_batches_of_many_partitions_stay_within_their_budget() {
+        let broker = Broker::in_memory().expect("a broker");
+        let topic = broker.topic("t").partitions(20).create().expect("a topic");
+        topic.alter(|config| config.compression = crate::TopicCompression::Lz4).expect("altered");
+        let mut producer = topic.producer().expect("a producer");
+        let mut fetcher = Fetcher::new(Visibility::default(), Limits { records: 100, bytes: 1 << 20 });
+        for partition in 0..20 {
+            let records = vec![Record::new(&[7; 1000]).partition(partition); 277];
+            (0..3).for_each(|_| _ = producer.send_batch(&records).expect("sent"));
+            fetcher.assign(&topic, partition, 0).expect("there");
+        }
+        let mut count = 0;
+        while fetcher.fetch().expect("fetched") {
+            // In this build, the budget is 1 MiB.
+            assert!(fetcher.assigned.iter().filter(|it| it.reader.rest().is_some()).count() <= 5);
+            let positions = || fetcher.assigned.iter().map(|it| it.reader.position());
+            assert!(positions().max() < Some(3 * 277) || positions().min() > Some(0), "a partition has had no turn");
+            count += fetcher.len();
+        }
+        assert_eq!(count, 20 * 3 * 277);
     }
 
     #[test]

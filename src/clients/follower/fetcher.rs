@@ -123,6 +123,9 @@ impl Fetcher {
             partitions_left -= usize::from(has_records);
             self.keep_or_release_map(at, has_records);
             match fetched {
+                Ok(()) if self.fetched.is_full() && self.assigned[at].reader.exceeds_budget() => {
+                    self.queue.push_front(at)
+                }
                 Ok(()) if self.fetched.is_full() => self.queue.push_back(at),
                 Ok(()) => self.assigned[at].is_queued = false,
                 // The other partitions are read before this one is tried again.

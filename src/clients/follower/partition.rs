@@ -126,6 +126,11 @@ impl FileReader {
         self.reader.filter.iter_mut().for_each(|filter| filter.source.park());
     }
 
+    /// See [`PartitionReader::exceeds_budget`].
+    pub(super) fn exceeds_budget(&self) -> bool {
+        self.reader.exceeds_budget()
+    }
+
     pub(super) fn read_ahead(&mut self) {
         self.reader.cursor.read_ahead();
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::batch::{BatchBuilder, BatchView, HEADER_LEN, encoded_len};
 use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::partition::append_request::Completion;
-use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, PartitionBatch};
+use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, LOCAL_ATOMIC_BYTES_MAX, PartitionBatch};
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::Producer;
@@ -20,7 +20,8 @@ use crate::platform::time::Deadline;
 /// A set of records for several partitions and topics that is stored all or nothing, even after a crash or a power cut.
 ///
 /// [Send](Self::send) it on its own, or together with [a consumer's commit](crate::Batch::commit_with) or
-/// [a job's ack](crate::Delivery::ack_with). A batch holds up to 4 MiB, and dropping it sends nothing. Consumers never
+/// [a job's ack](crate::Delivery::ack_with). A batch holds up to 10 MiB on a standalone broker in this process, and 4 MiB
+/// elsewhere. Dropping it sends nothing. Consumers never
 /// see a record of a batch that does not take effect, but they may see its partitions a moment apart.
 ///
 /// - In a [cluster](crate::docs::cluster#atomic-batches), its topics must have been created with
@@ -123,9 +124,10 @@ impl AtomicBatch {
         if size > limit {
             return Err(Error::RecordTooLarge { topic: topic.name().to_string(), size, limit });
         }
-        if self.bytes + size > ATOMIC_BYTES_MAX {
+        let bytes_max = if topic.context().role().is_standalone() { LOCAL_ATOMIC_BYTES_MAX } else { ATOMIC_BYTES_MAX };
+        if self.bytes + size > bytes_max {
             let what = format!(
-                "adding {size} bytes would exceed the atomic batch limit of {ATOMIC_BYTES_MAX} bytes; use smaller batches"
+                "adding {size} bytes would exceed the atomic batch limit of {bytes_max} bytes; use smaller batches"
             );
             return Err(Error::InvalidRecord { what });
         }

@@ -58,6 +58,19 @@ impl<S: MarkerSource> PartitionReader<S> {
         self.rest.as_ref().map(|(rest, _)| rest)
     }
 
+    /// Returns whether the reader is inside a decompressed batch for which there is no room. Its owner should finish that batch
+    /// before it turns to another partition, or else call [`shed`](Self::shed).
+    #[inline]
+    pub(crate) fn exceeds_budget(&self) -> bool {
+        self.rest().is_some_and(|rest| rest.exceeds_budget(1))
+    }
+
+    /// Frees the batch if the [budget](Self::exceeds_budget) is exceeded fourfold. The next read decompresses it again, which is
+    /// too costly to do merely because consumers have filled the budget.
+    pub(crate) fn shed(&mut self) {
+        self.rest.iter_mut().filter(|(rest, _)| rest.exceeds_budget(4)).for_each(|(rest, _)| rest.deflate());
+    }
+
     /// Moves to `offset`. The next read checks whether it is in range.
     pub(crate) fn seek(&mut self, offset: Offset) {
         (self.position, self.rest) = (offset, None);

@@ -22,6 +22,8 @@ pub(crate) struct RunBuffer<S: MarkerSource> {
     pub(crate) records: Vec<RecordLocation>,
     /// The total size of the batches.
     pub(crate) bytes: usize,
+    /// Whether the poll ends here, because a partition has finished the batch for which it has kept its turn.
+    is_cut: bool,
 }
 
 /// Consecutive record batches in one buffer, kept alive because the records of the current poll point into it.
@@ -36,17 +38,17 @@ pub(crate) struct Run<S: MarkerSource> {
 
 impl<S: MarkerSource> RunBuffer<S> {
     pub(crate) fn new(limits: Limits) -> Self {
-        Self { limits, runs: Vec::new(), records: Vec::new(), bytes: 0 }
+        Self { limits, runs: Vec::new(), records: Vec::new(), bytes: 0, is_cut: false }
     }
 
     pub(crate) fn clear(&mut self) {
         self.runs.clear();
         self.records.clear();
-        self.bytes = 0;
+        (self.bytes, self.is_cut) = (0, false);
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.records.len() >= self.limits.records || self.bytes >= self.limits.bytes
+        self.records.len() >= self.limits.records || self.bytes >= self.limits.bytes || self.is_cut
     }
 
     /// Reads the partition with index `from` until it has no more batches below `visible` or the buffer is full.
@@ -67,8 +69,8 @@ impl<S: MarkerSource> RunBuffer<S> {
     ) -> Result<bool> {
         let end = self.limits.records.min(self.records.len().saturating_add(step.records));
         let bytes_end = self.limits.bytes.min(self.bytes.saturating_add(step.bytes));
-        while self.records.len() < end && self.bytes < bytes_end {
-            let before = self.records.len();
+        while self.records.len() < end && self.bytes < bytes_end && !self.is_cut {
+            let (before, exceeds_budget) = (self.records.len(), reader.exceeds_budget());
             let Some(first) = reader.read_batch(visible, end - before, &mut self.records)? else { return Ok(false) };
             // A batch without records does not count towards the limits.
             if self.records.len() > before {
@@ -78,6 +80,7 @@ impl<S: MarkerSource> RunBuffer<S> {
                 let room = Limits { records: end - self.records.len(), bytes: bytes_end.saturating_sub(self.bytes) };
                 self.bytes += reader.read_following(&first, visible, room, &mut self.records);
                 self.runs.push(Run { first, from, end: self.records.len() });
+                self.is_cut = exceeds_budget && reader.rest().is_none();
             }
         }
         Ok(true)

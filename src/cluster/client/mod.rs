@@ -53,7 +53,7 @@ pub(crate) fn open_client(
     read_ahead: usize,
 ) -> Result<Broker> {
     let first = seeds[0].clone();
-    let mut broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
+    let mut broker = Broker::builder().for_remote().open()?;
     let (client, runtime) = task_set::start(&first, async {
         let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::CLIENT }, security);
         let fs = Arc::clone(&broker.registry().context().fs);

@@ -237,7 +237,7 @@ impl Node {
             return FetchResponse::Elsewhere;
         }
         let read = || -> Result<FetchResponse> {
-            let (mut cursor, end) = (Cursor::new(Arc::clone(&log), from), log.end());
+            let (mut cursor, end) = (Cursor::mapped(Arc::clone(&log), from), log.end());
             let (mut batches, mut taken) = (Vec::new(), 0);
             while taken < bytes.min(REQUEST_BYTES)
                 && let Some(fetched) = cursor.next(end)?

@@ -411,7 +411,7 @@ impl Open {
             topic: topic.clone(),
             partition: Arc::clone(partition),
             fetch_offset: offset,
-            cursor: Cursor::new(Arc::clone(partition.log()), offset),
+            cursor: Cursor::mapped(Arc::clone(partition.log()), offset),
             records: Records::default(),
             lender: None,
             bytes_max: usize::try_from(asked.partition_max_bytes).unwrap_or(0),

@@ -15,6 +15,7 @@ use crate::log::compaction::CompactorState;
 use crate::log::{Log, LogSpec, skipped};
 use crate::storage::compaction::Output;
 use crate::storage::file_name::FileName;
+use crate::storage::segment::reader::FrameReader;
 use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
 /// The least time between two rewrites on a replica. Replicas roll independently, so the leader's retention can leave the
@@ -75,7 +76,7 @@ impl DeletedPrefix<'_> {
             return Ok(false);
         }
         let segment = match log.segments.open(log, start) {
-            Ok(segment) => Some(segment).filter(|segment| has_deleted(segment, start)),
+            Ok(segment) => has_deleted(&segment, start)?.then_some(segment),
             Err(Error::Damaged(_)) => None,
             Err(error) => return Err(error),
         };
@@ -84,7 +85,9 @@ impl DeletedPrefix<'_> {
             log.compactor.erasure.lock().erased_to = start;
             return Ok(false);
         };
-        let needed = segment.position_before(offsets.end).saturating_sub(segment.position_before(start));
+        let [from, to] =
+            [start, offsets.end].map(|offset| segment.position_before(&mut FrameReader::default(), offset));
+        let needed = to.saturating_sub(from);
         if log.space_left() < needed + FIRST_FRAME {
             return Ok(false);
         }
@@ -108,15 +111,16 @@ impl DeletedPrefix<'_> {
     /// or has been deleted meanwhile.
     fn replace(self, memory: &mut CompactorState, segment: &Segment, start: Offset, next_base: Offset) -> Result<bool> {
         let (log, base) = (self.0, segment.base_offset());
-        let end = skipped::end_before_loss(log, segment, next_base).max(start);
+        let end = skipped::end_before_loss(log, segment, next_base)?.max(start);
         let LogSpec { fs, dir, owner, .. } = &log.spec;
         let failed = |error| log.space_error("write", &FileName::Cleaned(base).path(dir), error, segment.size());
         log.flush.persist_recovery_point(log)?;
         let mut output = log.with_names(|| Output::begin(&**fs, dir, base, *owner))?.map_err(failed)?;
-        let (mut position, mut next) = (segment.position_before(start), start);
+        let mut reader = FrameReader::default();
+        let (mut position, mut next) = (segment.position_before(&mut reader, start), start);
         let is_intact = loop {
             log.compactor.check()?;
-            match segment.at(position) {
+            match reader.at(segment, position).map_err(|e| Error::io("read", segment.path(), e))? {
                 FrameRead::Batch { batch, end: after } => {
                     let header = batch.header();
                     if header.base_offset > next && segment.compacted().is_none() {
@@ -135,28 +139,27 @@ impl DeletedPrefix<'_> {
                 FrameRead::End => break segment.compacted().map_or(next, |it| it.end_offset.max(start)) == end,
             }
         };
-        segment.release_pages();
         // In the new file, missing records would look like the work of compaction.
         if !is_intact {
             log.report_corruption(start);
             return Ok(false);
         }
         let clean_to = segment.compacted().filter(|it| !it.may_have_stubs).map_or(base, |it| it.clean_to);
-        let rewritten = output.finish(end, clean_to, next_base).map_err(failed)?;
+        let rewritten = output.finish(log.file_cache(), end, clean_to, next_base).map_err(failed)?;
         // No producer snapshot is needed here: one was written before the log start offset moved.
         Ok(log.swap(memory, &[base], Arc::new(rewritten))?.is_some())
     }
 }
 
 /// Returns whether `segment` has anything before `start` that a rewrite would remove.
-fn has_deleted(segment: &Segment, start: Offset) -> bool {
-    match segment.at(FIRST_FRAME) {
+fn has_deleted(segment: &Segment, start: Offset) -> Result<bool> {
+    Ok(match FrameReader::default().at(segment, FIRST_FRAME).map_err(|e| Error::io("read", segment.path(), e))? {
         FrameRead::Batch { batch, .. } => {
             batch.header().end_offset() <= start || matches!(kept_part(&batch, start), Cow::Owned(_))
         }
         FrameRead::Hole(_) => true,
         FrameRead::End => false,
-    }
+    })
 }
 
 /// Returns `batch` without its records before `start`. A batch that this build cannot decompress stays whole.

@@ -41,8 +41,8 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering, yield_now};
 use crate::storage::compaction::{BatchRetention, Output, RecordFilter, Scratch, Unreadable, decompressed, is_aborted};
 use crate::storage::file_name::FileName;
-use crate::storage::frame::HEAD_LEN;
 use crate::storage::offset_map::OffsetMap;
+use crate::storage::segment::reader::FrameReader;
 use crate::storage::segment::{self, FIRST_FRAME, FrameRead, Segment};
 
 /// The number of bytes after which compaction yields the CPU. On a machine with few cores, the preallocation and flush
@@ -392,7 +392,8 @@ impl<'a> Run<'a> {
             Ok(segment) => SegmentStats {
                 compacted: segment.compacted().copied(),
                 bytes: self.log.segments.bytes_of(self.log, piece),
-                lost_from: Some(skipped::end_before_loss(self.log, &segment, piece.end)).filter(|end| *end < piece.end),
+                lost_from: Some(skipped::end_before_loss(self.log, &segment, piece.end)?)
+                    .filter(|end| *end < piece.end),
                 is_skipped: false,
                 first_time: self.first_time(&segment),
             },
@@ -409,8 +410,8 @@ impl<'a> Run<'a> {
     /// Returns the largest timestamp of a segment's first batch of data records, or `AGE_UNKNOWN` if it is missing or
     /// in the future.
     fn first_time(&self, segment: &Segment) -> Timestamp {
-        let mut position = FIRST_FRAME;
-        while let FrameRead::Batch { batch, end } = segment.at(position) {
+        let (mut position, mut reader) = (FIRST_FRAME, FrameReader::default());
+        while let Ok(FrameRead::Batch { batch, end }) = reader.at(segment, position) {
             let header = batch.header();
             if !header.is_control() && header.records_count > 0 {
                 let time = header.max_timestamp;
@@ -578,21 +579,20 @@ impl<'a> Run<'a> {
         };
         let may_have_gaps = segment.compacted().is_some();
         let (mut position, mut next) = (FIRST_FRAME, source.offsets.start);
-        let mut yield_at = FIRST_FRAME + YIELD_BYTES;
+        let (mut yield_at, mut reader) = (FIRST_FRAME + YIELD_BYTES, FrameReader::default());
         loop {
             self.log.compactor.check()?;
             if position >= yield_at {
                 yield_at = position + YIELD_BYTES;
                 yield_now();
             }
-            match segment.at(position) {
+            match reader.at(&segment, position).map_err(|e| Error::io("read", segment.path(), e))? {
                 FrameRead::Batch { batch, end } => {
                     let header = batch.header();
                     if header.base_offset != next && !(may_have_gaps && header.base_offset > next) {
                         return damaged();
                     }
-                    let start = position + HEAD_LEN;
-                    visit(&batch, segment.bytes(start..start + header.batch_len as u64))?;
+                    visit(&batch, batch.bytes())?;
                     (position, next) = (end, header.end_offset());
                 }
                 FrameRead::End => break,
@@ -600,7 +600,6 @@ impl<'a> Run<'a> {
                 FrameRead::Hole(_) => return damaged(),
             }
         }
-        segment.release_pages();
         // If the next segment does not start where this one ends, records are missing. Compaction must not hide that.
         let end = segment.compacted().map_or(next, |compacted| compacted.end_offset);
         if end == source.offsets.end { Ok(()) } else { damaged() }
@@ -817,7 +816,7 @@ impl<'a> Run<'a> {
         let SegmentGroup { output, bases, end, bytes_in, removed, .. } = group;
         let (path, needed) = (output.path().to_path_buf(), output.len());
         let next_base = self.log.segment_around(end - 1).end;
-        let finished = output.finish(end, known_to.min(end), next_base);
+        let finished = output.finish(self.log.file_cache(), end, known_to.min(end), next_base);
         let swapped = finished
             .map_err(|e| self.log.space_error("write", &path, e, needed))
             .and_then(|segment| self.log.before_truncation(end).map(|()| segment))

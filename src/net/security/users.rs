@@ -12,7 +12,6 @@ use crate::common::sorted::SortedMap;
 use crate::net::security::random::random;
 use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::{Credential, ITERATIONS_MIN, ScramHash};
-use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
 
 const KEY_CREDENTIAL: u16 = 1; // F-26
@@ -141,7 +140,13 @@ impl Users {
     /// Returns the same errors as that method.
     pub async fn add_async(&self, name: &str, password: impl AsRef<[u8]>) -> Result<()> {
         let (name, password) = (name.to_owned(), password.as_ref().to_vec());
-        Threads::ALLOWED.unblock_with(self, move |users| users.add(&name, password)).await
+        self.broker
+            .registry()
+            .context()
+            .fs
+            .admin_threads()
+            .unblock_with(self, move |users| users.add(&name, password))
+            .await
     }
 
     /// Async form of [`remove`](Self::remove).
@@ -150,7 +155,7 @@ impl Users {
     /// Returns the same errors as that method.
     pub async fn remove_async(&self, name: &str) -> Result<bool> {
         let name = name.to_owned();
-        Threads::ALLOWED.unblock_with(self, move |users| users.remove(&name)).await
+        self.broker.registry().context().fs.admin_threads().unblock_with(self, move |users| users.remove(&name)).await
     }
 
     /// Async form of [`list`](Self::list).
@@ -158,7 +163,7 @@ impl Users {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn list_async(&self) -> Result<Vec<User>> {
-        Threads::ALLOWED.unblock_with(self, Self::list).await
+        self.broker.registry().context().fs.admin_threads().unblock_with(self, Self::list).await
     }
 }
 

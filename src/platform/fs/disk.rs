@@ -1,7 +1,7 @@
 //! The [`Fs`] implementation for the operating system's file system. Other modules use the trait instead of `std::fs`.
 //!
 //! The implementation is tuned for Linux. Other platforms give the same guarantees with slower fallbacks: they allocate
-//! and zero a range by writing zeros, and use memory maps only for reading
+//! and zero a range by writing zeros, do not rely on sparse files, and use memory maps only for reading
 //! ([`has_unified_cache`](Fs::has_unified_cache) is false). Errors from the operating system keep their error code.
 
 use std::fs::OpenOptions;
@@ -80,12 +80,15 @@ impl Fs for Disk {
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         // Headwater never creates a name that is not Unicode. Such a name is still listed, lossily, so that a directory
         // with unrelated files is not mistaken for an empty one.
-        std::fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        let is_in_file = || cfg!(windows) && path.ancestors().any(Path::is_file);
+        // Windows has several codes for that, one of which means that the directory does not exist.
+        let entries = std::fs::read_dir(path)
+            .map_err(|error| if is_in_file() { io::ErrorKind::NotADirectory.into() } else { error });
+        entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        // Windows cannot open a directory for an fsync. NTFS journals directory entries itself.
-        if cfg!(windows) { Ok(()) } else { std::fs::File::open(path)?.sync_all() }
+        sync_dir(path)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -107,6 +110,11 @@ impl Fs for Disk {
         let stat = std::path::absolute(path).ok()?.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
         // A tmpfs without a size limit reports no blocks at all.
         Some(stat.f_blocks.saturating_mul(stat.f_frsize)).filter(|size| *size > 0)
+    }
+
+    #[cfg(windows)]
+    fn total_space(&self, path: &Path) -> Option<u64> {
+        std::path::absolute(path).ok()?.ancestors().find_map(|path| fs4::total_space(path).ok())
     }
 
     #[cfg(unix)]
@@ -164,6 +172,14 @@ impl Fs for Disk {
 
     fn allows_threads(&self) -> bool {
         true
+    }
+
+    fn has_sparse_files(&self, dir: &Path) -> bool {
+        has_sparse_files(dir)
+    }
+
+    fn keeps_mapped_files(&self) -> bool {
+        cfg!(windows)
     }
 }
 
@@ -271,7 +287,7 @@ impl File for DiskFile {
         // The kernel reports a write error once per open file, so a forked child must not consume its parent's error.
         self.owner.check_current()?;
         // fdatasync on Linux, F_FULLFSYNC on Apple's systems, FlushFileBuffers on Windows.
-        self.file.sync_data()
+        or_plain_fsync(&self.file, self.file.sync_data())
     }
 
     fn bypass_cache(&self) -> bool {
@@ -610,11 +626,59 @@ fn free_space(path: &Path) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Returns `u64::MAX` as the free disk space, because Headwater does not query it on this platform (Windows). A full
-/// disk is detected only when an allocation fails.
-#[cfg(not(unix))]
-fn free_space(_: &Path) -> io::Result<u64> {
-    Ok(u64::MAX)
+#[cfg(windows)]
+fn free_space(path: &Path) -> io::Result<u64> {
+    fs4::available_space(path)
+}
+
+#[cfg(unix)]
+fn sync_dir(path: &Path) -> io::Result<()> {
+    let dir = std::fs::File::open(path)?;
+    or_plain_fsync(&dir, dir.sync_all())
+}
+
+/// Flushes a directory. NTFS keeps its entries consistent by itself, but writes its journal lazily.
+#[cfg(windows)]
+fn sync_dir(path: &Path) -> io::Result<()> {
+    use std::os::windows::fs::OpenOptionsExt;
+    // `CreateFileW` opens a directory only with this flag, and `FlushFileBuffers` needs write access.
+    const FILE_FLAG_BACKUP_SEMANTICS: u32 = 0x0200_0000;
+    // ERROR_INVALID_FUNCTION, ERROR_ACCESS_DENIED, ERROR_NOT_SUPPORTED and ERROR_INVALID_PARAMETER: the directory is one of
+    // the parents that the user cannot change, or its file system has no such flush.
+    const CANNOT_FLUSH: [i32; 4] = [1, 5, 50, 87];
+    let open = |writes| OpenOptions::new().read(true).write(writes).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path);
+    match open(true).and_then(|dir| dir.sync_all()) {
+        Err(error) if error.raw_os_error().is_some_and(|code| CANNOT_FLUSH.contains(&code)) => Ok(()),
+        flushed => flushed,
+    }
+}
+
+/// Falls back to `fsync` on the volumes that lack `F_FULLFSYNC`, such as network shares. Any other error must not be retried.
+#[cfg(target_vendor = "apple")]
+fn or_plain_fsync(file: &std::fs::File, synced: io::Result<()>) -> io::Result<()> {
+    use rustix::io::Errno;
+    match synced.as_ref().err().and_then(Errno::from_io_error) {
+        Some(Errno::NOTSUP | Errno::NOTTY | Errno::INVAL) => Ok(rustix::fs::fsync(file)?),
+        _ => synced,
+    }
+}
+
+#[cfg(not(target_vendor = "apple"))]
+fn or_plain_fsync(_: &std::fs::File, synced: io::Result<()>) -> io::Result<()> {
+    synced
+}
+
+#[cfg(target_os = "linux")]
+fn has_sparse_files(dir: &Path) -> bool {
+    // The magic numbers of FAT and exFAT, as on memory cards, and of 9P, FUSE and SMB, through which a container sees the
+    // directories of a Mac or of Windows.
+    const DENSE: [u32; 6] = [0x4D44, 0x2011_BAB0, 0x0102_1997, 0x6573_5546, 0xFF53_4D42, 0xFE53_4D42];
+    !rustix::fs::statfs(dir).is_ok_and(|stat| DENSE.contains(&(stat.f_type as u32)))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn has_sparse_files(_: &Path) -> bool {
+    false
 }
 
 /// Returns the kernel's ID for the current boot.

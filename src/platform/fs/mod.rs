@@ -16,6 +16,7 @@ pub(crate) mod fork;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps `std::fs`")]
 pub mod disk;
 pub mod simulated;
+pub(crate) mod adapter;
 pub(crate) mod replace;
 pub(crate) mod pool;
 pub(crate) mod cache;
@@ -117,6 +118,26 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     /// Returns whether the broker may start background threads when it uses this file system. A deterministic
     /// simulation returns false, so that a seed always gives the same run; background work then runs inline.
     fn allows_threads(&self) -> bool;
+    /// Returns whether the unwritten part of a file in `dir` takes no space, and [`File::next_data`] skips it. If not, segments
+    /// start small and grow. The default returns `true`.
+    fn has_sparse_files(&self, _dir: &Path) -> bool {
+        true
+    }
+    /// Returns whether removing or replacing a mapped file fails with `PermissionDenied`, as on Windows. The default returns
+    /// `false`.
+    fn keeps_mapped_files(&self) -> bool {
+        false
+    }
+    /// Returns whether no call of the broker waits for a device or another host, so that async calls need no other thread.
+    #[doc(hidden)]
+    fn never_blocks(&self) -> bool {
+        false
+    }
+    /// Deletes the files that were mapped when they were removed, and returns how many still are.
+    #[doc(hidden)]
+    fn finish_removals(&self) -> usize {
+        0
+    }
 }
 
 /// An open file. Positions and lengths are in bytes.

@@ -44,7 +44,7 @@ pub(crate) struct Read {
 
 impl Reader {
     pub(crate) fn new(context: &BrokerContext, partition: Arc<Partition>, position: Offset) -> Self {
-        let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
+        let mut cursor = Cursor::mapped(Arc::clone(partition.log()), position);
         cursor.resume();
         let reader = PartitionReader::new(cursor, Some(LogMarkers::filter(context.transaction_coordinator().as_ref())));
         Self { partition, reader, bytes_read: 0, skipped: Vec::new(), found: Vec::new(), is_counted: true }
@@ -140,6 +140,7 @@ impl Reader {
         }
         self.found.clear();
         let fetched = self.reader.read_batch(log.durable_end(), max, &mut self.found);
+        self.reader.shed();
         let corrupt =
             if self.is_counted { self.reader.take_skipped(&self.partition) } else { self.reader.take_corrupt() };
         self.skipped

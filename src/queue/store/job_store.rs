@@ -152,7 +152,7 @@ impl JobStore {
         if let Some(fetched) = self.last_read.lock().get(&segment).filter(|fetched| holds(fetched)) {
             return Ok(Some(fetched.clone()));
         }
-        let mut cursor = Cursor::new(Arc::clone(log), offset);
+        let mut cursor = Cursor::mapped(Arc::clone(log), offset);
         let fetched = match cursor.next_when_repaired(log.end()) {
             Ok(None) if cursor.awaits_repair() => {
                 let way_out = "the job is delivered once another node has supplied the data";

@@ -101,7 +101,7 @@ impl ActivityWriter {
             return None;
         }
         // A newer release may have left a longer file, and a store needs blocks for all of its unit.
-        let has_slots = file.mapped_write_unit().is_some_and(|unit| {
+        let has_slots = file.mapped_write_unit().filter(|_| fs.has_unified_cache()).is_some_and(|unit| {
             let end = old_len.clamp(len, len.next_multiple_of(unit));
             (has_space || fs.allocated(path).is_ok_and(|bytes| bytes >= end)) && file.allocate(0..end).is_ok()
         });

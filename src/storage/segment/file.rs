@@ -189,7 +189,7 @@ impl SegmentFile {
 
     /// Returns what [`Segment::position_of`] returns. The end of the segment, which every fsync looks up, needs no map.
     pub(crate) fn position_of(self: &Arc<Self>, offset: Offset) -> io::Result<Option<u64>> {
-        self.end_position(offset).map_or_else(|| Ok(self.map()?.position_of(offset)), |end| Ok(Some(end)))
+        self.end_position(offset).map_or_else(|| self.map()?.position_of(offset), |end| Ok(Some(end)))
     }
 
     /// Returns the maximum timestamp of the segment's records. It needs a map only if the index has to be built.
@@ -279,7 +279,7 @@ impl SegmentFile {
             writer.commit(if self.is_sealed() { len } else { self.written() });
             appended.map = Some((Arc::clone(&map), writer));
         }
-        let segment = Arc::new(Segment::new(Arc::clone(self), map));
+        let segment = Arc::new(Segment::new(Arc::clone(self), map, cache.clone()));
         (mapping.current, mapping.kept) = (Arc::downgrade(&segment), Some(Arc::clone(&segment)));
         drop(mapping);
         let owner: Weak<Self> = Arc::downgrade(self);

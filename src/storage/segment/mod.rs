@@ -11,6 +11,7 @@ pub(crate) mod header;
 pub(crate) mod preallocated;
 mod recent;
 pub(crate) mod file;
+pub(crate) mod reader;
 pub(crate) mod writer;
 
 use std::io;
@@ -31,6 +32,7 @@ use crate::storage::index::{self, Entry, Index};
 use crate::storage::mmap::Map;
 use crate::storage::segment::file::SegmentFile;
 use crate::storage::segment::header::{Compacted, Header, HeaderError};
+use crate::storage::segment::reader::FrameReader;
 
 /// The assumed page size in bytes. On machines with larger pages, paging hints cover less of the map.
 const PAGE: u64 = 4096;
@@ -43,6 +45,8 @@ pub(crate) const FIRST_FRAME: u64 = 4096;
 pub(crate) struct Segment {
     file: Arc<SegmentFile>,
     map: Arc<Map>,
+    /// The means to open the file again, for a [`FrameReader`].
+    cache: FileCache,
     /// The end offset at which the file outgrew this map, or [`Offset::MAX`] if it has not.
     outgrown_at: AtomicU64,
     /// The byte position up to which pages have been unmapped. The mutex protects only this field.
@@ -81,15 +85,26 @@ pub(crate) enum FrameRead<'a> {
     Hole(CorruptRange),
 }
 
+impl<'a> From<Frame<'a>> for FrameRead<'a> {
+    #[inline]
+    fn from(frame: Frame<'a>) -> Self {
+        match frame {
+            Frame::Pad => Self::End,
+            Frame::Batch { batch, end } => Self::Batch { batch, end },
+        }
+    }
+}
+
 impl Segment {
-    fn new(file: Arc<SegmentFile>, map: Arc<Map>) -> Self {
+    fn new(file: Arc<SegmentFile>, map: Arc<Map>, cache: FileCache) -> Self {
         let outgrown_at = AtomicU64::new(Offset::MAX);
-        Self { file, map, outgrown_at, released: Mutex::new(0), populated: AtomicU64::new(0) }
+        Self { file, map, cache, outgrown_at, released: Mutex::new(0), populated: AtomicU64::new(0) }
     }
 
     /// Creates a segment from `file`, which compaction has written and fsynced. The file is renamed to the segment's
     /// path later. `end_offset` is the base offset of the next segment.
     pub(crate) fn rewritten(
+        cache: FileCache,
         header: Header,
         dir: &Path,
         file: &dyn File,
@@ -97,7 +112,7 @@ impl Segment {
         end_offset: Offset,
     ) -> io::Result<Self> {
         let map = Arc::new(Map::new(file.map(header.bytes as usize)?, header.bytes));
-        Ok(Self::new(Arc::new(SegmentFile::sealed(header, dir, header.bytes, end_offset, Some(index))), map))
+        Ok(Self::new(Arc::new(SegmentFile::sealed(header, dir, header.bytes, end_offset, Some(index))), map, cache))
     }
 
     /// Opens a sealed segment. Frames are validated as they are read. Unless `is_durable` is set, its
@@ -123,10 +138,10 @@ impl Segment {
         let file = SegmentFile::sealed(header, dir, len, end_offset, read_index(cache.fs(), dir, &header));
         if is_durable {
             let map = Arc::new(Map::new(cache.map(&*opened, len)?, len));
-            return Ok(Ok(Arc::new(Self::new(Arc::new(file), map))));
+            return Ok(Ok(Arc::new(Self::new(Arc::new(file), map, cache))));
         }
         let segment = Arc::new(file.writable(cache, opened)).map()?;
-        segment.file.inherit(segment.position_of(end_offset));
+        segment.file.inherit(segment.position_of(end_offset)?);
         Ok(Ok(segment))
     }
 
@@ -191,18 +206,12 @@ impl Segment {
         self.map.slice(range)
     }
 
-    /// Reads and validates the frame at `position`. A corrupt frame is never returned as a batch.
-    pub(crate) fn at(&self, position: u64) -> FrameRead<'_> {
-        self.at_trusting(position, &(0..0))
-    }
-
-    /// Reads a frame like [`at`](Self::at), but skips the checksums of a batch that starts in the byte range `verified`.
-    pub(crate) fn at_trusting(&self, position: u64, verified: &Range<u64>) -> FrameRead<'_> {
+    /// Reads and validates the frame at `position` through the map, but skips the checksums of a batch that starts in the
+    /// byte range `verified`. A corrupt frame is never returned as a batch. Only consumers use this; see [`FrameReader`].
+    pub(crate) fn at_trusting(&self, position: u64, verified: &Range<u64>) -> io::Result<FrameRead<'_>> {
         let committed = self.map.committed();
-        match self.frame_at(position, committed, verified) {
-            Ok(found) => found,
-            Err(reason) => FrameRead::Hole(self.hole(position, committed, reason)),
-        }
+        self.frame_at(position, committed, verified)
+            .or_else(|reason| self.hole(&mut FrameReader::default(), position..committed, reason).map(FrameRead::Hole))
     }
 
     fn frame_at(&self, position: u64, committed: u64, verified: &Range<u64>) -> Result<FrameRead<'_>, &'static str> {
@@ -211,10 +220,7 @@ impl Segment {
             return if ends_early { Err("the file has been truncated") } else { Ok(FrameRead::End) };
         }
         let place = FrameLocation { generation: self.file.header.generation, position };
-        Ok(match frame::decode_trusting(place, self.map.slice(position..committed), verified)? {
-            Frame::Pad => FrameRead::End,
-            Frame::Batch { batch, end } => FrameRead::Batch { batch, end },
-        })
+        frame::decode_trusting(place, self.map.slice(position..committed), verified).map(FrameRead::from)
     }
 
     /// Returns whether the file, when it was mapped, was shorter than the size recorded in its header.
@@ -222,50 +228,52 @@ impl Segment {
         self.file.len < self.file.header.bytes
     }
 
-    /// Searches for the next valid frame between the invalid one at byte `position` and the end of the readable data,
-    /// `committed`. Returns the corrupt range.
-    fn hole(&self, position: u64, committed: u64, reason: &'static str) -> CorruptRange {
+    /// Searches for the next valid frame after the invalid one at the start of `readable`. Returns the corrupt range.
+    fn hole(&self, reader: &mut FrameReader, readable: Range<u64>, reason: &'static str) -> io::Result<CorruptRange> {
+        let Range { start: position, end: committed } = readable;
         let mut resume = position + frame::ALIGN;
         while resume + HEAD_LEN <= committed {
-            match self.frame_at(resume, committed, &(0..0)) {
+            match reader.frame(self, resume..committed)? {
                 Ok(FrameRead::Batch { batch, .. }) => {
                     let resume_offset = Some(batch.header().base_offset);
-                    return CorruptRange { position, resume, resume_offset, reason };
+                    return Ok(CorruptRange { position, resume, resume_offset, reason });
                 }
                 Ok(FrameRead::End) => break,
                 _ => resume += frame::ALIGN,
             }
         }
-        CorruptRange { position, resume: committed.max(position), resume_offset: None, reason }
+        Ok(CorruptRange { position, resume: committed.max(position), resume_offset: None, reason })
     }
 
     /// Returns the byte position from which to scan for `offset`.
-    pub(crate) fn position_before(&self, offset: Offset) -> u64 {
-        self.confirmed(self.with_index(|index| index.before_offset(offset)))
+    pub(crate) fn position_before(&self, reader: &mut FrameReader, offset: Offset) -> u64 {
+        self.confirmed(reader, self.with_index(|index| index.before_offset(offset)).flatten())
     }
 
     /// Returns the byte position from which to scan for the first record with a timestamp of at least `time`.
     pub(crate) fn position_before_time(&self, time: Timestamp) -> u64 {
-        self.confirmed(self.with_index(|index| index.before_time(time)))
+        self.confirmed(&mut FrameReader::default(), self.with_index(|index| index.before_time(time)).flatten())
     }
 
-    /// Returns the maximum timestamp of the segment's records.
+    /// Returns the maximum timestamp of the segment's records. If the disk cannot deliver them, it is the highest of all, so
+    /// that no search skips the segment, and retention does not take it for old.
     pub(crate) fn latest(&self) -> Timestamp {
-        self.with_index(Index::latest)
+        self.with_index(Index::latest).unwrap_or(Timestamp(i64::MAX))
     }
 
     /// Returns the byte position of the batch whose base offset is `offset`, or the end position if `offset` is the
     /// segment's end offset. Returns `None` otherwise.
-    pub(crate) fn position_of(&self, offset: Offset) -> Option<u64> {
+    pub(crate) fn position_of(&self, offset: Offset) -> io::Result<Option<u64>> {
         if let Some(end) = self.file.end_position(offset).filter(|_| self.end_offset() == offset) {
-            return Some(end);
+            return Ok(Some(end));
         }
-        let mut position = self.position_before(offset);
-        loop {
-            match self.at(position) {
+        let mut reader = FrameReader::default();
+        let mut position = self.position_before(&mut reader, offset);
+        let is_found = loop {
+            match reader.at(self, position)? {
                 FrameRead::Batch { batch, end } if batch.header().base_offset < offset => position = end,
-                FrameRead::Batch { batch, .. } => return (batch.header().base_offset == offset).then_some(position),
-                FrameRead::End => return (self.end_offset() == offset).then_some(position),
+                FrameRead::Batch { batch, .. } => break batch.header().base_offset == offset,
+                FrameRead::End => break self.end_offset() == offset,
                 // Skip a corrupt range that ends at or before `offset`.
                 FrameRead::Hole(hole) if hole.resume_offset.is_some_and(|found| found <= offset) => {
                     position = hole.resume
@@ -273,58 +281,64 @@ impl Segment {
                 // If the corruption extends to the end, `offset` follows it only if no append happened during this
                 // scan.
                 FrameRead::Hole(hole) => {
-                    let is_end = hole.resume_offset.is_none() && self.end_offset() == offset;
-                    return (is_end && self.committed() == hole.resume).then_some(hole.resume);
+                    position = hole.resume;
+                    break hole.resume_offset.is_none() && self.end_offset() == offset && self.committed() == position;
                 }
             }
-        }
+        };
+        Ok(is_found.then_some(position))
     }
 
-    fn with_index<R>(&self, ask: impl Fn(&Index) -> R) -> R {
+    /// Calls `ask` with the index, which is built if necessary. Returns `None` if the disk cannot deliver the segment.
+    fn with_index<R>(&self, ask: impl Fn(&Index) -> R) -> Option<R> {
         if let Some(index) = &self.file.appended.read().index {
-            return ask(index);
+            return Some(ask(index));
         }
-        let mut built = Index::default();
-        self.extend(&mut built);
+        let (mut built, mut reader) = (Index::default(), FrameReader::default());
+        let scanned = self.committed();
+        self.extend(&mut built, &mut reader).ok()?;
         let mut appended = self.file.appended.write();
         // Relaxed: ordered by the lock.
         if self.outgrown_at.load(Ordering::Relaxed) != Offset::MAX {
             // This map lacks the latest batches, so its index must not become the file's.
-            return ask(&built);
+            return Some(ask(&built));
         }
-        // Index concurrent appends under the lock. From then on the appender updates the index itself.
-        let index = appended.index.get_or_insert_with(|| {
-            self.extend(&mut built);
-            built
-        });
-        ask(index)
+        if appended.index.is_none() {
+            // Index concurrent appends under the lock. They have just been written, so their pages are in memory. From then on the
+            // appender updates the index itself.
+            if self.committed() > scanned {
+                self.extend(&mut built, &mut FrameReader::mapped()).ok()?;
+            }
+            appended.index = Some(built);
+        }
+        appended.index.as_ref().map(ask)
     }
 
     /// Returns the byte position of an index entry after checking that a batch with the entry's offset is stored there.
     /// Falls back to the segment's first frame otherwise, because the index may be wrong.
-    fn confirmed(&self, entry: Option<Entry>) -> u64 {
-        let entry = entry.filter(|entry| seeded_bug!("index_trusted") || self.is_frame_of(*entry));
+    fn confirmed(&self, reader: &mut FrameReader, entry: Option<Entry>) -> u64 {
+        let entry = entry.filter(|entry| seeded_bug!("index_trusted") || self.is_frame_of(reader, *entry));
         entry.map_or(FIRST_FRAME, |entry| entry.position)
     }
 
-    fn is_frame_of(&self, entry: Entry) -> bool {
+    fn is_frame_of(&self, reader: &mut FrameReader, entry: Entry) -> bool {
         let aligned = entry.position >= FIRST_FRAME && entry.position.is_multiple_of(frame::ALIGN);
         aligned
-            && matches!(self.frame_at(entry.position, self.committed(), &(0..0)),
-                Ok(FrameRead::Batch { batch, .. }) if batch.header().base_offset == entry.offset)
+            && matches!(reader.frame(self, entry.position..self.committed()),
+                Ok(Ok(FrameRead::Batch { batch, .. })) if batch.header().base_offset == entry.offset)
     }
 
     /// Adds the frames that are not yet indexed to `index`.
-    fn extend(&self, index: &mut Index) {
+    fn extend(&self, index: &mut Index, reader: &mut FrameReader) -> io::Result<()> {
         let mut position = index.end().max(FIRST_FRAME);
         loop {
-            match self.at(position) {
+            match reader.at(self, position)? {
                 FrameRead::Batch { batch, end } => {
                     index.add_frame(index_frame(position, end, Span::of(&batch)));
                     position = end;
                 }
                 FrameRead::Hole(hole) if hole.resume_offset.is_some() => position = hole.resume,
-                FrameRead::Hole(_) | FrameRead::End => return,
+                FrameRead::Hole(_) | FrameRead::End => return Ok(()),
             }
         }
     }

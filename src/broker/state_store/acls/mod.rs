@@ -15,6 +15,7 @@ use crate::broker::state_store::acls::record::Entry;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::table::{StateStore, Table};
 use crate::common::error::{Error, Result};
+use crate::platform::blocking::Threads;
 
 /// A handle for managing a broker's ACLs. See [`Broker::acls`](crate::Broker::acls).
 #[derive(Clone)]
@@ -36,6 +37,10 @@ pub(crate) trait RemoteAcls: Send + Sync {
 pub(crate) struct AclTable(pub(crate) Arc<AccessControl>);
 
 impl Acls {
+    pub(in crate::broker) fn admin_threads(&self) -> Threads {
+        self.store.admin_threads()
+    }
+
     pub(crate) fn new(state_store: &Arc<StateStore<AclTable>>, caller: &Caller, role: &Role) -> Self {
         Self { store: Arc::clone(state_store), caller: caller.clone(), role: role.clone() }
     }

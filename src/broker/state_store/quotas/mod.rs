@@ -14,6 +14,7 @@ use crate::broker::state_store::quotas::record::Entry;
 use crate::broker::state_store::table::{StateStore, Table};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
+use crate::platform::blocking::Threads;
 
 /// A handle for managing a broker's quotas. See [`Broker::quotas`](crate::Broker::quotas).
 #[derive(Clone)]
@@ -34,6 +35,10 @@ pub(crate) trait RemoteQuotas: Send + Sync {
 pub(crate) struct QuotaTable(pub(crate) Arc<QuotaManager>);
 
 impl Quotas {
+    pub(in crate::broker) fn admin_threads(&self) -> Threads {
+        self.store.admin_threads()
+    }
+
     pub(crate) fn new(state_store: &Arc<StateStore<QuotaTable>>, caller: &Caller, role: &Role) -> Self {
         Self { store: Arc::clone(state_store), caller: caller.clone(), role: role.clone() }
     }

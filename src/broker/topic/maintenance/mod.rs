@@ -425,7 +425,11 @@ impl Maintenance {
             }
             let done = self.maintain_partition(&partition, now, &passed, kept);
             partition.log().save_append_times();
+            partition.log().retry_removals();
             failed = failed.or(done.err());
+        }
+        if let files @ 1.. = self.fs.finish_removals() {
+            event!(target: "headwater::log::segments", INFO, "deleted files are still mapped by readers", files = files);
         }
         let done = self.enforce_budget(&wards, now, kept);
         let HousekeepingReport { segments_deleted, bytes_deleted, .. } = std::mem::take(&mut *self.unreported.lock());

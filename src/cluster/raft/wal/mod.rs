@@ -424,7 +424,7 @@ impl Wal {
     }
 
     fn entry_at(&self, shard: ShardId, at: Offset) -> Result<Entry> {
-        let mut cursor = Cursor::new(Arc::clone(&self.log), at);
+        let mut cursor = Cursor::mapped(Arc::clone(&self.log), at);
         if let Some(fetched) = cursor.next(self.log.end())?
             && let Some(record) = fetched.batch()?.records_from(at).next()
         {

@@ -171,6 +171,8 @@ impl FaultKind {
         match self {
             Self::Eio => system_error(5, io::ErrorKind::Other),
             Self::Enospc | Self::ShortWrite => system_error(28, io::ErrorKind::StorageFull),
+            // ERROR_TOO_MANY_OPEN_FILES.
+            Self::Emfile if cfg!(windows) => io::Error::from_raw_os_error(4),
             Self::Emfile => system_error(24, io::ErrorKind::Other),
         }
     }

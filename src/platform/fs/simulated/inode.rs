@@ -97,7 +97,7 @@ impl Content {
         if len == self.len {
             return Ok(());
         }
-        if self.live.as_ref().is_some_and(|words| Arc::strong_count(words) > 1) {
+        if self.is_mapped() {
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, "the length of a mapped file cannot change"));
         }
         let words = usize::try_from(len.div_ceil(WORD_BYTES)).map_err(|_| io::ErrorKind::OutOfMemory)?;
@@ -157,6 +157,10 @@ impl Content {
         if !range.is_empty() {
             fill_with_zeros(self.live(), range);
         }
+    }
+
+    pub(super) fn is_mapped(&self) -> bool {
+        self.live.as_ref().is_some_and(|words| Arc::strong_count(words) > 1)
     }
 
     pub(super) fn map(&mut self, len: usize) -> io::Result<Region> {

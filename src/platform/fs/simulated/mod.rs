@@ -14,6 +14,7 @@
 //!   [`fail`](Simulated::fail).
 //! - *Allocation.* Sparse files and copy-on-write, on demand: [`with_allocation`](Simulated::with_allocation).
 //! - *Descriptor limits*, on demand: [`set_descriptor_limit`](Simulated::set_descriptor_limit).
+//! - *The rules of Windows and macOS*, on demand: [`like`](Simulated::like).
 //!
 //! The simulation does not cover torn writes within a sector, spontaneous loss of fsynced data (inject that with
 //! [`corrupt`](Simulated::corrupt)), unwritten ranges that expose another file's old data, hard links or permissions.
@@ -37,6 +38,7 @@ use std::sync::{Arc, OnceLock};
 pub use blocks::Allocation;
 pub use crash::Unsynced;
 pub use fault::{Fault, FaultKind, OpKind, Operation, Times};
+pub use tree::Platform;
 
 use crate::platform::fs::disk;
 use crate::platform::fs::simulated::blocks::Blocks;
@@ -151,6 +153,17 @@ impl Simulated {
     pub fn without_unified_cache(self) -> Self {
         self.0.has_unified_cache.store(false, RELAXED);
         self
+    }
+
+    /// Makes the machine follow the rules of `platform`. Call this before creating files; the setting survives a crash.
+    #[must_use]
+    pub fn like(self, platform: Platform) -> Self {
+        self.0.tree.lock().platform = platform;
+        if platform == Platform::Linux { self } else { self.without_unified_cache() }
+    }
+
+    fn platform(&self) -> Platform {
+        self.0.tree.lock().platform
     }
 
     /// Disables background writeback, so that the set of unsynced changes depends only on the operations performed.
@@ -281,11 +294,11 @@ impl Simulated {
     }
 
     /// Returns a new machine in the state that a process crash would leave. All data and directory entries survive, and
-    /// unsynced changes remain unsynced. The machine keeps its boot ID, and has no locks or faults.
+    /// unsynced changes remain unsynced. The machine has no locks or faults, and on Linux keeps its boot ID.
     pub fn kill(&self) -> Simulated {
         let found = self.current_state();
         let tree = found.0.tree.lock().duplicate();
-        found.fork(tree, found.0.boot_id, 0)
+        found.fork(tree, found.0.boot_id + u128::from(found.platform() != Platform::Linux) * 2, 0)
     }
 
     /// Cuts the power while the machine is in use, so that every later operation fails. [`crash`](Self::crash) and
@@ -630,6 +643,14 @@ impl Fs for Simulated {
 
     fn allows_threads(&self) -> bool {
         self.0.allows_threads.load(RELAXED)
+    }
+
+    fn has_sparse_files(&self, _dir: &Path) -> bool {
+        self.platform() == Platform::Linux
+    }
+
+    fn keeps_mapped_files(&self) -> bool {
+        self.platform() == Platform::Windows
     }
 }
 

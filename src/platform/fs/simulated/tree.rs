@@ -22,6 +22,23 @@ pub(super) struct Tree {
     /// The next unused directory or file ID.
     next_id: u64,
     names: Durability,
+    pub(super) platform: Platform,
+}
+
+/// An operating system whose rules a [`Simulated`](super::Simulated) machine follows.
+///
+/// On the two besides Linux, names that differ only in case are the same, files are not sparse, maps are only for reading,
+/// and a process cannot tell whether the machine has rebooted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum Platform {
+    /// The default.
+    #[default]
+    Linux,
+    /// macOS.
+    MacOs,
+    /// Windows, where a mapped file can be renamed, but neither removed nor replaced.
+    Windows,
 }
 
 /// The condition under which a directory change becomes durable.
@@ -67,7 +84,7 @@ pub(super) enum PendingName {
 impl Tree {
     pub(super) fn new(names: Durability) -> Self {
         let dirs = SortedMap::from([(ROOT, Dir::default())]);
-        Self { dirs, files: SortedMap::new(), next_id: ROOT + 1, names }
+        Self { dirs, files: SortedMap::new(), next_id: ROOT + 1, names, platform: Platform::Linux }
     }
 
     pub(super) fn durability(&self) -> Durability {
@@ -83,12 +100,12 @@ impl Tree {
 
     pub(super) fn create(&mut self, path: &Path) -> io::Result<Arc<Inode>> {
         let (dir, name) = self.split(path)?;
-        if self.dirs[&dir].live.contains_key(name) {
+        if self.dirs[&dir].live.contains_key(&name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let inode = Arc::new(Inode::new(self.next_id, Content::default()));
         self.files.insert(inode.id, Arc::clone(&inode));
-        self.add(dir, name, Node::File);
+        self.add(dir, &name, Node::File);
         Ok(inode)
     }
 
@@ -98,25 +115,27 @@ impl Tree {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot rename a file into another directory"));
         }
         let live = &self.dirs[&dir].live;
-        let node = *live.get(from).ok_or(io::ErrorKind::NotFound)?;
-        let replaced = live.get(to).copied();
+        let node = *live.get(&from).ok_or(io::ErrorKind::NotFound)?;
+        let replaced = live.get(&to).copied();
         if matches!(node, Node::Dir(_)) || matches!(replaced, Some(Node::Dir(_))) {
             return Err(io::ErrorKind::IsADirectory.into());
         }
         if from != to {
-            self.change(dir, Change::Rename { from: from.into(), to: to.into(), node, replaced });
+            replaced.map_or(Ok(()), |replaced| self.check_removable(replaced))?;
+            self.change(dir, Change::Rename { from, to, node, replaced });
         }
         Ok(())
     }
 
     pub(super) fn remove(&mut self, path: &Path) -> io::Result<()> {
         let (dir, name) = self.split(path)?;
-        match self.dirs[&dir].live.get(name) {
+        match self.dirs[&dir].live.get(&name) {
             None => Err(io::ErrorKind::NotFound.into()),
             Some(Node::Dir(_)) => Err(io::ErrorKind::IsADirectory.into()),
             Some(node @ Node::File(_)) => {
                 let node = *node;
-                self.change(dir, Change::Remove { name: name.into(), node });
+                self.check_removable(node)?;
+                self.change(dir, Change::Remove { name, node });
                 Ok(())
             }
         }
@@ -126,7 +145,7 @@ impl Tree {
         let mut dir = ROOT;
         for name in names_of(path) {
             let name = name?;
-            dir = match self.dirs[&dir].live.get(name) {
+            dir = match self.dirs[&dir].live.get(self.spelling(dir, name)) {
                 Some(Node::Dir(id)) => *id,
                 Some(Node::File(_)) => return Err(io::ErrorKind::NotADirectory.into()),
                 None => {
@@ -143,8 +162,9 @@ impl Tree {
     pub(super) fn remove_dir(&mut self, path: &Path) -> io::Result<()> {
         let (parent, name) = self.split(path)?;
         let dir = self.dir(path)?;
+        self.check_removable(Node::Dir(dir))?;
         self.empty(dir);
-        self.change(parent, Change::Remove { name: name.into(), node: Node::Dir(dir) });
+        self.change(parent, Change::Remove { name, node: Node::Dir(dir) });
         Ok(())
     }
 
@@ -263,7 +283,7 @@ impl Tree {
             }
             names.insert(*id, found);
         }
-        let mut after = Self { next_id: self.next_id, ..Self::new(self.names) };
+        let mut after = Self { next_id: self.next_id, platform: self.platform, ..Self::new(self.names) };
         let mut open = vec![ROOT];
         while let Some(id) = open.pop() {
             let live = names.remove(&id).expect("a directory has one name at most");
@@ -287,15 +307,32 @@ impl Tree {
         let twin =
             |(id, inode): (&FileId, &Arc<Inode>)| (*id, Arc::new(Inode::new(*id, inode.content.lock().duplicate())));
         let files = self.files.iter().map(twin).collect();
-        Self { dirs: self.dirs.clone(), files, next_id: self.next_id, names: self.names }
+        Self { dirs: self.dirs.clone(), files, next_id: self.next_id, names: self.names, platform: self.platform }
     }
 
     /// Splits a path into the ID of its parent directory and its final component.
-    fn split<'a>(&self, path: &'a Path) -> io::Result<(DirId, &'a str)> {
+    fn split(&self, path: &Path) -> io::Result<(DirId, Arc<str>)> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"));
         };
-        Ok((self.dir(parent)?, name.to_str().ok_or(io::ErrorKind::InvalidInput)?))
+        let dir = self.dir(parent)?;
+        Ok((dir, self.spelling(dir, name.to_str().ok_or(io::ErrorKind::InvalidInput)?).into()))
+    }
+
+    /// Returns `name` as the directory has it.
+    fn spelling<'a>(&'a self, dir: DirId, name: &'a str) -> &'a str {
+        let mut names = self.dirs[&dir].live.keys().take_while(|_| self.platform != Platform::Linux);
+        names.find(|other| other.eq_ignore_ascii_case(name)).map_or(name, |other| other)
+    }
+
+    /// Fails if the platform cannot remove or replace `node`, because it is or contains a mapped file.
+    fn check_removable(&self, node: Node) -> io::Result<()> {
+        match node {
+            _ if self.platform != Platform::Windows => Ok(()),
+            Node::File(id) if self.inode(id).content.lock().is_mapped() => Err(io::ErrorKind::PermissionDenied.into()),
+            Node::File(_) => Ok(()),
+            Node::Dir(id) => self.dirs[&id].live.values().try_for_each(|node| self.check_removable(*node)),
+        }
     }
 
     fn dir(&self, path: &Path) -> io::Result<DirId> {
@@ -305,7 +342,7 @@ impl Tree {
     fn node(&self, path: &Path) -> io::Result<Node> {
         names_of(path).try_fold(Node::Dir(ROOT), |node, name| {
             let dir = node.dir().ok_or(io::ErrorKind::NotADirectory)?;
-            self.dirs[&dir].live.get(name?).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
+            self.dirs[&dir].live.get(self.spelling(dir, name?)).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
         })
     }
 

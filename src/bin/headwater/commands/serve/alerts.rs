@@ -85,6 +85,7 @@ impl From<Alert> for AlertJson {
             Alert::CorruptionFound { damage } => Self::of_partition("corruption_found", &damage.partition),
             Alert::FileRebuilt { partition, .. } => Self::of_partition("file_rebuilt", &partition),
             Alert::SegmentsIgnored { partition, .. } => Self::of_partition("segments_ignored", &partition),
+            Alert::RemovalFailed { partition, .. } => Self::of_partition("removal_failed", &partition),
             Alert::MemberEvicted { group, .. } => Self { group: Some(group), ..Self::new("member_evicted") },
             Alert::GroupBehind { group, lag, .. } => {
                 Self { group: Some(group), lag: Some(lag), ..Self::new("group_behind") }

@@ -1,0 +1,203 @@
+//! The layer between a broker and a file system that needs more than plain calls.
+//!
+//! Windows refuses to delete or replace a file while any process has it mapped, which a reader may do for as long as it
+//! likes. It does allow a rename. Such a file is therefore *set aside* under another name, and deleted later (F-79).
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::common::sorted::SortedSet;
+use crate::platform::fs::{File, Fs};
+use crate::platform::sync::plain::Mutex;
+
+/// What follows the name of a file that is set aside, before a random number. A file is `REPLACED` until its successor
+/// durably has its name.
+const REMOVED: &str = ".removed-";
+const REPLACED: &str = ".replaced-";
+
+/// What a broker's builder has chosen about the use of its file system.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FsOptions {
+    /// Whether nothing is stored through a memory map.
+    pub(crate) declines_stores: bool,
+    /// See [`Fs::never_blocks`].
+    pub(crate) never_blocks: bool,
+}
+
+#[derive(Debug)]
+struct Adapter {
+    inner: Arc<dyn Fs>,
+    options: FsOptions,
+    /// The files that are set aside. The lock is held while one gets or loses its name.
+    set_aside: Mutex<SortedSet<PathBuf>>,
+}
+
+impl FsOptions {
+    /// Returns the file system that a broker with these options uses in place of `fs`.
+    pub(crate) fn apply(self, fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
+        match self.declines_stores || self.never_blocks || fs.keeps_mapped_files() {
+            true => Arc::new(Adapter { inner: fs, options: self, set_aside: Mutex::default() }),
+            false => fs,
+        }
+    }
+}
+
+impl Adapter {
+    fn may_be_mapped(&self, error: &io::Error) -> bool {
+        error.kind() == io::ErrorKind::PermissionDenied && self.inner.keeps_mapped_files()
+    }
+
+    /// Renames `file` to `name`, followed by `suffix` and a random number.
+    fn rename_aside(&self, file: &Path, name: &Path, suffix: &str) -> io::Result<PathBuf> {
+        let mut aside = name.as_os_str().to_owned();
+        aside.push(format!("{suffix}{:x}", self.inner.random()));
+        self.inner.rename(file, aside.as_ref()).map(|()| aside.into())
+    }
+
+    /// Replaces the mapped file `to` in two steps. [`list`](Fs::list) undoes a first step without a second.
+    fn replace(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut set_aside = self.set_aside.lock();
+        let old = self.rename_aside(to, to, REPLACED)?;
+        self.inner.rename(from, to).inspect_err(|_| _ = self.inner.rename(&old, to))?;
+        set_aside.insert(self.give_up(&old, to)?);
+        Ok(())
+    }
+
+    /// Makes sure that `old`, which has been replaced by `name`, never gets that name back.
+    fn give_up(&self, old: &Path, name: &Path) -> io::Result<PathBuf> {
+        let dir = name.parent().unwrap_or(name);
+        self.inner.sync_dir(dir)?;
+        let removed = self.rename_aside(old, name, REMOVED)?;
+        self.inner.sync_dir(dir).map(|()| removed)
+    }
+}
+
+/// Returns the original name of a file that is set aside with `suffix`.
+fn original<'a>(name: &'a str, suffix: &str) -> Option<&'a str> {
+    name.rsplit_once(suffix).filter(|(_, number)| u64::from_str_radix(number, 16).is_ok()).map(|(name, _)| name)
+}
+
+/// Implements methods of [`Fs`] by calling those of `self.inner`.
+macro_rules! delegate {
+    ($($method:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {$(
+        fn $method(&self, $($argument: $type),*) -> $result {
+            self.inner.$method($($argument),*)
+        }
+    )*};
+}
+
+impl Fs for Adapter {
+    delegate! {
+        create(path: &Path) -> io::Result<Arc<dyn File>>;
+        open(path: &Path) -> io::Result<Arc<dyn File>>;
+        open_read(path: &Path) -> io::Result<Arc<dyn File>>;
+        create_dir(path: &Path) -> io::Result<()>;
+        create_subdir(path: &Path) -> io::Result<()>;
+        remove_dir(path: &Path) -> io::Result<()>;
+        sync_dir(path: &Path) -> io::Result<()>;
+        lock(path: &Path) -> io::Result<Arc<dyn File>>;
+        free_space(path: &Path) -> io::Result<u64>;
+        total_space(path: &Path) -> Option<u64>;
+        allocated(path: &Path) -> io::Result<u64>;
+        boot_id() -> io::Result<u128>;
+        random() -> u64;
+        resolve(path: &Path) -> io::Result<PathBuf>;
+        descriptor_limit() -> Option<u64>;
+        address_space_limit() -> Option<u64>;
+        file_size_limit() -> Option<u64>;
+        is_native() -> bool;
+        read(path: &Path) -> io::Result<Vec<u8>>;
+        allows_threads() -> bool;
+        has_sparse_files(dir: &Path) -> bool;
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        match self.inner.rename(from, to) {
+            Err(error) if self.may_be_mapped(&error) && self.inner.open_read(to).is_ok() => self.replace(from, to),
+            renamed => renamed,
+        }
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        match self.inner.remove(path) {
+            Err(error) if self.may_be_mapped(&error) => {
+                let mut set_aside = self.set_aside.lock();
+                set_aside.insert(self.rename_aside(path, path, REMOVED).or(Err(error))?);
+                Ok(())
+            }
+            removed => removed,
+        }
+    }
+
+    /// Leaves out the files that are set aside, and takes over those of an earlier process.
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        if !self.inner.keeps_mapped_files() {
+            return self.inner.list(dir);
+        }
+        let (mut set_aside, mut names) = (self.set_aside.lock(), self.inner.list(dir)?);
+        let is_aside = |name: &mut String| original(name, REMOVED).or(original(name, REPLACED)).is_some();
+        for name in Vec::from_iter(names.extract_if(.., is_aside)) {
+            let path = dir.join(&name);
+            match original(&name, REPLACED) {
+                Some(old)
+                    if !names.iter().any(|name| name == old) && !seeded_bug!("windows_replacement_not_undone") =>
+                {
+                    self.inner.rename(&path, &dir.join(old))?;
+                    names.push(old.into());
+                }
+                Some(old) => _ = set_aside.insert(self.give_up(&path, &dir.join(old))?),
+                None => _ = set_aside.insert(path),
+            }
+        }
+        Ok(names)
+    }
+
+    fn has_unified_cache(&self) -> bool {
+        self.inner.has_unified_cache() && !self.options.declines_stores
+    }
+
+    fn never_blocks(&self) -> bool {
+        self.options.never_blocks
+    }
+
+    fn finish_removals(&self) -> usize {
+        let mut set_aside = self.set_aside.lock();
+        set_aside.retain(|path| self.inner.remove(path).is_err_and(|error| error.kind() != io::ErrorKind::NotFound));
+        set_aside.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::platform::fs::Simulated;
+    use crate::platform::fs::simulated::Platform;
+
+    fn write(fs: &dyn Fs, path: &str) -> Arc<dyn File> {
+        let file = fs.create(path.as_ref()).expect("created");
+        file.write_at(path.as_bytes(), 0).and_then(|()| file.sync_data()).expect("written");
+        fs.sync_dir("/".as_ref()).expect("synced");
+        file
+    }
+
+    /// F-79.
+    #[test]
+    fn mapped_file_is_replaced_atomically_and_deleted_when_it_is_unmapped() {
+        let machine = Simulated::new(1).like(Platform::Windows);
+        let fs = FsOptions::default().apply(Arc::new(machine.clone()));
+        let (map, _) = (write(&*fs, "/old").map(4).expect("mapped"), write(&*fs, "/new"));
+        machine.on_operation(|machine, _| {
+            for seed in 0..8 {
+                let after = FsOptions::default().apply(Arc::new(machine.crash(seed)));
+                let has_new = after.list("/".as_ref()).expect("listed").contains(&"new".into());
+                assert_eq!(after.read("/old".as_ref()).expect("it exists"), if has_new { b"/old" } else { b"/new" });
+                assert_eq!(after.finish_removals(), 0);
+            }
+        });
+        fs.rename("/new".as_ref(), "/old".as_ref()).expect("replaced");
+        assert_eq!((fs.list("/".as_ref()).expect("listed"), fs.finish_removals()), (vec!["old".into()], 1));
+        drop(map);
+        assert_eq!((fs.finish_removals(), machine.files().len()), (0, 1));
+    }
+}
