@@ -10,6 +10,7 @@ mod search;
 mod follow;
 mod forms;
 mod import;
+mod in_memory;
 mod parity;
 #[path = "../cluster/ports.rs"]
 mod ports;

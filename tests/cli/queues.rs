@@ -139,14 +139,15 @@ fn reading_a_directory_in_use_writes_nothing() {
     broker.group("billing").reset(Start::Offset(6), ["jobs"]).unwrap();
     broker.close(TIMEOUT).unwrap();
     // A broker that has opened no topic holds the lock, and writes nothing itself.
-    let _idle = Broker::open(dir.path()).unwrap();
+    let _idle = Broker::builder().data_dir(dir.path()).housekeeping_interval(HOUR).open().unwrap();
     let (before, local) = (files(dir.path()), Target::dir(dir.path()));
     assert_eq!(local.rows("queues list").len(), 2);
     assert_eq!(local.peek(" --state dead"), json!([["dead", "bad"]]));
     let lags: Value = local.rows("groups describe").iter().map(|row| json!([row["group"], row["lag"]])).collect();
     assert_eq!(lags, json!([["billing", 2], ["other", 7], ["q", 5]]));
     assert_eq!([local.run("groups describe nobody").0, local.run("queues peek billing").0], [3, 3]);
-    assert!(files(dir.path()) == before, "a command has changed the directory");
+    let changed = Vec::from_iter(files(dir.path()).into_iter().filter(|(path, bytes)| before.get(path) != Some(bytes)));
+    assert!(files(dir.path()) == before, "a command has changed {:?}", Vec::from_iter(changed.iter().map(|it| &it.0)));
 }
 
 #[test]

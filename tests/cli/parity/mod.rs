@@ -118,6 +118,7 @@ fn script_gives_the_same_results_on_a_directory_a_broker_and_an_older_broker() {
         // Suggested commands name their own target.
         let targets = [
             format!(" --dir {}`", dir.path().join("data").display()),
+            format!(" --dir {}`", dir.path().join("data").display()).replace('\\', "\\\\"),
             format!(" -b {current}`"),
             format!(" -b {older}`"),
         ];

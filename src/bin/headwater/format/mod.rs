@@ -1,5 +1,6 @@
 //! Output formats for records: values only, a format string, JSON Lines, or a table.
 
+pub(crate) mod terminal;
 pub(crate) mod json_fields;
 pub(crate) mod json_line;
 pub(crate) mod template;
@@ -147,7 +148,26 @@ impl Printer {
         partition: PartitionId,
         record: RecordView<'_>,
     ) -> Result<(), Failure> {
+        self.write(out, Line { topic, partition, record }, false)
+    }
+
+    /// Prints a record to stdout. On a terminal, its control characters are escaped.
+    pub(crate) fn show(
+        &mut self,
+        out: &mut dyn Write,
+        topic: &TopicName,
+        partition: PartitionId,
+        record: RecordView<'_>,
+    ) -> Result<(), Failure> {
         let line = Line { topic, partition, record };
+        match self {
+            Self::Text { .. } => self.write(out, line, terminal::is_shown()),
+            _ => terminal::escaping(out, |out| self.write(out, line, false)),
+        }
+    }
+
+    /// Writes a record. `escapes` applies to the record's parts in a template.
+    fn write(&mut self, out: &mut dyn Write, line: Line<'_>, escapes: bool) -> Result<(), Failure> {
         match self {
             Self::Json => {
                 serde_json::to_writer(&mut *out, &line).map_err(io::Error::from)?;
@@ -155,7 +175,7 @@ impl Printer {
             }
             Self::Text { template, null, count } => {
                 *count += 1;
-                template.write(out, &line, null, *count)?;
+                template.write(out, &line, (null, escapes), *count)?;
             }
             Self::Table { writer, has_metadata, table } => {
                 let table = match table {

@@ -8,10 +8,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::format::json_line::Line;
+use crate::format::terminal;
 
 const TOKENS: &str = "use %t (topic), %p (partition), %o (offset), %k (key), %s or %v (value), %K (key length), %S or \
                       %V (value length), %R (value length in binary), %T or %d (timestamp), %h (headers), %H (number \
                       of headers), %i (record number) or %% (a percent sign)";
+
+/// The text of a null key or value, and whether control characters are escaped.
+type Style<'a> = (&'a [u8], bool);
 
 /// A parsed format string.
 #[derive(Clone, Debug)]
@@ -106,10 +110,10 @@ impl Template {
         }
     }
 
-    /// Writes the record that is `number` in the output, counting from 1. A null key or value is written as `null`.
-    pub(super) fn write(&self, out: &mut dyn Write, line: &Line<'_>, null: &[u8], number: u64) -> io::Result<()> {
+    /// Writes the record that is `number` in the output, counting from 1.
+    pub(super) fn write(&self, out: &mut dyn Write, line: &Line<'_>, style: Style<'_>, number: u64) -> io::Result<()> {
         let record = &line.record;
-        self.write_pair(out, line, (record.key(), (!record.is_tombstone()).then(|| record.value())), null, number)
+        self.write_pair(out, line, (record.key(), (!record.is_tombstone()).then(|| record.value())), style, number)
     }
 
     fn write_pair(
@@ -117,14 +121,19 @@ impl Template {
         out: &mut dyn Write,
         line: &Line<'_>,
         (key, value): Pair<'_>,
-        null: &[u8],
+        (null, escapes): Style<'_>,
         number: u64,
     ) -> io::Result<()> {
         let record = &line.record;
         let length = |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| i32::try_from(bytes.len()).unwrap_or(i32::MAX));
+        // The format string's own escape sequences still reach a terminal.
+        let plain = |out: &mut dyn Write, bytes: &[u8]| match escapes {
+            true => terminal::write_escaped(out, bytes),
+            false => out.write_all(bytes),
+        };
         let encode = |out: &mut dyn Write, bytes: Option<&[u8]>, encoding| match (bytes, encoding) {
             (None, _) => out.write_all(null),
-            (Some(bytes), Encoding::Plain) => out.write_all(bytes),
+            (Some(bytes), Encoding::Plain) => plain(out, bytes),
             (Some(bytes), Encoding::Hex) => bytes.iter().try_for_each(|byte| write!(out, "{byte:02x}")),
             (Some(bytes), Encoding::Base64) => out.write_all(STANDARD.encode(bytes).as_bytes()),
         };
@@ -140,12 +149,12 @@ impl Template {
             Part::ValueLength => write!(out, "{}", length(value)),
             Part::BinaryValueLength => out.write_all(&length(value).to_be_bytes()),
             Part::Headers => record.headers().enumerate().try_for_each(|(index, header)| {
-                write!(out, "{}{}=", if index == 0 { "" } else { "," }, header.name)?;
+                plain(out, format!("{}{}=", if index == 0 { "" } else { "," }, header.name).as_bytes())?;
                 // kcat prints this with or without -Z.
-                out.write_all(header.value.unwrap_or(b"NULL"))
+                plain(out, header.value.unwrap_or(b"NULL"))
             }),
             Part::EachHeader(template) => record.headers().try_for_each(|header| {
-                template.write_pair(out, line, (Some(header.name.as_bytes()), header.value), null, number)
+                template.write_pair(out, line, (Some(header.name.as_bytes()), header.value), (null, escapes), number)
             }),
             Part::HeaderCount => write!(out, "{}", record.headers().count()),
             Part::RecordNumber => write!(out, "{number}"),

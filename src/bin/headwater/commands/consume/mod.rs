@@ -354,7 +354,7 @@ fn print_records(
     let flush_each_poll = follows || options.unbuffered || options.group.is_some() || stdout().is_terminal();
     let (mut last_record, mut read) = (Instant::now(), reading.read);
     while !stop.is_requested()
-        && reading.poll(&mut |topic, partition, record| printer.print(output, topic, partition, record))?
+        && reading.poll(&mut |topic, partition, record| printer.show(output, topic, partition, record))?
     {
         if flush_each_poll {
             output.flush()?;

@@ -26,6 +26,7 @@ use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::delimited::Delimited;
 use crate::format::json_line::Line;
 use crate::format::table::{Survey, Table, refusal};
+use crate::format::terminal;
 use crate::format::xlsx::{self, Workbook};
 use crate::format::{Format, Printer, TableOptions};
 use crate::output::Output;
@@ -122,7 +123,7 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
         let message = format!("{} records of {topic} exported to {file}", records.count);
         output.print(&Exported { topic: topic.as_str(), records: records.count, file }, message)?;
     } else {
-        notes.extend(write(&mut records, format, options, output)?);
+        notes.extend(terminal::escaping(output, |mut out| write(&mut records, format, options, &mut out))?);
     }
     output.flush()?;
     for note in notes {

@@ -48,6 +48,8 @@ const EXAMPLES: &str = "\
 Examples:
   headwater serve --dir data                                  # local clients only, no authentication
 
+  headwater serve --in-memory --listen 127.0.0.1:0            # for a test suite: no directory, any free port
+
   headwater serve --dir data --pipelines pipelines.toml       # also runs the sources and sinks in the file
 
   headwater users add admin --dir data                        # remote clients, with TLS, SASL and ACLs
@@ -60,8 +62,11 @@ Examples:
 #[command(after_long_help = [EXAMPLES, help::SERVE].join("\n\n"))]
 pub(crate) struct Serve {
     /// Data directory. It is created if it does not exist
-    #[arg(long, alias = "data-dir")]
-    dir: PathBuf,
+    #[arg(long, alias = "data-dir", required_unless_present = "in_memory")]
+    dir: Option<PathBuf>,
+    /// Keep all data in memory and lose it at the exit, for tests
+    #[arg(long, conflicts_with_all = ["dir", "pipelines", "node"])]
+    in_memory: bool,
     /// Run the sources and sinks in this TOML file. `headwater pipelines` checks and manages them
     #[arg(long, value_name = "FILE")]
     pipelines: Option<PathBuf>,
@@ -181,19 +186,20 @@ fn run(options: &Serve, manager: &ServiceManager, is_json: bool) -> Result<(), F
     options.listeners.check_addresses(options.observe.as_deref(), options.ui.as_deref())?;
     let definitions =
         options.pipelines.as_deref().map(|file| pipeline_file::load(file).map(|all| (file, all))).transpose()?;
-    manager.status(&format!("opening {}", options.dir.display()));
+    options.dir.iter().for_each(|dir| manager.status(&format!("opening {}", dir.display())));
     let broker = match manager.extend_during(Duration::MAX, || open(options, &mut stop)) {
         Err(Failure::Error { kind: "locked", .. }) if stop.is_requested() => return Ok(()),
         opened => opened?,
     };
-    status_file::remove_stale(&options.dir);
+    options.dir.as_deref().into_iter().for_each(status_file::remove_stale);
     let alerts = options.alerts.follow(&broker)?;
     let closed = if stop.is_requested() {
         broker.close(within)
     } else {
         let ports = Ports::open(options, &broker)?;
-        let start = |definitions| Pipelines::start(&broker, &options.dir, definitions, is_json);
-        let mut pipelines = manager.extend_during(Duration::MAX, || definitions.map(start).transpose())?;
+        let start = |(dir, definitions)| Pipelines::start(&broker, dir, definitions, is_json);
+        let start = || options.dir.as_deref().zip(definitions).map(start).transpose();
+        let mut pipelines = manager.extend_during(Duration::MAX, start)?;
         supervise(options, &broker, manager, &mut stop, &ports.kafka, pipelines.as_mut());
         manager.extend_during(within, || shut_down(broker, ports, pipelines, within))
     };
@@ -304,7 +310,8 @@ fn open(options: &Serve, stop: &mut StopSignal) -> Result<Broker, Failure> {
 }
 
 fn builder(options: &Serve) -> BrokerBuilder {
-    let mut builder = options.storage.builder(&options.dir);
+    let mut builder =
+        options.dir.as_ref().map_or_else(|| Broker::builder().in_memory(), |dir| options.storage.builder(dir));
     if !options.no_create_topics {
         let mut config = TopicConfig::default();
         config.partitions = options.create_topics;

@@ -1,0 +1,21 @@
+//! `serve --in-memory`.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use crate::support::{directory, program, run};
+
+#[test]
+fn broker_in_memory_serves_clients_and_writes_no_file() {
+    let (dir, mut command) = (directory(), program(&["serve", "--in-memory", "--listen", "127.0.0.1:0"]));
+    let mut daemon = command.current_dir(&dir).stdout(Stdio::piped()).spawn().expect("it starts");
+    let line = BufReader::new(daemon.stdout.as_mut().expect("piped")).lines().map_while(Result::ok).next();
+    let address = line.unwrap_or_default().replace("listening ", "");
+    run(&["topics", "create", "orders", "--broker", &address]);
+    let produced = run(&["produce", "orders", "paid", "--broker", &address]);
+    let consumed = run(&["consume", "orders", "--broker", &address]);
+    daemon.kill().and_then(|()| daemon.wait()).expect("it ends");
+    assert_eq!((produced.0, &*consumed.1), (0, "paid\n"), "{produced:?} {consumed:?}");
+    assert_eq!(dir.path().read_dir().expect("a directory").count(), 0);
+    assert_eq!(run(&["serve", "--in-memory", "--dir", "data"]).0, 2);
+}
