@@ -47,6 +47,8 @@ mod mixed;
 mod model;
 #[path = "crash/permissions.rs"]
 mod permissions;
+#[path = "crash/platform.rs"]
+mod platform;
 #[path = "crash/power.rs"]
 mod power;
 #[path = "crash/producer_state.rs"]

@@ -174,7 +174,7 @@ fn at_every_operation(fs: &Simulated, check: impl Fn(&Simulated) + Send + Sync +
 fn crash_at_every_operation(input: OpenInput) {
     let states = Arc::new(AtomicU64::new(0));
     for seed in 0..crate::scaled(40, 2) {
-        let fs = crate::report::machine(seed);
+        let fs = crate::platform::machine(seed);
         let mut application = Application::start(&fs, input);
         let (acked, states, random) =
             (Arc::clone(&application.acked), Arc::clone(&states), Mutex::new(Random::new(seed)));

@@ -94,7 +94,7 @@ pub(crate) fn run_seed(seed: u64, tally: &Tally) -> Result<(), String> {
         unknown: BTreeMap::new(),
         owners: BTreeMap::new(),
     };
-    let mut fs = crate::report::machine(random.next());
+    let mut fs = crate::platform::machine(random.next());
     {
         let broker = group.open(&fs).map_err(|error| format!("cannot open the broker: {error}"))?;
         let made = broker.topic("t").partitions(group.partitions).segment_bytes(64 << 10).create();

@@ -108,7 +108,7 @@ fn check_reports(topic: &Topic, loss: Loss) -> Result<(), String> {
             ShutdownKind::New | ShutdownKind::Closed => report.torn.is_none(),
             ShutdownKind::ProcessDied => loss != Loss::Power,
             // Only Linux can tell a crash of the process from one of the machine.
-            ShutdownKind::MachineDied => loss != Loss::Process || crate::report::platform() != Platform::Linux,
+            ShutdownKind::MachineDied => loss != Loss::Process || crate::platform::chosen() != Platform::Linux,
             _ => true,
         };
         if !is_plausible || !report.skipped.is_empty() || report.end_offset != metrics.log_end {

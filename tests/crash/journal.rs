@@ -117,7 +117,7 @@ fn verify(fs: &Simulated, model: &Model, loss: Loss) -> Result<Model, String> {
 fn initial_disks() -> &'static [Simulated; 4] {
     static MADE: OnceLock<[Simulated; 4]> = OnceLock::new();
     MADE.get_or_init(|| {
-        let plain = || crate::report::machine(7);
+        let plain = || crate::platform::machine(7);
         let machines = [
             plain(),
             plain().without_write_back(),

@@ -36,7 +36,7 @@ struct Model {
 /// Runs several sessions on one simulated disk, with no power cut in the last. Returns the first violation as an error.
 pub(crate) fn run_seed(seed: u64, tally: &Tally) -> Result<(), String> {
     let mut random = Random::new(seed);
-    let mut fs = crate::report::machine(random.next());
+    let mut fs = crate::platform::machine(random.next());
     let partitions = 1 + random.below(3) as u32;
     let mut model = Model::default();
     send(&fs, partitions, &mut random, &mut model).map_err(|error| format!("cannot send the records: {error}"))?;

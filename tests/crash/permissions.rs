@@ -70,7 +70,7 @@ fn acl(number: u64) -> Acl {
 /// Makes twelve random changes on one disk, and checks a crash at every disk operation.
 pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
-    let fs = crate::report::machine(random.next());
+    let fs = crate::platform::machine(random.next());
     let broker = open(&fs)?;
     let world: Arc<Mutex<World>> = Arc::default();
     let (watched, forks, counted) = (Arc::clone(&world), Mutex::new(random.clone()), Arc::clone(tally));

@@ -51,7 +51,7 @@ struct CrashInjector {
 /// Runs three sessions on one simulated disk. Each ends with a power cut or a kill.
 pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
-    let mut fs = crate::report::machine(random.next());
+    let mut fs = crate::platform::machine(random.next());
     let size = random.pick(&[20, 700, 6000, 12_000]);
     let mut promised = Promised::default();
     for session in 0..3 {

@@ -104,8 +104,11 @@ pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let acks = random.pick(&[Acks::Synced, Acks::Synced, Acks::Appended]);
     let mut model = Model { jobs: Vec::new(), wall: 1_700_000_000_000, acks, is_taking: false };
-    let mut fs =
-        if random.one_in(3) { crate::report::machine(seed).without_write_back() } else { crate::report::machine(seed) };
+    let mut fs = if random.one_in(3) {
+        crate::platform::machine(seed).without_write_back()
+    } else {
+        crate::platform::machine(seed)
+    };
     let is_long = random.one_in(5);
     let mut loss = Loss::Process;
     for session in 0..2 + random.below(3) {

@@ -26,7 +26,7 @@ trait Recipe {
 /// holds at the end, and the recipe's results, both sorted.
 fn run_with_crashes(seed: u64, mut recipe: impl Recipe) -> Result<(Vec<String>, Vec<String>)> {
     let mut random = Random::new(seed);
-    let mut fs = crate::report::machine(random.next());
+    let mut fs = crate::platform::machine(random.next());
     let open = |fs: &Simulated| Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open();
     for name in ["orders", "invoices"] {
         open(&fs)?.topic(name).partitions(PARTITIONS).segment_bytes(64 << 10).create()?;

@@ -7,9 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use headwater::fs::Simulated;
-use headwater::fs::simulated::Platform;
-
 /// Lock that makes rows run one at a time, so that the time printed for a row is not distorted by the others.
 static TURN: Mutex<()> = Mutex::new(());
 static TABLE: Mutex<Vec<Line>> = Mutex::new(Vec::new());
@@ -163,19 +160,4 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) fn setting(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
-}
-
-/// Creates a machine with the rules of the [`platform`].
-pub(crate) fn machine(seed: u64) -> Simulated {
-    Simulated::new(seed).like(platform())
-}
-
-/// Returns the system that `HEADWATER_PLATFORM` names, by default Linux.
-pub(crate) fn platform() -> Platform {
-    match std::env::var("HEADWATER_PLATFORM").as_deref() {
-        Ok("windows") => Platform::Windows,
-        Ok("macos") => Platform::MacOs,
-        Ok("linux") | Err(_) => Platform::Linux,
-        Ok(other) => panic!("HEADWATER_PLATFORM={other} is not windows, macos or linux"),
-    }
 }

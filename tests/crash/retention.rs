@@ -83,7 +83,7 @@ struct CrashInjector {
 /// Runs several sessions on one simulated disk, with a crash after each. Returns the first violation as an error.
 pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
-    let mut fs = crate::report::machine(random.next());
+    let mut fs = crate::platform::machine(random.next());
     if random.one_in(4) {
         fs = fs.without_write_back();
     }

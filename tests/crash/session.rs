@@ -72,7 +72,7 @@ impl Settings {
 
     /// Creates an empty simulated disk with these settings.
     pub(crate) fn machine(&self, seed: u64) -> Simulated {
-        let mut fs = crate::report::machine(seed);
+        let mut fs = crate::platform::machine(seed);
         if !self.has_unified_cache {
             fs = fs.without_unified_cache();
         }

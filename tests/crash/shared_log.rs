@@ -75,7 +75,7 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
     const PARTITIONS: u32 = 3;
     let text = |error: Error| error.to_string();
     let mut random = Random::new(seed);
-    let fs = crate::report::machine(seed).without_write_back();
+    let fs = crate::platform::machine(seed).without_write_back();
     let mut before = Wide::open(&fs, PARTITIONS).map_err(text)?;
     let (commits, size) = (1 + random.index(5), random.pick(&[8, 300, 1000]));
     let length = || shared_files(&fs).pop().and_then(|path| fs.read_file(path).ok()).map(|bytes| bytes.len());

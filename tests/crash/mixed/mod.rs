@@ -213,7 +213,7 @@ pub(crate) fn run_seed(seed: u64, disk: Disk, tally: &Arc<Tally>) -> Result<(), 
     let mut random = Random::new(seed);
     let run = Run { settings: Settings::of(&mut random), disk, tally: Arc::clone(tally) };
     let allocation = random.pick(&[Allocation::Dense, Allocation::Sparse, Allocation::CopyOnWrite]);
-    let mut fs = crate::report::machine(random.next()).with_allocation(allocation);
+    let mut fs = crate::platform::machine(random.next()).with_allocation(allocation);
     if random.one_in(4) {
         fs = fs.without_unified_cache();
     }
