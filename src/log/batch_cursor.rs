@@ -3,13 +3,13 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::batch::header::BatchHeader;
 use crate::batch::{BatchError, BatchView, compression};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::following::Following;
+use crate::platform::sync::{Ordering, StaticCounter};
 
 /// A read position in a partition, which yields verified batches in order.
 pub(crate) trait BatchCursor {
@@ -63,7 +63,7 @@ pub(crate) struct Fetched<B> {
 /// The memory for the decompressed batches of all readers in the process, beyond which they keep none for later.
 const INFLATED_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 32 << 20 };
 /// The memory that decompressed batches take at present. It orders no other memory.
-static INFLATED_BYTES: AtomicUsize = AtomicUsize::new(0);
+static INFLATED_BYTES: StaticCounter = StaticCounter::new(0);
 
 /// A decompressed batch, which counts in [`INFLATED_BYTES`].
 #[derive(Debug)]

@@ -12,6 +12,9 @@ use shuttle as checker;
 /// because they only enlarge the state space.
 pub(crate) const IS_MODEL: bool = cfg!(any(loom, shuttle));
 
+/// A counter for a `static`, which loom's atomics cannot be. Models do not see it, so it must not order other accesses.
+pub(crate) type StaticCounter = std::sync::atomic::AtomicUsize;
+
 #[cfg(not(any(loom, shuttle)))]
 mod imp {
     pub(crate) use std::hint::spin_loop;

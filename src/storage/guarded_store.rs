@@ -229,3 +229,32 @@ mod plain {
         true
     }
 }
+
+#[cfg(all(test, target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
+mod tests {
+    /// Returns the handler of SIGBUS, and its flag for an alternate stack.
+    fn action() -> (usize, i32) {
+        // SAFETY: zero is valid for every field.
+        let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
+        // SAFETY: without a new action, the call only fills in `action`.
+        unsafe { libc::sigaction(libc::SIGBUS, std::ptr::null(), &raw mut action) };
+        (action.sa_sigaction, action.sa_flags & libc::SA_ONSTACK)
+    }
+
+    #[test]
+    fn handler_keeps_the_flags() {
+        // Handlers belong to the whole process, so the test runs again in a process of its own.
+        const IS_HOST: &str = "HEADWATER_TEST_HOST";
+        if std::env::var_os(IS_HOST).is_none() {
+            let mut host = std::process::Command::new(std::env::current_exe().expect("this test program"));
+            host.arg("guarded_store::tests::handler_keeps").env(IS_HOST, "1");
+            let output = host.output().expect("it starts");
+            return assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+        }
+        // SAFETY: the default action is valid.
+        unsafe { libc::signal(libc::SIGBUS, libc::SIG_DFL) };
+        assert_eq!(action(), (libc::SIG_DFL, 0));
+        super::install_handler();
+        assert!(matches!(action(), (1.., 0)), "{:?}", action());
+    }
+}

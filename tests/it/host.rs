@@ -87,32 +87,30 @@ fn bus_error_does_not_end_a_sender_and_still_ends_others() {
     assert_eq!(output.status.signal(), Some(7), "the reader's SIGBUS was swallowed: {output:?}");
 }
 
+/// Only on x86-64, because an emulator of another processor catches SIGBUS itself.
 #[test]
-#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
-#[allow(unsafe_code, reason = "signal handlers have no safe API")]
-fn handler_is_installed_only_for_stores_into_files_and_keeps_the_flags() {
-    let action = || {
-        // SAFETY: zero is valid for every field.
-        let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
-        // SAFETY: without a new action, the call only fills in `action`.
-        unsafe { libc::sigaction(libc::SIGBUS, std::ptr::null(), &raw mut action) };
-        (action.sa_sigaction, action.sa_flags & libc::SA_ONSTACK)
-    };
-    let send = |builder: headwater::BrokerBuilder| {
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+fn handler_is_installed_only_for_stores_into_files() {
+    if std::env::var_os(IS_HOST).is_none() {
+        // Rust installs a handler of its own unless the program starts with the signal ignored.
+        let (dir, mut host) = (directory(), Command::new("sh"));
+        host.args(["-c", r#"trap '' BUS; exec "$0" host::handler_is_installed"#]).arg(this_program().get_program());
+        let output = host.env(IS_HOST, "1").current_dir(&dir).output().expect("it starts");
+        return assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+    }
+    let is_caught_after_sends = |builder: headwater::BrokerBuilder| {
         let topic = builder.open().expect("a broker").topic("t").create().expect("a topic");
         let mut producer = crate::support::unsynced_producer(&topic);
         (0..5000).for_each(|_| _ = producer.send(Record::new(&[7; 1000])).expect("sent"));
         assert_eq!(values(&topic).len(), 5000);
+        let status = std::fs::read_to_string("/proc/self/status").expect("the status");
+        let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).expect("the caught signals");
+        // SIGBUS is signal 7.
+        u64::from_str_radix(caught.trim(), 16).expect("a mask") & (1 << 6) != 0
     };
-    in_own_process("host::handler_is_installed", || {
-        // SAFETY: the default action is valid.
-        unsafe { libc::signal(libc::SIGBUS, libc::SIG_DFL) };
-        send(Broker::builder().in_memory());
-        send(Broker::builder().data_dir("declined").signal_handler(false));
-        assert_eq!(action(), (libc::SIG_DFL, 0));
-        send(Broker::builder().data_dir("data"));
-        assert!(matches!(action(), (1.., 0)), "{:?}", action());
-    });
+    assert!(!is_caught_after_sends(Broker::builder().in_memory()));
+    assert!(!is_caught_after_sends(Broker::builder().data_dir("declined").signal_handler(false)));
+    assert!(is_caught_after_sends(Broker::builder().data_dir("data")));
 }
 
 /// Reading a mapped page beyond the end of its file raises SIGBUS, as reading one from a failed disk does.

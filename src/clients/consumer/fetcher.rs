@@ -711,6 +711,7 @@ fn not_assigned(partition: &TopicPartition) -> Error {
 mod tests {
     use super::*;
     use crate::broker::Broker;
+    use crate::common::config::topic::TopicCompression;
     use crate::common::record::Record;
 
     #[test]
@@ -733,7 +734,7 @@ mod tests {
     fn decompressed_batches_of_many_partitions_stay_within_their_budget() {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("t").partitions(20).create().expect("a topic");
-        topic.alter(|config| config.compression = crate::TopicCompression::Lz4).expect("altered");
+        topic.alter(|config| config.compression = TopicCompression::Lz4).expect("altered");
         let mut producer = topic.producer().expect("a producer");
         let mut fetcher = Fetcher::new(Visibility::default(), Limits { records: 100, bytes: 1 << 20 });
         for partition in 0..20 {

@@ -171,8 +171,8 @@ impl Fs for Adapter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::fs::Simulated;
     use crate::platform::fs::simulated::Platform;
+    use crate::platform::fs::simulated::Simulated;
 
     fn write(fs: &dyn Fs, path: &str) -> Arc<dyn File> {
         let file = fs.create(path.as_ref()).expect("created");
