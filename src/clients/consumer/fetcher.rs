@@ -711,7 +711,6 @@ fn not_assigned(partition: &TopicPartition) -> Error {
 mod tests {
     use super::*;
     use crate::broker::Broker;
-    use crate::common::config::topic::TopicCompression;
     use crate::common::record::Record;
 
     #[test]
@@ -732,6 +731,8 @@ mod tests {
     #[test]
     #[cfg(feature = "compression")]
     fn decompressed_batches_of_many_partitions_stay_within_their_budget() {
+        use crate::common::config::topic::TopicCompression;
+
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("t").partitions(20).create().expect("a topic");
         topic.alter(|config| config.compression = TopicCompression::Lz4).expect("altered");
