@@ -30,7 +30,9 @@ fn has_records(path: &Path) -> bool {
 fn open(partitions: u32) -> (Simulated, Broker, Topic) {
     let fs = Simulated::new(1).with_threads();
     let broker = open_on(&fs);
-    let topic = broker.topic("t").partitions(partitions).flush_interval(None).create().expect("created");
+    // A simulated fsync compares the whole file with its last state.
+    let topic =
+        broker.topic("t").partitions(partitions).segment_bytes(1 << 20).flush_interval(None).create().expect("created");
     for partition in 0..partitions {
         block_on(producer(&topic).send_async(Record::new("first").partition(partition))).expect("sent");
     }
@@ -73,7 +75,7 @@ fn records_are_not_stored_through_the_map_between_small_fsyncs() {
         let fs = Simulated::new(1);
         let broker = open_on(&fs);
         let limit = if acks == Acks::Appended { 1 } else { 1_000_000 };
-        let topic = broker.topic("t").flush_messages(limit).create().expect("created");
+        let topic = broker.topic("t").segment_bytes(1 << 20).flush_messages(limit).create().expect("created");
         let mut producer = topic.producer_builder().acks(acks).build().expect("a producer");
         (0..3).for_each(|_| send(&mut producer));
         let writes = Arc::new(AtomicUsize::new(0));
