@@ -18,6 +18,7 @@ from confluent_kafka import (
     AcknowledgeType,
     Consumer,
     KafkaError,
+    KafkaException,
     Producer,
     ShareConsumer,
     TopicPartition,
@@ -76,6 +77,8 @@ class Workload:
         self.settings = {"bootstrap.servers": ",".join(addresses), "log_level": 0}
         self.expected = {topic: [] for topic in TOPICS}
         self.committed = 0
+        # While a cluster has a node of the first release, it stores no members, so a new coordinator does not know them.
+        self.forgets_members = False
         admin = AdminClient(self.settings)
         for created in admin.create_topics([NewTopic(name, 1, config=TOPICS[name]) for name in TOPICS]).values():
             created.result(PATIENCE)
@@ -105,8 +108,13 @@ class Workload:
         member.subscribe(["plain"])
         record = member.poll(PATIENCE)
         assert record.offset() == self.committed, f"the group resumed at {record.offset()}, not {self.committed}"
-        member.commit(record, asynchronous=False)
-        self.committed += 1
+        try:
+            member.commit(record, asynchronous=False)
+            self.committed += 1
+        except KafkaException as refusal:
+            # The next member then has to get the same record.
+            if not (self.forgets_members and refusal.args[0].code() == KafkaError.UNKNOWN_MEMBER_ID):
+                raise
         member.close()
 
     def check(self):
@@ -363,6 +371,7 @@ def upgrade_cluster():
                 stop(nodes[at])
                 nodes[at] = start(CURRENT, at)
                 settle()
+                workload.forgets_members = IS_FIRST and at < 2
                 workload.write()
                 workload.check()
                 catch_up()
