@@ -51,9 +51,18 @@ impl RecordLocation {
         }
     }
 
+    /// Returns the size of the record's key, value and headers, with the lengths between them.
+    pub(crate) fn len(&self) -> usize {
+        (self.end - self.start()) as usize
+    }
+
+    fn start(&self) -> u32 {
+        self.key.start.min(self.value.start).min(self.value.end)
+    }
+
     /// Returns the part of `buffer` that holds the record's fields, and the record's location in that part.
     pub(crate) fn extract<'a>(&self, buffer: &'a [u8]) -> (Self, &'a [u8]) {
-        let first = self.key.start.min(self.value.start).min(self.value.end);
+        let first = self.start();
         let shift = |Field { start, end }| Field {
             start: if start == NULL { NULL } else { start - first },
             end: end.saturating_sub(first),

@@ -154,3 +154,23 @@ fn largest_default_poll_fits_into_an_atomic_batch() {
     assert!(largest >= 8000, "the polls stopped growing at {largest} records");
     assert_eq!(broker.topic("invoices").open().and_then(|topic| topic.offsets(0)).expect("offsets"), 0..25_000);
 }
+
+#[test]
+fn default_poll_of_a_larger_batch_fits_into_an_atomic_batch() {
+    let broker = Broker::in_memory().expect("a broker");
+    // A compressed batch of the default size can hold as much.
+    let orders = broker.topic("orders").max_message_bytes(16 << 20).create().expect("a topic");
+    let mut producer = orders.producer_builder().batch_bytes(16 << 20).build().expect("a producer");
+    producer.send_batch(&vec![Record::new(&[7; 100_000]); 150]).expect("sent");
+    let mut invoices = broker.topic("invoices").create().and_then(|it| it.producer()).expect("a producer");
+    let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a consumer");
+    let mut offsets = Vec::new();
+    while let Some(batch) = billing.poll(std::time::Duration::ZERO).expect("polled") {
+        let mut output = AtomicBatch::new();
+        batch.iter().for_each(|order| _ = output.produce(&mut invoices, Record::new(order.value())).expect("it fits"));
+        offsets.extend(batch.iter().map(|order| order.offset()));
+        output.send().expect("sent");
+        batch.commit().expect("committed");
+    }
+    assert_eq!(offsets, Vec::from_iter(0..150));
+}

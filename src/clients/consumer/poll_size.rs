@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use crate::broker::partition::atomic_batch::LOCAL_ATOMIC_BYTES_MAX;
 use crate::clients::reader::Limits;
+use crate::clients::reader::runs::EXCESS_BYTES_MAX;
 use crate::platform::time::Clock;
 
 /// The limits of the largest poll.
 const LIMITS_MAX: Limits = Limits { records: 64_000, bytes: 8 << 20 };
-// Its records fit into an atomic batch, even with a last batch of 1 MiB beyond the limit, and with longer deltas.
-const _: () = assert!(LIMITS_MAX.bytes + (1 << 20) + 16 * LIMITS_MAX.records <= LOCAL_ATOMIC_BYTES_MAX);
+// Its records fit into an atomic batch, even with a last batch beyond the limit, and with longer deltas.
+const _: () = assert!(LIMITS_MAX.bytes + EXCESS_BYTES_MAX + 16 * LIMITS_MAX.records <= LOCAL_ATOMIC_BYTES_MAX);
 /// The factor by which a poll can be larger than the previous one.
 const GROWTH_MAX: f64 = 4.0;
 /// The time that the application should need for a grown batch and its commit.

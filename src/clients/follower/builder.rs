@@ -140,7 +140,7 @@ impl FollowerConsumerBuilder {
     }
 
     /// Sets a soft limit on the bytes that one poll returns. A poll stops adding record batches once it reaches the
-    /// limit, so the last batch can exceed it. Must be at least 1. Default: 1 MiB.
+    /// limit, so the last batch can exceed it by 1 MiB or one record. Must be at least 1. Default: 1 MiB.
     #[doc(alias = "fetch.max.bytes")]
     pub fn max_poll_bytes(mut self, bytes: usize) -> Self {
         self.settings.limits.bytes = bytes;

@@ -91,7 +91,7 @@ impl<S: MarkerSource> PartitionReader<S> {
 
     /// Appends to `records` the locations of up to `max` records of the next batch below `visible`, and advances the position
     /// past them. Returns the batch, or `None` if there is none yet. A transaction marker adds no records, and neither does a
-    /// batch of which compaction left only the header.
+    /// batch of which compaction left only the header. Only a single record can exceed `max.bytes`.
     ///
     /// # Errors
     /// The errors of the cursor and the filter, and one for records that cannot be decoded. The position is then at the
@@ -100,7 +100,7 @@ impl<S: MarkerSource> PartitionReader<S> {
     pub(crate) fn read_batch(
         &mut self,
         visible: Offset,
-        max: usize,
+        max: Limits,
         records: &mut Vec<RecordLocation>,
     ) -> Result<Option<Fetched<BodyOf<S>>>> {
         let (mut fetched, progress) = match self.rest.take() {
@@ -137,13 +137,16 @@ impl<S: MarkerSource> PartitionReader<S> {
         &mut self,
         fetched: &mut Fetched<BodyOf<S>>,
         progress: Option<Progress>,
-        max: usize,
+        max: Limits,
         records: &mut Vec<RecordLocation>,
     ) -> Result<()> {
         fetched.inflate().map_err(|error| self.cursor.unreadable(fetched, error))?;
         let batch = fetched.batch()?;
         self.cursor.check_not_deleted(batch.header(), self.position)?;
-        let wanted = Wanted { from: self.position, max, shift: 0 };
+        let mut wanted = Wanted { from: self.position, max: max.records, shift: 0 };
+        if fetched.len() > max.bytes {
+            wanted.max = count_within(&batch, progress, wanted, max.bytes);
+        }
         let located = locate_in_batch(&batch, progress, wanted, fetched.buffer().len(), records);
         let progress = located.map_err(|error| self.cursor.unreadable(fetched, error))?;
         match records.last().filter(|_| !progress.is_done()) {
@@ -225,6 +228,29 @@ impl PartitionReader<LogMarkers> {
 fn is_plain(header: &BatchHeader, is_filtered: bool, records_left: usize) -> bool {
     let is_special = header.is_control() || is_filtered && header.is_transactional();
     !is_special && (1..=records_left).contains(&(header.records_count as usize))
+}
+
+/// Returns how many of the `wanted` records of `batch` after `progress` fit into `bytes`, or 1 if none does.
+#[cold]
+fn count_within(batch: &BatchView<'_>, mut progress: Option<Progress>, wanted: Wanted, bytes: usize) -> usize {
+    const STEP: usize = 512;
+    let (mut records, mut count, mut total) = (Vec::new(), 0, 0);
+    // After an error, the caller meets it too.
+    while count < wanted.max
+        && progress.is_none_or(|progress| !progress.is_done())
+        && let step = (Wanted { max: STEP.min(wanted.max - count), ..wanted })
+        && let Ok(next) = locate_in_batch(batch, progress, step, batch.bytes().len(), &mut records)
+    {
+        for record in records.drain(..) {
+            total += record.len();
+            if total > bytes {
+                return count.max(1);
+            }
+            count += 1;
+        }
+        progress = Some(next);
+    }
+    wanted.max
 }
 
 /// Appends the locations of the `wanted` records of `batch` to `records`, starting at `progress`, and returns how far it

@@ -13,6 +13,8 @@ pub(crate) const MAPPED_MAX: usize = 4096;
 /// The number of partitions with a backlog up to which a consumer reads ahead. With more, the pages that are read ahead
 /// could leave the page cache before their turn.
 pub(crate) const READ_AHEAD_MAX: usize = 64;
+/// The bytes by which the last batch can take a poll beyond its limit. A larger one, such as a decompressed one, is divided.
+pub(crate) const EXCESS_BYTES_MAX: usize = 1 << 20;
 
 /// The result of a fetch from several partitions. It is reused, so that a poll allocates nothing.
 pub(crate) struct RunBuffer<S: MarkerSource> {
@@ -71,7 +73,9 @@ impl<S: MarkerSource> RunBuffer<S> {
         let bytes_end = self.limits.bytes.min(self.bytes.saturating_add(step.bytes));
         while self.records.len() < end && self.bytes < bytes_end && !self.is_cut {
             let (before, exceeds_budget) = (self.records.len(), reader.exceeds_budget());
-            let Some(first) = reader.read_batch(visible, end - before, &mut self.records)? else { return Ok(false) };
+            let bytes = (self.limits.bytes - self.bytes).saturating_add(EXCESS_BYTES_MAX);
+            let max = Limits { records: end - before, bytes };
+            let Some(first) = reader.read_batch(visible, max, &mut self.records)? else { return Ok(false) };
             // A batch without records does not count towards the limits.
             if self.records.len() > before {
                 // A batch that takes several steps counts once.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::batch::locate::RecordLocation;
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
-use crate::clients::reader::PartitionReader;
+use crate::clients::reader::{Limits, PartitionReader};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::isolation::log_markers::LogMarkers;
@@ -139,7 +139,8 @@ impl Reader {
             self.reader.seek(start);
         }
         self.found.clear();
-        let fetched = self.reader.read_batch(log.durable_end(), max, &mut self.found);
+        let fetched =
+            self.reader.read_batch(log.durable_end(), Limits { records: max, bytes: usize::MAX }, &mut self.found);
         self.reader.shed();
         let corrupt =
             if self.is_counted { self.reader.take_skipped(&self.partition) } else { self.reader.take_corrupt() };
