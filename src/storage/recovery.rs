@@ -758,7 +758,7 @@ impl<'a> LogScan<'a> {
     /// Makes appends resume at the end of the log, which is in this segment.
     fn resume_in(&mut self, OpenSegment { header, file, .. }: OpenSegment) {
         let RecoveryPoint { offset, position, .. } = self.end;
-        self.tail = Some(Tail { header, file, position, end_offset: offset, is_frozen: false });
+        self.tail = Some(Tail { header, file, position, end_offset: offset, is_frozen: false, is_clear: false });
     }
 
     /// Handles acked records that may be missing after the end of the finished scan.
@@ -781,14 +781,15 @@ impl<'a> LogScan<'a> {
 
     /// Returns whether one of the segments at `bases`, or a valid batch, follows the point at which the scan ended. That
     /// indicates lost writes, which a process crash alone cannot cause.
-    fn has_lost_writes(&self, bases: &[Offset]) -> Result<bool> {
+    fn has_lost_writes(&mut self, bases: &[Offset]) -> Result<bool> {
         if self.count_kept(bases) < bases.len() {
             return Ok(true);
         }
-        let Some(Tail { header, file, position, .. }) = &self.tail else { return Ok(false) };
-        let behind = FrameScanner::new(&**file, header).valid_offsets(*position);
+        let Some(Tail { header, file, position, is_clear, .. }) = &mut self.tail else { return Ok(false) };
         let path = FileName::Segment(header.base_offset).path(self.site.dir);
-        Ok(behind.map_err(|e| Error::io("read", path, e))?.is_some())
+        let unreadable = |e| Error::io("read", &path, e);
+        *is_clear = !has_bytes(&**file, *position, header.bytes).map_err(unreadable)?;
+        Ok(!*is_clear && FrameScanner::new(&**file, header).valid_offsets(*position).map_err(unreadable)?.is_some())
     }
 
     /// Applies the corruption policy to offsets at the end of the log, and continues the log after them.

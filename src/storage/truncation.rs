@@ -90,6 +90,9 @@ impl Truncation<'_> {
     ///
     /// Only pages that hold data are touched: zeroing the holes of a sparse file may allocate them.
     pub(crate) fn clear_tail(&mut self, tail: &mut Tail) -> Result<bool> {
+        if tail.is_clear {
+            return Ok(false);
+        }
         let path = FileName::Segment(tail.header.base_offset).path(self.dir);
         let unreadable = |e| Error::io("read", &path, e);
         let data = data_ranges(&*tail.file, tail.position..tail.header.bytes).map_err(unreadable)?;

@@ -75,6 +75,8 @@ pub(crate) struct Tail {
     /// Whether recovery could not clear the stale bytes after `position`, the end of the valid frames. If so, the next
     /// append seals the segment and starts a new one.
     pub(crate) is_frozen: bool,
+    /// Whether recovery has already found only zeros after `position`.
+    pub(crate) is_clear: bool,
 }
 
 impl SegmentWriter {
@@ -99,7 +101,7 @@ impl SegmentWriter {
 
     /// Resumes appending to the last segment of an existing log.
     pub(crate) fn resume(cache: FileCache, dir: &Path, tail: Tail) -> Self {
-        let Tail { header, file, position, end_offset, is_frozen } = tail;
+        let Tail { header, file, position, end_offset, is_frozen, .. } = tail;
         let index = (position == FIRST_FRAME).then(Index::default);
         let segment = SegmentFile::sealed(header, dir, header.bytes, end_offset, index).active(position, position);
         // Blocks after the tail may or may not be allocated. `reserve` allocates them again, which is cheap if they
