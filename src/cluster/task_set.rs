@@ -13,7 +13,7 @@ use crate::broker::group::remote::member_messages::JoinKind;
 use crate::cluster::group_forwarder::{CoordinatorClient, ForwardedMailbox, forward_mailbox, send_admin_request};
 use crate::cluster::router::Router;
 use crate::common::error::{Error, Result};
-use crate::net::runtime::OwnedRuntime;
+use crate::net::runtime::{OwnedRuntime, thread_limit};
 use crate::net::task::Tasks;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
@@ -63,15 +63,19 @@ pub(crate) fn start<T: Send>(
         let runtime = runtime(address)?;
         Ok((runtime.block_on(starting)?, runtime))
     })
+    .map_err(|source| Error::Listen { address: address.into(), source: Arc::new(source) })?
 }
 
 /// Runs `work` outside any tokio context, on a temporary thread if needed. The application may call from its own
-/// runtime, where tokio panics on `block_on` and on runtime shutdown.
-fn outside_of_tasks<R: Send>(work: impl FnOnce() -> R + Send) -> R {
+/// runtime, where tokio panics on `block_on` and on runtime shutdown. Fails if that thread cannot start.
+fn outside_of_tasks<R: Send>(work: impl FnOnce() -> R + Send) -> std::io::Result<R> {
     if Handle::try_current().is_err() {
-        return work();
+        return Ok(work());
     }
-    std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, work).map_err(|error| thread_limit(1, &error))?;
+        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
 }
 
 /// Shuts down a runtime after waiting for its aborted tasks to exit. A task that is blocked on disk I/O still runs to
@@ -83,7 +87,12 @@ fn shut_down_runtime(runtime: OwnedRuntime, routes: &Router, timeout: Duration) 
         // tokio has no notification for the exit of the last task, so poll.
         std::thread::park_timeout(Duration::from_millis(1));
     }
-    runtime.shut_down(timeout);
+    let mut runtime = Some(runtime);
+    let mut shut_down = |timeout| runtime.take().into_iter().for_each(|runtime| runtime.shut_down(timeout));
+    if outside_of_tasks(|| shut_down(timeout)).is_err() {
+        // Tokio allows a shutdown that does not wait inside another runtime.
+        shut_down(Duration::ZERO);
+    }
 }
 
 fn runtime(address: &str) -> Result<OwnedRuntime> {
@@ -177,7 +186,7 @@ impl TaskSet {
         before(runtime.as_ref());
         self.tasks.abort();
         if let Some(runtime) = runtime {
-            outside_of_tasks(|| shut_down_runtime(runtime, routes, timeout));
+            shut_down_runtime(runtime, routes, timeout);
         }
         true
     }

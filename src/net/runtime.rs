@@ -75,8 +75,11 @@ fn check_room_for_threads(count: usize) -> io::Result<()> {
     }
     drop(running);
     threads.into_iter().for_each(|thread| _ = thread.join());
-    outcome.map_err(|error| {
-        let remedy = "raise `ulimit -u`, or the container's limit of processes";
-        io::Error::new(error.kind(), format!("cannot start {count} threads: {error}; {remedy}"))
-    })
+    outcome.map_err(|error| thread_limit(count, &error))
+}
+
+/// Adds the remedy to the error of starting `count` threads.
+pub(crate) fn thread_limit(count: usize, error: &io::Error) -> io::Error {
+    let remedy = "raise `ulimit -u`, or the container's limit of processes";
+    io::Error::new(error.kind(), format!("cannot start {count} thread(s): {error}; {remedy}"))
 }

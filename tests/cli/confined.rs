@@ -38,6 +38,14 @@ fn daemon_with_few_threads_serves_or_ends_with_an_error() {
 }
 
 #[test]
+fn benchmark_with_too_many_threads_ends_with_an_error() {
+    let mut command = confined(4096, &["perf", "ring", "--producers", "16"]);
+    let output = command.env("RUST_MIN_STACK", (512 << 20).to_string()).output().expect("it starts");
+    let (code, _, message) = decode_output(&output);
+    assert!(code == 1 && message.contains("cannot start a thread"), "{output:?}");
+}
+
+#[test]
 fn maps_leave_room_for_the_heap() {
     let dir = directory();
     let broker = headwater::Broker::open(dir.path()).expect("a broker");

@@ -8,7 +8,7 @@ use headwater::{Broker, Error, memory};
 
 use super::Plot;
 use crate::commands::perf::meter::Meter;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output::Output;
 
 /// The sampling interval for latency, in values. The benchmark sends integers: one in this many holds its send time,
@@ -40,26 +40,26 @@ impl Ring {
         let consumers: Vec<_> = (0..self.consumers).map(|_| topic.consumer()).collect();
         let producers = (0..self.producers).map(|_| topic.producer()).collect::<Result<Vec<_>, _>>()?;
         let (started, count) = (Instant::now(), self.records.saturating_mul(self.producers));
-        let meter = thread::scope(|scope| {
-            let receiving =
-                consumers.into_iter().map(|consumer| scope.spawn(move || receive(consumer, started, count)));
-            let receiving: Vec<_> = receiving.collect();
-            let sending =
-                producers.into_iter().map(|producer| scope.spawn(move || send(producer, started, self.records)));
-            let sending: Vec<_> = sending.collect();
-            for thread in sending {
-                thread.join().expect("a producer thread panicked")?;
-            }
-            let mut meter = Meter::since(started);
-            for thread in receiving {
-                meter.add(&thread.join().expect("a consumer thread panicked")?);
-            }
-            Ok::<_, Error>(meter)
-        })?;
+        let receiving = consumers.into_iter().map(|consumer| spawn(move || receive(consumer, started, count)));
+        let (receiving, records) = (receiving.collect::<Result<Vec<_>, _>>()?, self.records);
+        let sending = producers.into_iter().map(|producer| spawn(move || send(producer, started, records)));
+        for thread in sending.collect::<Result<Vec<_>, _>>()? {
+            thread.join().expect("a producer thread panicked")?;
+        }
+        let mut meter = Meter::since(started);
+        for thread in receiving {
+            meter.add(&thread.join().expect("a consumer thread panicked")?);
+        }
         let Self { producers, consumers, capacity, .. } = self;
         let what = format!("from {producers} producer(s) to {consumers} consumer(s) through {capacity} slots");
         self.plot.print_and_plot(&meter.report(what, size_of::<u64>()), output)
     }
+}
+
+fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<thread::JoinHandle<T>, Failure> {
+    thread::Builder::new().spawn(work).map_err(|error| {
+        Failure::new(Exit::Failed, "io", format!("cannot start a thread: {error}; use fewer producers and consumers"))
+    })
 }
 
 fn send(mut producer: memory::Producer<u64>, started: Instant, count: u64) -> Result<(), Error> {
