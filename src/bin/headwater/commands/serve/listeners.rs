@@ -149,14 +149,15 @@ impl Listeners {
                 });
                 asks_for_users = true;
             }
-            let port = port.listen(address).map_err(|error| explain_insecure(address, error))?;
-            let resolved = address.to_socket_addrs().into_iter().flatten();
-            for other in resolved.filter(|other| other.ip() != port.addr().ip()) {
+            open.ports.push(port.listen(address).map_err(|error| explain_insecure(address, error))?);
+        }
+        let bound = Vec::from_iter(open.ports.iter().map(|port| port.addr()));
+        for (address, own) in self.listen.iter().map(|listener| &listener.address).zip(&bound) {
+            for other in unserved(address.to_socket_addrs().into_iter().flatten(), own.port(), &bound) {
                 print_stderr(format_args!(
                     "{address} also means {other}; add `--listen {other}` for the clients that use it"
                 ));
             }
-            open.ports.push(port);
         }
         if asks_for_users && broker.users().list().is_ok_and(|users| users.is_empty()) {
             print_stderr(
@@ -283,5 +284,28 @@ fn explain_insecure(address: &str, error: Error) -> Failure {
              --sasl scram, or pass --allow-insecure"
         )),
         error => error.into(),
+    }
+}
+
+/// Returns those of a name's `resolved` addresses on whose `port` none of the `bound` sockets listens.
+fn unserved(resolved: impl Iterator<Item = SocketAddr>, port: u16, bound: &[SocketAddr]) -> Vec<SocketAddr> {
+    let is_served = |ip: IpAddr| {
+        let mut hosts = bound.iter().filter(|socket| socket.port() == port).map(SocketAddr::ip);
+        hosts.any(|host| host == ip || host.is_unspecified() && host.is_ipv4() == ip.is_ipv4())
+    };
+    resolved.map(|address| SocketAddr::new(address.ip(), port)).filter(|address| !is_served(address.ip())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_address_of_a_name_has_the_bound_port_and_is_left_out_if_it_is_served() {
+        let parse = |text: &str| Vec::from_iter(text.split(' ').map(|it| it.parse::<SocketAddr>().expect("valid")));
+        let hints = |bound| unserved(parse("[::1]:0 127.0.0.1:0").into_iter(), 9, &parse(bound));
+        assert_eq!(hints("[::1]:9 127.0.0.1:10"), parse("127.0.0.1:9"));
+        assert_eq!(hints("[::1]:9 127.0.0.1:9"), []);
+        assert_eq!(hints("[::1]:9 0.0.0.0:9"), []);
     }
 }
