@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::platform::time::Deadline;
 use crate::storage::frame::{self, FrameLocation, HEAD_LEN, Head, Kind};
+use crate::storage::mmap::Map;
 use crate::storage::segment::header::Header;
 use crate::storage::segment::{FrameRead, PAGE, Segment};
 
@@ -19,35 +20,49 @@ const AHEAD_MAX: u64 = 1 << 20;
 const LOADED_FOR: Duration = Duration::from_millis(200);
 
 /// The pages of a map that a reader has last asked the kernel to load.
-#[derive(Debug, Default)]
-struct LoadedPages {
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoadedPages {
     /// The generation of their segment.
     generation: u64,
     bytes: Range<u64>,
-    has_failed: bool,
+    pub(crate) has_failed: bool,
     expires: Option<Deadline>,
 }
 
 impl LoadedPages {
-    /// Forgets the pages if they were loaded too long ago.
+    /// Loads the committed frame at `place` if necessary, and returns whether its pages can be read.
     #[inline]
-    fn expire(&mut self) {
+    pub(crate) fn cover_frame(&mut self, map: &Map, place: FrameLocation) -> bool {
         if self.expires.is_none_or(|expires| expires.left().is_none()) {
             self.bytes = 0..0;
         }
+        let FrameLocation { generation, position } = place;
+        let (committed, head) = (map.committed(), position..position + HEAD_LEN);
+        head.end <= committed
+            && self.cover(map, generation, head.clone())
+            && self.cover(map, generation, position..frame_end(place, map.slice(head)).min(committed))
+    }
+
+    /// Returns the position up to which the map can be read from `place` on, right after a frame has been covered.
+    #[inline]
+    pub(crate) fn end_from(&self, place: FrameLocation) -> u64 {
+        let covers = self.generation == place.generation && self.bytes.start <= place.position && !self.has_failed;
+        if covers { self.bytes.end } else { 0 }
     }
 
     /// Loads a range of committed bytes if necessary, and returns whether its pages can be read.
     #[inline]
-    fn cover(&mut self, segment: &Segment, range: Range<u64>) -> bool {
-        let is_near = self.generation == segment.generation() && self.bytes.start <= range.start;
+    fn cover(&mut self, map: &Map, generation: u64, range: Range<u64>) -> bool {
+        let is_near = self.generation == generation && self.bytes.start <= range.start;
         if !is_near || range.end > self.bytes.end {
             let is_sequential = is_near && range.start <= self.bytes.end;
             let ahead = if is_sequential { 4 * (self.bytes.end - self.bytes.start) } else { 0 };
-            let end = range.end.max(range.start + ahead.min(AHEAD_MAX)).min(segment.committed());
-            let has_failed = segment.map.check_readable(range.start..end).is_err();
+            let end = range.end.max(range.start + ahead.min(AHEAD_MAX)).min(map.committed());
+            // The pages ahead may be a hole, for which a full tmpfs has no room.
+            let loaded = [end, range.end].into_iter().find(|end| map.check_readable(range.start..*end).is_ok());
+            let (end, has_failed) = (loaded.unwrap_or(end), loaded.is_none());
             let (bytes, expires) = (range.start..end.next_multiple_of(PAGE), Some(Deadline::after(LOADED_FOR)));
-            *self = Self { generation: segment.generation(), bytes, has_failed, expires };
+            *self = Self { generation, bytes, has_failed, expires };
         }
         !self.has_failed
     }
@@ -72,22 +87,16 @@ impl FrameReader {
     /// Returns whether the frame at `position` is borrowed from the map, and not copied. One in memory always is.
     #[inline]
     pub(crate) fn borrows(&mut self, segment: &Segment, position: u64) -> bool {
-        let (committed, head) = (segment.committed(), position..position + HEAD_LEN);
-        !segment.map.is_backed_by_file()
-            || self.loaded.as_mut().is_some_and(|loaded| {
-                loaded.expire();
-                head.end <= committed
-                    && loaded.cover(segment, head.clone())
-                    && loaded.cover(segment, position..frame_end(segment, position, segment.bytes(head)).min(committed))
-            })
+        let place = FrameLocation { generation: segment.generation(), position };
+        !segment.map.is_backed_by_file() || self.loaded.as_mut().is_some_and(|it| it.cover_frame(&segment.map, place))
     }
 
     /// Returns the position up to which the map can be read from `position` on, right after a frame has been borrowed.
     #[inline]
     pub(crate) fn borrowable_end(&self, segment: &Segment, position: u64) -> u64 {
-        let covers = |it: &&LoadedPages| it.generation == segment.generation() && it.bytes.start <= position;
+        let place = FrameLocation { generation: segment.generation(), position };
         match segment.map.is_backed_by_file() {
-            true => self.loaded.as_ref().filter(covers).filter(|it| !it.has_failed).map_or(0, |it| it.bytes.end),
+            true => self.loaded.as_ref().map_or(0, |loaded| loaded.end_from(place)),
             false => u64::MAX,
         }
     }
@@ -117,7 +126,7 @@ impl FrameReader {
             return Ok(segment.frame_at(position, committed, &(0..0)));
         }
         let place = FrameLocation { generation: segment.generation(), position };
-        let end = frame_end(segment, position, self.load(segment, position..position + HEAD_LEN)?);
+        let end = frame_end(place, self.load(segment, position..position + HEAD_LEN)?);
         Ok(frame::decode(place, self.load(segment, position..end.min(committed))?).map(FrameRead::from))
     }
 
@@ -141,12 +150,11 @@ impl FrameReader {
     }
 }
 
-/// Returns the end of the bytes that decoding the frame at `position` reads, given its `head`.
+/// Returns the end of the bytes that decoding the frame at `place` reads, given its `head`.
 #[inline]
-fn frame_end(segment: &Segment, position: u64, head: &[u8]) -> u64 {
-    let place = FrameLocation { generation: segment.generation(), position };
+fn frame_end(place: FrameLocation, head: &[u8]) -> u64 {
     let batch = head.first_chunk().and_then(|head| Head::read(place, *head)).filter(|head| head.kind == Kind::Batch);
-    position + HEAD_LEN + batch.map_or(0, |head| head.len.into())
+    place.position + HEAD_LEN + batch.map_or(0, |head| head.len.into())
 }
 
 /// Fills `buffer` from `position` on, and returns the number of bytes.

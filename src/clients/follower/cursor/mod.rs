@@ -238,7 +238,10 @@ impl FileCursor {
             if let Step::Batch(fetched) = self.read() {
                 return Ok(Some(fetched));
             }
-            self.park();
+            // A new map would have the same page that cannot be loaded.
+            if !self.place.as_ref().is_some_and(|place| place.loaded.has_failed) {
+                self.park();
+            }
         }
         Ok(None)
     }
@@ -335,6 +338,8 @@ impl FileCursor {
             .place
             .take()
             .filter(|place| place.key == segment.key && place.map.as_ref().is_none_or(|map| map.committed() <= synced));
+        // At the end of the log, a page that could not be loaded lies behind, so the segment is mapped again.
+        let kept = kept.filter(|place| !(place.loaded.has_failed && frame.is_empty()));
         let mut place = kept.unwrap_or_else(|| Place::new(segment, self.map(segment)));
         let is_first_end = place.known_end == 0 && frame.is_empty();
         place.drop_copy();

@@ -1,4 +1,4 @@
-//! A cursor's place in one segment: reads frames from the map without system calls, and leaves all decisions to a scan.
+//! A cursor's place in one segment: reads frames from the map, and leaves all decisions to a scan.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use crate::log::following::Following;
 use crate::log::read_ahead::{ReadAhead, ReadAheadJob};
 use crate::storage::frame::{self, ALIGN, Frame, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::mmap::Map;
+use crate::storage::segment::reader::LoadedPages;
 use crate::storage::view::{OpenSegment, SegmentKey};
 
 /// The number of bytes after which a copy ends with the current frame. A copy of this size stays in the processor's cache
@@ -67,8 +68,10 @@ pub(super) enum Step {
 pub(super) struct Place {
     pub(super) key: SegmentKey,
     is_compacted: bool,
-    /// `None` if the file cannot be mapped. A scan then fills `copy`.
+    /// `None` if the file cannot be mapped, or a page cannot be loaded. A scan then fills `copy`.
     pub(super) map: Option<Arc<Map>>,
+    /// The fsynced pages that can be read without the risk of SIGBUS.
+    pub(super) loaded: LoadedPages,
     /// The byte position of the next frame.
     pub(super) position: u64,
     /// The last batch that the cursor has passed in this segment.
@@ -84,9 +87,9 @@ pub(super) struct Place {
 
 impl Place {
     pub(super) fn new(segment: &OpenSegment, map: Option<Arc<Map>>) -> Self {
-        let (position, last, copy, copied, known_end, trail) = Default::default();
+        let (loaded, position, last, copy, copied, known_end, trail) = Default::default();
         let is_compacted = segment.header.compacted.is_some();
-        Self { key: segment.key, is_compacted, map, position, last, copy, copied, known_end, trail }
+        Self { key: segment.key, is_compacted, map, loaded, position, last, copy, copied, known_end, trail }
     }
 
     /// Returns the next batch that ends after the offset `next`.
@@ -95,8 +98,16 @@ impl Place {
         let mut fresh = None;
         loop {
             let position = self.position;
+            let place = FrameLocation { generation: self.key.generation, position };
             let buffer = match (&self.map, &self.copy) {
-                (Some(map), _) if position < map.committed() => Buffer::Mapped(Arc::clone(map)),
+                (Some(map), _) if position < map.committed() => {
+                    let is_loaded = !map.is_backed_by_file() || read_ahead.verified(map).contains(&position);
+                    if !is_loaded && !self.loaded.cover_frame(map, place) {
+                        self.map = None;
+                        return Step::Unclear;
+                    }
+                    Buffer::Mapped(Arc::clone(map))
+                }
                 (_, Some(words)) if self.copied.contains(&position) => {
                     Buffer::Copied { words: Arc::clone(words), at: self.copied.start }
                 }
@@ -108,7 +119,6 @@ impl Place {
                     Err(step) => return step,
                 },
             };
-            let place = FrameLocation { generation: self.key.generation, position };
             let (header, end) = match (
                 frame::decode_trusting(place, buffer.bytes_from(position), &buffer.verified(read_ahead)),
                 &buffer,
@@ -255,13 +265,16 @@ impl Place {
         let is_next = last.body.segment == self.key.base_offset
             && self.position == last.body.bytes.end.next_multiple_of(ALIGN)
             && next == last.offsets.end;
-        (is_next && !last.is_compressed).then(|| Following {
-            buffer: last.buffer(),
-            buffer_at: last.body.bytes.start,
-            verified: last.body.buffer.verified(read_ahead),
-            offsets: next..Offset::MAX,
-            next: FrameLocation { generation: self.key.generation, position: self.position },
-            passed: None,
+        (is_next && !last.is_compressed).then(|| {
+            let place = FrameLocation { generation: self.key.generation, position: self.position };
+            let (buffer, buffer_at, verified) =
+                (last.buffer(), last.body.bytes.start, last.body.buffer.verified(read_ahead));
+            let loaded_end = match &last.body.buffer {
+                Buffer::Mapped(map) if map.is_backed_by_file() => self.loaded.end_from(place).max(verified.end),
+                _ => u64::MAX,
+            };
+            let buffer = &buffer[..(loaded_end.max(self.position) - buffer_at).min(buffer.len() as u64) as usize];
+            Following { buffer, buffer_at, verified, offsets: next..Offset::MAX, next: place, passed: None }
         })
     }
 
