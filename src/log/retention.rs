@@ -135,11 +135,18 @@ impl Log {
         count
     }
 
-    /// Returns the time from which the oldest segment's age is measured, if that segment is sealed and fsynced. An
-    /// unreadable segment counts as infinitely old.
+    /// Returns the time from which the oldest segment's age is measured, if that segment is sealed and fsynced.
+    ///
+    /// A corrupt segment counts as infinitely old. Another error may pass, so the next segment's time stands in, or else `now`.
     pub(crate) fn oldest_sealed(&self, now: Timestamp) -> Option<Timestamp> {
-        let oldest = self.segments.open(self, self.oldest_deletable()?.base);
-        Some(oldest.and_then(|oldest| self.retention_time(&oldest, now)).unwrap_or(Timestamp(i64::MIN)))
+        let oldest = self.oldest_deletable()?;
+        let time_of = |base| self.segments.open(self, base).and_then(|segment| self.retention_time(&segment, now));
+        Some(match time_of(oldest.base) {
+            Ok(time) => time,
+            Err(error) if error.is_corrupt() => Timestamp(i64::MIN),
+            // An empty segment has no time.
+            Err(_) => time_of(oldest.end).ok().filter(|time| time.0 != i64::MIN).unwrap_or(now),
+        })
     }
 
     /// Returns the end offset of the oldest segment, if that segment is sealed and fsynced.
