@@ -213,6 +213,15 @@ pub enum Alert {
         /// The file and the error.
         reason: String,
     },
+    /// A directory needs the operator's attention: its file system cannot fsync it, or it still has the files of a deleted
+    /// topic. The broker goes on.
+    #[non_exhaustive]
+    StorageWarning {
+        /// The directory.
+        path: PathBuf,
+        /// The problem and its consequence.
+        reason: String,
+    },
     /// A file of the shared write-ahead log is corrupt, too short or missing. Its valid entries are still used. If the
     /// machine lost power, each partition that may have lost records follows the
     /// [corruption policy](crate::BrokerBuilder::on_corruption).
@@ -470,6 +479,7 @@ impl fmt::Display for Alert {
             Self::RemovalFailed { partition, reason } => {
                 write!(f, "a deleted segment of {partition} still takes space: {reason}")
             }
+            Self::StorageWarning { path, reason } => write!(f, "{}: {reason}", path.display()),
             Self::WalCorrupt { path, position } => {
                 let risk = "any partition that may have lost records by that gets an alert of its own";
                 write!(f, "the write-ahead log {} is corrupt or missing from byte {position}; {risk}", path.display())

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use crate::alert::Alerts;
+use crate::alert::{Alert, Alerts};
 use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::auth::authorizer::{AccessControl, AccessControlConfig, Authorizer, Strictness};
 use crate::broker::auth::caller::Caller;
@@ -482,6 +482,11 @@ impl BrokerBuilder {
         let watcher: Weak<QuotaManager> = Arc::downgrade(&limiter);
         clock.watch(watcher);
         let (alerts, partitions) = (Arc::new(Alerts::new()), meta.partition_counts());
+        if !fs.can_sync_dir(&dir) {
+            let reason = "the directory cannot be fsynced, so a power loss can take new files with their acknowledged \
+                          records; use a local file system";
+            alerts.raise_and_retain(Alert::StorageWarning { path: dir.clone(), reason: reason.into() });
+        }
         let (budget, parallel) = (Arc::clone(maintenance.budget()), Arc::new(Parallel::new(&*fs)));
         let wal = WalSpec {
             fs: Arc::clone(&fs),

@@ -778,6 +778,10 @@ fn sync(log: &Log, segments: &[Arc<SegmentFile>], has_new_name: bool) -> io::Res
     let skip = usize::from(seeded_bug!("sync_skips_last"));
     for segment in &segments[..segments.len() - skip.min(segments.len())] {
         segment.sync()?;
+        // The log itself deletes or replaces only segments that are empty or flushed.
+        if segment.end_offset() > segment.base_offset().max(log.flush.flushed()) {
+            segment.check_not_deleted()?;
+        }
     }
     if has_new_name && !seeded_bug!("no_directory_sync") {
         log.spec.fs.sync_dir(&log.spec.dir)?;

@@ -38,6 +38,7 @@ use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdParti
 use crate::log::failure::LogFailure;
 use crate::memory;
 use crate::monitoring::cluster::ClusterSnapshot;
+use crate::platform::fs::has_lost_name;
 use crate::queue::builder;
 use crate::queue::metrics::QueueMetrics;
 
@@ -122,7 +123,7 @@ pub enum NotReadyReason {
         /// What the node is waiting for.
         reason: String,
     },
-    /// Another program has deleted or moved the data directory or its lock file. What the broker writes may be lost when it stops.
+    /// Another program has deleted, moved or replaced the data directory or its lock file. A second broker could open that path.
     DirectoryLost,
 }
 
@@ -135,7 +136,8 @@ impl fmt::Display for NotReadyReason {
             Self::Unreachable { error } => write!(f, "the remote broker cannot be reached: {error}"),
             Self::OutOfSync { reason } => f.write_str(reason),
             Self::DirectoryLost => f.write_str(
-                "another program has deleted or moved the data directory or its lock file, so records are lost when the broker stops unless it is put back",
+                "another program has deleted, moved or replaced the data directory or its file LOCK; put it back, or stop the \
+                 broker and run `headwater verify`",
             ),
             Self::DiskFull { wanted_bytes } => {
                 write!(f, "not enough disk space for the last request of {wanted_bytes} bytes")
@@ -461,8 +463,13 @@ impl Broker {
         let behind = reason.map(|reason| NotReadyReason::OutOfSync { reason });
         let outage = context.role().remote().and_then(|remote| remote.outage());
         let unreachable = outage.map(|error| NotReadyReason::Unreachable { error });
+        // A copy of the handle would keep the directory locked after a close.
         let is_lost = context.fs.is_native()
-            && context.fs.allocated(&context.dir.join(LOCK)).is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound);
+            && context
+                .lock
+                .lock()
+                .as_ref()
+                .is_some_and(|lock| has_lost_name(&*context.fs, &**lock, &context.dir.join(LOCK)));
         let local = is_lost.then_some(NotReadyReason::DirectoryLost).into_iter().chain(opening).chain(fenced);
         local.chain(refused).chain(full).chain(alone).chain(behind).chain(unreachable).collect()
     }

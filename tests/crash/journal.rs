@@ -302,7 +302,8 @@ impl World {
     }
 
     fn before(&self, fs: &Simulated, operation: Operation<'_>) {
-        let is_segment = operation.path.extension().is_some_and(|extension| extension == "log");
+        // Under the rules of Windows, the name has a further extension by now (F-79).
+        let is_segment = operation.path.to_string_lossy().contains(".log");
         if operation.kind == OpKind::Remove && is_segment {
             self.tally.rewrites.fetch_add(1, Ordering::Relaxed);
         }

@@ -188,34 +188,59 @@ fn open_waits_for_a_broker_that_another_thread_is_dropping() {
 }
 
 #[test]
-#[cfg(unix)]
-fn broker_is_not_ready_while_its_directory_is_gone() {
-    let root = directory();
-    let (dir, moved) = (root.path().join("data"), root.path().join("moved"));
-    let broker = open_dir(&dir);
-    std::fs::rename(&dir, &moved).expect("moved");
-    assert_eq!(broker.readiness_problems().expect("open"), [headwater::NotReadyReason::DirectoryLost]);
-    std::fs::rename(&moved, &dir).expect("moved back");
-    assert_eq!(broker.readiness_problems().expect("open"), []);
+#[cfg(target_arch = "x86_64")]
+fn follower_gets_an_error_for_a_page_of_its_backlog_that_cannot_be_loaded() {
+    in_own_process("host::follower_gets_an_error", || {
+        let broker = Broker::open("data").expect("a broker");
+        let mut producer = crate::support::unsynced_producer(&broker.topic("t").create().expect("a topic"));
+        (0..6000).for_each(|_| _ = producer.send(Record::new(&[7; 1000])).expect("sent"));
+        close(broker);
+        let consumer = headwater::Follower::open("data").expect("a follower").consumer(headwater::Start::Earliest);
+        let mut consumer = consumer.topics(["t"]).max_poll_records(10).build().expect("a consumer");
+        let mut poll = || consumer.poll(crate::support::TEST_TIMEOUT).map(|batch| batch.expect("records").len());
+        let mut count = poll().expect("polled");
+        let partition = std::fs::read_dir("data/topics").expect("a directory").next().expect("one").expect("a name");
+        let segment = std::fs::File::options().write(true).open(partition.path().join(format!("{:020}.log", 0)));
+        segment.and_then(|segment| segment.set_len(4 << 20)).expect("truncated");
+        let error = loop {
+            match poll() {
+                Ok(records) => count += records,
+                Err(error) => break error,
+            }
+        };
+        assert!(error.is_corrupt() && (3500..4200).contains(&count), "{error} after {count} records");
+    });
 }
 
+/// Large stacks in a limited address space limit the threads as `ulimit -u` does, which would not apply to root.
 #[test]
-#[cfg(unix)]
-fn deleting_a_topic_removes_its_records_behind_a_link_and_nothing_else() {
-    let root = directory();
-    let (dir, other_disk) = (root.path().join("data"), root.path().join("other"));
-    let broker = open_dir(&dir);
-    small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v0")).expect("sent");
-    close(broker);
-    let partition = dir.join("topics").read_dir().expect("listed").next().expect("one").expect("a name").path();
-    std::fs::rename(&partition, &other_disk)
-        .and_then(|()| std::os::unix::fs::symlink(&other_disk, &partition))
-        .expect("linked");
-    std::fs::write(other_disk.join("notes"), "").expect("written");
-    open_dir(&dir).delete_topic("t").expect("deleted");
-    assert_eq!(Vec::from_iter(other_disk.read_dir().expect("listed").flatten().map(|it| it.file_name())), ["notes"]);
-
-    std::os::unix::fs::symlink("unmounted", root.path().join("link")).expect("linked");
-    let error = Broker::open(root.path().join("link")).expect_err("its target is missing");
-    assert!(error.to_string().contains("links to unmounted"), "{error}");
+#[cfg(all(target_arch = "x86_64", feature = "network"))]
+fn node_inside_a_runtime_does_not_panic_at_the_limit_of_threads() {
+    if std::env::var_os(IS_HOST).is_none() {
+        let (dir, mut host) = (directory(), Command::new("sh"));
+        host.args(["-c", r#"ulimit -v 33000000; exec "$0" host::node_inside"#]).arg(this_program().get_program());
+        host.env(IS_HOST, "1").env("RUST_MIN_STACK", (512 << 20).to_string()).env("MALLOC_ARENA_MAX", "1");
+        let output = host.current_dir(&dir).output().expect("it starts");
+        return assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+    }
+    let open = |dir: &str| {
+        let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr()).expect("a port");
+        let cluster = headwater::ClusterConfig::new("a", address.to_string()).bootstrap_expect(1).insecure();
+        Broker::builder().data_dir(dir).cluster(cluster).open()
+    };
+    tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(async {
+        let node = open("first").expect("a node");
+        // The heap gets this room back, which is too small for a stack.
+        let room = std::hint::black_box(Vec::<u8>::with_capacity(200 << 20));
+        let mut taken = Vec::with_capacity(1000);
+        taken.extend(std::iter::from_fn(|| {
+            let mut piece = Vec::<u8>::new();
+            piece.try_reserve_exact(128 << 20).ok().map(|()| piece)
+        }));
+        drop(room);
+        let error = open("second").expect_err("no thread can start");
+        assert!(error.to_string().contains("ulimit -u"), "{error}");
+        drop(node);
+        std::hint::black_box(taken);
+    });
 }

@@ -25,6 +25,8 @@ mod group;
 mod group_admin;
 #[cfg(target_os = "linux")]
 mod host;
+#[cfg(unix)]
+mod moved_files;
 mod idempotence;
 mod keyed;
 mod losses;

@@ -62,7 +62,11 @@ fn segments_that_a_reader_has_mapped_are_deleted_or_compacted_on_windows() {
 
 #[test]
 fn segment_that_cannot_be_deleted_is_reported_and_deleted_later() {
-    let fs = simulated_fs();
+    [Platform::Linux, Platform::Windows].into_iter().for_each(check_failed_removal);
+}
+
+fn check_failed_removal(platform: Platform) {
+    let fs = simulated_fs().like(platform);
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).retention(Retention::bytes(1)).create().expect("a topic");
     fill(&topic, 4);
@@ -157,4 +161,36 @@ fn file_sink_refuses_only_the_topics_that_get_no_directory_of_their_own() {
         crate::support::wait_until("the error and a file", || is_refused() && files() > 0);
         assert_eq!(files(), 1);
     }
+}
+
+#[test]
+fn disk_budget_does_not_take_a_segment_that_it_cannot_open_for_the_oldest() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(Timestamp(1_800_000_000_000)));
+    let builder = |fs: &Simulated| crate::support::builder_on(fs).clock(clock.clone());
+    let broker = builder(&fs).open().expect("a broker");
+    for name in ["old", "new"] {
+        let topic = broker.topic(name).segment_bytes(SMALL).retention(Retention::days(1));
+        fill(&topic.create().expect("a topic"), 200);
+        clock.advance(Duration::from_secs(60));
+    }
+    crate::support::close(broker);
+    for passed in 0..8 {
+        let fs = fs.kill();
+        let broker = builder(&fs).disk_budget(used_bytes(&fs)).open().expect("a broker");
+        let topics = ["old", "new"].map(|name| broker.topic(name).open().expect("opened"));
+        fs.fail(Fault::once(FaultKind::Eio).only(OpKind::Map).after(fs.operations_of(OpKind::Map) + passed));
+        broker.housekeep().expect("housekeeping succeeds");
+        assert_eq!(topics.map(|topic| topic.offsets(0).expect("offsets").start > 0), [true, false], "map {passed}");
+    }
+}
+
+#[test]
+#[cfg(windows)]
+fn leftover_file_that_another_program_reads_does_not_keep_its_name() {
+    let dir = crate::support::directory();
+    let broker = crate::support::open_dir(dir.path());
+    std::fs::write(dir.path().join("meta.new"), "left over").expect("written");
+    let _scanned = std::fs::File::open(dir.path().join("meta.new")).expect("opened");
+    broker.topic("t").create().expect("a topic");
+    broker.delete_topic("t").expect("deleted");
 }

@@ -94,13 +94,14 @@ JSON fields:
 
 Values of the field `alert`:
   Storage: partition_fenced, false_duplicate, atomic_batch_stalled, disk_budget_short, segment_repaired, \
-  repair_overdue, log_truncated, corruption_found, wal_corrupt, file_rebuilt, segments_ignored.
+  repair_overdue, log_truncated, corruption_found, wal_corrupt, file_rebuilt, segments_ignored, removal_failed, \
+  storage_warning.
   Groups and queues: member_evicted, group_behind, group_caught_up, records_skipped, offsets_expired, \
   offsets_deleted, commit_beyond_end, queue_problem.
   Pipelines: pipeline_failed, pipeline_retrying, pipeline_warning, pipeline_recovered, dead_letter_written, \
   source_retains_data.
   Cluster: node_joined, node_left, node_down, node_up, node_stopped, quorum_lost, quorum_restored, leaders_changed, \
-  replicas_out_of_sync, replicas_in_sync, cluster_recovered.
+  replicas_out_of_sync, replicas_in_sync, cluster_recovered, cluster_problem.
   Others: missed (alerts were dropped), other.";
 
 pub(crate) const CLUSTER_STATUS: &str = "\

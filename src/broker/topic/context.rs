@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::alert::Alerts;
+use crate::alert::{Alert, Alerts};
 use crate::broker::auth::authorizer::AccessControl;
 use crate::broker::auth::quota::QuotaManager;
 use crate::broker::partition::producer_state::ids::ProducerIds;
@@ -232,7 +232,9 @@ impl BrokerContext {
     pub(crate) fn remove_deleted(&self, ids: impl IntoIterator<Item = TopicId>) -> Result<()> {
         let remove = |id| {
             self.workers.wal.iter().for_each(|wal| wal.release_topic(id));
-            self.remove_dirs(id).inspect_err(|_| {
+            self.remove_dirs(id).inspect_err(|error| {
+                let reason = format!("a deleted topic still has files, and housekeeping tries again: {error}");
+                self.alerts.raise_once(Alert::StorageWarning { path: self.topics_dir(), reason });
                 self.add_leftovers([id]);
                 self.dirs.lock().unremoved.insert(id);
                 self.maintenance.expect_erasure();
@@ -272,7 +274,12 @@ impl BrokerContext {
         // An operator may have moved the partition to another disk. Removing the link alone would leave the records.
         if self.fs.is_native() && dir.is_symlink() {
             let is_own = |name: &&String| *name == CONTROL || FileName::parse(name).is_some();
-            self.fs.list(dir).iter().flatten().filter(is_own).try_for_each(|name| self.fs.remove(&dir.join(name)))?;
+            let names = self.fs.list(dir).map_err(|error| {
+                let remedy = "mount its disk, or delete the link";
+                io::Error::new(error.kind(), format!("the link's target cannot be listed: {error}; {remedy}"))
+            })?;
+            names.iter().filter(is_own).try_for_each(|name| self.fs.remove(&dir.join(name)))?;
+            self.fs.sync_dir(dir)?;
         }
         // Retry, because the preallocation thread may still be creating one last segment file.
         const TRIES: usize = 16;
@@ -298,7 +305,7 @@ impl BrokerContext {
             self.dirs.lock().is_listed = true;
         }
         let Some(end) = self.dirs.lock().ends.get(&id).copied() else { return Ok(()) };
-        self.parallel.try_for_each(&Vec::from_iter(0..end), |number| {
+        self.parallel.for_each(&Vec::from_iter(0..end), |number| {
             let dir = partition_dir(&topics, id, *number);
             self.remove_dir(&dir).map_err(|e| Error::io("remove", &dir, e))
         })?;

@@ -19,7 +19,7 @@ use crate::log::Log;
 use crate::log::disk_budget::Budget;
 use crate::log::failure::LogFailure;
 use crate::log::flush::record_losses;
-use crate::platform::fs::Fs;
+use crate::platform::fs::{Fs, check_not_deleted};
 use crate::platform::parallel::Parallel;
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::time::Clock;
@@ -368,6 +368,7 @@ impl Files {
         if !seeded_bug!("wal_not_synced") {
             file.file().sync_data()?;
         }
+        check_not_deleted(&*self.spec.fs, &**file.file(), || file.name.path(&self.spec.dir))?;
         let mut state = self.state.lock();
         let Some(listed) = state.used.get_mut(&file.name).and_then(|used| used.listed.as_mut()) else { return Ok(()) };
         let has_grown = listed.size < file.size;

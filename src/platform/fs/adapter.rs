@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use crate::common::error::is_full;
 use crate::common::sorted::SortedSet;
 use crate::platform::fs::{File, Fs};
 use crate::platform::sync::plain::Mutex;
@@ -29,7 +30,7 @@ pub(crate) struct FsOptions {
 struct Adapter {
     inner: Arc<dyn Fs>,
     options: FsOptions,
-    /// The files that are set aside. The lock is held while one gets or loses its name.
+    /// The files that are set aside. The lock is held while one is replaced or gets its name back.
     set_aside: Mutex<SortedSet<PathBuf>>,
     /// Set once this broker has locked its directory. Until then, and in a reader, nothing that is set aside is renamed.
     has_lock: OnceLock<()>,
@@ -104,6 +105,7 @@ impl Fs for Adapter {
         create_subdir(path: &Path) -> io::Result<()>;
         remove_dir(path: &Path) -> io::Result<()>;
         sync_dir(path: &Path) -> io::Result<()>;
+        can_sync_dir(path: &Path) -> bool;
         free_space(path: &Path) -> io::Result<u64>;
         total_space(path: &Path) -> Option<u64>;
         allocated(path: &Path) -> io::Result<u64>;
@@ -148,15 +150,29 @@ impl Fs for Adapter {
         }
     }
 
+    /// Frees the name first. On some volumes of Windows, a deleted file keeps it for as long as any program has it open.
     fn remove(&self, path: &Path) -> io::Result<()> {
-        match self.inner.remove(path) {
-            Err(error) if self.may_be_mapped(&error) => {
-                let mut set_aside = self.set_aside.lock();
-                set_aside.insert(self.rename_aside(path, path, REMOVED).or(Err(error))?);
-                Ok(())
-            }
-            removed => removed,
+        if !self.inner.keeps_mapped_files() {
+            return self.inner.remove(path);
         }
+        // A rename can need space, which a removal does not.
+        let aside = match self.rename_aside(path, path, REMOVED) {
+            Err(error) if is_full(&error) => return self.inner.remove(path),
+            aside => aside?,
+        };
+        match self.inner.remove(&aside) {
+            // Windows also denies access to a directory.
+            Err(error) if self.may_be_mapped(&error) && self.inner.list(&aside).is_err() => {
+                self.set_aside.lock().insert(aside);
+            }
+            // Housekeeping may have been quicker.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                let _ = self.inner.rename(&aside, path);
+                return Err(error);
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Leaves out the files that are set aside. With the lock, it takes over those of an earlier process.

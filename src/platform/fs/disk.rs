@@ -14,7 +14,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::platform::fs::fork::{HeldLock, Process, check_not_inherited, is_locked_here};
-use crate::platform::fs::volume::{free_space, has_sparse_files, or_plain_fsync, retry_for, sync_dir, when_unshared};
+use crate::platform::fs::volume::{
+    free_space, has_sparse_files, link_count, or_plain_fsync, retry_for, sync_dir, when_unshared,
+};
 use crate::platform::fs::{File, Fs, Region};
 
 /// The mode of new directories. Only the owner may enter them, which also protects the files inside.
@@ -100,7 +102,11 @@ impl Fs for Disk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        sync_dir(path)
+        sync_dir(path).map(drop)
+    }
+
+    fn can_sync_dir(&self, path: &Path) -> bool {
+        !matches!(sync_dir(path), Ok(false))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -378,6 +384,10 @@ impl File for DiskFile {
     fn id(&self) -> Option<(u64, u64)> {
         use std::os::unix::fs::MetadataExt;
         self.file.metadata().ok().map(|file| (file.dev(), file.ino()))
+    }
+
+    fn is_unlinked(&self) -> bool {
+        link_count(&self.file) == Some(0)
     }
 }
 

@@ -62,6 +62,11 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
     /// Fsyncs a directory, which makes earlier creates, renames and removes in it durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
+    /// Returns `false` if [`sync_dir`](Self::sync_dir) succeeds without any effect, because the file system has no such
+    /// fsync. The default returns `true`.
+    fn can_sync_dir(&self, _path: &Path) -> bool {
+        true
+    }
     /// Takes an exclusive lock on `path`, creating the file if necessary. Fails with `WouldBlock` if the lock is held,
     /// even by this process. The lock is released when the returned file is dropped or the process exits.
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>>;
@@ -208,6 +213,27 @@ pub trait File: Send + Sync + fmt::Debug {
     fn id(&self) -> Option<(u64, u64)> {
         None
     }
+    /// Returns whether the file system reports that no directory has the file any more. The default returns `false`.
+    fn is_unlinked(&self) -> bool {
+        false
+    }
+}
+
+/// Returns whether `path` is known not to name the open `file` any more.
+pub(crate) fn has_lost_name(fs: &dyn Fs, file: &dyn File, path: &Path) -> bool {
+    match fs.open_read(path) {
+        Ok(found) => found.id().zip(file.id()).is_some_and(|(found, own)| found != own),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
+/// Fails if `file`, which was opened at `path`, has been deleted. Its fsyncs still succeed, but make nothing durable.
+pub(crate) fn check_not_deleted(fs: &dyn Fs, file: &dyn File, path: impl FnOnce() -> PathBuf) -> io::Result<()> {
+    // Some FUSE and SMB mounts report no links for any file.
+    if let Some(path) = file.is_unlinked().then(path).filter(|path| has_lost_name(fs, file, path)) {
+        return Err(io::Error::other(format!("another program has deleted or replaced {}", path.display())));
+    }
+    Ok(())
 }
 
 /// The content of a file in shared memory: a memory map, or an in-process substitute for one. Only `storage::mmap`

@@ -9,18 +9,20 @@ use crate::platform::time::Deadline;
 /// How long an operation waits for a file that another program has opened.
 const SHARING_WAIT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// How often an interrupted call is repeated. A FUSE daemon can answer every call with EINTR.
+const INTERRUPTS_MAX: usize = 1000;
 
-/// Repeats `operation` for at most `wait` while it fails with the error `busy`, and whenever a signal interrupts it.
+/// Repeats `operation` for at most `wait` while it fails with the error `busy`, and if a signal interrupts it.
 pub(super) fn retry_for<T>(
     wait: Duration,
     busy: io::ErrorKind,
     operation: impl Fn() -> io::Result<T>,
 ) -> io::Result<T> {
-    let deadline = Deadline::after(wait);
+    let (deadline, mut interrupts) = (Deadline::after(wait), 0);
     loop {
         match operation() {
             Err(error) if error.kind() == busy && deadline.left().is_some() => std::thread::sleep(RETRY_INTERVAL),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == io::ErrorKind::Interrupted && interrupts < INTERRUPTS_MAX => interrupts += 1,
             result => return result,
         }
     }
@@ -55,19 +57,20 @@ pub(super) fn free_space(path: &Path) -> io::Result<u64> {
     fs4::available_space(path)
 }
 
+/// Fsyncs a directory. Returns `false` if it has no such operation.
 #[cfg(unix)]
-pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
+pub(super) fn sync_dir(path: &Path) -> io::Result<bool> {
     let dir = std::fs::File::open(path)?;
     match or_plain_fsync(&dir, dir.sync_all()) {
         // The file system has no fsync for directories, as some network shares and read-only images.
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
-        synced => synced,
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(false),
+        synced => synced.map(|()| true),
     }
 }
 
 /// Flushes a directory. NTFS keeps its entries consistent by itself, but writes its journal lazily.
 #[cfg(windows)]
-pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
+pub(super) fn sync_dir(path: &Path) -> io::Result<bool> {
     use std::fs::OpenOptions;
     use std::os::windows::fs::OpenOptionsExt;
     // `CreateFileW` opens a directory only with this flag, and `FlushFileBuffers` needs write access.
@@ -77,8 +80,8 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     const CANNOT_FLUSH: [i32; 4] = [1, 5, 50, 87];
     let open = |writes| OpenOptions::new().read(true).write(writes).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path);
     match open(true).and_then(|dir| dir.sync_all()) {
-        Err(error) if error.raw_os_error().is_some_and(|code| CANNOT_FLUSH.contains(&code)) => Ok(()),
-        flushed => flushed,
+        Err(error) if error.raw_os_error().is_some_and(|code| CANNOT_FLUSH.contains(&code)) => Ok(false),
+        flushed => flushed.map(|()| true),
     }
 }
 
@@ -110,9 +113,43 @@ pub(super) fn has_sparse_files(_: &Path) -> bool {
     false
 }
 
+/// Returns the number of names that an open file has, if that is known.
+#[cfg(unix)]
+pub(super) fn link_count(file: &std::fs::File) -> Option<u64> {
+    // From Linux 6.13 on, a query of the timestamps makes the next write update the inode. This call does not ask for them.
+    #[cfg(target_os = "linux")]
+    if let Ok(stat) = rustix::fs::statx(file, c"", rustix::fs::AtFlags::EMPTY_PATH, rustix::fs::StatxFlags::NLINK) {
+        return Some(stat.stx_nlink.into());
+    }
+    file.metadata().ok().map(|file| std::os::unix::fs::MetadataExt::nlink(&file))
+}
+
+#[cfg(windows)]
+pub(super) fn link_count(_: &std::fs::File) -> Option<u64> {
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn call_that_is_always_interrupted_fails() {
+        let calls = std::cell::Cell::new(0);
+        let call = || match calls.replace(calls.get() + 1) {
+            ..1_000_000 => Err(io::ErrorKind::Interrupted.into()),
+            _ => Ok(()),
+        };
+        assert_eq!(when_unshared(call).map_err(|error| error.kind()), Err(io::ErrorKind::Interrupted));
+    }
+
+    /// The kernel's `proc_dir_operations` have no `fsync`.
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn missing_fsync_for_directories_is_detected() {
+        let synced = ["/proc".into(), std::env::temp_dir()].map(|dir| sync_dir(&dir).ok());
+        assert_eq!(synced, [Some(false), Some(true)]);
+    }
 
     #[test]
     fn interrupted_call_is_repeated() {

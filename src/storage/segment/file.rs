@@ -20,7 +20,7 @@ use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
 use crate::platform::fs::fork::Process;
 use crate::platform::fs::pool::{Evict, Usage};
-use crate::platform::fs::{File, Fs, Region, is_zeros};
+use crate::platform::fs::{File, Fs, Region, check_not_deleted, is_zeros};
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::storage::file_name::FileName;
@@ -332,6 +332,12 @@ impl SegmentFile {
         // Relaxed: only a hint for the writer's choice of write pattern.
         self.bytes_per_sync.store(average, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Fails if the file is open and has been deleted.
+    pub(crate) fn check_not_deleted(&self) -> io::Result<()> {
+        let Some(Writable { cache, file, .. }) = &self.writable else { return Ok(()) };
+        file.get_if_open().map_or(Ok(()), |open| check_not_deleted(cache.fs(), &*open.file, || self.path().into()))
     }
 
     fn sync_from(self: &Arc<Self>, synced: &mut Synced, written: u64) -> io::Result<()> {

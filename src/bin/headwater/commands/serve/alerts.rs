@@ -101,6 +101,7 @@ impl From<Alert> for AlertJson {
             }
             Alert::FalseDuplicate { partition, .. } => Self::of_partition("false_duplicate", &partition),
             Alert::QueueProblem { queue, .. } => Self { group: Some(queue), ..Self::new("queue_problem") },
+            Alert::StorageWarning { .. } => Self::new("storage_warning"),
             Alert::WalCorrupt { .. } => Self::new("wal_corrupt"),
             Alert::DiskBudgetShort { .. } => Self::new("disk_budget_short"),
             Alert::PipelineFailed { pipeline, .. } => Self::of_pipeline("pipeline_failed", pipeline),

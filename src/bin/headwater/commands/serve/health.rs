@@ -12,13 +12,20 @@ pub(super) struct Health {
     status: String,
     is_disk_full: bool,
     cluster_failure: Option<String>,
-    /// Whether a partition is refused, or the directory is lost.
-    needs_operator: bool,
+    is_refusing: bool,
+    is_lost: bool,
 }
 
 impl Health {
     pub(super) fn new(serving: String) -> Self {
-        Self { status: serving.clone(), serving, is_disk_full: false, cluster_failure: None, needs_operator: false }
+        Self {
+            status: serving.clone(),
+            serving,
+            is_disk_full: false,
+            cluster_failure: None,
+            is_refusing: false,
+            is_lost: false,
+        }
     }
 
     pub(super) fn status(&self) -> &str {
@@ -43,13 +50,14 @@ impl Health {
         }
         self.is_disk_full = is_disk_full;
 
-        let fault = problems
-            .iter()
-            .find(|problem| matches!(problem, NotReadyReason::Refused { .. } | NotReadyReason::DirectoryLost));
-        if let Some(fault) = fault.filter(|_| !self.needs_operator) {
-            print_stderr(format_args!("not ready, because {}", escape_control_chars(&fault.to_string())));
+        let refusal = problems.iter().find(|problem| matches!(problem, NotReadyReason::Refused { .. }));
+        let loss = problems.iter().find(|problem| **problem == NotReadyReason::DirectoryLost);
+        for (fault, is_reported) in [(refusal, &mut self.is_refusing), (loss, &mut self.is_lost)] {
+            if let Some(fault) = fault.filter(|_| !*is_reported) {
+                print_stderr(format_args!("not ready, because {}", escape_control_chars(&fault.to_string())));
+            }
+            *is_reported = fault.is_some();
         }
-        self.needs_operator = fault.is_some();
 
         let failure = cluster.and_then(|status| status.failure);
         if let Some(failure) = failure.as_ref().filter(|_| failure != self.cluster_failure) {
