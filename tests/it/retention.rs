@@ -558,7 +558,9 @@ fn consumed_active_segment_that_fills_budget_is_freed() {
     let end = spend_budget(&broker, &topic);
     assert!(end * LARGE as u64 > 5 << 18, "only {end} records fitted");
     // The first commit ever: the offsets topic is created although the budget is spent.
-    let mut consumer = broker.consumer("g", Start::Earliest).topics(["t"]).build().expect("a consumer");
+    // It covers all records. After a smaller one, a background pass could end the shortage by deleting sealed segments.
+    let consumer = broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_bytes(4 << 20);
+    let mut consumer = consumer.build().expect("a consumer");
     while let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") {
         batch.commit().expect("committed");
     }
