@@ -203,7 +203,7 @@ impl BrokerBuilder {
     /// topics. A waiting job, a retry and an ID take about 25 bytes each.
     /// Default: 20,000,000, and at least 1.
     ///
-    /// The queue raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) at 80% of the limit. At the limit, a new job
+    /// The queue raises [`Alert::QueueProblem`] at 80% of the limit. At the limit, a new job
     /// with an ID or a future due time becomes a dead letter with the reason `state-limit`, and a redrive brings it back
     /// with its due time. Without a dead-letter topic, takes fail at that job until there is room. Retries are never
     /// refused, but a partition with that many reads no new jobs.
