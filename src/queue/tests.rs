@@ -300,8 +300,12 @@ impl Harness {
     }
 }
 
+fn case_count() -> u32 {
+    if std::env::var("HEADWATER_SIZE").is_ok_and(|size| size == "full") { 10_000 } else { 400 }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 400 } else { 10_000 }))]
+    #![proptest_config(ProptestConfig::with_cases(case_count()))]
 
     #[test]
     fn state_machine_matches_list_model(calls in vec(calls(), 0..120)) {

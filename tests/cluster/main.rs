@@ -6,6 +6,8 @@
 mod random;
 #[path = "../crash/report.rs"]
 mod report;
+#[path = "../crash/size.rs"]
+mod size;
 #[path = "../network/job_client.rs"]
 #[allow(dead_code, reason = "shared with the `network` tests, and only partly used here")]
 mod job_client;

@@ -1,6 +1,6 @@
 //! Queues whose state is outside the metadata shard: atomic acks, backups, and a model of their jobs while shards split.
 //!
-//! `HEADWATER_SPLIT_SEEDS` sets the number of the model's seeds (default: 1 in debug builds, 10 in release builds).
+//! `HEADWATER_SPLIT_SEEDS` sets the number of the model's seeds (default: 1 at quick size, 10 at full size).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use headwater::{
 
 use crate::placement::{Machines, TIMEOUT, is_placed, status, until_spread};
 use crate::random::Random;
-use crate::report::setting;
+use crate::size::{setting, sized};
 use crate::{addresses, send_numbers, until};
 
 fn open_queue(node: &Broker, name: &str) -> Queue {
@@ -326,7 +326,7 @@ fn run_model(seed: u64) {
 
 #[test]
 fn queues_agree_with_a_table_of_jobs_while_shards_split_and_move() {
-    for seed in 0..setting("HEADWATER_SPLIT_SEEDS").unwrap_or(if cfg!(debug_assertions) { 1 } else { 10 }) {
+    for seed in 0..setting("HEADWATER_SPLIT_SEEDS").unwrap_or(sized(1, 10)) {
         println!("seed {seed}");
         run_model(seed);
     }

@@ -173,7 +173,7 @@ fn at_every_operation(fs: &Simulated, check: impl Fn(&Simulated) + Send + Sync +
 
 fn crash_at_every_operation(input: OpenInput) {
     let states = Arc::new(AtomicU64::new(0));
-    for seed in 0..crate::scaled(40, 2) {
+    for seed in 0..crate::scaled(1, 40) {
         let fs = crate::platform::machine(seed);
         let mut application = Application::start(&fs, input);
         let (acked, states, random) =
@@ -211,7 +211,7 @@ fn fail_every_operation(input: OpenInput) {
         fs.operations()
     };
     let mut failures = 0;
-    for at in (operations(0)..operations(2)).step_by(if cfg!(debug_assertions) { 3 } else { 1 }) {
+    for at in (operations(0)..operations(2)).step_by(crate::size::sized(3, 1)) {
         let faults = [Fault::once(FaultKind::Eio), Fault::once(FaultKind::Enospc), Fault::forever(FaultKind::Enospc)];
         for fault in faults {
             let (fs, case) = (Simulated::new(1), format!("{fault:?} at operation {at}"));

@@ -18,7 +18,7 @@ const TOPIC: &str = "killed";
 
 /// Writes records until killed if this process is the child. Returns immediately in the parent.
 pub(crate) fn write_if_child() {
-    let (Ok(directory), Some(seed)) = (std::env::var(DIRECTORY), crate::report::setting(SEED)) else { return };
+    let (Ok(directory), Some(seed)) = (std::env::var(DIRECTORY), crate::size::setting(SEED)) else { return };
     let outcome = write(Path::new(&directory), seed);
     let error = outcome.expect_err("the writer returns only on an error");
     let _ = writeln!(std::io::stdout(), "error {error}");

@@ -17,3 +17,12 @@ pub(crate) fn chosen() -> Platform {
         Ok(other) => panic!("HEADWATER_PLATFORM={other} is not windows, macos or linux"),
     }
 }
+
+/// Returns a number that differs for each platform, and is 0 for Linux.
+pub(crate) fn index() -> u64 {
+    match chosen() {
+        Platform::Windows => 1,
+        Platform::MacOs => 2,
+        _ => 0,
+    }
+}

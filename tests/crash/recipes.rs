@@ -79,7 +79,7 @@ fn values(broker: &Broker, topic: &str) -> Vec<String> {
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    0..crate::scaled(5_000, 300)
+    0..crate::scaled(150, 5_000)
 }
 
 #[track_caller]

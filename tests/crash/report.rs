@@ -1,49 +1,38 @@
-//! The test harness: runs seeds on two threads, counts the cases and prints the fault table.
+//! The test harness: runs seeds on two threads, counts the cases and prints a row of the fault table.
 
 use std::any::Any;
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Lock that makes rows run one at a time, so that the time printed for a row is not distorted by the others.
-static TURN: Mutex<()> = Mutex::new(());
-static TABLE: Mutex<Vec<Line>> = Mutex::new(Vec::new());
-/// Set at the first violation, so that the remaining cases are skipped.
-static HAS_FAILED: AtomicBool = AtomicBool::new(false);
-
-struct Line {
-    row: u32,
-    text: String,
-    states: u64,
-}
+use crate::size::setting;
 
 /// A running row of the fault table.
 pub(crate) struct Row {
     number: u32,
     fault: &'static str,
     unit: &'static str,
+    first_seed: u64,
     started: Instant,
     cases: AtomicU64,
     details: Mutex<Vec<(String, u64)>>,
     violation: Mutex<Option<String>>,
-    _turn: MutexGuard<'static, ()>,
 }
 
 impl Row {
-    /// Starts a row. Blocks until no other row is running.
-    pub(crate) fn begin(number: u32, fault: &'static str, unit: &'static str) -> Self {
-        let turn = lock(&TURN);
+    /// Starts a row whose cases are numbered from `first_seed`.
+    pub(crate) fn begin(number: u32, fault: &'static str, unit: &'static str, first_seed: u64) -> Self {
         Self {
             number,
             fault,
             unit,
+            first_seed,
             started: Instant::now(),
             cases: AtomicU64::new(0),
             details: Mutex::new(Vec::new()),
             violation: Mutex::new(None),
-            _turn: turn,
         }
     }
 
@@ -64,23 +53,23 @@ impl Row {
         }
     }
 
-    /// Returns whether any row has found a violation, in which case the caller should stop.
+    /// Returns whether the row has found a violation, in which case the caller should stop.
     pub(crate) fn is_over(&self) -> bool {
-        HAS_FAILED.load(Ordering::Relaxed)
+        lock(&self.violation).is_some()
     }
 
-    /// Runs `case` for 0, 1, 2, … on two threads, until `goes_on` returns false or a violation is found. A panic also
-    /// counts as a violation. `name` returns the label with which a failed case can be reproduced.
-    /// `HEADWATER_CRASH_CASE` selects one case.
+    /// Runs `case` for one seed after the other on two threads, until `goes_on` returns false for the number of cases so
+    /// far, or a violation is found. A panic also counts as a violation. `name` returns the label with which a failed case
+    /// can be reproduced. `HEADWATER_CRASH_CASE` selects one case.
     pub(crate) fn run(
         &self,
         goes_on: impl Fn(u64) -> bool + Sync,
         name: impl Fn(u64) -> String + Sync,
         case: impl Fn(u64) -> Result<(), String> + Sync,
     ) {
-        let only = std::env::var("HEADWATER_CRASH_CASE").ok().map(|text| text.parse::<u64>().expect("a number"));
-        let goes_on = |number| only.map_or_else(|| goes_on(number), |only| number == only);
-        let next = AtomicU64::new(only.unwrap_or(0));
+        let only = setting("HEADWATER_CRASH_CASE");
+        let goes_on = |number| only.map_or_else(|| goes_on(number - self.first_seed), |only| number == only);
+        let next = AtomicU64::new(only.unwrap_or(self.first_seed));
         let work = || {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
@@ -90,7 +79,6 @@ impl Row {
                 let outcome = catch_unwind(AssertUnwindSafe(|| case(number)));
                 let outcome = outcome.unwrap_or_else(|panic| Err(format!("a panic: {}", message(&*panic))));
                 if let Err(problem) = outcome {
-                    HAS_FAILED.store(true, Ordering::Relaxed);
                     lock(&self.violation).get_or_insert(format!("{}: {problem}", name(number)));
                 }
             }
@@ -101,12 +89,12 @@ impl Row {
         });
     }
 
-    /// Prints the row, and the whole table if all `rows` rows have passed.
+    /// Prints the row.
     ///
     /// # Panics
     /// If the row found a violation.
     #[track_caller]
-    pub(crate) fn end(self, rows: usize) {
+    pub(crate) fn end(self) {
         let violation = lock(&self.violation).take();
         let seconds = self.started.elapsed().as_secs_f64();
         let cases = self.cases();
@@ -126,18 +114,6 @@ impl Row {
         if let Some(violation) = violation {
             panic!("row {}, {}: {violation}", self.number, self.fault);
         }
-        let mut table = lock(&TABLE);
-        let states = if self.unit == "states" { cases } else { 0 };
-        table.push(Line { row: self.number, text, states });
-        if table.len() == rows {
-            table.sort_by_key(|line| line.row);
-            let lines: Vec<&str> = table.iter().map(|line| &*line.text).collect();
-            let states: u64 = table.iter().map(|line| line.states).sum();
-            print_uncaptured(&format!(
-                "\nrow  fault\n{}\n{states} crash states explored, 0 violations",
-                lines.join("\n")
-            ));
-        }
     }
 }
 
@@ -154,10 +130,4 @@ fn print_uncaptured(text: &str) {
 /// Locks a mutex and ignores poisoning. The thread that panicked reports its own panic.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Reads a number from the environment variable `name`. Panics if the value is not a number.
-pub(crate) fn setting(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }

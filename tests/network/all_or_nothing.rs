@@ -16,6 +16,7 @@ use crate::client::{METADATA, metadata_v4};
 use crate::cluster::ask;
 use crate::daemon::Daemon;
 use crate::random::{Random, show_seed};
+use crate::size::setting;
 use crate::support::{directory, join_thread, wait_until};
 use crate::transactions::{Reader, TransactionalProducer, coordinator, leader};
 
@@ -39,10 +40,6 @@ struct Transaction {
     /// The topic and the value of each record, in send order.
     numbers: Vec<(&'static str, u32)>,
     outcome: Outcome,
-}
-
-fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().expect("a number"))
 }
 
 /// Creates a temporary directory, in RAM if possible. This test cuts no power, and runs more transactions without disk

@@ -11,6 +11,8 @@ mod ports;
 #[path = "../crash/random.rs"]
 #[allow(dead_code, reason = "shared with the `crash` tests, and only partly used here")]
 mod random;
+#[path = "../crash/size.rs"]
+mod size;
 #[path = "../it/support.rs"]
 #[allow(dead_code, reason = "shared with the `it` tests, and only partly used here")]
 mod support;

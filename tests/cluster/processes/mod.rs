@@ -7,10 +7,10 @@
 //! This command runs two minutes with three processes and two minutes with five, and prints a report:
 //!
 //! ```text
-//! cargo test --release --features network --test cluster leaders_are_killed -- --nocapture
+//! HEADWATER_SIZE=full cargo test --release --features network --test cluster leaders_are_killed -- --nocapture
 //! ```
 //!
-//! - `HEADWATER_CLUSTER_SECONDS`: duration of the fault phase (default: 120 in release builds, 12 in debug builds)
+//! - `HEADWATER_CLUSTER_SECONDS`: duration of the fault phase (default: 120 at full size, 12 at quick size)
 //! - `HEADWATER_CLUSTER_NODES`: number of processes (default: 3, then 5)
 //! - `HEADWATER_SEED`: seed for the choice of faults and nodes
 //! - `HEADWATER_CLUSTER_KILLS`: number of leaders killed in the failover test, which has no other faults (default: 2)
@@ -29,8 +29,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::links::{LinkFault, Links};
 use crate::random::{Random, show_seed};
-use crate::report::setting;
 use crate::simulation::history::{Client, Event, Value, violations};
+use crate::size::{setting, sized};
 use crate::{addresses, until};
 
 const TEST: &str = "processes::leaders_are_killed_without_loss_or_duplicates";
@@ -100,7 +100,7 @@ fn leaders_are_killed_without_loss_or_duplicates() {
 
 #[allow(clippy::print_stdout, reason = "the test prints its seed and its report")]
 fn kill_leaders(count: usize) {
-    let usual = if cfg!(debug_assertions) { 12 } else { 120 };
+    let usual = sized(12, 120);
     let lasts = Duration::from_secs(setting("HEADWATER_CLUSTER_SECONDS").unwrap_or(usual));
     let seed = setting("HEADWATER_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     show_seed(&format!(

@@ -1,6 +1,6 @@
 //! Failover under load, in simulated time (P12). Every host sends to every shard while leaders lose power.
 //!
-//! `HEADWATER_KILLS` sets the number of failovers per test (default: 200 in release builds, 1 in debug builds).
+//! `HEADWATER_KILLS` sets the number of failovers per test (default: 200 at full size, 1 at quick size).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,7 +17,7 @@ use super::host::NAMES;
 use super::turmoil::TurmoilNet;
 use crate::placement::is_placed;
 use crate::random::Random;
-use crate::report::setting;
+use crate::size::{setting, sized};
 
 const SHARDS: u32 = 2;
 const TOPIC: &str = "orders";
@@ -169,7 +169,7 @@ impl Cluster {
 fn check_failovers(size: usize) {
     // A new cluster after this many failovers, because its ports run out.
     const KILLS_PER_SEED: u64 = 20;
-    let kills = setting("HEADWATER_KILLS").unwrap_or(if cfg!(debug_assertions) { 1 } else { 200 }).max(1);
+    let kills = setting("HEADWATER_KILLS").unwrap_or(sized(1, 200)).max(1);
     let mut waits = Vec::new();
     for seed in 0..kills.div_ceil(KILLS_PER_SEED) {
         let mut cluster = Cluster::start(seed, size);
@@ -188,7 +188,6 @@ fn sends_resume_within_three_seconds_on_three_nodes() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn sends_resume_within_three_seconds_on_five_nodes() {
     check_failovers(5);
 }

@@ -5,14 +5,14 @@
 //! the first.
 //!
 //! - `HEADWATER_SEED`: run only this seed, and print its faults and counts.
-//! - `HEADWATER_SEEDS`: the number of seeds to run in addition to the regression seeds (default: 300 in release builds,
-//!   0 in debug builds).
-//! - `HEADWATER_CLIENT_SEEDS`: the number of seeds with cluster clients (default: 100 in release builds, 2 in debug
-//!   builds).
-//! - `HEADWATER_GROWTH_SEEDS`: the number of seeds with splits, zones and batches that are written once (default: 100 in
-//!   release builds, 2 in debug builds).
+//! - `HEADWATER_SEEDS`: the number of seeds to run in addition to the regression seeds (default: 300 at full size,
+//!   0 at quick size).
+//! - `HEADWATER_CLIENT_SEEDS`: the number of seeds with cluster clients (default: 100 at full size, 2 at quick
+//!   size).
+//! - `HEADWATER_GROWTH_SEEDS`: the number of seeds with splits, zones and batches that are written once (default: 100 at
+//!   full size, 2 at quick size).
 //! - `HEADWATER_OPERATION_SEEDS`: the number of seeds with broken links, nearly full disks, swapped addresses and skewed
-//!   clocks, which also check progress (default: 100 in release builds, 2 in debug builds).
+//!   clocks, which also check progress (default: 100 at full size, 2 at quick size).
 //!
 //! The cluster clients here use a cluster port, and have no queues. `remote` tests the clients of Kafka listeners, with
 //! queues. Its faults also come from a seed, but it is not deterministic.
@@ -35,9 +35,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use headwater::simulation as transport;
 
-use crate::report::{Row, setting};
+use crate::report::Row;
+use crate::size::{setting, sized};
 
-/// Regression seeds, each of which once found a bug. Seeds below 300 are not listed, because release builds run them
+/// Regression seeds, each of which once found a bug. Seeds below 300 are not listed, because the full size runs them
 /// anyway.
 const REGRESSION_SEEDS: [u64; 2] = [538, 843];
 const TEST: &str = "simulation::simulated_faults_lose_and_duplicate_no_record";
@@ -51,8 +52,8 @@ fn simulated_faults_lose_and_duplicate_no_record() {
     if let Some(seed) = setting("HEADWATER_SEED") {
         return run_and_report(seed);
     }
-    let row = Row::begin(11, "hosts, disks, links and clocks of a cluster", "seeds");
-    let wanted = setting("HEADWATER_SEEDS").unwrap_or(if cfg!(debug_assertions) { 0 } else { 300 });
+    let row = Row::begin(11, "hosts, disks, links and clocks of a cluster", "seeds", 0);
+    let wanted = setting("HEADWATER_SEEDS").unwrap_or(sized(0, 300));
     let seed = |number: u64| {
         REGRESSION_SEEDS.get(number as usize).copied().unwrap_or_else(|| number - REGRESSION_SEEDS.len() as u64)
     };
@@ -78,7 +79,7 @@ fn simulated_faults_lose_and_duplicate_no_record() {
         seconds @ ..3600 => row.detail(SECONDS, seconds),
         seconds => row.detail("simulated hours", seconds / 3600),
     }
-    row.end(0);
+    row.end();
 }
 
 #[test]
@@ -110,19 +111,19 @@ fn simulated_shards_with_a_quorum_make_progress() {
 
 /// Runs as many seeds from `first` on as the environment variable `count` says.
 fn run_seeds(what: &'static str, first: u64, count: &str) {
-    let row = Row::begin(11, what, "seeds");
-    let wanted = setting(count).unwrap_or(if cfg!(debug_assertions) { 2 } else { 100 });
+    let row = Row::begin(11, what, "seeds", first);
+    let wanted = setting(count).unwrap_or(sized(2, 100));
     row.run(
         |number| number < wanted,
-        |number| command_for(first + number),
-        |number| {
-            let tallies = run_in_child_process(first + number)?;
+        command_for,
+        |seed| {
+            let tallies = run_in_child_process(seed)?;
             row.count(1);
             tallies.iter().filter(|(_, what)| what != EVENTS).for_each(|(count, what)| row.detail(what, *count));
             Ok(())
         },
     );
-    row.end(0);
+    row.end();
 }
 
 fn command_for(seed: u64) -> String {

@@ -3,7 +3,7 @@
 //! At each size, every partition gets the same batches through its leader. A shard has one batch in flight, as it has with
 //! batches of 1 MB under full load, so batches are not merged into fewer messages. A message is a write to a connection.
 //!
-//! `HEADWATER_NODES` is the final size (default: 30 in release builds, 6 in debug builds). `--nocapture` shows the figures.
+//! `HEADWATER_NODES` is the final size (default: 30 at full size, 6 at quick size). `--nocapture` shows the figures.
 
 use std::cell::{Cell, OnceCell};
 use std::future::pending;
@@ -26,7 +26,7 @@ use turmoil::Sim;
 
 use super::turmoil::TurmoilNet;
 use crate::placement::{is_placed, status};
-use crate::report::setting;
+use crate::size::{setting, sized};
 
 const PARTITIONS: u32 = 192;
 const BATCHES: u64 = 20;
@@ -182,7 +182,7 @@ fn busiest(hosts: &[Rc<Host>], work: impl FnOnce()) -> [f64; 3] {
 #[test]
 #[allow(clippy::print_stdout, reason = "`benches/AREAS.md` cites these figures")]
 fn busiest_node_does_less_as_the_cluster_grows() {
-    let last = setting("HEADWATER_NODES").unwrap_or(if cfg!(debug_assertions) { 6 } else { 30 }) as usize;
+    let last = setting("HEADWATER_NODES").unwrap_or(sized(6, 30)) as usize;
     load_dice(0);
     let mut sim = turmoil::Builder::new()
         .rng_seed(0)

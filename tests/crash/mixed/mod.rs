@@ -13,7 +13,7 @@ mod check;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use headwater::Error;
 use headwater::fs::simulated::{Allocation, Fault, FaultKind, OpKind, Operation, Times};
@@ -174,9 +174,9 @@ struct Injector {
     outcome: Option<Result<Crashed, String>>,
 }
 
-/// One in this many disk operations is a crash point. Debug builds check few states, and must still get through
+/// One in this many disk operations is a crash point. The quick size checks few states, and must still get through
 /// whole sessions.
-const STRIDE: u64 = if cfg!(debug_assertions) { 80 } else { 3 };
+static STRIDE: LazyLock<u64> = LazyLock::new(|| crate::size::sized(80, 3));
 
 impl Injector {
     fn before_operation(&mut self, fs: &Simulated, operation: Operation<'_>) {
@@ -191,7 +191,7 @@ impl Injector {
         }
         if operation.number >= self.last_operation {
             self.outcome = Some(Ok(self.fork(fs)));
-        } else if self.random.one_in(STRIDE) {
+        } else if self.random.one_in(*STRIDE) {
             let crashed = self.fork(fs);
             if let Err(problem) = self.run.verify(crashed, &mut self.random, 0) {
                 self.outcome = Some(Err(format!("before {operation:?}, {problem}")));

@@ -6,7 +6,7 @@
 //! into states that a crash could leave. The run continues from some of them. On the others a broker is opened, and must
 //! deliver exactly the jobs that the table has left.
 //!
-//! - `HEADWATER_JOBS_RUNS`: how many seeds run (8 in debug builds, 500 in release builds).
+//! - `HEADWATER_JOBS_RUNS`: how many seeds run (8 at quick size, 500 at full size).
 //! - `HEADWATER_JOBS_SEED`: run only this seed, and print its calls.
 
 mod calls;
@@ -21,6 +21,7 @@ use headwater::{Acks, JobAction, Timestamp};
 
 use crate::job_client::Verdict;
 use crate::random::Random;
+use crate::size::{setting, sized};
 use crate::support::SMALL;
 use calls::{Answer, Call, Draft};
 use machine::Machine;
@@ -39,8 +40,7 @@ const STRIDE: u64 = 48;
 
 #[test]
 fn queue_agrees_with_a_table_of_jobs() {
-    let setting = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let runs = setting("HEADWATER_JOBS_RUNS").unwrap_or(if cfg!(debug_assertions) { 8 } else { 500 });
+    let runs = setting("HEADWATER_JOBS_RUNS").unwrap_or(sized(8, 500));
     let only = setting("HEADWATER_JOBS_SEED");
     let (seeds, mut tally) = (only.map_or(0..runs, |seed| seed..seed + 1), Tally::default());
     for seed in seeds.clone() {

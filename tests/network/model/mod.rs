@@ -1,7 +1,7 @@
 //! A seeded model test of features in combination: retention, compaction, compression, idempotence, transactions, groups
 //! and queues, with in-process and Kafka clients, a manual clock, restarts, kills and power cuts.
 //!
-//! - `HEADWATER_MIXED_RUNS`: how many seeds run (8 in debug builds, 500 in release builds).
+//! - `HEADWATER_MIXED_RUNS`: how many seeds run (8 at quick size, 500 at full size).
 //! - `HEADWATER_MIXED_SEED`: run only this seed, and print its steps.
 
 mod kafka;
@@ -18,6 +18,7 @@ use headwater::{
 };
 
 use crate::random::Random;
+use crate::size::{setting, sized};
 use crate::support::{builder_on, close, partition_of, wait_until};
 use kafka::TOPIC;
 use oracle::{Acked, Content, DELETE_RETENTION, MINUTE, Oracle, Outcome, Records, Rules};
@@ -28,8 +29,7 @@ const TRANSACTION_TIMEOUT: i64 = 13 * MINUTE;
 
 #[test]
 fn features_in_combination_lose_and_invent_nothing() {
-    let setting = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let runs = setting("HEADWATER_MIXED_RUNS").unwrap_or(if cfg!(debug_assertions) { 8 } else { 500 });
+    let runs = setting("HEADWATER_MIXED_RUNS").unwrap_or(sized(8, 500));
     let only = setting("HEADWATER_MIXED_SEED");
     let seeds = only.map_or(0..runs, |seed| seed..seed + 1);
     for seed in seeds.clone() {

@@ -13,8 +13,8 @@
 //! - The output of `ack_with` is stored at most once per job, and is not lost after a success.
 //! - Every error allows the program to go on. After the faults, the same handles send again and empty the queue.
 //!
-//! `HEADWATER_REMOTE_SEEDS` sets the number of seeds (default: 24 in release builds, and one shorter run in debug
-//! builds), and `HEADWATER_REMOTE_SEED` the first one.
+//! `HEADWATER_REMOTE_SEEDS` sets the number of seeds (default: 24 at full size, and one shorter run at quick
+//! size), and `HEADWATER_REMOTE_SEED` the first one.
 
 mod network;
 mod history;
@@ -36,7 +36,8 @@ use self::network::{Network, Party};
 use self::node::Node;
 use crate::placement::is_placed;
 use crate::random::Random;
-use crate::report::{lock, setting};
+use crate::report::lock;
+use crate::size::{setting, sized};
 
 const CLIENTS: usize = 3;
 /// The number of runs at a time. A run mostly waits for timeouts.
@@ -317,7 +318,7 @@ fn run_seed(seed: u64, count: usize, longest: Duration) -> Result<String, String
 #[test]
 fn simulated_disks_and_link_faults_lose_no_record_or_job_of_remote_clients() {
     let (first, wanted) = (setting("HEADWATER_REMOTE_SEED"), setting("HEADWATER_REMOTE_SEEDS"));
-    let is_short = cfg!(debug_assertions) && first.is_none() && wanted.is_none();
+    let is_short = sized(true, false) && first.is_none() && wanted.is_none();
     let wanted = wanted.unwrap_or(if is_short || first.is_some() { 1 } else { 24 });
     // A node takes over the queue of another after 6 s, so longer faults leave two nodes with the queue open.
     let (count, longest) = if is_short { (4, Duration::from_secs(3)) } else { (6, Duration::from_secs(12)) };
