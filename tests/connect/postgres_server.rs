@@ -2,11 +2,11 @@
 #![allow(dead_code, reason = "each user needs a different part")]
 
 use std::cell::Cell;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -31,7 +31,8 @@ fn output(command: &mut Command) -> Result<String, String> {
 
 /// A server with `wal_level=logical` and the superuser `postgres`. Dropping it stops it and deletes its files.
 ///
-/// `fsync` is off unless the settings turn it on: a killed server loses nothing that it has written.
+/// `fsync` is off unless the settings turn it on: a killed server loses nothing that it has written. The files are in
+/// the directory `HEADWATER_TMPFS`, if that is set.
 pub(crate) struct Server {
     root: TempDir,
     port: u16,
@@ -80,7 +81,8 @@ impl Server {
     }
 
     fn create(settings: &[&str], host_rule: &str) -> Self {
-        let root = tempfile::Builder::new().prefix("hw-pg-").tempdir().expect("a directory");
+        let parent = std::env::var_os("HEADWATER_TMPFS").map_or_else(std::env::temp_dir, PathBuf::from);
+        let root = tempfile::Builder::new().prefix("hw-pg-").tempdir_in(parent).expect("a directory");
         let changes_user = output(Command::new("id").arg("-u")).as_deref() == Ok("0");
         let server = Self { root, port: 0, changes_user, process: None };
         server.give_to_owner(server.directory());
@@ -96,28 +98,35 @@ impl Server {
         server
     }
 
-    /// Creates the data directory. `initdb` takes longer than most tests, so its results are kept as tar archives. Each
-    /// server of one test comes from another archive, and so has its own system identifier.
+    /// Creates the data directory. `initdb` takes longer than most tests, so its results are kept as tar archives, which
+    /// all test processes share. Each server of one test comes from another archive, and so has its own system identifier.
     fn initialize(&self) {
-        static ARCHIVES: [OnceLock<Vec<u8>>; 3] = [const { OnceLock::new() }; 3];
+        const ARCHIVES: usize = 3;
         thread_local!(static CREATED: Cell<usize> = const { Cell::new(0) });
-        let initdb = || {
-            let options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync", "data"];
-            output(self.as_owner("initdb").args(options)).expect("initdb succeeds");
+        let options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync", "data"];
+        let initdb = || _ = output(self.as_owner("initdb").args(options)).expect("initdb succeeds");
+        let number = CREATED.replace(CREATED.get() + 1);
+        if number >= ARCHIVES {
+            return initdb();
+        }
+        let installed = program("initdb").metadata().and_then(|it| it.modified()).expect("initdb exists");
+        let mut key = DefaultHasher::new();
+        (program("initdb"), installed, options, self.changes_user, number).hash(&mut key);
+        let archive = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("initdb-{:x}.tar", key.finish()));
+        let tar = |mode, path: &Path| {
+            output(Command::new("tar").current_dir(self.directory()).arg(mode).arg(path).arg("data"))
+                .expect("tar runs");
         };
-        let Some(archive) = ARCHIVES.get(CREATED.replace(CREATED.get() + 1)) else { return initdb() };
-        let tar = |mode| {
-            let mut tar = Command::new("tar");
-            tar.current_dir(self.directory()).args([mode, "-", "data"]);
-            tar
-        };
-        let archive = archive.get_or_init(|| {
-            initdb();
-            tar("-cf").output().expect("tar runs").stdout
-        });
-        let mut tar = tar("-xpf").stdin(Stdio::piped()).spawn().expect("tar starts");
-        tar.stdin.take().expect("a pipe").write_all(archive).expect("tar reads the archive");
-        assert!(tar.wait().expect("tar ends").success());
+        let turn = std::fs::File::create(archive.with_extension("lock")).expect("the lock file");
+        turn.lock().expect("the lock");
+        if archive.exists() {
+            drop(turn);
+            return tar("-xpf", &archive);
+        }
+        initdb();
+        let partial = archive.with_extension("partial");
+        tar("-cf", &partial);
+        std::fs::rename(partial, archive).expect("renamed");
     }
 
     /// Starts on a free port. Another process can take the port first, so this tries several.
