@@ -62,14 +62,13 @@ fn maps_leave_room_for_the_heap() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_is_warned_in_the_directory_of_another_user_whose_broker_then_names_the_cause() {
     use std::os::unix::fs::MetadataExt;
     use std::os::unix::process::CommandExt;
     const USER: u32 = 12345;
     let dir = directory();
-    if dir.path().metadata().expect("it exists").uid() != 0 {
-        return eprintln!("only root can act as another user");
-    }
+    assert_eq!(dir.path().metadata().expect("it exists").uid(), 0, "only root can act as another user");
     // The user may not be able to reach the build directory.
     let (program, data) = (dir.path().join("headwater"), dir.path().join("data"));
     let copied = Command::new("install").arg(env!("CARGO_BIN_EXE_headwater")).arg(&program).status();

@@ -220,8 +220,8 @@ fn node_that_flaps_waits_for_its_leadership() {
         drop(nodes.pop());
         let is_missed = |node: &Broker| status(node).shards.iter().all(|it| it.in_sync.len() == 2);
         until("the others to miss it", || nodes.iter().all(is_missed));
-        // An outage counts once it has lasted for a few checks.
-        std::thread::sleep(Duration::from_secs(3));
+        let members = |node: &Broker| node.snapshot().expect("a snapshot").cluster.expect("a node").members;
+        until("it to count as down", || nodes.iter().all(|node| members(node).iter().any(|member| !member.is_up)));
         nodes.push(open(2));
         let since = std::time::Instant::now();
         until("it to lead", || status(&nodes[0]).shards.iter().any(|shard| shard.leader == Some(3)));

@@ -399,12 +399,9 @@ fn postgres_target_with_types_of_its_own_equals_unless_it_has_rounded() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn postgres_partitions_and_what_the_publication_selects_are_compared() {
+fn postgres_partitions_and_what_the_publication_selects_are_compared_from_version_15() {
     let server = Server::start();
     let (source, target) = (Database::create(&server, "shop"), Database::create(&server, "copy"));
-    if server.sql("shop", "SELECT current_setting('server_version_num')::int < 150000") == "t" {
-        return;
-    }
     source.sql(
         "CREATE TABLE parts (id int PRIMARY KEY, twice int GENERATED ALWAYS AS (2 * id) STORED) PARTITION BY HASH (id);
          CREATE TABLE part0 PARTITION OF parts FOR VALUES WITH (MODULUS 2, REMAINDER 0);

@@ -89,11 +89,8 @@ fn promoted_server_with_the_slot_continues() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn standby_is_captured_through_a_migration_and_its_promotion() {
+fn standby_is_captured_through_a_migration_and_its_promotion_from_version_16() {
     let primary = Shop::new(&format!("{ITEMS}; INSERT INTO items VALUES (1, 'a')"));
-    if primary.version() < 16 {
-        return;
-    }
     let standby = standby_of(&primary);
     standby.assert_refused(standby.source(&["items"]), "have an administrator run CREATE PUBLICATION");
     primary.sql("CREATE PUBLICATION headwater_shop FOR TABLE items");
@@ -135,11 +132,8 @@ fn migration_that_a_restore_takes_back_is_copied_again_when_it_is_repeated() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn primary_that_waits_for_a_missing_standby_is_reported() {
+fn primary_that_waits_for_a_missing_standby_is_reported_from_version_17() {
     let shop = Shop::new(ITEMS);
-    if shop.version() < 17 {
-        return;
-    }
     let pipeline = shop.start(shop.source(&["items"]));
     shop.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     shop.sql("ALTER SYSTEM SET synchronized_standby_slots = standby");

@@ -323,11 +323,8 @@ fn partition_that_is_streamed_before_the_catalog_shows_it_needs_no_snapshot() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn partition_whose_detach_was_interrupted_leaves_the_copy() {
+fn partition_whose_detach_was_interrupted_leaves_the_copy_from_version_14() {
     let shop = Shop::new(PARTED);
-    if shop.version() < 14 {
-        return;
-    }
     let pipeline = shop.start(shop.source(&["t"]));
     let mut reader = shop.server().session("postgres");
     reader.sql("BEGIN; SELECT count(*) FROM t");
@@ -352,11 +349,8 @@ fn label_that_leaves_its_name_to_a_new_one_while_stopped_is_noticed() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn row_filter_that_is_lifted_while_stopped_brings_the_other_rows() {
+fn row_filter_that_is_lifted_while_stopped_brings_the_other_rows_from_version_15() {
     let shop = Shop::new(PLAIN);
-    if shop.version() < 15 {
-        return;
-    }
     shop.sql("CREATE PUBLICATION headwater_shop FOR TABLE t WHERE (id > 1)");
     shop.run(shop.source(&["t"]));
     shop.sql("ALTER PUBLICATION headwater_shop ADD TABLES IN SCHEMA public");

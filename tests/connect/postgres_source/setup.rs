@@ -126,11 +126,8 @@ fn publication_of_an_administrator_must_be_complete() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn column_list_and_row_filter_apply_to_the_snapshot() {
+fn column_list_and_row_filter_apply_to_the_snapshot_from_version_15() {
     let shop = Shop::new(&format!("{ITEMS}; INSERT INTO items VALUES (1, 'secret'), (2, 'secret')"));
-    if shop.version() < 15 {
-        return;
-    }
     shop.sql("CREATE PUBLICATION p FOR TABLE items (id) WHERE (id % 2 = 0)");
     shop.sql("CREATE ROLE cdc LOGIN REPLICATION; GRANT SELECT (id) ON items TO cdc");
     let pipeline = shop.start(shop.source_as("cdc", &["items"]).publication("p"));

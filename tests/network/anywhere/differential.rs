@@ -15,6 +15,7 @@ use headwater::{
 use super::{Site, connect};
 use crate::ports::addresses;
 use crate::random::{Random, show_seed};
+use crate::size::setting;
 use crate::support::{TEST_TIMEOUT, close, directory, partition_of, wait_until};
 use crate::transactions::TransactionalProducer;
 
@@ -43,8 +44,7 @@ struct Stage {
 
 impl Stage {
     fn new(kind: Kind) -> Result<Self> {
-        let (count, kafka) =
-            (if kind == Kind::Cluster { 3 } else { 1 }, (kind == Kind::Kafka).then(Site::kafka).flatten());
+        let (count, kafka) = (if kind == Kind::Cluster { 3 } else { 1 }, (kind == Kind::Kafka).then(Site::kafka));
         let own = || addresses(count).iter().map(|address| address.parse().expect("an address")).collect();
         let listeners = kafka.as_ref().map_or_else(own, |site| site.addresses.clone());
         let (broker, servers) = (kafka.as_ref().map(|site| site.broker.clone()), BTreeMap::new());
@@ -331,6 +331,7 @@ impl Program<'_> {
         let lost = kept.iter().zip(ends(&topic)?).map(|(kept, end)| end - kept);
         let counts = Vec::from_iter(lost.map(|lost| if self.random.one_in(2) { lost + 3 } else { lost / 2 }));
         self.stage.stop(0);
+        std::fs::remove_dir_all(self.stage.dir(0, self.stage.generation - 1))?;
         self.stage.start(0, |server| {
             let mut producer = server.topic(&name).open()?.producer()?;
             for (partition, count) in (0..).zip(counts) {
@@ -349,8 +350,8 @@ impl Program<'_> {
 
 /// Runs the program of each seed on every site, and compares the results with those of the first.
 fn compare(kinds: &[Kind], has_restores: bool) -> Result<()> {
-    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().expect("a number"));
-    let (first, count) = (setting("HEADWATER_SEED", 0), setting("HEADWATER_SEEDS", 4));
+    let first = setting("HEADWATER_SEED").unwrap_or(0);
+    let count = setting("HEADWATER_SEEDS").unwrap_or(4);
     let mut stages: Vec<_> = kinds.iter().map(|kind| Stage::new(*kind)).collect::<Result<_>>()?;
     for seed in first..first + count {
         show_seed(&format!("HEADWATER_SEED={seed}"));
@@ -389,8 +390,5 @@ fn program_with_restores_has_the_same_results_embedded_and_remote() -> Result<()
 #[test]
 #[ignore = "needs HEADWATER_KAFKA"]
 fn kafka() -> Result<()> {
-    if std::env::var_os("HEADWATER_KAFKA").is_none() {
-        return Ok(());
-    }
     compare(&[Kind::Embedded, Kind::Kafka], false)
 }

@@ -7,8 +7,8 @@
 //!
 //! A test is a function that takes a [`Site`]. Listing it in `anywhere!` makes one test for each kind of site.
 
+use std::fs::File;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use headwater::{Broker, Consumer, Listener};
@@ -75,29 +75,14 @@ pub(crate) struct Site {
     /// The addresses of the listeners, if the site is remote.
     pub(crate) addresses: Vec<SocketAddr>,
     /// Set if the site is a Kafka cluster, which one test uses at a time.
-    kafka: Option<KafkaTurn>,
+    kafka: Option<File>,
 }
 
-/// Whether a test is using the Kafka cluster.
-static IS_KAFKA_IN_USE: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
-
-/// The right to use the Kafka cluster. Unlike a `MutexGuard`, it can move to another thread.
-struct KafkaTurn;
-
-impl KafkaTurn {
-    fn wait() -> Self {
-        let (is_in_use, released) = &IS_KAFKA_IN_USE;
-        *released.wait_while(is_in_use.lock().expect("not poisoned"), |is_in_use| *is_in_use).expect("not poisoned") =
-            true;
-        Self
-    }
-}
-
-impl Drop for KafkaTurn {
-    fn drop(&mut self) {
-        *IS_KAFKA_IN_USE.0.lock().expect("not poisoned") = false;
-        IS_KAFKA_IN_USE.1.notify_one();
-    }
+/// Waits until no other test uses the Kafka cluster, in any process. Closing the returned file ends the turn.
+fn wait_for_kafka() -> File {
+    let turn = File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/kafka.lock")).expect("the lock file");
+    turn.lock().expect("the lock");
+    turn
 }
 
 /// The topic that marks a Kafka cluster as one whose contents the tests may delete.
@@ -106,8 +91,7 @@ const SCRATCH_MARKER: &str = "headwater-test-cluster";
 /// Runs a test against Kafka, as far as it does not need Headwater.
 #[expect(clippy::print_stdout, reason = "the test's output")]
 fn on_kafka(name: &str, test: fn(&Site) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let Some(site) = Site::kafka() else { return Ok(()) };
-    match test(&site) {
+    match test(&Site::kafka()) {
         Err(error) if matches!(error.downcast_ref(), Some(headwater::Error::Unsupported { .. })) => {
             println!("{name} ends early: {error}");
             Ok(())
@@ -122,13 +106,13 @@ impl Site {
         Self { server: broker.clone(), broker, nodes: Vec::new(), addresses: Vec::new(), kafka: None }
     }
 
-    /// Returns the emptied Kafka cluster that `HEADWATER_KAFKA` names, if that is set.
-    pub(crate) fn kafka() -> Option<Self> {
-        let seeds = std::env::var("HEADWATER_KAFKA").ok()?;
+    /// Returns the emptied Kafka cluster that `HEADWATER_KAFKA` names.
+    pub(crate) fn kafka() -> Self {
+        let seeds = std::env::var("HEADWATER_KAFKA").expect("HEADWATER_KAFKA names a Kafka cluster");
         let addresses = Vec::from_iter(
             seeds.split(',').map(|seed| seed.to_socket_addrs().expect("an address").next().expect("a host")),
         );
-        let kafka = Some(KafkaTurn::wait());
+        let kafka = Some(wait_for_kafka());
         let [broker, server] = [0; 2].map(|_| connect_to(addresses[0], TEST_TIMEOUT));
         let mut topics = server.try_topics().expect("the topics");
         let is_scratch = topics.is_empty() || topics.extract_if(.., |name| name.as_str() == SCRATCH_MARKER).count() > 0;
@@ -142,7 +126,7 @@ impl Site {
         });
         let is_empty = |address: &SocketAddr| connect_to(*address, TEST_TIMEOUT).topics().len() == 1;
         wait_until("the topics to be deleted", || addresses.iter().all(is_empty));
-        Some(Self { broker, server: connect_to(addresses[0], TEST_TIMEOUT), nodes: Vec::new(), addresses, kafka })
+        Self { broker, server: connect_to(addresses[0], TEST_TIMEOUT), nodes: Vec::new(), addresses, kafka }
     }
 
     pub(crate) fn single() -> Self {

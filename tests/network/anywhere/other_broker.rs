@@ -299,7 +299,8 @@ fn bearer_token_comes_from_a_callback_that_may_fail() -> Result<()> {
 #[test]
 #[ignore = "needs HEADWATER_KAFKA and HEADWATER_KAFKA_SASL"]
 fn kafka() -> Result<()> {
-    let (Some(site), Ok(address)) = (Site::kafka(), std::env::var("HEADWATER_KAFKA_SASL")) else { return Ok(()) };
+    let address = std::env::var("HEADWATER_KAFKA_SASL").expect("HEADWATER_KAFKA_SASL names a listener");
+    let site = Site::kafka();
     let builder = || Broker::connect([&address]).insecure();
     site.broker.users().add("shop", "open sesame")?;
     wait_until("the user", || builder().user("shop", "open sesame").open().is_ok());
