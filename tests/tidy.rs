@@ -13,6 +13,8 @@ mod links;
 mod planted;
 #[path = "tidy/rust.rs"]
 mod rust;
+#[path = "tidy/seeded_bugs.rs"]
+mod seeded_bugs;
 #[path = "tidy/settings.rs"]
 mod settings;
 #[path = "tidy/tree.rs"]
@@ -153,6 +155,11 @@ fn source_files_follow_the_directory_conventions() {
 #[test]
 fn every_public_setting_is_tested_at_its_limits() {
     expect_none(&settings::untested_settings(Tree::of_this_crate()));
+}
+
+#[test]
+fn every_seeded_bug_has_a_test_that_must_find_it() {
+    expect_none(&seeded_bugs::unmatched_rows(Tree::of_this_crate()));
 }
 
 #[test]

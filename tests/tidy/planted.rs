@@ -314,6 +314,16 @@ fn question_mark_on_a_borrowing_send_is_found_in_examples() {
 }
 
 #[test]
+fn seeded_bug_that_no_step_tries_is_found() {
+    let files = [
+        ("src/a.rs", "seeded_bug!(\"tried\");\nseeded_bug!(\"misplaced\") || seeded_bug!(\"unlisted\");\n"),
+        (".ci/seeded-bugs.txt", "# BUG\ntried storage it a\nremoved storage it a\nmisplaced stor it a\n"),
+        (".ci/run", "step bugs .ci/seeded-bugs storage\n"),
+    ];
+    expect(seeded_bugs::unmatched_rows, &files, &[".ci/seeded-bugs.txt:3", ".ci/seeded-bugs.txt:4", "src/a.rs:2"]);
+}
+
+#[test]
 fn setting_without_a_row_is_found() {
     let builder = concat!(
         "//! Builder.\n",
