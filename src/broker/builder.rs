@@ -132,7 +132,7 @@ impl BrokerBuilder {
     /// # }
     /// ```
     pub fn in_memory(self) -> Self {
-        let (fs, fs_options) = (Arc::new(Simulated::memory()), FsOptions { never_blocks: true, ..self.fs_options });
+        let (fs, fs_options) = (Arc::new(Simulated::private()), FsOptions { never_blocks: true, ..self.fs_options });
         Self { fs, fs_options, is_in_memory: true, ..self }.data_dir("/memory").min_free_bytes(0)
     }
 

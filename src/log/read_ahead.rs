@@ -196,18 +196,13 @@ fn written_end(map: &Map, mut frame: FrameLocation, limit: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
-    use crate::platform::fs::{Fs, Region, Simulated};
+    use crate::platform::fs::checked::CheckedRegion;
 
     #[test]
     fn only_a_sequential_reader_with_a_backlog_causes_read_ahead() {
-        let (fs, len) = (Simulated::memory(), 7 * STEP + 8);
-        fs.create_dir(Path::new("/d")).expect("created");
-        let file = fs.create(Path::new("/d/f")).expect("created");
-        file.set_len(len).expect("extended");
-        let [map, other] = [(); 2].map(|()| Arc::new(Map::new(file.map(len as usize).expect("mapped"), len)));
+        let len = 7 * STEP + 8;
+        let [map, other] = [(); 2].map(|()| Arc::new(Map::new(CheckedRegion::zeroed(len as usize), len)));
         let mut reader = ReadAhead::default();
         let mut advance = |map, position| {
             reader.advance(map, FrameLocation { generation: 7, position }).map(|job| (job.behind, job.ahead))
@@ -226,8 +221,7 @@ mod tests {
     fn verified_range_ends_at_a_corrupt_frame_and_holds_only_for_a_sequential_reader_in_time() {
         const FRAME: u64 = 64 << 10;
         const CORRUPT: u64 = 2 * STEP + 5 * FRAME;
-        let words = (0..STEP / 2).map(|_| std::sync::atomic::AtomicU64::new(0)).collect();
-        let map = Arc::new(Map::new(Region::Memory(Arc::new(words), 4 * STEP as usize), 0));
+        let map = Arc::new(Map::new(CheckedRegion::zeroed(4 * STEP as usize), 0));
         let (mut writer, at) = (map.writer(), |position| FrameLocation { generation: 7, position });
         let mut batch = vec![0; (FRAME - HEAD_LEN) as usize];
         crate::batch::header::reseal(&mut batch);
@@ -249,7 +243,7 @@ mod tests {
         assert_eq!(reader.verified(&map), 0..STEP);
         reader.advance(&map, at(STEP + FRAME)).expect("a backlog").run();
         assert_eq!(reader.verified(&map), STEP + FRAME..CORRUPT);
-        assert_eq!(reader.verified(&Arc::new(Map::new(Region::Memory(Arc::default(), 0), 0))), 0..0, "another map");
+        assert_eq!(reader.verified(&Arc::new(Map::new(CheckedRegion::zeroed(0), 0))), 0..0, "another map");
         reader.advance(&map, at(STEP));
         assert_eq!(reader.verified(&map), 0..0, "the thread has skipped this frame");
         assert_eq!(verified_until(Deadline::after(Duration::ZERO)).verified(&map), 0..0, "too long ago");
@@ -257,8 +251,7 @@ mod tests {
 
     #[test]
     fn unsynced_backlog_ends_at_a_pad_or_at_the_first_unwritten_frame() {
-        let words = (0..512).map(|_| std::sync::atomic::AtomicU64::new(0)).collect();
-        let map = Arc::new(Map::new(Region::Memory(Arc::new(words), 4096), 0));
+        let map = Arc::new(Map::new(CheckedRegion::zeroed(4096), 0));
         let (mut writer, at) = (map.writer(), |position| FrameLocation { generation: 7, position });
         let mut write = |position, kind, len| {
             let head = Head::new(at(position), kind, len, &[0; 104]).encode(at(position));

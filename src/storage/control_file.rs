@@ -14,6 +14,7 @@ use std::sync::Arc;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
+use crate::platform::fs::checked::CheckedRegion;
 use crate::platform::fs::fork::Process;
 use crate::platform::fs::{File, Fs};
 use crate::storage::file_name::CONTROL;
@@ -303,7 +304,7 @@ impl ControlFile {
             && let Ok(Descriptor { file, .. }) = self.descriptor()
             // Both slots have been written, so their blocks are allocated.
             && file.mapped_write_unit().is_some()
-            && let Ok(region) = file.map(2 * SLOT_LEN as usize)
+            && let Ok(region) = CheckedRegion::map(&*file, 2 * SLOT_LEN as usize)
         {
             self.map = Some((Arc::new(Map::new(region, 0)).writer(), Process::current()));
         }

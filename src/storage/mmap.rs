@@ -14,14 +14,19 @@
 //! - **MMAP-5** A [followed](Map::followed) map has no `MapWriter`, because another process writes the file. Its
 //!   committed position covers only bytes that are fsynced, which no broker changes (format rule F-17). The bytes above
 //!   it are read only with atomic loads.
+//! - **MMAP-6** MMAP-2 to MMAP-5 are relied on only for a region that the application cannot reach, as its [`Origin`] shows.
+//!   Any other is accessed only atomically, and readers borrow from [`Copies`] of it.
 #![allow(unsafe_code)] // Mapped memory has no safe API; unsafe code is confined to here and the ring.
 
 use std::ops::Range;
 use std::ptr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU8, AtomicUsize};
 
-use crate::platform::fs::Region;
+use crate::platform::fs::checked::{CheckedRegion, Origin};
+use crate::platform::fs::words::{copy_in, copy_out};
+use crate::platform::fs::{Region, is_zeros};
+use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::guarded_store::{self, PAYLOAD_MIN};
@@ -34,6 +39,53 @@ pub(crate) struct Map {
     len: u64,
     committed: AtomicU64,
     has_writer: AtomicBool,
+    origin: Origin,
+    /// `None` if readers borrow from the region itself. No other lock is taken while this one is held.
+    copies: Option<Box<Mutex<Copies>>>,
+}
+
+/// The number of bytes that are copied or compared at a time.
+const CHUNK_LEN: usize = 4096;
+
+/// Private copies of the committed bytes of a region that the application can change (MMAP-6).
+///
+/// The newest copy is filled as far as readers ask. If the simulator changes bytes that it has, a new copy starts. The older
+/// ones may still be borrowed, so they stay as long as the map.
+#[derive(Default)]
+struct Copies {
+    /// Each is as long as the map, and is accessed only through raw pointers.
+    buffers: Vec<Vec<u8>>,
+    /// The number of final bytes in the last buffer. The rest are zeros.
+    filled: usize,
+    /// The number of the simulator's rewrites when the last buffer was compared with the region.
+    rewrites: u64,
+}
+
+impl Copies {
+    fn bytes(&self) -> &[u8] {
+        let Some(buffer) = self.buffers.last() else { return &[] };
+        // SAFETY: `push` keeps `filled` within the buffer, and writes only above it.
+        unsafe { std::slice::from_raw_parts(buffer.as_ptr(), self.filled) }
+    }
+
+    fn push(&mut self, bytes: &[u8]) {
+        let buffer = self.buffers.last_mut().expect("a copy has been started");
+        let end = self.filled + bytes.len();
+        assert!(end <= buffer.len(), "{end} bytes in a copy of {}", buffer.len());
+        // The unused part of a sealed segment then takes no memory.
+        if !is_zeros(bytes) {
+            let to = buffer.as_mut_ptr().wrapping_add(self.filled);
+            // SAFETY: the range is within the buffer and above `filled`, where nothing is borrowed.
+            unsafe { to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
+        }
+        self.filled = end;
+    }
+}
+
+impl std::fmt::Debug for Copies {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Copies").field("filled", &self.filled).finish_non_exhaustive()
+    }
 }
 
 // SAFETY: `base` is not tied to a thread, and MMAP-1 to MMAP-3 govern all access to the memory.
@@ -43,15 +95,25 @@ unsafe impl Sync for Map {}
 
 impl Map {
     /// Creates a map over `region`. The first `committed` bytes are readable and must never change again.
-    pub(crate) fn new(region: Region, committed: u64) -> Self {
-        let len = region.len() as u64;
+    pub(crate) fn new(region: CheckedRegion, committed: u64) -> Self {
+        let (region, len, origin) = region.into_parts();
+        let len = len as u64;
         assert!(committed <= len, "{committed} committed bytes in a map of {len}");
         let base = region.as_ptr();
-        Self { region, base, len, committed: AtomicU64::new(committed), has_writer: AtomicBool::new(false) }
+        let copies = matches!(origin, Origin::Simulated(_) | Origin::Unknown).then(Box::default);
+        Self {
+            region,
+            base,
+            len,
+            committed: AtomicU64::new(committed),
+            has_writer: AtomicBool::new(false),
+            origin,
+            copies,
+        }
     }
 
     /// Creates a map over `region`, which is a file that another process may be appending to. Nothing is committed yet.
-    pub(crate) fn followed(region: Region) -> Self {
+    pub(crate) fn followed(region: CheckedRegion) -> Self {
         Self { has_writer: AtomicBool::new(true), ..Self::new(region, 0) }
     }
 
@@ -69,10 +131,7 @@ impl Map {
     #[inline]
     pub(crate) fn load(&self, at: u64) -> [u8; 16] {
         let mut copy = [0_usize; 16 / size_of::<usize>()];
-        for (to, word) in copy.iter_mut().zip(self.words(at..at + 16)) {
-            // Relaxed: the only ordering that read-only memory allows. The fence below orders it.
-            *to = word.load(Ordering::Relaxed);
-        }
+        self.load_into(at, &mut copy);
         // Acquire: pairs with the last store in `MapWriter::store_frame` of the writing process.
         std::sync::atomic::fence(Ordering::Acquire);
         bytemuck::cast(copy)
@@ -82,10 +141,75 @@ impl Map {
     #[inline]
     pub(crate) fn copy_to(&self, range: Range<u64>, copy: &mut Vec<usize>) {
         copy.clear();
-        // Relaxed: as in `load`.
-        copy.extend(self.words(range).iter().map(|word| word.load(Ordering::Relaxed)));
+        if self.is_backed_by_file() {
+            // Relaxed: as in `load_into`.
+            copy.extend(self.words(range).iter().map(|word| word.load(Ordering::Relaxed)));
+        } else {
+            copy.resize((range.end - range.start) as usize / size_of::<usize>(), 0);
+            self.load_into(range.start, copy);
+        }
         // Acquire: later loads from the map see a state that is at least as new as the copy.
         std::sync::atomic::fence(Ordering::Acquire);
+    }
+
+    /// Fills `copy` from position `at` with relaxed loads.
+    #[inline]
+    fn load_into(&self, at: u64, copy: &mut [usize]) {
+        let words = self.words(at..at + size_of_val(copy) as u64);
+        // Atomic accesses that race must have the same size, also on a 32-bit target.
+        if let Region::Memory(words, _) = &self.region {
+            return copy_out(words, at, bytemuck::cast_slice_mut(copy));
+        }
+        for (to, word) in copy.iter_mut().zip(words) {
+            // Relaxed: the only ordering that read-only memory allows.
+            *to = word.load(Ordering::Relaxed);
+        }
+    }
+
+    /// Fills `bytes` from position `at` with relaxed loads. Neither has to be aligned.
+    fn load_bytes(&self, at: usize, bytes: &mut [u8]) {
+        assert!((at + bytes.len()) as u64 <= self.len, "{} bytes at {at} of a map of {}", bytes.len(), self.len);
+        if let Region::Memory(words, _) = &self.region {
+            return copy_out(words, at as u64, bytes);
+        }
+        // SAFETY: the range is within the region (MMAP-1), and relaxed loads of a byte are allowed on read-only memory.
+        let from: &[AtomicU8] = unsafe { std::slice::from_raw_parts(self.base.wrapping_add(at).cast(), bytes.len()) };
+        for (to, byte) in bytes.iter_mut().zip(from) {
+            // Relaxed: the Acquire in `committed` has ordered the writes.
+            *to = byte.load(Ordering::Relaxed);
+        }
+    }
+
+    /// Returns a private copy of at least the first `end` bytes, which are committed.
+    #[cold]
+    fn copied<'a>(&self, copies: &'a Mutex<Copies>, end: usize) -> &'a [u8] {
+        let mut copies = copies.lock();
+        if let Origin::Simulated(rewrites) = &self.origin {
+            rewrites.before_copy(end as u64);
+            let count = rewrites.count();
+            if copies.rewrites != count && !self.starts_with(copies.bytes()) {
+                copies.filled = 0;
+            }
+            copies.rewrites = count;
+        }
+        while copies.filled < end {
+            if copies.filled == 0 {
+                copies.buffers.push(vec![0; self.len as usize]);
+            }
+            let chunk = &mut [0; CHUNK_LEN][..CHUNK_LEN.min(end - copies.filled)];
+            self.load_bytes(copies.filled, chunk);
+            copies.push(chunk);
+        }
+        // SAFETY: these bytes are never written again, and their buffer is neither resized nor freed before the mutex is.
+        unsafe { &*ptr::from_ref(copies.bytes()) }
+    }
+
+    fn starts_with(&self, bytes: &[u8]) -> bool {
+        bytes.chunks(CHUNK_LEN).enumerate().all(|(index, expected)| {
+            let found = &mut [0; CHUNK_LEN][..expected.len()];
+            self.load_bytes(index * CHUNK_LEN, found);
+            found == expected
+        })
     }
 
     #[inline]
@@ -131,6 +255,8 @@ impl Map {
     pub(crate) fn check_readable(&self, range: Range<u64>) -> std::io::Result<()> {
         #[cfg(target_os = "linux")]
         if let Region::Mapped(map) = &self.region {
+            // A copy has no gaps, and readers borrow up to the committed position.
+            let range = self.copies.as_ref().map_or(range, |copies| copies.lock().filled as u64..self.committed());
             let (start, len) = (range.start as usize, (range.end - range.start) as usize);
             return match map.advise_range(memmap2::Advice::PopulateRead, start, len) {
                 // Linux before 5.14.
@@ -164,11 +290,14 @@ impl Map {
         let Range { start, end } = range;
         assert!(start <= end && end <= committed, "bytes {start}..{end} of a map committed up to {committed}");
         let (start, len) = (start as usize, (end - start) as usize);
+        if let Some(copies) = &self.copies {
+            return &self.copied(copies, start + len)[start..start + len];
+        }
         // SAFETY: start <= committed <= len (MMAP-3), so the pointer stays within the region (MMAP-1).
         let first = unsafe { self.base.add(start) };
         // SAFETY: the bytes are below `committed`, so they were written before it was advanced (Acquire above) and are
-        // never written again while the region lives (MMAP-1, MMAP-3, MMAP-4). The borrow of `self` keeps the region
-        // alive.
+        // never written again while the region lives (MMAP-1, MMAP-3, MMAP-4, MMAP-6). The borrow of `self` keeps the
+        // region alive.
         unsafe { std::slice::from_raw_parts(first, len) }
     }
 
@@ -200,7 +329,10 @@ impl Map {
     /// Unmaps the pages of a range; their content stays in the page cache. This is a hint, so errors are ignored.
     pub(crate) fn release(&self, range: Range<u64>) {
         #[cfg(target_os = "linux")]
-        if let Region::Mapped(map) = &self.region {
+        if let (Region::Mapped(map), Origin::Disk { .. }) = (&self.region, &self.origin)
+            && range.start <= range.end
+            && range.end <= self.len
+        {
             let (start, len) = (range.start as usize, (range.end - range.start) as usize);
             // SAFETY: the map is shared and backed by a file, so dropping its pages loses nothing. The next access from
             // any thread finds the same bytes in the page cache (MMAP-1).
@@ -223,7 +355,7 @@ pub(crate) struct MapWriter {
 impl MapWriter {
     /// Stores a frame at position `at`. The first word of its `head` makes it valid and is stored last, so a process
     /// crash never leaves that word without the rest. Returns `false`, and no valid frame, if the kernel cannot provide a
-    /// page.
+    /// page, or if the map is not known to be writable.
     ///
     /// # Panics
     /// Panics if the frame is not between the committed position and the end of the map, if `at` is not a multiple of 8,
@@ -233,6 +365,9 @@ impl MapWriter {
     pub(crate) fn store_frame(&mut self, at: u64, head: [u8; HEAD_LEN as usize], payload: &[u8]) -> bool {
         self.check(at, head.len() + payload.len());
         assert!(at.is_multiple_of(8) && payload.len() >= PAYLOAD_MIN, "a payload of {} bytes at {at}", payload.len());
+        if !matches!(self.map.origin, Origin::Disk { is_writable: true } | Origin::Private) {
+            return self.store_atomically(at, head, payload);
+        }
         if self.needs_handler {
             guarded_store::install_handler();
             self.needs_handler = false;
@@ -243,6 +378,20 @@ impl MapWriter {
         // SAFETY: the region (pages or u64s) is aligned to 8 bytes, and so is `at`. The range is above `committed`, so it
         // is not borrowed (MMAP-3) and no other writer exists (MMAP-2). `payload` is a borrow and cannot overlap it.
         unsafe { guarded_store::store_frame(to, payload.as_ptr(), payload.len(), tail, word) }
+    }
+
+    /// Stores a frame into a simulated file. Returns `false` for any other.
+    #[cold]
+    fn store_atomically(&self, at: u64, head: [u8; HEAD_LEN as usize], payload: &[u8]) -> bool {
+        let (Region::Memory(words, _), Origin::Simulated(_)) = (&self.map.region, &self.map.origin) else {
+            return false;
+        };
+        copy_in(words, at + HEAD_LEN, payload);
+        copy_in(words, at + 8, &head[8..]);
+        // Release: pairs with the Acquire fence in `Map::load`.
+        std::sync::atomic::fence(Ordering::Release);
+        copy_in(words, at, &head[..8]);
+        true
     }
 
     /// Asks the processor to load the 256 bytes from position `at`, which are about to be overwritten. This is a hint,
@@ -345,9 +494,7 @@ mod tests {
     use super::*;
 
     fn map_of(words: usize) -> Arc<Map> {
-        let len = words * size_of::<u64>();
-        let words = (0..words).map(|_| std::sync::atomic::AtomicU64::new(0)).collect();
-        Arc::new(Map::new(Region::Memory(Arc::new(words), len), 0))
+        Arc::new(Map::new(CheckedRegion::zeroed(words * size_of::<u64>()), 0))
     }
 
     #[test]

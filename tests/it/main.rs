@@ -40,6 +40,7 @@ mod memory_support;
 mod memory_task;
 mod missing_files;
 mod observe;
+mod own_fs;
 mod permission;
 mod platforms;
 mod producer;

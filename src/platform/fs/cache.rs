@@ -13,9 +13,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::Mutex;
 
 use crate::common::error::is_shortage;
+use crate::platform::fs::checked::CheckedRegion;
 use crate::platform::fs::fork::Process;
 use crate::platform::fs::pool::{Capacity, Evict, Pool, Usage};
-use crate::platform::fs::{File, Fs, Region};
+use crate::platform::fs::{File, Fs};
 
 /// The cache uses one in this many of the process's descriptors, and of its bytes of address space. The rest is for
 /// the application, for sockets, and for files that are open only briefly.
@@ -73,7 +74,7 @@ impl FileCache {
 
     /// Maps the first `len` bytes of `file`. If the process has no address space or no maps left, releases cached maps
     /// and tries again.
-    pub(crate) fn map(&self, file: &dyn File, len: u64) -> io::Result<Region> {
+    pub(crate) fn map(&self, file: &dyn File, len: u64) -> io::Result<CheckedRegion> {
         // The error loses its code, which distinguishes it from an ENOMEM of a write or an fsync.
         let plain = |error: io::Error| match error.kind() {
             io::ErrorKind::OutOfMemory => io::Error::new(
@@ -82,7 +83,7 @@ impl FileCache {
             ),
             _ => error,
         };
-        retry(&self.pools.maps, || file.map(len as usize).map_err(plain))
+        retry(&self.pools.maps, || CheckedRegion::map(file, len as usize).map_err(plain))
     }
 
     /// Counts a map of `len` bytes that `owner` keeps for later use.

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crate::platform::fs::checked::{Origin, vouch};
 use crate::platform::fs::fork::{HeldLock, Process, check_not_inherited, is_locked_here};
 use crate::platform::fs::volume::{
     free_space, has_sparse_files, link_count, or_plain_fsync, retry_for, sync_dir, when_unshared,
@@ -361,8 +362,9 @@ impl File for DiskFile {
         if self.len()? < len as u64 {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot map beyond the end of the file"));
         }
+        let origin = Origin::Disk { is_writable: matches!(self.access, Access::ReadWrite) };
         if matches!(self.access, Access::ReadOnly) && self.lacks_room_to_read_holes() {
-            return self.copy_to_memory(len);
+            return Ok(vouch(self.copy_to_memory(len)?, origin));
         }
         let mut options = memmap2::MmapOptions::new();
         options.len(len);
@@ -373,7 +375,7 @@ impl File for DiskFile {
         if usize::BITS < 64 || Disk.address_space_limit().is_some() {
             memmap2::MmapMut::map_anon(HEAP_RESERVE)?;
         }
-        Ok(Region::Mapped(Arc::new(map)))
+        Ok(vouch(Region::Mapped(Arc::new(map)), origin))
     }
 
     fn mapped_write_unit(&self) -> Option<u64> {

@@ -12,6 +12,8 @@
 //! - An fsync reports the errors only of writes that were made while its [`File`] was open.
 //! - A 512-byte sector is written atomically.
 
+pub(crate) mod words;
+pub(crate) mod checked;
 pub(crate) mod fork;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps `std::fs`")]
 mod volume;
@@ -195,6 +197,10 @@ pub trait File: Send + Sync + fmt::Debug {
     /// Creates a shared memory map of the first `len` bytes, which must be within the file. The map is aligned to at
     /// least eight bytes. Reads through the map see every write. Writes through the map reach the file only if
     /// [`Fs::has_unified_cache`] is true.
+    ///
+    /// The broker refuses a region that is too short or not aligned. It borrows records directly from a region that a file of
+    /// [`Disk`] has returned during this call, unless a clone of it is kept. From any other it copies what it reads, which can
+    /// take as much memory as the segment. It never writes through a region that the application has made.
     fn map(&self, len: usize) -> io::Result<Region>;
     /// Returns the granularity in bytes, a power of two, at which the file must be [allocated](Self::allocate) before
     /// it is written through a memory map.

@@ -8,6 +8,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 use std::time::Duration;
 
+use crate::platform::fs::checked::{CheckedRegion, Origin};
 use crate::platform::fs::{File, Region};
 use crate::storage::guarded_store;
 
@@ -31,13 +32,21 @@ pub(crate) enum SleepEnd {
 #[derive(Debug)]
 pub(super) struct Words {
     region: Region,
+    is_writable: bool,
 }
 
 impl Words {
-    /// Maps the first `len` bytes of `file`. Returns `None` if the file is shorter, or if other processes would not share
-    /// the memory.
+    /// Maps the first `len` bytes of `file`. Returns `None` if the file is shorter, or unless other processes are known to
+    /// share the memory.
     pub(super) fn map(file: &dyn File, len: usize) -> Option<Self> {
-        file.map(len).ok().filter(|region| matches!(region, Region::Mapped(_))).map(|region| Self { region })
+        match CheckedRegion::map(file, len).ok()?.into_parts() {
+            (region @ Region::Mapped(_), _, Origin::Disk { is_writable }) => Some(Self { region, is_writable }),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_writable(&self) -> bool {
+        self.is_writable
     }
 
     #[inline]
@@ -61,12 +70,14 @@ impl Words {
 
     /// Returns a handle for storing a word. The map must be writable, and its blocks allocated.
     pub(super) fn share(&self, at: usize) -> SharedWord {
+        assert!(self.is_writable, "a store at {at} of a read-only map");
         guarded_store::install_handler();
         SharedWord { word: NonNull::from(self.word(at)), _region: self.region.clone() }
     }
 
     /// Changes a word that several threads may change at once. The map must be writable, and its blocks allocated.
     pub(super) fn increment(&self, at: usize) {
+        assert!(self.is_writable, "a store at {at} of a read-only map");
         guarded_store::increment_word(self.word(at));
     }
 }

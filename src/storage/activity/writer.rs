@@ -112,7 +112,7 @@ impl ActivityWriter {
         let mapped = if has_slots { Arc::clone(&file) } else { fs.open_read(path).ok()? };
         let writer = Self {
             fs: Arc::clone(fs),
-            words: Words::map(&*mapped, FILE_LEN)?,
+            words: Words::map(&*mapped, FILE_LEN).filter(|words| words.is_writable() || !has_slots)?,
             has_slots,
             file: Mutex::new(Some(file)),
             process: Process::current(),

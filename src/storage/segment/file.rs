@@ -20,7 +20,7 @@ use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
 use crate::platform::fs::fork::Process;
 use crate::platform::fs::pool::{Evict, Usage};
-use crate::platform::fs::{File, Fs, Region, check_not_deleted, is_zeros};
+use crate::platform::fs::{File, Fs, check_not_deleted, is_zeros};
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::storage::file_name::FileName;
@@ -265,10 +265,8 @@ impl SegmentFile {
         let len = step.filter(|_| !self.is_sealed()).map_or(self.len, |step| step.min(self.len));
         let Descriptor { file, since } = self.descriptor()?;
         let region = cache.map(&*file, len)?;
-        mapping.stand_in = match &region {
-            Region::Mapped(raw) if cache.fs().is_native() && cache.fs().has_unified_cache() => {
-                Some((Arc::downgrade(raw), since))
-            }
+        mapping.stand_in = match region.mapped() {
+            Some(raw) if cache.fs().is_native() && cache.fs().has_unified_cache() => Some((Arc::downgrade(raw), since)),
             _ => None,
         };
         let map = Arc::new(Map::new(region, 0));

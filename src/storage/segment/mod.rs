@@ -22,6 +22,7 @@ use std::sync::Arc;
 use crate::batch::BatchView;
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::cache::FileCache;
+use crate::platform::fs::checked::CheckedRegion;
 use crate::platform::fs::{File, Fs};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -111,7 +112,7 @@ impl Segment {
         index: Index,
         end_offset: Offset,
     ) -> io::Result<Self> {
-        let map = Arc::new(Map::new(file.map(header.bytes as usize)?, header.bytes));
+        let map = Arc::new(Map::new(CheckedRegion::map(file, header.bytes as usize)?, header.bytes));
         Ok(Self::new(Arc::new(SegmentFile::sealed(header, dir, header.bytes, end_offset, Some(index))), map, cache))
     }
 

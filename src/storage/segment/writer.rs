@@ -272,7 +272,7 @@ impl SegmentWriter {
         self.residue_end = self.residue_end.max(Some(end).filter(|end| *end > self.position));
     }
 
-    /// Stores a frame through the map and publishes it. Returns `false` if the segment is not mapped, or if the
+    /// Stores a frame through the map and publishes it. Returns `false` if the segment has no writable map, or if the
     /// kernel cannot provide a page. A `write_at` then finds out why.
     #[inline]
     fn store(&self, place: FrameLocation, head: Head, batch: &[u8], span: Span) -> bool {

@@ -33,7 +33,7 @@ use crate::common::types::Offset;
 use crate::log::batch_cursor::BatchCursor;
 use crate::log::following::Following;
 use crate::log::read_ahead::ReadAhead;
-use crate::platform::fs::Region;
+use crate::platform::fs::checked::CheckedRegion;
 use crate::storage::control_file::Control;
 use crate::storage::mmap::Map;
 use crate::storage::segment::FIRST_FRAME;
@@ -367,8 +367,9 @@ impl FileCursor {
         if cfg!(windows) || segment.header.bytes < segment.size || self.unmappable == Some(segment.key) {
             return None;
         }
-        let region = usize::try_from(segment.header.bytes).ok().and_then(|len| segment.file.map(len).ok());
-        let region = region.filter(|region| matches!(region, Region::Mapped(_)) || !self.files.data.fs.is_native());
+        let region =
+            usize::try_from(segment.header.bytes).ok().and_then(|len| CheckedRegion::map(&*segment.file, len).ok());
+        let region = region.filter(|region| region.mapped().is_some() || !self.files.data.fs.is_native());
         self.unmappable = region.is_none().then_some(segment.key);
         region.map(|region| Arc::new(Map::followed(region)))
     }

@@ -11,10 +11,12 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
+use crate::platform::fs::checked::Rewrites;
 use crate::platform::fs::simulated::blocks::{BLOCK_BYTES, Blocks};
 use crate::platform::fs::simulated::random::Random;
+use crate::platform::fs::words::{RELAXED, WORD_BYTES, copy_in, copy_out};
 use crate::platform::fs::{Region, is_zeros};
 use crate::platform::sync::Mutex;
 
@@ -47,6 +49,8 @@ pub(super) struct Content {
     /// The current content of the file as 64-bit words, which memory maps share. It is `None` until the file is first
     /// written or mapped; until then, reads use `clean`, the content as last written to disk.
     live: Option<Words>,
+    /// The record of changes for the current maps, or `None` if the file has never been mapped.
+    rewrites: Option<Arc<Rewrites>>,
     clean: Image,
     durable: Image,
     /// The file's allocated disk blocks, or `None` if the simulated disk has no sparse files (`Allocation::Dense`).
@@ -142,6 +146,7 @@ impl Content {
             self.set_len(end)?;
         }
         copy_in(self.live(), at, bytes);
+        self.note_write(at);
         // A write dirties its sectors even if it changes no byte. That matters only after a failed fsync.
         if !self.clean.shares_pages_with(&self.durable) {
             self.write_again(at..end);
@@ -155,7 +160,14 @@ impl Content {
             blocks.free(range.clone());
         }
         if !range.is_empty() {
-            fill_with_zeros(self.live(), range);
+            fill_with_zeros(self.live(), range.clone());
+            self.note_write(range.start);
+        }
+    }
+
+    fn note_write(&self, at: u64) {
+        if let Some(rewrites) = &self.rewrites {
+            rewrites.after_write(at);
         }
     }
 
@@ -163,11 +175,14 @@ impl Content {
         self.live.as_ref().is_some_and(|words| Arc::strong_count(words) > 1)
     }
 
-    pub(super) fn map(&mut self, len: usize) -> io::Result<Region> {
+    pub(super) fn map(&mut self, len: usize) -> io::Result<(Region, Arc<Rewrites>)> {
         if self.len < len as u64 {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot map beyond the end of the file"));
         }
-        Ok(Region::Memory(Arc::clone(self.live()), len))
+        if !self.is_mapped() {
+            self.rewrites = None;
+        }
+        Ok((Region::Memory(Arc::clone(self.live()), len), Arc::clone(self.rewrites.get_or_insert_default())))
     }
 
     /// Returns a copy of the file's content as the application sees it, including unsynced writes.
@@ -182,6 +197,7 @@ impl Content {
     pub(super) fn replace(&mut self, bytes: &[u8]) {
         if bytes.len() as u64 == self.len {
             copy_in(self.live(), 0, bytes);
+            self.note_write(0);
         } else {
             self.live = None;
             self.len = bytes.len() as u64;
@@ -255,6 +271,7 @@ impl Content {
                 }
             }
         }
+        self.note_write(0);
         let clean_len = self.clean.len;
         self.clean = self.durable.clone();
         self.clean.len = clean_len;
@@ -298,7 +315,7 @@ impl Content {
         image.put(self.live.as_ref(), kept_sectors);
         image.cut(if keeps_length { self.len } else { self.durable.len });
         let blocks = self.blocks.as_ref().map(|blocks| blocks.after_crash(image.len, image.pages_with_data()));
-        Self { len: image.len, live: None, clean: image.clone(), durable: image, blocks }
+        Self { len: image.len, live: None, rewrites: None, clean: image.clone(), durable: image, blocks }
     }
 
     /// Returns an independent copy of the file's cached and on-disk content, for use in a copy of the simulated file
@@ -310,6 +327,7 @@ impl Content {
         Self {
             len: self.len,
             live,
+            rewrites: None,
             clean: self.clean.clone(),
             durable: self.durable.clone(),
             blocks: self.blocks.clone(),
@@ -462,54 +480,6 @@ impl Image {
     }
 }
 
-/// Copies bytes from `words` into `buf`, starting at byte position `at`, which need not be aligned.
-fn copy_out(words: &[AtomicU64], at: u64, buf: &mut [u8]) {
-    let (first, skip) = ((at / WORD_BYTES) as usize, (at % WORD_BYTES) as usize);
-    let (head, rest) = buf.split_at_mut(if skip == 0 { 0 } else { (8 - skip).min(buf.len()) });
-    let load = |word: usize| words.get(word).map_or([0; 8], |word| word.load(RELAXED).to_ne_bytes());
-    if !head.is_empty() {
-        head.copy_from_slice(&load(first)[skip..skip + head.len()]);
-    }
-    let first = first + usize::from(!head.is_empty());
-    let (whole, tail) = rest.as_chunks_mut();
-    // An index loop, because iterators are slow in unoptimised test builds.
-    let (mut word, count) = (0, whole.len().min(words.len().saturating_sub(first)));
-    while word < count {
-        whole[word] = words[first + word].load(RELAXED).to_ne_bytes();
-        word += 1;
-    }
-    if !tail.is_empty() {
-        tail.copy_from_slice(&load(first + whole.len())[..tail.len()]);
-    }
-}
-
-/// Copies `bytes` into `words` at byte position `at`, which need not be aligned. The other bytes of a partly written
-/// word are preserved, even under concurrent stores.
-fn copy_in(words: &[AtomicU64], at: u64, bytes: &[u8]) {
-    let (first, skip) = ((at / WORD_BYTES) as usize, (at % WORD_BYTES) as usize);
-    let (head, rest) = bytes.split_at(if skip == 0 { 0 } else { (8 - skip).min(bytes.len()) });
-    let mut words = words[first..].iter();
-    let store_part = |word: Option<&AtomicU64>, skip: usize, part: &[u8]| {
-        let word = word.expect("the file was made long enough for the write");
-        // The closure always returns `Some`, so the update cannot fail.
-        let _ = word.fetch_update(RELAXED, RELAXED, |old| {
-            let mut new = old.to_ne_bytes();
-            new[skip..skip + part.len()].copy_from_slice(part);
-            Some(u64::from_ne_bytes(new))
-        });
-    };
-    if !head.is_empty() {
-        store_part(words.next(), skip, head);
-    }
-    let (whole, tail) = rest.as_chunks();
-    for (from, to) in whole.iter().zip(words.by_ref()) {
-        to.store(u64::from_ne_bytes(*from), RELAXED);
-    }
-    if !tail.is_empty() {
-        store_part(words.next(), 0, tail);
-    }
-}
-
 /// Writes zeros over a range of bytes.
 fn fill_with_zeros(words: &[AtomicU64], range: Range<u64>) {
     let head_end = range.start.next_multiple_of(WORD_BYTES).min(range.end);
@@ -525,11 +495,6 @@ fn fill_with_zeros(words: &[AtomicU64], range: Range<u64>) {
     }
 }
 
-/// The ordering of all accesses to a simulated file's bytes. Relaxed is enough: the file's mutex orders reads and
-/// writes, and code that writes through a memory map does its own synchronization, as it must with a real file.
-const RELAXED: Ordering = Ordering::Relaxed;
-
-const WORD_BYTES: u64 = size_of::<u64>() as u64;
 /// The size of a sector, which is the unit that a disk writes atomically.
 pub(super) const SECTOR_BYTES: u64 = 512;
 const SECTOR_WORDS: usize = (SECTOR_BYTES / WORD_BYTES) as usize;

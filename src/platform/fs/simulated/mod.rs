@@ -40,6 +40,7 @@ pub use crash::Unsynced;
 pub use fault::{Fault, FaultKind, OpKind, Operation, Times};
 pub use tree::Platform;
 
+use crate::platform::fs::checked::{Origin, vouch};
 use crate::platform::fs::disk;
 use crate::platform::fs::simulated::blocks::Blocks;
 use crate::platform::fs::simulated::crash::{Item, survivors};
@@ -77,6 +78,8 @@ struct Machine {
     /// The directory tree. A file's content may be locked while this mutex is held, but not the other way round.
     tree: Mutex<Tree>,
     has_crash_model: bool,
+    /// Whether the application has no way to reach this machine or its files.
+    is_private: bool,
     boot_id: u128,
     /// The state of the machine's random number generator. Each draw advances it.
     random: AtomicU64,
@@ -116,11 +119,19 @@ impl Simulated {
         Self::with(Tree::new(Durability::Sync), boot_id, mix(seed ^ GAMMA))
     }
 
-    /// Creates a plain in-memory file system without the cost of crash simulation, as used by `Broker::in_memory()`.
-    /// Extending a file does not touch the new memory.
+    /// Creates a plain in-memory file system without the cost of crash simulation. Extending a file does not touch the new
+    /// memory. Readers borrow from a copy of each segment that they read, which `Broker::in_memory()` does not need.
     pub fn memory() -> Self {
         let boot_id = u128::from(disk::random_u64()) << 64 | 1;
         Self::with(Tree::new(Durability::Nothing), boot_id, disk::random_u64())
+    }
+
+    /// Creates a file system like [`memory`](Self::memory), from whose files readers borrow directly. Neither it nor its
+    /// files may ever be passed to the application.
+    pub(crate) fn private() -> Self {
+        let mut fs = Self::memory();
+        Arc::get_mut(&mut fs.0).expect("a new machine has no clones").is_private = true;
+        fs
     }
 
     fn with(tree: Tree, boot_id: u128, random: u64) -> Self {
@@ -128,6 +139,7 @@ impl Simulated {
         Self(Arc::new(Machine {
             tree: Mutex::new(tree),
             has_crash_model,
+            is_private: false,
             boot_id,
             random: AtomicU64::new(random),
             writes_back: AtomicBool::new(true),
@@ -357,7 +369,7 @@ impl Simulated {
     }
 
     /// Simulates disk corruption by applying `change` to a file's content, both on disk and in the page cache. Existing
-    /// memory maps see the change, unless it alters the length.
+    /// memory maps see the change, unless it alters the length. Bytes that a reader has already borrowed stay as they are.
     ///
     /// # Errors
     /// `NotFound` if there is no such file.
@@ -791,7 +803,8 @@ impl File for SimulatedFile {
 
     fn map(&self, len: usize) -> io::Result<Region> {
         self.begin(OpKind::Map)?;
-        self.inode.content.lock().map(len)
+        let (region, rewrites) = self.inode.content.lock().map(len)?;
+        Ok(vouch(region, if self.fs.0.is_private { Origin::Private } else { Origin::Simulated(rewrites) }))
     }
 
     fn mapped_write_unit(&self) -> Option<u64> {
