@@ -16,7 +16,7 @@ use std::time::Duration;
 use crate::platform::fs::checked::{Origin, vouch};
 use crate::platform::fs::fork::{HeldLock, Process, check_not_inherited, is_locked_here};
 use crate::platform::fs::volume::{
-    free_space, has_sparse_files, link_count, or_plain_fsync, retry_for, sync_dir, when_unshared,
+    free_space, has_sparse_files, link_count, or_plain_fsync, retry_for, retry_interrupted, sync_dir, when_unshared,
 };
 use crate::platform::fs::{File, Fs, Region};
 
@@ -261,11 +261,9 @@ impl File for DiskFile {
     fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
         let mut done = 0;
         while done < buf.len() {
-            match read_some(&self.file, &mut buf[done..], at.saturating_add(done as u64)) {
-                Ok(0) => break,
-                Ok(read) => done += read,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+            match retry_interrupted(|| read_some(&self.file, &mut buf[done..], at.saturating_add(done as u64)))? {
+                0 => break,
+                read => done += read,
             }
         }
         Ok(done)
@@ -401,11 +399,9 @@ impl DiskFile {
     fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         let mut done = 0;
         while done < bytes.len() {
-            match write_some(&self.file, &bytes[done..], at.saturating_add(done as u64)) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => done += written,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+            match retry_interrupted(|| write_some(&self.file, &bytes[done..], at.saturating_add(done as u64)))? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => done += written,
             }
         }
         Ok(())
@@ -598,7 +594,7 @@ impl FileSystem {
 #[cfg(target_os = "linux")]
 fn file_system(file: &std::fs::File) -> FileSystem {
     // The magic numbers of statfs(2).
-    match rustix::io::retry_on_intr(|| rustix::fs::fstatfs(file)).map(|stat| stat.f_type) {
+    match retry_interrupted(|| rustix::fs::fstatfs(file)).map(|stat| stat.f_type) {
         Ok(0xEF53) => FileSystem::Ext,
         Ok(0x0102_1994) => FileSystem::Tmpfs,
         Ok(0x794C_7630) if has_size_limit_of_ext4(file) => FileSystem::Ext,
@@ -629,11 +625,11 @@ fn file_system(_: &std::fs::File) -> FileSystem {
 #[cfg(target_os = "linux")]
 fn fallocate(file: &std::fs::File, mode: rustix::fs::FallocateFlags, range: &Range<u64>) -> io::Result<bool> {
     use rustix::io::Errno;
-    match rustix::io::retry_on_intr(|| rustix::fs::fallocate(file, mode, range.start, range.end - range.start)) {
+    match retry_interrupted(|| rustix::fs::fallocate(file, mode, range.start, range.end - range.start)) {
         Ok(()) => Ok(true),
         // ENOSYS: the kernel, or a sandbox that emulates it, does not implement `fallocate`.
-        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
-        Err(error) => Err(error.into()),
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::OPNOTSUPP | Errno::NOSYS)) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 

@@ -12,17 +12,27 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// How often an interrupted call is repeated. A FUSE daemon can answer every call with EINTR.
 const INTERRUPTS_MAX: usize = 1000;
 
+/// Repeats `operation` while a signal interrupts it, at most [`INTERRUPTS_MAX`] times.
+pub(super) fn retry_interrupted<T, E: Into<io::Error>>(mut operation: impl FnMut() -> Result<T, E>) -> io::Result<T> {
+    let mut interrupts = 0;
+    loop {
+        match operation().map_err(Into::into) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted && interrupts < INTERRUPTS_MAX => interrupts += 1,
+            result => return result,
+        }
+    }
+}
+
 /// Repeats `operation` for at most `wait` while it fails with the error `busy`, and if a signal interrupts it.
 pub(super) fn retry_for<T>(
     wait: Duration,
     busy: io::ErrorKind,
     operation: impl Fn() -> io::Result<T>,
 ) -> io::Result<T> {
-    let (deadline, mut interrupts) = (Deadline::after(wait), 0);
+    let deadline = Deadline::after(wait);
     loop {
-        match operation() {
+        match retry_interrupted(&operation) {
             Err(error) if error.kind() == busy && deadline.left().is_some() => std::thread::sleep(RETRY_INTERVAL),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted && interrupts < INTERRUPTS_MAX => interrupts += 1,
             result => return result,
         }
     }
@@ -47,7 +57,7 @@ pub(super) fn when_unshared<T>(operation: impl Fn() -> io::Result<T>) -> io::Res
 
 #[cfg(unix)]
 pub(super) fn free_space(path: &Path) -> io::Result<u64> {
-    let stat = rustix::io::retry_on_intr(|| rustix::fs::statvfs(path))?;
+    let stat = retry_interrupted(|| rustix::fs::statvfs(path))?;
     // A ramfs, a tmpfs without a size limit and some FUSE file systems report no blocks at all.
     Ok(if stat.f_blocks == 0 { u64::MAX } else { stat.f_bavail.saturating_mul(stat.f_frsize) })
 }
