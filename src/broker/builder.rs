@@ -525,6 +525,7 @@ impl BrokerBuilder {
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             opener: Worker::new("headwater-open", |open: Box<dyn FnOnce() + Send>| open()),
             is_closed: AtomicBool::new(false),
+            lock_id: lock.id(),
             lock: Mutex::new(Some(lock)),
         });
         // An earlier process may have died before it fsynced a partition directory that it had created or removed.

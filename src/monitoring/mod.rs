@@ -463,13 +463,10 @@ impl Broker {
         let behind = reason.map(|reason| NotReadyReason::OutOfSync { reason });
         let outage = context.role().remote().and_then(|remote| remote.outage());
         let unreachable = outage.map(|error| NotReadyReason::Unreachable { error });
-        // A copy of the handle would keep the directory locked after a close.
-        let is_lost = context.fs.is_native()
-            && context
-                .lock
-                .lock()
-                .as_ref()
-                .is_some_and(|lock| has_lost_name(&*context.fs, &**lock, &context.dir.join(LOCK)));
+        let is_locked = context.lock.lock().is_some();
+        let is_lost = is_locked
+            && context.fs.is_native()
+            && has_lost_name(&*context.fs, context.lock_id, &context.dir.join(LOCK));
         let local = is_lost.then_some(NotReadyReason::DirectoryLost).into_iter().chain(opening).chain(fenced);
         local.chain(refused).chain(full).chain(alone).chain(behind).chain(unreachable).collect()
     }

@@ -244,3 +244,17 @@ fn node_inside_a_runtime_does_not_panic_at_the_limit_of_threads() {
         std::hint::black_box(taken);
     });
 }
+
+#[test]
+fn lost_directory_is_noticed_without_a_free_descriptor() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    in_own_process("host::lost_directory_is_noticed", || {
+        let broker = Broker::open("data").expect("a broker");
+        let limit = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit }).expect("lowered");
+        assert_eq!(broker.readiness_problems().expect("open"), []);
+        std::fs::rename("data", "moved").expect("moved");
+        assert_eq!(broker.readiness_problems().expect("open"), [headwater::NotReadyReason::DirectoryLost]);
+        setrlimit(Resource::Nofile, limit).expect("restored");
+    });
+}

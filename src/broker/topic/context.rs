@@ -96,6 +96,8 @@ pub(crate) struct BrokerContext {
     pub(crate) is_closed: AtomicBool,
     /// The data directory lock, or `None` after closing has released it. The mutex protects only this field.
     pub(crate) lock: Mutex<Option<Arc<dyn crate::platform::fs::File>>>,
+    /// The ID of the lock's file.
+    pub(crate) lock_id: Option<(u64, u64)>,
 }
 
 impl Drop for BrokerContext {

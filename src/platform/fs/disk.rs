@@ -146,6 +146,13 @@ impl Fs for Disk {
         Ok(std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(path)?) * 512)
     }
 
+    /// Needs no descriptor.
+    #[cfg(unix)]
+    fn file_id_at(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        use std::os::unix::fs::MetadataExt;
+        retry_interrupted(|| std::fs::metadata(path)).map(|file| Some((file.dev(), file.ino())))
+    }
+
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let mut resolved = PathBuf::new();
         for component in std::path::absolute(path)?.components() {

@@ -84,6 +84,11 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     fn allocated(&self, path: &Path) -> io::Result<u64> {
         self.open_read(path)?.len()
     }
+    /// Returns the [ID](File::id) of the file at `path`. The default opens the file.
+    #[doc(hidden)]
+    fn file_id_at(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        Ok(self.open_read(path)?.id())
+    }
     /// Returns a nonzero ID that stays the same until the machine reboots.
     fn boot_id(&self) -> io::Result<u128>;
     /// Returns an unpredictable random number. The simulator derives it from its seed instead.
@@ -225,18 +230,18 @@ pub trait File: Send + Sync + fmt::Debug {
     }
 }
 
-/// Returns whether `path` is known not to name the open `file` any more.
-pub(crate) fn has_lost_name(fs: &dyn Fs, file: &dyn File, path: &Path) -> bool {
-    match fs.open_read(path) {
-        Ok(found) => found.id().zip(file.id()).is_some_and(|(found, own)| found != own),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
+/// Returns whether `path` is known not to name the file with this [`id`](File::id) any more.
+pub(crate) fn has_lost_name(fs: &dyn Fs, id: Option<(u64, u64)>, path: &Path) -> bool {
+    match fs.file_id_at(path) {
+        Ok(found) => found.zip(id).is_some_and(|(found, own)| found != own),
+        Err(error) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
     }
 }
 
 /// Fails if `file`, which was opened at `path`, has been deleted. Its fsyncs still succeed, but make nothing durable.
 pub(crate) fn check_not_deleted(fs: &dyn Fs, file: &dyn File, path: impl FnOnce() -> PathBuf) -> io::Result<()> {
     // Some FUSE and SMB mounts report no links for any file.
-    if let Some(path) = file.is_unlinked().then(path).filter(|path| has_lost_name(fs, file, path)) {
+    if let Some(path) = file.is_unlinked().then(path).filter(|path| has_lost_name(fs, file.id(), path)) {
         return Err(io::Error::other(format!("another program has deleted or replaced {}", path.display())));
     }
     Ok(())
