@@ -47,6 +47,15 @@ fn deleting_a_topic_removes_its_records_behind_a_link_and_nothing_else() {
 
 #[test]
 fn deleted_topic_on_an_unmounted_disk_is_reported_and_removed_when_the_disk_is_back() {
+    delete_topic_while_unmounted(false);
+}
+
+#[test]
+fn empty_mount_point_is_not_taken_for_a_removed_partition() {
+    delete_topic_while_unmounted(true);
+}
+
+fn delete_topic_while_unmounted(links_to_mount_point: bool) {
     let root = directory();
     let [dir, mounted, unmounted] = ["data", "mounted", "unmounted"].map(|name| root.path().join(name));
     let broker = open_dir(&dir);
@@ -55,6 +64,9 @@ fn deleted_topic_on_an_unmounted_disk_is_reported_and_removed_when_the_disk_is_b
     close(broker);
     let link = partition_dirs(&dir).remove(0);
     std::fs::rename(&link, &unmounted).and_then(|()| std::os::unix::fs::symlink(&mounted, &link)).expect("linked");
+    if links_to_mount_point {
+        std::fs::create_dir(&mounted).expect("created");
+    }
 
     let broker = open_dir(&dir);
     broker.delete_topic("t").expect("deleted");

@@ -272,16 +272,32 @@ impl BrokerContext {
         self.fs.sync_dir(above).map_err(|e| Error::io("sync", above, e))
     }
 
+    /// Removes a partition that an operator has moved to another disk. Removing the link alone would leave the records.
+    ///
+    /// The control file outlives the link. So a target without any file of a partition is not the result of an interrupted
+    /// removal, and may be the mount point of a disk that is not mounted.
+    fn remove_linked_dir(&self, link: &Path) -> io::Result<()> {
+        const REMEDY: &str = "mount its disk, or delete the link";
+        let target = self.fs.resolve(link)?;
+        let mut names = self.fs.list(&target).map_err(|error| {
+            io::Error::new(error.kind(), format!("the link's target cannot be listed: {error}; {REMEDY}"))
+        })?;
+        names.retain(|name| name == CONTROL || FileName::parse(name).is_some());
+        if names.is_empty() {
+            let reason = format!("the link's target has no file of the partition; {REMEDY}");
+            return Err(io::Error::new(io::ErrorKind::NotFound, reason));
+        }
+        let remove = |name: &String| self.fs.remove(&target.join(name));
+        names.iter().filter(|name| *name != CONTROL).try_for_each(remove)?;
+        self.fs.sync_dir(&target)?;
+        self.fs.remove_dir(link)?;
+        self.fs.sync_dir(&self.topics_dir())?;
+        names.iter().filter(|name| *name == CONTROL).try_for_each(remove)
+    }
+
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        // An operator may have moved the partition to another disk. Removing the link alone would leave the records.
         if self.fs.is_native() && dir.is_symlink() {
-            let is_own = |name: &&String| *name == CONTROL || FileName::parse(name).is_some();
-            let names = self.fs.list(dir).map_err(|error| {
-                let remedy = "mount its disk, or delete the link";
-                io::Error::new(error.kind(), format!("the link's target cannot be listed: {error}; {remedy}"))
-            })?;
-            names.iter().filter(is_own).try_for_each(|name| self.fs.remove(&dir.join(name)))?;
-            self.fs.sync_dir(dir)?;
+            return self.remove_linked_dir(dir);
         }
         // Retry, because the preallocation thread may still be creating one last segment file.
         const TRIES: usize = 16;
