@@ -480,3 +480,21 @@ fn rewind_returns_to_the_first_record_in_every_partition_of_the_batch() {
     batch.rewind();
     assert_eq!(consumer.positions(), [(partition_of("t", 0), 1), (partition_of("t", 1), 1)]);
 }
+
+#[test]
+fn large_batch_after_a_small_one_is_divided_among_polls() {
+    let broker = Broker::in_memory().expect("a broker");
+    let topic = broker.topic("t").segment_bytes(32 << 20).max_message_bytes(8 << 20).create().expect("a topic");
+    let mut producer = unsynced_producer(&topic);
+    let value = vec![7; 64 << 10];
+    producer.produce(Record::new("small")).expect("sent");
+    producer.send_batch(&Vec::from_iter((0..100).map(|_| Record::new(&value)))).expect("sent");
+    let mut consumer = topic.consumer(Start::Earliest).max_poll_bytes(1 << 20).build().expect("a consumer");
+    let mut offsets = Vec::new();
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("polled") {
+        let bytes: usize = batch.iter().map(|record| record.value().len()).sum();
+        assert!(bytes <= 2 << 20, "a poll of {bytes} bytes");
+        offsets.extend(batch.iter().map(|record| record.offset()));
+    }
+    assert_eq!(offsets, Vec::from_iter(0..101));
+}

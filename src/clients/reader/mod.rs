@@ -180,8 +180,11 @@ impl<S: MarkerSource> PartitionReader<S> {
                     following.locate_singles(records_end - records.len(), room.bytes.saturating_sub(bytes), records);
                 self.position = following.offsets.start;
             }
-            let is_wanted =
-                |header: &BatchHeader| bytes < room.bytes && is_plain(header, is_filtered, records_end - records.len());
+            // A batch that does not fit is left to `read_batch`, which can divide it.
+            let is_wanted = |header: &BatchHeader| {
+                header.batch_len <= room.bytes.saturating_sub(bytes)
+                    && is_plain(header, is_filtered, records_end - records.len())
+            };
             let Some((batch, shift)) = following.next_if(is_wanted) else { break };
             if locate_in_batch(&batch, None, Wanted { from: 0, max: usize::MAX, shift }, buffer_len, records).is_err() {
                 break;
