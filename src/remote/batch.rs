@@ -103,7 +103,9 @@ impl Batch {
                 (halves, Arc::new(Whole { completion, count, state: Mutex::new((plain, Vec::new())), failure }), 0)
             }
         };
-        let share = (weight * halves[0].0.len()) / (halves[0].0.len() + halves[1].0.len());
+        let [left, right] = halves.each_ref().map(|(bytes, _)| bytes.len() as u64);
+        // The product needs 64 bits. The share is at most `weight`.
+        let share = (weight as u64 * left / (left + right)) as usize;
         let piece = |((bytes, records), weight): ((Vec<u8>, Range<u32>), usize)| {
             let origin = Origin::Piece(Arc::clone(&whole), first + records.start);
             Self { weight, ..Self::of(bytes, records.end - records.start, origin, deadline) }
