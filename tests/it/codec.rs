@@ -219,3 +219,23 @@ fn serde_values_round_trip_as_json_and_postcard() {
     let refused = batch.iter().next().expect("a record").expect_err("not JSON");
     assert!(refused.to_string().starts_with("offset 0 of small-0 cannot be decoded as it::codec::"), "{refused}");
 }
+
+#[test]
+#[cfg(feature = "json")]
+fn json_returns_every_finite_float_bit_for_bit() {
+    use headwater::codec::Json;
+    fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(value: T) -> T {
+        let mut bytes = Vec::new();
+        Json.encode(&value, &mut bytes).expect("encoded");
+        Json.decode(&bytes).expect("decoded")
+    }
+    let bits = || (0..10_000_u64).map(|number| number.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+    for double in bits().map(f64::from_bits).chain([-0.0, 5e-324, f64::MAX]).filter(|it| it.is_finite()) {
+        assert_eq!(round_trip(double).to_bits(), double.to_bits(), "{double:e}");
+    }
+    // The last one changes if it is rounded to an `f64` first.
+    let edges = [-0.0, 1e-45, f32::MAX, 7.038_531e-26];
+    for single in bits().map(|bits| f32::from_bits(bits as u32)).chain(edges).filter(|it| it.is_finite()) {
+        assert_eq!(round_trip(single).to_bits(), single.to_bits(), "{single:e}");
+    }
+}
