@@ -10,11 +10,16 @@
 # Clients connect to headwater.default.svc:9092, WITHOUT TLS or authentication: every pod that reaches this port has full
 # access. Restrict it with a NetworkPolicy, or add --tls-cert, --tls-key and --sasl.
 #
-# To scale up, raise `replicas`. To scale down, remove one pod at a time, the one with the highest number. It must leave the
-# cluster first, because scaling deletes its volume. From five pods to four:
+# To scale up, raise `replicas`. Scaling never deletes a volume, so you can scale to zero and back to the same number.
+#
+# To shrink the cluster for good, remove one pod at a time, the one with the highest number. It must leave the cluster first,
+# which moves its records to the others. A node that has left cannot use its volume again. From five pods to four:
 #
 #   kubectl exec headwater-0 -- headwater cluster leave headwater-4 --yes &&
-#     kubectl scale statefulset headwater --replicas 4
+#     kubectl scale statefulset headwater --replicas 4 &&
+#     kubectl delete pvc data-headwater-4
+#
+# A pod that returns with such a volume does not become ready. Delete its claim and the pod, and it joins as a new member.
 
 apiVersion: v1
 kind: Service
@@ -46,8 +51,8 @@ spec:
   replicas: 3
   # With OrderedReady, use /ready?ordered as the readiness probe. Otherwise the first pod waits forever for a quorum.
   podManagementPolicy: Parallel
-  # A node that has left cannot use its volume again.
-  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Retain}
+  # With Delete, scaling to zero would delete every record.
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
   selector:
     matchLabels: {app: headwater}
   template:

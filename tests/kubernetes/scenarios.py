@@ -147,23 +147,57 @@ def all_volumes_empty(cluster: StatefulSet, workload: Workload) -> None:
     cluster.roll(emptied=list(cluster.pods), while_down=workload.expect_progress)
 
 
+def leave(cluster: StatefulSet, ordinal: int) -> None:
+    """Takes the highest pod out of the cluster and scales down, as the manifest says. Its volume stays."""
+    command = cluster.manifest.advice(
+        r"kubectl exec headwater-0 -- (.*) &&\s+kubectl scale statefulset headwater --replicas 4"
+    ).replace("headwater-4", cluster.pods[ordinal].name)
+    say(command)
+    result = cluster.pods[0].execute(*shlex.split(command))
+    if result.returncode != 0:
+        raise Failure(f"`{command}` exited with {result.returncode}: {result.stderr}")
+    cluster.scale(ordinal)
+
+
 def scaling(cluster: StatefulSet, workload: Workload) -> None:
     """The cluster grows to five pods, is restarted, shrinks as the manifest says, and then uses a name again."""
     cluster.scale(5)
     cluster.roll(while_down=workload.expect_progress)
     only_cluster(cluster)
-    leave = cluster.manifest.advice(
-        r"kubectl exec headwater-0 -- (.*) &&\s+kubectl scale statefulset headwater --replicas 4"
-    )
+    claim = cluster.manifest.spec["volumeClaimTemplates"][0]["metadata"]["name"]
+    cluster.manifest.advice(rf"--replicas 4 &&\s+kubectl delete pvc ({claim})-headwater-4")
     for ordinal in (4, 3):
-        command = leave.replace("headwater-4", cluster.pods[ordinal].name)
-        say(command)
-        result = cluster.pods[0].execute(*shlex.split(command))
-        if result.returncode != 0:
-            raise Failure(f"`{command}` exited with {result.returncode}: {result.stderr}")
-        cluster.scale(ordinal)
+        leave(cluster, ordinal)
+        cluster.delete_claims(ordinal)
         workload.expect_progress()
     only_cluster(cluster)
+    cluster.scale(4)
+
+
+def kept_volumes(cluster: StatefulSet, workload: Workload) -> None:
+    """One pod is scaled away without leaving, and then all are. They come back with their volumes."""
+    replicas = len(cluster.pods)
+    cluster.scale(replicas - 1)
+    workload.expect_progress()
+    cluster.scale(replicas)
+    only_cluster(cluster)
+    cluster.scale(0)
+    cluster.scale(replicas)
+
+
+def volume_after_leaving(cluster: StatefulSet, workload: Workload) -> None:
+    """A pod that has left returns with its volume. It says so, harms nothing, and joins once its claim is deleted."""
+    cluster.scale(4)
+    only_cluster(cluster)
+    log = cluster.directory / f"{cluster.pods[3].name}.log"
+    leave(cluster, 3)
+    earlier = len(log.read_bytes())
+    cluster.create(3)
+    cluster.wait("the pod reports that it has left", lambda: b"no longer a member" in log.read_bytes()[earlier:])
+    cluster.wait("its readiness probe fails", lambda: cluster.pods[3].last_response.startswith("503"))
+    workload.expect_progress()
+    cluster.delete(3)
+    cluster.delete_claims(3)
     cluster.scale(4)
 
 
@@ -195,6 +229,7 @@ Scenario = Callable[[StatefulSet, Workload], None]
 # A scenario whose name starts with `ordered_` runs with OrderedReady, and the probe that the manifest recommends for it.
 SCENARIOS: dict[str, Scenario] = {
     **{it.__name__: it for it in (rollout, empty_volume, all_volumes_empty, scaling, swapped_addresses, all_killed)},
+    **{it.__name__: it for it in (kept_volumes, volume_after_leaving)},
     **{f"ordered_{it.__name__}": it for it in (empty_volume, all_killed, five_killed)},
 }
 
