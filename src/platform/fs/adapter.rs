@@ -109,7 +109,6 @@ impl Fs for Adapter {
         free_space(path: &Path) -> io::Result<u64>;
         total_space(path: &Path) -> Option<u64>;
         allocated(path: &Path) -> io::Result<u64>;
-        file_id_at(path: &Path) -> io::Result<Option<(u64, u64)>>;
         boot_id() -> io::Result<u128>;
         random() -> u64;
         resolve(path: &Path) -> io::Result<PathBuf>;

@@ -146,13 +146,6 @@ impl Fs for Disk {
         Ok(std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(path)?) * 512)
     }
 
-    /// Needs no descriptor.
-    #[cfg(unix)]
-    fn file_id_at(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
-        use std::os::unix::fs::MetadataExt;
-        retry_interrupted(|| std::fs::metadata(path)).map(|file| Some((file.dev(), file.ino())))
-    }
-
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let mut resolved = PathBuf::new();
         for component in std::path::absolute(path)?.components() {
@@ -756,7 +749,7 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn tmpfs_holes_beyond_free_space_are_not_mapped() {
-        let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
+        let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
         let path = dir.path().join("file");
         let file = create(&path);
         file.write_at(b"somedata+", 8192).expect("write");
@@ -858,7 +851,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn oversized_allocation_returns_storage_full_and_changes_nothing() {
         // A tmpfs fails immediately. A real disk would fill up first, which would affect its other users.
-        let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
+        let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
         let file = create(&dir.path().join("file"));
         file.write_at(b"here", 0).expect("write");
         let rejection = file.allocate(0..1 << 60).expect_err("the allocation exceeds the free space");

@@ -84,11 +84,6 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     fn allocated(&self, path: &Path) -> io::Result<u64> {
         self.open_read(path)?.len()
     }
-    /// Returns the [ID](File::id) of the file at `path`. The default opens the file.
-    #[doc(hidden)]
-    fn file_id_at(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
-        Ok(self.open_read(path)?.id())
-    }
     /// Returns a nonzero ID that stays the same until the machine reboots.
     fn boot_id(&self) -> io::Result<u128>;
     /// Returns an unpredictable random number. The simulator derives it from its seed instead.
@@ -232,7 +227,7 @@ pub trait File: Send + Sync + fmt::Debug {
 
 /// Returns whether `path` is known not to name the file with this [`id`](File::id) any more.
 pub(crate) fn has_lost_name(fs: &dyn Fs, id: Option<(u64, u64)>, path: &Path) -> bool {
-    match fs.file_id_at(path) {
+    match volume::file_id_at(fs, path) {
         Ok(found) => found.zip(id).is_some_and(|(found, own)| found != own),
         Err(error) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
     }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::platform::fs::Fs;
 use crate::platform::time::Deadline;
 
 /// How long an operation waits for a file that another program has opened.
@@ -53,6 +54,16 @@ pub(super) fn when_unshared<T>(operation: impl Fn() -> io::Result<T>) -> io::Res
         _ => error,
     };
     retry_for(SHARING_WAIT, io::ErrorKind::ResourceBusy, || operation().map_err(explain))
+}
+
+/// Returns the [ID](super::File::id) of the file at `path`. On Unix, the native file system needs no descriptor for that.
+pub(super) fn file_id_at(fs: &dyn Fs, path: &Path) -> io::Result<Option<(u64, u64)>> {
+    #[cfg(unix)]
+    if fs.is_native() {
+        use std::os::unix::fs::MetadataExt;
+        return retry_interrupted(|| std::fs::metadata(path)).map(|file| Some((file.dev(), file.ino())));
+    }
+    Ok(fs.open_read(path)?.id())
 }
 
 #[cfg(unix)]
