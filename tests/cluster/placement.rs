@@ -74,13 +74,16 @@ impl Machines {
 
     /// Sends to another topic until node `at` has truncated all of its current Raft log segments.
     fn until_raft_log_truncated(&self, at: usize, node: &Broker) {
-        let segments = || self.disks[at].list("/data/cluster/log".as_ref()).expect("listed");
         let other = node.topic("other").partitions(PARTITIONS).create().expect("created");
         send(&other, 0..50);
-        let old: Vec<_> =
-            segments().into_iter().filter(|name| name.starts_with('0') && name.ends_with(".log")).collect();
+        let old = self.raft_segments(at);
         send(&other, 50..100);
-        until("Raft log truncation", || !segments().iter().any(|name| old.contains(name)));
+        until("Raft log truncation", || !self.raft_segments(at).iter().any(|name| old.contains(name)));
+    }
+
+    fn raft_segments(&self, at: usize) -> Vec<String> {
+        let names = self.disks[at].list("/data/cluster/log".as_ref()).expect("listed");
+        names.into_iter().filter(|name| name.starts_with('0') && name.ends_with(".log")).collect()
     }
 
     fn files(&self, at: usize, topic: &Topic, partition: u32) -> Vec<String> {
@@ -372,7 +375,8 @@ fn node_joins_from_snapshot_containing_deleted_topic() {
     let mut nodes = machines.open_all(1);
     send(&orders(&nodes[0]), 0..3);
     machines.until_raft_log_truncated(0, &nodes[0]);
-    std::thread::sleep(Duration::from_secs(1)); // Wait until the node has stopped taking Raft snapshots.
+    // A longer log would make the node take another snapshot, without the topic.
+    until("a short Raft log", || machines.raft_segments(0).len() <= 4);
     nodes[0].delete_topic("orders").expect("deleted");
     nodes.push(machines.open(1));
     until_spread(&nodes);

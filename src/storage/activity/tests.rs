@@ -17,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a new directory, both sides of its `activity` file, and the channel of the topic "orders".
 fn open() -> (TempDir, Arc<ActivityWriter>, Arc<ActivityReader>, Channels) {
-    let dir = tempfile::tempdir().expect("a directory");
+    // A tmpfs has slots, whatever the disk's file system is.
+    let dir = tempfile::tempdir_in("/dev/shm").expect("a directory");
     let writer = ActivityWriter::open(&(Arc::new(Disk) as Arc<dyn Fs>), dir.path(), 0, None).expect("a writer");
     let reader = ActivityReader::open(&Disk, dir.path(), None).expect("a reader");
     let mut channels = Channels::default();
@@ -57,10 +58,7 @@ fn sleeper_that_the_last_append_has_woken_is_woken_before_the_next() {
     let partition = TopicPartition { topic: TopicName::new("orders").unwrap(), partition: 0 };
     let (_dir, writer, reader, channels) = open();
     let signal = AppendSignal::new(&writer, &partition, &Clock::system());
-    if !reader.header().has_slots() {
-        // The broker wakes early only on file systems with slots.
-        return;
-    }
+    assert!(reader.header().has_slots(), "the broker wakes early only on file systems with slots");
     let started = Instant::now();
     // An early wake that comes before the sleeper has fallen asleep is not repeated, so the test may need another try.
     loop {
