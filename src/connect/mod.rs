@@ -77,7 +77,6 @@
 //! - The target is a view. In PostgreSQL, the same goes for a table with triggers or foreign keys, unless the sink
 //!   applies changes as a replica.
 //! - The events have no header `hw-table`, as those of Debezium and of releases before 0.1.3.
-//! - A SQLite source writes to a topic with several partitions, which have no common order.
 //!
 //! # The owner of a target table
 //! A sink empties only a table that it has created, found empty, or was given with `replace_tables`. Any other table is
@@ -123,6 +122,7 @@
 //! - records were deleted or compacted before the sink read them, or a reset skipped them, and a table has had no
 //!   snapshot since;
 //! - a table's changes have moved to another topic or target, or a reset has repeated them in a table without a key;
+//! - a table's events are in several partitions, as after forwarding them by key. It needs a snapshot in partition 0;
 //! - a table's columns changed while its source did not watch for migrations;
 //! - a PostgreSQL target may have merged rows whose SQLite keys differ only in their type, such as `1` and `'1'`;
 //! - a target table was dropped or replaced, or a change finds a column missing;

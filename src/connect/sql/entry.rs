@@ -36,6 +36,8 @@ pub(crate) struct State {
     pub(super) topic: String,
     /// The topic's ID. Another broker can have a topic and pipelines of the same names.
     pub(super) topic_id: String,
+    /// The partition that should have all events of the table: that of its first one, or 0 once they have been spread.
+    pub(super) partition: Option<PartitionId>,
     pub(crate) source_pipeline: String,
     /// The source table's name in a request for a snapshot.
     pub(crate) source_table: String,
@@ -74,6 +76,8 @@ pub(crate) struct State {
     /// Whether the sink has dropped a load. The rest of that snapshot must not get among the target's old rows.
     pub(super) has_dropped_load: bool,
     pub(super) key_types: KeyTypes,
+    /// Whether the table has had events in several partitions.
+    pub(super) is_spread: bool,
     /// The pipeline that has replayed dead letters of the table.
     pub(crate) replayed_by: Option<String>,
     /// Whether no further snapshot is to be requested.
@@ -135,6 +139,8 @@ pub(super) enum Gap {
     Rejected,
     /// The [`KeyTypes`] are mixed. This is never stored, and a snapshot would not help.
     MergedKeys,
+    /// The table's events [are spread](State::is_spread). This is never stored, because earlier releases could not read it.
+    Spread,
 }
 
 impl Gap {
@@ -152,6 +158,9 @@ impl Gap {
             Self::Repeated => "may have rows twice, because it has no key and the sink was reset to an earlier offset",
             Self::DroppedColumn => "lacks the old rows' values in a column that was dropped in the target",
             Self::Rejected => "lacks changes that have become dead letters",
+            Self::Spread => {
+                "may lack changes, because its events are in several partitions, which have no common order"
+            }
             Self::MergedKeys => {
                 "may lack rows, because its key has values of several types, and 1 equals '1' in the copy"
             }
@@ -213,7 +222,13 @@ impl State {
     /// Returns the table's gap, if it is one that a complete copy cannot have.
     pub(super) fn gap(&self) -> Option<Gap> {
         let stored = self.gap.filter(|gap| *gap != Gap::NoSnapshot || self.takes_snapshots);
-        stored.or_else(|| self.key_types.are_mixed().then_some(Gap::MergedKeys))
+        let spread = self.is_spread.then_some(Gap::Spread);
+        spread.or(stored).or_else(|| self.key_types.are_mixed().then_some(Gap::MergedKeys))
+    }
+
+    /// Returns whether an event in `partition` has no order with the table's snapshots.
+    pub(super) fn is_stray(&self, partition: PartitionId) -> bool {
+        self.takes_snapshots && self.partition.is_some_and(|own| own != partition)
     }
 
     /// Skips the table's events from `at` on, unless it does so already.
@@ -237,6 +252,7 @@ impl State {
     /// Notes that the event at `at` begins a snapshot or empties the table, which makes up for all earlier events.
     pub(super) fn restart_at(&mut self, at: &SinkOffset) {
         self.follows_replay = self.replayed_by.is_some();
+        self.is_spread = false;
         (self.gap, self.skip, self.has_dropped_load, self.replayed_by, self.is_requested) = Default::default();
         (self.truncated_at, self.key_types) = (Some((at.partition, at.offset)), KeyTypes::default());
     }
@@ -261,7 +277,8 @@ impl State {
 
     /// Returns whether the table has a load that has missed records, or will.
     pub(super) fn has_broken_load(&self) -> bool {
-        self.load.is_some() && (self.skip.is_some() || self.is_gone || self.gap == Some(Gap::SkippedRecords))
+        self.load.is_some()
+            && (self.skip.is_some() || self.is_gone || self.is_spread || self.gap == Some(Gap::SkippedRecords))
     }
 
     /// Returns whether the sink has a table to apply changes to.

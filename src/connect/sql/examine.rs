@@ -55,7 +55,8 @@ impl Registry {
             let snapshot = notice.and_then(|notice| notice.begin.as_deref());
             if let Some(reason) = route.name_refusal.clone() {
                 entry.state.refuse_from(&record.position(), reason);
-            } else if self.may_write(store, route, &mut entry, record, event)?
+            } else if self.follow_partition(&mut entry.state, record, event)?
+                && self.may_write(store, route, &mut entry, record, event)?
                 && !self.follow_load(store, route, &mut entry, (record, event), columns.as_ref(), snapshot)?
             {
                 self.follow(store, route, &mut entry, record, event, columns)?;
@@ -74,6 +75,28 @@ impl Registry {
         self.save(store, &mut entry)?;
         (route.entry, route.header, route.handling) = (entry, header.unwrap_or_default().into(), Some(handling));
         Ok(handling)
+    }
+
+    /// Notes the partition of an event. Returns `false` and sets the table aside if a truncate or a load could erase rows that
+    /// another partition has brought.
+    fn follow_partition(
+        &self,
+        state: &mut State,
+        record: &SinkRecord<'_>,
+        event: &ChangeEvent<'_>,
+    ) -> Result<bool, ConnectorError> {
+        state.partition.get_or_insert(record.partition());
+        if !state.is_stray(record.partition()) {
+            return Ok(true);
+        }
+        let could_erase = event.op == Op::Truncate || state.load.is_some();
+        if could_erase {
+            let reason =
+                "its events are in several partitions, which have no common order; they must all go to partition 0";
+            state.skip_from(&record.position(), reason.into());
+        }
+        self.repairs.note_spread(state)?;
+        Ok(!could_erase)
     }
 
     /// Compares an entry with the event that is about to be applied, and records what the table may have missed.
@@ -208,6 +231,7 @@ impl Registry {
         let topic_id = record.topic_id().to_string();
         if state.topic_id != topic_id {
             (state.topic_id, state.truncated_at) = (topic_id, None);
+            state.partition = None;
         }
         (state.source_pipeline, state.is_gone) = (event.pipeline.to_string(), false);
         state.source_table = match &*event.schema {

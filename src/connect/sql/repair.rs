@@ -146,6 +146,17 @@ impl Repairs {
         Ok(state.takes_snapshots && self.has_source(&state.source_pipeline)?)
     }
 
+    /// Notes that a table's events are in several partitions. The sink requests a snapshot only from a source that writes the
+    /// topic itself, because whatever forwards the events would spread that snapshot too.
+    pub(super) fn note_spread(&self, state: &mut State) -> Result<(), ConnectorError> {
+        let sources = self.sources()?;
+        state.is_requested =
+            !sources.get(&state.source_pipeline).is_some_and(|it| it.topics.contains_key(&state.topic));
+        state.is_spread = true;
+        state.partition = Some(0);
+        Ok(())
+    }
+
     /// Returns the targets among `entries` whose sources have noted them as gone.
     pub(super) fn gone<'a>(&self, entries: &[&'a Entry]) -> Result<Vec<&'a str>, ConnectorError> {
         let notes = |row: StoredPipeline| row.source.after.checkpoint.map(|it| (SourceNotes::split(&it).0, row.topics));
@@ -313,6 +324,7 @@ fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
         }
         Some(Gap::Dropped) => "; if you do not want those rows, delete the table's row from headwater_tables",
         Some(Gap::Rejected) => ", once the target accepts those rows",
+        Some(Gap::Spread) => ", once all its events go to partition 0",
         Some(Gap::MergedKeys) => ", once the source's keys have one type",
         None if state.follows_replay => "; first change the sink that rejected the rows, so that it accepts them",
         _ => "",

@@ -76,6 +76,19 @@ impl<S: Store> Router<S> {
             entry.state.open_gap(gap);
             registry.save(store, &mut entry)?;
         }
+        // Up to release 0.1.3, the SQLite source spread its events by key, and the sink noted no partition.
+        let was_spread = |Entry { state, .. }: &&Entry| {
+            state.pipeline == registry.pipeline
+                && state.partition.is_none()
+                && state.origin.as_ref().is_some_and(|origin| origin.starts_with("sqlite:"))
+                && stored
+                    .iter()
+                    .any(|at| at.partition > 0 && at.offset > 0 && at.topic_id.to_string() == state.topic_id)
+        };
+        for mut entry in Vec::from_iter(registry.entries.values().filter(was_spread).cloned()) {
+            registry.repairs.note_spread(&mut entry.state)?;
+            registry.save(store, &mut entry)?;
+        }
         // This starts the collection, and discards the dead letters of a transaction that was rolled back.
         context.rejects.take_rejected();
         registry.report();
@@ -123,7 +136,8 @@ impl<S: Store> Router<S> {
         let index = self.route(store, [&event.db, &event.schema, &event.table])?;
         let route = &self.routes[index];
         let is_like_last = (route.is_replay, route.topic) == (is_replay, Some(record.topic_id()))
-            && header.is_none_or(|header| header == route.header);
+            && header.is_none_or(|header| header == route.header)
+            && (is_replay || route.entry.state.is_spread || !route.entry.state.is_stray(record.partition()));
         // Before a row creates its table, the sink looks again whether a user has done so.
         let is_known = |handling: &Handling| match event.op {
             Op::Insert | Op::Update => route.entry.state.has_table() || *handling == Handling::Skip,

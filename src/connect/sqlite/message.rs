@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use rusqlite::types::ValueRef;
 
 use crate::common::record::Record;
-use crate::common::types::TopicName;
+use crate::common::types::{PartitionId, TopicName};
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::{CONTINUES_HEADER, SourcePosition};
@@ -18,6 +18,7 @@ use crate::connect::sqlite::outbox::Outbox;
 pub(super) struct Message {
     pub(super) id: i64,
     pub(super) topic: Option<String>,
+    pub(super) partition: Option<PartitionId>,
     pub(super) key: Option<Vec<u8>>,
     pub(super) headers: Vec<(Cow<'static, str>, Vec<u8>)>,
     pub(super) value: Option<Vec<u8>>,
@@ -127,6 +128,7 @@ impl Message {
             (None, value) => Record::new(value.as_deref().unwrap_or_default()),
         };
         let record = self.headers.iter().fold(record, |record, (name, value)| record.header(name, value));
+        let record = Record { partition: self.partition, ..record };
         match (&self.fault, &self.topic) {
             (Some(reason), _) => out.reject(position, record, reason),
             (None, Some(topic)) => out.emit_to(topic, position, record),

@@ -103,6 +103,7 @@ impl SqliteSource {
     /// definition changes or its triggers were dropped, without a truncate if it has only gained columns. A change of its
     /// unique indexes and a new `AFTER` trigger count as changes of its definition. Renaming a column copies nothing, and
     /// neither does renaming a table while the pipeline is stopped. A compacted topic takes only one table.
+    /// All events go to partition 0, which keeps their order.
     ///
     /// Trouble with one table does not stop the others, and the status names it. That goes for a table that was dropped or
     /// has lost its key, and for one with an event that the topic refuses. The latter is set aside until a snapshot is

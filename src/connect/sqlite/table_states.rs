@@ -56,6 +56,8 @@ impl TableStates {
         if self.is_set_aside(table) {
             return Ok(false);
         }
+        // A truncate or a change of a key concerns other keys too, and only one partition keeps their order.
+        message.partition = Some(0);
         let rejected = out.rejected();
         let emitted = match notice.map(|notice| notice.encode()) {
             Some(notice) => {
