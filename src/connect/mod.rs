@@ -69,13 +69,15 @@
 //! A sink loads a snapshot, and the changes among its rows, into a table `headwater_staging_*` beside the target. One
 //! commit then replaces the target's rows, so readers see the old rows or the new ones. This needs room for a second
 //! copy of the table, and the right to create a table. If the target refuses the new rows, it keeps its old ones, the
-//! status shows the cause, and the sink tries again.
+//! status shows the cause, and the sink tries again. An enforced foreign key can keep the table that it refers to from
+//! losing rows or changing its columns, until the PostgreSQL sink applies changes as a replica.
 //!
 //! Readers can see a partly filled table in these cases:
 //!
 //! - The sink has a dead-letter topic, and this is the first snapshot of an empty table that you have created.
-//! - The target is a view. In PostgreSQL, the same goes for a table with triggers or foreign keys, unless the sink
-//!   applies changes as a replica.
+//! - It is the first snapshot of a view in PostgreSQL, or of a partitioned table or one with triggers, foreign keys or
+//!   row-level security, unless the sink applies changes to that table as a replica.
+//! - The sink cannot create a staging table, and the target has no rows that the sink has copied.
 //! - The events have no header `hw-table`, as those of Debezium and of releases before 0.1.3.
 //!
 //! # The owner of a target table

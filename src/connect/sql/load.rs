@@ -11,7 +11,7 @@ use crate::connect::sql::entry::{Entry, Gap, Load, State};
 use crate::connect::sql::event::{ChangeEvent, Op};
 use crate::connect::sql::ownership::{note_table, refusal};
 use crate::connect::sql::registry::{Registry, Route, step};
-use crate::connect::sql::reshape::{alter, obstacle, rebuild, rename_columns};
+use crate::connect::sql::reshape::{alter, needs_rebuild, obstacle, rebuild, rename_columns};
 use crate::connect::sql::store::{Problem, Staging, Store};
 use crate::connect::sql::table_state::TableState;
 
@@ -43,7 +43,13 @@ impl Registry {
             }
             (false, None) => return Ok(false),
             (false, Some((id, new))) => {
-                if !self.begin_load(store, route, entry, id, new)? {
+                if let Some(cause) = self.begin_load(store, route, entry, id, new)? {
+                    let reason =
+                        format!("it keeps its old rows, because the sink cannot create a staging table: {cause}");
+                    entry.state.refuse_from(&record.position(), reason);
+                    return Ok(true);
+                }
+                if entry.state.load.is_none() {
                     return Ok(false);
                 }
             }
@@ -67,7 +73,8 @@ impl Registry {
         Ok(true)
     }
 
-    /// Creates the staging table. Returns `false` if the snapshot has to go to the target itself.
+    /// Gives the entry a load, unless the snapshot has to go to the target itself. That must not cost rows which the sink has
+    /// copied: if such a table cannot have a staging table, this returns the cause.
     fn begin_load<S: Store>(
         &self,
         store: &mut S,
@@ -75,14 +82,17 @@ impl Registry {
         entry: &mut Entry,
         id: &str,
         new: &Columns,
-    ) -> Result<bool, Problem> {
+    ) -> Result<Option<String>, Problem> {
         let exists = entry.state.table_id.is_some();
         // Only rows that arrive one by one can become dead letters of a user's triggers, and there are no old rows to keep.
         let is_first = exists && !entry.state.is_created && entry.columns.is_none();
-        if is_first && !self.stops_at_bad_record() && !store.has_rows(&route.table)? {
-            return Ok(false);
+        if is_first
+            && (store.observes_order(&route.table) || !self.stops_at_bad_record() && !store.has_rows(&route.table)?)
+        {
+            return Ok(None);
         }
-        let mut staging = None;
+        let mut staging = Staging::Plain;
+        let mut failure = None;
         // If the target's definition cannot become the new one, the staging table does without it.
         for may_be_like in [true, false].into_iter().skip(usize::from(!exists)) {
             let create = |store: &mut S, route: &mut Route<S::Table>, entry: &mut Entry| {
@@ -90,16 +100,19 @@ impl Registry {
                 route.staging = store.staging(&route.table);
                 staging = store.create_staging(&route.table, &mut route.staging.0, new, may_be_like)?;
                 match staging {
-                    Some(Staging::LikeTarget) => rebuild(store, &mut route.staging.0, &mut entry.clone(), new),
-                    _ => Ok(()),
+                    Staging::LikeTarget => rebuild(store, &mut route.staging.0, &mut entry.clone(), new),
+                    Staging::Plain => Ok(()),
                 }
             };
-            match step(store, &self.renames, route, entry, create)? {
-                Some(_) => staging = None,
-                None => break,
+            failure = step(store, &self.renames, route, entry, create)?;
+            if failure.is_none() {
+                break;
             }
         }
-        entry.state.load = staging.map(|staging| Load {
+        if let Some(cause) = failure {
+            return Ok((exists && !is_first && store.has_rows(&route.table)?).then_some(cause));
+        }
+        entry.state.load = Some(Load {
             id: id.into(),
             source: route.source.clone(),
             columns: new.clone(),
@@ -108,7 +121,7 @@ impl Registry {
             is_complete: false,
             obstacle: None,
         });
-        Ok(staging.is_some())
+        Ok(None)
     }
 
     /// Makes the staging table follow a header. Returns the reason if it cannot.
@@ -176,16 +189,18 @@ impl Registry {
         if !self.take_over(store, route, entry)? {
             return Err(refusal(&entry.target, &route.source, entry.state.ownership).into());
         }
-        let is_renamed = match entry.state.table_id {
+        let may_merge = !needs_rebuild(entry, &load.columns);
+        let is_filled = match entry.state.table_id {
+            Some(_) if may_merge && store.merge_rows(&route.staging.0, &mut route.table, &load.columns)? => true,
             Some(_) => store.delete_rows(&route.table, &[]).map(|()| false)?,
             None => !load.is_like_target && store.rename_table(&route.staging.0, &mut route.table)?,
         };
         self.reshape(store, route, entry, load.columns.clone(), None)?;
-        if !is_renamed {
+        if !is_filled {
             store.describe(&mut route.table, Some(&load.columns))?;
             store.copy_rows(&route.staging.0, &route.table)?;
-            store.drop_staging(&route.staging.0)?;
         }
+        store.drop_staging(&route.staging.0)?;
         route.staging = store.staging(&route.table);
         entry.state.gap.take_if(|gap| *gap == Gap::Dropped);
         Ok(())

@@ -190,15 +190,19 @@ pub(crate) trait Store {
     /// Returns the staging table of `table`, of which nothing is known before it is reloaded, and its name as a target.
     fn staging(&self, table: &Self::Table) -> (Self::Table, String);
 
-    /// Creates the staging table of `table` as an empty one, like `table` if that is allowed and suits. Returns `None` if rows
-    /// cannot reach `table` through it.
+    /// Returns whether triggers or foreign keys may make a table depend on the order of the rows of all tables.
+    fn observes_order(&self, _table: &Self::Table) -> bool {
+        false
+    }
+
+    /// Creates the staging table of `table` as an empty one, like `table` if that is allowed and suits.
     fn create_staging(
         &mut self,
         table: &Self::Table,
         staging: &mut Self::Table,
         source: &Columns,
         may_be_like: bool,
-    ) -> Result<Option<Staging>, Problem>;
+    ) -> Result<Staging, Problem>;
 
     /// Drops a staging table if it exists.
     fn drop_staging(&mut self, staging: &Self::Table) -> Result<(), ConnectorError>;
@@ -214,6 +218,17 @@ pub(crate) trait Store {
 
     /// Inserts all rows of `staging` into `table`.
     fn copy_rows(&mut self, staging: &Self::Table, table: &Self::Table) -> Result<(), Problem>;
+
+    /// Gives `table` the rows of `staging` by key, if other rows refer to it, so that it cannot be emptied. Returns `false` if
+    /// it has done nothing.
+    fn merge_rows(
+        &mut self,
+        _staging: &Self::Table,
+        _table: &mut Self::Table,
+        _source: &Columns,
+    ) -> Result<bool, Problem> {
+        Ok(false)
+    }
 
     /// Deletes a row of `headwater_tables`.
     fn forget(&mut self, target: &str) -> Result<(), ConnectorError>;

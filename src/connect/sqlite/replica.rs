@@ -307,22 +307,18 @@ impl Store for Database {
         staging: &mut Replica,
         source: &Columns,
         may_be_like: bool,
-    ) -> Result<Option<Staging>, Problem> {
+    ) -> Result<Staging, Problem> {
         let sql = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE";
         let found: Option<String> =
             self.attempt(|| self.connection.query_row(sql, [&replica.table.name], |row| row.get(0)).optional())?;
-        match found.as_deref().map(definition) {
-            None => self.extend(staging, source, &[]).map(|()| Some(Staging::Plain)),
-            // Only the target's own affinities tell whether it would round a value.
-            Some(Some(definition)) if may_be_like => {
-                self.attempt(|| {
-                    self.connection.execute_batch(&format!("CREATE TABLE {} {definition}", staging.table.quoted))
-                })?;
-                self.reload(staging).map(|()| Some(Staging::LikeTarget))
-            }
-            Some(None) => Ok(None),
-            Some(Some(_)) => self.extend(staging, source, &[]).map(|()| Some(Staging::Plain)),
-        }
+        let Some(found) = found.filter(|_| may_be_like) else {
+            return self.extend(staging, source, &[]).map(|()| Staging::Plain);
+        };
+        // Only the target's own affinities tell whether it would round a value.
+        let columns = format!("AS SELECT * FROM {} WHERE 0", replica.table.quoted);
+        let sql = format!("CREATE TABLE {} {}", staging.table.quoted, definition(&found).unwrap_or(&columns));
+        self.attempt(|| self.connection.execute_batch(&sql))?;
+        self.reload(staging).map(|()| Staging::LikeTarget)
     }
 
     fn drop_staging(&mut self, staging: &Replica) -> Result<(), ConnectorError> {

@@ -8,9 +8,9 @@ use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::OFFSETS_TABLE;
 use crate::connect::postgres::sink::origin::check_not_source;
 use crate::connect::postgres::sink::reshape::set_inheritance;
-use crate::connect::postgres::sink::staging::staging_of;
+use crate::connect::postgres::sink::staging::{REPLICA_ADVICE, staging_of};
 use crate::connect::postgres::sink::statement::join;
-use crate::connect::postgres::sink::table::{Column, TableName, check_name};
+use crate::connect::postgres::sink::table::{Column, Table, TableName, check_name};
 use crate::connect::postgres::sink::target::{Rows, Target, cannot_define, create_table};
 use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;
@@ -108,20 +108,41 @@ impl Changes {
         Ok(self.writer.drain()?.query_with(sql, parameters)?.into_iter().map(texts).collect())
     }
 
-    /// Returns the cause if deleting rows of `tables` could change the rows of another table.
-    fn cascade<'a>(&mut self, tables: impl Iterator<Item = &'a TableName>) -> Result<Option<String>, ConnectorError> {
+    /// Returns another table whose rows may refer to rows of `tables`, by an enforced foreign key that meets `condition`.
+    fn referrer<'a>(
+        &mut self,
+        tables: impl Iterator<Item = &'a TableName>,
+        condition: &str,
+    ) -> Result<Option<String>, ConnectorError> {
+        if self.role.is_replica {
+            return Ok(None);
+        }
         let (connection, oids) = (self.writer.drain()?, join(tables.map(TableName::oid), ", "));
-        let cascades = format!(
-            "SELECT conrelid::regclass, confrelid::regclass FROM pg_constraint WHERE confdeltype IN ('c', 'n', 'd') \
-             AND conparentid = 0 AND confrelid IN ({oids}) AND conrelid NOT IN ({oids}) AND NOT {}",
-            self.role.is_replica
+        let keys = format!(
+            "SELECT conrelid::regclass, confrelid::regclass, \
+                 row_security_active(conrelid) OR NOT has_any_column_privilege(conrelid, 'SELECT') \
+             FROM pg_constraint WHERE {condition} AND conparentid = 0 AND confrelid IN ({oids}) AND conrelid NOT IN ({oids})"
         );
-        for [child, parent] in connection.query(&cascades)?.into_iter().map(texts) {
-            if !connection.query(&format!("SELECT FROM {child}, {parent} LIMIT 1"))?.is_empty() {
-                return Ok(Some(format!("a foreign key would delete or change rows of {child}")));
+        for [child, parent, is_hidden] in connection.query(&keys)?.into_iter().map(texts) {
+            let visible = if is_hidden == "t" { parent } else { format!("{child}, {parent}") };
+            if !connection.query(&format!("SELECT FROM {visible} LIMIT 1"))?.is_empty() {
+                return Ok(Some(child));
             }
         }
         Ok(None)
+    }
+
+    /// Returns the cause if deleting rows of `tables` could change the rows of another table.
+    fn cascade<'a>(&mut self, tables: impl Iterator<Item = &'a TableName>) -> Result<Option<String>, ConnectorError> {
+        let child = self.referrer(tables, "confdeltype IN ('c', 'n', 'd')")?;
+        Ok(child.map(|child| format!("a foreign key would delete or change rows of {child}")))
+    }
+
+    /// Returns whether a view, a rule or a trigger may change a row before the table's constraints see it.
+    fn rewrites_rows(&mut self, table: &Table) -> Result<bool, ConnectorError> {
+        let triggers = format!("SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgrelid = {}", table.name.oid());
+        Ok(!table.is_stored
+            || !self.role.is_replica && (table.has_rules || !self.query::<0>(&triggers, &[])?.is_empty()))
     }
 
     /// Empties tables together, because foreign keys may connect them. Returns the cause if another table prevents that.
@@ -387,24 +408,26 @@ impl Store for Changes {
         (staging, name)
     }
 
+    fn observes_order(&self, target: &Target) -> bool {
+        target.table.as_ref().is_some_and(|it| !it.is_stored || !self.role.is_replica && it.isolated_oid.is_none())
+    }
+
     fn create_staging(
         &mut self,
         target: &Target,
         staging: &mut Target,
         source: &Columns,
         may_be_like: bool,
-    ) -> Result<Option<Staging>, Problem> {
+    ) -> Result<Staging, Problem> {
         match &target.table {
-            // Triggers and foreign keys must see the rows of all tables in the source's order.
-            Some(table) if !table.is_stored || !self.role.is_replica && table.isolated_oid.is_none() => Ok(None),
             // The sink could not make way for a row in a copy of the definitions that it has taken from the source.
-            Some(_) if may_be_like && self.writer.switch.is_none() => {
+            Some(table) if may_be_like && self.writer.switch.is_none() && !self.rewrites_rows(table)? => {
                 let sql =
                     format!("CREATE TABLE {} (LIKE {} INCLUDING ALL EXCLUDING STATISTICS)", staging.name, target.name);
                 staging.define(&mut self.writer, &sql)?.map_err(|error| cannot_define(&target.name, error))?;
-                Ok(Some(Staging::LikeTarget))
+                Ok(Staging::LikeTarget)
             }
-            _ => staging.follow(&mut self.writer, source, &[]).map(|()| Some(Staging::Plain)),
+            _ => staging.follow(&mut self.writer, source, &[]).map(|()| Staging::Plain),
         }
     }
 
@@ -430,13 +453,37 @@ impl Store for Changes {
 
     fn delete_rows(&mut self, target: &Target, conditions: &[Condition]) -> Result<(), Problem> {
         match self.cascade([&target.name].into_iter())? {
-            Some(cause) => Err(cause.into()),
+            Some(cause) => Err(format!("{cause}{REPLICA_ADVICE}").into()),
             None => target.delete_rows(&mut self.writer, conditions),
         }
     }
 
     fn copy_rows(&mut self, staging: &Target, target: &Target) -> Result<(), Problem> {
-        target.copy_rows(&mut self.writer, staging)
+        target.copy_rows(&mut self.writer, staging, &[])
+    }
+
+    fn merge_rows(&mut self, staging: &Target, target: &mut Target, source: &Columns) -> Result<bool, Problem> {
+        let Some(only) = target.table.as_ref().map(|table| table.only.clone()) else { return Ok(false) };
+        let fits = !source.key.is_empty()
+            && Self::has_key(target, &source.key)
+            && source.columns.iter().all(|(name, _)| Self::has_column(target, name));
+        if !fits || self.referrer([&target.name].into_iter(), "true")?.is_none() {
+            return Ok(false);
+        }
+        let is_same = join(source.key.iter().map(|name| format!("staged.{0} = copied.{0}", identifier(name))), " AND ");
+        let extra =
+            format!("FROM {only} copied WHERE NOT EXISTS (SELECT FROM {} staged WHERE {is_same})", staging.name);
+        let deleted = match self.cascade([&target.name].into_iter())? {
+            None => target.write_rows(&mut self.writer, &format!("DELETE {extra}")),
+            Some(_) if self.query::<0>(&format!("SELECT {extra} LIMIT 1"), &[])?.is_empty() => Ok(()),
+            Some(cause) => Err(format!("{cause}{REPLICA_ADVICE}").into()),
+        };
+        if let Err(Problem::BadRecord(cause)) = deleted {
+            return Err(format!("it cannot empty the table of the rows that the source lacks: {cause}").into());
+        }
+        deleted?;
+        target.describe(Some(source));
+        target.copy_rows(&mut self.writer, staging, &source.key).map(|()| true)
     }
 
     fn forget(&mut self, target: &str) -> Result<(), ConnectorError> {

@@ -81,7 +81,7 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// # Existing tables
 /// A snapshot empties only a table that the sink [owns](crate::connect#the-owner-of-a-target-table).
 ///
-/// Constraints and triggers see the changes in the source's order. An insert replaces the row with
+/// Constraints and triggers see the changes in the source's order, and a repair's rows all at once. An insert replaces the row with
 /// the same key, an update adds a missing row if it has all values, and deleting a missing row does nothing. Whether
 /// triggers and foreign keys are in force depends on [`replica_role`](Self::replica_role). Generated columns are left to the
 /// server. Identity columns take the source's values, and their sequences do not advance. Without a key, each update or

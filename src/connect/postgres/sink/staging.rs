@@ -11,6 +11,10 @@ use crate::connect::sql::naming::staging_name;
 use crate::connect::sql::notice::Condition;
 use crate::connect::sql::store::Problem;
 
+/// Advice for rows that a foreign key keeps from being replaced.
+pub(super) const REPLICA_ADVICE: &str = "; if this lasts, drop the foreign key, or run GRANT SET ON PARAMETER \
+    session_replication_role TO the sink's user and set the sink's `replica_role`";
+
 /// Returns the staging table of `name`. It is in the same schema, so that it can take the target's name.
 pub(super) fn staging_of(name: &TableName) -> Target {
     Target::new(TableName { schema: name.schema.clone(), table: staging_name(&name.table) }, Scalar::Text)
@@ -18,11 +22,12 @@ pub(super) fn staging_of(name: &TableName) -> Target {
 
 impl Target {
     /// Runs statements that change many rows of the table.
-    fn write_rows(&self, writer: &mut Writer, sql: &str) -> Result<(), Problem> {
+    pub(super) fn write_rows(&self, writer: &mut Writer, sql: &str) -> Result<(), Problem> {
         writer.rely_on(&self.name, self.table.as_ref().map(|table| &*table.version));
         let Err(error) = writer.define(sql)? else { return Ok(()) };
         writer.with_switch(|switch, connection| switch.make_way(connection, &self.name.to_string(), &error))?;
-        Err(error.to_string().into())
+        let advice = if error.violates_foreign_key() { REPLICA_ADVICE } else { "" };
+        Err(format!("{error}{advice}").into())
     }
 
     /// Deletes the rows that meet all `conditions`. Unlike `TRUNCATE`, this neither blocks readers nor hides the rows from
@@ -46,8 +51,8 @@ impl Target {
         self.write_rows(writer, &sql)
     }
 
-    /// Inserts all rows of `staging`, with the columns that both tables store.
-    pub(super) fn copy_rows(&self, writer: &mut Writer, staging: &Self) -> Result<(), Problem> {
+    /// Inserts all rows of `staging`, with the columns that both tables store. With a `key`, it updates the rows that exist.
+    pub(super) fn copy_rows(&self, writer: &mut Writer, staging: &Self, key: &[String]) -> Result<(), Problem> {
         let Some((table, staged)) = self.table.as_ref().zip(staging.table.as_ref()) else { return Ok(()) };
         let (mut names, mut values) = (Vec::new(), Vec::new());
         for from in staged.columns.iter().filter(|column| !column.is_generated) {
@@ -69,9 +74,16 @@ impl Target {
             values.push(if is_parsed { format!("{name}::{kind}") } else { name.clone() });
             names.push(name);
         }
+        let key = Vec::from_iter(key.iter().map(|name| identifier(name)));
+        let updates = join(names.iter().filter(|it| !key.contains(it)).map(|it| format!("{it} = excluded.{it}")), ", ");
+        let on_conflict = match (key.is_empty(), updates.is_empty()) {
+            (true, _) => String::new(),
+            (false, true) => format!("ON CONFLICT ({}) DO NOTHING", key.join(", ")),
+            (false, false) => format!("ON CONFLICT ({}) DO UPDATE SET {updates}", key.join(", ")),
+        };
         let names = if names.is_empty() { String::new() } else { format!("({})", names.join(", ")) };
         let sql = format!(
-            "INSERT INTO {} {names} OVERRIDING SYSTEM VALUE SELECT {} FROM {}",
+            "INSERT INTO {} {names} OVERRIDING SYSTEM VALUE SELECT {} FROM {} {on_conflict}",
             self.name,
             values.join(", "),
             staging.name
