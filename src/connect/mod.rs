@@ -72,6 +72,9 @@
 //! status shows the cause, and the sink tries again. An enforced foreign key can keep the table that it refers to from
 //! losing rows or changing its columns, until the PostgreSQL sink applies changes as a replica.
 //!
+//! In PostgreSQL, only the sink's role can read the staging table of a target that exists. Run `pg_dump` as that role or a
+//! superuser, or with `--exclude-table='*.headwater_staging_*'`.
+//!
 //! Readers can see a partly filled table in these cases:
 //!
 //! - The sink has a dead-letter topic, and this is the first snapshot of an empty table that you have created.

@@ -89,6 +89,15 @@ impl PostgresError {
         matches!(self.code(), "23001" | "23503")
     }
 
+    /// Describes the error without the detail that quotes a row. Use it for causes that are stored in `headwater_tables`,
+    /// whose readers may not be allowed to see that row.
+    pub(super) fn without_row(&self) -> String {
+        match self {
+            Self::Server { code, message, .. } if self.is_caused_by_row() => format!("{message} (SQLSTATE {code})"),
+            _ => self.to_string(),
+        }
+    }
+
     /// Returns what the operator can do about the error.
     fn advice(&self) -> Option<&'static str> {
         Some(match self.code() {

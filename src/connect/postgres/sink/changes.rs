@@ -8,7 +8,7 @@ use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::OFFSETS_TABLE;
 use crate::connect::postgres::sink::origin::check_not_source;
 use crate::connect::postgres::sink::reshape::set_inheritance;
-use crate::connect::postgres::sink::staging::{REPLICA_ADVICE, staging_of};
+use crate::connect::postgres::sink::staging::{REPLICA_ADVICE, hiding_statements, staging_of};
 use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::{Column, Table, TableName, check_name};
 use crate::connect::postgres::sink::target::{Rows, Target, cannot_define, create_table};
@@ -20,7 +20,7 @@ use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
-use crate::connect::sql::naming::{Renames, Replaced, SourceTable};
+use crate::connect::sql::naming::{Renames, Replaced, STAGING_PREFIX, SourceTable};
 use crate::connect::sql::notice::Condition;
 use crate::connect::sql::ownership::{Release, release, stateless};
 use crate::connect::sql::row::{Row, Value};
@@ -159,7 +159,7 @@ impl Changes {
         }
         let deletes = tables.iter().enumerate().map(|(index, it)| format!("t{index} AS (DELETE FROM {})", it.only));
         match self.writer.attempt(&format!("WITH {} SELECT", join(deletes, ", ")))? {
-            Err(error) if error.violates_foreign_key() => Ok(Some(error.to_string())),
+            Err(error) if error.violates_foreign_key() => Ok(Some(error.without_row())),
             result => Ok(result.map(|()| None)?),
         }
     }
@@ -419,16 +419,22 @@ impl Store for Changes {
         source: &Columns,
         may_be_like: bool,
     ) -> Result<Staging, Problem> {
-        match &target.table {
+        let kind = match &target.table {
             // The sink could not make way for a row in a copy of the definitions that it has taken from the source.
             Some(table) if may_be_like && self.writer.switch.is_none() && !self.rewrites_rows(table)? => {
                 let sql =
                     format!("CREATE TABLE {} (LIKE {} INCLUDING ALL EXCLUDING STATISTICS)", staging.name, target.name);
                 staging.define(&mut self.writer, &sql)?.map_err(|error| cannot_define(&target.name, error))?;
-                Ok(Staging::LikeTarget)
+                Staging::LikeTarget
             }
-            _ => staging.follow(&mut self.writer, source, &[]).map(|()| Staging::Plain),
+            _ => staging.follow(&mut self.writer, source, &[]).map(|()| Staging::Plain)?,
+        };
+        // Without a target, the staging table becomes the target, and needs the default privileges.
+        if target.table.is_some() {
+            let sql = hiding_statements(self.writer.drain()?, &staging.name)?;
+            staging.define(&mut self.writer, &sql)?.map_err(|error| cannot_define(&target.name, error))?;
         }
+        Ok(kind)
     }
 
     fn drop_staging(&mut self, Target { name, .. }: &Target) -> Result<(), ConnectorError> {
@@ -440,6 +446,12 @@ impl Store for Changes {
 
     fn rename_table(&mut self, from: &Target, to: &mut Target) -> Result<bool, Problem> {
         self.empty(false)?;
+        // A hidden staging table lacks the privileges of a new table.
+        if from.name.table.starts_with(STAGING_PREFIX)
+            && from.table.as_ref().is_some_and(|it| it.isolated_oid.is_none())
+        {
+            return Ok(false);
+        }
         // The ledger has a table's definitions under its name, and a new table gets its real columns from it.
         Ok(self.writer.switch.is_none() && to.take_place_of(&mut self.writer, &from.name)?)
     }

@@ -13,6 +13,7 @@ use crate::connect::postgres::sink::changes::{
 };
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::{OFFSETS_COLUMNS, OFFSETS_TABLE, Offsets};
+use crate::connect::postgres::sink::staging::hide_existing;
 use crate::connect::postgres::sink::table::TableName;
 use crate::connect::postgres::sink::target::{Target, create_table, is_race};
 use crate::connect::postgres::sink::writer::Writer;
@@ -275,6 +276,7 @@ impl Sink for PostgresSink {
         ensure_table(&mut connection, &offsets_table, OFFSETS_COLUMNS)?;
         if self.append_to.is_none() {
             ensure_table(&mut connection, &other_table, TABLES_COLUMNS)?;
+            hide_existing(&mut connection, LOCK_TIMEOUT)?;
         }
         let mut switch = None;
         if let Some(source) = self.schema_from.clone() {

@@ -1,5 +1,9 @@
 //! The statements that create a staging table, move rows out of it, and delete rows in bulk.
 
+use std::collections::HashSet;
+
+use crate::connect::postgres::connection::{Connection, texts};
+use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::statement::join;
@@ -7,7 +11,7 @@ use crate::connect::postgres::sink::table::{Column, TableName};
 use crate::connect::postgres::sink::target::Target;
 use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;
-use crate::connect::sql::naming::staging_name;
+use crate::connect::sql::naming::{STAGING_PREFIX, staging_name};
 use crate::connect::sql::notice::Condition;
 use crate::connect::sql::store::Problem;
 
@@ -20,6 +24,39 @@ pub(super) fn staging_of(name: &TableName) -> Target {
     Target::new(TableName { schema: name.schema.clone(), table: staging_name(&name.table) }, Scalar::Text)
 }
 
+/// Returns the statements that leave the rows of a staging table to its owner. It has the default privileges, and not the grants
+/// and policies of its target. Row-level security without a policy also holds against later grants and `pg_read_all_data`.
+pub(super) fn hiding_statements(connection: &mut Connection, staging: &TableName) -> Result<String, PostgresError> {
+    let sql = format!(
+        "SELECT DISTINCT grantee::regrole FROM pg_class, aclexplode(relacl) WHERE oid = {} AND grantee NOT IN (0, relowner)",
+        staging.oid()
+    );
+    let roles = connection.query(&sql)?.into_iter().map(texts).map(|[role]| role);
+    let roles = join(roles.chain(["PUBLIC".into()]), ", ");
+    Ok(format!("ALTER TABLE {staging} ENABLE ROW LEVEL SECURITY; REVOKE ALL ON {staging} FROM {roles} CASCADE"))
+}
+
+/// Hides the user's staging tables that are readable beside their targets, such as those of release 0.1.3.
+pub(super) fn hide_existing(connection: &mut Connection, lock_timeout: &str) -> Result<(), PostgresError> {
+    let sql = "WITH exposed AS (SELECT oid, relnamespace FROM pg_class WHERE starts_with(relname, $1) AND relkind = 'r' \
+                   AND NOT relrowsecurity AND pg_get_userbyid(relowner) = current_user) \
+               SELECT nspname, relname, c.oid IN (SELECT oid FROM exposed) FROM pg_class c \
+               JOIN pg_namespace n ON n.oid = relnamespace WHERE relnamespace IN (SELECT relnamespace FROM exposed)";
+    let mut exposed = HashSet::new();
+    let mut with_target = HashSet::new();
+    for [schema, table, is_exposed] in connection.query_with(sql, &[STAGING_PREFIX])?.into_iter().map(texts) {
+        match &*is_exposed {
+            "t" => exposed.insert(TableName { schema, table }),
+            _ => with_target.insert(TableName { schema, table: staging_name(&table) }),
+        };
+    }
+    for staging in exposed.intersection(&with_target) {
+        let statements = hiding_statements(connection, staging)?;
+        connection.query(&format!("SET LOCAL lock_timeout = '{lock_timeout}'; {statements}"))?;
+    }
+    Ok(())
+}
+
 impl Target {
     /// Runs statements that change many rows of the table.
     pub(super) fn write_rows(&self, writer: &mut Writer, sql: &str) -> Result<(), Problem> {
@@ -27,7 +64,7 @@ impl Target {
         let Err(error) = writer.define(sql)? else { return Ok(()) };
         writer.with_switch(|switch, connection| switch.make_way(connection, &self.name.to_string(), &error))?;
         let advice = if error.violates_foreign_key() { REPLICA_ADVICE } else { "" };
-        Err(format!("{error}{advice}").into())
+        Err(format!("{}{advice}", error.without_row()).into())
     }
 
     /// Deletes the rows that meet all `conditions`. Unlike `TRUNCATE`, this neither blocks readers nor hides the rows from

@@ -388,7 +388,9 @@ impl Writer {
         }
         let advice =
             if error.violates_foreign_key() && !statement.shape.key.is_empty() { FOREIGN_KEY_ADVICE } else { "" };
-        self.reject_change(index, &format!("{error}{advice}"))
+        let is_stored = self.executing.changes[index].tolerance.on_failure.row;
+        let cause = if is_stored { error.without_row() } else { error.to_string() };
+        self.reject_change(index, &format!("{cause}{advice}"))
     }
 
     /// Returns whether the server fails with `code` when it only reads the values of a change. A type can refuse its input
