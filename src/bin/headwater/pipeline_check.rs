@@ -1,5 +1,6 @@
 //! Finds out whether pipelines would work, for `pipelines check` and for a reload. It changes nothing.
 
+use std::collections::HashMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use headwater::connect::ConnectorError;
 
 use crate::exit::{Exit, Failure};
-use crate::pipeline_file::Definition;
+use crate::pipeline_file::{Definition, DefinitionText};
 
 /// The interval at which a wait for the checks asks whether to give up.
 const WAIT_STEP: Duration = Duration::from_millis(100);
@@ -31,6 +32,12 @@ pub(crate) fn check(
         for source in sources.filter(|source| is_chosen(source) || is_chosen(pipeline)) {
             let (sink, source) = (pipeline.text.clone(), source.text.clone());
             checks.push((index, Box::new(move || check_targets(&sink.definition(), &source.definition()))));
+        }
+        let indexed = all.iter().filter(|source| pipeline.indexes_by_key(source));
+        if indexed.clone().any(|source| is_chosen(source) || is_chosen(pipeline)) {
+            let sink = pipeline.text.clone();
+            let sources = Vec::from_iter(indexed.map(|source| source.text.clone()));
+            checks.push((index, Box::new(move || check_keys(&sink.definition(), &sources))));
         }
     }
 
@@ -69,4 +76,28 @@ fn check_targets(sink: &Definition, source: &Definition) -> Result<(), Connector
     // The source's own check reports why its tables cannot be listed.
     let Ok(tables) = sink.copied_tables(source, &mut verifier) else { return Ok(()) };
     verifier.check_targets(&tables, start)
+}
+
+/// Checks that the keys of the change events that `sink` reads from `sources` tell all rows apart.
+fn check_keys(sink: &Definition, sources: &[DefinitionText]) -> Result<(), ConnectorError> {
+    let mut owners = HashMap::new();
+    for source in sources.iter().map(DefinitionText::definition) {
+        let Some((tables, topic)) = source.source_tables() else { continue };
+        // The source's own check reports why its tables cannot be listed.
+        for (table, mut key) in tables.keys(&source.name, topic, |topic| sink.reads(topic)).unwrap_or_default() {
+            key.sort();
+            let columns = key.join(", ");
+            let table = format!("{table} of {}", source.name);
+            let cause = match owners.insert(columns.clone(), table.clone()) {
+                _ if key.is_empty() => format!("{table} has no key, so its rows would share one document; give it one"),
+                Some(other) => format!(
+                    "{other} and {table} have the same key columns ({columns}), so their rows would replace each other; \
+                     give each table its own topic, sink and index"
+                ),
+                None => continue,
+            };
+            return Err(ConnectorError::fatal(format!("cannot index change events by key: {cause}")));
+        }
+    }
+    Ok(())
 }

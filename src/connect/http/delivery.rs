@@ -79,6 +79,9 @@ impl Delivery {
 
     pub(super) fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
         (self.has_written, self.has_failed) = (true, AtomicBool::new(false));
+        if self.options.body == HttpBody::ElasticsearchByKey {
+            records.iter().try_for_each(|record| self.admit(record))?;
+        }
         let mut partitions = SortedMap::<_, Vec<&SinkRecord<'_>>>::new();
         for run in records.chunk_by(|a, b| (a.topic_id(), a.partition()) == (b.topic_id(), b.partition())) {
             partitions.entry((run[0].topic_id(), run[0].partition())).or_default().extend(run);
@@ -88,6 +91,15 @@ impl Delivery {
             self.write_partition(records).inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
         };
         in_parallel(&Vec::from_iter(partitions.into_values()), self.options.max_in_flight, write).1
+    }
+
+    /// Stops the pipeline before a change event that would make an index by key wrong. A dead letter would leave it wrong too.
+    fn admit(&self, record: &SinkRecord<'_>) -> Result<(), ConnectorError> {
+        let admitted = self.progress.lock().tables.get_or_insert_default().admit(record);
+        admitted.map(|warning| self.context.control.warn(warning)).map_err(|cause| {
+            let position = record.position();
+            self.context.rejects.stop_at(&position, format!("cannot index {position} by key: {cause}"))
+        })
     }
 
     /// Posts the records of one partition in order. Stops early if another partition fails.

@@ -3,6 +3,7 @@
 pub(in crate::connect) mod client;
 mod options;
 mod endpoint;
+mod changes;
 mod progress;
 mod bulk;
 mod timeline;

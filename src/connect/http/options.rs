@@ -28,6 +28,10 @@ pub enum HttpBody {
     Elasticsearch,
     /// A bulk request with the record's key as the document's ID. A later record replaces the document, and a tombstone
     /// deletes it. A record is bad unless its key is 1 to 512 bytes of UTF-8.
+    ///
+    /// With change events, a row's document is its last event, which may be a delete. The pipeline stops before an event that
+    /// would make the index wrong: one of a table without a key or with the key columns of another table, an update that
+    /// changes the key or lacks a large value, and a truncate of indexed rows. A transform can add the table to the key.
     ElasticsearchByKey,
 }
 

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId};
+use crate::connect::http::changes::IndexedTables;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
 
@@ -49,6 +50,8 @@ struct Row(
 struct WithOrigin {
     first_origin: Option<u128>,
     sent: Vec<Row>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tables: Option<IndexedTables>,
 }
 
 #[derive(Default)]
@@ -56,6 +59,8 @@ pub(super) struct Progress {
     sent: SortedMap<(u128, PartitionId), Sent>,
     /// The [origin](crate::connect::http::timeline) whose IDs have no timeline.
     pub(super) first_origin: Option<u128>,
+    /// The tables in an index by key. Only a reset clears them.
+    pub(super) tables: Option<IndexedTables>,
 }
 
 impl Progress {
@@ -66,6 +71,7 @@ impl Progress {
     /// Forgets a partition if `next` is past all of its requests, or if it `is_reset`.
     pub(super) fn forget(&mut self, next: &SinkOffset, is_reset: bool) {
         let key = (next.topic_id.0, next.partition);
+        self.tables.take_if(|_| is_reset);
         if is_reset
             || self
                 .sent
@@ -83,7 +89,8 @@ impl Progress {
         let rows = Vec::from_iter(
             self.sent.iter().map(|(place, sent)| Row(*place, sent.next, sent.last_attempted, done(sent))),
         );
-        serde_json::to_vec(&WithOrigin { first_origin: self.first_origin, sent: rows }).unwrap_or_default()
+        serde_json::to_vec(&WithOrigin { first_origin: self.first_origin, sent: rows, tables: self.tables.clone() })
+            .unwrap_or_default()
     }
 
     /// Decodes the progress. Ignoring what cannot be decoded is safe: it only repeats requests.
@@ -91,10 +98,10 @@ impl Progress {
         let sent = |Row(place, next, last_attempted, done)| {
             (place, Sent { next, last_attempted, done: done.into_iter().map(|it| next.saturating_add(it)).collect() })
         };
-        let (first_origin, rows) = match serde_json::from_slice(bytes) {
-            Ok(WithOrigin { first_origin, sent }) => (first_origin, sent),
-            Err(_) => (None, serde_json::from_slice(bytes).unwrap_or_default()),
+        let (first_origin, rows, tables) = match serde_json::from_slice(bytes) {
+            Ok(WithOrigin { first_origin, sent, tables }) => (first_origin, sent, tables),
+            Err(_) => (None, serde_json::from_slice(bytes).unwrap_or_default(), None),
         };
-        Self { sent: rows.into_iter().map(sent).collect(), first_origin }
+        Self { sent: rows.into_iter().map(sent).collect(), first_origin, tables }
     }
 }

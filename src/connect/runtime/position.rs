@@ -9,6 +9,15 @@ use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicName};
 /// value is empty.
 pub const CONTINUES_HEADER: &str = "hw-more";
 
+/// The header that describes the table of a change event. Its value is the same for many records, so a SQL sink compares the
+/// bytes before it parses them.
+#[cfg(any(feature = "postgres", feature = "sqlite", feature = "http"))]
+pub(crate) const COLUMNS_HEADER: &str = "hw-columns";
+
+/// What Debezium writes in place of an unchanged TOASTed value: as text, and in base64 for a `bytea` column.
+#[cfg(any(feature = "postgres", feature = "sqlite", feature = "http"))]
+pub(crate) const UNAVAILABLE: [&str; 2] = ["__debezium_unavailable_value", "X19kZWJleml1bV91bmF2YWlsYWJsZV92YWx1ZQ=="];
+
 /// The header that tells a SQL sink about a whole table, such as that its snapshot has ended.
 pub(in crate::connect) const TABLE_HEADER: &str = "hw-table";
 

@@ -1,10 +1,8 @@
 //! The header that describes the table of a change event.
 
+pub(crate) use crate::connect::runtime::position::COLUMNS_HEADER;
 use crate::connect::sql::identifier::check_name;
 use crate::connect::sql::row::{Row, parse_object};
-
-/// The name of the header. Its value is the same for many records, so a sink compares the bytes before it parses them.
-pub(crate) const COLUMNS_HEADER: &str = "hw-columns";
 
 /// The columns of a source table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]

@@ -4,12 +4,10 @@ use std::borrow::Cow;
 
 use serde_json::value::RawValue;
 
+use crate::connect::runtime::position::UNAVAILABLE;
 use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::sql::columns::COLUMNS_HEADER;
 use crate::connect::sql::row::{Name, Row, Value, parse_object};
-
-/// What Debezium writes in place of an unchanged TOASTed value: as text, and in base64 for a `bytea` column.
-const UNAVAILABLE: [&str; 2] = ["__debezium_unavailable_value", "X19kZWJleml1bV91bmF2YWlsYWJsZV92YWx1ZQ=="];
 
 /// The kind of a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

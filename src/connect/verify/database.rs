@@ -201,6 +201,28 @@ pub struct SourceTables(pub(crate) Arc<ConnectSource>);
 #[derive(Clone)]
 pub struct TargetTables(pub(crate) Arc<ConnectTarget>);
 
+impl SourceTables {
+    /// Returns each table of the source `pipeline` whose topic `is_read`, with the names of its key columns. `topic` is the
+    /// pipeline's topic.
+    #[doc(hidden)]
+    pub fn keys(
+        &self,
+        pipeline: &str,
+        topic: &str,
+        is_read: impl Fn(&str) -> bool,
+    ) -> Result<Vec<(Table, Vec<String>)>> {
+        let mut database = (self.0)(pipeline)?;
+        let mut keys = Vec::new();
+        for table in database.tables()? {
+            if is_read(&database.topic(&table, topic)) && database.obstacle(&table)?.is_none() {
+                let Shape { columns, key_len, .. } = database.open(&table)?.shape().clone();
+                keys.push((table, columns.into_iter().take(key_len).map(|(name, _)| name).collect()));
+            }
+        }
+        Ok(keys)
+    }
+}
+
 impl fmt::Debug for SourceTables {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SourceTables").finish_non_exhaustive()

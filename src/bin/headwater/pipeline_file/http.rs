@@ -17,6 +17,9 @@ impl Validate for HttpSink {
 /// The endings of the names of headers that carry credentials, in lower case.
 const SECRET_HEADERS: [&str; 7] = ["authorization", "cookie", "api-key", "apikey", "token", "secret", "password"];
 
+/// The `body` that keeps one document for each key.
+pub(super) const BY_KEY: &str = "elasticsearch-by-key";
+
 pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
     let sink = match (section.get::<Url>("url"), section.secret("url")) {
         (None, Some(url)) => HttpSink::with_secret_url(url),
@@ -32,7 +35,7 @@ pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
         ("json-array", HttpBody::JsonArray),
         ("raw", HttpBody::Raw),
         ("elasticsearch", HttpBody::Elasticsearch),
-        ("elasticsearch-by-key", HttpBody::ElasticsearchByKey),
+        (BY_KEY, HttpBody::ElasticsearchByKey),
     ];
     let sink = with(sink, section.choice("body", &bodies), HttpSink::body);
     let formats = [("value", JsonFormat::Value), ("envelope", JsonFormat::Envelope), ("log", JsonFormat::Log)];

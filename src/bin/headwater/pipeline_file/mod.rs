@@ -111,6 +111,7 @@ enum Role {
         patterns: Vec<String>,
         start: Start,
         allows_data_loss: bool,
+        indexes_by_key: bool,
     },
 }
 
@@ -179,8 +180,14 @@ impl Definition {
         Ok(tables)
     }
 
+    /// Returns whether this is a sink that may index the change events of `source` by their keys.
+    pub(crate) fn indexes_by_key(&self, source: &Self) -> bool {
+        matches!(self.role, Role::Sink { indexes_by_key: true, .. })
+            && source.source_tables().is_some_and(|(_, topic)| self.may_read_below(topic))
+    }
+
     /// Returns whether this is a sink that reads `topic`.
-    fn reads(&self, topic: &str) -> bool {
+    pub(crate) fn reads(&self, topic: &str) -> bool {
         let Role::Sink { topics, patterns, .. } = &self.role else { return false };
         // The library's patterns have no recursive wildcard.
         let glob = |pattern: &str| {
@@ -392,7 +399,8 @@ fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
     }
     let start = section.get("start").unwrap_or(Start::Earliest);
     let allows_data_loss = section.get("allow_data_loss").unwrap_or_default();
-    Ok(Role::Sink { sink, tables, topics, patterns, start, allows_data_loss })
+    let indexes_by_key = sink.connector() == "http" && section.get::<String>("body").as_deref() == Some(http::BY_KEY);
+    Ok(Role::Sink { sink, tables, topics, patterns, start, allows_data_loss, indexes_by_key })
 }
 
 fn on_bad_record(section: &mut Section<'_>, name: &str, role: &Role) -> OnBadRecord {
