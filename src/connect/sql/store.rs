@@ -213,7 +213,7 @@ pub(crate) trait Store {
     /// Renames a column. Returns `false` if that is not possible.
     fn rename_column(&mut self, table: &mut Self::Table, old: &str, new: &str) -> Result<bool, Problem>;
 
-    /// Deletes the rows that meet all `conditions`, or all rows. Readers see them until the commit.
+    /// Deletes the rows that meet all `conditions`, or all rows. Readers see them or wait until the commit.
     fn delete_rows(&mut self, table: &Self::Table, conditions: &[Condition]) -> Result<(), Problem>;
 
     /// Inserts all rows of `staging` into `table`.

@@ -464,6 +464,16 @@ impl Store for Changes {
     }
 
     fn delete_rows(&mut self, target: &Target, conditions: &[Condition]) -> Result<(), Problem> {
+        // Triggers and rules would take the rows for deleted, and could delete those of other tables.
+        if let Some(table) = target.table.as_ref().filter(|table| table.is_stored && conditions.is_empty())
+            && self.rewrites_rows(table)?
+        {
+            match self.writer.define(&format!("TRUNCATE {}", table.only))? {
+                Ok(()) => return Ok(()),
+                Err(error) if error.is_transient() => return Err(error.to_string().into()),
+                Err(_) => {}
+            }
+        }
         match self.cascade([&target.name].into_iter())? {
             Some(cause) => Err(format!("{cause}{REPLICA_ADVICE}").into()),
             None => target.delete_rows(&mut self.writer, conditions),
