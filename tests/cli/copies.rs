@@ -192,3 +192,23 @@ fn verify_names_a_table_that_has_left_the_source_until_its_copy_is_dropped() {
     site.sql("copy.db", "DROP TABLE b");
     site.expect("verify --dir data", 0, "");
 }
+
+#[test]
+fn check_refuses_an_index_by_key_only_for_tables_whose_keys_can_collide() {
+    let site = Site::new();
+    site.sql("shop.db", "CREATE TABLE c (no INTEGER PRIMARY KEY)");
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/shop/_bulk", listener.local_addr().unwrap());
+    for (tables, topic, body, code, text) in [
+        (["a", "b"], "shop", "elasticsearch-by-key", 1, "the same key columns"),
+        (["a", "c"], "shop", "elasticsearch-by-key", 0, ""),
+        (["a", "b"], "other", "elasticsearch-by-key", 0, ""),
+        (["a", "b"], "shop", "elasticsearch", 0, ""),
+    ] {
+        site.define(
+            &tables,
+            &format!("[sink.search]\ntype = 'http'\nurl = '{url}'\ntopics = ['{topic}']\nbody = '{body}'"),
+        );
+        site.expect("check", code, text);
+    }
+}

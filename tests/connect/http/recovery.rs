@@ -153,3 +153,49 @@ fn bulk_request_that_is_refused_whole_blames_no_record() {
     assert!(first_error(&pipeline).contains("unrecognized parameter"));
     assert_eq!((pipeline.status().lag, pipeline.status().dead_letters), (Some(1), 0));
 }
+
+/// Sends a change event of `table`, which has the other `fields`.
+fn send_change(broker: &Broker, table: &str, key: &str, fields: &str) {
+    let value = format!(r#"{{"source":{{"schema":"public","table":"{table}"}},{fields}}}"#);
+    broker.topic("events").open().unwrap().producer().unwrap().send(Record::new(&value).key(key)).unwrap();
+}
+
+#[test]
+fn bulk_by_key_stops_before_a_change_event_that_makes_the_index_wrong() {
+    let placeholder = r#""op":"u","after":{"id":1,"v":"__debezium_unavailable_value"}"#;
+    for (table, key, fields, cause) in [
+        ("b", r#"{"id":1}"#, r#""op":"c","after":{"id":1}"#, "public.a and public.b"),
+        ("b", "{}", r#""op":"c","after":{"id":1}"#, "has no key"),
+        ("a", r#"{"id":1}"#, r#""op":"u","after":{"id":1},"unchanged":["v"]"#, "REPLICA IDENTITY FULL"),
+        ("a", r#"{"id":1}"#, placeholder, "REPLICA IDENTITY FULL"),
+        ("a", r#"{"id":2}"#, r#""op":"u","before":{"id":1},"after":{"id":2,"v":1}"#, "old key"),
+        ("a", "{}", r#""op":"t""#, "would stay"),
+    ] {
+        let (server, index) = elasticsearch();
+        let broker = broker_with([""; 0]);
+        let sink = || with_dead_letters(&broker, server.sink().body(HttpBody::ElasticsearchByKey));
+        send_change(&broker, "a", r#"{"id":1}"#, r#""op":"c","after":{"id":1,"v":1}"#);
+        run(sink());
+        let before = contents(&index);
+        send_change(&broker, table, key, fields);
+        let pipeline = sink().start().unwrap();
+        assert!(pipeline.wait_until_caught_up(LONG).is_err(), "{fields}");
+        assert!(failure(&pipeline).contains(cause), "{:?}", pipeline.status());
+        assert_eq!(contents(&index), before);
+    }
+}
+
+#[test]
+fn bulk_by_key_takes_change_events_whose_keys_tell_the_rows_apart() {
+    let (server, index) = elasticsearch();
+    let broker = broker_with([""; 0]);
+    send_change(&broker, "a", "{}", r#""op":"t""#);
+    send_change(&broker, "a", r#"{"id":1}"#, r#""op":"r","after":{"id":1,"v":1}"#);
+    send_change(&broker, "a", r#"{"id":1}"#, r#""op":"u","before":{"id":1,"v":1},"after":{"id":1,"v":2}"#);
+    send_change(&broker, "b", r#"{"no":1}"#, r#""op":"c","after":{"no":1}"#);
+    for table in ["c", "d"] {
+        send_change(&broker, table, &format!(r#"{{"id":1,"table":"{table}"}}"#), r#""op":"c","after":{"id":1}"#);
+    }
+    run(pipeline(&broker, server.sink().body(HttpBody::ElasticsearchByKey)));
+    assert_eq!(contents(&index).matches("after").count(), 4);
+}

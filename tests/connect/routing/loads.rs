@@ -9,6 +9,7 @@ use crate::support::{LONG, until};
 for_both_sinks!(
     reader_sees_the_old_rows_until_the_snapshot_has_ended,
     first_copy_appears_whole,
+    events_in_several_partitions_are_reported_and_erase_nothing,
     first_snapshot_claims_its_table_before_it_exists,
     source_that_is_reset_on_another_server_ends_its_own_claim,
     first_copy_appears_whole_in_a_table_of_the_user,
@@ -237,4 +238,48 @@ fn keys_that_differ_only_in_their_type_are_reported() {
     assert_eq!(rig.sql("SELECT convert_from(v, 'UTF8') FROM t WHERE id = '1'"), "inf");
     assert_contains(&rig.problem([t.insert(r#"{"id":"1","v":null}"#)]), "values of several types");
     rig.deliver(t.announced([r#"{"id":"1","v":null}"#]));
+}
+
+fn events_in_several_partitions_are_reported_and_erase_nothing(rig: &mut Rig) {
+    let topic = rig.broker.topic("in").open().expect("a topic");
+    topic.alter(|config| config.partitions = 2).expect("altered");
+    let mut producer = topic.producer().expect("a producer");
+    let mut problem = |partition, events: Vec<headwater::OwnedRecord>| {
+        for event in events {
+            producer.send(event.as_record().partition(partition)).expect("sent");
+        }
+        rig.problem([])
+    };
+    assert_eq!(problem(1, t().announced([r#"{"id":1,"v":"a"}"#])), "");
+    assert_contains(&problem(0, vec![t().insert(r#"{"id":2,"v":"b"}"#)]), "several partitions");
+    assert_contains(&problem(1, t().announced([r#"{"id":1,"v":"a"}"#])), "several partitions");
+    assert_eq!(rig.rows("t"), "1|a\n2|b");
+    assert_eq!(problem(0, t().announced([r#"{"id":3,"v":"c"}"#])), "");
+    assert_eq!(rig.rows("t"), "3|c");
+}
+
+/// Checks that the target `t` has its old row until the last event of a second snapshot.
+fn assert_replaced_at_once(rig: &Rig) {
+    rig.deliver(t().announced([r#"{"id":1,"v":"old"}"#]));
+    let mut events = t().announced([r#"{"id":2,"v":"new"}"#, r#"{"id":3,"v":"new"}"#]);
+    let last = events.pop();
+    rig.deliver(events);
+    assert_eq!(rig.rows("t"), "1|old");
+    rig.deliver(last);
+    assert_eq!([rig.rows("t"), staging_tables(rig)], ["2|new\n3|new", "0"]);
+}
+
+#[test]
+fn virtual_table_keeps_its_rows_until_the_snapshot_has_ended() {
+    let rig = Rig::sqlite();
+    rig.sql("CREATE VIRTUAL TABLE t USING fts5 (id, v)");
+    assert_replaced_at_once(&rig);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn view_keeps_its_rows_until_the_snapshot_has_ended() {
+    let rig = Rig::postgres();
+    rig.sql("CREATE TABLE base (id int PRIMARY KEY, v text); CREATE VIEW t AS TABLE base");
+    assert_replaced_at_once(&rig);
 }

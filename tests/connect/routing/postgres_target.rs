@@ -350,3 +350,94 @@ fn column_that_a_view_keeps_from_being_dropped_raises_an_alert() {
     rig.deliver([t().insert(r#"{"id":2}"#)]);
     alerts_until(&mut alerts, "keeps the column");
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn child_keeps_its_rows_until_its_parent_has_those_of_the_snapshot() {
+    for action in ["CASCADE", "RESTRICT"] {
+        let rig = Rig::postgres();
+        let parent = Table::captured("shop.public.t", "*id integer; v text");
+        let child = Table::captured("shop.public.u", "*id integer");
+        rig.sql(&format!(
+            "CREATE TABLE t (id int PRIMARY KEY, v text); \
+             CREATE TABLE u (id int PRIMARY KEY REFERENCES t ON DELETE {action}); {LOADER}"
+        ));
+        let run = || finish(&rig.run_sink(rig.sink_as("loader")));
+        rig.send([parent.announced([r#"{"id":1,"v":"old"}"#]), child.announced([r#"{"id":1}"#])].concat());
+        assert_eq!(run(), "");
+        rig.send(child.announced([r#"{"id":2}"#]));
+        let problem = run();
+        assert_eq!(rig.rows("u"), "1");
+        assert_contains(&problem, "session_replication_role");
+        rig.send(parent.announced([r#"{"id":1,"v":"new"}"#, r#"{"id":2,"v":"new"}"#]));
+        assert_eq!([run(), rig.rows("t"), rig.rows("u")], ["", "1|new\n2|new", "2"]);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_keeps_its_rows_if_the_sink_may_not_create_a_staging_table() {
+    let rig = Rig::postgres();
+    rig.sql(LOADER);
+    let run = |row| {
+        rig.send(t().announced([row]));
+        finish(&rig.run_sink(rig.sink_as("loader")))
+    };
+    assert_eq!(run(r#"{"id":1}"#), "");
+    rig.sql("REVOKE CREATE ON SCHEMA public FROM loader, PUBLIC");
+    assert_contains(&run(r#"{"id":2}"#), "permission denied for schema");
+    assert_eq!(rig.rows("t"), "1");
+    rig.sql("GRANT CREATE ON SCHEMA public TO loader");
+    assert_eq!([run(r#"{"id":3}"#), rig.rows("t")], ["", "3"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn staging_table_is_hidden_from_other_roles_and_a_new_target_is_not() {
+    let rig = Rig::postgres();
+    rig.sql("CREATE ROLE analyst; ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO analyst, PUBLIC");
+    let read = |table: &str| rig.server().try_sql("postgres", &format!("SET ROLE analyst; TABLE {table}"));
+    rig.deliver(t().announced([r#"{"id":1}"#]));
+    assert_eq!(read("t").unwrap(), "1");
+
+    // The new key keeps the staging table from being like the target.
+    rig.sql("DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t ENABLE ROW LEVEL SECURITY");
+    let mut events = Table::captured("shop.public.t", "*no integer").announced([r#"{"no":2}"#, r#"{"no":3}"#]);
+    let last = events.pop();
+    rig.problem(events);
+    let staging = rig.sql("SELECT tablename FROM pg_tables WHERE tablename LIKE 'headwater_staging%'");
+    assert_contains(&read(&staging).unwrap_err(), "permission denied");
+    rig.sql("GRANT SELECT ON ALL TABLES IN SCHEMA public TO analyst");
+    assert_eq!(read(&staging).unwrap(), "");
+
+    // Release 0.1.3 has left its staging tables like this.
+    rig.sql(&format!("ALTER TABLE {staging} DISABLE ROW LEVEL SECURITY"));
+    rig.problem([]);
+    assert_contains(&read(&staging).unwrap_err(), "permission denied");
+
+    rig.sql("DROP TABLE t");
+    rig.deliver(last);
+    assert_eq!(read("t").unwrap(), "2\n3");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn stored_state_quotes_no_refused_row() {
+    let rig = Rig::postgres();
+    let t = Table::captured("shop.public.t", "*id integer; v text");
+    rig.sql("CREATE TABLE t (id int PRIMARY KEY CHECK (id > 0), v text); ALTER TABLE t ENABLE ROW LEVEL SECURITY");
+    assert_contains(&rig.problem(t.announced([r#"{"id":0,"v":"private"}"#])), "t_id_check");
+    assert!(!rig.rows("headwater_tables").contains("private"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn repair_runs_no_delete_trigger() {
+    let rig = Rig::postgres();
+    rig.sql(&AUDIT.replace("AFTER INSERT", "AFTER DELETE").replace("new.id", "old.id"));
+    for _ in 0..2 {
+        rig.send(t().announced([r#"{"id":1}"#]));
+        assert_eq!(finish(&rig.run_sink(rig.sink_as("postgres").replica_role(false))), "");
+    }
+    assert_eq!([rig.rows("t"), rig.rows("audit")], ["1", ""]);
+}

@@ -666,3 +666,47 @@ fn name_of_a_renamed_and_dropped_column_is_not_sent_as_its_value() {
     site.assert_equal_after_start("t", "SELECT id, b FROM t");
     assert_eq!(values(&site.broker, "in").iter().find(|value| value.contains("interim")), None);
 }
+
+#[test]
+fn copy_is_whole_in_a_topic_with_several_partitions_and_when_they_grow() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    fill(&app, 100, "INSERT INTO t SELECT i");
+    let source = site.capture(&["t"]).topic_config(|config| config.partitions = 4).start().unwrap();
+    site.assert_equal(&source, "SELECT * FROM t");
+    let topic = site.broker.topic("in").open().unwrap();
+    assert_eq!(topic.config().partitions, 4);
+    topic.alter(|config| config.partitions = 7).unwrap();
+    run(&app, "UPDATE t SET id = id + 100; UPDATE t SET id = id + 100");
+    site.assert_equal(&source, "SELECT * FROM t");
+}
+
+#[test]
+fn outbox_spreads_its_keys_over_the_partitions() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE headwater_outbox (id INTEGER PRIMARY KEY AUTOINCREMENT, key, value)");
+    fill(&app, 100, "INSERT INTO headwater_outbox SELECT i, i, i");
+    let source = site.broker.source("app", SqliteSource::new(site.path("app")));
+    finish(source.topic_config(|config| config.partitions = 4).start().unwrap());
+    let topic = site.broker.topic("app").open().unwrap();
+    assert!((0..4).all(|partition| !topic.offsets(partition).unwrap().is_empty()));
+}
+
+#[test]
+fn copy_that_an_earlier_release_has_made_from_several_partitions_is_repaired() {
+    let site = Site::new();
+    site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1), (2)");
+    let source = site.capture(&["t"]).topic_config(|config| config.partitions = 2).start().unwrap();
+    catch_up(&source);
+    let mut producer = site.broker.topic("in").open().unwrap().producer().unwrap();
+    producer.send(headwater::Record::tombstone("key").partition(1)).unwrap();
+    site.assert_equal(&source, "SELECT * FROM t");
+    let copy = site.database(
+        "copy",
+        "DELETE FROM t WHERE id = 2;
+         UPDATE headwater_tables SET columns = json_remove(CAST(columns AS TEXT), '$.state.partition')",
+    );
+    let sink = site.apply();
+    until("the lost row", || query(&copy, "SELECT * FROM t") == ["1", "2"]);
+    crate::support::until_healed(&sink);
+}
