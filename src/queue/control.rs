@@ -1,21 +1,18 @@
 //! Finds one job of an open queue, and acts on it.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::auth::caller::Caller;
 use crate::broker::partition::replication::Capability;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::platform::time::Deadline;
+use crate::queue::catch_up::{CaughtUp, Control};
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, JobState};
 use crate::queue::job_options::JobHeaders;
 use crate::queue::open_queue::OpenQueue;
-use crate::queue::partition::dead_letter::{
-    DELIVERIES, DeadLetters, ERROR, Letters, REASON, encode_job, header, origin,
-};
-use crate::queue::partition::state::{Blocking, QueuePartition};
+use crate::queue::partition::dead_letter::{DELIVERIES, ERROR, Letters, REASON, encode_job, header, origin};
+use crate::queue::partition::state::QueuePartition;
 use crate::queue::partition::steering::{JOB_ID, Obstacle, id_is_taken, is_same_job};
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
@@ -29,15 +26,6 @@ pub(super) const REDRIVE_BATCH_MAX: usize = 256;
 const LEVELS_CHECK: Duration = Duration::from_millis(10);
 /// The longest wait for that.
 const LEVELS_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The partitions and dead-letter topics of a queue that `caller` has been authorized to steer.
-pub(crate) struct Control<'a> {
-    pub(crate) queue: &'a OpenQueue,
-    pub(crate) lines: &'a [Arc<QueuePartition>],
-    pub(crate) dead_letters: Vec<Arc<DeadLetters>>,
-    /// The identity whose quota a redrive uses.
-    pub(crate) caller: &'a Caller,
-}
 
 /// The partition and the offset of a job, and the time at which it was sent if that is known.
 type Place<'a> = (&'a QueuePartition, Offset, Option<Timestamp>);
@@ -99,17 +87,19 @@ impl Control<'_> {
             }
             other => other,
         };
-        let mut job = self.act_on_unfinished(key, action)?.ok();
+        let mut caught_up = self.catch_up(Some(key));
+        let mut job = caught_up.act_on_unfinished(key, action)?.ok();
         let was_failed = job.as_ref().is_some_and(|job| job.state == JobState::Cancelled && job.reason.is_some());
         if job.is_none() {
             if action == JobAction::Redrive {
                 self.wait_for_quota()?;
             }
             let _no_redrive = self.queue.table.redriving.lock();
-            // A redrive may have brought the job back meanwhile.
-            job = match self.act_on_unfinished(key, action)? {
+            // A redrive may have brought the job back meanwhile, or a producer may have sent it again.
+            caught_up = self.catch_up(Some(key));
+            job = match caught_up.act_on_unfinished(key, action)? {
                 Ok(job) => Some(job),
-                Err(finished) => self.act_on_ended(key, finished, action)?,
+                Err(finished) => caught_up.act_on_ended(key, finished, action)?,
             };
         }
         if job.as_ref().is_some_and(|job| job.was_changed) {
@@ -119,10 +109,22 @@ impl Control<'_> {
                 self.sync()?;
             }
         }
-        job.as_ref().filter(|_| was_failed).map(|job| self.drop_stray_letter(job)).transpose()?;
+        job.as_ref().filter(|_| was_failed).map(|job| caught_up.drop_stray_letter(job)).transpose()?;
         Ok(job)
     }
 
+    pub(super) fn sync(&self) -> Result<()> {
+        let changelog = self.queue.table.changelog();
+        changelog.sync_to(changelog.end())
+    }
+
+    /// Returns one partition of each topic.
+    pub(super) fn firsts(&self) -> impl Iterator<Item = &QueuePartition> {
+        self.lines.iter().map(|line| &**line).filter(|line| line.partition().name().partition == 0)
+    }
+}
+
+impl CaughtUp<'_> {
     /// Drops the dead letter of a failed job that has been cancelled, in case its write has succeeded despite an error.
     fn drop_stray_letter(&self, job: &JobInfo) -> Result<()> {
         let (key, _no_redrive) = (job.into(), self.queue.table.redriving.lock());
@@ -135,33 +137,43 @@ impl Control<'_> {
         self.sync()
     }
 
-    pub(super) fn sync(&self) -> Result<()> {
-        let changelog = self.queue.table.changelog();
-        changelog.sync_to(changelog.end())
-    }
-
     /// Applies `action` to the job `key` if that is unfinished. The inner error has its description as a finished job.
     fn act_on_unfinished(&self, key: &JobKey, action: JobAction) -> Result<Result<JobInfo, Option<Finished>>> {
         let place = match key {
             JobKey::Id(id) => self.find_id(id)?,
             JobKey::Position { topic, partition, offset } => match self.line(topic.as_deref(), *partition)? {
-                Some(line) if *offset < line.intake().catch_up()? => Some((line, *offset, None)),
+                Some(line) if *offset < self.end_of(line)? => Some((line, *offset, None)),
                 _ => None,
             },
         };
         let Some((line, offset, sent)) = place else { return Ok(Err(None)) };
-        // Duplicates in other partitions must not inherit the ID of a cancelled job.
-        self.lines.iter().filter(|_| action == JobAction::Cancel).for_each(|it| it.intake().scan(Blocking::Allowed));
-        Ok(line.single_jobs().apply(offset, action)?.ok_or_else(|| {
+        Ok(self.apply(line, offset, action)?.ok_or_else(|| {
             // A record behind an open transaction is not a job yet.
             let (name, is_read) = (line.partition().name(), offset < line.jobs.lock().scanned);
             is_read.then(|| (JobInfo::new(JobState::Finished, name.topic.as_str(), name.partition, offset), sent))
         }))
     }
 
-    /// Returns one partition of each topic.
-    pub(super) fn firsts(&self) -> impl Iterator<Item = &QueuePartition> {
-        self.lines.iter().map(|line| &**line).filter(|line| line.partition().name().partition == 0)
+    /// Applies `action` to the job at `offset`, if that is unfinished.
+    pub(super) fn apply(&self, line: &QueuePartition, offset: Offset, action: JobAction) -> Result<Option<JobInfo>> {
+        let Some(job) = line.single_jobs().apply(offset, JobAction::LookUp, &[])? else { return Ok(None) };
+        let mut rivals = Vec::new();
+        match action {
+            JobAction::LookUp => return Ok(Some(job)),
+            JobAction::Cancel => self.drop_duplicates(line, &job),
+            JobAction::RunAt(_) | JobAction::Redrive => {
+                rivals = self.pending_rivals(line, offset, job.id.as_deref())?
+            }
+            _ => {}
+        }
+        line.single_jobs().apply(offset, action, &rivals)
+    }
+
+    /// Keeps the duplicates of a job that is about to be cancelled from inheriting its ID, as far as they can be read.
+    fn drop_duplicates(&self, line: &QueuePartition, job: &JobInfo) {
+        if job.id.is_some() {
+            let _ = self.topic_of(line).try_for_each(|other| self.end_of(other).map(drop));
+        }
     }
 
     pub(super) fn find_line(&self, topic: &str, partition: PartitionId) -> Option<&QueuePartition> {
@@ -186,7 +198,7 @@ impl Control<'_> {
 
     /// Returns the place of the unfinished job with `id`, or else of the newest finished one.
     fn find_id(&self, id: &[u8]) -> Result<Option<Place<'_>>> {
-        self.lines.iter().try_for_each(|line| line.intake().catch_up().map(drop))?;
+        self.lines.iter().try_for_each(|line| self.end_of(line).map(drop))?;
         let (mut unfinished, mut finished) = (Vec::new(), None::<Place<'_>>);
         for first in self.firsts() {
             let hash = JobId::new(first.topic().id(), id, Timestamp(0), Timestamp(0)).hash;
@@ -264,19 +276,24 @@ impl Control<'_> {
         let line = self.find_line(&dead.topic, dead.partition);
         let job = match action {
             JobAction::Cancel => {
-                line.map(|line| line.single_jobs().free_id(&record)).transpose()?;
+                if let Some(line) = line {
+                    self.drop_duplicates(line, &dead);
+                    line.single_jobs().free_id(&record)?;
+                }
                 JobInfo { state: JobState::Cancelled, ..dead }
             }
             JobAction::Redrive => {
                 let is_in_place = match self.send_back(std::slice::from_ref(letter))?[..] {
                     [(_, Obstacle::Id)] => return Err(id_is_taken(&dead)),
                     [(_, Obstacle::Room)] => return Err(self.state_limit_error()),
+                    [(_, Obstacle::Unreadable(ref error))] => return Err(error.clone()),
                     ref obstacles => obstacles.is_empty(),
                 };
                 let sent = JobInfo { state: JobState::Ready, deliveries: Some(0), error: None, reason: None, ..dead };
                 match line.filter(|_| is_in_place) {
                     // The job is not there if it has run already.
-                    Some(line) => (line.single_jobs().apply(sent.offset, JobAction::LookUp)?)
+                    Some(line) => self
+                        .apply(line, sent.offset, JobAction::LookUp)?
                         .unwrap_or(JobInfo { state: JobState::Finished, ..sent }),
                     None => sent,
                 }

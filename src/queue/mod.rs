@@ -23,6 +23,7 @@ pub(crate) mod metrics;
 mod wishes;
 pub(crate) mod open_queue;
 mod missed;
+pub(crate) mod catch_up;
 pub(crate) mod control;
 mod redrive;
 pub(crate) mod suspects;

@@ -1,4 +1,4 @@
-//! Redrives or drops the dead letters of an open queue.
+//! Redrives the dead jobs of an open queue, and purges jobs.
 //!
 //! A redriven job returns as a parked job at its own offset, with a copy of its record. The topic does not change, so no
 //! other reader sees the job again. Only if that offset is not the job's any more, it is sent as a new record.
@@ -9,10 +9,15 @@ use crate::common::record::Header;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{PartitionId, Timestamp};
 use crate::queue::access::Access;
-use crate::queue::control::{Control, REDRIVE_BATCH_MAX, job_of};
+use crate::queue::catch_up::{CaughtUp, Control};
+use crate::queue::control::{REDRIVE_BATCH_MAX, job_of};
 use crate::queue::job_info::JobAction;
+#[cfg(feature = "network")]
+use crate::queue::job_info::JobState;
 use crate::queue::job_options::{self, JobHeaders};
 use crate::queue::open_queue::OpenQueue;
+#[cfg(feature = "network")]
+use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::dead_letter::{Letters, REASON, copy_of, header, origin};
 use crate::queue::partition::intake::state_limit_error;
 use crate::queue::partition::loader::Loader;
@@ -24,12 +29,6 @@ use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
 
 impl Control<'_> {
-    /// Returns whether a dead letter comes from a topic that only another handle of the queue reads.
-    pub(super) fn is_of_other_handle(&self, letter: &JobRecord) -> bool {
-        let topic = origin(&letter.view()).map(|(topic, ..)| topic).filter(|topic| self.find_line(topic, 0).is_none());
-        topic.is_some_and(|topic| self.queue.wishes.has_topic(topic))
-    }
-
     /// Blocks while the caller has used up its quota for redrives.
     pub(super) fn wait_for_quota(&self) -> Result<()> {
         Access::Redrive.wait_for_quota(&self.queue.context, self.caller, self.firsts().map(|line| line.topic().name()))
@@ -45,12 +44,53 @@ impl Control<'_> {
             .check_steering()
             .or_else(|error| if matches!(error, Error::Unsupported { .. }) { Ok(()) } else { Err(error) })?;
         self.wait_for_quota()?;
+        let _one_at_a_time = self.queue.table.redriving.lock();
+        self.catch_up(None).bring_back(max)
+    }
+
+    /// Drops the jobs in `state`, and returns their number once that is durable.
+    #[cfg(feature = "network")]
+    pub(crate) fn purge(&self, state: JobState) -> Result<u64> {
+        let caught_up = self.catch_up(None);
+        let mut jobs = 0;
+        for line in self.lines {
+            let purged = line.purge().jobs(state, caught_up.end_of(line)?);
+            self.queue.changed.notify_all();
+            let (count, end) = purged?;
+            self.queue.table.changelog().sync_to(end)?;
+            line.committer().commit(&self.queue.membership, CommitPolicy::Now);
+            jobs += count;
+        }
+        // The letters go last, so that no job escapes by becoming one in between.
+        if state == JobState::Dead {
+            let _no_redrive = self.queue.table.redriving.lock();
+            jobs += caught_up.remove_letters(u64::MAX, |_| Ok((Vec::new(), true)))?;
+        }
+        Ok(jobs)
+    }
+}
+
+impl CaughtUp<'_> {
+    /// Returns whether a dead letter comes from a topic that only another handle of the queue reads.
+    pub(super) fn is_of_other_handle(&self, letter: &JobRecord) -> bool {
+        let topic = origin(&letter.view()).map(|(topic, ..)| topic).filter(|topic| self.find_line(topic, 0).is_none());
+        topic.is_some_and(|topic| self.queue.wishes.has_topic(topic))
+    }
+
+    fn bring_back(&self, max: u64) -> Result<u64> {
+        let mut unreadable = None;
         let (mut rivals, mut is_full, limit) = (0, false, self.queue.context.queue_state_limit);
         let mut count = self.remove_letters(max, |letters| {
             let mut staying = self.send_back(letters)?;
-            staying.retain(|(_, obstacle)| *obstacle != Obstacle::Offset);
-            rivals += staying.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Id).count();
-            is_full |= staying.iter().any(|(_, obstacle)| *obstacle == Obstacle::Room);
+            staying.retain(|(_, obstacle)| !matches!(obstacle, Obstacle::Offset));
+            for (_, obstacle) in &staying {
+                match obstacle {
+                    Obstacle::Id => rivals += 1,
+                    Obstacle::Room => is_full = true,
+                    Obstacle::Unreadable(error) => unreadable = Some(error.clone()),
+                    Obstacle::Offset => {}
+                }
+            }
             // A job takes up to two entries.
             let room =
                 |line: &QueuePartition| line.table.read(|state| limit.saturating_sub(state.entries_in_topic(line.row)));
@@ -61,7 +101,7 @@ impl Control<'_> {
             let failed = Vec::from_iter(line.jobs.lock().parking.failed().iter());
             let mut offsets = failed.into_iter().flatten();
             while let Some(offset) = offsets.next().filter(|_| count < max) {
-                match line.single_jobs().apply(offset, JobAction::Redrive) {
+                match self.apply(line, offset, JobAction::Redrive) {
                     Err(Error::InvalidConfig { setting: JOB_ID, .. }) => rivals += 1,
                     job => count += u64::from(job?.is_some_and(|job| job.was_changed)),
                 }
@@ -73,6 +113,12 @@ impl Control<'_> {
         }
         self.queue.changed.notify_all();
         self.sync()?;
+        if let Some(error) = unreadable {
+            if count == 0 {
+                return Err(error);
+            }
+            self.queue.report_problem(format!("a redrive has left jobs dead whose IDs it cannot check: {error}"));
+        }
         if is_full && count == 0 { Err(self.state_limit_error()) } else { Ok(count) }
     }
 
@@ -82,21 +128,15 @@ impl Control<'_> {
         state_limit_error(self.queue.context.queue_state_limit, fullest.topic().name())
     }
 
-    /// Passes over all dead letters, so that no redrive brings them back, and returns their number.
-    #[cfg(feature = "network")]
-    pub(crate) fn purge_letters(&self) -> Result<u64> {
-        self.remove_letters(u64::MAX, |_| Ok((Vec::new(), true)))
-    }
-
     /// Calls `handle` with up to `max` dead letters, and stores that they are dealt with, except for those whose indexes it
     /// returns. It also returns whether to go on in that topic. Returns the number of the letters that are dealt with.
+    /// The caller holds the `redriving` lock.
     fn remove_letters(
         &self,
         max: u64,
         mut handle: impl FnMut(&[JobRecord]) -> Result<(Vec<usize>, bool)>,
     ) -> Result<u64> {
         let (table, mut count) = (&self.queue.table, 0);
-        let _one_at_a_time = table.redriving.lock();
         let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
         let mut with_gaps = Vec::new();
         for topic in &self.dead_letters {
@@ -131,12 +171,21 @@ impl Control<'_> {
             if let Some(line) = self.find_line(topic, partition) {
                 let new = || (line, Loader::new(context, line.partition()), Vec::new());
                 let (_, loader, jobs) = by_line.entry(line.row).or_insert_with(new);
+                let view = record.view();
+                let id = JobHeaders::parse(&view).ok().and_then(|options| options.id).map(|(id, _)| id);
+                let rivals = match self.pending_rivals(line, record.offset(), id) {
+                    Ok(rivals) => rivals,
+                    Err(error) => {
+                        obstacles.push((index, Obstacle::Unreadable(error)));
+                        continue;
+                    }
+                };
                 // Of several dead jobs with one ID the oldest returns, whatever its partition.
                 let claim = line.claim_of(&record).map(|claim| (line.row, claim));
                 let is_rival = |(row, older): &(RowId, Claim)| {
                     claim.is_some_and(|(its_row, claim)| *row != its_row && older.excludes(&claim))
                 };
-                if (claims.iter().any(is_rival) && line.may_steer()) || line.single_jobs().has_rival(&record) {
+                if (claims.iter().any(is_rival) && line.may_steer()) || line.single_jobs().has_rival(&record, &rivals) {
                     obstacles.push((index, Obstacle::Id));
                     continue;
                 }
@@ -159,7 +208,7 @@ impl Control<'_> {
         for (line, _, jobs) in by_line.into_values().filter(|(.., jobs)| !jobs.is_empty()) {
             obstacles.extend(self.park(line, jobs)?);
         }
-        let resent = obstacles.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Offset).map(|(index, _)| {
+        let resent = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Offset)).map(|(index, _)| {
             let (topic, partition, _) = origin(&letters[*index].view()).unwrap_or_default();
             Ok((topic, partition, job_of(&letters[*index])?.0))
         });

@@ -21,7 +21,7 @@ use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::Clock;
 use crate::platform::timer::{Timed, Timer};
 use crate::queue::backoff::Backoff;
-use crate::queue::control::Control;
+use crate::queue::catch_up::Control;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::OpenQueue;
 use crate::queue::partition::commit::CommitPolicy;

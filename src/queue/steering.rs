@@ -72,7 +72,8 @@ impl Queue {
     /// Brings back up to `max` of this queue's dead jobs, oldest first, and returns the count. Each keeps its position, ID,
     /// priority and timestamp, and its delivery count starts again. No other queue or group sees it. A job with an invalid
     /// option does not run, and becomes a dead letter again. A job whose ID now belongs to another stays dead, and the
-    /// call raises an alert. The dead jobs of a topic that only another handle reads are left for that handle.
+    /// call raises an alert. That includes any job sent before the call, so a job with an ID also stays dead while a partition of
+    /// its topic cannot be read. The dead jobs of a topic that only another handle reads are left for that handle.
     ///
     /// If the job's topic has been replaced, the job is sent as a new record that other queues skip. If the queue no longer
     /// reads that topic, the record goes to the queue's first topic.

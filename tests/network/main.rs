@@ -43,6 +43,7 @@ mod group_restart;
 mod hostile;
 mod isolation;
 mod job_client;
+mod job_ids;
 mod job_model;
 #[cfg(feature = "cli")]
 mod lag;

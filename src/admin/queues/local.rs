@@ -18,9 +18,8 @@ use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
 use crate::queue::access::Access;
 use crate::queue::builder::QueueRegistry;
-use crate::queue::control::Control;
+use crate::queue::catch_up::Control;
 use crate::queue::job_info::{JobAction, JobFilter, Steering};
-use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::state::Rules;
 use crate::queue::partition::state_machine::Holder;
 use crate::queue::store::state_store::{QUEUE_TOPIC, worker_settings};
@@ -229,8 +228,10 @@ impl AuthorizedCommand {
                 let limit = "only ready, waiting and dead jobs can be purged".into();
                 Err(Error::InvalidConfig { setting: "state", value: "running".into(), limit })
             }
-            Command::Purge(status) => with_open_queue(broker, name, &topics, payer, |control| purge(control, *status))
-                .map(QueueReply::Changed),
+            Command::Purge(status) => {
+                with_open_queue(broker, name, &topics, payer, |control| control.purge(status.state()))
+                    .map(QueueReply::Changed)
+            }
         }
     }
 }
@@ -265,19 +266,4 @@ fn with_open_queue<R: Default>(
     });
     queue.table.compact_if_needed();
     result
-}
-
-/// Drops the jobs in a state, and returns their number once that is durable.
-fn purge(control: &Control<'_>, status: JobStatus) -> Result<u64> {
-    let (queue, mut jobs) = (control.queue, 0);
-    for partition in control.lines {
-        let purged = partition.purge().jobs(status.state());
-        queue.changed.notify_all();
-        let (count, end) = purged?;
-        queue.table.changelog().sync_to(end)?;
-        partition.committer().commit(&queue.membership, CommitPolicy::Now);
-        jobs += count;
-    }
-    // The letters go last, so that no job escapes by becoming one in between.
-    Ok(jobs + if status == JobStatus::Dead { control.purge_letters()? } else { 0 })
 }

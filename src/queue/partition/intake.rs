@@ -3,6 +3,7 @@
 //! The job options of each record are applied once, by the first of two readers to reach it. One fills the window. The
 //! other, the scanner, runs ahead to the end of the log, so that a job with a priority can overtake a backlog.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alert::Alert;
@@ -12,10 +13,10 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName};
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::commit::IDS_SYNC_DELAY;
-use crate::queue::partition::reader::{Read, wait_for_arrival};
+use crate::queue::partition::reader::{Read, Reader, wait_for_arrival};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
 use crate::queue::store::failure::{Failure, Reason};
-use crate::queue::store::job_ids::Claim;
+use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
 use crate::queue::store::state_record::StateUpdate;
@@ -32,6 +33,8 @@ const SCAN_BYTES_MAX: usize = 256 << 20;
 const SCAN_CHECKPOINT: u64 = 1 << 16;
 /// The number of refused jobs whose dead letters have to be written before more records are read.
 const REFUSED_MAX: u64 = 1024;
+/// The most IDs of a partition that are collected beyond the scanner.
+const PENDING_IDS_MAX: usize = 1 << 20;
 /// The delay before records are read again for which the state had no room.
 const LIMIT_PAUSE: Duration = Duration::from_millis(200);
 /// The delay before a record is read again after an error.
@@ -194,7 +197,7 @@ impl Intake<'_> {
     ///
     /// # Errors
     /// Any error from fsyncing the log, or from waiting for another node.
-    pub(crate) fn catch_up(&self) -> Result<Offset> {
+    pub(in crate::queue) fn catch_up(&self) -> Result<Offset> {
         let log = self.partition().log();
         let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
         log.sync_to(end)?;
@@ -207,6 +210,40 @@ impl Intake<'_> {
                 return Ok(end);
             }
         }
+    }
+
+    /// Returns the IDs of the records before `end` that [`catch_up`](Self::catch_up) has had to leave, except for known
+    /// duplicates. Those of transactions count, because they may be committed.
+    ///
+    /// # Errors
+    /// Any error from reading the log. [`Error::InvalidConfig`] if there are too many.
+    pub(in crate::queue) fn pending_ids(&self, end: Offset) -> Result<JobIds> {
+        let mut ids = JobIds::default();
+        let scanned = self.jobs.lock().scanned;
+        if scanned >= end {
+            return Ok(ids);
+        }
+        let context = self.topic().context();
+        let name = self.partition().name();
+        let mut reader = Reader::new(context, Arc::clone(self.partition()), scanned).uncounted();
+        reader.set_read_committed(context, false);
+        while reader.position() < end {
+            let before = reader.position();
+            let Read { records, position } = reader.read(READ_MAX)?;
+            for claim in records.iter().filter_map(|record| self.claim_of(record)) {
+                if !self.table.read(|state| state.is_duplicate_of_other(self.row, &claim)) {
+                    ids.insert(name.partition, claim);
+                }
+            }
+            if ids.len() > PENDING_IDS_MAX {
+                let limit = format!("end the open transactions of {name}, or raise `queue_state_limit`");
+                return Err(Error::InvalidConfig { setting: "unread job IDs", value: ids.len().to_string(), limit });
+            }
+            if position == before && !reader.wait_for_remote(end)? {
+                break;
+            }
+        }
+        Ok(ids)
     }
 
     /// Waits until another node has sent the scanner's next batch. Returns `false` if there is nothing to wait for.

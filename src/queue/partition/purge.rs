@@ -25,13 +25,12 @@ part! {
 }
 
 impl Purge<'_> {
-    /// Finishes the jobs in `state` without running them, among those that were sent before the call. Running jobs are
+    /// Finishes the jobs in `state` without running them, among those before `end`. Running jobs are
     /// never purged. Returns their number, and the offset up to which to fsync the queue's state topic.
     ///
     /// # Errors
     /// Any error from reading the log or appending to the state topic. Some jobs may have been purged.
-    pub(crate) fn jobs(&self, state: JobState) -> Result<(u64, Offset)> {
-        let end = self.intake().catch_up()?;
+    pub(in crate::queue) fn jobs(&self, state: JobState, end: Offset) -> Result<(u64, Offset)> {
         let (mut count, mut synced) = (0, 0);
         loop {
             let scanned = self.jobs.lock().scanned;

@@ -33,7 +33,7 @@ pub(crate) struct Returning<'a> {
 }
 
 /// The reason why a dead job cannot return at its own offset.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Debug)]
 pub(crate) enum Obstacle {
     /// Another job has the offset, or the job's dead letter is still being written. It can be sent as a new record.
     Offset,
@@ -41,6 +41,8 @@ pub(crate) enum Obstacle {
     Id,
     /// The queue's state is at its limit. The job stays dead.
     Room,
+    /// A partition that may have a newer job with its ID cannot be read. The job stays dead.
+    Unreadable(Error),
 }
 
 part! {
@@ -50,11 +52,11 @@ part! {
 
 impl SingleJobs<'_> {
     /// Applies `action` to the unfinished job at `offset`, without an fsync, and describes the result. Returns `None` if
-    /// there is no such job.
+    /// there is no such job. `rivals` are the claims to its ID that are not stored yet.
     ///
     /// # Errors
     /// Any error from reading the job's record or appending to the state topic.
-    pub(crate) fn apply(&self, offset: Offset, action: JobAction) -> Result<Option<JobInfo>> {
+    pub(crate) fn apply(&self, offset: Offset, action: JobAction, rivals: &[Claim]) -> Result<Option<JobInfo>> {
         let mut loader = self.loader.lock();
         let Some(record) = self.read(&mut loader, offset)? else { return Ok(None) };
         let (mut jobs, now) = self.lock_and_tick();
@@ -75,7 +77,7 @@ impl SingleJobs<'_> {
             (JobAction::RunAt(time), JobState::Ready | JobState::Waiting) => time.max(wall),
             (JobAction::Redrive, JobState::Dead) if is_free => {
                 let claim = self.reclaim(&record);
-                if claim.is_some_and(|claim| self.is_duplicate(&claim, &[])) {
+                if claim.is_some_and(|claim| self.is_duplicate(&claim, rivals)) {
                     return Err(id_is_taken(&job));
                 }
                 updates.push(StateUpdate::Failed(offset, Failure::default()));
@@ -86,7 +88,7 @@ impl SingleJobs<'_> {
             _ => return Ok(Some(job)),
         };
         if matches!(action, JobAction::RunAt(time) if time > wall) {
-            updates.extend(self.prolonged(&record, due).map(StateUpdate::Named));
+            updates.extend(self.prolonged(&record, due, rivals).map(StateUpdate::Named));
         }
         let mut row = ParkedJob::new(offset, job.priority.unwrap_or(0), RetryDelay::until(due));
         row.deliveries = deliveries;
@@ -171,11 +173,12 @@ impl SingleJobs<'_> {
 
     /// Returns the ID of a job with the window that follows its new due time, unless the stored one lasts longer, or
     /// a later job has the ID.
-    fn prolonged(&self, record: &JobRecord, due: Timestamp) -> Option<Claim> {
+    fn prolonged(&self, record: &JobRecord, due: Timestamp, rivals: &[Claim]) -> Option<Claim> {
         let (mut claim, first_due) = (self.claim_of(record)?, JobHeaders::parse(&record.view()).ok()?.due);
         let window = claim.id.until.0.saturating_sub(first_due.unwrap_or(claim.id.sent).max(claim.id.sent).0);
         claim.id.until = Timestamp(due.0.saturating_add(window));
-        (window > 0 && self.stored_until(&claim)? < claim.id.until && !self.is_duplicate(&claim, &[])).then_some(claim)
+        (window > 0 && self.stored_until(&claim)? < claim.id.until && !self.is_duplicate(&claim, rivals))
+            .then_some(claim)
     }
 
     /// Returns the end of the stored window of a job's ID.
@@ -240,9 +243,9 @@ impl SingleJobs<'_> {
         Ok(())
     }
 
-    /// Returns whether another job has the ID of the dead job `record`.
-    pub(crate) fn has_rival(&self, record: &JobRecord) -> bool {
-        self.may_steer() && self.reclaim(record).is_some_and(|claim| self.is_duplicate(&claim, &[]))
+    /// Returns whether another job, which may be one of `rivals`, has the ID of the dead job `record`.
+    pub(crate) fn has_rival(&self, record: &JobRecord, rivals: &[Claim]) -> bool {
+        self.may_steer() && self.reclaim(record).is_some_and(|claim| self.is_duplicate(&claim, rivals))
     }
 
     /// Returns how many entries the queue's state gains if the dead job `record` returns.
