@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::common::error::Result;
 use crate::platform::blocking::Threads;
+use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
@@ -123,6 +124,6 @@ impl Drop for Extensions {
         // Guarded services stop last, because the others may need them until they have stopped.
         let _guarded: Vec<_> = self.0.lock().extract_if(.., |extension| extension.guard.is_some()).collect();
         self.stop_services();
-        self.services().iter().for_each(|service| service.wait_ended());
+        self.services().iter().for_each(|service| runtime_thread::blocking(|| service.wait_ended()));
     }
 }

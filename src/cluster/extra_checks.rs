@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::cluster::raft::applied_index::AppliedIndex;
+use crate::platform::runtime_thread::blocking;
 use crate::platform::time::Deadline;
 
 /// The time in which a node finishes its current check and makes another. Each takes up to a second.
@@ -29,7 +30,7 @@ impl ExtraChecks {
 
     /// Blocks until a check that has begun after this call has ended. Returns `false` if that takes too long.
     pub(crate) fn wait(&self) -> bool {
-        self.ended.wait(self.request(), Deadline::after(CHECK_WAIT))
+        blocking(|| self.ended.wait(self.request(), Deadline::after(CHECK_WAIT)))
     }
 
     /// Waits like [`wait`](Self::wait), but without a timeout.

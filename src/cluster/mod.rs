@@ -96,6 +96,7 @@ use crate::kafka::cluster_view::Membership;
 use crate::kafka::share::messages::{QueueRequest, QueueResponse};
 use crate::kafka::share::service::{QueueTransport, ShareService};
 use crate::net::runtime::OwnedRuntime;
+use crate::platform::runtime_thread::assert_may_block;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
@@ -460,6 +461,7 @@ impl GroupTransport for RunningNode {
         let (sender, receiver) = channel::bounded(1);
         // The send cannot fail, because this thread is blocked on the receiver.
         self.tasks.spawn(async move { _ = sender.send(request_handover(&node, &group).await) });
+        assert_may_block();
         receiver.recv().unwrap_or(false)
     }
 }
@@ -492,6 +494,7 @@ impl QueueTransport for RunningNode {
         let (sender, receiver) = channel::bounded(1);
         // The send cannot fail, because this thread is blocked on the receiver.
         self.tasks.spawn(async move { _ = sender.send(administer(&node, queue, command, principal).await) });
+        assert_may_block();
         receiver.recv().unwrap_or(Some(Err(Error::Closed { what: "the node" })))
     }
 }

@@ -21,6 +21,7 @@ use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::sync_retry::{self, SyncRetry};
 use crate::log::waiting_tasks::WaitingTasks;
 use crate::log::{Log, LogSpec};
+use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Ordering};
 use crate::ring::Notify;
@@ -356,7 +357,7 @@ impl Flush {
         if self.flushed() >= offset {
             return Ok(());
         }
-        self.lead_until(log, |_| self.flushed() >= offset)
+        blocking(|| self.lead_until(log, |_| self.flushed() >= offset))
     }
 
     /// Fsyncs all appended records. After a process crash, this runs the first fsync even if there are no unsynced

@@ -2,6 +2,7 @@
 
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId};
+use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
@@ -60,7 +61,7 @@ impl RepairQueue {
 
     /// Blocks until the segment's repair finishes or becomes overdue. Returns `false` if `deadline` passes first.
     pub(crate) fn wait(&self, candidate: RepairCandidate, deadline: Deadline) -> bool {
-        self.changed.wait(deadline, || (!self.is_awaited(candidate)).then_some(())).is_some()
+        blocking(|| self.changed.wait(deadline, || (!self.is_awaited(candidate)).then_some(()))).is_some()
     }
 
     /// Waits until at least one segment is queued for repair, and returns all queued segments.

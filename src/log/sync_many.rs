@@ -11,6 +11,7 @@ use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::failure::write_refusal;
 use crate::log::shared_log::{CommitNumber, SharedLog};
+use crate::platform::runtime_thread::blocking;
 
 /// The commit of the shared log that serves some logs, if there is one, and the logs that need an fsync of their own.
 type Route<'a> = (Option<(&'a SharedLog, CommitNumber)>, Vec<&'a Arc<Log>>);
@@ -22,7 +23,7 @@ pub(crate) fn sync_all(ends: &[(&Arc<Log>, Offset)]) -> Vec<Result<()>> {
     // This thread takes the first direct fsync, unless it is busy with the shared log.
     start_in_parallel(direct.into_iter().skip(usize::from(commit.is_none())));
     if let Some((wal, commit)) = commit {
-        wal.wait_for(commit, || ends.iter().all(is_durable));
+        blocking(|| wal.wait_for(commit, || ends.iter().all(is_durable)));
     }
     ends.iter().map(|one @ (log, end)| if is_durable(one) { Ok(()) } else { log.sync_local(*end) }).collect()
 }

@@ -11,6 +11,8 @@ use std::{io, thread};
 use crossbeam::channel::{self, RecvTimeoutError, Sender};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::platform::runtime_thread;
+
 /// The time after which an idle thread of the blocking pool exits.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
@@ -36,6 +38,7 @@ impl OwnedRuntime {
             .worker_threads(workers)
             .max_blocking_threads(blocking_max)
             .thread_name(name)
+            .on_thread_start(runtime_thread::mark)
             .enable_all()
             .build()?;
         let (reserve, released) = channel::bounded(0);
@@ -82,4 +85,46 @@ fn check_room_for_threads(count: usize) -> io::Result<()> {
 pub(crate) fn thread_limit(count: usize, error: &io::Error) -> io::Error {
     let remedy = "raise `ulimit -u`, or the container's limit of processes";
     io::Error::new(error.kind(), format!("cannot start {count} thread(s): {error}; {remedy}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::platform::sync::plain::{Mutex, RwLock};
+
+    /// Checks that the only worker runs a second task while the first one calls `lock`, which waits for `held`.
+    fn assert_runs_on<G>(held: G, lock: impl FnOnce() + Send + 'static) {
+        let runtime = OwnedRuntime::start("test", 1, 8).expect("a runtime");
+        let (done, seen) = channel::bounded(1);
+        runtime.spawn(async move {
+            tokio::spawn(async move { done.send(()) });
+            lock();
+        });
+        let outcome = seen.recv_timeout(Duration::from_secs(30));
+        drop(held);
+        assert_eq!(outcome, Ok(()));
+    }
+
+    #[test]
+    fn task_that_waits_for_a_lock_stops_no_other_task() {
+        let locks = Arc::new((Mutex::new(()), RwLock::new(())));
+        let [first, second, third] = [(); 3].map(|()| Arc::clone(&locks));
+        assert_runs_on(locks.0.lock(), move || drop(first.0.lock()));
+        assert_runs_on(locks.1.write(), move || drop(second.1.read()));
+        assert_runs_on(locks.1.read(), move || drop(third.1.write()));
+    }
+
+    #[test]
+    fn only_own_tasks_must_not_block() {
+        use runtime_thread::{blocking, is_marked};
+        let marks = |runtime: &Runtime| {
+            runtime
+                .block_on(runtime.spawn(async { [is_marked(), blocking(is_marked), is_marked()] }))
+                .expect("no panic")
+        };
+        assert_eq!(marks(&OwnedRuntime::start("test", 1, 8).expect("a runtime")), [true, false, true]);
+        assert_eq!(marks(&Runtime::new().expect("a runtime")), [false; 3]);
+    }
 }

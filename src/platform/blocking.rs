@@ -15,6 +15,7 @@ use std::time::Duration;
 use crate::platform::cooperative::{cooperate, has_waker, runs_tasks, track};
 use crate::platform::fs::Fs;
 use crate::platform::fs::fork::Process;
+use crate::platform::runtime_thread::assert_may_block;
 use crate::platform::sync::plain::{Condvar, Mutex};
 
 /// The most threads in the pool. Further jobs wait for one of them.
@@ -230,6 +231,7 @@ impl<R: Send + 'static> BlockingTask<R> {
             if let Some(result) = state.0.take() {
                 return result.unwrap_or_else(|panic| resume_unwind(panic));
             }
+            assert_may_block();
             self.0.finished.wait(&mut state);
         }
     }

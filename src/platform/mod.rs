@@ -1,5 +1,6 @@
 //! Interfaces to the operating system and to executors: atomics and locks, the clock, files, threads and tracing.
 
+pub(crate) mod runtime_thread;
 pub(crate) mod sync;
 #[cfg(target_os = "linux")]
 pub(crate) mod system_clock;

@@ -7,6 +7,7 @@ use std::thread;
 
 use crate::common::error::{Error, Result};
 use crate::platform::fs::Fs;
+use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::plain::Mutex;
 
 /// The largest number of threads that a broker starts for such work, over all callers.
@@ -73,19 +74,21 @@ impl Parallel {
             }
         };
         let help = |_permit: Permit<'_>| std::iter::from_fn(claim).for_each(finish);
-        thread::scope(|scope| {
-            while let Some(at) = claim() {
-                // Ask before every item, because another caller may have returned its threads since. If a thread cannot
-                // be started, the others do its work.
-                for permit in std::iter::from_fn(|| self.permit()).take(count - at - 1) {
-                    let started =
-                        thread::Builder::new().name("headwater-io".into()).spawn_scoped(scope, || help(permit));
-                    if started.is_err() || progress.lock().next >= count {
-                        break;
+        blocking(|| {
+            thread::scope(|scope| {
+                while let Some(at) = claim() {
+                    // Ask before every item, because another caller may have returned its threads since. If a thread cannot
+                    // be started, the others do its work.
+                    for permit in std::iter::from_fn(|| self.permit()).take(count - at - 1) {
+                        let started =
+                            thread::Builder::new().name("headwater-io".into()).spawn_scoped(scope, || help(permit));
+                        if started.is_err() || progress.lock().next >= count {
+                            break;
+                        }
                     }
+                    finish(at);
                 }
-                finish(at);
-            }
+            })
         });
         progress.into_inner().failed.map_or(Ok(()), |(_, error)| Err(error))
     }

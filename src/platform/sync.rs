@@ -22,7 +22,7 @@ mod imp {
     pub(crate) use std::thread::yield_now;
 
     /// A mutex without poisoning: a panic simply unlocks it.
-    pub(crate) use parking_lot::{Mutex, MutexGuard};
+    pub(crate) use super::plain::{Mutex, MutexGuard};
 
     /// Parking and unparking of threads.
     pub(crate) mod thread {
@@ -206,8 +206,88 @@ const NICE: i32 = 10;
 /// Locks and atomics that always come from parking_lot and std, even in loom and shuttle builds. They are for code that is not
 /// model-checked.
 pub(crate) mod plain {
-    pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+    use std::ops::{Deref, DerefMut};
     pub(crate) use std::sync::atomic::AtomicU32;
+    use std::time::Duration;
+
+    pub(crate) use parking_lot::{Condvar, MutexGuard, RwLockReadGuard, RwLockWriteGuard};
+
+    use crate::platform::runtime_thread;
+
+    /// How long a task waits for a lock before its runtime continues on another thread.
+    const STALL_MAX: Duration = Duration::from_millis(10);
+
+    macro_rules! lock {
+        ($name:ident) => {
+            /// The lock of parking_lot, except that waiting for it stops none of Headwater's runtimes (RUNTIME-1).
+            #[derive(Debug, Default)]
+            pub(crate) struct $name<T>(parking_lot::$name<T>);
+
+            impl<T> $name<T> {
+                pub(crate) const fn new(value: T) -> Self {
+                    Self(parking_lot::$name::new(value))
+                }
+            }
+
+            impl<T> From<T> for $name<T> {
+                fn from(value: T) -> Self {
+                    Self::new(value)
+                }
+            }
+
+            impl<T> Deref for $name<T> {
+                type Target = parking_lot::$name<T>;
+
+                fn deref(&self) -> &Self::Target {
+                    &self.0
+                }
+            }
+
+            impl<T> DerefMut for $name<T> {
+                fn deref_mut(&mut self) -> &mut Self::Target {
+                    &mut self.0
+                }
+            }
+        };
+    }
+    lock!(Mutex);
+    lock!(RwLock);
+
+    impl<T> Mutex<T> {
+        #[inline]
+        pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+            if runtime_thread::is_marked() { lock_in_task(|time| self.0.try_lock_for(time)) } else { self.0.lock() }
+        }
+
+        pub(crate) fn into_inner(self) -> T {
+            self.0.into_inner()
+        }
+    }
+
+    impl<T> RwLock<T> {
+        #[inline]
+        pub(crate) fn read(&self) -> RwLockReadGuard<'_, T> {
+            if runtime_thread::is_marked() { lock_in_task(|time| self.0.try_read_for(time)) } else { self.0.read() }
+        }
+
+        #[inline]
+        pub(crate) fn write(&self) -> RwLockWriteGuard<'_, T> {
+            if runtime_thread::is_marked() { lock_in_task(|time| self.0.try_write_for(time)) } else { self.0.write() }
+        }
+    }
+
+    /// Takes a lock whose holder may be waiting for another task of this thread.
+    #[inline(never)]
+    fn lock_in_task<G>(try_for: impl Fn(Duration) -> Option<G>) -> G {
+        let mut guard = try_for(STALL_MAX);
+        loop {
+            match guard {
+                Some(guard) => return guard,
+                // With `dyn`, all locks share one copy of tokio's code.
+                None => runtime_thread::blocking(&mut (|| guard = try_for(Duration::MAX)) as &mut dyn FnMut()),
+            }
+        }
+    }
 }
 
 #[cfg(all(test, target_os = "linux", not(any(loom, shuttle, miri))))]

@@ -23,6 +23,7 @@ use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicIdPartition, TopicName};
 use crate::platform::counter::Counter;
+use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering};
 use crate::platform::time::{Clock, ClockObserver};
@@ -546,10 +547,12 @@ impl Drop for OpenQueue {
     /// Commits each partition's progress as a consumer group offset, so that lag metrics are current. The queue's acks
     /// are stored separately, so recovery does not depend on this commit.
     fn drop(&mut self) {
-        for line in self.partitions() {
-            line.jobs.lock().is_closed = true;
-            line.committer().commit(&self.membership, CommitPolicy::Now);
-        }
+        runtime_thread::blocking(|| {
+            for line in self.partitions() {
+                line.jobs.lock().is_closed = true;
+                line.committer().commit(&self.membership, CommitPolicy::Now);
+            }
+        });
     }
 }
 

@@ -16,6 +16,7 @@ use crate::log::Log;
 use crate::log::sync_many::sync_all;
 use crate::log::until_durable::until_marked_open;
 use crate::platform::blocking::Threads;
+use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::Clock;
@@ -145,10 +146,12 @@ impl Timed for Cleanup {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        *self.cleanup.lines.lock() = Lines::default();
-        self.timer.stop();
-        self.background.0.lock().take();
-        self.queue.withdraw(&self.wish);
+        runtime_thread::blocking(|| {
+            *self.cleanup.lines.lock() = Lines::default();
+            self.timer.stop();
+            self.background.0.lock().take();
+            self.queue.withdraw(&self.wish);
+        });
     }
 }
 

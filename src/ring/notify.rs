@@ -15,6 +15,7 @@ use std::time::Duration;
 use crossbeam::utils::CachePadded;
 
 use crate::common::config::WaitStrategy;
+use crate::platform::runtime_thread::{assert_may_block, blocking};
 use crate::platform::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, compiler_fence, spin, thread, yield_now};
 use crate::platform::time::Deadline;
 use crate::ring::seeded_bugs::{Bug, is_light_barrier_skipped, is_seeded};
@@ -351,6 +352,7 @@ fn wait_with<R>(
         return Some(answer);
     }
     deadline.left()?;
+    assert_may_block();
     backoff
         .poll_spinning(1, |_| ready())
         .or_else(|| backoff.poll_after_spinning(deadline, &mut ready))
@@ -367,11 +369,17 @@ fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() ->
         {
             return Some(answer);
         }
-        match deadline.left()? {
-            Duration::MAX => thread::park(),
-            left => thread::park_timeout(left),
-        }
+        park(deadline.left()?);
     }
+}
+
+fn park(timeout: Duration) {
+    assert_may_block();
+    // A release build survives a task that should not have waited.
+    blocking(|| match timeout {
+        Duration::MAX => thread::park(),
+        timeout => thread::park_timeout(timeout),
+    });
 }
 
 /// Adaptive policy for how long a waiter spins and yields before it parks.

@@ -17,6 +17,7 @@ use crate::server::connection::{CloseReason, shutdown_signal};
 use crate::server::http_connection::serve_http;
 use crate::server::kafka_connection::serve_kafka;
 use crate::server::listener_state::{ConnectionPermit, ListenerState, count};
+use crate::server::tasks::ListenerTasks;
 
 /// Pause after a failed `accept`. The usual cause is running out of file descriptors, so an immediate retry would fail
 /// too.
@@ -29,7 +30,7 @@ pub(super) struct Listening {
     pub(super) permit: ConnectionPermit,
 }
 
-pub(super) async fn accept(listening: Listening) {
+pub(super) async fn accept(listening: Listening, tasks: Arc<ListenerTasks>) {
     let Listening { listener, permit: place } = &listening;
     let door = &place.listener;
     let mut shut = door.is_shut.subscribe();
@@ -49,7 +50,7 @@ pub(super) async fn accept(listening: Listening) {
         };
         count(&door.counts.accepted);
         let id = theirs.id;
-        let task = tokio::spawn(async move {
+        let task = tasks.spawn(async move {
             let mut stream = stream;
             let ended = caught(serve(&mut stream, address, &theirs.listener)).await.map_err(CloseReason::from);
             let counts = &theirs.listener.counts;
@@ -81,7 +82,7 @@ pub(super) async fn accept(listening: Listening) {
         });
         // The task may have finished already.
         if let Some(handle) = door.connections.lock().tasks.get_mut(&id) {
-            *handle = Some(task.abort_handle());
+            *handle = task;
         }
     }
 }

@@ -6,6 +6,7 @@ mod listener_state;
 mod produce_pipeline;
 mod kafka_connection;
 mod http_connection;
+mod tasks;
 mod accept;
 mod runtime;
 

@@ -20,12 +20,14 @@ use crate::kafka::fault::FaultInjector;
 use crate::net::listening_socket::ListeningSocket;
 use crate::net::runtime::OwnedRuntime;
 use crate::net::stream::Encryption;
+use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::ring::Notify;
 use crate::server::accept::{Listening, accept};
 use crate::server::http_connection::sample_periodically;
 use crate::server::listener_state::{ConnectionLimits, Counts, HTTP_RESPONSES_MAX, ListenerState};
 use crate::server::memory_pool::MemoryPool;
+use crate::server::tasks::ListenerTasks;
 
 /// The `listen` backlog: connections that the kernel queues until they are accepted.
 const BACKLOG: u32 = 1024;
@@ -39,7 +41,7 @@ const EXTRA_THREADS: usize = 32;
 /// The tokio runtime and the request memory budget that all listeners of a broker share.
 #[derive(Debug)]
 pub(crate) struct Transport {
-    runtime: OwnedRuntime,
+    tasks: Arc<ListenerTasks>,
     pub(super) memory: MemoryPool,
 }
 
@@ -52,7 +54,7 @@ impl Transport {
     pub(crate) fn start(memory: usize) -> io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = OwnedRuntime::start("headwater-network", cores.clamp(2, 4), BLOCKED_MAX + EXTRA_THREADS)?;
-        Ok(Self { runtime, memory: MemoryPool::new(memory) })
+        Ok(Self { tasks: ListenerTasks::new(runtime), memory: MemoryPool::new(memory) })
     }
 
     /// Creates the state for a new listener.
@@ -94,7 +96,7 @@ impl Transport {
     /// # Errors
     /// The operating system's error if the address cannot be bound.
     pub(crate) fn listen(&self, address: SocketAddr, door: &Arc<ListenerState>) -> io::Result<SocketAddr> {
-        let _context = self.runtime.enter();
+        let _context = self.tasks.handle.enter();
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         // Unix only: on Windows, `SO_REUSEADDR` would let two sockets listen on one address.
         #[cfg(unix)]
@@ -105,19 +107,19 @@ impl Transport {
         let place = door.enter(None).expect("the accept task is exempt from connection limits");
         let listener = Arc::new(ListeningSocket::from(listener));
         *door.socket.lock() = Arc::downgrade(&listener);
-        self.runtime.spawn(accept(Listening { listener, permit: place }));
+        self.tasks.spawn(accept(Listening { listener, permit: place }, Arc::clone(&self.tasks)));
         if let Some(pages) = &door.settings.pages
             && let Some(interval) = pages.interval()
         {
             let place = door.enter(None).expect("the sampler task is exempt from connection limits");
-            self.runtime.spawn(sample_periodically(place, Arc::clone(pages), interval));
+            self.tasks.spawn(sample_periodically(place, Arc::clone(pages), interval));
         }
         Ok(address)
     }
 
-    /// Shuts the runtime down without waiting. Each task is cancelled at its next await point.
+    /// Cancels each task at its next await point, without waiting. The runtime shuts down after the last one.
     pub(crate) fn end(self) {
-        self.runtime.shut_down(Duration::ZERO);
+        self.tasks.abort();
     }
 }
 
@@ -134,9 +136,8 @@ impl Threads {
     /// thread's other tasks to another worker.
     async fn run(&self, places: &Semaphore, work: &mut (dyn FnMut() + Send)) {
         let _place = places.acquire().await;
-        tokio::task::block_in_place(work);
-        // This thread may no longer be a worker, so the runtime can shut down under it, and a timer would then panic.
-        // After the yield the task continues on a worker, or is dropped with the runtime.
+        runtime_thread::blocking(work);
+        // This thread may no longer be a worker. After the yield the task continues on one, unless it was aborted.
         tokio::task::yield_now().await;
     }
 }

@@ -49,6 +49,7 @@ mod job_model;
 mod lag;
 mod login;
 mod model;
+mod moving_queue;
 mod observe;
 mod offsets;
 #[cfg(feature = "dashboard")]

@@ -12,6 +12,7 @@ mod common {
 }
 #[path = "../../src/platform"]
 mod platform {
+    pub(crate) mod runtime_thread;
     pub(crate) mod sync;
     #[cfg(target_os = "linux")]
     pub(crate) mod system_clock;

@@ -20,6 +20,7 @@ use crate::broker::state_store::prepared_gaps;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::writer::EncodedBatch;
+use crate::platform::runtime_thread::assert_may_block;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
@@ -219,6 +220,7 @@ impl WriterFence {
     /// # Errors
     /// The errors of [`append`](Self::append). The records may or may not be in the log.
     pub(crate) fn wait(&self, end: Offset) -> Result<()> {
+        assert_may_block();
         while let Some(batch) = self.waited_for(end)? {
             batch.done().wait(Deadline::never(), || batch.is_known().then_some(()));
         }

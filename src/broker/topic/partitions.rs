@@ -11,6 +11,7 @@ use crate::common::types::{JOB_STORE_TOPIC, PartitionId, TopicId, TopicName, Top
 use crate::log::LogSpec;
 use crate::log::config::Settings;
 use crate::log::isolation::TRANSACTION_TOPIC;
+use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU8, Ordering};
 use crate::storage::control_file::Owner;
@@ -198,7 +199,7 @@ impl Partitions {
             return Err(error.clone());
         }
         let context = self.context.upgrade().ok_or(Error::Closed { what: "the broker" })?;
-        let opened = self.recover(&context, slot.number, is_new);
+        let opened = blocking(|| self.recover(&context, slot.number, is_new));
         if context.refused.record((self.id, slot.number), &opened) {
             context.maintenance.load_soon();
         }

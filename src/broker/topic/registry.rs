@@ -18,6 +18,7 @@ use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition, TopicName};
+use crate::platform::runtime_thread::{assert_may_block, blocking};
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::timer::Timed;
 use crate::ring::Notify;
@@ -115,6 +116,7 @@ impl Registry {
 
     /// Locks the registry at a moment when no thread has claimed `name`.
     fn lock_unclaimed(&self, name: &TopicName) -> MutexGuard<'_, Topics> {
+        assert_may_block();
         let mut topics = self.topics.lock();
         self.released.wait_while(&mut topics, |topics| topics.claimed.contains_key(name));
         topics
@@ -215,7 +217,7 @@ impl Registry {
             }
             match topics.claimed.contains_key(name) {
                 false => break self.context.meta.find(name),
-                true if must_wait() => self.released.wait(&mut topics),
+                true if must_wait() => blocking(|| self.released.wait(&mut topics)),
                 true => break None,
             }
         };
@@ -228,7 +230,7 @@ impl Registry {
             }
             let claim = self.claim(topics, name, Activity::Opening);
             let _opening = span!(target: "headwater::registry", "open", topic = name);
-            return Ok(claim.publish(Topic::open(&self.context, name.clone(), entry)?));
+            return Ok(claim.publish(blocking(|| Topic::open(&self.context, name.clone(), entry))?));
         }
         if want == OpenMode::Open {
             return Err(Error::UnknownTopic { topic: name.to_string() });

@@ -9,6 +9,7 @@ use rand::RngCore;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::common::error::Result;
+use crate::platform::runtime_thread;
 
 /// An openraft runtime that delegates to tokio, except for the RNG.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -117,7 +118,7 @@ pub(crate) fn simulated_sync_time() -> Duration {
 /// Runs blocking work such as disk I/O. On a multi-threaded runtime, other tasks move to another thread meanwhile.
 pub(crate) fn blocking<R>(work: impl FnOnce() -> R) -> R {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
+        Ok(RuntimeFlavor::MultiThread) if !runtime_thread::is_marked() => tokio::task::block_in_place(work),
+        _ => runtime_thread::blocking(work),
     }
 }

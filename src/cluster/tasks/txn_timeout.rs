@@ -34,7 +34,7 @@ pub(crate) async fn expire_transactions(node: Arc<Node>) {
         if blocking(|| transactions.needs_maintenance()) {
             let broker = node.broker().clone();
             // This blocks on other nodes, so keep it off the threads that serve them. A failure is retried next round.
-            let _ = spawn_blocking(move || Transactions::run_maintenance(&broker)).await;
+            let _ = spawn_blocking(move || blocking(|| Transactions::run_maintenance(&broker))).await;
         }
         sleep(ROUND).await;
     }

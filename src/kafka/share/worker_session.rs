@@ -13,6 +13,7 @@ use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::kafka::share::task::TaskContext;
+use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::append_acks;
@@ -95,11 +96,13 @@ impl Wake for Woken {
 impl Drop for WorkerSession {
     /// Gives back the jobs. That waits for the drop, because a request that is still running may take more.
     fn drop(&mut self) {
-        let state = self.state.get_mut();
-        let is_released = state.is_released || self.shared.queue.context.check_open().is_err();
-        for job in std::mem::take(&mut state.held).into_values() {
-            if is_released { job.give_back() } else { job.interrupt() }
-        }
+        runtime_thread::blocking(|| {
+            let state = self.state.get_mut();
+            let is_released = state.is_released || self.shared.queue.context.check_open().is_err();
+            for job in std::mem::take(&mut state.held).into_values() {
+                if is_released { job.give_back() } else { job.interrupt() }
+            }
+        });
     }
 }
 

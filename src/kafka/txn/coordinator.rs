@@ -37,6 +37,7 @@ use crate::log::isolation::TRANSACTION_TOPIC as TOPIC;
 use crate::log::sync_many::sync_all;
 use crate::log::writer::EncodedBatch;
 use crate::log::{Cursor, Log};
+use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::plain::{Mutex, RwLock};
 
 use super::metadata::{TransactionMetadata, TransactionState};
@@ -148,7 +149,7 @@ impl Transactions {
         }
         let mut txn_coordinator = self.coordinator.write();
         if !txn_coordinator.as_ref().is_some_and(|known| known.is_readable(registry)) {
-            *txn_coordinator = Some(TransactionCoordinator::follow(registry)?);
+            *txn_coordinator = Some(blocking(|| TransactionCoordinator::follow(registry))?);
         }
         Ok(txn_coordinator.clone())
     }

@@ -49,6 +49,7 @@ use crate::common::types::{Offset, TopicName};
 use crate::log::until_durable::until_durable;
 use crate::log::writer::EncodedBatch;
 use crate::log::{Cursor, Fetched, Log};
+use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 
@@ -714,7 +715,7 @@ fn read(
                 // The partition may have moved to this node, whose replica may still be behind.
                 let has_news = || (cursor.log().remote().is_some() && cursor.has_received()).then_some(());
                 let arrival = partition.visibility_notify(Visibility::APPENDED);
-                arrival.wait_without_spinning(Deadline::after(Duration::from_millis(20)), has_news);
+                blocking(|| arrival.wait_without_spinning(Deadline::after(Duration::from_millis(20)), has_news));
                 continue;
             }
             Ok(None) => return Ok((records, end)),

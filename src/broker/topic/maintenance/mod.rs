@@ -27,6 +27,7 @@ use crate::log::disk_budget::{Budget, Reclaimer, WakeReason};
 use crate::log::retention::RetentionCheck;
 use crate::log::segments::Freed;
 use crate::platform::fs::Fs;
+use crate::platform::runtime_thread::assert_may_block;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering, lower_thread_priority};
 use crate::platform::time::{Clock, Deadline};
@@ -495,6 +496,7 @@ impl Maintenance {
     fn compact(&self) -> Result<HousekeepingReport> {
         let (client, compacted) = channel::bounded(1);
         if self.compacts_any() && self.submit(Some(client)) {
+            assert_may_block();
             // A job that panics sends no result. The panic hook has already reported the panic.
             return compacted.recv().unwrap_or_else(|_| Ok(HousekeepingReport::default()));
         }
