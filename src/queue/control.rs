@@ -161,6 +161,8 @@ impl CaughtUp<'_> {
         match action {
             JobAction::LookUp => return Ok(Some(job)),
             JobAction::Cancel => self.drop_duplicates(line, &job),
+            // Running a job now claims no ID, and so needs no other partition.
+            JobAction::RunAt(time) if time <= self.queue.context.clock.now() => {}
             JobAction::RunAt(_) | JobAction::Redrive => {
                 rivals = self.pending_rivals(line, offset, job.id.as_deref())?
             }
