@@ -117,6 +117,25 @@ mod tests {
     }
 
     #[test]
+    #[cfg(all(debug_assertions, unix))]
+    fn task_that_waits_aborts_a_debug_build() {
+        use std::os::unix::process::ExitStatusExt;
+        const IS_CHILD: &str = "HEADWATER_TEST_BLOCKED";
+        const SIGABRT: i32 = 6;
+        if std::env::var_os(IS_CHILD).is_some() {
+            let runtime = OwnedRuntime::start("test", 1, 8).expect("a runtime");
+            return runtime.block_on(runtime.spawn(async { runtime_thread::assert_may_block() })).expect("no panic");
+        }
+        let dir = tempfile::tempdir().expect("a directory for a core file");
+        let mut child = std::process::Command::new(std::env::current_exe().expect("this program"));
+        let output =
+            child.arg("task_that_waits_aborts").env(IS_CHILD, "1").current_dir(&dir).output().expect("it starts");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("RUNTIME-1"), "{output:?}");
+        let aborts = option_env!("HEADWATER_ABORT_ON_BLOCKED_RUNTIME").is_some();
+        assert_eq!(output.status.signal(), aborts.then_some(SIGABRT));
+    }
+
+    #[test]
     fn only_own_tasks_must_not_block() {
         use runtime_thread::{blocking, is_marked};
         let marks = |runtime: &Runtime| {

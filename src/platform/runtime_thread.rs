@@ -14,6 +14,7 @@
 use std::backtrace::Backtrace;
 use std::cell::Cell;
 use std::io::Write;
+use std::sync::Once;
 
 thread_local! {
     static IS_MARKED: Cell<bool> = const { Cell::new(false) };
@@ -46,13 +47,21 @@ pub(crate) fn blocking<R>(work: impl FnOnce() -> R) -> R {
     work()
 }
 
-/// Aborts a debug build if this thread must not block. A panic would end only the task, and no test would notice it.
+/// Checks in a debug build that this thread may block, and prints the first violation.
+///
+/// A build in this repository then aborts, because a panic would end only the task, and no test would notice it. An
+/// application's build goes on, because the call may come from one of its own callbacks.
 #[inline]
 pub(crate) fn assert_may_block() {
+    static REPORTED: Once = Once::new();
     if cfg!(debug_assertions) && is_marked() {
         // The test harness captures `eprintln!`, and would lose the text.
-        let backtrace = Backtrace::force_capture();
-        let _ = writeln!(std::io::stderr(), "bug in Headwater: a task blocks its runtime (RUNTIME-1)\n{backtrace}");
-        std::process::abort();
+        REPORTED.call_once(|| {
+            let backtrace = Backtrace::force_capture();
+            let _ = writeln!(std::io::stderr(), "a task blocks one of Headwater's runtimes (RUNTIME-1)\n{backtrace}");
+        });
+        if option_env!("HEADWATER_ABORT_ON_BLOCKED_RUNTIME").is_some() {
+            std::process::abort();
+        }
     }
 }
