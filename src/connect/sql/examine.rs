@@ -86,7 +86,9 @@ impl Registry {
         event: &ChangeEvent<'_>,
     ) -> Result<bool, ConnectorError> {
         state.partition.get_or_insert(record.partition());
-        if !state.is_stray(record.partition()) {
+        // Other partitions may have brought the rows of this very snapshot.
+        let is_overtaken = state.is_spread && event.op == Op::Truncate && self.repairs.is_overtaken(record)?;
+        if !state.is_stray(record.partition()) && !is_overtaken {
             return Ok(true);
         }
         let could_erase = event.op == Op::Truncate || state.load.is_some();

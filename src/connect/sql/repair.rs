@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use crate::broker::pipeline_status::PipelineKind;
+use crate::common::config::Start;
+use crate::common::config::Visibility;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::Offset;
 use crate::connect::runtime::context::Context;
@@ -112,6 +114,23 @@ impl Repairs {
             read_range(&topic, partition, offset - 1..offset, |_| is_removed = false)?;
         }
         Ok(is_removed)
+    }
+
+    /// Returns whether another partition of the topic has a record that is at least as new as this one.
+    pub(super) fn is_overtaken(&self, record: &SinkRecord<'_>) -> Result<bool, ConnectorError> {
+        let topic = open_by_id(self.context.ownership.broker(), record.topic().as_str(), record.topic_id())?;
+        for partition in (0..topic.config().partitions).filter(|partition| *partition != record.partition()) {
+            let end = topic.offsets(partition)?.end;
+            if topic
+                .partition(partition)?
+                .log()
+                .offset_of(Start::Timestamp(record.timestamp()), Visibility::APPENDED)?
+                < end
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns whether the broker has a source pipeline of this name, running or not.

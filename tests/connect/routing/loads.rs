@@ -251,8 +251,10 @@ fn events_in_several_partitions_are_reported_and_erase_nothing(rig: &mut Rig) {
         rig.problem([])
     };
     assert_eq!(problem(1, t().announced([r#"{"id":1,"v":"a"}"#])), "");
+    let overtaken = t().announced([r#"{"id":9,"v":"z"}"#]);
     assert_contains(&problem(0, vec![t().insert(r#"{"id":2,"v":"b"}"#)]), "several partitions");
     assert_contains(&problem(1, t().announced([r#"{"id":1,"v":"a"}"#])), "several partitions");
+    assert_contains(&problem(0, overtaken), "several partitions");
     assert_eq!(rig.rows("t"), "1|a\n2|b");
     assert_eq!(problem(0, t().announced([r#"{"id":3,"v":"c"}"#])), "");
     assert_eq!(rig.rows("t"), "3|c");
