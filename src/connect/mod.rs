@@ -69,8 +69,9 @@
 //! A sink loads a snapshot, and the changes among its rows, into a table `headwater_staging_*` beside the target. One
 //! commit then replaces the target's rows, so readers see the old rows or the new ones. This needs room for a second
 //! copy of the table, and the right to create a table. If the target refuses the new rows, it keeps its old ones, the
-//! status shows the cause, and the sink tries again. An enforced foreign key can keep the table that it refers to from
-//! losing rows or changing its columns, until the PostgreSQL sink applies changes as a replica.
+//! status shows the cause, and the sink tries again. A table that foreign keys refer to, or that has delete triggers, is
+//! not emptied: the PostgreSQL sink changes only the rows that differ. If a foreign key prevents that too, the sink has to
+//! apply changes as a replica.
 //!
 //! In PostgreSQL, only the sink's role can read the staging table of a target that exists. Run `pg_dump` as that role or a
 //! superuser, or with `--exclude-table='*.headwater_staging_*'`.

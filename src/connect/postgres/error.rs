@@ -89,10 +89,23 @@ impl PostgresError {
         matches!(self.code(), "23001" | "23503")
     }
 
-    /// Describes the error without the detail that quotes a row. Use it for causes that are stored in `headwater_tables`,
+    /// Describes the error without the values of a row. Use it for causes that are stored in `headwater_tables`,
     /// whose readers may not be allowed to see that row.
     pub(super) fn without_row(&self) -> String {
+        /// The quotation marks of the server's languages.
+        const QUOTES: [char; 7] = ['"', '«', '»', '„', '“', '”', '\''];
         match self {
+            Self::Server { code, .. } if code == "P0001" => {
+                format!("a trigger has raised an exception, which the server's log has (SQLSTATE {code})")
+            }
+            // The message about invalid data quotes the value, whereas that about a constraint quotes names.
+            Self::Server { code, message, .. }
+                if self.class() == "22" && self.is_caused_by_row() && message.contains(QUOTES) =>
+            {
+                let before = message.split(QUOTES).next().unwrap_or_default();
+                let after = message.rsplit(QUOTES).next().unwrap_or_default();
+                format!("{before}…{after} (SQLSTATE {code})")
+            }
             Self::Server { code, message, .. } if self.is_caused_by_row() => format!("{message} (SQLSTATE {code})"),
             _ => self.to_string(),
         }

@@ -11,7 +11,7 @@ use crate::connect::sql::entry::{Entry, Gap, Load, State};
 use crate::connect::sql::event::{ChangeEvent, Op};
 use crate::connect::sql::ownership::{note_table, refusal};
 use crate::connect::sql::registry::{Registry, Route, step};
-use crate::connect::sql::reshape::{alter, needs_rebuild, obstacle, rebuild, rename_columns};
+use crate::connect::sql::reshape::{alter, needs_rebuild, obstacle, rebuild, rename_columns, widen};
 use crate::connect::sql::store::{Problem, Staging, Store};
 use crate::connect::sql::table_state::TableState;
 
@@ -189,18 +189,21 @@ impl Registry {
         if !self.take_over(store, route, entry)? {
             return Err(refusal(&entry.target, &route.source, entry.state.ownership).into());
         }
-        let may_merge = !needs_rebuild(entry, &load.columns);
-        let is_filled = match entry.state.table_id {
-            Some(_) if may_merge && store.merge_rows(&route.staging.0, &mut route.table, &load.columns)? => true,
+        // Rebuilding the sink's own table can drop any column, and so needs an empty table.
+        let may_merge =
+            entry.state.table_id.is_some() && !(entry.state.is_created && needs_rebuild(entry, &load.columns));
+        let is_merged = may_merge && store.needs_merge(&route.table, &load.columns.key)?;
+        let is_renamed = match entry.state.table_id {
+            Some(_) if is_merged => widen(store, &mut route.table, entry, &load.columns).map(|()| false)?,
             Some(_) => store.delete_rows(&route.table, &[]).map(|()| false)?,
             None => !load.is_like_target && store.rename_table(&route.staging.0, &mut route.table)?,
         };
         self.reshape(store, route, entry, load.columns.clone(), None)?;
-        if !is_filled {
+        if !is_renamed {
             store.describe(&mut route.table, Some(&load.columns))?;
-            store.copy_rows(&route.staging.0, &route.table)?;
+            store.copy_rows(&route.staging.0, &route.table, if is_merged { &load.columns.key } else { &[] })?;
+            store.drop_staging(&route.staging.0)?;
         }
-        store.drop_staging(&route.staging.0)?;
         route.staging = store.staging(&route.table);
         entry.state.gap.take_if(|gap| *gap == Gap::Dropped);
         Ok(())

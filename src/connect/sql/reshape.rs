@@ -60,6 +60,19 @@ fn retyped<'a>(entry: &'a Entry, new: &'a Columns) -> impl Iterator<Item = (&'a 
     common.filter(|(_, old, new)| old != new)
 }
 
+/// Gives the columns those of their new types that hold all of their values.
+pub(super) fn widen<S: Store>(
+    store: &mut S,
+    table: &mut S::Table,
+    entry: &Entry,
+    new: &Columns,
+) -> Result<(), Problem> {
+    for (name, old, new) in retyped(entry, new).filter(|(_, old, new)| is_widening(old, new)) {
+        store.widen(table, name, old, new)?;
+    }
+    Ok(())
+}
+
 /// Follows a header that has no [`obstacle`], in a table that may have rows. `fill` is the header's field of that name.
 pub(super) fn alter<S: Store>(
     store: &mut S,
@@ -82,9 +95,7 @@ pub(super) fn alter<S: Store>(
     for name in dropped.iter().filter(|_| is_exact && entry.state.is_created) {
         store.drop_column(table, name)?;
     }
-    for (name, old, new) in retyped(entry, new).filter(|(_, old, new)| is_widening(old, new)) {
-        store.widen(table, name, old, new)?;
-    }
+    widen(store, table, entry, new)?;
     // A column that the table has already is a former one, or a user has added it and may have filled it.
     let is_former = |name| entry.state.former_columns.iter().any(|(former, _)| former == name);
     let is_null = |name| (is_watched || is_former(name)) && !new.key.iter().any(|key| key == name);

@@ -216,19 +216,13 @@ pub(crate) trait Store {
     /// Deletes the rows that meet all `conditions`, or all rows. Readers see them or wait until the commit.
     fn delete_rows(&mut self, table: &Self::Table, conditions: &[Condition]) -> Result<(), Problem>;
 
-    /// Inserts all rows of `staging` into `table`.
-    fn copy_rows(&mut self, staging: &Self::Table, table: &Self::Table) -> Result<(), Problem>;
-
-    /// Gives `table` the rows of `staging` by key, if other rows refer to it, so that it cannot be emptied. Returns `false` if
-    /// it has done nothing.
-    fn merge_rows(
-        &mut self,
-        _staging: &Self::Table,
-        _table: &mut Self::Table,
-        _source: &Columns,
-    ) -> Result<bool, Problem> {
+    /// Returns whether emptying `table` would fail or reach other tables, so that its rows must be replaced by `key`.
+    fn needs_merge(&mut self, _table: &Self::Table, _key: &[String]) -> Result<bool, ConnectorError> {
         Ok(false)
     }
+
+    /// Gives `table` the rows of `staging`. The table and `key` are empty, unless it [needs a merge](Self::needs_merge).
+    fn copy_rows(&mut self, staging: &Self::Table, table: &Self::Table, key: &[String]) -> Result<(), Problem>;
 
     /// Deletes a row of `headwater_tables`.
     fn forget(&mut self, target: &str) -> Result<(), ConnectorError>;

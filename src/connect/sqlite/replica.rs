@@ -353,7 +353,7 @@ impl Store for Database {
         delete_where(self, &replica.table, conditions).map_err(|failure| problem(self, failure))
     }
 
-    fn copy_rows(&mut self, staging: &Replica, replica: &Replica) -> Result<(), Problem> {
+    fn copy_rows(&mut self, staging: &Replica, replica: &Replica, _: &[String]) -> Result<(), Problem> {
         copy_rows(self, &staging.table, &replica.table).map_err(|failure| problem(self, failure))
     }
 

@@ -441,3 +441,60 @@ fn repair_runs_no_delete_trigger() {
     }
     assert_eq!([rig.rows("t"), rig.rows("audit")], ["1", ""]);
 }
+
+/// Runs a sink under which triggers and foreign keys are in force, and returns its problem.
+fn run_as_origin(rig: &Rig, events: Vec<headwater::OwnedRecord>) -> String {
+    rig.send(events);
+    finish(&rig.run_sink(rig.sink_as("postgres").replica_role(false)))
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn repair_of_a_table_that_cannot_be_truncated_runs_triggers_only_for_changed_rows() {
+    let rig = Rig::postgres();
+    rig.sql(&AUDIT.replace("AFTER INSERT", "AFTER DELETE OR UPDATE").replace("new.id", "old.id"));
+    rig.sql("ALTER TABLE t ADD v jsonb; CREATE TABLE u (id int REFERENCES t)");
+    let t = Table::captured("shop.public.t", "*id integer; v character varying(9)");
+    let kept = r#"{"id":1,"v":"1"}"#;
+    assert_eq!(run_as_origin(&rig, t.announced([kept, r#"{"id":2,"v":"2"}"#, r#"{"id":3,"v":"3"}"#])), "");
+    assert_eq!(run_as_origin(&rig, t.announced([kept, r#"{"id":3,"v":"4"}"#])), "");
+    assert_eq!([rig.rows("t"), rig.rows("audit")], ["1|1\n3|4", "2\n3"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn parent_is_widened_and_loses_rows_that_no_child_refers_to() {
+    let rig = Rig::postgres();
+    rig.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int REFERENCES t ON DELETE CASCADE)");
+    assert_eq!(run_as_origin(&rig, t().announced([r#"{"id":1}"#, r#"{"id":2}"#])), "");
+    rig.sql("INSERT INTO u VALUES (1)");
+    let wide = Table::captured("shop.public.t", "*id bigint");
+    assert_eq!(run_as_origin(&rig, wide.announced([r#"{"id":1}"#, r#"{"id":5000000000}"#])), "");
+    assert_eq!([rig.rows("t"), rig.rows("u")], ["1\n5000000000", "1"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn repair_of_a_view_spares_what_depends_on_its_table() {
+    for (dependent, cause) in [
+        ("ALTER TABLE u ADD FOREIGN KEY (id) REFERENCES base ON DELETE CASCADE", "rows of u"),
+        ("CREATE RULE clean AS ON DELETE TO base DO ALSO DELETE FROM u", "would run clean"),
+    ] {
+        let rig = Rig::postgres();
+        rig.sql("CREATE TABLE base (id int PRIMARY KEY); CREATE VIEW t AS TABLE base; CREATE TABLE u AS SELECT 1 id");
+        assert_eq!(run_as_origin(&rig, t().announced([r#"{"id":1}"#])), "");
+        rig.sql(dependent);
+        assert_contains(&run_as_origin(&rig, t().announced([r#"{"id":1}"#])), cause);
+        assert_eq!([rig.rows("t"), rig.rows("u")], ["1", "1"]);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn stored_state_quotes_no_invalid_value() {
+    let rig = Rig::postgres();
+    let t = Table::captured("shop.public.t", "*id integer; v text");
+    rig.sql("CREATE TABLE t (id int PRIMARY KEY, v int)");
+    assert_contains(&rig.problem(t.announced([r#"{"id":1,"v":"private"}"#])), "invalid input syntax for type integer");
+    assert!(!rig.rows("headwater_tables").contains("private"));
+}

@@ -4,11 +4,12 @@ use crate::common::types::TopicId;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
+use crate::connect::postgres::sink::dependents::{CASCADES, delete_hook, has_trigger, referrer};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::OFFSETS_TABLE;
 use crate::connect::postgres::sink::origin::check_not_source;
 use crate::connect::postgres::sink::reshape::set_inheritance;
-use crate::connect::postgres::sink::staging::{REPLICA_ADVICE, hiding_statements, staging_of};
+use crate::connect::postgres::sink::staging::{REPLICA_ADVICE, hiding_statements, staged_value, staging_of};
 use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::{Column, Table, TableName, check_name};
 use crate::connect::postgres::sink::target::{Rows, Target, cannot_define, create_table};
@@ -108,41 +109,45 @@ impl Changes {
         Ok(self.writer.drain()?.query_with(sql, parameters)?.into_iter().map(texts).collect())
     }
 
-    /// Returns another table whose rows may refer to rows of `tables`, by an enforced foreign key that meets `condition`.
-    fn referrer<'a>(
+    /// Returns the cause if deleting the [`rows`](referrer) of `tables` could change the rows of another table.
+    fn cascade<'a>(
         &mut self,
-        tables: impl Iterator<Item = &'a TableName>,
-        condition: &str,
+        tables: impl IntoIterator<Item = &'a TableName>,
+        rows: &str,
     ) -> Result<Option<String>, ConnectorError> {
         if self.role.is_replica {
             return Ok(None);
         }
-        let (connection, oids) = (self.writer.drain()?, join(tables.map(TableName::oid), ", "));
-        let keys = format!(
-            "SELECT conrelid::regclass, confrelid::regclass, \
-                 row_security_active(conrelid) OR NOT has_any_column_privilege(conrelid, 'SELECT') \
-             FROM pg_constraint WHERE {condition} AND conparentid = 0 AND confrelid IN ({oids}) AND conrelid NOT IN ({oids})"
-        );
-        for [child, parent, is_hidden] in connection.query(&keys)?.into_iter().map(texts) {
-            let visible = if is_hidden == "t" { parent } else { format!("{child}, {parent}") };
-            if !connection.query(&format!("SELECT FROM {visible} LIMIT 1"))?.is_empty() {
-                return Ok(Some(child));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Returns the cause if deleting rows of `tables` could change the rows of another table.
-    fn cascade<'a>(&mut self, tables: impl Iterator<Item = &'a TableName>) -> Result<Option<String>, ConnectorError> {
-        let child = self.referrer(tables, "confdeltype IN ('c', 'n', 'd')")?;
+        let child = referrer(self.writer.drain()?, tables, CASCADES, rows)?;
         Ok(child.map(|child| format!("a foreign key would delete or change rows of {child}")))
     }
 
     /// Returns whether a view, a rule or a trigger may change a row before the table's constraints see it.
     fn rewrites_rows(&mut self, table: &Table) -> Result<bool, ConnectorError> {
-        let triggers = format!("SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgrelid = {}", table.name.oid());
         Ok(!table.is_stored
-            || !self.role.is_replica && (table.has_rules || !self.query::<0>(&triggers, &[])?.is_empty()))
+            || !self.role.is_replica && (table.has_rules || has_trigger(self.writer.drain()?, &table.name)?))
+    }
+
+    /// Deletes the rows of `target` whose key is not in `staging`.
+    fn delete_unstaged(&mut self, staging: &Target, target: &Target, key: &[String]) -> Result<(), Problem> {
+        let Some(table) = &target.table else { return Ok(()) };
+        let is_equal = |name: &String| {
+            let value = staged_value(staging.table.as_ref()?.column(name)?, table.column(name)?);
+            Some(format!("staged.{value} = copied.{}", identifier(name)))
+        };
+        let terms: Option<Vec<_>> = key.iter().map(is_equal).collect();
+        let is_same = terms.ok_or_else(|| String::from("its staging table lacks a column of the key"))?.join(" AND ");
+        let is_extra = format!("NOT EXISTS (SELECT FROM {} staged WHERE {is_same})", staging.name);
+        let deleted = match self.cascade([&target.name], &is_extra)? {
+            None => target.write_rows(&mut self.writer, &format!("DELETE FROM {} copied WHERE {is_extra}", table.only)),
+            Some(cause) => Err(format!("{cause}{REPLICA_ADVICE}").into()),
+        };
+        deleted.map_err(|problem| match problem {
+            Problem::BadRecord(cause) => {
+                format!("it cannot empty the table of the rows that the source lacks: {cause}").into()
+            }
+            failed => failed,
+        })
     }
 
     /// Empties tables together, because foreign keys may connect them. Returns the cause if another table prevents that.
@@ -154,7 +159,7 @@ impl Changes {
 
         // TRUNCATE needs its own privilege, and refuses a table that another one refers to, even an empty one.
         self.writer.check_versions()?;
-        if let Some(cause) = self.cascade(tables.iter().map(|table| &table.name))? {
+        if let Some(cause) = self.cascade(tables.iter().map(|table| &table.name), "true")? {
             return Ok(Some(cause));
         }
         let deletes = tables.iter().enumerate().map(|(index, it)| format!("t{index} AS (DELETE FROM {})", it.only));
@@ -465,47 +470,39 @@ impl Store for Changes {
 
     fn delete_rows(&mut self, target: &Target, conditions: &[Condition]) -> Result<(), Problem> {
         // Triggers and rules would take the rows for deleted, and could delete those of other tables.
-        if let Some(table) = target.table.as_ref().filter(|table| table.is_stored && conditions.is_empty())
-            && self.rewrites_rows(table)?
+        if let Some(table) = target.table.as_ref().filter(|_| conditions.is_empty() && !self.role.is_replica)
+            && let Some(hook) = delete_hook(self.writer.drain()?, &table.name)?
         {
-            match self.writer.define(&format!("TRUNCATE {}", table.only))? {
-                Ok(()) => return Ok(()),
-                Err(error) if error.is_transient() => return Err(error.to_string().into()),
-                Err(_) => {}
-            }
+            return self.writer.define(&format!("TRUNCATE {}", table.only))?.map_err(|error| {
+                format!(
+                    "deleting all its rows would run {hook}, and TRUNCATE has failed: {error}; if this lasts, disable that \
+                     trigger or rule until the repair has ended"
+                )
+                .into()
+            });
         }
-        match self.cascade([&target.name].into_iter())? {
+        match self.cascade([&target.name], "true")? {
             Some(cause) => Err(format!("{cause}{REPLICA_ADVICE}").into()),
             None => target.delete_rows(&mut self.writer, conditions),
         }
     }
 
-    fn copy_rows(&mut self, staging: &Target, target: &Target) -> Result<(), Problem> {
-        target.copy_rows(&mut self.writer, staging, &[])
-    }
-
-    fn merge_rows(&mut self, staging: &Target, target: &mut Target, source: &Columns) -> Result<bool, Problem> {
-        let Some(only) = target.table.as_ref().map(|table| table.only.clone()) else { return Ok(false) };
-        let fits = !source.key.is_empty()
-            && Self::has_key(target, &source.key)
-            && source.columns.iter().all(|(name, _)| Self::has_column(target, name));
-        if !fits || self.referrer([&target.name].into_iter(), "true")?.is_none() {
+    fn needs_merge(&mut self, target: &Target, key: &[String]) -> Result<bool, ConnectorError> {
+        if self.role.is_replica || key.is_empty() || !Self::has_key(target, key) {
             return Ok(false);
         }
-        let is_same = join(source.key.iter().map(|name| format!("staged.{0} = copied.{0}", identifier(name))), " AND ");
-        let extra =
-            format!("FROM {only} copied WHERE NOT EXISTS (SELECT FROM {} staged WHERE {is_same})", staging.name);
-        let deleted = match self.cascade([&target.name].into_iter())? {
-            None => target.write_rows(&mut self.writer, &format!("DELETE {extra}")),
-            Some(_) if self.query::<0>(&format!("SELECT {extra} LIMIT 1"), &[])?.is_empty() => Ok(()),
-            Some(cause) => Err(format!("{cause}{REPLICA_ADVICE}").into()),
-        };
-        if let Err(Problem::BadRecord(cause)) = deleted {
-            return Err(format!("it cannot empty the table of the rows that the source lacks: {cause}").into());
+        // A table with rules refuses ON CONFLICT.
+        let has_rules = target.table.as_ref().is_some_and(|table| table.has_rules);
+        let connection = self.writer.drain()?;
+        Ok(referrer(connection, [&target.name], "true", "true")?.is_some()
+            || !has_rules && delete_hook(connection, &target.name)?.is_some())
+    }
+
+    fn copy_rows(&mut self, staging: &Target, target: &Target, key: &[String]) -> Result<(), Problem> {
+        if !key.is_empty() {
+            self.delete_unstaged(staging, target, key)?;
         }
-        deleted?;
-        target.describe(Some(source));
-        target.copy_rows(&mut self.writer, staging, &source.key).map(|()| true)
+        target.copy_rows(&mut self.writer, staging, key)
     }
 
     fn forget(&mut self, target: &str) -> Result<(), ConnectorError> {

@@ -10,6 +10,7 @@ mod offsets;
 mod target;
 mod reshape;
 mod origin;
+mod dependents;
 mod staging;
 mod changes;
 mod session;

@@ -57,6 +57,14 @@ pub(super) fn hide_existing(connection: &mut Connection, lock_timeout: &str) -> 
     Ok(())
 }
 
+/// Returns the expression that reads the column `from` of a staging table for the column `to` of its target.
+pub(super) fn staged_value(from: &Column, to: &Column) -> String {
+    let name = identifier(&from.name);
+    let is_text = matches!(&*from.type_name, "text" | "text[]") || from.type_name.starts_with("character");
+    // An assignment refuses a text that is too long, whereas a cast would cut it off.
+    if is_text && !to.type_name.starts_with("character") { format!("{name}::{}", to.type_name) } else { name }
+}
+
 impl Target {
     /// Runs statements that change many rows of the table.
     pub(super) fn write_rows(&self, writer: &mut Writer, sql: &str) -> Result<(), Problem> {
@@ -106,26 +114,37 @@ impl Target {
                     return Err(format!("its column {:?} would round a value", from.name).into());
                 }
             }
-            // An assignment refuses a text that is too long, whereas a cast would cut it off.
-            let is_parsed = matches!(&*from.type_name, "text" | "text[]") && !kind.starts_with("character");
-            values.push(if is_parsed { format!("{name}::{kind}") } else { name.clone() });
+            values.push(staged_value(from, to));
             names.push(name);
         }
         let key = Vec::from_iter(key.iter().map(|name| identifier(name)));
-        let updates = join(names.iter().filter(|it| !key.contains(it)).map(|it| format!("{it} = excluded.{it}")), ", ");
-        let on_conflict = match (key.is_empty(), updates.is_empty()) {
+        let others =
+            |table: &str| join(names.iter().filter(|it| !key.contains(it)).map(|it| format!("{table}{it}")), ", ");
+        let [updated, old, new] = ["", "copied.", "excluded."].map(others);
+        let on_conflict = match (key.is_empty(), updated.is_empty()) {
             (true, _) => String::new(),
             (false, true) => format!("ON CONFLICT ({}) DO NOTHING", key.join(", ")),
-            (false, false) => format!("ON CONFLICT ({}) DO UPDATE SET {updates}", key.join(", ")),
+            // Unchanged rows must not run triggers. Every type has a text, but not an equality.
+            (false, false) => format!(
+                "ON CONFLICT ({}) DO UPDATE SET ({updated}) = ROW({new}) WHERE ROW({old})::text <> ROW({new})::text",
+                key.join(", ")
+            ),
         };
         let names = if names.is_empty() { String::new() } else { format!("({})", names.join(", ")) };
         let sql = format!(
-            "INSERT INTO {} {names} OVERRIDING SYSTEM VALUE SELECT {} FROM {} {on_conflict}",
+            "INSERT INTO {} AS copied {names} OVERRIDING SYSTEM VALUE SELECT {} FROM {} {on_conflict}",
             self.name,
             values.join(", "),
             staging.name
         );
-        self.write_rows(writer, &sql)
+        self.write_rows(writer, &sql).map_err(|problem| match problem {
+            // Rows that exchange a unique value, for example, can only be replaced by emptying the table.
+            Problem::BadRecord(cause) if !key.is_empty() && !cause.ends_with(REPLICA_ADVICE) => {
+                format!("a foreign key or trigger makes the sink replace its rows one by one: {cause}{REPLICA_ADVICE}")
+                    .into()
+            }
+            other => other,
+        })
     }
 
     /// Gives the table `from` this one's name. Returns `false` if the server refuses.
