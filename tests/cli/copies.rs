@@ -211,4 +211,9 @@ fn check_refuses_an_index_by_key_only_for_tables_whose_keys_can_collide() {
         );
         site.expect("check", code, text);
     }
+    let sink = format!("[sink.search]\ntype = 'http'\nurl = '{url}'\ntopics = ['shop']\nbody = 'elasticsearch-by-key'");
+    site.define(&["a", "b"], &sink);
+    site.expect("check", 1, "unique_keys");
+    site.define(&["a", "b"], &format!("{sink}\nunique_keys = true"));
+    site.expect("check", 0, "");
 }

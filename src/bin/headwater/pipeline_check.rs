@@ -85,16 +85,19 @@ fn check_keys(sink: &Definition, sources: &[DefinitionText]) -> Result<(), Conne
         let Some((tables, topic)) = source.source_tables() else { continue };
         // The source's own check reports why its tables cannot be listed.
         for (table, mut key) in tables.keys(&source.name, topic, |topic| sink.reads(topic)).unwrap_or_default() {
+            if matches!(&key[..], [(_, kind)] if kind == "uuid") {
+                continue;
+            }
             key.sort();
-            let columns = key.join(", ");
+            let columns = Vec::from_iter(key.iter().map(|(name, _)| name.as_str())).join(", ");
             let table = format!("{table} of {}", source.name);
             let cause = match owners.insert(columns.clone(), table.clone()) {
                 _ if key.is_empty() => format!("{table} has no key, so its rows would share one document; give it one"),
-                Some(other) => format!(
+                Some(other) if !sink.has_unique_keys() => format!(
                     "{other} and {table} have the same key columns ({columns}), so their rows would replace each other; \
-                     give each table its own topic, sink and index"
+                     give each table its own topic, sink and index, or set `unique_keys = true` if no key is in two tables"
                 ),
-                None => continue,
+                _ => continue,
             };
             return Err(ConnectorError::fatal(format!("cannot index change events by key: {cause}")));
         }

@@ -7,11 +7,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::common::sorted::SortedMap;
-use crate::common::types::Offset;
+use crate::common::types::{Offset, PartitionId};
 use crate::connect::runtime::position::{COLUMNS_HEADER, TABLE_HEADER, UNAVAILABLE};
 use crate::connect::runtime::sink::SinkRecord;
 
 const START_AGAIN: &str = "reset the sink past this event, and request a new snapshot";
+/// The most tables whose first rows are noted. It bounds the saved state.
+const TABLES_MAX: usize = 512;
 
 /// The fields of a change event that matter here.
 #[derive(Deserialize)]
@@ -42,26 +44,57 @@ impl Origin {
     }
 }
 
-/// A table that has documents.
-#[derive(Clone, Serialize, Deserialize)]
-struct Indexed {
-    table: String,
-    /// Its former names, which a retry can bring again, each with the offset of the rename.
-    former: Vec<(String, Offset)>,
-    /// The offset of its first row. A retry can repeat the truncate before it.
-    since: Offset,
+/// The topic ID, partition and offset of a record.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Place(u128, PartitionId, Offset);
+
+impl Place {
+    /// Returns whether this record may be older than `other`. Partitions have no common order.
+    fn may_precede(self, other: Self) -> bool {
+        (self.0, self.1) != (other.0, other.1) || self.2 < other.2
+    }
 }
 
-/// The tables that have documents, by the names of their key columns.
+/// The table that has the documents with certain key columns.
+#[derive(Clone, Serialize, Deserialize)]
+struct Owner {
+    table: String,
+    /// Its former names, which a retry can bring again, each with the place of the rename.
+    former: Vec<(String, Place)>,
+}
+
+/// The tables that have documents.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct IndexedTables(SortedMap<String, Indexed>);
+pub(super) struct IndexedTables {
+    /// The tables by the names of their key columns.
+    owners: SortedMap<String, Owner>,
+    /// The first row of each table. A retry can repeat the truncate before it.
+    first_rows: SortedMap<String, Place>,
+    /// Whether the index may have documents that `first_rows` does not account for.
+    is_partial: bool,
+}
 
 impl IndexedTables {
-    /// Notes the table of a record that is a change event. Returns a warning if documents may be left over.
+    /// Creates an empty list. It `is_partial` if the sink is past records already, as after an upgrade or a reset.
+    pub(super) fn new(is_partial: bool) -> Self {
+        Self { is_partial, ..Self::default() }
+    }
+
+    /// Notes a row of `table`. Returns whether that has added the table.
+    fn note_row(&mut self, table: &str, place: Place) -> bool {
+        self.is_partial |= self.first_rows.len() >= TABLES_MAX;
+        let is_added = self.first_rows.len() < TABLES_MAX && !self.first_rows.contains_key(table);
+        if is_added {
+            self.first_rows.insert(table.into(), place);
+        }
+        is_added
+    }
+
+    /// Notes the table of a record that is a change event. Returns a warning if documents may be left over or replaced.
     ///
     /// # Errors
     /// The reason why the event would make the index wrong.
-    pub(super) fn admit(&mut self, record: &SinkRecord<'_>) -> Result<Option<String>, String> {
+    pub(super) fn admit(&mut self, record: &SinkRecord<'_>, has_unique_keys: bool) -> Result<Option<String>, String> {
         let event = match serde_json::from_slice(record.value().unwrap_or_default()) {
             Ok(Event { op: None, payload: Some(event), .. }) => *event,
             Ok(event) => event,
@@ -80,18 +113,27 @@ impl IndexedTables {
             ));
         }
 
-        let has_documents = self.0.values().any(|it| it.table == table && it.since < record.offset());
-        if has_documents && op == "t" && source.snapshot == "true" {
+        let place = Place(record.topic_id().0, record.partition(), record.offset());
+        let former_name = || {
+            let former = &parse(record.header(COLUMNS_HEADER))["renamed_from"];
+            source.label(former[0].as_str(), former[1].as_str())
+        };
+        let has_rows = |table: &str| self.first_rows.get(table).is_some_and(|first| first.may_precede(place));
+        let removes_rows = op == "t" || parse(record.header(TABLE_HEADER))["removed"].is_array();
+        let leaves_documents = removes_rows && (self.is_partial || has_rows(&table) || has_rows(&former_name()));
+        if leaves_documents && op == "t" && source.snapshot == "true" {
             return Ok(Some(format!(
-                "{table} has a new snapshot; the index keeps the documents of rows that it lacks"
+                "{table} has a new snapshot; the index keeps any documents of rows that it lacks"
             )));
         }
-        if has_documents && (op == "t" || parse(record.header(TABLE_HEADER))["removed"].is_array()) {
+        if leaves_documents {
             return Err(format!(
-                "{table} was truncated or has lost a partition, but the documents of those rows would stay; delete them, \
+                "{table} was truncated or has lost a partition, but any documents of those rows would stay; delete them, \
                  {START_AGAIN}"
             ));
         }
+
+        let is_new_table = op != "t" && self.note_row(&table, place);
 
         // Any other key is the work of a transform, which has to keep the rows apart.
         let key = parse(record.key());
@@ -113,23 +155,40 @@ impl IndexedTables {
             ));
         }
 
-        let columns = Vec::from_iter(key.keys().map(String::as_str)).join(", ");
-        let new = || Indexed { table: table.clone(), former: Vec::new(), since: record.offset() };
-        let known = self.0.entry(columns.clone()).or_insert_with(new);
-        if known.table != table && !known.former.iter().any(|(name, end)| *name == table && record.offset() < *end) {
-            let header = parse(record.header(COLUMNS_HEADER));
-            let former = &header["renamed_from"];
-            if known.table != source.label(former[0].as_str(), former[1].as_str()) {
+        if has_unique_keys {
+            return Ok(None);
+        }
+        // A key of several UUIDs usually refers to other rows, so two tables can well have the same.
+        let has_uuid = key.len() == 1 && key.values().filter_map(Value::as_str).any(is_uuid);
+        let columns = Vec::from_iter(key.keys().map(String::as_str)).join(", ") + if has_uuid { " uuid" } else { "" };
+        let new = || Owner { table: table.clone(), former: Vec::new() };
+        let known = self.owners.entry(columns.clone()).or_insert_with(new);
+        if has_uuid {
+            return Ok((is_new_table && known.table != table && known.table != former_name()).then(|| {
+                format!(
+                    "{} and {table} share an index, so rows with the same UUID would replace each other; set `unique_keys` \
+                     if no key is in two tables",
+                    known.table
+                )
+            }));
+        }
+        if known.table != table && !known.former.iter().any(|(name, end)| *name == table && place.may_precede(*end)) {
+            if known.table != former_name() {
                 return Err(format!(
                     "{} and {table} have the same key columns ({columns}), so their rows would replace each other; give each \
-                     table its own topic, sink and index, or reset the sink if the second table replaces the first",
+                     table its own topic, sink and index, set `unique_keys` if no key is in two tables, or reset the sink if \
+                     the second table replaces the first",
                     known.table
                 ));
             }
-            known.former.push((std::mem::replace(&mut known.table, table), record.offset()));
+            known.former.push((std::mem::replace(&mut known.table, table), place));
         }
         Ok(None)
     }
+}
+
+fn is_uuid(text: &str) -> bool {
+    text.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && text.bytes().all(|it| it == b'-' || it.is_ascii_hexdigit())
 }
 
 /// Parses a key or a header. Anything but JSON is null.

@@ -11,6 +11,7 @@ use ureq::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::Offset;
 use crate::connect::http::bulk::{self, Verdict};
+use crate::connect::http::changes::IndexedTables;
 use crate::connect::http::client::{HttpClient, Patience};
 use crate::connect::http::endpoint::Endpoint;
 use crate::connect::http::options::{HttpBody, Options};
@@ -19,7 +20,8 @@ use crate::connect::http::timeline;
 use crate::connect::parallel::in_parallel;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
-use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::position::{COLUMNS_HEADER, SinkOffset};
+use crate::connect::runtime::reader::open_by_id;
 use crate::connect::runtime::sink::SinkRecord;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -79,9 +81,21 @@ impl Delivery {
 
     pub(super) fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
         (self.has_written, self.has_failed) = (true, AtomicBool::new(false));
-        if self.options.body == HttpBody::ElasticsearchByKey {
-            records.iter().try_for_each(|record| self.admit(record))?;
+        if self.options.body != HttpBody::ElasticsearchByKey {
+            return self.write_partitions(records);
         }
+        // A SQLite source's events in other partitions are older than those of the same keys in partition 0.
+        let has_older = records.iter().any(|record| record.partition() != 0 && is_from_sqlite(record));
+        let (older, newer): (Vec<SinkRecord<'_>>, Vec<_>) =
+            records.iter().partition(|it| has_older && it.partition() != 0);
+        for records in [older, newer].iter().filter(|records| !records.is_empty()) {
+            records.chunk_by(|a, b| a.topic_id() == b.topic_id()).try_for_each(|run| self.admit(run))?;
+            self.write_partitions(records)?;
+        }
+        Ok(())
+    }
+
+    fn write_partitions(&self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
         let mut partitions = SortedMap::<_, Vec<&SinkRecord<'_>>>::new();
         for run in records.chunk_by(|a, b| (a.topic_id(), a.partition()) == (b.topic_id(), b.partition())) {
             partitions.entry((run[0].topic_id(), run[0].partition())).or_default().extend(run);
@@ -94,12 +108,29 @@ impl Delivery {
     }
 
     /// Stops the pipeline before a change event that would make an index by key wrong. A dead letter would leave it wrong too.
-    fn admit(&self, record: &SinkRecord<'_>) -> Result<(), ConnectorError> {
-        let admitted = self.progress.lock().tables.get_or_insert_default().admit(record);
-        admitted.map(|warning| self.context.control.warn(warning)).map_err(|cause| {
-            let position = record.position();
-            self.context.rejects.stop_at(&position, format!("cannot index {position} by key: {cause}"))
-        })
+    /// The records are of one topic.
+    fn admit(&self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
+        let Context { ownership, rejects, control, .. } = &self.context;
+        let open = |record: &SinkRecord<'_>| open_by_id(ownership.broker(), record.topic().as_str(), record.topic_id());
+        let topic = records.iter().find(|record| is_from_sqlite(record)).map(open).transpose()?;
+        let is_past_records = ownership.committed().values().any(|offset| *offset > 0);
+        for record in records {
+            let stop = |cause: String| {
+                let position = record.position();
+                rejects.stop_at(&position, format!("cannot index {position} by key: {cause}"))
+            };
+            let is_done = self.with_sent(record, |sent| sent.is_done(record.offset()));
+            if let Some(topic) = topic.as_ref().filter(|_| !is_done && is_from_sqlite(record)) {
+                let hashes_to_zero = topic.partition_for_key(record.stored.key().unwrap_or_default()) == 0;
+                let admitted = self.progress.lock().moved_keys.admit(record, hashes_to_zero);
+                admitted.map_err(stop)?;
+            }
+            let new = || IndexedTables::new(is_past_records);
+            let admitted =
+                self.progress.lock().tables.get_or_insert_with(new).admit(record, self.options.has_unique_keys);
+            control.warn(admitted.map_err(stop)?);
+        }
+        Ok(())
     }
 
     /// Posts the records of one partition in order. Stops early if another partition fails.
@@ -292,6 +323,12 @@ impl Delivery {
             error => error,
         })
     }
+}
+
+/// Returns whether the record, before any transform, is a change event of a SQLite source.
+fn is_from_sqlite(record: &SinkRecord<'_>) -> bool {
+    record.stored.headers().any(|header| header.name == COLUMNS_HEADER)
+        && str::from_utf8(record.stored.value()).is_ok_and(|it| it.contains(r#""source":{"connector":"sqlite","#))
 }
 
 fn gzip(body: &[u8]) -> std::io::Result<Vec<u8>> {

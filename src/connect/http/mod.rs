@@ -4,6 +4,7 @@ pub(in crate::connect) mod client;
 mod options;
 mod endpoint;
 mod changes;
+mod moved_keys;
 mod progress;
 mod bulk;
 mod timeline;

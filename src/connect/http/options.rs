@@ -31,7 +31,8 @@ pub enum HttpBody {
     ///
     /// With change events, a row's document is its last event, which may be a delete. The pipeline stops before an event that
     /// would make the index wrong: one of a table without a key or with the key columns of another table, an update that
-    /// changes the key or lacks a large value, and a truncate of indexed rows. A transform can add the table to the key.
+    /// changes the key or lacks a large value, and a truncate of rows that may be indexed. Tables can share key columns if
+    /// the key is one UUID, if a transform adds the table to it, or with [`unique_keys`](super::HttpSink::unique_keys).
     ElasticsearchByKey,
 }
 
@@ -60,6 +61,7 @@ pub(super) enum Authorization {
 pub(super) struct Options {
     pub(super) url: Secret,
     pub(super) body: HttpBody,
+    pub(super) has_unique_keys: bool,
     pub(super) format: JsonFormat,
     pub(super) fields: LogFields,
     pub(super) max_in_flight: usize,
@@ -79,6 +81,7 @@ impl Options {
         Self {
             url,
             body: HttpBody::default(),
+            has_unique_keys: false,
             format: JsonFormat::default(),
             fields: LogFields::default(),
             max_in_flight: 16,

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::http::changes::IndexedTables;
+use crate::connect::http::moved_keys::MovedKeys;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
 
@@ -52,6 +53,8 @@ struct WithOrigin {
     sent: Vec<Row>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tables: Option<IndexedTables>,
+    #[serde(default, skip_serializing_if = "MovedKeys::is_empty")]
+    moved_keys: MovedKeys,
 }
 
 #[derive(Default)]
@@ -61,6 +64,7 @@ pub(super) struct Progress {
     pub(super) first_origin: Option<u128>,
     /// The tables in an index by key. Only a reset clears them.
     pub(super) tables: Option<IndexedTables>,
+    pub(super) moved_keys: MovedKeys,
 }
 
 impl Progress {
@@ -71,7 +75,10 @@ impl Progress {
     /// Forgets a partition if `next` is past all of its requests, or if it `is_reset`.
     pub(super) fn forget(&mut self, next: &SinkOffset, is_reset: bool) {
         let key = (next.topic_id.0, next.partition);
-        self.tables.take_if(|_| is_reset);
+        if is_reset {
+            self.tables = None;
+            self.moved_keys.reset(next);
+        }
         if is_reset
             || self
                 .sent
@@ -89,8 +96,13 @@ impl Progress {
         let rows = Vec::from_iter(
             self.sent.iter().map(|(place, sent)| Row(*place, sent.next, sent.last_attempted, done(sent))),
         );
-        serde_json::to_vec(&WithOrigin { first_origin: self.first_origin, sent: rows, tables: self.tables.clone() })
-            .unwrap_or_default()
+        serde_json::to_vec(&WithOrigin {
+            first_origin: self.first_origin,
+            sent: rows,
+            tables: self.tables.clone(),
+            moved_keys: self.moved_keys.clone(),
+        })
+        .unwrap_or_default()
     }
 
     /// Decodes the progress. Ignoring what cannot be decoded is safe: it only repeats requests.
@@ -98,10 +110,10 @@ impl Progress {
         let sent = |Row(place, next, last_attempted, done)| {
             (place, Sent { next, last_attempted, done: done.into_iter().map(|it| next.saturating_add(it)).collect() })
         };
-        let (first_origin, rows, tables) = match serde_json::from_slice(bytes) {
-            Ok(WithOrigin { first_origin, sent, tables }) => (first_origin, sent, tables),
-            Err(_) => (None, serde_json::from_slice(bytes).unwrap_or_default(), None),
+        let (first_origin, rows, tables, moved_keys) = match serde_json::from_slice(bytes) {
+            Ok(WithOrigin { first_origin, sent, tables, moved_keys }) => (first_origin, sent, tables, moved_keys),
+            Err(_) => (None, serde_json::from_slice(bytes).unwrap_or_default(), None, MovedKeys::default()),
         };
-        Self { sent: rows.into_iter().map(sent).collect(), first_origin, tables }
+        Self { sent: rows.into_iter().map(sent).collect(), first_origin, tables, moved_keys }
     }
 }

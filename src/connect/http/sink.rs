@@ -89,6 +89,13 @@ impl HttpSink {
         self
     }
 
+    /// States that no key is in two tables, so that [`HttpBody::ElasticsearchByKey`] accepts the change events of tables with
+    /// the same key columns. Rows that do have the same key then replace each other. Default: `false`.
+    pub fn unique_keys(mut self, has_unique_keys: bool) -> Self {
+        self.options.has_unique_keys = has_unique_keys;
+        self
+    }
+
     /// Sets how a record becomes JSON. Default: [`JsonFormat::Value`].
     pub fn format(mut self, format: JsonFormat) -> Self {
         self.options.format = format;

@@ -24,6 +24,7 @@ mod table_states;
 mod capture;
 mod checkpoint;
 mod schedule;
+mod older_events;
 mod reader;
 mod source;
 mod verify;

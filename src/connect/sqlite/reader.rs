@@ -14,6 +14,7 @@ use crate::connect::sqlite::capture::Capture;
 use crate::connect::sqlite::checkpoint::Resume;
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::message::{Budget, Message};
+use crate::connect::sqlite::older_events::OlderEvents;
 use crate::connect::sqlite::outbox::{Outbox, Progress, State, hash_row};
 use crate::connect::sqlite::schedule::Schedule;
 use crate::connect::sqlite::snapshot::Chunk;
@@ -53,6 +54,7 @@ pub(super) struct Reader {
     pub(super) durable: Resume,
     round: Option<Round>,
     schedule: Schedule,
+    older_events: OlderEvents,
     /// The version of the schema at the last look or write.
     schema_version: Option<i64>,
     /// Whether every node that may run the pipeline can read a checkpoint of version 2. If not, only claimed rows are read.
@@ -90,6 +92,7 @@ impl Reader {
             durable,
             round: None,
             schedule: Schedule::new(),
+            older_events: OlderEvents::default(),
             schema_version: None,
             reads_unclaimed,
             is_known,
@@ -112,6 +115,9 @@ impl Reader {
                  compaction off, or give each table its own pipeline and topic",
                 out.topic()
             )));
+        }
+        if self.capture.is_some() {
+            self.older_events.report(out.context(), out.topic());
         }
         let deadline = Deadline::after(wait);
         loop {

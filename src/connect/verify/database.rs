@@ -201,8 +201,11 @@ pub struct SourceTables(pub(crate) Arc<ConnectSource>);
 #[derive(Clone)]
 pub struct TargetTables(pub(crate) Arc<ConnectTarget>);
 
+/// The name and the type of each column of a key.
+type KeyColumns = Vec<(String, String)>;
+
 impl SourceTables {
-    /// Returns each table of the source `pipeline` whose topic `is_read`, with the names of its key columns. `topic` is the
+    /// Returns each table of the source `pipeline` whose topic `is_read`, with its key columns. `topic` is the
     /// pipeline's topic.
     #[doc(hidden)]
     pub fn keys(
@@ -210,13 +213,13 @@ impl SourceTables {
         pipeline: &str,
         topic: &str,
         is_read: impl Fn(&str) -> bool,
-    ) -> Result<Vec<(Table, Vec<String>)>> {
+    ) -> Result<Vec<(Table, KeyColumns)>> {
         let mut database = (self.0)(pipeline)?;
         let mut keys = Vec::new();
         for table in database.tables()? {
             if is_read(&database.topic(&table, topic)) && database.obstacle(&table)?.is_none() {
                 let Shape { columns, key_len, .. } = database.open(&table)?.shape().clone();
-                keys.push((table, columns.into_iter().take(key_len).map(|(name, _)| name).collect()));
+                keys.push((table, columns.into_iter().take(key_len).collect()));
             }
         }
         Ok(keys)

@@ -199,3 +199,78 @@ fn bulk_by_key_takes_change_events_whose_keys_tell_the_rows_apart() {
     run(pipeline(&broker, server.sink().body(HttpBody::ElasticsearchByKey)));
     assert_eq!(contents(&index).matches("after").count(), 4);
 }
+
+#[test]
+fn bulk_by_key_takes_tables_with_the_same_key_columns_only_if_their_keys_are_unique() {
+    let uuid = "123e4567-e89b-42d3-a456-42661417400";
+    for (prefix, is_stated, is_taken) in [(uuid, false, true), ("", true, true), ("", false, false)] {
+        let (server, index) = elasticsearch();
+        let broker = broker_with([""; 0]);
+        for table in ["a", "b"] {
+            let key = format!(r#"{{"id":"{prefix}{table}"}}"#);
+            send_change(&broker, table, &key, &format!(r#""op":"c","after":{key}"#));
+        }
+        let sink = || pipeline(&broker, server.sink().body(HttpBody::ElasticsearchByKey).unique_keys(is_stated));
+        if is_taken {
+            run(sink());
+            assert_eq!(contents(&index).matches("after").count(), 2);
+            send_change(&broker, "b", "{}", r#""op":"t""#);
+        }
+        assert!(failure(&sink().start().unwrap()).contains(if is_taken { "would stay" } else { "unique_keys" }));
+    }
+}
+
+#[test]
+fn bulk_by_key_stops_at_a_truncate_after_a_reset_or_in_another_partition() {
+    for partition in [0, 1] {
+        let (server, _) = elasticsearch();
+        let broker = broker_with([""; 0]);
+        let sink = || pipeline(&broker, server.sink().body(HttpBody::ElasticsearchByKey));
+        send_change(&broker, "a", r#"{"id":1}"#, r#""op":"c","after":{"id":1}"#);
+        let topic = broker.topic("events").open().unwrap();
+        topic.alter(|config| config.partitions = 2).unwrap();
+        run(sink());
+        if partition == 0 {
+            sink().reset(Start::Latest).unwrap();
+        }
+        let truncate = Record::new(r#"{"source":{"schema":"public","table":"a"},"op":"t"}"#).key("{}");
+        topic.producer().unwrap().send(truncate.partition(partition)).unwrap();
+        assert!(failure(&sink().start().unwrap()).contains("would stay"));
+    }
+}
+
+#[test]
+fn bulk_by_key_never_replaces_a_document_with_an_event_from_before_the_move_to_partition_zero() {
+    let (server, index) = elasticsearch();
+    let broker = broker_with([""; 0]);
+    let topic = broker.topic("events").open().unwrap();
+    topic.alter(|config| config.partitions = 4).unwrap();
+    let sink = || pipeline(&broker, server.sink().body(HttpBody::ElasticsearchByKey));
+    let send_rows = |state: &str| {
+        for id in 0..20 {
+            let key = format!(r#"{{"id":{id}}}"#);
+            if state == "late" && topic.partition_for_key(&key) == 0 {
+                continue;
+            }
+            let value = format!(
+                r#"{{"source":{{"connector":"sqlite","table":"t"}},"op":"u","after":{{"id":{id},"v":"{state}"}}}}"#
+            );
+            let record = Record::new(&value).key(&key).header("hw-columns", "{}");
+            topic.producer().unwrap().send(if state == "moved" { record.partition(0) } else { record }).unwrap();
+        }
+    };
+    for state in ["spread", "spread", "moved"] {
+        send_rows(state);
+        run(sink());
+        assert_eq!(contents(&index).matches(state).count(), 20);
+    }
+    sink().reset(Start::Earliest).unwrap();
+    run(sink());
+    assert_eq!(contents(&index).matches("moved").count(), 20);
+
+    // The sink reaches these only after it has indexed partition 0, and a reset does not make it forget that.
+    sink().reset(Start::Latest).unwrap();
+    send_rows("late");
+    assert!(failure(&sink().start().unwrap()).contains("could replace a newer document"));
+    assert_eq!(contents(&index).matches("moved").count(), 20);
+}

@@ -710,3 +710,20 @@ fn copy_that_an_earlier_release_has_made_from_several_partitions_is_repaired() {
     until("the lost row", || query(&copy, "SELECT * FROM t") == ["1", "2"]);
     crate::support::until_healed(&sink);
 }
+
+#[test]
+fn source_warns_while_other_partitions_have_its_older_events() {
+    let site = Site::new();
+    site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1)");
+    let start = || site.capture(&["t"]).topic_config(|config| config.partitions = 3).start().unwrap();
+    finish(start());
+    let event = values(&site.broker, "in").pop().unwrap();
+    let topic = site.broker.topic("in").open().unwrap();
+    for (partition, value) in [(1, "other"), (2, "other"), (2, event.as_str())] {
+        topic.producer().unwrap().send(headwater::Record::new(value).partition(partition)).unwrap();
+    }
+    let source = start();
+    until("the warning", || source.status().error.is_some_and(|error| error.contains("--partition 2`")));
+    topic.delete_records_before(2, 2).unwrap();
+    until("the end of the warning", || source.status().error.is_none());
+}

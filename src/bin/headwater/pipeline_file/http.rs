@@ -38,6 +38,7 @@ pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
         (BY_KEY, HttpBody::ElasticsearchByKey),
     ];
     let sink = with(sink, section.choice("body", &bodies), HttpSink::body);
+    let sink = section.apply(sink, "unique_keys", HttpSink::unique_keys);
     let formats = [("value", JsonFormat::Value), ("envelope", JsonFormat::Envelope), ("log", JsonFormat::Log)];
     let sink = with(sink, section.choice("format", &formats), HttpSink::format);
     let sink = section.validated("format", sink);

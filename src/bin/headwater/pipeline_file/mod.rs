@@ -112,6 +112,7 @@ enum Role {
         start: Start,
         allows_data_loss: bool,
         indexes_by_key: bool,
+        has_unique_keys: bool,
     },
 }
 
@@ -184,6 +185,11 @@ impl Definition {
     pub(crate) fn indexes_by_key(&self, source: &Self) -> bool {
         matches!(self.role, Role::Sink { indexes_by_key: true, .. })
             && source.source_tables().is_some_and(|(_, topic)| self.may_read_below(topic))
+    }
+
+    /// Returns whether this is a sink whose user states that no key is in two tables.
+    pub(crate) fn has_unique_keys(&self) -> bool {
+        matches!(self.role, Role::Sink { has_unique_keys: true, .. })
     }
 
     /// Returns whether this is a sink that reads `topic`.
@@ -400,7 +406,8 @@ fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
     let start = section.get("start").unwrap_or(Start::Earliest);
     let allows_data_loss = section.get("allow_data_loss").unwrap_or_default();
     let indexes_by_key = sink.connector() == "http" && section.get::<String>("body").as_deref() == Some(http::BY_KEY);
-    Ok(Role::Sink { sink, tables, topics, patterns, start, allows_data_loss, indexes_by_key })
+    let has_unique_keys = indexes_by_key && section.get::<bool>("unique_keys").unwrap_or_default();
+    Ok(Role::Sink { sink, tables, topics, patterns, start, allows_data_loss, indexes_by_key, has_unique_keys })
 }
 
 fn on_bad_record(section: &mut Section<'_>, name: &str, role: &Role) -> OnBadRecord {
