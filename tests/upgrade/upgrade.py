@@ -1,6 +1,6 @@
 """Writes with a release and reads with this tree, alone and in a rolling upgrade.
 
-upgrade.py COMMIT DIRECTORY_OF_ITS_PROGRAMS CURRENT_PROGRAM
+upgrade.py VERSION DIRECTORY_OF_ITS_PROGRAMS CURRENT_PROGRAM
 """
 
 import contextlib
@@ -25,11 +25,11 @@ from confluent_kafka import (
 )
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
 
-RELEASE, PROGRAMS, CURRENT = sys.argv[1:]
+VERSION, PROGRAMS, CURRENT = sys.argv[1:]
 RELEASED = f"{PROGRAMS}/headwater"
-# Each release's version, and the replication factor that its clusters have by default.
-RELEASES = {"3560436": ("0.1.0", 5), "26413e4": ("0.1.1", 5), "2db6cf3": ("0.1.2", 3)}
-VERSION, DEFAULT_REPLICAS = RELEASES.get(RELEASE[:7]) or sys.exit(f"{RELEASE} is not one of the releases {list(RELEASES)}")
+NUMBER = tuple(map(int, VERSION.split(".")))
+# The replication factor that the release's clusters have by default.
+DEFAULT_REPLICAS = 3 if NUMBER >= (0, 1, 2) else 5
 # The first release has no share groups, and lacks some topic settings.
 IS_FIRST = VERSION == "0.1.0"
 TOPICS = {
@@ -307,19 +307,19 @@ def check_new_setting(address, is_upgraded):
     assert created.returncode == 0 if is_upgraded else "upgrade all nodes" in created.stderr, created
 
 
-def check_steering(address, is_upgraded):
-    # An older node could not read the state that steering writes. Unlike a pause, this disturbs no consumer.
+def check_steering(address, is_supported):
+    # A node before 0.1.3 could not read the state that steering writes. Unlike a pause, this disturbs no consumer.
     def is_as_expected():
         command = [CURRENT, "queues", "resume", "sharers", "--broker", address]
         resumed = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert is_upgraded or resumed.returncode != 0, resumed
-        return resumed.returncode == 0 if is_upgraded else "upgrade every node" in resumed.stderr
+        assert is_supported or resumed.returncode != 0, resumed
+        return resumed.returncode == 0 if is_supported else "upgrade every node" in resumed.stderr
 
-    until("steering to work" if is_upgraded else "steering to be refused", is_as_expected)
+    until("steering to work" if is_supported else "steering to be refused", is_as_expected)
 
 
 def check_released_backup(settings, seed, root):
-    """Checks that the tool of 0.1.2 backs up the upgraded cluster, until that has a queue which it would copy wrongly."""
+    """Checks that the release's tool backs up the upgraded cluster, unless that has a queue which it would copy wrongly."""
 
     def backup(program, name):
         command = [program, "backup", "--cluster", seed, "--cluster-insecure", f"{root}/{name}"]
@@ -328,6 +328,8 @@ def check_released_backup(settings, seed, root):
     done = backup(RELEASED, "by-release")
     assert done.returncode == 0, done
     verify(f"{root}/by-release")
+    if NUMBER >= (0, 1, 3):
+        return
     with share_consumer(settings, "spread", "plain") as consumer:
 
         def is_refused():
@@ -380,8 +382,8 @@ def upgrade_cluster():
                 if IS_FIRST:
                     check_new_setting(clients[at], is_upgraded=at == 2)
                 else:
-                    check_steering(clients[at], is_upgraded=at == 2)
-        if VERSION == "0.1.2":
+                    check_steering(clients[at], is_supported=at == 2 or NUMBER >= (0, 1, 3))
+        if NUMBER >= (0, 1, 2):
             workload.write()
             check_released_backup(workload.settings, peers[0], root)
         if sharers:
@@ -400,9 +402,9 @@ def upgrade_cluster():
 
 
 upgrade_directory(kills=False)
-print(f"{RELEASE}: a directory that was closed opens whole")
+print(f"{VERSION}: a directory that was closed opens whole")
 upgrade_directory(kills=True)
-print(f"{RELEASE}: a directory whose broker was killed opens whole")
+print(f"{VERSION}: a directory whose broker was killed opens whole")
 upgrade_cluster()
-print(f"{RELEASE}: a cluster is upgraded node by node, and grows")
+print(f"{VERSION}: a cluster is upgraded node by node, and grows")
 print("3 passed, 0 failed")
