@@ -419,9 +419,14 @@ impl Log {
 
     /// Returns the number of bytes that the disk and the disk budget still allow the broker to use.
     fn space_left(&self) -> u64 {
-        let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
-        let on_disk = fs.free_space(dir).unwrap_or(0).saturating_sub(*min_free);
-        on_disk.min(budget.limit().map_or(u64::MAX, |limit| limit.saturating_sub(budget.used())))
+        let budget = &self.spec.budget;
+        self.space_on_disk().min(budget.limit().map_or(u64::MAX, |limit| limit.saturating_sub(budget.used())))
+    }
+
+    /// Returns the free bytes of the disk beyond those that must stay free.
+    fn space_on_disk(&self) -> u64 {
+        let LogSpec { fs, dir, min_free, .. } = &self.spec;
+        fs.free_space(dir).unwrap_or(0).saturating_sub(*min_free)
     }
 
     /// Returns the topic's current configuration.

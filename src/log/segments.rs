@@ -534,10 +534,17 @@ impl Segments {
     /// Creates the preallocated segment file with sequence number `number`. On failure, the next attempt reuses the
     /// number and any partial file.
     fn create_preallocated(&self, log: &Log, number: u64, bytes: u64, allocate: u64) -> Result<PreallocatedSegment> {
-        let LogSpec { dir, .. } = &log.spec;
+        let LogSpec { fs, dir, .. } = &log.spec;
+        let check_space = || {
+            // Without sparse files, the whole segment takes space at once.
+            if !fs.has_sparse_files(dir) {
+                log.check_min_free(bytes)?;
+            }
+            log.check_space(allocate)
+        };
         // The space limits do not apply to an empty segment, because its predecessor can be deleted only once it
         // exists.
-        let taken = (allocate > FIRST_FRAME).then(|| log.check_space(allocate)).transpose();
+        let taken = (allocate > FIRST_FRAME).then(check_space).transpose();
         let made = taken.and_then(|_taken| {
             let made = PreallocatedSegment::make(&log.file_cache(), dir, number, bytes, allocate);
             made.map_err(|e| log.space_error("create", &FileName::Preallocated(number).path(dir), e, allocate))

@@ -367,8 +367,8 @@ impl LogWriter {
         let LogSpec { fs, dir, owner, settings, .. } = &log.spec;
         let (full, used) = (settings.segment_bytes(), self.current.as_ref().map_or(0, SegmentWriter::position));
         // Without sparse files, the unused part of a segment takes space, and recovery reads it. So a segment has at most twice
-        // what its predecessor has used, and starts small again when the log is idle.
-        let grown = || if len == 0 { 0 } else { (2 * used) / PAGE * PAGE };
+        // what its predecessor has used, and starts small again when the log is idle or the disk is nearly full.
+        let grown = || if len == 0 { 0 } else { (2 * used).min(log.space_on_disk() / 2) / PAGE * PAGE };
         let usual = if fs.has_sparse_files(dir) { full } else { grown().max(SEGMENT_BYTES_MIN).min(full) };
         let spares = if usual == full { self.spares_wanted() } else { 0 };
         // A batch that is larger than a segment gets one that fits it (F-12).
@@ -551,7 +551,7 @@ impl Log {
         check().or_else(|error| self.spec.budget.retry_with_space(error, check))
     }
 
-    fn check_min_free(&self, needed: u64) -> Result<()> {
+    pub(super) fn check_min_free(&self, needed: u64) -> Result<()> {
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         if *min_free > 0 {
             let free = fs.free_space(dir).map_err(|e| io_error(self, "query the free space of", dir, e))?;

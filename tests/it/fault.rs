@@ -215,7 +215,15 @@ fn full_disk_rejects_sends_allows_reads_and_recovers() {
 
 #[test]
 fn min_free_bytes_is_enforced_and_named_in_error() {
-    let fs = simulated_fs().with_allocation(Allocation::Sparse);
+    fill_to_min_free_bytes(simulated_fs().with_allocation(Allocation::Sparse));
+}
+
+#[test]
+fn min_free_bytes_is_enforced_without_sparse_files() {
+    fill_to_min_free_bytes(simulated_fs().like(headwater::fs::simulated::Platform::Windows));
+}
+
+fn fill_to_min_free_bytes(fs: headwater::fs::Simulated) {
     fs.set_capacity(2 << 20);
     let floor = 1 << 20;
     let broker = builder_on(&fs).min_free_bytes(floor).open().expect("a broker");
