@@ -255,7 +255,8 @@ Permissions:
 JSON fields:
   group, topic, partition, committed, end, lag, member, and members for a share group. members_unknown is true if the \
   row comes from the files of a directory, and is_beyond_end if the commit is beyond the log end. oldest_unread_age \
-  and member_idle (since the member's last poll) are in seconds, and null with another broker than Headwater.";
+  and member_idle (since the member's last poll) are in seconds, and null with another broker than Headwater. \
+  member_idle is also null for a Kafka client.";
 
 pub(crate) const GROUPS_RESET: &str = "\
 Resetting a share group discards its acknowledgements.
