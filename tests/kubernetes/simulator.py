@@ -220,15 +220,18 @@ class Pod:
             check=False,
         )
 
-    def terminate(self) -> None:
-        """Sends SIGTERM, and requires a clean exit within the grace period."""
+    def terminate(self, *, has_quorum: bool = True) -> None:
+        """Sends SIGTERM, and requires a clean exit within the grace period.
+
+        Without a quorum, the node cannot commit its pending writes, and may report that with status 1.
+        """
         self.is_terminating.set()
         os.kill(self.main_process(), signal.SIGTERM)
         try:
             status = self.process.wait(self.manifest.pod.get("terminationGracePeriodSeconds", 30))
         except subprocess.TimeoutExpired:
             raise Failure(f"{self.name} did not stop within its grace period") from None
-        if status != 0:
+        if status != 0 and (has_quorum or status != 1):
             raise Failure(f"{self.name} exited with {status} after SIGTERM")
 
     def remove(self) -> None:
@@ -343,7 +346,7 @@ class StatefulSet:
         pod = self.pods[ordinal]
         say(f"{'stopping' if is_graceful else 'killing'} {pod.name}")
         if is_graceful:
-            pod.terminate()
+            pod.terminate(has_quorum=len(self.pods) > 1)
         pod.remove()
         del self.pods[ordinal]
 
