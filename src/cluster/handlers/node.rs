@@ -26,7 +26,7 @@ use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::shared_bytes::decode_shared;
 use crate::cluster::raft::snapshot::ShardSnapshot;
-use crate::cluster::raft::state_machine::{RecordFetcher, snapshot};
+use crate::cluster::raft::state_machine::{RecordFetcher, install_snapshot};
 use crate::cluster::raft::{NodeId, Raft, ShardId, Types, Vote};
 use crate::cluster::recovery::survey;
 use crate::cluster::rpc::transport::BoxFuture;
@@ -367,7 +367,7 @@ impl Node {
         let checkpoint = ShardSnapshot::decode(&whole)
             .ok_or("cannot decode the leader's Raft snapshot; run the same Headwater version on all nodes")?;
         let _writing = self.catch_up_to(replica.shard, &checkpoint, from).await.map_err(|error| error.to_string())?;
-        raft.install_full_snapshot(vote, snapshot(checkpoint)).await.map(Some).map_err(|error| error.to_string())
+        install_snapshot(raft, vote, checkpoint).await.map(Some).map_err(|error| error.to_string())
     }
 
     /// Copies the records that the Raft snapshot `checkpoint` refers to and this node lacks, from the leader at address

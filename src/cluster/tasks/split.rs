@@ -16,7 +16,7 @@ use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Repli
 use crate::cluster::raft::command::{Command, Item, RequestId};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::snapshot::ShardSnapshot;
-use crate::cluster::raft::state_machine::snapshot;
+use crate::cluster::raft::state_machine::install_snapshot;
 use crate::cluster::raft::{NO_NODE, NodeId, ShardId, Vote};
 use crate::cluster::rpc::Lane;
 
@@ -103,7 +103,7 @@ impl Splitter {
             vote if vote.committed && vote.leader_id.node_id != *id => vote,
             vote => Vote::new_committed(vote.leader_id.term + 1, NO_NODE),
         };
-        node.rafts()[*shard as usize].install_full_snapshot(vote, snapshot(state)).await.ok()?;
+        install_snapshot(&node.rafts()[*shard as usize], vote, state).await.ok()?;
         (node.shard(*shard).state.applied().index() >= last.index).then_some(())
     }
 

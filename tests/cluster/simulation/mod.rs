@@ -40,7 +40,7 @@ use crate::size::{setting, sized};
 
 /// Regression seeds, each of which once found a bug. Seeds below 300 are not listed, because the full size runs them
 /// anyway.
-const REGRESSION_SEEDS: [u64; 2] = [538, 843];
+const REGRESSION_SEEDS: [u64; 3] = [538, 843, 2_000_065];
 const TEST: &str = "simulation::simulated_faults_lose_and_duplicate_no_record";
 /// Prefix of the lines in which a child process reports a count, followed by the number and its label.
 const TALLY: &str = "tally ";
@@ -127,7 +127,7 @@ fn run_seeds(what: &'static str, first: u64, count: &str) {
 }
 
 fn command_for(seed: u64) -> String {
-    format!("HEADWATER_SEED={seed} cargo test --release --features network --test cluster simulated_faults_lose")
+    format!("HEADWATER_SEED={seed} cargo test --features network --test cluster simulated_faults_lose")
 }
 
 /// A failure can only be debugged if its seed reproduces it.

@@ -26,7 +26,7 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 
 use crate::common::sorted::{SortedMap, SortedSet};
 
-pub(crate) use snapshots::{StateMachine, snapshot};
+pub(crate) use snapshots::{StateMachine, install_snapshot};
 pub(crate) use split::ShardCount;
 
 use crate::batch::header::LEADER_EPOCH_AT;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use openraft::error::RaftError;
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageIOError};
 
@@ -10,7 +12,7 @@ use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::snapshot::{PartitionSnapshot, ShardSnapshot};
 use crate::cluster::raft::state_machine::ShardState;
 use crate::cluster::raft::state_machine::metadata::Assignment;
-use crate::cluster::raft::{Entry, LogId, Membership, StorageError, Types};
+use crate::cluster::raft::{Entry, LogId, Membership, NodeId, Raft, StorageError, Types, Vote};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::Log;
@@ -194,7 +196,25 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-pub(crate) fn snapshot(checkpoint: ShardSnapshot) -> Snapshot<Types> {
+/// Installs a snapshot in a replica.
+///
+/// If the log has another entry at the snapshot's index, openraft first deletes every entry that it does not know to be
+/// committed. After a restart, those include committed ones, which a crash before the snapshot is durable would lose. So an
+/// empty append goes first, which deletes only from the conflicting entry on.
+pub(crate) async fn install_snapshot(
+    raft: &Raft,
+    vote: Vote,
+    state: ShardSnapshot,
+) -> Result<SnapshotResponse<NodeId>, RaftError<NodeId>> {
+    let last_index = raft.metrics().borrow().last_log_index;
+    if state.applied.is_some_and(|last| last_index >= Some(last.index)) {
+        let empty = AppendEntriesRequest { vote, prev_log_id: state.applied, entries: Vec::new(), leader_commit: None };
+        raft.append_entries(empty).await?;
+    }
+    Ok(raft.install_full_snapshot(vote, snapshot(state)).await?)
+}
+
+fn snapshot(checkpoint: ShardSnapshot) -> Snapshot<Types> {
     let (last_log_id, last_membership) = (checkpoint.applied, checkpoint.membership.clone());
     let snapshot_id = last_log_id.map_or_else(String::new, |id| format!("{}-{}", id.leader_id, id.index));
     Snapshot { meta: SnapshotMeta { last_log_id, last_membership, snapshot_id }, snapshot: Box::new(checkpoint) }
