@@ -309,6 +309,7 @@ fn job_and_its_output_are_stored_once_on_any_node_and_after_a_power_cut() {
     let nodes = open_all(&disks);
     send_numbers(&topics(&nodes[0]), 0..20);
     nodes.iter().for_each(|node| drop(work(node, 4)));
+    disks.iter().for_each(Simulated::cut_power);
     let disks = disks.map(|disk| disk.crash(1));
     nodes.into_iter().for_each(|node| drop(node.close(TIMEOUT)));
     let nodes = open_all(&disks);

@@ -28,6 +28,7 @@ fn cluster_restarts_readable_on_full_disks_after_power_cut() {
     let nodes: Vec<_> = disks.iter().enumerate().map(open).collect();
     send_numbers(&nodes[0].topic("orders").segment_bytes(64 << 10).create().expect("created"), 0..20);
     nodes.iter().for_each(|node| assert_eq!(read_numbers(node, "orders", 20).len(), 20));
+    disks.iter().for_each(Simulated::cut_power);
     let disks: Vec<_> = disks.iter().map(|disk| disk.crash(1)).collect();
     drop(nodes);
 

@@ -245,6 +245,7 @@ fn staggered_restart_reports_no_commit_beyond_the_log_end() {
     nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
     let voters = status(&nodes[0]).shards.remove(0).voters;
     let first = Vec::from_iter((0..5).filter(|at| voters.contains(&status(&nodes[*at]).node.expect("an ID"))).take(2));
+    machines.disks.iter().for_each(|disk| disk.cut_power());
     machines.disks = machines.disks.iter().map(|disk| disk.crash_keeping(|_| false)).collect();
     drop(nodes);
 

@@ -38,9 +38,8 @@ use headwater::simulation as transport;
 use crate::report::Row;
 use crate::size::{setting, sized};
 
-/// Regression seeds, each of which once found a bug. Seeds below 300 are not listed, because the full size runs them
-/// anyway.
-const REGRESSION_SEEDS: [u64; 3] = [538, 843, 2_000_065];
+/// Regression seeds, each of which once found a bug. They also run at the quick size.
+const REGRESSION_SEEDS: [u64; 3] = [241, 538, 843];
 const TEST: &str = "simulation::simulated_faults_lose_and_duplicate_no_record";
 /// Prefix of the lines in which a child process reports a count, followed by the number and its label.
 const TALLY: &str = "tally ";
