@@ -279,10 +279,14 @@ impl BrokerContext {
     fn remove_linked_dir(&self, link: &Path) -> io::Result<()> {
         const REMEDY: &str = "mount its disk, or delete the link";
         let target = self.fs.resolve(link)?;
-        let mut names = self.fs.list(&target).map_err(|error| {
+        let list = || -> io::Result<Vec<String>> {
+            let mut names = self.fs.list(&target)?;
+            names.retain(|name| name == CONTROL || FileName::parse(name).is_some());
+            Ok(names)
+        };
+        let names = list().map_err(|error| {
             io::Error::new(error.kind(), format!("the link's target cannot be listed: {error}; {REMEDY}"))
         })?;
-        names.retain(|name| name == CONTROL || FileName::parse(name).is_some());
         if names.is_empty() {
             let reason = format!("the link's target has no file of the partition; {REMEDY}");
             return Err(io::Error::new(io::ErrorKind::NotFound, reason));
@@ -292,7 +296,8 @@ impl BrokerContext {
         self.fs.sync_dir(&target)?;
         self.fs.remove_dir(link)?;
         self.fs.sync_dir(&self.topics_dir())?;
-        names.iter().filter(|name| *name == CONTROL).try_for_each(remove)
+        // Until the link was gone, the preallocation thread could create one last file through it.
+        list()?.iter().try_for_each(remove)
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
