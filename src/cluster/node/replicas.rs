@@ -95,8 +95,12 @@ async fn start(node: &Arc<Node>, identity: &Identity, shard: ShardId) -> Result<
         bytes_min: node.config().staged_bytes_min,
     });
     wal.track_applied(shard, state.applied());
-    let log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, snapshot_index, stager };
-    let raft = Raft::new(identity.node, config, network, log, StateMachine(Arc::clone(state))).await;
+    let mut log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, snapshot_index, stager };
+    let mut machine = StateMachine(Arc::clone(state));
+    let raft = match log.finish_purge(&mut machine).await {
+        Ok(()) => Raft::new(identity.node, config, network, log, machine).await,
+        Err(error) => Err(error.into()),
+    };
     raft.map_err(|error| Error::Unsupported { what: format!("shard {shard}: {error}") })
 }
 

@@ -18,7 +18,7 @@ use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
+use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOError};
 
 use crate::cluster::raft::applied_index::AppliedIndex;
@@ -49,6 +49,22 @@ fn written(result: Result<(), Error>) -> Result<(), StorageError> {
 }
 
 impl ShardLog {
+    /// Purges a log that ends before the snapshot of `machine`, as after a crash during the snapshot's installation. Call it
+    /// before the replica starts.
+    ///
+    /// openraft does that too, but compares the terms first. So it would keep a deposed leader's entries of a later term than
+    /// the snapshot's, and append behind a gap.
+    pub(crate) async fn finish_purge(
+        &mut self,
+        machine: &mut impl RaftStateMachine<Types>,
+    ) -> Result<(), StorageError> {
+        let (applied, _) = machine.applied_state().await?;
+        match (self.wal.extent(self.shard).last, applied) {
+            (Some(last), Some(applied)) if last.index < applied.index => self.purge(applied).await,
+            _ => Ok(()),
+        }
+    }
+
     async fn read(&self, indexes: std::ops::Range<u64>, bytes: usize) -> Result<Vec<Entry>, StorageError> {
         let read = self.wal.space().retry_inline(|| self.wal.read(self.shard, indexes.clone(), bytes)).await;
         read.map_err(|error| StorageIOError::read_logs(AnyError::new(&error)).into())

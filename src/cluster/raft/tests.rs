@@ -10,7 +10,7 @@ use std::task::{Context, Waker};
 
 use bytes::Bytes;
 use openraft::EntryPayload;
-use openraft::storage::RaftStateMachine;
+use openraft::storage::{RaftStateMachine, StorageHelper};
 use openraft::testing::{StoreBuilder, Suite, log_id};
 use proptest::prelude::*;
 
@@ -61,6 +61,25 @@ impl StoreBuilder<Types, ShardLog, StateMachine, Broker> for Stores {
 #[test]
 fn storage_passes_openraft_suite() {
     Suite::test_all(Stores).expect("no storage error");
+}
+
+/// As in figure 8 of the Raft paper, an entry of term 2 is committed although this node has one of term 3.
+#[test]
+fn log_that_ends_before_the_snapshot_is_purged_whatever_its_term() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+    runtime.block_on(async {
+        let (_broker, mut log, mut machine) = Stores.build().await.expect("the stores open");
+        let blank = |log_id| Entry { log_id, payload: EntryPayload::Blank };
+        let (stale, applied) = (log_id(3, 1, 1), log_id(2, 2, 4));
+        log.wal.append(0, [log_id(1, 1, 0), stale].map(blank)).expect("appended");
+        machine.apply([blank(applied)]).await.expect("applied");
+
+        StorageHelper::new(&mut log, &mut machine).get_initial_state().await.expect("a state");
+        assert_eq!(log.wal.extent(0).last, Some(stale), "openraft no longer needs `finish_purge`");
+
+        log.finish_purge(&mut machine).await.expect("purged");
+        assert_eq!(log.wal.extent(0), Extent { purged: Some(applied), last: Some(applied) });
+    });
 }
 
 /// Otherwise a re-elected leader could serve consumers without knowing the shard's open transactions.
