@@ -3,7 +3,8 @@
 //!
 //! To run it against a Kafka cluster, set `HEADWATER_KAFKA` to the comma-separated addresses of its plaintext listeners, and run
 //! `cargo test --features network --test network ::kafka -- --ignored`. **Each test deletes all topics and groups there.** The
-//! cluster must therefore have no topics at first. A test that needs Headwater ends at that point, and says so.
+//! cluster must therefore have no topics at first. A test that needs Headwater ends at that point, and `.ci/run` lists
+//! its rest as skipped.
 //!
 //! A test is a function that takes a [`Site`]. Listing it in `anywhere!` makes one test for each kind of site.
 
@@ -93,7 +94,7 @@ const SCRATCH_MARKER: &str = "headwater-test-cluster";
 fn on_kafka(name: &str, test: fn(&Site) -> anyhow::Result<()>) -> anyhow::Result<()> {
     match test(&Site::kafka()) {
         Err(error) if matches!(error.downcast_ref(), Some(headwater::Error::Unsupported { .. })) => {
-            println!("{name} ends early: {error}");
+            println!("skipped: the rest of {name}, after: {error}");
             Ok(())
         }
         outcome => outcome,
