@@ -11,7 +11,7 @@ use headwater::memory::{Builder, Consumer, Producer, RecvError, Topic};
 use headwater::{MemoryRetention, OnFull, SlotLayout, WaitStrategy};
 
 use crate::memory_support::{DropTracker, broker, drain, new_queue, new_topic, queue, read_to_end, take_all, topic};
-use crate::support::{FOREVER, TEST_TIMEOUT, block_on, join_thread, wait_until};
+use crate::support::{FOREVER, TEST_TIMEOUT, block_on, join_progressing, join_thread, wait_until};
 
 // ── Closing ──
 
@@ -434,7 +434,7 @@ fn no_wake_up_is_lost_with_more_threads_than_cores() {
                 })
             })
             .collect();
-        senders.into_iter().for_each(|sender| join_thread("a sender ends", sender));
+        senders.into_iter().for_each(|sender| join_progressing("a sender ends", sender, || topic.metrics().sent));
         let sum: u64 = readers.into_iter().map(|reader| join_thread("a reader ends", reader)).sum();
         assert_eq!(sum, 6 * EACH * (EACH + 1) / 2, "{layout:?}");
     }
@@ -463,7 +463,7 @@ fn ping_pong_loses_no_value_under_any_wait_strategy() {
                 }
                 there.close();
             });
-            join_thread("all turns are over", asking);
+            join_progressing(&format!("the next turn with {strategy:?}"), asking, || back.metrics().sent);
             join_thread("the echo ends", echo);
         }
     }

@@ -10,7 +10,7 @@ use headwater::memory::{Consumer, Lagged, RecvError, Topic};
 use headwater::{MemoryRetention, OnFull};
 
 use crate::memory_support::{DropTracker, drain, new_topic, read_to_end, spawn_asleep, topic};
-use crate::support::{FOREVER, TEST_TIMEOUT, join_thread, wait_until};
+use crate::support::{FOREVER, TEST_TIMEOUT, join_progressing, join_thread, wait_until};
 
 /// Returns the member count, lag and dropped count of a named group.
 #[track_caller]
@@ -288,7 +288,7 @@ fn groups_joining_under_load_see_contiguous_values() {
         (0..6_000).for_each(|value| assert_eq!(whole.recv(), Ok(value)));
         whole
     });
-    join_thread("all is sent", sending);
+    join_progressing("all is sent", sending, || topic.metrics().sent);
     drop(join_thread("all is read", reading));
     topic.close();
     visitors.into_iter().for_each(|visitor| join_thread("a short-lived consumer ends", visitor));

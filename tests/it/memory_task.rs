@@ -11,7 +11,7 @@ use headwater::OnFull;
 use headwater::memory::{Lagged, RecvError};
 
 use crate::memory_support::{DropTracker, drain, new_topic, poll_once, queue, topic};
-use crate::support::{CountingWaker, block_on, join_thread, wait_until};
+use crate::support::{CountingWaker, block_on, join_progressing, join_thread, wait_until};
 
 #[test]
 fn send_wakes_waiting_task() {
@@ -334,7 +334,7 @@ fn repeatedly_cancelled_futures_lose_no_value() {
             })
         })
         .collect();
-    senders.into_iter().for_each(|sender| join_thread("a sender ends", sender));
+    senders.into_iter().for_each(|sender| join_progressing("a sender ends", sender, || queue.metrics().sent));
     wait_until("all is taken", || queue.metrics().depth == 0);
     queue.close();
     let mut taken: Vec<_> = takers.into_iter().flat_map(|taker| join_thread("a taker ends", taker)).collect();

@@ -143,6 +143,21 @@ pub(crate) fn join_thread<T>(what: &str, thread: JoinHandle<T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// Joins a thread like [`join_thread`], but restarts the timeout whenever `progress` changes. On a busy machine each hand-over
+/// between two threads can cost a time slice, so thousands of them fit into no fixed time.
+#[track_caller]
+pub(crate) fn join_progressing<T>(what: &str, thread: JoinHandle<T>, progress: impl Fn() -> u64) -> T {
+    while !thread.is_finished() {
+        let before = progress();
+        wait_until(what, || {
+            // Constant polling would take a core from the threads that race.
+            thread::sleep(Duration::from_millis(1));
+            thread.is_finished() || progress() != before
+        });
+    }
+    join_thread(what, thread)
+}
+
 /// Runs a future on this thread, which sleeps until it is woken.
 #[track_caller]
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
