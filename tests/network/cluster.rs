@@ -25,18 +25,23 @@ const UNKNOWN_MEMBER_ID: i16 = 25;
 
 /// Opens three nodes with a Kafka listener each, creates `orders`, and waits until every node knows all listeners.
 pub(crate) fn open() -> Vec<(Listener, Broker)> {
-    let seeds = addresses(3);
+    open_named(&["a", "b", "c"])
+}
+
+/// Opens a cluster like [`open`], with a node for each name.
+pub(crate) fn open_named(names: &[&str]) -> Vec<(Listener, Broker)> {
+    let seeds = addresses(names.len());
     let open = |(name, address): (&str, &String)| {
-        let cluster = ClusterConfig::new(name, address).seeds(&seeds).bootstrap_expect(3).insecure();
+        let cluster = ClusterConfig::new(name, address).seeds(&seeds).bootstrap_expect(names.len() as u32).insecure();
         let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
         // Clients keep dialling a node that has stopped, so no other test may get its port.
         (broker.listen(addresses(1).remove(0)).expect("a port"), broker)
     };
-    let nodes: Vec<_> = ["a", "b", "c"].into_iter().zip(&seeds).map(open).collect();
+    let nodes: Vec<_> = names.iter().copied().zip(&seeds).map(open).collect();
     nodes[0].1.topic("orders").create().expect("created");
     wait_until("every node to know all nodes and the leader", || {
         nodes.iter().all(|(port, _)| {
-            Metadata::ask(port.addr()).is_ok_and(|known| known.nodes.len() == 3 && known.leader.is_some())
+            Metadata::ask(port.addr()).is_ok_and(|known| known.nodes.len() == names.len() && known.leader.is_some())
         })
     });
     nodes

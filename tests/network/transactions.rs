@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use headwater::{Broker, IsolationLevel, Record, Start};
+
 use crate::client::{FETCH, PRODUCE, crc, fetch_v4, produce_v3};
-use crate::cluster::{FIND_COORDINATOR, INIT_PRODUCER_ID, Metadata, Response, ask, batch, open};
-use crate::support::wait_until;
+use crate::cluster::{FIND_COORDINATOR, INIT_PRODUCER_ID, Metadata, Response, ask, batch, open, open_named};
+use crate::support::{partition_of, wait_until};
 use crate::wire::put_bytes;
 
 const ADD_PARTITIONS_TO_TXN: i16 = 24;
@@ -123,7 +125,13 @@ impl TransactionalProducer {
 
     /// Adds partition 0 of `topic` to the transaction. Returns the error code.
     pub(crate) fn add(&self, topic: &str) -> i64 {
-        let place = [&1_u32.to_be_bytes()[..], &text(topic), &1_u32.to_be_bytes(), &[0; 4]].concat();
+        self.add_partitions(topic, 1)
+    }
+
+    /// Adds the first `count` partitions of `topic` to the transaction. Returns the error code of one.
+    fn add_partitions(&self, topic: &str, count: u32) -> i64 {
+        let partitions = Vec::from_iter((0..count).flat_map(u32::to_be_bytes));
+        let place = [&1_u32.to_be_bytes()[..], &text(topic), &count.to_be_bytes(), &partitions].concat();
         self.ask(ADD_PARTITIONS_TO_TXN, &[self.named(), place].concat(), skip_to_partition).0
     }
 
@@ -250,6 +258,37 @@ fn transaction_is_atomic_when_leader_is_not_coordinator() {
     }
     wait_until("all records to be read", || reader.read());
     assert_eq!(reader.numbers, [1, 2, 5, 6]);
+}
+
+/// In Kafka the last stable offset is the first record of the oldest open transaction, so it is never below a record that was
+/// acknowledged before that transaction began.
+#[test]
+fn transaction_does_not_hold_back_records_that_precede_it() -> headwater::Result<()> {
+    const PARTITIONS: u32 = 12;
+    // The coordinator learns nothing of the appends to partitions of which it has no replica.
+    let nodes = open_named(&["a", "b", "c", "d", "e"]);
+    let ports: Vec<_> = nodes.iter().map(|(port, _)| port.addr()).collect();
+    let client = Broker::connect([ports[0].to_string()]).insecure().open()?;
+    let topic = client.topic("mixed").partitions(PARTITIONS).create()?;
+    let mut producer = topic.producer()?;
+    let loader = TransactionalProducer::new(&ports, "billing", Duration::from_secs(600));
+    let records = Vec::from_iter((0..PARTITIONS).map(|partition| Record::new("plain").partition(partition)));
+    let stable_ends = || {
+        let late =
+            topic.consumer(Start::Latest).isolation_level(IsolationLevel::ReadCommitted).build().expect("a consumer");
+        Vec::from_iter((0..PARTITIONS).map(|partition| late.position(&partition_of("mixed", partition))))
+    };
+    for added in [PARTITIONS, 4, PARTITIONS, 4, 1] {
+        let ends = Vec::from_iter(producer.send_batch(&records)?.iter().map(|sent| Some(sent.offset + 1)));
+        wait_until("every leader to know that no transaction is open", || stable_ends() == ends);
+        assert_eq!(loader.add_partitions("mixed", added), 0);
+        // The leaders hear of the transaction a moment later.
+        for _ in 0..20 {
+            assert_eq!(stable_ends(), ends, "with {added} partitions in the transaction");
+        }
+        assert_eq!(loader.end(true), 0);
+    }
+    Ok(())
 }
 
 #[cfg(feature = "cli")]

@@ -303,15 +303,35 @@ impl State {
     }
 }
 
-/// Blocks until this node has all records that were committed to these partitions before the call.
+/// Blocks until this node has all records that were committed to the partition before the call.
 ///
 /// # Errors
 /// [`Error::Timeout`].
-pub(crate) fn catch_up(partitions: &[&Arc<Partition>]) -> Result<()> {
-    partitions
-        .iter()
-        .zip(committed_ends(partitions)?)
-        .try_for_each(|(partition, end)| partition.wait_until_applied(end))
+pub(crate) fn catch_up(partition: &Arc<Partition>) -> Result<()> {
+    committed_ends(&[partition])?.into_iter().try_for_each(|end| partition.wait_until_applied(end))
+}
+
+/// Returns the offset after the records that were committed to each partition before the call. Blocks.
+///
+/// # Errors
+/// [`Error::Timeout`] without a quorum.
+#[cfg(feature = "network")]
+pub(crate) fn current_ends(partitions: &[&Arc<Partition>]) -> Result<Vec<Offset>> {
+    use crate::broker::partition::replication::Capability;
+
+    /// Leaders answer without an fsync, but are asked one after another. Raft entries serve all partitions at once.
+    const LEADERS_ASKED_MAX: usize = 4;
+
+    let ask_leader = |partition: &&Arc<Partition>| {
+        let can_answer = partition.replicated()?.role.supports(Capability::LeaderAdmissions)?;
+        if can_answer { leader_end(partition) } else { None }
+    };
+    if partitions.len() <= LEADERS_ASKED_MAX
+        && let Some(ends) = partitions.iter().map(ask_leader).collect()
+    {
+        return Ok(ends);
+    }
+    committed_ends(partitions)
 }
 
 /// Asks the partition's leader for the offset after its committed records, which needs no Raft entry. Blocks.

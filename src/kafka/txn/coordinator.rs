@@ -71,9 +71,6 @@ pub(crate) struct TransactionCoordinator {
     /// The Raft term in which this node became coordinator: 0 on a standalone broker, `None` if another node
     /// coordinates.
     term: Option<u64>,
-    /// Partitions whose local replica is known to have every transaction marker that the previous transaction
-    /// coordinator wrote. This lock guards no other data.
-    pub(super) caught_up: Mutex<SortedSet<TopicIdPartition>>,
 }
 
 /// The result of an attempt to complete a transaction.
@@ -325,7 +322,7 @@ impl TransactionCoordinator {
 
     fn load(registry: &Registry, access: Access, term: Option<u64>) -> Result<Arc<Self>> {
         let store = OwnedStore::open(registry, TOPIC, access, Table::default())?;
-        Ok(Arc::new(Self { store, term, caught_up: Mutex::default() }))
+        Ok(Arc::new(Self { store, term }))
     }
 
     fn is_alone(&self) -> bool {

@@ -9,8 +9,7 @@ use crate::broker::Broker;
 use crate::broker::group::offset_record::Key;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::{self, Capability};
-use crate::broker::state_store::writer_fence::catch_up;
-use crate::common::error::Result;
+use crate::broker::state_store::writer_fence::current_ends;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::log::sync_many::sync_all;
@@ -114,29 +113,20 @@ impl TransactionCoordinator {
         partitions: &[Arc<Partition>],
     ) -> Result<(), i16> {
         let replicated: Vec<_> = partitions.iter().filter(|partition| partition.is_replicated()).collect();
-        self.catch_up_partitions(&replicated).map_err(failed)?;
+        // This node's view of a partition can be old. A start from that view would move the last stable offset back, and
+        // could precede the marker of the producer's previous transaction.
+        let ends = current_ends(&replicated).map_err(failed)?;
+        let ends = SortedMap::from_iter(replicated.iter().map(|partition| partition.log().partition_key()).zip(ends));
         self.change(broker, claim, |producer| {
             for partition in partitions {
                 let log = partition.log();
-                producer.partitions.entry(log.partition_key()).or_insert_with(|| log.known_end());
+                let committed = ends.get(&log.partition_key()).copied().unwrap_or(0);
+                producer.partitions.entry(log.partition_key()).or_insert_with(|| log.known_end().max(committed));
             }
             Ok(())
         })?;
         let do_leaders_admit = broker.registry().context().role().supports(Capability::LeaderAdmissions) == Some(true);
         if do_leaders_admit || replicated.is_empty() { Ok(()) } else { self.admit(claim, &replicated) }
-    }
-
-    /// Waits until this node's replicas of `partitions` have every transaction marker that the previous coordinator
-    /// wrote.
-    ///
-    /// The caller then records each log end offset as the start of a new transaction. On a lagging replica, that offset
-    /// could lie before the marker of the producer's previous transaction.
-    fn catch_up_partitions(&self, partitions: &[&Arc<Partition>]) -> Result<()> {
-        let is_level = |partition: &Partition| self.caught_up.lock().contains(&partition.log().partition_key());
-        let behind: Vec<_> = partitions.iter().copied().filter(|partition| !is_level(partition)).collect();
-        catch_up(&behind)?;
-        self.caught_up.lock().extend(behind.iter().map(|partition| partition.log().partition_key()));
-        Ok(())
     }
 
     /// Tells the replicas of `partitions` to accept transactional writes from the producer in `claim`. A concurrent

@@ -295,7 +295,7 @@ impl Changelog {
     pub(crate) fn wait_until_current(&self) -> Result<()> {
         let role = self.partition.replicated().map(|replicated| &replicated.role);
         if role.is_some_and(|role| role.supports(Capability::LeaderAdmissions) == Some(false)) {
-            return writer_fence::catch_up(&[&self.partition]);
+            return writer_fence::catch_up(&self.partition);
         }
         let unconfirmed = || Error::NotCoordinator { what: self.partition.name().topic.to_string() };
         self.wait_until_local(writer_fence::leader_end(&self.partition).ok_or_else(unconfirmed)?)
