@@ -326,6 +326,13 @@ fn recovery_saves_valid_batches_regardless_of_reboot_or_space() {
 }
 
 #[test]
+fn torn_pad_over_a_lost_sector_raises_no_alert() {
+    // In this case a pad seals a frozen segment, and only its second sector reaches the disk.
+    let row = begin(15, "a torn pad over a lost sector", "cases");
+    assert_eq!(recovery::case(1_001_915, &row), Ok(()));
+}
+
+#[test]
 fn shared_log_keeps_acked_records_across_crashes() {
     let row = begin(16, "power cut or kill with many partitions", "states");
     mixed_row(&row, mixed::Disk::Healthy);

@@ -133,7 +133,10 @@ impl<'a> FrameScanner<'a> {
         let bytes = self.rest(position);
         let end = bytes.len().min((sectors.end - position) as usize);
         let bytes = bytes.get((sectors.start - position) as usize..end).unwrap_or_default();
-        Ok(bytes.chunks(SECTOR as usize).any(is_zeros))
+        // If the head spans two sectors, the second may be a lost one that has since got the end of a torn pad.
+        let head_rest = (position % SECTOR + HEAD_LEN).saturating_sub(SECTOR) as usize;
+        let is_blank_after_head = bytes.get(head_rest..SECTOR as usize).is_some_and(is_zeros);
+        Ok(is_blank_after_head || bytes.chunks(SECTOR as usize).any(is_zeros))
     }
 
     /// Finds the first valid batch at or after `position`, and returns the byte range of its frame and its offsets.
