@@ -14,6 +14,8 @@ mod first_panic;
 mod slot;
 mod mpsc;
 mod combiner;
+mod backoff;
+mod wakers;
 mod notify;
 pub(crate) mod multicast;
 #[cfg(test)]

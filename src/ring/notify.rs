@@ -16,9 +16,11 @@ use crossbeam::utils::CachePadded;
 
 use crate::common::config::WaitStrategy;
 use crate::platform::runtime_thread::{assert_may_block, blocking};
-use crate::platform::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, compiler_fence, spin, thread, yield_now};
+use crate::platform::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, compiler_fence, thread};
 use crate::platform::time::Deadline;
+use crate::ring::backoff::SpinBackoff;
 use crate::ring::seeded_bugs::{Bug, is_light_barrier_skipped, is_seeded};
+use crate::ring::wakers::{WakerKey, WakerSlab};
 
 /// An eventcount that wakes all threads and tasks waiting for a condition to change.
 pub(crate) struct Notify {
@@ -33,22 +35,6 @@ pub(crate) struct Notify {
 /// The bit of `Notify::waiting` that sends every notifier to the slow path, which runs the fence. The fast path therefore
 /// does not have to check the kind of barrier.
 const NEEDS_FENCE: usize = 1 << (usize::BITS - 1);
-
-/// A slab of registered wakers. A notification removes them all and increments the epoch, which invalidates all keys.
-#[derive(Default)]
-struct WakerSlab {
-    epoch: u64,
-    wakers: Vec<Option<Waker>>,
-    free: Vec<usize>,
-}
-
-/// The handle of a waker in a `WakerSlab`. It is valid until the next notification, which removes all wakers and
-/// increments the slab's `epoch`.
-#[derive(Clone, Copy)]
-struct WakerKey {
-    epoch: u64,
-    index: usize,
-}
 
 impl Notify {
     /// Creates a `Notify` whose notifiers and waiters each run an ordinary fence.
@@ -120,11 +106,9 @@ impl Notify {
     fn wake_all(&self) {
         let places = {
             let mut registered = self.registered.lock();
-            registered.epoch += 1;
-            registered.free.clear();
             // Relaxed: stored under the lock. A notifier that sees the old count only takes the lock unnecessarily.
             self.waiting.store(Self::waiting_word(self.barrier, 0), Ordering::Relaxed);
-            std::mem::take(&mut registered.wakers)
+            registered.take_all()
         };
         wake_each(places.into_iter().flatten());
     }
@@ -207,52 +191,6 @@ impl Notify {
 impl fmt::Debug for Notify {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Notify").field("waiting", &self.count()).finish_non_exhaustive()
-    }
-}
-
-impl WakerSlab {
-    fn count(&self) -> usize {
-        self.wakers.len() - self.free.len()
-    }
-
-    /// Stores `waker` under `key` if that key is still valid, or else under a new key, and returns the key that was
-    /// used. Afterwards, `waker` may hold a waker that is no longer needed, which the caller must drop outside the
-    /// lock.
-    fn insert(&mut self, key: Option<WakerKey>, waker: &mut Option<Waker>) -> WakerKey {
-        if let Some(key) = key.filter(|key| key.epoch == self.epoch) {
-            let entry = &mut self.wakers[key.index];
-            let is_same = entry.as_ref().zip(waker.as_ref()).is_some_and(|(old, new)| old.will_wake(new));
-            if !is_same {
-                std::mem::swap(entry, waker);
-            }
-            return key;
-        }
-        let index = match self.free.pop() {
-            Some(index) => {
-                self.wakers[index] = waker.take();
-                index
-            }
-            None => {
-                self.wakers.push(waker.take());
-                self.wakers.len() - 1
-            }
-        };
-        WakerKey { epoch: self.epoch, index }
-    }
-
-    fn remove(&mut self, key: WakerKey) -> Option<Waker> {
-        if is_seeded(Bug::NotifyForgetsEpoch) {
-            let waker = self.wakers.get_mut(key.index).and_then(Option::take);
-            self.free.extend(waker.is_some().then_some(key.index));
-            return waker;
-        }
-        if key.epoch != self.epoch {
-            return None;
-        }
-        self.free.push(key.index);
-        let waker = self.wakers[key.index].take();
-        debug_assert!(waker.is_some(), "waker {} of epoch {} was removed twice", key.index, key.epoch);
-        waker
     }
 }
 
@@ -382,99 +320,6 @@ fn park(timeout: Duration) {
     });
 }
 
-/// Adaptive policy for how long a waiter spins and yields before it parks.
-#[derive(Clone, Debug)]
-pub(crate) struct SpinBackoff {
-    strategy: WaitStrategy,
-    /// Number of spins for the next wait. It is halved when spinning fails, because the notifying thread is then
-    /// probably waiting for this core.
-    spins: u32,
-}
-
-impl SpinBackoff {
-    /// Maximum number of spins before yielding, which takes about 4 µs.
-    const SPINS_MAX: u32 = 100;
-    const SPINS_MIN: u32 = 4;
-    /// Maximum number of times that a waiting thread yields to the scheduler before it parks. It parks earlier if
-    /// `AWAKE_MAX` or its deadline passes.
-    const YIELDS: u32 = 100;
-    /// Maximum time that a waiting thread spends yielding to the scheduler before it parks. For comparison, a parked
-    /// thread takes 33 to 40 µs to wake up.
-    const AWAKE_MAX: Duration = Duration::from_micros(50);
-
-    pub(crate) fn new(strategy: WaitStrategy) -> Self {
-        Self { strategy, spins: Self::SPINS_MAX }
-    }
-
-    /// Returns whether the strategy allows giving the core to another thread.
-    #[inline]
-    pub(crate) fn may_yield(&self) -> bool {
-        !IS_MODEL && self.strategy != WaitStrategy::BusySpin
-    }
-
-    /// Spins `count` times, or less if spinning has recently been in vain.
-    #[inline]
-    pub(crate) fn delay(&self, count: u32) {
-        spin(count.min(self.spins));
-    }
-
-    /// Spins at most `spins` times, and polls `ready` after every `interval` spins. The argument of `ready` says whether
-    /// the poll is the last. Doubles `spins` for the next wait if `ready` returned a value, and halves it otherwise.
-    pub(crate) fn poll_spinning<R>(&mut self, interval: u32, mut ready: impl FnMut(bool) -> Option<R>) -> Option<R> {
-        // The models test parking and waking. Spinning would only enlarge their state space.
-        let mut left = if IS_MODEL { 0 } else { self.spins };
-        while left > 0 {
-            let step = interval.min(left);
-            spin(step);
-            left -= step;
-            if let Some(answer) = ready(left == 0) {
-                self.spins = (self.spins * 2).min(Self::SPINS_MAX);
-                return Some(answer);
-            }
-        }
-        self.spins = (self.spins / 2).max(Self::SPINS_MIN);
-        None
-    }
-
-    /// Polls `ready` without parking. `BusySpin` and `Yield` poll until the deadline. `Park` polls for about as long as
-    /// it would take to wake an idle core.
-    fn poll_after_spinning<R>(&self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
-        if IS_MODEL {
-            return None;
-        }
-        match self.strategy {
-            WaitStrategy::BusySpin => poll_until(deadline, ready, || spin(16)),
-            WaitStrategy::Yield => poll_until(deadline, ready, yield_now),
-            WaitStrategy::Park => Self::poll_yielding(deadline, ready),
-        }
-    }
-
-    fn poll_yielding<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
-        let awake = Deadline::after(Self::AWAKE_MAX);
-        for _ in 0..Self::YIELDS {
-            yield_now();
-            if let Some(answer) = ready() {
-                return Some(answer);
-            }
-            if awake.left().is_none() || deadline.left().is_none() {
-                break;
-            }
-        }
-        None
-    }
-}
-
-/// Alternates between `pass_time` and `ready` until `ready` returns `Some` or the deadline passes.
-fn poll_until<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>, mut pass_time: impl FnMut()) -> Option<R> {
-    loop {
-        pass_time();
-        if let Some(answer) = ready() {
-            return Some(answer);
-        }
-        deadline.left()?;
-    }
-}
-
 /// A waker that unparks a thread.
 struct Unpark(thread::Thread);
 
@@ -493,7 +338,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::platform::sync::AtomicBool;
+    use crate::platform::sync::{AtomicBool, yield_now};
 
     /// A waker that counts its wake-ups and can be configured to panic.
     #[derive(Default)]

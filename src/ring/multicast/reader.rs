@@ -13,12 +13,13 @@ use crossbeam::utils::CachePadded;
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::sync::{Ordering, spin, yield_now};
 use crate::platform::time::Deadline;
+use crate::ring::backoff::SpinBackoff;
 use crate::ring::multicast::cache_hint::Access;
 use crate::ring::multicast::config::DropPolicy;
 use crate::ring::multicast::groups::{Group, Groups, JoinOptions, Start};
 use crate::ring::multicast::prefetch::Prefetch;
 use crate::ring::multicast::ring::Ring;
-use crate::ring::notify::{Notify, SpinBackoff, Waiting};
+use crate::ring::notify::{Notify, Waiting};
 use crate::ring::seeded_bugs::{Bug, is_light_barrier_skipped, is_seeded};
 
 /// A handle that reads values from a ring as a member of a group.

@@ -8,9 +8,10 @@ use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::counter::Counter;
 use crate::platform::sync::Ordering;
 use crate::platform::time::{Deadline, Stopwatch};
+use crate::ring::backoff::SpinBackoff;
 use crate::ring::multicast::batch_input::BatchInput;
 use crate::ring::multicast::ring::{Ring, drop_all};
-use crate::ring::notify::{SpinBackoff, Waiting};
+use crate::ring::notify::Waiting;
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// A handle that writes values to a ring.

@@ -1,0 +1,104 @@
+//! How long a waiting thread spins and yields before it parks.
+
+use std::time::Duration;
+
+use crate::common::config::WaitStrategy;
+use crate::platform::sync::{IS_MODEL, spin, yield_now};
+use crate::platform::time::Deadline;
+
+/// Adaptive policy for how long a waiter spins and yields before it parks.
+#[derive(Clone, Debug)]
+pub(crate) struct SpinBackoff {
+    strategy: WaitStrategy,
+    /// Number of spins for the next wait. It is halved when spinning fails, because the notifying thread is then
+    /// probably waiting for this core.
+    spins: u32,
+}
+
+impl SpinBackoff {
+    /// Maximum number of spins before yielding, which takes about 4 µs.
+    const SPINS_MAX: u32 = 100;
+    const SPINS_MIN: u32 = 4;
+    /// Maximum number of times that a waiting thread yields to the scheduler before it parks. It parks earlier if
+    /// `AWAKE_MAX` or its deadline passes.
+    const YIELDS: u32 = 100;
+    /// Maximum time that a waiting thread spends yielding to the scheduler before it parks. For comparison, a parked
+    /// thread takes 33 to 40 µs to wake up.
+    const AWAKE_MAX: Duration = Duration::from_micros(50);
+
+    pub(crate) fn new(strategy: WaitStrategy) -> Self {
+        Self { strategy, spins: Self::SPINS_MAX }
+    }
+
+    /// Returns whether the strategy allows giving the core to another thread.
+    #[inline]
+    pub(crate) fn may_yield(&self) -> bool {
+        !IS_MODEL && self.strategy != WaitStrategy::BusySpin
+    }
+
+    /// Spins `count` times, or less if spinning has recently been in vain.
+    #[inline]
+    pub(crate) fn delay(&self, count: u32) {
+        spin(count.min(self.spins));
+    }
+
+    /// Spins at most `spins` times, and polls `ready` after every `interval` spins. The argument of `ready` says whether
+    /// the poll is the last. Doubles `spins` for the next wait if `ready` returned a value, and halves it otherwise.
+    pub(crate) fn poll_spinning<R>(&mut self, interval: u32, mut ready: impl FnMut(bool) -> Option<R>) -> Option<R> {
+        // The models test parking and waking. Spinning would only enlarge their state space.
+        let mut left = if IS_MODEL { 0 } else { self.spins };
+        while left > 0 {
+            let step = interval.min(left);
+            spin(step);
+            left -= step;
+            if let Some(answer) = ready(left == 0) {
+                self.spins = (self.spins * 2).min(Self::SPINS_MAX);
+                return Some(answer);
+            }
+        }
+        self.spins = (self.spins / 2).max(Self::SPINS_MIN);
+        None
+    }
+
+    /// Polls `ready` without parking. `BusySpin` and `Yield` poll until the deadline. `Park` polls for about as long as
+    /// it would take to wake an idle core.
+    pub(super) fn poll_after_spinning<R>(
+        &self,
+        deadline: Deadline,
+        ready: &mut impl FnMut() -> Option<R>,
+    ) -> Option<R> {
+        if IS_MODEL {
+            return None;
+        }
+        match self.strategy {
+            WaitStrategy::BusySpin => poll_until(deadline, ready, || spin(16)),
+            WaitStrategy::Yield => poll_until(deadline, ready, yield_now),
+            WaitStrategy::Park => Self::poll_yielding(deadline, ready),
+        }
+    }
+
+    fn poll_yielding<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
+        let awake = Deadline::after(Self::AWAKE_MAX);
+        for _ in 0..Self::YIELDS {
+            yield_now();
+            if let Some(answer) = ready() {
+                return Some(answer);
+            }
+            if awake.left().is_none() || deadline.left().is_none() {
+                break;
+            }
+        }
+        None
+    }
+}
+
+/// Alternates between `pass_time` and `ready` until `ready` returns `Some` or the deadline passes.
+fn poll_until<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>, mut pass_time: impl FnMut()) -> Option<R> {
+    loop {
+        pass_time();
+        if let Some(answer) = ready() {
+            return Some(answer);
+        }
+        deadline.left()?;
+    }
+}
