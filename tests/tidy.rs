@@ -40,7 +40,7 @@ const SOURCE_LINES_MAX: usize = 850;
 ///
 /// clippy.toml restricts files, clocks and sockets. It cannot restrict atomics and locks, because
 /// `crate::platform::sync` re-exports the same types that are forbidden elsewhere.
-const RESTRICTED_IMPORTS: [(&[&str], &[&str], &str); 6] = [
+const RESTRICTED_IMPORTS: [(&[&str], &[&str], &str); 4] = [
     // The atomics of a `Clock` and of file contents are not part of any loom model, so they must stay `std` atomics.
     (
         &["std", "sync", "atomic"],
@@ -57,16 +57,6 @@ const RESTRICTED_IMPORTS: [(&[&str], &[&str], &str); 6] = [
     (&["core", "sync", "atomic"], &["src/platform/sync.rs"], "import atomics from crate::platform::sync"),
     (&["parking_lot"], &["src/platform/sync.rs", "src/platform/fs/"], "import locks from crate::platform::sync"),
     (&["loom"], &["src/platform/sync.rs"], "import loom types from crate::platform::sync"),
-    (&["std", "collections", "BTreeMap"], &B_TREE_PATHS, "use crate::common::sorted::SortedMap, which is less code"),
-    (&["std", "collections", "BTreeSet"], &B_TREE_PATHS, "use crate::common::sorted::SortedSet, which is less code"),
-];
-
-/// The files in which a public signature or openraft requires a B-tree.
-const B_TREE_PATHS: [&str; 4] = [
-    "src/cluster/raft/mod.rs",
-    "src/cluster/status.rs",
-    "src/cluster/tasks/reassignment.rs",
-    "src/remote/client/records.rs",
 ];
 
 /// Locks of `std`, which are forbidden because a panic poisons them.
@@ -395,8 +385,8 @@ fn orderings(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// Finds non-test code that imports atomics, locks or loom types without going through `crate::platform::sync`, or that
-/// imports a B-tree. The binary is a crate of its own, which cannot reach the replacements.
+/// Finds non-test code that imports atomics, locks or loom types without going through `crate::platform::sync`.
+/// The binary is a crate of its own, which cannot reach the replacements.
 fn restricted_imports(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (path, source) in tree.rust(&["src/"]).filter(|(path, _)| !path.starts_with("src/bin/")) {

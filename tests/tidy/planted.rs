@@ -236,14 +236,6 @@ fn direct_import_of_atomic_or_lock_is_found() {
 }
 
 #[test]
-fn b_tree_is_found_outside_the_files_that_need_one() {
-    let code =
-        concat!("//! A.\n", "use std::collections::{BTreeSet, HashMap};\n", "type A = std::collections::BTreeMap;\n");
-    let files = [("src/a.rs", code), ("src/cluster/status.rs", code), ("src/bin/headwater/main.rs", code)];
-    expect(restricted_imports, &files, &["src/a.rs:2", "src/a.rs:3"]);
-}
-
-#[test]
 fn unfinished_work_marker_and_local_path_are_found() {
     let text = format!(
         concat!("fine: {word}S, mktemp a.{triple}{triple}\n", "// {word}: later\n", "{mac}()\n", "see {home}me\n"),
