@@ -70,6 +70,15 @@
 //! lossy group that must not delay producers should therefore use [`recv`](Consumer::recv) or its variants, which hold
 //! a value only while they clone it. A callback that does a blocking send to its own full topic deadlocks.
 //!
+//! # Waiting
+//!
+//! Producers that find the ring full wait in line, and so do the idle members of a group. Each free slot or new value wakes
+//! one of them, in the order of their arrival. A producer that is already running may use free slots meanwhile, but leaves the
+//! last one to the line. The `try_` methods take any free slot.
+//!
+//! A future that you keep without polling it can hold up one slot or value, so drop a call that you no longer wait for. Streams
+//! and [`poll_recv`](Consumer::poll_recv) hold up nothing, because every value wakes them.
+//!
 //! # When consumers leave
 //!
 //! When a member is dropped, its prefetched but unread values go back to the group, and other members read them next.

@@ -131,13 +131,11 @@ impl<T> Producer<T> {
     /// Returns the value in the error if the topic is closed or is still full after `timeout`. With [`OnFull::Reject`],
     /// a full topic fails immediately.
     pub fn send_timeout(&mut self, value: T, timeout: Duration) -> Result<(), SendError<T>> {
-        match self.try_send(value) {
-            Err(SendError { value, refused: SendErrorKind::Full(_) }) if !timeout.is_zero() => {
-                let reserved = self.reserve(Deadline::after(timeout));
-                self.put_reserved(value, reserved)
-            }
-            sent => sent,
+        if self.writer.has_credit() || timeout.is_zero() {
+            return self.try_send(value);
         }
+        let reserved = self.reserve(Deadline::after(timeout));
+        self.put_reserved(value, reserved)
     }
 
     /// Waits for room in the topic like [`send`](Self::send), and then sends the value that `make` returns. Consumers

@@ -157,22 +157,45 @@ impl Barrier {
 #[cfg(all(target_os = "linux", not(any(loom, shuttle, miri))))]
 mod asymmetric {
     use std::sync::OnceLock;
+    use std::sync::atomic::{AtomicBool, Ordering, fence};
+    use std::time::Duration;
 
     use rustix::thread::{MembarrierCommand, membarrier};
+
+    /// Whether a call has failed after the first had worked, for example because the process has entered a seccomp sandbox.
+    static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+
+    /// A time within which every core makes its buffered stores visible. Processors need microseconds at most.
+    const STORE_DELAY_MAX: Duration = Duration::from_millis(2);
 
     /// Returns whether this process can use expedited `membarrier`. The first call registers the process and caches the
     /// result.
     pub(crate) fn is_ready() -> bool {
         static IS_READY: OnceLock<bool> = OnceLock::new();
-        *IS_READY.get_or_init(|| {
-            membarrier(MembarrierCommand::RegisterPrivateExpedited).is_ok()
-                && membarrier(MembarrierCommand::PrivateExpedited).is_ok()
-        })
+        // Relaxed: a barrier that misses the failure is only slower.
+        !HAS_FAILED.load(Ordering::Relaxed)
+            && *IS_READY.get_or_init(|| {
+                membarrier(MembarrierCommand::RegisterPrivateExpedited).is_ok()
+                    && membarrier(MembarrierCommand::PrivateExpedited).is_ok()
+            })
     }
 
+    /// Orders this thread with the compiler fences of all others.
+    ///
+    /// If the kernel refuses, time takes its place. A thread that has missed this thread's stores made its own stores before
+    /// the wait began, so they are visible when it ends. Only the barriers that already exist pay for that.
+    #[allow(clippy::disallowed_methods, reason = "no event shows that other cores have drained their store buffers")]
     pub(crate) fn fence_all_cores() {
-        membarrier(MembarrierCommand::PrivateExpedited)
-            .expect("`membarrier` failed although it worked earlier; allow it in the process's seccomp filter");
+        if membarrier(MembarrierCommand::PrivateExpedited).is_ok() {
+            return;
+        }
+        // Relaxed: the flag only affects speed.
+        if !HAS_FAILED.swap(true, Ordering::Relaxed) {
+            #[cfg(feature = "tracing")]
+            tracing::warn!(target: "headwater::broker", "`membarrier` has stopped working; using slower fences");
+        }
+        fence(Ordering::SeqCst); // SeqCst: makes this thread's stores visible before the wait.
+        std::thread::sleep(STORE_DELAY_MAX);
     }
 }
 

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use crate::common::config::WaitStrategy;
+use crate::platform::runtime_thread::assert_may_block;
 use crate::platform::sync::{IS_MODEL, spin, yield_now};
-use crate::platform::time::Deadline;
+use crate::platform::time::{Deadline, Stopwatch};
 
 /// Adaptive policy for how long a waiter spins and yields before it parks.
 #[derive(Clone, Debug)]
@@ -13,6 +14,9 @@ pub(crate) struct SpinBackoff {
     /// Number of spins for the next wait. It is halved when spinning fails, because the notifying thread is then
     /// probably waiting for this core.
     spins: u32,
+    /// Whether the last wait that outlasted its spins also outlasted `LONG_WAIT_NS`. The next one then parks without
+    /// yielding. Either events are rare, or the machine is so busy that each yield costs a time slice.
+    was_long: bool,
 }
 
 impl SpinBackoff {
@@ -25,9 +29,11 @@ impl SpinBackoff {
     /// Maximum time that a waiting thread spends yielding to the scheduler before it parks. For comparison, a parked
     /// thread takes 33 to 40 µs to wake up.
     const AWAKE_MAX: Duration = Duration::from_micros(50);
+    /// The length of a wait that yielding could not have shortened, with a wide margin for the wake-up.
+    const LONG_WAIT_NS: u64 = 250_000;
 
     pub(crate) fn new(strategy: WaitStrategy) -> Self {
-        Self { strategy, spins: Self::SPINS_MAX }
+        Self { strategy, spins: Self::SPINS_MAX, was_long: false }
     }
 
     /// Returns whether the strategy allows giving the core to another thread.
@@ -60,19 +66,42 @@ impl SpinBackoff {
         None
     }
 
+    /// Polls `ready` while it spins and yields, and then passes it to `sleep`. Returns `None` once the deadline has passed.
+    pub(crate) fn wait<R, F: FnMut() -> Option<R>>(
+        &mut self,
+        deadline: Deadline,
+        mut ready: F,
+        sleep: impl FnOnce(F) -> Option<R>,
+    ) -> Option<R> {
+        deadline.left()?;
+        assert_may_block();
+        self.poll_spinning(1, |_| ready()).or_else(|| self.wait_after_spinning(deadline, ready, sleep))
+    }
+
+    /// Waits like [`wait`](Self::wait), for a caller that has already spun without success.
+    pub(crate) fn wait_after_spinning<R, F: FnMut() -> Option<R>>(
+        &mut self,
+        deadline: Deadline,
+        mut ready: F,
+        sleep: impl FnOnce(F) -> Option<R>,
+    ) -> Option<R> {
+        deadline.left()?;
+        let since = Stopwatch::start();
+        let answer = self.poll_after_spinning(deadline, &mut ready).or_else(|| sleep(ready));
+        self.was_long = since.elapsed_ns() > Self::LONG_WAIT_NS;
+        answer
+    }
+
     /// Polls `ready` without parking. `BusySpin` and `Yield` poll until the deadline. `Park` polls for about as long as
     /// it would take to wake an idle core.
-    pub(super) fn poll_after_spinning<R>(
-        &self,
-        deadline: Deadline,
-        ready: &mut impl FnMut() -> Option<R>,
-    ) -> Option<R> {
+    fn poll_after_spinning<R>(&self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
         if IS_MODEL {
             return None;
         }
         match self.strategy {
             WaitStrategy::BusySpin => poll_until(deadline, ready, || spin(16)),
             WaitStrategy::Yield => poll_until(deadline, ready, yield_now),
+            WaitStrategy::Park if self.was_long => None,
             WaitStrategy::Park => Self::poll_yielding(deadline, ready),
         }
     }

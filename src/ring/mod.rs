@@ -17,6 +17,7 @@ mod combiner;
 mod backoff;
 mod wakers;
 mod notify;
+mod turn;
 pub(crate) mod multicast;
 #[cfg(test)]
 pub(crate) mod tests;

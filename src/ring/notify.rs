@@ -3,6 +3,15 @@
 //! This is an eventcount built on `std::task::Waker`. The caller owns the condition. A notifier changes the condition
 //! and then calls [`Notify::notify_all`]. A waiter registers its waker and then checks the condition once more before
 //! it sleeps.
+//!
+//! Every notification wakes a [`Waiting`]. Waiters that compete with each other use a `Turn` instead.
+//!
+//! # Fences
+//!
+//! Each side runs a fence between its store and its load, so at least one of them sees the other's store. An
+//! [asymmetric](Notify::asymmetric) `Notify` lets notifiers skip that fence once [`IDLE_STREAK`] notifications in a row have
+//! found no waiter. The next waiter turns the fences back on, and runs one heavy barrier for the notifiers that have just
+//! skipped theirs. So rare waits cost the notifiers almost nothing, and frequent waits need no heavy barrier.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -16,25 +25,46 @@ use crossbeam::utils::CachePadded;
 
 use crate::common::config::WaitStrategy;
 use crate::platform::runtime_thread::{assert_may_block, blocking};
-use crate::platform::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, compiler_fence, thread};
+use crate::platform::sync::{
+    AtomicU64, AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, compiler_fence, fence, thread,
+};
 use crate::platform::time::Deadline;
 use crate::ring::backoff::SpinBackoff;
 use crate::ring::seeded_bugs::{Bug, is_light_barrier_skipped, is_seeded};
-use crate::ring::wakers::{WakerKey, WakerSlab};
+use crate::ring::wakers::{Lines, WakerKey, WakerSlab};
 
-/// An eventcount that wakes all threads and tasks waiting for a condition to change.
+/// An eventcount that wakes the threads and tasks that wait for a condition to change.
 pub(crate) struct Notify {
-    /// Number of registered wakers, plus `NEEDS_FENCE` if the barrier is symmetric. It is only stored while `registered`
-    /// is locked, but notifiers load it without the lock.
-    waiting: CachePadded<AtomicUsize>,
+    summary: CachePadded<Summary>,
     barrier: Barrier,
+    /// Number of notifications that have found no waiter since the last registration. Concurrent notifiers can lose counts.
+    idle_streak: AtomicUsize,
     /// The waiters' wakers. No waker code runs and no other lock is taken while this lock is held.
-    registered: Mutex<WakerSlab>,
+    registered: Mutex<Waiters>,
 }
 
-/// The bit of `Notify::waiting` that sends every notifier to the slow path, which runs the fence. The fast path therefore
-/// does not have to check the kind of barrier.
+#[derive(Default)]
+pub(super) struct Waiters {
+    slab: WakerSlab,
+    pub(super) lines: Lines,
+    /// Whether notifiers skip their fence. This is only true while no waker is registered.
+    skips_fences: bool,
+}
+
+/// The facts about `Waiters` that are loaded without the lock. They are only stored with it.
+struct Summary {
+    /// Number of registered wakers, plus `NEEDS_FENCE` unless notifiers skip their fence.
+    waiting: AtomicUsize,
+    /// A copy of `Lines::woken`.
+    woken: AtomicUsize,
+    /// A copy of `Lines::woken_end`.
+    woken_end: AtomicU64,
+}
+
+/// The bit of `Summary::waiting` that sends every notifier to the slow path, which runs the fence.
 const NEEDS_FENCE: usize = 1 << (usize::BITS - 1);
+/// Number of fences that cost about as much as one heavy barrier, if that has to interrupt another core.
+const IDLE_STREAK: usize = 128;
 
 impl Notify {
     /// Creates a `Notify` whose notifiers and waiters each run an ordinary fence.
@@ -42,31 +72,41 @@ impl Notify {
         Self::with_barrier(Barrier::SYMMETRIC)
     }
 
-    /// Creates a `Notify` for an event that happens millions of times a second, and usually has no waiter. The notifier runs
-    /// no fence. Instead, each wait calls `membarrier`, which interrupts all cores that run the process.
+    /// Creates a `Notify` for an event that can happen millions of times a second. While waits are rare, the notifier runs
+    /// no fence, and a wait calls `membarrier`, which interrupts all cores that run the process.
     pub(crate) fn asymmetric() -> Self {
         Self::with_barrier(Barrier::new())
     }
 
     fn with_barrier(barrier: Barrier) -> Self {
-        let waiting = CachePadded::new(AtomicUsize::new(Self::waiting_word(barrier, 0)));
-        Self { waiting, barrier, registered: Mutex::new(WakerSlab::default()) }
-    }
-
-    /// Returns the value of `waiting` for `count` registered wakers.
-    fn waiting_word(barrier: Barrier, count: usize) -> usize {
-        if barrier.is_asymmetric() { count } else { count | NEEDS_FENCE }
+        let summary = Summary {
+            waiting: AtomicUsize::new(NEEDS_FENCE),
+            woken: AtomicUsize::new(0),
+            woken_end: AtomicU64::new(0),
+        };
+        Self {
+            summary: CachePadded::new(summary),
+            barrier,
+            idle_streak: AtomicUsize::new(0),
+            registered: Mutex::default(),
+        }
     }
 
     /// Wakes all waiting threads and tasks. Call this after changing the condition that they wait for. Without waiters,
-    /// it costs one load and `Barrier::light`, which for an asymmetric `Notify` on Linux is only a compiler fence.
+    /// it costs one load, and at most a fence. It is always at least as strong as `Barrier::light`.
     ///
     /// If a waker panics, the other waiters are still woken. The panic is not propagated, because the notifying thread
     /// did not cause it and the panic hook has already reported it.
     #[inline]
     pub(crate) fn notify_all(&self) {
+        self.notify(u64::MAX);
+    }
+
+    /// Notifies like [`notify_all`](Self::notify_all), but wakes only the first `count` waiters of each line.
+    #[inline]
+    pub(crate) fn notify(&self, count: u64) {
         if !self.is_idle() {
-            self.notify_slow();
+            self.notify_slow(count);
         }
     }
 
@@ -79,38 +119,81 @@ impl Notify {
         // word is never 0.
         compiler_fence(Ordering::SeqCst);
         // Relaxed: ordered by the barrier above. The models have symmetric barriers, so they can skip the load.
-        !IS_MODEL && self.waiting.load(Ordering::Relaxed) == 0
+        !IS_MODEL && self.summary.waiting.load(Ordering::Relaxed) == 0
     }
 
     #[cold]
     #[inline(never)]
-    fn notify_slow(&self) {
+    fn notify_slow(&self, count: u64) {
         if !is_light_barrier_skipped() {
-            // The notifier changes the condition, runs this light barrier, and checks for waiters. A waiter registers,
-            // runs the heavy barrier in `Waiting::arm`, and checks the condition. So at least one sees the other's
-            // store.
-            self.barrier.light();
+            fence(Ordering::SeqCst); // SeqCst: pairs with `fence_registrations`.
         }
         if self.count() > 0 {
-            self.wake_all();
+            let count = usize::try_from(count).unwrap_or(usize::MAX);
+            let (first, others) =
+                self.update(|waiters| (waiters.lines.take_first_of_each(count), waiters.slab.take_all()));
+            wake_each(first.into_iter().chain(others.into_iter().flatten()));
+        } else if self.barrier.is_asymmetric() {
+            self.count_idle_notification();
+        }
+    }
+
+    /// Turns the notifiers' fences off if waits have become rare.
+    fn count_idle_notification(&self) {
+        // Relaxed (both): the streak only affects speed.
+        let streak = (self.idle_streak.load(Ordering::Relaxed) + 1) % IDLE_STREAK;
+        self.idle_streak.store(streak, Ordering::Relaxed);
+        // A new barrier is symmetric once `membarrier` has failed.
+        if streak == 0 && Barrier::new().is_asymmetric() {
+            self.update(|waiters| waiters.skips_fences = self.count() == 0);
         }
     }
 
     /// Returns the number of registered wakers.
-    fn count(&self) -> usize {
-        // Relaxed: a notifier runs the light barrier first.
-        self.waiting.load(Ordering::Relaxed) & !NEEDS_FENCE
+    pub(super) fn count(&self) -> usize {
+        // Relaxed: the caller runs a fence first, or holds the lock.
+        self.summary.waiting.load(Ordering::Relaxed) & !NEEDS_FENCE
     }
 
-    #[cold]
-    fn wake_all(&self) {
-        let places = {
-            let mut registered = self.registered.lock();
-            // Relaxed: stored under the lock. A notifier that sees the old count only takes the lock unnecessarily.
-            self.waiting.store(Self::waiting_word(self.barrier, 0), Ordering::Relaxed);
-            registered.take_all()
-        };
-        wake_each(places.into_iter().flatten());
+    /// Returns whether a waiter in a line was woken and has yet to run.
+    #[inline]
+    pub(super) fn has_woken_waiters(&self) -> bool {
+        // Relaxed: a waiter loads this again after `fence_registrations`, before it sleeps.
+        self.summary.woken.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns whether the waiter with this ticket, or a later one, has ever been woken.
+    pub(super) fn has_reached(&self, ticket: u64) -> bool {
+        // Relaxed: a waiter takes the lock and loads this again before it sleeps or leaves.
+        ticket < self.summary.woken_end.load(Ordering::Relaxed)
+    }
+
+    /// Changes the waiters without adding a waker. `change` must return the wakers that it removes.
+    pub(super) fn update<R>(&self, change: impl FnOnce(&mut Waiters) -> R) -> R {
+        let mut waiters = self.registered.lock();
+        let result = change(&mut waiters);
+        let fence_bit = if waiters.skips_fences { 0 } else { NEEDS_FENCE };
+        // Relaxed (all three): ordered by the lock, and by `fence_registrations`.
+        self.summary.waiting.store((waiters.slab.count() + waiters.lines.sleeping()) | fence_bit, Ordering::Relaxed);
+        self.summary.woken.store(waiters.lines.woken(), Ordering::Relaxed);
+        self.summary.woken_end.store(waiters.lines.woken_end(), Ordering::Relaxed);
+        result
+    }
+
+    /// Lets `add` store a waker. The caller must then call [`fence_registrations`].
+    pub(super) fn register<R>(&self, add: impl FnOnce(&mut Waiters) -> R) -> R {
+        self.update(|waiters| {
+            if self.barrier.is_asymmetric() {
+                self.idle_streak.store(0, Ordering::Relaxed); // Relaxed: the streak only affects speed.
+            }
+            if std::mem::take(&mut waiters.skips_fences) {
+                // Relaxed: ordered by the heavy barrier, which pairs with the compiler fence in `is_idle`. It runs under
+                // the lock, because the next waiter relies on it too.
+                self.summary.waiting.store(NEEDS_FENCE, Ordering::Relaxed);
+                self.barrier.heavy();
+            }
+            add(waiters)
+        })
     }
 
     /// Blocks until `ready` returns `Some`, and returns that value. Returns `None` if the deadline passes first.
@@ -147,45 +230,11 @@ impl Notify {
     ) -> Option<R> {
         wait_with(backoff, &[self], deadline, ready)
     }
+}
 
-    /// Blocks like [`wait_with`](Self::wait_with), for a caller that has already spun without success.
-    pub(crate) fn wait_after_spinning<R>(
-        &self,
-        backoff: &SpinBackoff,
-        deadline: Deadline,
-        mut ready: impl FnMut() -> Option<R>,
-    ) -> Option<R> {
-        deadline.left()?;
-        backoff.poll_after_spinning(deadline, &mut ready).or_else(|| sleep(&[self], deadline, ready))
-    }
-
-    /// Registers `waker` to be woken by the next notification. If `key` identifies an earlier registration that is
-    /// still valid, replaces its waker instead. Returns the registration's key.
-    fn register(&self, key: Option<WakerKey>, waker: &Waker) -> WakerKey {
-        // Cloning and dropping a waker run user code, so both happen outside the lock.
-        let mut spare = Some(waker.clone());
-        let key = {
-            let mut registered = self.registered.lock();
-            let key = registered.insert(key, &mut spare);
-            // Relaxed: ordered by the heavy barrier in `Waiting::arm`.
-            self.waiting.store(Self::waiting_word(self.barrier, registered.count()), Ordering::Relaxed);
-            key
-        };
-        drop(spare);
-        key
-    }
-
-    /// Removes the waker that was registered under `key`, unless a notification has already removed it.
-    fn deregister(&self, key: WakerKey) {
-        let waker = {
-            let mut registered = self.registered.lock();
-            let waker = registered.remove(key);
-            // Relaxed: a notifier that sees the old count only takes the lock unnecessarily.
-            self.waiting.store(Self::waiting_word(self.barrier, registered.count()), Ordering::Relaxed);
-            waker
-        };
-        drop(waker);
-    }
+/// Orders a waiter's changes to a `Notify` before its next check of the condition.
+pub(super) fn fence_registrations() {
+    fence(Ordering::SeqCst); // SeqCst: pairs with the fence in `Notify::notify_slow`.
 }
 
 impl fmt::Debug for Notify {
@@ -228,15 +277,20 @@ impl<N: Deref<Target = Notify>> Waiting<N> {
     /// Registers `waker` to be woken by the next notification. Before sleeping, the caller must check again the
     /// condition that it waits for, or it may miss a notification.
     pub(crate) fn arm(&mut self, waker: &Waker) {
-        self.key = Some(self.notify.register(self.key, waker));
-        // This pairs with the light barrier in `Notify::notify_all`.
-        self.notify.barrier.heavy();
+        self.register(waker);
+        fence_registrations();
+    }
+
+    fn register(&mut self, waker: &Waker) {
+        // Cloning and dropping a waker run user code, so both happen outside the lock.
+        let mut spare = Some(waker.clone());
+        self.key = Some(self.notify.register(|waiters| waiters.slab.insert(self.key, &mut spare)));
     }
 
     /// Deregisters the waker, if one is registered.
     pub(crate) fn disarm(&mut self) {
         if let Some(place) = self.key.take() {
-            self.notify.deregister(place);
+            let _waker = self.notify.update(|waiters| waiters.slab.remove(place));
         }
     }
 }
@@ -263,16 +317,12 @@ pub(crate) fn wake_each(wakers: impl IntoIterator<Item = Waker>) {
     }
 }
 
-/// Registers `waker` with every entry of `waiting`, like [`Waiting::arm`], but runs the expensive memory barrier only
-/// once.
+/// Registers `waker` with every entry of `waiting`, like [`Waiting::arm`], but runs the fence only once.
 pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], waker: &Waker) {
     for one in &mut *waiting {
-        one.key = Some(one.notify.register(one.key, waker));
+        one.register(waker);
     }
-    // This pairs with the light barrier in each `Notify::notify_all`. A symmetric fence would not order another `Notify`'s
-    // compiler-only fence.
-    let asymmetric = waiting.iter().map(|one| one.notify.barrier).find(|barrier| barrier.is_asymmetric());
-    asymmetric.unwrap_or(Barrier::SYMMETRIC).heavy();
+    fence_registrations();
 }
 
 /// Blocks like [`Notify::wait`], but wakes up when any of `notifies` is notified.
@@ -289,16 +339,11 @@ fn wait_with<R>(
     if let Some(answer) = ready() {
         return Some(answer);
     }
-    deadline.left()?;
-    assert_may_block();
-    backoff
-        .poll_spinning(1, |_| ready())
-        .or_else(|| backoff.poll_after_spinning(deadline, &mut ready))
-        .or_else(|| sleep(notifies, deadline, ready))
+    backoff.wait(deadline, ready, |ready| sleep(notifies, deadline, ready))
 }
 
 fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let waker = thread_waker();
     let mut waiting: Vec<_> = notifies.iter().map(|notify| Waiting::new(*notify)).collect();
     loop {
         arm_all(&mut waiting, &waker);
@@ -311,7 +356,13 @@ fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() ->
     }
 }
 
-fn park(timeout: Duration) {
+/// Returns a waker that ends this thread's [`park`].
+pub(crate) fn thread_waker() -> Waker {
+    Waker::from(Arc::new(Unpark(thread::current())))
+}
+
+/// Blocks until this thread is woken, or for `timeout`. It can also return for no reason.
+pub(crate) fn park(timeout: Duration) {
     assert_may_block();
     // A release build survives a task that should not have waited.
     blocking(|| match timeout {
@@ -394,6 +445,20 @@ mod tests {
     }
 
     #[test]
+    fn notifiers_skip_their_fence_only_while_waits_are_rare() {
+        let notify = Notify::asymmetric();
+        for _ in 0..3 {
+            (1..IDLE_STREAK).for_each(|_| notify.notify_all());
+            assert!(!notify.is_idle(), "a wait now needs no heavy barrier");
+            Waiting::new(&notify).arm(Waker::noop());
+        }
+        (0..IDLE_STREAK).for_each(|_| notify.notify_all());
+        assert_eq!(notify.is_idle(), Barrier::new().is_asymmetric());
+        Waiting::new(&notify).arm(Waker::noop());
+        assert!(!notify.is_idle());
+    }
+
+    #[test]
     fn future_wakes_the_task_that_polled_last() {
         let notify = Notify::asymmetric();
         let tasks = [Arc::new(CountingWaker::default()), Arc::new(CountingWaker::default())];
@@ -423,7 +488,7 @@ mod tests {
         let mut done = Waiting::new(&notify);
         let polled = done.poll_ready(&mut Context::from_waker(&waker), || answers.next().flatten());
         assert_eq!((polled, notify.count()), (Poll::Ready(1), 2), "the recheck should succeed and deregister");
-        assert_eq!(notify.registered.lock().wakers.len(), 5, "freed slots should be reused");
+        assert_eq!(notify.registered.lock().slab.wakers.len(), 5, "freed slots should be reused");
         notify.notify_all();
         assert_eq!((woken.times(), Arc::strong_count(&woken)), (2, 2));
     }

@@ -34,6 +34,10 @@ pub(crate) enum Bug {
     /// Deliberate bug: a waiter deregisters from a `Notify` with a key that a notification has invalidated, and so
     /// removes another waiter's waker.
     NotifyForgetsEpoch,
+    /// Deliberate bug: a waiter that has got its item does not wake the next one in its line, although more is available.
+    TurnLeavesSilently,
+    /// Deliberate bug: a waiter that is cancelled after it was woken does not pass its turn on.
+    TurnIsCancelledSilently,
     /// Deliberate bug: a ring buffer's writer marks a value as readable with a Relaxed store instead of a Release
     /// store.
     RingPublishesRelaxed,
@@ -127,7 +131,7 @@ mod planting {
 
     #[cfg(loom)]
     impl Bug {
-        pub(crate) const ALL: [Self; 29] = [
+        pub(crate) const ALL: [Self; 31] = [
             Self::QueueClaimsWithoutRoom,
             Self::QueuePublishesRelaxed,
             Self::CombinerLeavesUnseen,
@@ -139,6 +143,8 @@ mod planting {
             Self::NotifySleepsUnasked,
             Self::NotifyWithoutFence,
             Self::NotifyForgetsEpoch,
+            Self::TurnLeavesSilently,
+            Self::TurnIsCancelledSilently,
             Self::RingPublishesRelaxed,
             Self::RingGrantsWithoutRoom,
             Self::RingReadsOn,

@@ -76,9 +76,10 @@
 //! - **A ring is closed at a position, not by a flag.** A send that returns `Ok` is therefore always readable.
 //! - **A new group starts at the visible end, not at the tail.** If it started past a position that a writer is still
 //!   filling, the gate could pass that position.
-//! - **A notification wakes all waiters.** A future can therefore be dropped at any time without losing a wake-up.
-//! - **Fences are asymmetric** (`sync::Barrier`). Publishing runs the cheap half, and a thread that is about to sleep
-//!   runs the expensive half.
+//! - **Writers, and the members of a group, wait in line** (`ring::turn`). A slot or a value wakes one of them. A reader
+//!   that is polled as a stream is always woken, because nothing tells the ring when its task stops waiting.
+//! - **Fences are asymmetric** (`sync::Barrier`). Publishing runs the cheap half, and closing and recalling run the
+//!   expensive half. `ring::notify` describes the fences of a wait.
 //! - **A member looks ahead, but by default does not claim ahead.** It remembers how far values are published, so a claim
 //!   of one value is one compare-exchange and touches nothing that writers store to. Claiming ahead would be faster,
 //!   but idle members would then have to take values back, and would receive them out of order.
@@ -91,6 +92,7 @@ mod config;
 mod prefetch;
 mod groups;
 mod ring;
+mod credit;
 mod batch_input;
 mod writer;
 mod reader;
@@ -99,8 +101,9 @@ pub(crate) mod tests;
 
 pub(crate) use batch_input::{BatchInput, SliceInput, VecInput};
 pub(crate) use config::{DropPolicy, RingConfig};
+pub(crate) use credit::PushError;
 pub(crate) use groups::{JoinOptions, Start};
 pub(crate) use reader::{ReadError, Reader};
 pub(crate) use ring::Ring;
 pub(crate) use slots::Layout;
-pub(crate) use writer::{PushError, Writer};
+pub(crate) use writer::Writer;

@@ -1,6 +1,7 @@
 //! The read path of a ring: a group member, and the run of values that it is reading.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::hint::cold_path;
 use std::mem::ManuallyDrop;
 use std::ops::Deref;
@@ -21,6 +22,8 @@ use crate::ring::multicast::prefetch::Prefetch;
 use crate::ring::multicast::ring::Ring;
 use crate::ring::notify::{Notify, Waiting};
 use crate::ring::seeded_bugs::{Bug, is_light_barrier_skipped, is_seeded};
+use crate::ring::turn::Turn;
+use crate::ring::wakers::Line;
 
 /// A handle that reads values from a ring as a member of a group.
 pub(crate) struct Reader<T> {
@@ -143,6 +146,10 @@ impl<T> Ring<T> {
         // Wake blocked writers. The new group may start past the gate that they are waiting for, and publications may
         // no longer notify them.
         self.writers.notify_all();
+        // Relaxed: this thread has stored the flag if its recall found values.
+        if run.group.has_returned.load(Ordering::Relaxed) {
+            self.readers.notify_all();
+        }
         Reader { ring: Arc::clone(self), run, backoff: SpinBackoff::new(strategy), polled: None }
     }
 }
@@ -184,7 +191,13 @@ impl<T> Reader<T> {
         let on_contention = if backoff.may_yield() { OnContention::Yield } else { OnContention::Spin };
         run.refill(ring, max, on_contention).or_else(|| {
             let deadline = if timeout == Duration::MAX { Deadline::never() } else { Deadline::after(timeout) };
-            ring.readers.wait_with(backoff, deadline, || run.refill(ring, max, on_contention))
+            let Some(mut turn) = run.turn(ring) else {
+                return ring.readers.wait_with(backoff, deadline, || run.refill(ring, max, on_contention));
+            };
+            let refill = || run.refill(ring, max, on_contention);
+            let answer = backoff.wait(deadline, refill, |mut refill| turn.sleep(deadline, |_| refill()));
+            turn.leave(|| run.has_unclaimed(ring));
+            answer
         })
     }
 
@@ -195,7 +208,12 @@ impl<T> Reader<T> {
         if run.has_next(ring) {
             return Ok(());
         }
-        ring.readers.until(|| run.refill(ring, max, OnContention::Spin)).await
+        let Some(mut turn) = run.turn(ring) else {
+            return ring.readers.until(|| run.refill(ring, max, OnContention::Spin)).await;
+        };
+        let answer = poll_fn(|cx| turn.poll_ready(cx, |_| run.refill(ring, max, OnContention::Spin))).await;
+        turn.leave(|| run.has_unclaimed(ring));
+        answer
     }
 
     /// Polls until this reader has a value to read, claiming up to `max` values from its group if necessary. The task's
@@ -348,8 +366,8 @@ impl<T> AdvanceGuard<'_, T> {
 impl<T> Drop for AdvanceGuard<'_, T> {
     #[inline(always)]
     fn drop(&mut self) {
-        self.run.next = self.next;
-        self.run.advance_slow(self.ring);
+        let count = self.run.move_to(self.next);
+        self.run.advance_slow(self.ring, count);
     }
 }
 
@@ -379,6 +397,18 @@ impl Run {
             published: position,
             delay: 0,
         }
+    }
+
+    /// Returns a place in the group's line, or `None` if this reader competes with no other.
+    fn turn<'a, T>(&self, ring: &'a Ring<T>) -> Option<Turn<&'a Notify>> {
+        // Relaxed: only a hint. A reader outside the line is woken for every value.
+        (self.group.members.load(Ordering::Relaxed) > 1).then(|| Turn::new(&ring.readers, Line::of(&*self.group)))
+    }
+
+    /// Returns whether another member may find a value.
+    fn has_unclaimed<T>(&self, ring: &Ring<T>) -> bool {
+        // Returned values need no check, because returning them wakes all members.
+        ring.sent() > self.group.position()
     }
 
     /// Returns whether a prefetched value is left to read. If so, the member is marked as reading, so that other
@@ -547,7 +577,7 @@ impl Run {
         self.prefetch.release(Ordering::Release);
         if !is_seeded(Bug::RingLosesClaimsSilently) {
             // A writer may have gone to sleep after seeing this mark, which is below the other members' progress.
-            ring.writers.notify_all();
+            ring.writers.notify(1);
         }
         self.notify_if_closed(ring);
         // The winner owns the head's cache line, and retrying at once would only take it away again.
@@ -656,34 +686,40 @@ impl Run {
         (gaps.missed > 0).then_some(gaps.missed)
     }
 
+    /// Sets the next position to read, and returns the number of values that this passes.
+    #[inline(always)]
+    fn move_to(&mut self, next: u64) -> u64 {
+        next - std::mem::replace(&mut self.next, next)
+    }
+
     /// Records that all positions before `next` have been read, and wakes blocked writers.
     #[inline(always)]
     fn advance<T>(&mut self, ring: &Ring<T>, next: u64) {
-        self.next = next;
+        let count = self.move_to(next);
         if self.progress == Progress::Head {
-            self.advance_unclaimed(ring);
+            self.advance_unclaimed(ring, count);
         } else if self.progress == Progress::Mark && next == self.end {
-            self.finish_run(ring);
+            self.finish_run(ring, count);
         } else {
             cold_path();
-            self.advance_slow(ring);
+            self.advance_slow(ring, count);
         }
     }
 
     #[inline(always)]
-    fn advance_unclaimed<T>(&self, ring: &Ring<T>) {
+    fn advance_unclaimed<T>(&self, ring: &Ring<T>, count: u64) {
         self.group.head.store(self.next, Self::progress_ordering());
-        Self::notify_writers(ring);
+        Self::notify_writers(ring, count);
     }
 
     /// Records the progress of any kind of reader. This is not inlined, to keep the fast path of a standalone reader
     /// short.
     #[inline(never)]
-    fn advance_slow<T>(&mut self, ring: &Ring<T>) {
+    fn advance_slow<T>(&mut self, ring: &Ring<T>, count: u64) {
         if self.is_claimed {
-            self.advance_member(ring)
+            self.advance_member(ring, count)
         } else {
-            self.advance_unclaimed(ring)
+            self.advance_unclaimed(ring, count)
         }
         // Do this last, because a value's destructor may panic. A writer may also reclaim the values first.
         if ring.config.drop_policy == DropPolicy::UntilConsumed {
@@ -695,18 +731,18 @@ impl Run {
     /// blocked writers.
     #[inline(always)]
     fn advance_taken<T>(&mut self, ring: &Ring<T>, next: u64) {
-        self.next = next;
-        self.advance_member(ring);
+        let count = self.move_to(next);
+        self.advance_member(ring, count);
     }
 
     #[inline(always)]
-    fn advance_member<T>(&mut self, ring: &Ring<T>) {
+    fn advance_member<T>(&mut self, ring: &Ring<T>, count: u64) {
         if self.next == self.end {
-            return self.finish_run(ring);
+            return self.finish_run(ring, count);
         }
         self.prefetch.pause(self.next, Self::progress_ordering());
         // This also runs the light barrier that orders the check below after the store of the mark.
-        Self::notify_writers(ring);
+        Self::notify_writers(ring, count);
         if self.is_recalled() && !is_seeded(Bug::RingRestsUnasked) {
             self.return_run(ring);
         }
@@ -714,9 +750,9 @@ impl Run {
 
     /// Records that a member has read its whole run.
     #[inline(always)]
-    fn finish_run<T>(&self, ring: &Ring<T>) {
+    fn finish_run<T>(&self, ring: &Ring<T>, count: u64) {
         self.prefetch.release(Self::progress_ordering());
-        Self::notify_writers(ring);
+        Self::notify_writers(ring, count);
         self.notify_if_closed(ring);
     }
 
@@ -728,9 +764,9 @@ impl Run {
     }
 
     #[inline(always)]
-    fn notify_writers<T>(ring: &Ring<T>) {
+    fn notify_writers<T>(ring: &Ring<T>, count: u64) {
         if !is_seeded(Bug::RingReadsSilently) {
-            ring.writers.notify_all();
+            ring.writers.notify(count);
         }
     }
 }
@@ -745,7 +781,9 @@ impl<T> Drop for Reader<T> {
         }
         // The gate may now be able to move, and other members can read the returned values.
         self.ring.writers.notify_all();
-        self.ring.readers.notify_all();
+        if self.run.is_claimed && self.run.next < self.run.end {
+            self.ring.readers.notify_all();
+        }
         // Do this last, because a value's destructor may panic.
         if self.ring.config.drop_policy == DropPolicy::UntilConsumed {
             self.ring.reclaim();

@@ -50,6 +50,17 @@ struct CreditState {
     gate: AtomicU64,
 }
 
+/// The free slots that a writer asks for.
+#[derive(Clone, Copy)]
+pub(super) struct CreditRequest {
+    /// The request fails unless this many slots are free.
+    pub(super) need: u64,
+    /// The most slots to reserve.
+    pub(super) ask: u64,
+    /// Number of slots that do not count as free, because they are left to another writer.
+    pub(super) leave: u64,
+}
+
 pub(super) const OPEN: u64 = u64::MAX;
 const CLOSING: u64 = u64::MAX - 1;
 
@@ -91,14 +102,14 @@ impl<T> Ring<T> {
         self.may_drop.store(groups.may_drop(), Ordering::Relaxed);
     }
 
-    /// Wakes the threads that are waiting for a new value, after a writer has published one. Runs `Barrier::light`
+    /// Wakes the threads that are waiting for a new value, after a writer has published `count`. Runs `Barrier::light`
     /// first, to order the publication before the check for waiters.
     #[inline]
-    pub(super) fn notify_published(&self) {
-        self.readers.notify_all();
+    pub(super) fn notify_published(&self, count: u64) {
+        self.readers.notify(count);
         // Relaxed: ordered by the light barrier in `notify_all`. A single writer cannot be waiting while it publishes.
         if !self.slots.is_cursor() && self.may_drop.load(Ordering::Relaxed) && !is_seeded(Bug::RingPublishesSilently) {
-            self.writers.notify_all();
+            self.writers.notify(count);
         }
     }
 
@@ -134,22 +145,30 @@ impl<T> Ring<T> {
 
     // ── Credit ──
 
-    /// Reserves free slots for a writer, and returns their number: at least `need`, and up to `ask` if that is larger.
-    /// Returns `None` if fewer than `need` slots are free.
-    pub(super) fn grant(&self, need: u64, ask: u64) -> Option<u64> {
-        self.grant_within_gate(need, ask).or_else(|| self.grant_after_refresh(need, ask))
+    /// Reserves free slots for a writer, and returns their number. Returns `None` if too few slots are free.
+    #[inline]
+    pub(super) fn grant(&self, request: CreditRequest) -> Option<u64> {
+        self.grant_within_gate(request).or_else(|| self.grant_after_refresh(request))
     }
 
-    fn grant_within_gate(&self, need: u64, ask: u64) -> Option<u64> {
+    /// Returns `false` if a writer would certainly get no credit now. Unlike a grant, this drops no value.
+    pub(super) fn may_have_room(&self) -> bool {
+        let groups = self.groups();
+        // Relaxed: the caller has run a fence, and a writer that returns credit later notifies the others.
+        self.credit.granted.load(Ordering::Relaxed) < groups.lowest_held().saturating_add(self.capacity())
+    }
+
+    #[inline]
+    fn grant_within_gate(&self, CreditRequest { need, ask, leave }: CreditRequest) -> Option<u64> {
         // Acquire: orders the load of the gate after this load, so the gate is at least as high as the one that the
         // last grant saw.
         let mut granted = self.credit.granted.load(Ordering::Acquire);
         loop {
-            let room = (self.gate() + self.capacity()).saturating_sub(granted);
+            let room = (self.gate() + self.capacity()).saturating_sub(granted + leave);
             if room < need && !is_seeded(Bug::RingGrantsWithoutRoom) {
                 return None;
             }
-            let credit = room.min(ask).max(need);
+            let credit = room.min(ask).max(1);
             // AcqRel: pairs with the same operation in the next grant, which thereby sees the gate that this grant saw.
             // Acquire on failure: orders the next load of the gate, like the load above.
             let outcome = self.credit.granted.compare_exchange_weak(
@@ -170,7 +189,8 @@ impl<T> Ring<T> {
     }
 
     #[cold]
-    fn grant_after_refresh(&self, need: u64, ask: u64) -> Option<u64> {
+    fn grant_after_refresh(&self, request: CreditRequest) -> Option<u64> {
+        let need = request.need + request.leave;
         let mut removed = Vec::new();
         let credit = {
             let mut groups = self.groups();
@@ -181,7 +201,7 @@ impl<T> Ring<T> {
                 // Relaxed: this only estimates how far the gate must move. The grant itself checks the exact value.
                 let want = (self.credit.granted.load(Ordering::Relaxed) + need).saturating_sub(self.capacity());
                 self.refresh_gate(&mut groups, want, &mut removed);
-                let credit = self.grant_within_gate(need, ask);
+                let credit = self.grant_within_gate(request);
                 if credit.is_some() || self.gate() < want {
                     break credit;
                 }
@@ -203,7 +223,7 @@ impl<T> Ring<T> {
         if credit > 0 {
             // AcqRel: pairs with the compare-exchange in `grant_within_gate`, so the chain of grants stays ordered.
             self.credit.granted.fetch_sub(credit, Ordering::AcqRel);
-            self.writers.notify_all();
+            self.writers.notify(credit);
         }
     }
 

@@ -2,16 +2,14 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use crate::common::config::{OnFull, WaitStrategy};
-use crate::platform::counter::Counter;
 use crate::platform::sync::Ordering;
-use crate::platform::time::{Deadline, Stopwatch};
+use crate::platform::time::Deadline;
 use crate::ring::backoff::SpinBackoff;
 use crate::ring::multicast::batch_input::BatchInput;
+use crate::ring::multicast::credit::PushError;
 use crate::ring::multicast::ring::{Ring, drop_all};
-use crate::ring::notify::Waiting;
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// A handle that writes values to a ring.
@@ -27,13 +25,6 @@ pub(crate) struct Writer<T> {
     backoff: SpinBackoff,
     /// Old values that a batch write removed from their slots. They are dropped after the new values are published.
     overwritten: Vec<T>,
-}
-
-/// The reason why a ring rejected a value or a new writer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PushError {
-    Full,
-    Closed,
 }
 
 impl<T> Ring<T> {
@@ -96,7 +87,7 @@ impl<T> Writer<T> {
     /// Reserves a slot for one value, unless this writer already has one. Does not block.
     #[inline]
     pub(crate) fn try_reserve(&mut self) -> Result<(), PushError> {
-        if self.has_credit() { Ok(()) } else { self.take_credit(1, 1) }
+        if self.has_credit() { Ok(()) } else { self.take_credit(1) }
     }
 
     /// Reserves a slot for one value, unless this writer already has one. Blocks until `deadline` if the ring is full.
@@ -108,19 +99,10 @@ impl<T> Writer<T> {
     /// Waits asynchronously until this writer has at least one slot reserved. If it has none, it tries to reserve `ask`
     /// slots and accepts fewer.
     pub(crate) async fn reserve_async(&mut self, ask: u64) -> Result<(), PushError> {
-        if self.has_credit() {
-            return Ok(());
+        if !self.has_credit() {
+            self.credit_end += self.ring.until_credit(ask.max(self.credit_batch)).await?;
         }
-        if let Some(settled) = self.poll_credit(1, ask) {
-            return settled;
-        }
-        let ring = Arc::clone(&self.ring);
-        let _blocked = BlockedTimer { ns: &ring.blocked_ns, since: Stopwatch::start() };
-        let mut waiting = Waiting::new(&ring.writers);
-        std::future::poll_fn(|cx: &mut Context<'_>| -> Poll<Result<(), PushError>> {
-            waiting.poll_ready(cx, || self.poll_credit(1, ask))
-        })
-        .await
+        Ok(())
     }
 
     /// Releases the slot that was reserved for a value that was never sent. Does nothing if this writer reserves
@@ -134,50 +116,19 @@ impl<T> Writer<T> {
         }
     }
 
-    /// Reserves at least `need` free slots. If enough are free, reserves `ask` or `credit_batch` slots, whichever is
-    /// more.
-    fn take_credit(&mut self, need: u64, ask: u64) -> Result<(), PushError> {
-        let ask = ask.max(self.credit_batch);
-        match self.ring.grant(need, ask) {
-            Some(credit) => {
-                self.credit_end += credit;
-                Ok(())
-            }
-            None if self.ring.is_closed() => Err(PushError::Closed),
-            None => Err(PushError::Full),
-        }
-    }
-
-    /// Tries once to reserve at least `need` free slots of the ring buffer, and preferably `ask`. Returns `None` if the
-    /// ring is full, so that a wait loop can retry.
-    fn poll_credit(&mut self, need: u64, ask: u64) -> Option<Result<(), PushError>> {
-        match self.take_credit(need, ask) {
-            Err(PushError::Full) => None,
-            settled => Some(settled),
-        }
+    /// Reserves at least one free slot. If enough are free, reserves `ask` or `credit_batch` slots, whichever is more.
+    fn take_credit(&mut self, ask: u64) -> Result<(), PushError> {
+        self.credit_end += self.ring.try_credit(ask.max(self.credit_batch))?;
+        Ok(())
     }
 
     #[cold]
     #[inline(never)]
     fn reserve_slow(&mut self, ask: u64, deadline: Deadline) -> Result<(), PushError> {
-        if let Some(settled) = self.poll_credit(1, ask) {
-            return settled;
-        }
-        let ring = Arc::clone(&self.ring);
-        let _blocked = BlockedTimer { ns: &ring.blocked_ns, since: Stopwatch::start() };
-        let mut backoff = self.backoff.clone();
-        // First spin for several free slots, so that the writer does not return here for every slot that a reader
-        // frees. Accept a single slot before parking. Otherwise the writer could sleep although a slot is free, while
-        // the readers wait for its next value.
-        let preferred = ask.max(self.credit_batch).min(ring.capacity() / PREFERRED_DIVISOR).max(1);
-        // Each poll takes a cache line away from the readers, so leave them time to free several slots. The cast cannot
-        // truncate: `POLL_INTERVAL_MAX` is small.
-        let interval = preferred.min(POLL_INTERVAL_MAX) as u32;
-        let settled = backoff
-            .poll_spinning(interval, |is_last| self.poll_credit(if is_last { 1 } else { preferred }, ask))
-            .or_else(|| ring.writers.wait_after_spinning(&backoff, deadline, || self.poll_credit(1, ask)));
-        self.backoff = backoff;
-        settled.unwrap_or(Err(PushError::Full))
+        let ask = ask.max(self.credit_batch);
+        let wait = || self.ring.wait_for_credit(ask, ask, &mut self.backoff, deadline);
+        self.credit_end += self.ring.credit_at_once(ask).unwrap_or_else(wait)?;
+        Ok(())
     }
 
     /// Writes a value into a slot that this writer has reserved (one unit of `credit`), and makes it visible to
@@ -219,7 +170,7 @@ impl<T> Writer<T> {
     #[cold]
     #[inline(never)]
     fn finish_put(&self, position: u64) -> Result<(), T> {
-        self.ring.notify_published();
+        self.ring.notify_published(1);
         if let Some(end) = self.ring.end()
             && position >= end
             && !is_seeded(Bug::RingKeepsLateValues)
@@ -269,7 +220,7 @@ impl<T> Writer<T> {
         let mut sent = 0;
         while values.len() > 0 {
             if !self.has_credit() {
-                match self.take_credit(1, values.len() as u64) {
+                match self.take_credit(values.len() as u64) {
                     Ok(()) => {}
                     Err(PushError::Full) if sent > 0 => break,
                     Err(refusal) => return Err(refusal),
@@ -324,19 +275,13 @@ impl<T> Writer<T> {
     #[inline]
     fn publish(&self, start: u64, end: u64) -> std::ops::Range<u64> {
         self.ring.publish(start, end);
-        self.ring.notify_published();
+        self.ring.notify_published(end - start);
         match self.ring.end() {
             Some(closed_at) if !is_seeded(Bug::RingKeepsLateValues) => closed_at.clamp(start, end)..end,
             _ => end..end,
         }
     }
 }
-
-/// A writer that finds the ring full first spins until several slots are free, instead of taking them one by one. It
-/// waits for at most `capacity / PREFERRED_DIVISOR` slots.
-const PREFERRED_DIVISOR: u64 = 8;
-/// Maximum number of spins between two polls of a writer that waits for several slots.
-const POLL_INTERVAL_MAX: u64 = 16;
 
 impl<T> Ring<T> {
     /// Makes all values at positions below `end` visible to readers, in a ring with a single writer.
@@ -350,18 +295,6 @@ impl<T> Ring<T> {
     #[inline]
     fn publish(&self, start: u64, end: u64) {
         if self.slots.is_cursor() { self.move_tail(end) } else { self.slots.publish_all(start..end) }
-    }
-}
-
-/// A guard that adds a writer's waiting time to a counter when dropped, so cancelled waits are counted too.
-struct BlockedTimer<'a> {
-    ns: &'a Counter,
-    since: Stopwatch,
-}
-
-impl Drop for BlockedTimer<'_> {
-    fn drop(&mut self) {
-        self.ns.add(self.since.elapsed_ns());
     }
 }
 

@@ -3,22 +3,24 @@
 
 use std::future::Future;
 use std::ops::Range;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use loom::thread::{JoinHandle, spawn};
 
 use crate::common::config::{OnFull, WaitStrategy};
+use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::multicast::batch_input::VecInput;
 use crate::ring::multicast::config::{DropPolicy, RingConfig};
+use crate::ring::multicast::credit::PushError;
 use crate::ring::multicast::groups::{JoinOptions, Start};
 use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;
 use crate::ring::multicast::slots::Layout;
-use crate::ring::multicast::writer::{PushError, Writer};
+use crate::ring::multicast::writer::Writer;
 use crate::ring::seeded_bugs::Bug;
 use crate::ring::tests::loom::{Twin, assert_once_and_in_order, explore, explore_within};
 
@@ -585,6 +587,136 @@ fn prefetched_value_is_read_once_after_close() {
     explore("ring: member that took ahead, one at the end", 500, member_that_took_ahead_and_one_at_the_end);
 }
 
+// ── Waiting in line ──
+
+/// A task that the model polls by hand. It never parks, so a lost wake-up shows as an unfinished task.
+struct Task<R> {
+    future: Pin<Box<dyn Future<Output = R> + Send>>,
+    is_woken: Arc<WakeFlag>,
+    output: Option<R>,
+}
+
+struct WakeFlag(AtomicBool);
+
+impl Wake for WakeFlag {
+    fn wake(self: Arc<Self>) {
+        self.0.swap(true, Ordering::AcqRel);
+    }
+}
+
+impl<R> Task<R> {
+    /// Polls `future` once.
+    fn start(future: impl Future<Output = R> + Send + 'static) -> Self {
+        Self { future: Box::pin(future), is_woken: Arc::new(WakeFlag(AtomicBool::new(true))), output: None }.step()
+    }
+
+    /// Polls the task if it has been woken.
+    fn step(mut self) -> Self {
+        let waker = Waker::from(Arc::clone(&self.is_woken));
+        if self.output.is_none()
+            && self.is_woken.0.swap(false, Ordering::AcqRel)
+            && let Poll::Ready(output) = self.future.as_mut().poll(&mut Context::from_waker(&waker))
+        {
+            self.output = Some(output);
+        }
+        self
+    }
+
+    fn finish(self) -> R {
+        self.step().output.expect("the task was never woken")
+    }
+}
+
+/// Starts a task that reads one value. It returns its reader, whose drop could wake other tasks.
+fn reading_task(mut reader: Reader<u32>) -> Task<(Result<u32, ReadError>, Reader<u32>)> {
+    Task::start(async move { (reader.wait_async(1).await.map(|()| reader.read(|value| *value)), reader) })
+}
+
+fn reserving_task(ring: &Arc<Ring<u32>>) -> Task<Result<u64, PushError>> {
+    let ring = Arc::clone(ring);
+    Task::start(async move { ring.until_credit(1).await })
+}
+
+/// If the values are published out of order, both wake-ups can go to the first member.
+fn two_writers_and_two_members_in_line() {
+    let ring = ring(BLOCKING);
+    let [first, second] = [member(&ring), member(&ring)].map(reading_task);
+    let [mut one, mut other] = [writer(&ring), writer(&ring)];
+    let one = spawn(move || send(&mut one, [1]));
+    let other = spawn(move || {
+        send(&mut other, [2]);
+        first.step()
+    });
+    join(one);
+    let read = [join(other).finish(), second.finish()];
+    assert_eq!(sorted(read.iter().flat_map(|(value, _)| *value)), [1, 2], "every item once");
+}
+
+fn writer_and_a_member_that_leaves_the_line() {
+    let ring = ring(BLOCKING);
+    let [cancelled, staying] = [member(&ring), member(&ring)].map(reading_task);
+    let mut writer = writer(&ring);
+    let threads = [spawn(move || send(&mut writer, [7])), spawn(move || drop(cancelled))];
+    threads.into_iter().for_each(join);
+    assert_eq!(staying.finish().0, Ok(7));
+}
+
+/// A slot is freed while the first writer in line is cancelled, and another arrives and may give way to it.
+fn reader_and_a_writer_that_leaves_the_line() {
+    let ring = ring(BLOCKING);
+    let mut reader = reader(&ring);
+    fill(&mut writer(&ring));
+    let cancelled = reserving_task(&ring);
+    let reading = spawn(move || (read(&mut reader, 1), reader));
+    let arriving = spawn(move || reserving_task(&ring));
+    join(spawn(move || drop(cancelled)));
+    let _reader = join(reading);
+    assert_eq!(join(arriving).finish(), Ok(1));
+}
+
+/// Two slots are freed while the first writer in line runs, and another arrives and may give way to it.
+fn reader_and_two_writers_in_line() {
+    let ring = ring(BLOCKING);
+    let mut reader = reader(&ring);
+    fill(&mut writer(&ring));
+    let first = reserving_task(&ring);
+    let reading = spawn(move || (read(&mut reader, 2), reader));
+    let first = spawn(move || first.step());
+    let second = spawn(move || reserving_task(&ring));
+    let _reader = join(reading);
+    assert_eq!([join(first), join(second)].map(Task::finish), [Ok(1), Ok(1)]);
+}
+
+/// The ring closes while one writer in line is cancelled, one sleeps and one arrives.
+fn close_and_three_writers_in_line() {
+    let ring = ring(BLOCKING);
+    let _reader = reader(&ring);
+    fill(&mut writer(&ring));
+    let [cancelled, sleeping] = [reserving_task(&ring), reserving_task(&ring)];
+    let closed = Arc::clone(&ring);
+    let threads = [spawn(move || closed.close()), spawn(move || drop(cancelled))];
+    let arriving = join(spawn(move || reserving_task(&ring)));
+    threads.into_iter().for_each(join);
+    assert_eq!([arriving, sleeping].map(Task::finish), [Err(PushError::Closed); 2]);
+}
+
+#[test]
+fn line_advances_while_a_value_or_a_slot_is_left() {
+    explore_within(2, "line: two writers, two members", 100, two_writers_and_two_members_in_line);
+    explore_within(2, "line: reader, two writers", 1_000, reader_and_two_writers_in_line);
+}
+
+#[test]
+fn cancelled_waiter_passes_its_turn_on() {
+    explore("line: writer, cancelled member", 10, writer_and_a_member_that_leaves_the_line);
+    explore_within(2, "line: reader, cancelled writer", 1_000, reader_and_a_writer_that_leaves_the_line);
+}
+
+#[test]
+fn close_wakes_the_whole_line() {
+    explore_within(2, "line: close, three writers", 1_000, close_and_three_writers_in_line);
+}
+
 // ── Mutants ──
 
 /// Returns the models that must fail when `bug` is enabled.
@@ -642,6 +774,13 @@ pub(in crate::ring) fn models_against(bug: Bug) -> Vec<Twin> {
         Bug::RingClosesUnfenced | Bug::RingKeepsLateValues => vec![
             (writer_reader_and_close_by_cursor, "every item once"),
             (writer_reader_and_close_by_flags, "every item once"),
+        ],
+        Bug::TurnLeavesSilently => {
+            vec![(two_writers_and_two_members_in_line, "never woken"), (reader_and_two_writers_in_line, "never woken")]
+        }
+        Bug::TurnIsCancelledSilently => vec![
+            (writer_and_a_member_that_leaves_the_line, "never woken"),
+            (reader_and_a_writer_that_leaves_the_line, "never woken"),
         ],
         _ => Vec::new(),
     }

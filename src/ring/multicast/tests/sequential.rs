@@ -15,11 +15,12 @@ use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::time::Deadline;
 use crate::ring::multicast::batch_input::{SliceInput, VecInput};
 use crate::ring::multicast::config::{DropPolicy, RingConfig};
+use crate::ring::multicast::credit::PushError;
 use crate::ring::multicast::groups::{JoinOptions, Start};
 use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;
 use crate::ring::multicast::slots::Layout;
-use crate::ring::multicast::writer::{PushError, Writer};
+use crate::ring::multicast::writer::Writer;
 
 const LAYOUTS: [Layout; 3] = [Layout::Cursor, Layout::Flags, Layout::Stamped];
 const KEEPINGS: [DropPolicy; 3] = [DropPolicy::UntilOverwritten, DropPolicy::UntilConsumed, DropPolicy::UntilTaken];

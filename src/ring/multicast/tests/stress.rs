@@ -10,11 +10,11 @@ use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::time::Deadline;
 use crate::ring::multicast::batch_input::{BatchInput, VecInput};
 use crate::ring::multicast::config::{DropPolicy, RingConfig};
+use crate::ring::multicast::credit::PushError;
 use crate::ring::multicast::groups::{JoinOptions, Start};
 use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;
 use crate::ring::multicast::slots::Layout;
-use crate::ring::multicast::writer::PushError;
 
 const WRITERS: u64 = 3;
 const EACH: u64 = if cfg!(miri) { 50 } else { 4_000 };
