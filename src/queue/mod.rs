@@ -28,6 +28,7 @@ pub(crate) mod control;
 mod redrive;
 pub(crate) mod suspects;
 pub(crate) mod shared;
+pub(crate) mod idle_taker;
 pub(crate) mod remote;
 pub(crate) mod delivery;
 mod atomic;
@@ -72,11 +73,12 @@ use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
 use crate::queue::access::Access;
 use crate::queue::delivery::Origin;
+use crate::queue::idle_taker::{IdleTaker, Wake};
 use crate::queue::partition::state::{DeliveryId, frees_id};
 use crate::queue::remote::call::{Call, Pending, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Settings, Shared, to_be_synced};
-use crate::ring::{Waiting, arm_all, wait_any};
+use crate::ring::{Waiting, wait_any};
 
 /// The interval at which a throttled call checks whether its quota has changed.
 const THROTTLE_CHECK: Duration = Duration::from_secs(1);
@@ -357,6 +359,7 @@ impl Queue {
             }
         };
         let is_stopped = || stops.iter().any(|stop| stop.is_stopped());
+        let mut idle = IdleTaker::new(shared, Wake::InTurn);
         while !is_stopped() {
             self.permit.check()?;
             let throttle = self.throttle_time(Access::Work)?;
@@ -365,6 +368,7 @@ impl Queue {
                 return Ok(self.hand_out(shared, jobs));
             }
             if !throttle.is_zero() {
+                idle.step_aside();
                 let notifiers = Vec::from_iter(stops.iter().map(|stop| stop.notifier()));
                 let until = deadline.earlier(Deadline::after(throttle.min(THROTTLE_CHECK)));
                 wait_any(&notifiers, until, || is_stopped().then_some(()));
@@ -375,10 +379,10 @@ impl Queue {
             let until_tick = tick.map_or(Deadline::never(), |tick| Deadline::after(shared.time_until(tick)));
             // Another worker may retry a job with an earlier deadline than `tick`.
             let is_earlier = || shared.next_tick(&lines).is_some_and(|next| tick.is_none_or(|tick| next < tick));
-            let has_news = || (shared.has_work(&lines) || is_earlier() || is_stopped()).then_some(());
-            let mut notifications = shared.notifications(&lines);
-            notifications.extend(stops.iter().map(|stop| stop.notifier()));
-            wait_any(&notifications, deadline.earlier(until_tick), has_news);
+            let has_news = || shared.has_work(&lines) || is_earlier() || is_stopped();
+            let mut waiting = idle.other_waits(&lines);
+            waiting.extend(stops.iter().map(|stop| Waiting::new(stop.notifier())));
+            idle.wait(&lines, &mut waiting, deadline.earlier(until_tick), has_news);
         }
         Ok(Vec::new())
     }
@@ -400,11 +404,11 @@ impl Queue {
     /// # Errors
     /// As [`take`](Self::take).
     pub async fn take_batch_async(&self, max: usize) -> Result<Vec<Delivery>> {
-        self.take_locked_async(max, self.settings().visibility_timeout).await
+        self.take_locked_async(max, self.settings().visibility_timeout, Wake::InTurn).await
     }
 
     /// Takes up to `max` jobs for the time `lock`, and waits for at least one.
-    async fn take_locked_async(&self, max: usize, lock: Duration) -> Result<Vec<Delivery>> {
+    async fn take_locked_async(&self, max: usize, lock: Duration, wake: Wake) -> Result<Vec<Delivery>> {
         let shared = match &self.backend {
             Backend::Local(shared) => shared,
             Backend::Remote(remote) => {
@@ -413,10 +417,12 @@ impl Queue {
                 return Ok(jobs.into_iter().map(|job| Delivery::remote(remote, job)).collect());
             }
         };
+        let mut idle = IdleTaker::new(shared, wake);
         loop {
             self.permit.check()?;
             let throttle = self.throttle_time(Access::Work)?;
             if !throttle.is_zero() {
+                idle.step_aside();
                 shared.pause(throttle.min(THROTTLE_CHECK)).await;
                 continue;
             }
@@ -426,14 +432,14 @@ impl Queue {
                 return Ok(self.hand_out(shared, jobs));
             }
             let lines = shared.lines();
-            let mut waiting = Vec::from_iter(shared.notifications(&lines).into_iter().map(Waiting::new));
+            let mut waiting = idle.other_waits(&lines);
             let mut is_first = true;
             poll_fn(|cx| {
                 if !std::mem::take(&mut is_first) {
                     // Check again after any wake-up; that is cheap.
                     return Poll::Ready(());
                 }
-                arm_all(&mut waiting, cx.waker());
+                idle.arm(&lines, &mut waiting, cx.waker());
                 shared.wake_at_next_tick(&lines);
                 if shared.has_work(&lines) { Poll::Ready(()) } else { track(Poll::Pending) }
             })

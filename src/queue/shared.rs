@@ -478,7 +478,12 @@ impl Shared {
     /// and freed `max_in_flight` capacity, one for added partitions, and one for the turn of suspects.
     pub(crate) fn notifications<'a>(&'a self, lines: &'a Lines) -> Vec<&'a Notify> {
         let appended = lines.iter().map(|line| line.partition().visibility_notify(Default::default()));
-        appended.chain([&*self.queue.changed, self.queue.context.meta.changed(), self.isolation.changed()]).collect()
+        appended.chain(self.changes()).collect()
+    }
+
+    /// Returns the [`notifications`](Self::notifications) other than those for new records.
+    pub(super) fn changes(&self) -> [&Notify; 3] {
+        [&*self.queue.changed, self.queue.context.meta.changed(), self.isolation.changed()]
     }
 
     /// Schedules a timer that wakes the tasks waiting in `take_async` when the next visibility timeout or wait ends.

@@ -10,6 +10,7 @@ use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
 use crate::queue::Queue;
 use crate::queue::delivery::Delivery;
+use crate::queue::idle_taker::Wake;
 
 /// A [`Stream`] of a queue's jobs, created by [`Queue::stream`]. Requires the `stream` feature.
 ///
@@ -53,8 +54,8 @@ impl Queue {
     /// Converts this handle into a [`stream`](Self::stream). Requires the `stream` feature.
     pub fn into_stream(self) -> QueueStream {
         let take = async move {
-            let taken = self.take_async().await;
-            (self, taken)
+            let taken = self.take_locked_async(1, self.settings().visibility_timeout, Wake::Always).await;
+            (self, taken.map(|mut jobs| jobs.remove(0)))
         };
         QueueStream { next_take: Some(Mutex::new(Box::pin(take))) }
     }

@@ -14,7 +14,7 @@ use crate::log::isolation::index::TransactionIndex;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Cursor, Log};
 use crate::platform::counter::Counter;
-use crate::platform::sync::{AtomicBool, Ordering};
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::Clock;
 use crate::ring::{self, Notify};
 
@@ -23,6 +23,8 @@ use crate::ring::{self, Notify};
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) appended: Arc<Notify>,
+    /// The log end offset when `appended` last looked for waiters.
+    pub(crate) announced_end: AtomicU64,
     /// Results of finished appends whose waiting senders have not been woken yet. They are woken after the append lock
     /// is released.
     pub(crate) unnotified: crossbeam::queue::SegQueue<Arc<Completion>>,

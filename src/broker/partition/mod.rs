@@ -42,7 +42,7 @@ use crate::log::writer::LogWriter;
 use crate::log::{Log, LogSpec, TruncationListener};
 use crate::platform::blocking::run_or_defer;
 use crate::platform::counter::Counter;
-use crate::platform::sync::AtomicBool;
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::ring::{Combiner, Notify};
@@ -118,6 +118,7 @@ impl Partition {
         let snapshots = Arc::new(snapshots);
         let producers = Producers::open(&log, Arc::clone(&snapshots), loaded, clock)?;
         let shared = Arc::new(Shared {
+            announced_end: AtomicU64::new(0),
             appended: Arc::new(if replicated.is_some() { Notify::new() } else { Notify::asymmetric() }),
             unnotified: crossbeam::queue::SegQueue::new(),
             batches: Counter::new(),
@@ -461,8 +462,18 @@ impl Partition {
     /// is user code, so no lock may be held.
     #[inline]
     pub(crate) fn wake_readers(&self) {
-        self.shared.appended.notify_all();
+        if !self.shared.appended.is_idle() {
+            self.shared.appended.notify(self.count_unannounced());
+        }
         self.log().wake_followers();
+    }
+
+    /// Returns how many idle takers of a queue to wake: one for each record since the last call, and at least one.
+    #[cold]
+    fn count_unannounced(&self) -> u64 {
+        let end = self.log().end();
+        // Relaxed: only a hint, because a taker that finds a job wakes the next one.
+        end.saturating_sub(self.shared.announced_end.swap(end, Ordering::Relaxed)).max(1)
     }
 
     /// Blocks until the records before `end` are as durable as `acks` requires.

@@ -10,6 +10,7 @@ use futures_util::future::{Either, select};
 use crate::common::error::Result;
 use crate::platform::time::Deadline;
 use crate::queue::delivery::Delivery;
+use crate::queue::idle_taker::Wake;
 use crate::queue::worker::run::{PAUSE, Run, Running, Served};
 use crate::queue::{Backend, Queue};
 
@@ -60,7 +61,9 @@ pub(super) async fn take_async(run: &Arc<Run>, free_slots: usize, is_last: bool)
         let taken = threads.unblock_with(&served.queue, take).await;
         begin(run, &served, taken.map(|mut jobs| std::mem::take(&mut jobs.0)), true)
     } else {
-        match select(pin!(served.queue.take_locked_async(size, WHILE_HELD)), pin!(until_lost(&served))).await {
+        match select(pin!(served.queue.take_locked_async(size, WHILE_HELD, Wake::InTurn)), pin!(until_lost(&served)))
+            .await
+        {
             Either::Left((taken, _)) => begin(run, &served, taken, false),
             Either::Right(_) => Some(Vec::new()),
         }
