@@ -1,11 +1,11 @@
 //! The registry of a broker's memory topics and queues.
 
 use std::any::{Any, TypeId, type_name};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
-use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
 use crate::memory::channel::{Channel, ChannelList};
 use crate::memory::handle::Handle;
@@ -23,7 +23,15 @@ pub(crate) struct MemoryRegistry {
 #[derive(Default)]
 struct State {
     is_closed: bool,
-    topics: SortedMap<TopicName, RegistryEntry>,
+    topics: BTreeMap<TopicName, RegistryEntry>,
+}
+
+impl State {
+    /// Removes the entry `name` if it is closed. Drop it after unlocking.
+    fn take_closed(&mut self, name: &TopicName) -> Option<RegistryEntry> {
+        self.topics.get(name).filter(|listed| listed.is_closed())?;
+        self.topics.remove(name)
+    }
 }
 
 struct RegistryEntry {
@@ -61,12 +69,12 @@ impl MemoryRegistry {
     ) -> Result<Channel<H::Value>> {
         // Declared before the guard, so that it is dropped after unlocking. Dropping a closed topic runs user
         // destructors.
-        let _closed: SortedMap<_, _>;
+        let _closed;
         let mut state = self.state.lock();
         if state.is_closed {
             return Err(Error::Closed { what: "the broker" });
         }
-        _closed = state.topics.extract_if(.., |_, listed| listed.is_closed()).collect();
+        _closed = state.take_closed(&name);
         let listed = state.topics.get(&name);
         match (listed, mode) {
             (Some(_), OpenMode::Create) => Err(Error::TopicExists { topic: name.as_str().into() }),
@@ -142,7 +150,7 @@ fn describe<H: Handle>() -> String {
 impl ChannelList for MemoryRegistry {
     fn remove_closed(&self, name: &TopicName) {
         // The entry is dropped after the lock is released, because that can run the destructors of values.
-        let _closed = self.state.lock().topics.extract_if(name..=name, |_, listed| listed.is_closed()).next();
+        let _closed = self.state.lock().take_closed(name);
     }
 }
 
