@@ -42,6 +42,7 @@ pub struct Builder<H> {
     layout: config::SlotLayout,
     has_single_producer: bool,
     closes_after_producers: bool,
+    closes_after_consumers: bool,
     wait: WaitStrategy,
     /// The names of the settings that the caller has set.
     chosen: Vec<&'static str>,
@@ -65,6 +66,7 @@ impl<H: Handle> Builder<H> {
             layout: config::SlotLayout::default(),
             has_single_producer: false,
             closes_after_producers: false,
+            closes_after_consumers: false,
             wait: WaitStrategy::default(),
             chosen: Vec::new(),
             handle: PhantomData,
@@ -117,6 +119,14 @@ impl<H: Handle> Builder<H> {
     pub fn close_after_producers(mut self) -> Self {
         self.closes_after_producers = true;
         self.chosen.push("close_after_producers");
+        self
+    }
+
+    /// Closes the topic or queue permanently when its last consumer is dropped, so that sends fail. It is open before the
+    /// first consumer is created. A producer can wait for that with [`closed`](crate::memory::Producer::closed).
+    pub fn close_after_consumers(mut self) -> Self {
+        self.closes_after_consumers = true;
+        self.chosen.push("close_after_consumers");
         self
     }
 
@@ -222,12 +232,13 @@ impl<H: Handle> Builder<H> {
                 (false, MemoryRetention::UntilConsumed) => DropPolicy::UntilConsumed,
             },
             closes_after_writers: self.closes_after_producers,
+            closes_after_readers: self.closes_after_consumers,
         })
     }
 }
 
 /// Returns each setting under the name of its builder method, with its value as text.
-fn settings(config: RingConfig, wait: WaitStrategy) -> [(&'static str, String); 7] {
+fn settings(config: RingConfig, wait: WaitStrategy) -> [(&'static str, String); 8] {
     [
         ("capacity", config.capacity.to_string()),
         ("on_full", format!("{:?}", config.on_full)),
@@ -235,6 +246,7 @@ fn settings(config: RingConfig, wait: WaitStrategy) -> [(&'static str, String); 
         ("layout", if matches!(config.layout, Layout::Stamped) { "Stamped" } else { "Dense" }.into()),
         ("wait_strategy", format!("{wait:?}")),
         ("close_after_producers", config.closes_after_writers.to_string()),
+        ("close_after_consumers", config.closes_after_readers.to_string()),
         ("keep", format!("{:?}", config.drop_policy)),
     ]
 }

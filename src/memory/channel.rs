@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::common::config::WaitStrategy;
+use crate::common::config::{OnFull, WaitStrategy};
 use crate::common::types::TopicName;
-use crate::ring::multicast::{Ring, RingConfig};
+use crate::ring::multicast::{DropPolicy, Ring, RingConfig};
 
 /// The shared state of a memory topic or queue: its ring buffer, name and wait strategy. Cloning it is cheap.
 #[derive(Debug)]
@@ -13,7 +13,10 @@ pub(super) struct Channel<T> {
     pub(super) ring: Arc<Ring<T>>,
     pub(super) config: RingConfig,
     pub(super) wait: WaitStrategy,
-    pub(super) close_guard: Arc<CloseGuard<T>>,
+    /// The guard that closes the ring once nothing can send. Only a consumer has none.
+    send_guard: Option<Arc<CloseGuard<T>>>,
+    /// The guard that closes the ring once nothing can receive, if that ends the channel. A producer has none.
+    receive_guard: Option<Arc<CloseGuard<T>>>,
     /// The list of topics that keeps this one open.
     list: Weak<dyn ChannelList>,
 }
@@ -33,8 +36,20 @@ impl<T> Channel<T> {
         list: Weak<dyn ChannelList>,
     ) -> Option<Self> {
         let ring = Arc::new(Ring::new(policy)?);
-        let source = Arc::new(CloseGuard(Arc::clone(&ring)));
-        Some(Self { name, ring, config: policy, wait, close_guard: source, list })
+        let guard = || Arc::new(CloseGuard(Arc::clone(&ring)));
+        // Other channels overwrite their values while they have no consumer, so they never block a producer for ever.
+        let keeps_values = policy.drop_policy == DropPolicy::UntilTaken && policy.on_full != OnFull::DropOldest;
+        let send_guard = Some(guard());
+        let receive_guard = (keeps_values || policy.closes_after_readers).then(guard);
+        Some(Self { name, ring, config: policy, wait, send_guard, receive_guard, list })
+    }
+
+    pub(super) fn for_producer(&self) -> Endpoint<T> {
+        Endpoint(Self { receive_guard: None, ..self.clone() })
+    }
+
+    pub(super) fn for_consumer(&self) -> Endpoint<T> {
+        Endpoint(Self { send_guard: None, ..self.clone() })
     }
 
     /// Takes a closed channel off its list, so that its slots and values are freed with its last handle.
@@ -51,23 +66,31 @@ impl<T> Channel<T> {
 
 impl<T> Clone for Channel<T> {
     fn clone(&self) -> Self {
-        let (ring, source) = (Arc::clone(&self.ring), Arc::clone(&self.close_guard));
         Self {
             name: self.name.clone(),
-            ring,
+            ring: Arc::clone(&self.ring),
             config: self.config,
             wait: self.wait,
-            close_guard: source,
+            send_guard: self.send_guard.clone(),
+            receive_guard: self.receive_guard.clone(),
             list: Weak::clone(&self.list),
         }
     }
 }
 
-/// A guard that closes a memory topic's ring buffer when dropped. Topic handles, producers and the broker share one
-/// guard, so the topic closes once none of them is left. Consumers therefore never wait for a value that cannot be
-/// sent.
+/// A producer's or consumer's share of the channel. Drop it after the writer or reader, whose drop may close the channel.
+pub(super) struct Endpoint<T>(pub(super) Channel<T>);
+
+impl<T> Drop for Endpoint<T> {
+    fn drop(&mut self) {
+        self.0.unlist_if_closed();
+    }
+}
+
+/// A guard that closes a memory topic's ring buffer when dropped. The broker and the topic's handles share one with the
+/// producers, and another with the consumers. So neither side waits for one that can never come.
 #[derive(Debug)]
-pub(super) struct CloseGuard<T>(Arc<Ring<T>>);
+struct CloseGuard<T>(Arc<Ring<T>>);
 
 impl<T> Drop for CloseGuard<T> {
     fn drop(&mut self) {

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::common::types::TopicName;
-use crate::memory::channel::Channel;
+use crate::memory::channel::{Channel, Endpoint};
 use crate::memory::error::{Lagged, RecvError, item};
 use crate::memory::topic::Topic;
 use crate::platform::cooperative::{cooperate, poll_proceed, track};
@@ -93,7 +93,7 @@ impl<T> ConsumerBuilder<T> {
     pub fn join(self) -> Consumer<T> {
         let Self { channel, joining, prefetch } = self;
         let reader = channel.ring.reader(&joining, channel.wait);
-        Consumer { reader, prefetch: (prefetch as u64).max(1), topic: channel.name }
+        Consumer { reader, prefetch: (prefetch as u64).max(1), channel: channel.for_consumer() }
     }
 }
 
@@ -129,13 +129,13 @@ impl<T> fmt::Debug for ConsumerBuilder<T> {
 pub struct Consumer<T> {
     reader: Reader<T>,
     prefetch: u64,
-    topic: TopicName,
+    channel: Endpoint<T>,
 }
 
 impl<T> Consumer<T> {
     /// Returns the topic's name.
     pub fn topic(&self) -> &TopicName {
-        &self.topic
+        &self.channel.0.name
     }
 
     /// Returns the number of values that this consumer's group has yet to read, including prefetched ones. This briefly
@@ -321,7 +321,7 @@ pub(super) fn as_usize(count: u64) -> usize {
 
 impl<T> fmt::Debug for Consumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("memory::Consumer").field("topic", &self.topic).field("reader", &self.reader).finish()
+        f.debug_struct("memory::Consumer").field("topic", self.topic()).field("reader", &self.reader).finish()
     }
 }
 

@@ -131,6 +131,9 @@
 //! A topic or queue closes in any of these cases:
 //! - You call [`Topic::close`], [`Queue::close`] or [`Broker::close`](crate::Broker::close).
 //! - Its last producer is dropped, and it was created with [`close_after_producers`](Builder::close_after_producers).
+//! - Its last consumer is dropped, and it was created with [`close_after_consumers`](Builder::close_after_consumers).
+//! - Nothing can take a queue's values any more, because the broker, all queue handles and all consumers have been dropped. A
+//!   topic, or a queue that drops its oldest values, only closes then if it has `close_after_consumers`.
 //! - Nothing can send to it any more, because the broker, all topic handles and all producers have been dropped.
 //!
 //! After that, sends fail. Consumers read the remaining values and then receive [`RecvError::Closed`]. A value whose

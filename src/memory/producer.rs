@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::config::OnFull;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
-use crate::memory::channel::Channel;
+use crate::memory::channel::{Channel, Endpoint};
 use crate::memory::error::{SendError, SendErrorKind, SendSliceError};
 use crate::memory::queue::Queue;
 use crate::memory::topic::Topic;
@@ -41,16 +41,7 @@ pub struct Producer<T> {
     writer: Writer<T>,
     on_full: OnFull,
     /// The topic's shared state. Holding it also keeps the topic from closing when its other handles are dropped.
-    channel: ProducerChannel<T>,
-}
-
-/// A producer's share of the channel. It is dropped after the writer, whose drop may close the channel.
-struct ProducerChannel<T>(Channel<T>);
-
-impl<T> Drop for ProducerChannel<T> {
-    fn drop(&mut self) {
-        self.0.unlist_if_closed();
-    }
+    channel: Endpoint<T>,
 }
 
 impl<T> Topic<T> {
@@ -84,7 +75,7 @@ impl<T> Producer<T> {
             PushError::Full => Error::ProducerInUse { topic: topic() },
             PushError::Closed => Error::TopicClosed { topic: topic() },
         })?;
-        Ok(Self { writer, on_full: channel.ring.on_full(), channel: ProducerChannel(channel.clone()) })
+        Ok(Self { writer, on_full: channel.ring.on_full(), channel: channel.for_producer() })
     }
 
     /// Creates another producer for the same topic or queue.
@@ -103,6 +94,13 @@ impl<T> Producer<T> {
     /// Returns whether the topic or queue is closed, in which case every send fails.
     pub fn is_closed(&self) -> bool {
         self.channel.0.ring.is_closed()
+    }
+
+    /// Waits until the topic or queue is [closed](crate::memory#closing). With
+    /// [`close_after_consumers`](crate::memory::Builder::close_after_consumers), this tells a producer to stop its work. It
+    /// is cancel-safe.
+    pub fn closed(&self) -> impl Future<Output = ()> {
+        self.channel.0.ring.until_closed()
     }
 
     /// Sends a value without blocking.

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::common::types::TopicName;
+use crate::memory::channel::Endpoint;
 use crate::memory::consumer::{expect_no_timeout, wait_timeout};
 use crate::memory::error::{RecvError, item};
 use crate::memory::queue::Queue;
@@ -26,7 +27,7 @@ impl<T> Queue<T> {
     pub fn consumer_with_prefetch(&self, values: usize) -> QueueConsumer<T> {
         let joining = JoinOptions { group: None, start: Start::Oldest, is_lossy: false };
         let reader = self.0.ring.reader(&joining, self.0.wait);
-        QueueConsumer { reader, prefetch: (values as u64).max(1), queue: self.0.name.clone() }
+        QueueConsumer { reader, prefetch: (values as u64).max(1), channel: self.0.for_consumer() }
     }
 }
 
@@ -37,13 +38,13 @@ impl<T> Queue<T> {
 pub struct QueueConsumer<T> {
     reader: Reader<T>,
     prefetch: u64,
-    queue: TopicName,
+    channel: Endpoint<T>,
 }
 
 impl<T> QueueConsumer<T> {
     /// Returns the queue's name.
     pub fn queue(&self) -> &TopicName {
-        &self.queue
+        &self.channel.0.name
     }
 
     /// Blocks until a value is available, and takes it.
@@ -148,7 +149,7 @@ impl<T> QueueConsumer<T> {
 
 impl<T> fmt::Debug for QueueConsumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("memory::QueueConsumer").field("queue", &self.queue).field("reader", &self.reader).finish()
+        f.debug_struct("memory::QueueConsumer").field("queue", self.queue()).field("reader", &self.reader).finish()
     }
 }
 

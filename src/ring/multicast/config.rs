@@ -13,6 +13,8 @@ pub(crate) struct RingConfig {
     pub(crate) drop_policy: DropPolicy,
     /// Whether the ring closes when its last writer is dropped.
     pub(crate) closes_after_writers: bool,
+    /// Whether the ring closes when its last reader is dropped.
+    pub(crate) closes_after_readers: bool,
 }
 
 /// The rule for when a value is removed from a ring buffer, and which thread drops it.

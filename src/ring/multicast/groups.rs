@@ -282,6 +282,10 @@ impl Groups {
         self.entries.is_empty() || self.entries.iter().any(|entry| entry.group.is_lossy)
     }
 
+    pub(super) fn has_readers(&self) -> bool {
+        self.entries.iter().any(|entry| !entry.prefetches.is_empty())
+    }
+
     pub(super) fn states(&self, sent: u64) -> Vec<GroupState> {
         let state = |entry: &Entry| GroupState {
             name: entry.name.clone(),

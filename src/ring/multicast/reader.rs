@@ -774,10 +774,14 @@ impl Run {
 impl<T> Drop for Reader<T> {
     fn drop(&mut self) {
         let run = self.run.next..self.run.end;
-        {
+        let closes = {
             let mut groups = self.ring.groups();
             groups.leave(&self.run.group, &self.run.prefetch, run);
             self.ring.update_may_drop(&groups);
+            self.ring.config.closes_after_readers && !groups.has_readers() && self.ring.close_locked(&groups)
+        };
+        if closes {
+            self.ring.notify_closed();
         }
         // The gate may now be able to move, and other members can read the returned values.
         self.ring.writers.notify_all();

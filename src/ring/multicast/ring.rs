@@ -30,6 +30,8 @@ pub(crate) struct Ring<T> {
     /// Wakes blocked writers when a reader advances, when another writer gives up reserved slots, and when the ring is
     /// closed. If `may_drop` is set, publishing a value also wakes them.
     pub(super) writers: Notify,
+    /// Wakes those that only wait for the ring to close.
+    closed: Notify,
     /// Whether a writer can make room in a full ring by discarding unread values, because there is no reader group or
     /// some group may miss values. Stored under the `groups` mutex.
     may_drop: AtomicBool,
@@ -86,6 +88,7 @@ impl<T> Ring<T> {
             closed_at: AtomicU64::new(OPEN),
             readers: Notify::asymmetric(),
             writers: Notify::asymmetric(),
+            closed: Notify::new(),
             may_drop: AtomicBool::new(groups.may_drop()),
             blocked_ns: Counter::new(),
             tail: CachePadded::new(AtomicU64::new(0)),
@@ -348,6 +351,12 @@ impl<T> Ring<T> {
     pub(super) fn notify_closed(&self) {
         self.readers.notify_all();
         self.writers.notify_all();
+        self.closed.notify_all();
+    }
+
+    /// Waits asynchronously until the ring is closed.
+    pub(crate) async fn until_closed(&self) {
+        self.closed.until(|| self.is_closed().then_some(())).await;
     }
 
     /// Returns whether the ring is closed or is being closed.

@@ -31,6 +31,7 @@ const BLOCKING: RingConfig = RingConfig {
     on_full: OnFull::Block,
     drop_policy: DropPolicy::UntilOverwritten,
     closes_after_writers: false,
+    closes_after_readers: false,
 };
 
 fn ring(policy: RingConfig) -> Arc<Ring<u32>> {

@@ -83,6 +83,7 @@ const BLOCKING: RingConfig = RingConfig {
     on_full: OnFull::Block,
     drop_policy: DropPolicy::UntilOverwritten,
     closes_after_writers: true,
+    closes_after_readers: false,
 };
 
 /// Returns every combination of layout and drop policy, with two and with four slots.

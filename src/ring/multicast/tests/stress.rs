@@ -62,7 +62,14 @@ impl ReadTotals {
 }
 
 fn policy(layout: Layout, on_full: OnFull, keeping: DropPolicy) -> RingConfig {
-    RingConfig { capacity: 16, layout, on_full, drop_policy: keeping, closes_after_writers: true }
+    RingConfig {
+        capacity: 16,
+        layout,
+        on_full,
+        drop_policy: keeping,
+        closes_after_writers: true,
+        closes_after_readers: false,
+    }
 }
 
 fn joining(group: Option<&str>, is_lossy: bool) -> JoinOptions {
