@@ -336,6 +336,36 @@ impl<T: Clone + Sync> Iterator for Iter<'_, T> {
     }
 }
 
+impl<'a, T: Clone + Sync> IntoIterator for &'a mut Consumer<T> {
+    type Item = Result<T, Lagged>;
+    type IntoIter = Iter<'a, T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+/// A blocking iterator like [`Iter`] that owns its [`Consumer`].
+#[derive(Debug)]
+pub struct IntoIter<T>(Consumer<T>);
+
+impl<T: Clone + Sync> Iterator for IntoIter<T> {
+    type Item = Result<T, Lagged>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.iter().next()
+    }
+}
+
+impl<T: Clone + Sync> IntoIterator for Consumer<T> {
+    type Item = Result<T, Lagged>;
+    type IntoIter = IntoIter<T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        IntoIter(self)
+    }
+}
+
 /// A non-blocking iterator over the available values of a [`Consumer`], created by [`Consumer::try_iter`].
 pub struct TryIter<'a, T>(&'a mut Consumer<T>);
 

@@ -175,13 +175,13 @@ mod queue_consumer;
 mod builder;
 
 pub use builder::Builder;
-pub use consumer::{Consumer, ConsumerBuilder, Iter, TryIter};
+pub use consumer::{Consumer, ConsumerBuilder, IntoIter, Iter, TryIter};
 pub use error::{Lagged, RecvError, SendError, SendErrorKind, SendSliceError};
 pub use handle::Handle;
 pub use metrics::{GroupMetrics, Metrics};
 pub use producer::{Permit, Producer};
 pub use queue::Queue;
-pub use queue_consumer::{QueueConsumer, QueueIter, QueueTryIter};
+pub use queue_consumer::{QueueConsumer, QueueIntoIter, QueueIter, QueueTryIter};
 pub use topic::Topic;
 
 // Former names, which keep working.

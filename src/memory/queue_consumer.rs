@@ -168,6 +168,36 @@ impl<T> Iterator for QueueIter<'_, T> {
     }
 }
 
+impl<'a, T> IntoIterator for &'a mut QueueConsumer<T> {
+    type Item = T;
+    type IntoIter = QueueIter<'a, T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+/// A blocking iterator like [`QueueIter`] that owns its [`QueueConsumer`].
+#[derive(Debug)]
+pub struct QueueIntoIter<T>(QueueConsumer<T>);
+
+impl<T> Iterator for QueueIntoIter<T> {
+    type Item = T;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.iter().next()
+    }
+}
+
+impl<T> IntoIterator for QueueConsumer<T> {
+    type Item = T;
+    type IntoIter = QueueIntoIter<T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        QueueIntoIter(self)
+    }
+}
+
 /// A non-blocking iterator over the available values of a [`QueueConsumer`], created by [`QueueConsumer::try_iter`].
 pub struct QueueTryIter<'a, T>(&'a mut QueueConsumer<T>);
 
