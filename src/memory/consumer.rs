@@ -10,7 +10,7 @@ use crate::common::types::TopicName;
 use crate::memory::channel::{Channel, Endpoint};
 use crate::memory::error::{Lagged, RecvError, item};
 use crate::memory::topic::Topic;
-use crate::platform::cooperative::{cooperate, poll_proceed, track};
+use crate::platform::cooperative::{Pacer, cooperate};
 use crate::ring::multicast::{JoinOptions, ReadError, Reader, Start};
 
 /// Maximum number of values that one [`Consumer::poll`] call takes when several consumers share a group.
@@ -93,7 +93,7 @@ impl<T> ConsumerBuilder<T> {
     pub fn join(self) -> Consumer<T> {
         let Self { channel, joining, prefetch } = self;
         let reader = channel.ring.reader(&joining, channel.wait);
-        Consumer { reader, prefetch: (prefetch as u64).max(1), channel: channel.for_consumer() }
+        Consumer { reader, prefetch: (prefetch as u64).max(1), pacer: Pacer::New, channel: channel.for_consumer() }
     }
 }
 
@@ -129,6 +129,7 @@ impl<T> fmt::Debug for ConsumerBuilder<T> {
 pub struct Consumer<T> {
     reader: Reader<T>,
     prefetch: u64,
+    pacer: Pacer,
     channel: Endpoint<T>,
 }
 
@@ -281,8 +282,7 @@ impl<T: Clone + Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, RecvError>> {
-        ready!(poll_proceed(cx));
-        ready!(track(self.reader.poll_ready(cx, self.prefetch)))?;
+        ready!(self.pacer.poll(cx, |cx| self.reader.poll_ready(cx, self.prefetch)))?;
         Poll::Ready(Ok(self.reader.read(T::clone)))
     }
 

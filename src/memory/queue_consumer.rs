@@ -10,7 +10,7 @@ use crate::memory::channel::Endpoint;
 use crate::memory::consumer::{expect_no_timeout, wait_timeout};
 use crate::memory::error::{RecvError, item};
 use crate::memory::queue::Queue;
-use crate::platform::cooperative::{cooperate, poll_proceed, track};
+use crate::platform::cooperative::{Pacer, cooperate};
 use crate::ring::multicast::{JoinOptions, Reader, Start};
 
 impl<T> Queue<T> {
@@ -27,7 +27,7 @@ impl<T> Queue<T> {
     pub fn consumer_with_prefetch(&self, values: usize) -> QueueConsumer<T> {
         let joining = JoinOptions { group: None, start: Start::Oldest, is_lossy: false };
         let reader = self.0.ring.reader(&joining, self.0.wait);
-        QueueConsumer { reader, prefetch: (values as u64).max(1), channel: self.0.for_consumer() }
+        QueueConsumer { reader, prefetch: (values as u64).max(1), pacer: Pacer::New, channel: self.0.for_consumer() }
     }
 }
 
@@ -38,6 +38,7 @@ impl<T> Queue<T> {
 pub struct QueueConsumer<T> {
     reader: Reader<T>,
     prefetch: u64,
+    pacer: Pacer,
     channel: Endpoint<T>,
 }
 
@@ -124,8 +125,7 @@ impl<T> QueueConsumer<T> {
     /// # Errors
     /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub fn poll_take(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, RecvError>> {
-        ready!(poll_proceed(cx));
-        ready!(track(self.reader.poll_ready(cx, self.prefetch)))?;
+        ready!(self.pacer.poll(cx, |cx| self.reader.poll_ready(cx, self.prefetch)))?;
         Poll::Ready(Ok(self.reader.take()))
     }
 

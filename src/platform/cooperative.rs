@@ -4,12 +4,17 @@
 //! own work. Once that reaches [`TIME_SLICE`], the calls on the thread return `Pending` and wake their task, until they
 //! have been polled [`PAUSE_POLLS`] times. The state belongs to the thread, not to a handle or a future, so that a task
 //! also yields if it selects over several consumers or keeps cancelling its calls.
+//!
+//! A paused call looks like an empty channel to a biased `select!`, which then goes on to its next branch. If that is a stop
+//! signal, the loop ends although values are left. So a signal waits for the calls that its task had paused before the signal
+//! was first polled. It does not wait for later ones: a branch that is a busy loop of its own would never let it complete.
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 
+use crate::platform::sync::{Ordering, StaticCounter};
 use crate::platform::time::Stopwatch;
 
 /// The nanoseconds for which the calls on a thread may stay ready.
@@ -36,7 +41,20 @@ struct Budget {
     random: u32,
 }
 
+/// A call that has had to yield.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct PausedCall {
+    /// The address of its waker's data.
+    task: usize,
+    number: usize,
+}
+
+/// The number of calls in the process that have had to yield. It numbers them, because a task can move to another thread.
+static PAUSED_CALLS: StaticCounter = StaticCounter::new(0);
+
 thread_local! {
+    /// The call that has yielded last, unless it has proceeded or a signal has seen it.
+    static LAST_PAUSED: Cell<Option<PausedCall>> = const { Cell::new(None) };
     /// The calls that may proceed before `BUDGET` is checked again.
     static UNCHECKED_CALLS: Cell<u32> = const { Cell::new(0) };
     static HAS_POLLED: Cell<bool> = const { Cell::new(false) };
@@ -59,9 +77,75 @@ impl Budget {
     }
 }
 
-/// Returns `Pending` and wakes the task if it has to yield. Call this before taking or sending anything.
+/// The progress of one async call. A stream keeps one for its next item.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) enum Pacer {
+    #[default]
+    New,
+    Paused {
+        number: usize,
+    },
+    Proceeded,
+}
+
+impl Pacer {
+    /// Returns `Pending` and wakes the task if it has to yield, and otherwise runs `poll`. A call yields only before its first
+    /// attempt. Once `poll` is ready, the next call begins.
+    #[inline]
+    pub(crate) fn poll<T>(&mut self, cx: &mut Context<'_>, poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
+        if !matches!(self, Self::Proceeded) {
+            ready!(self.poll_proceed(cx));
+        }
+        let polled = track(poll(cx));
+        *self = if polled.is_ready() { Self::New } else { Self::Proceeded };
+        polled
+    }
+
+    /// Returns `Pending` and wakes the task if it has to yield. Call this before taking or sending anything.
+    #[inline]
+    pub(crate) fn poll_proceed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let polled = poll_thread(cx);
+        if polled.is_pending() || matches!(self, Self::Paused { .. }) {
+            self.note_pause(cx, polled);
+        }
+        polled
+    }
+
+    #[cold]
+    fn note_pause(&mut self, cx: &Context<'_>, polled: Poll<()>) {
+        let number = match *self {
+            Self::Paused { number } => number,
+            // Relaxed: numbers are only compared within one task.
+            Self::New | Self::Proceeded => PAUSED_CALLS.fetch_add(1, Ordering::Relaxed),
+        };
+        if polled.is_pending() {
+            *self = Self::Paused { number };
+            LAST_PAUSED.set(Some(PausedCall { task: cx.waker().data().addr(), number }));
+        } else {
+            *self = Self::New;
+            LAST_PAUSED.set(LAST_PAUSED.get().filter(|last| last.number != number));
+        }
+    }
+}
+
+/// Awaits a stop signal, but stays pending while an earlier branch of its `select!` is only paused.
+pub(crate) async fn after_paused_calls(signal: impl Future<Output = ()>) {
+    let mut signal = pin!(signal);
+    // Relaxed: numbers are only compared within one task.
+    let first_later = PAUSED_CALLS.load(Ordering::Relaxed);
+    poll_fn(|cx| {
+        let is_earlier = |call: PausedCall| call.task == cx.waker().data().addr() && call.number < first_later;
+        if LAST_PAUSED.take().is_some_and(is_earlier) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        signal.as_mut().poll(cx)
+    })
+    .await;
+}
+
 #[inline]
-pub(crate) fn poll_proceed(cx: &mut Context<'_>) -> Poll<()> {
+fn poll_thread(cx: &mut Context<'_>) -> Poll<()> {
     match UNCHECKED_CALLS.get().checked_sub(1) {
         Some(left) => {
             UNCHECKED_CALLS.set(left);
@@ -132,12 +216,6 @@ fn stop_clock() {
 /// another async function would cost more than receiving from a memory topic.
 #[inline]
 pub(crate) fn cooperate<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
-    let mut has_proceeded = false;
-    poll_fn(move |cx| {
-        if !has_proceeded {
-            ready!(poll_proceed(cx));
-            has_proceeded = true;
-        }
-        track(Pin::new(&mut future).poll(cx))
-    })
+    let mut pacer = Pacer::New;
+    poll_fn(move |cx| pacer.poll(cx, |cx| Pin::new(&mut future).poll(cx)))
 }

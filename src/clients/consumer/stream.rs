@@ -15,7 +15,7 @@ use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::TopicPartition;
 use crate::platform::blocking::Threads;
-use crate::platform::cooperative::poll_proceed;
+use crate::platform::cooperative::Pacer;
 use crate::platform::sync::plain::Mutex;
 
 /// A [`Stream`] of a consumer's records, created by [`Consumer::into_stream`]. Requires the `stream` feature.
@@ -62,6 +62,7 @@ pub struct ConsumerStream {
     progress: Arc<Mutex<Progress>>,
     has_group: bool,
     threads: Threads,
+    pacer: Pacer,
 }
 
 type NextPoll = Pin<Box<dyn Future<Output = (Consumer, Result<Vec<OwnedConsumerRecord>>)> + Send>>;
@@ -83,7 +84,7 @@ impl Consumer {
         let (has_group, threads) = (committer.is_some(), self.threads);
         let progress = Arc::new(Mutex::new(Progress { committer, ..Progress::default() }));
         let next_poll = Some(next_poll(self, Arc::clone(&progress)));
-        ConsumerStream { buffered: Vec::new().into_iter(), next_poll, progress, has_group, threads }
+        ConsumerStream { buffered: Vec::new().into_iter(), next_poll, progress, has_group, threads, pacer: Pacer::New }
     }
 }
 
@@ -155,7 +156,7 @@ impl Stream for ConsumerStream {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         if this.threads.are_allowed() && this.buffered.len() > 0 {
-            ready!(poll_proceed(cx));
+            ready!(this.pacer.poll_proceed(cx));
         }
         loop {
             if let Some(record) = this.buffered.next() {

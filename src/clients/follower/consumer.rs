@@ -18,7 +18,7 @@ use crate::common::config::{Start, WaitStrategy};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicPartition};
 use crate::log::isolation::IsolationLevel;
-use crate::platform::cooperative::{poll_proceed, track};
+use crate::platform::cooperative::{Pacer, track};
 use crate::platform::time::Deadline;
 
 /// The settings that a builder collects.
@@ -92,6 +92,7 @@ pub struct FollowerConsumer {
     watch: Watch,
     /// Whether the next fetch must look at the topics and at each partition's directory, which costs system calls.
     must_recheck: bool,
+    pacer: Pacer,
 }
 
 impl FollowerConsumer {
@@ -100,7 +101,7 @@ impl FollowerConsumer {
         let watch = Watch::new(Arc::clone(follower.catalog().fs()), follower.path(), wait_strategy);
         let mut fetcher = Fetcher::new(limits);
         let assignment = Assignment::new(follower, subscription, (start, bookmark), isolation_level, &mut fetcher)?;
-        let mut consumer = Self { assignment, fetcher, watch, must_recheck: true };
+        let mut consumer = Self { assignment, fetcher, watch, must_recheck: true, pacer: Pacer::New };
         consumer.watch_partitions();
         Ok(consumer)
     }
@@ -163,7 +164,7 @@ impl FollowerConsumer {
     /// Fetches records, or registers the task to be woken when there may be some.
     pub(super) fn poll_fetch(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         loop {
-            ready!(poll_proceed(cx));
+            ready!(self.pacer.poll_proceed(cx));
             if self.fetch()? {
                 return Poll::Ready(Ok(()));
             }

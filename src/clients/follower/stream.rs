@@ -9,7 +9,7 @@ use futures_core::stream::{FusedStream, Stream};
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 use crate::clients::follower::consumer::FollowerConsumer;
 use crate::common::error::Result;
-use crate::platform::cooperative::poll_proceed;
+use crate::platform::cooperative::Pacer;
 
 /// A [`Stream`] of a follower's records, created by [`FollowerConsumer::into_stream`]. Requires the `stream` feature.
 ///
@@ -41,13 +41,14 @@ pub struct FollowerStream {
     /// The records of the consumer's last fetch that have not been returned yet.
     buffered: std::vec::IntoIter<OwnedConsumerRecord>,
     has_ended: bool,
+    pacer: Pacer,
 }
 
 impl FollowerConsumer {
     /// Converts this consumer into a stream of owned records that starts at the current positions; see
     /// [`FollowerStream`]. Requires the `stream` feature.
     pub fn into_stream(self) -> FollowerStream {
-        FollowerStream { consumer: self, buffered: Vec::new().into_iter(), has_ended: false }
+        FollowerStream { consumer: self, buffered: Vec::new().into_iter(), has_ended: false, pacer: Pacer::New }
     }
 }
 
@@ -69,7 +70,7 @@ impl Stream for FollowerStream {
             return Poll::Ready(None);
         }
         if this.buffered.len() > 0 {
-            ready!(poll_proceed(cx));
+            ready!(this.pacer.poll_proceed(cx));
         } else if let Err(error) = ready!(this.consumer.poll_fetch(cx)) {
             this.has_ended = this.consumer.has_ended();
             return Poll::Ready(Some(Err(error)));

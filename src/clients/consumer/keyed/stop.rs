@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::platform::cooperative::after_paused_calls;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::ring::Notify;
 
@@ -32,8 +33,11 @@ impl StopHandle {
 
     /// Waits until [`stop`](Self::stop) has been called on this handle or a clone. It works with any runtime, and is
     /// cancel-safe.
+    ///
+    /// To drain a consumer before stopping, call this in the last branch of a biased `select!`, in each round of the loop. It
+    /// stays pending while an earlier branch only [yields](crate#async) to the executor.
     pub async fn stopped(&self) {
-        self.0.notify.until(|| self.is_stopped().then_some(())).await;
+        after_paused_calls(self.0.notify.until(|| self.is_stopped().then_some(()))).await;
     }
 
     /// Returns the notifier that `stop` signals to wake a waiting `ForEachKey::run`.
