@@ -54,6 +54,12 @@ pub trait Codec<T>: Send + Sync {
     /// Fails if `bytes` is not a valid encoding or has trailing bytes. Treat the input as untrusted, because other
     /// producers may write to the topic.
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
+
+    /// Returns whether `encode` accepts values that `decode` cannot read back, so that typed producers should
+    /// [check](crate::TypedProducer::check_round_trip) them. The default is `false`. `Json` and `Postcard` return `true`.
+    fn needs_round_trip_check(&self) -> bool {
+        false
+    }
 }
 
 impl<T, C: Codec<T> + ?Sized> Codec<T> for Arc<C> {
@@ -64,6 +70,23 @@ impl<T, C: Codec<T> + ?Sized> Codec<T> for Arc<C> {
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
         (**self).decode(bytes)
     }
+
+    fn needs_round_trip_check(&self) -> bool {
+        (**self).needs_round_trip_check()
+    }
+}
+
+/// Appends the encoded value to `into`, and fails if the codec cannot decode it again.
+pub(crate) fn encode_checked<T>(
+    codec: &(impl Codec<T> + ?Sized),
+    value: &T,
+    into: &mut Vec<u8>,
+) -> Result<(), CodecError> {
+    let start = into.len();
+    codec.encode(value, into)?;
+    let unreadable =
+        |error| CodecError::new(format_args!("its codec cannot read it back ({error}); change the type or the codec"));
+    codec.decode(&into[start..]).map(drop).map_err(unreadable)
 }
 
 /// An error message from a codec that failed to encode or decode a value.
@@ -142,12 +165,16 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Json {
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
         serde_json::from_slice(bytes).map_err(CodecError::new)
     }
+
+    fn needs_round_trip_check(&self) -> bool {
+        true
+    }
 }
 
 /// A codec for the postcard format, which uses varints and stores no field names or types.
 ///
 /// The format is not self-describing, so decoding detects only truncated input, trailing bytes, and values that are
-/// invalid for the type.
+/// invalid for the type. It cannot read types with serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`.
 ///
 /// ```
 /// use headwater::codec::{Codec, Postcard};
@@ -175,6 +202,10 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Postcard {
         }
         let (end, len) = (bytes.len() - rest.len(), bytes.len());
         Err(CodecError::new(format_args!("the value ends at byte {end} of {len}")))
+    }
+
+    fn needs_round_trip_check(&self) -> bool {
+        true
     }
 }
 

@@ -551,6 +551,10 @@ impl Producer {
         self.flush_timeout(timeout)
     }
 
+    pub(crate) fn acks(&self) -> Acks {
+        self.collecting.acks
+    }
+
     /// Returns the topic that this producer writes to.
     pub fn topic(&self) -> &Topic {
         &self.topic

@@ -193,6 +193,11 @@ impl<'a, T, C: Codec<T>> TypedBatch<'a, T, C> {
         TypedRecords { records: self.batch.iter(), coder: self.coder }
     }
 
+    /// Decodes the records like [`iter`](Self::iter), but with errors that borrow nothing, so `?` works with `anyhow`.
+    pub fn records(&self) -> impl ExactSizeIterator<Item = Result<TypedConsumerRecord<'_, T>>> {
+        self.iter().map(|record| record.map_err(Error::from))
+    }
+
     /// Commits the offsets after this batch, marking its records and all earlier records of their partitions as
     /// processed. This includes records that failed to decode. See [`Batch::commit`].
     ///
@@ -327,7 +332,7 @@ impl<'a, T> Deref for TypedConsumerRecord<'a, T> {
 
 /// A record that could not be decoded as the requested type, with the codec's error.
 ///
-/// `?` converts it into [`Error`], dropping the record. It borrows from the batch, so write `.map_err(Error::from)?` in
+/// `?` converts it into [`Error`], dropping the record. It borrows from the batch, so use [`TypedBatch::records`] in
 /// a function that returns `Box<dyn std::error::Error>`.
 #[derive(Clone, Debug)]
 pub struct DecodeError<'a> {

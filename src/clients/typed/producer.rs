@@ -5,12 +5,14 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::clients::producer::atomic::AtomicBatch;
 use crate::clients::producer::{Producer, RecordMetadata, SendBatchError, SendFuture};
 use crate::clients::typed::Coder;
-use crate::common::codec::Codec;
+use crate::common::codec::{Codec, CodecError, encode_checked};
+use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
-use crate::common::types::{PartitionId, Timestamp};
+use crate::common::types::{PartitionId, Timestamp, TopicName};
 
 /// A record to send, made of a borrowed value of type `T` and the optional key, headers, timestamp and partition of a
 /// [`Record`].
@@ -122,6 +124,9 @@ pub struct TypedProducer<T, C> {
     coder: Coder<T, C>,
     /// The encoding buffer, reused between sends.
     bytes: Vec<u8>,
+    /// The argument of `check_round_trip`, if that was called.
+    checks_round_trip: Option<bool>,
+    has_encoded: bool,
 }
 
 /// The maximum capacity, in bytes, that a typed producer's buffer for encoded values keeps between sends.
@@ -129,7 +134,18 @@ const BYTES_KEPT: usize = 256 << 10;
 
 impl<T, C: Codec<T>> TypedProducer<T, C> {
     pub(super) fn new(producer: Producer, coder: Coder<T, C>) -> Self {
-        Self { producer, coder, bytes: Vec::new() }
+        Self { producer, coder, bytes: Vec::new(), checks_round_trip: None, has_encoded: false }
+    }
+
+    /// Sets whether the producer decodes every value before it sends it, or none. A value that cannot be read back fails with
+    /// [`Error::Codec`].
+    ///
+    /// By default, values are checked if the [codec asks for that](Codec::needs_round_trip_check). A release build then checks
+    /// the first value, and each that is sent alone and waits for an fsync. A debug build checks all of them.
+    #[must_use]
+    pub fn check_round_trip(mut self, checks: bool) -> Self {
+        self.checks_round_trip = Some(checks);
+        self
     }
 
     /// Encodes and sends one value, and blocks until it is as durable as the producer's acks require.
@@ -141,7 +157,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         T: 'a,
     {
         let record = record.into();
-        let bytes = self.encode(&record)?;
+        let bytes = self.encode(&record, SendKind::Single)?;
         self.producer.send(record.with_bytes(bytes.map(|range| &self.bytes[range]))).map_err(Error::from)
     }
 
@@ -164,7 +180,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         T: 'a,
     {
         let record = record.into();
-        let bytes = self.encode(&record)?;
+        let bytes = self.encode(&record, SendKind::Batched)?;
         self.producer.send_nowait(record.with_bytes(bytes.map(|range| &self.bytes[range]))).map_err(Error::from)
     }
 
@@ -213,7 +229,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         T: 'a,
     {
         let record = record.into();
-        let bytes = self.encode(&record)?;
+        let bytes = self.encode(&record, SendKind::Single)?;
         self.producer.send_async(record.with_bytes(bytes.map(|range| &self.bytes[range]))).await
     }
 
@@ -286,9 +302,9 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
 
     /// Encodes the record's value into the producer's reusable buffer, replacing its contents. Returns the value's byte
     /// range in that buffer, or `None` for a tombstone.
-    fn encode(&mut self, record: &TypedRecord<'_, T>) -> Result<Option<Range<usize>>> {
+    fn encode(&mut self, record: &TypedRecord<'_, T>, send: SendKind) -> Result<Option<Range<usize>>> {
         self.clear();
-        self.append(record)
+        self.append(record, send)
     }
 
     /// Encodes the records' values into the producer's reusable buffer. Returns the untyped producer and records.
@@ -301,7 +317,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     {
         let records: Vec<TypedRecord<'a, T>> = records.into_iter().map(Into::into).collect();
         self.clear();
-        let places: Result<Vec<_>> = records.iter().map(|record| self.append(record)).collect();
+        let places: Result<Vec<_>> = records.iter().map(|record| self.append(record, SendKind::Batched)).collect();
         let places = places.map_err(|error| SendBatchError { sent: vec![None; records.len()], error: error.into() })?;
         let bytes = |place: Option<Range<usize>>| place.map(|place| &self.bytes[place]);
         let records = records.iter().zip(places).map(|(record, place)| record.with_bytes(bytes(place)));
@@ -314,27 +330,67 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         self.bytes.shrink_to(BYTES_KEPT);
     }
 
-    fn append(&mut self, record: &TypedRecord<'_, T>) -> Result<Option<Range<usize>>> {
+    fn append(&mut self, record: &TypedRecord<'_, T>, send: SendKind) -> Result<Option<Range<usize>>> {
         let Some(value) = record.value else { return Ok(None) };
         let start = self.bytes.len();
-        match self.coder.codec.encode(value, &mut self.bytes) {
-            Ok(()) => Ok(Some(start..self.bytes.len())),
-            Err(error) => Err(Error::Codec {
-                what: format!(
-                    "a value of type {} cannot be encoded, so it was not sent to topic {}",
-                    type_name::<T>(),
-                    self.producer.topic().name()
-                ),
-                reason: error.to_string(),
-            }),
-        }
+        let codec = &*self.coder.codec;
+        let is_cheap = send == SendKind::Single && self.producer.acks() != Acks::Appended;
+        let is_due = is_cheap || !self.has_encoded || cfg!(debug_assertions);
+        let encoded = if self.checks_round_trip.unwrap_or_else(|| is_due && codec.needs_round_trip_check()) {
+            encode_checked(codec, value, &mut self.bytes)
+        } else {
+            codec.encode(value, &mut self.bytes)
+        };
+        encoded.map_err(|error| encode_failed::<T>(self.producer.topic().name(), &error))?;
+        self.has_encoded = true;
+        Ok(Some(start..self.bytes.len()))
+    }
+}
+
+/// Whether a value has an acknowledgement to itself, beside which decoding it costs little.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SendKind {
+    Single,
+    Batched,
+}
+
+/// Builds the error for a value of type `T` that cannot be encoded.
+pub(crate) fn encode_failed<T>(topic: &TopicName, cause: &CodecError) -> Error {
+    let what = format!("a value of type {} cannot be encoded, so it was not sent to topic {topic}", type_name::<T>());
+    Error::Codec { what, reason: cause.to_string() }
+}
+
+impl AtomicBatch {
+    /// Encodes a value and copies it into the batch, like [`produce`](Self::produce).
+    ///
+    /// ```
+    /// use headwater::{AtomicBatch, Broker, TypedRecord, codec::Utf8};
+    /// let broker = Broker::in_memory()?;
+    /// let mut accounts = broker.topic("accounts").create()?.typed(Utf8).producer()?;
+    /// let mut transfer = AtomicBatch::new();
+    /// transfer.produce_typed(&mut accounts, TypedRecord::new(&"-50".to_owned()).key("ada"))?;
+    /// transfer.produce_typed(&mut accounts, TypedRecord::new(&"+50".to_owned()).key("bob"))?;
+    /// transfer.send()?;
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Codec`] if the value cannot be encoded, and the causes that [`push`](Self::push) lists.
+    pub fn produce_typed<'a, T: 'a, C: Codec<T>>(
+        &mut self,
+        producer: &mut TypedProducer<T, C>,
+        record: impl Into<TypedRecord<'a, T>>,
+    ) -> Result<PartitionId> {
+        let record = record.into();
+        let bytes = producer.encode(&record, SendKind::Batched)?;
+        self.produce(&mut producer.producer, record.with_bytes(bytes.map(|range| &producer.bytes[range])))
     }
 }
 
 impl<T, C> Clone for TypedProducer<T, C> {
     /// Creates a producer with the same settings and its own, empty batches.
     fn clone(&self) -> Self {
-        Self { producer: self.producer.clone(), coder: self.coder.clone(), bytes: Vec::new() }
+        Self { producer: self.producer.clone(), coder: self.coder.clone(), bytes: Vec::new(), ..*self }
     }
 }
 
