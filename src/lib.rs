@@ -526,6 +526,7 @@ pub(crate) mod log;
 pub(crate) mod broker;
 pub(crate) mod clients;
 pub(crate) mod queue;
+pub mod channel;
 pub(crate) mod admin;
 pub(crate) mod monitoring;
 #[cfg(any(feature = "client", feature = "postgres", feature = "http"))]

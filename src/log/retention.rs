@@ -93,8 +93,18 @@ impl Log {
     /// Returns the size of all batches and their framing in bytes, without the unused space of their segments.
     #[allow(dead_code, reason = "only the Kafka listener reports this size")]
     pub(crate) fn stored_bytes(&self) -> u64 {
-        let measure = |base| stored_bytes(&*self.segments.open(self, base).ok()?);
-        self.segments.entries().iter().map(|entry| entry.stored(Unit::Bytes, || measure(entry.base))).sum()
+        self.stored_bytes_from(0)
+    }
+
+    /// Returns the part of [`stored_bytes`](Self::stored_bytes) from about the batch that has `offset`.
+    pub(crate) fn stored_bytes_from(&self, offset: Offset) -> u64 {
+        let bytes = |entry: &SegmentEntry| {
+            let open = || self.segments.open(self, entry.base).ok();
+            let skipped =
+                if offset > entry.base { open().and_then(|segment| bytes_before(&segment, offset)) } else { None };
+            entry.stored(Unit::Bytes, || stored_bytes(&*open()?)).saturating_sub(skipped.unwrap_or(0))
+        };
+        self.segments.entries().iter().filter(|entry| entry.end > offset).map(bytes).sum()
     }
 
     /// Counts the records of a segment, excluding transaction markers and offsets that compaction has emptied.
@@ -272,7 +282,10 @@ impl Log {
 
 /// Returns the size of a segment's batches and their framing in bytes, excluding its header page and its unused space.
 fn stored_bytes(segment: &Segment) -> Option<u64> {
-    let end = segment.end_offset();
+    bytes_before(segment, segment.end_offset())
+}
+
+fn bytes_before(segment: &Segment, end: Offset) -> Option<u64> {
     let estimate = || segment.position_before(&mut FrameReader::default(), end);
     Some(segment.position_of(end).ok()?.unwrap_or_else(estimate).saturating_sub(FIRST_FRAME))
 }

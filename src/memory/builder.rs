@@ -11,7 +11,7 @@ use crate::memory::channel::Channel;
 use crate::memory::handle::Handle;
 use crate::memory::registry::MemoryRegistry;
 use crate::memory::topic::Topic;
-use crate::ring::multicast::{DropPolicy, Layout, RingConfig};
+use crate::ring::multicast::{CAPACITY_MAX, DropPolicy, Layout, RingConfig};
 
 /// A builder that opens or creates a memory topic or queue. The settings only apply on creation: an existing topic or
 /// queue keeps its own.
@@ -52,7 +52,6 @@ pub struct Builder<H> {
 /// The default capacity of a memory topic or queue, in values.
 const CAPACITY_DEFAULT: usize = 1024;
 const CAPACITY_MIN: usize = 2;
-const CAPACITY_MAX: usize = 1 << 30;
 
 impl<H: Handle> Builder<H> {
     pub(crate) fn new(directory: Arc<MemoryRegistry>, name: &str, rejection: Option<Error>) -> Self {

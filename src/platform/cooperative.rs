@@ -57,6 +57,8 @@ thread_local! {
     static LAST_PAUSED: Cell<Option<PausedCall>> = const { Cell::new(None) };
     /// The calls that may proceed before `BUDGET` is checked again.
     static UNCHECKED_CALLS: Cell<u32> = const { Cell::new(0) };
+    /// Whether the thread polls calls for a blocking wait, and so has no executor to yield to.
+    static IS_BLOCKING: Cell<bool> = const { Cell::new(false) };
     static HAS_POLLED: Cell<bool> = const { Cell::new(false) };
     static BUDGET: Cell<Budget> =
         const { Cell::new(Budget { since_reading: None, used: 0, stride: 0, pause: 0, random: 0 }) };
@@ -157,7 +159,7 @@ fn poll_thread(cx: &mut Context<'_>) -> Poll<()> {
 
 #[cold]
 fn poll_budget(cx: &mut Context<'_>) -> Poll<()> {
-    if is_noop(cx.waker()) {
+    if is_noop(cx.waker()) || IS_BLOCKING.get() {
         return Poll::Ready(());
     }
     HAS_POLLED.set(true);
@@ -174,6 +176,18 @@ fn poll_budget(cx: &mut Context<'_>) -> Poll<()> {
         return Poll::Pending;
     }
     Poll::Ready(())
+}
+
+/// Runs `wait`, which polls async calls on a thread of its own. They do not yield.
+pub(crate) fn without_pauses<R>(wait: impl FnOnce() -> R) -> R {
+    struct Restore(bool);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            IS_BLOCKING.set(self.0);
+        }
+    }
+    let _restore = Restore(IS_BLOCKING.replace(true));
+    wait()
 }
 
 /// Returns whether this thread is known to run async tasks. Without tokio, only an earlier async call on it shows that.

@@ -18,6 +18,10 @@ use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Job, Shared};
 use crate::queue::store::failure::{Reason, shorten};
 
+/// The time for which a worker or a channel locks a job. The lock ends with the delivery, which cannot outlive the process. A
+/// remote lock also ends with its session.
+pub(crate) const WHILE_HELD: Duration = Duration::MAX;
+
 /// A job from a [`Queue`](crate::Queue): a record that one worker holds until the visibility timeout.
 ///
 /// Finish it with [`ack`](Self::ack), [`ack_with`](Self::ack_with), [`retry`](Self::retry), [`retry_after`](Self::retry_after),

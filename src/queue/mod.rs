@@ -21,6 +21,7 @@ pub(crate) mod partition;
 pub(crate) mod backoff;
 pub(crate) mod metrics;
 mod wishes;
+pub(crate) mod backlog;
 pub(crate) mod open_queue;
 mod missed;
 pub(crate) mod catch_up;
@@ -302,6 +303,14 @@ impl Queue {
         }
     }
 
+    /// Returns the state of the queue if it is open in this process.
+    pub(crate) fn local(&self) -> Option<Arc<Shared>> {
+        match &self.backend {
+            Backend::Local(shared) => Some(Arc::clone(shared)),
+            Backend::Remote(_) => None,
+        }
+    }
+
     fn settings(&self) -> &Settings {
         match &self.backend {
             Backend::Local(shared) => &shared.settings,
@@ -343,7 +352,7 @@ impl Queue {
     }
 
     /// Takes up to `max` jobs for the time `lock`. Blocks until there is one, `deadline` passes, or one of `stops` is used.
-    fn take_until(
+    pub(crate) fn take_until(
         &self,
         max: usize,
         lock: Duration,
@@ -408,7 +417,7 @@ impl Queue {
     }
 
     /// Takes up to `max` jobs for the time `lock`, and waits for at least one.
-    async fn take_locked_async(&self, max: usize, lock: Duration, wake: Wake) -> Result<Vec<Delivery>> {
+    pub(crate) async fn take_locked_async(&self, max: usize, lock: Duration, wake: Wake) -> Result<Vec<Delivery>> {
         let shared = match &self.backend {
             Backend::Local(shared) => shared,
             Backend::Remote(remote) => {

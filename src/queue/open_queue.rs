@@ -27,6 +27,7 @@ use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering};
 use crate::platform::time::{Clock, ClockObserver};
+use crate::queue::backlog::Backlog;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
 use crate::queue::partition::dead_letter::DeadLetters;
@@ -55,6 +56,7 @@ pub(crate) struct OpenQueue {
     /// Notifier that wakes waiting consumers when a job is put back for redelivery, or a partition drops below
     /// `max_in_flight`.
     pub(crate) changed: Arc<Notify>,
+    pub(crate) backlog: Arc<Backlog>,
     pub(crate) counters: Arc<Counters>,
     pub(super) wishes: Wishes,
     /// The typed workers that have been started. No other lock is taken while this one is held.
@@ -127,6 +129,7 @@ impl OpenQueue {
             context: Arc::clone(broker.registry().context()),
             table,
             changed,
+            backlog: Backlog::new(),
             wishes: Wishes::default(),
             workers: Arc::default(),
             is_store_failing: AtomicBool::new(false),

@@ -532,6 +532,7 @@ impl Shared {
         if has_made_room {
             self.queue.changed.notify_all();
         }
+        self.queue.backlog.shrunk.notify(answers.len() as u64);
         Ok((end, expired))
     }
 
@@ -662,6 +663,11 @@ impl Shared {
         // Waiters may be sleeping until a later deadline.
         self.queue.changed.notify_all();
         Ok(())
+    }
+
+    /// Returns the size of the records that the queue still needs, in its topics and as copies.
+    pub(crate) fn backlog_bytes(&self) -> Result<u64> {
+        self.lines().iter().map(|line| line.census().backlog_bytes()).sum()
     }
 
     pub(crate) fn metrics(&self) -> QueueMetrics {

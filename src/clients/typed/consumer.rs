@@ -292,7 +292,7 @@ fn decode<'a, T>(
 }
 
 /// Builds the error for a record that cannot be decoded as `T`.
-pub(super) fn decode_failed<T>(topic: &TopicName, partition: PartitionId, offset: Offset, cause: &CodecError) -> Error {
+pub(crate) fn decode_failed<T>(topic: &TopicName, partition: PartitionId, offset: Offset, cause: &CodecError) -> Error {
     let what = format!("offset {offset} of {topic}-{partition} cannot be decoded as {}", type_name::<T>());
     Error::Codec { what, reason: cause.to_string() }
 }

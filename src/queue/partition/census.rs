@@ -6,6 +6,7 @@ use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::queue::partition::loader::Loaded;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::partition::state_machine::{Count, Holder};
+use crate::queue::store::job_store::CHUNK_BYTES;
 use crate::queue::store::stored_state::Row;
 
 part! {
@@ -36,6 +37,13 @@ impl Census<'_> {
     pub(crate) fn stored_unfinished(&self) -> u64 {
         let offsets = self.jobs.lock().state.first_unfinished()..self.partition().log().end();
         self.read_row(|row| row.unparked_in(&offsets) + row.parked.len() as u64)
+    }
+
+    /// Returns the size of the log from the first record that the queue needs, and of the copies of earlier jobs.
+    pub(crate) fn backlog_bytes(&self) -> Result<u64> {
+        self.topic().check_open()?;
+        let first = self.jobs.lock().first_needed();
+        Ok(self.partition().log().stored_bytes_from(first) + self.read_row(|row| row.chunks) * CHUNK_BYTES as u64)
     }
 
     /// Returns the offsets of the jobs that are held, each with the share group member that holds it.

@@ -121,7 +121,7 @@ impl Committer<'_> {
 
 impl Jobs {
     /// Returns the first offset whose record the queue still needs: all earlier jobs are finished or have a durable copy.
-    fn first_needed(&self) -> Offset {
+    pub(super) fn first_needed(&self) -> Offset {
         let uncopied = self.parking.first_uncopied().filter(|_| !seeded_bug!("queue_commits_past_uncopied_job"));
         let unsynced = self.unsynced_acks.iter().chain(self.unsynced_ids.front()).map(|(job, _)| *job);
         unsynced.chain(uncopied).fold(self.state.first_unfinished(), Offset::min)

@@ -55,6 +55,8 @@ pub(crate) struct Row {
     pub(in crate::queue) encoded_key: Vec<u8>,
     pub(crate) saved: PersistedState,
     pub(crate) parked: ParkedJobs,
+    /// The number of records in the job store that these jobs refer to.
+    pub(crate) chunks: u64,
     /// The offset before which the job options of all records have been applied. It lags if records have none.
     pub(crate) scanned: Offset,
     /// The failures of parked jobs.
@@ -111,14 +113,15 @@ impl StoredState {
         let TopicState { ids, parked, error_bytes, .. } = &mut self.topics[row.topic];
         let (parked_before, ids_before) = (row.parked.len(), ids.len());
         let error_bytes_before = row.failures.bytes();
+        let chunks_before = row.chunks;
         row.saved.add(update);
         match *update {
             StateUpdate::Parked(job) => {
-                self.chunks += chunks_of(Some(job));
-                self.chunks -= chunks_of(row.parked.insert(job));
+                row.chunks += chunks_of(Some(job));
+                row.chunks -= chunks_of(row.parked.insert(job));
             }
             StateUpdate::Unparked(offset) => {
-                self.chunks -= chunks_of(row.parked.remove(offset));
+                row.chunks -= chunks_of(row.parked.remove(offset));
                 row.failures.remove(offset);
             }
             StateUpdate::Failed(offset, ref failure) => {
@@ -137,7 +140,7 @@ impl StoredState {
                 row.parked.retain(|job| {
                     let is_kept = job.offset < kept_before && job.copy().is_some();
                     if !is_kept {
-                        self.chunks -= chunks_of(Some(*job));
+                        row.chunks -= chunks_of(Some(*job));
                         row.failures.remove(job.offset);
                     }
                     is_kept
@@ -147,6 +150,7 @@ impl StoredState {
             }
             StateUpdate::Base(_) | StateUpdate::Done(_) | StateUpdate::Tried(..) => {}
         }
+        self.chunks = self.chunks + row.chunks - chunks_before;
         *error_bytes = *error_bytes + row.failures.bytes() - error_bytes_before;
         *parked = *parked + row.parked.len() - parked_before;
         self.entries = self.entries + row.parked.len() + ids.len() - parked_before - ids_before;
@@ -163,7 +167,17 @@ impl StoredState {
         });
         let (id, encoded_key) = (RowId(self.rows.len()), encode_key(key));
         let (saved, parked, scanned, failures, is_paused) = Default::default();
-        self.rows.push(Row { key: key.clone(), encoded_key, saved, parked, scanned, failures, is_paused, topic });
+        self.rows.push(Row {
+            key: key.clone(),
+            encoded_key,
+            saved,
+            parked,
+            chunks: 0,
+            scanned,
+            failures,
+            is_paused,
+            topic,
+        });
         self.by_key.insert(key.clone(), id);
         self.topics[topic].rows.insert(key.partition, id);
         id

@@ -9,16 +9,13 @@ use futures_util::future::{Either, select};
 
 use crate::common::error::Result;
 use crate::platform::time::Deadline;
-use crate::queue::delivery::Delivery;
+use crate::queue::delivery::{Delivery, WHILE_HELD};
 use crate::queue::idle_taker::Wake;
 use crate::queue::worker::run::{PAUSE, Run, Running, Served};
 use crate::queue::{Backend, Queue};
 
 /// The most jobs that a worker takes in one call, which stores their delivery counts with one append.
 const TAKE_MAX: usize = 256;
-/// The time for which a worker locks a job. The lock ends with the delivery, which cannot outlive the process. A remote
-/// worker's lock also ends with its session.
-const WHILE_HELD: Duration = Duration::MAX;
 /// The interval at which a worker that stops at an empty queue checks whether its other jobs have ended.
 const EMPTY_CHECK: Duration = Duration::from_millis(10);
 

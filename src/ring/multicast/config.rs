@@ -3,10 +3,13 @@
 use crate::common::config::OnFull;
 use crate::ring::multicast::slots::Layout;
 
+pub(crate) const CAPACITY_MAX: usize = 1 << 30;
+
 /// The settings of a ring, which are fixed when it is created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RingConfig {
-    /// Number of slots: a power of two, at least 2.
+    /// Number of values at which the ring is full. The number of slots is a power of two of at least 2, and only a queue may
+    /// have a capacity that differs from it.
     pub(crate) capacity: usize,
     pub(crate) layout: Layout,
     pub(crate) on_full: OnFull,

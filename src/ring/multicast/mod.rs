@@ -96,14 +96,18 @@ mod credit;
 mod batch_input;
 mod writer;
 mod reader;
+mod shared;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub(crate) use batch_input::{BatchInput, SliceInput, VecInput};
-pub(crate) use config::{DropPolicy, RingConfig};
+pub(crate) use config::{CAPACITY_MAX, DropPolicy, RingConfig};
 pub(crate) use credit::PushError;
 pub(crate) use groups::{JoinOptions, Start};
 pub(crate) use reader::{ReadError, Reader};
 pub(crate) use ring::Ring;
+#[cfg(feature = "stream")]
+pub(crate) use shared::StreamWait;
+pub(crate) use shared::{Reservation, SharedReader, SharedWriter, shared_queue};
 pub(crate) use slots::Layout;
 pub(crate) use writer::Writer;

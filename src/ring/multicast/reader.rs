@@ -173,6 +173,16 @@ impl<T> Reader<T> {
         self.wait_slow(max, timeout)
     }
 
+    /// Checks for a value like [`ready`](Self::ready), but keeps its distance from a fast writer, as a blocking read does.
+    #[inline(always)]
+    pub(super) fn ready_after_delay(&mut self) -> Option<Result<(), ReadError>> {
+        if self.run.has_next(&self.ring) {
+            return Some(Ok(()));
+        }
+        self.backoff.delay(self.run.delay);
+        self.ready(1)
+    }
+
     /// Resumes a member's prefetched run, without the cost of setting up a wait.
     #[inline(never)]
     fn wait_slow(&mut self, max: u64, timeout: Duration) -> Option<Result<(), ReadError>> {
@@ -268,13 +278,33 @@ impl<T> Reader<T> {
     /// If the reader is not ready, or if the ring is not a queue (`DropPolicy::UntilTaken`).
     #[inline(always)]
     pub(crate) fn take(&mut self) -> T {
+        let value = self.move_out();
+        self.run.advance_member(&self.ring, 1);
+        value
+    }
+
+    /// Takes a value like [`take`](Self::take), but wakes nobody. The queue must never have another member, and the caller
+    /// must notify the writers.
+    #[inline(always)]
+    pub(super) fn take_silently(&mut self) -> T {
+        let value = self.move_out();
+        if self.run.next == self.run.end {
+            self.run.prefetch.release(Run::progress_ordering());
+        } else {
+            self.run.prefetch.pause(self.run.next, Run::progress_ordering());
+        }
+        value
+    }
+
+    #[inline(always)]
+    fn move_out(&mut self) -> T {
         assert!(self.ring.config.drop_policy == DropPolicy::UntilTaken, "only a queue allows taking values");
         let position = self.run.next;
         assert!(position < self.run.end, "no value is ready; call `ready` or `wait` first");
         // SAFETY: only this member has claimed the position, and it is busy, so the run cannot be recalled (RING-5).
         // The value is published (RING-3). It is taken only once, because the run advances next.
         let value = unsafe { self.ring.slots.take(position) };
-        self.run.advance_taken(&self.ring, position + 1);
+        self.run.next = position + 1;
         value
     }
 
@@ -796,7 +826,7 @@ impl<T> Drop for Reader<T> {
 }
 
 /// An owning pointer to the `Notify` that wakes a ring's readers.
-struct ReaderNotify<T>(Arc<Ring<T>>);
+pub(super) struct ReaderNotify<T>(pub(super) Arc<Ring<T>>);
 
 impl<T> Deref for ReaderNotify<T> {
     type Target = Notify;

@@ -77,9 +77,11 @@ impl<T> Ring<T> {
     /// Creates an empty ring. Returns `None` if the slots cannot be allocated.
     ///
     /// # Panics
-    /// If the capacity is not a power of two of at least 2.
+    /// If the ring is no queue, and its capacity is not a power of two of at least 2.
     pub(crate) fn new(policy: RingConfig) -> Option<Self> {
-        let slots = Slots::new(policy.capacity, policy.layout)?;
+        let is_queue = policy.drop_policy == DropPolicy::UntilTaken;
+        let slots = if is_queue { policy.capacity.next_power_of_two().max(2) } else { policy.capacity };
+        let slots = Slots::new(slots, policy.layout)?;
         let groups = Groups::new(policy.drop_policy, policy.on_full == OnFull::DropOldest);
         Some(Self {
             slots,
@@ -128,7 +130,7 @@ impl<T> Ring<T> {
 
     #[inline]
     pub(crate) fn capacity(&self) -> u64 {
-        self.slots.capacity()
+        self.config.capacity as u64
     }
 
     pub(crate) fn on_full(&self) -> OnFull {

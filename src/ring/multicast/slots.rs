@@ -66,11 +66,6 @@ impl<T> Slots<T> {
         Some(Self { cells, mask: capacity as u64 - 1, shift: capacity.trailing_zeros() })
     }
 
-    #[inline]
-    pub(super) fn capacity(&self) -> u64 {
-        self.mask + 1
-    }
-
     /// Returns whether the ring has the single-writer layout, in which values become readable when `Ring::tail`
     /// advances and slots have no "ready to read" flags.
     #[inline]

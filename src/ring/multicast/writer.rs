@@ -68,7 +68,7 @@ impl<T> Ring<T> {
 
 /// All writers together keep at most about `capacity / CREDIT_DIVISOR` slots reserved but unused.
 const CREDIT_DIVISOR: u64 = 16;
-const CREDIT_MAX: u64 = 64;
+pub(super) const CREDIT_MAX: u64 = 64;
 /// A single writer could reserve the whole ring. It reserves less because each grant also warms the cache for the slots.
 const SINGLE_CREDIT_MAX: u64 = 256;
 
@@ -152,33 +152,12 @@ impl<T> Writer<T> {
             ring.move_tail(next + 1);
             (next, old)
         } else {
-            // AcqRel: pairs with the other writers' claims, so this writer sees the gate that they saw when they took
-            // their credit. The parent module explains why a claim can rely on another writer's credit.
-            let position = ring.tail.fetch_add(1, Ordering::AcqRel);
-            // SAFETY: this writer has just claimed `position` (RING-2).
-            (position, ring.slots.publish_after(position, || unsafe { ring.replace(position, value) }))
+            // SAFETY: this writer has just spent one unit of its credit, and the ring has flags.
+            unsafe { ring.claim_and_publish(value) }
         };
-        if !ring.is_undisturbed() {
-            self.finish_put(position)?;
-        }
+        // SAFETY: this writer has just published `position`.
+        unsafe { ring.finish_put(position) }?;
         drop(old);
-        Ok(())
-    }
-
-    /// Wakes the threads that wait for the value at `position`, which this writer has just published. Takes the value
-    /// back if the ring was closed first.
-    #[cold]
-    #[inline(never)]
-    fn finish_put(&self, position: u64) -> Result<(), T> {
-        self.ring.notify_published(1);
-        if let Some(end) = self.ring.end()
-            && position >= end
-            && !is_seeded(Bug::RingKeepsLateValues)
-        {
-            // SAFETY: readers never read past the end of a closed ring (RING-6). This writer still has exclusive access
-            // to the slot, because no writer has credit for the position one lap later.
-            return Err(unsafe { self.ring.slots.take(position) });
-        }
         Ok(())
     }
 
@@ -263,7 +242,7 @@ impl<T> Writer<T> {
         let start = if self.ring.slots.is_cursor() {
             self.next
         } else {
-            // AcqRel: pairs with the other writers' claims, as explained in `put`.
+            // AcqRel: pairs with the other writers' claims, as explained in `claim_and_publish`.
             self.ring.tail.fetch_add(count, Ordering::AcqRel)
         };
         self.next += count;
@@ -284,6 +263,41 @@ impl<T> Writer<T> {
 }
 
 impl<T> Ring<T> {
+    /// Publishes `value` at the next position. Returns that position, and the overwritten value if it needs to be dropped.
+    ///
+    /// # Safety
+    /// The caller must spend one unit of credit, and the ring must allow several writers.
+    #[inline(always)]
+    pub(super) unsafe fn claim_and_publish(&self, value: T) -> (u64, Option<T>) {
+        // AcqRel: pairs with the other writers' claims, so this writer sees the gate that they saw when they took
+        // their credit. The parent module explains why a claim can rely on another writer's credit.
+        let position = self.tail.fetch_add(1, Ordering::AcqRel);
+        // SAFETY: this writer has just claimed `position` (RING-2).
+        (position, self.slots.publish_after(position, || unsafe { self.replace(position, value) }))
+    }
+
+    /// Wakes the threads that wait for the value at `position`. Takes the value back if the ring was closed first.
+    ///
+    /// # Safety
+    /// The caller must have published `position`, and must call this only once for it.
+    #[inline(always)]
+    pub(super) unsafe fn finish_put(&self, position: u64) -> Result<(), T> {
+        if self.is_undisturbed() || self.announce(position) {
+            return Ok(());
+        }
+        // SAFETY: readers never read past the end of a closed ring (RING-6). This writer still has exclusive access
+        // to the slot, because no writer has credit for the position one lap later.
+        Err(unsafe { self.slots.take(position) })
+    }
+
+    /// Notifies the readers of the value at `position`, and returns whether it came before the ring's end.
+    #[cold]
+    #[inline(never)]
+    fn announce(&self, position: u64) -> bool {
+        self.notify_published(1);
+        self.end().is_none_or(|end| position < end) || is_seeded(Bug::RingKeepsLateValues)
+    }
+
     /// Makes all values at positions below `end` visible to readers, in a ring with a single writer.
     #[inline(always)]
     fn move_tail(&self, end: u64) {

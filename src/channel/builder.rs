@@ -1,0 +1,233 @@
+//! Creating a memory channel, and opening a durable one.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::broker::Broker;
+use crate::broker::topic::handle::Topic;
+use crate::channel::durable::{DurableReceiver, DurableSender, Source};
+use crate::channel::receiver::{self, Receiver};
+use crate::channel::sender::{self, Sender};
+use crate::channel::size_limit::SizeLimit;
+use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::common::codec::Codec;
+use crate::common::config::{Acks, Retention, SEGMENT_BYTES_DEFAULT};
+use crate::common::error::{Error, Result};
+use crate::queue::QueueBuilder;
+use crate::ring::multicast::{CAPACITY_MAX, shared_queue};
+
+/// The lowest size limit. A value that is held or retried keeps the later ones on disk until the queue has moved it, which it
+/// does after a mebibyte at most.
+const MAX_BYTES_MIN: u64 = 2 << 20;
+/// Space is freed in whole segments, so a limit gets this many of them.
+const SEGMENTS_PER_LIMIT: u64 = 8;
+
+/// Creates a channel in memory that is full at exactly `capacity` values. It needs no broker and no codec.
+///
+/// # Panics
+/// If [`try_bounded`] would fail. In particular, there is no channel with a capacity of 0.
+#[track_caller]
+pub fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
+    match try_bounded(capacity) {
+        Ok(halves) => halves,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+/// Creates a channel like [`bounded`], for a capacity that comes from a user.
+///
+/// # Errors
+/// [`Error::InvalidConfig`] unless the capacity is from 1 to 2^30, and its slots can be allocated.
+pub fn try_bounded<T>(capacity: usize) -> Result<(Sender<T>, Receiver<T>)> {
+    let invalid = |limit| Error::InvalidConfig { setting: "capacity", value: capacity.to_string(), limit };
+    if !(1..=CAPACITY_MAX).contains(&capacity) {
+        return Err(invalid(format!("1 to {CAPACITY_MAX} values are allowed")));
+    }
+    let no_memory = || invalid("there is no memory for this many values; use a smaller capacity".into());
+    let (writer, reader) = shared_queue(capacity).ok_or_else(no_memory)?;
+    Ok((Sender(sender::Flavor::Memory(Arc::new(writer))), Receiver::new(receiver::Flavor::Memory(Arc::new(reader)))))
+}
+
+impl Broker {
+    /// Returns a builder for the durable [channel](crate::channel) `name`, which is the topic and the queue of that name.
+    pub fn channel<T>(&self, name: &str, codec: impl Codec<T> + 'static) -> ChannelBuilder<T> {
+        ChannelBuilder {
+            broker: self.clone(),
+            name: name.into(),
+            codec: Arc::new(codec),
+            acks: Acks::default(),
+            max_bytes: None,
+            stop: StopHandle::new(),
+            queue: self.queue(name).topic(name),
+        }
+    }
+}
+
+/// A builder that opens a durable channel, or one half of it. Each half keeps its broker running.
+///
+/// A missing topic is created with one partition and [`Retention::UNTIL_CONSUMED`]. Apache Kafka lacks that setting,
+/// so there it keeps all values. An existing topic keeps its settings.
+#[must_use = "a builder does nothing until it opens the channel"]
+pub struct ChannelBuilder<T> {
+    broker: Broker,
+    name: String,
+    codec: Arc<dyn Codec<T>>,
+    acks: Acks,
+    max_bytes: Option<u64>,
+    stop: StopHandle,
+    queue: QueueBuilder,
+}
+
+impl<T> ChannelBuilder<T> {
+    /// Sets how durable a value or an ack must be before its call returns. Default: [`Acks::Synced`].
+    pub fn acks(mut self, acks: Acks) -> Self {
+        self.acks = acks;
+        self.queue = self.queue.ack_durability(acks);
+        self
+    }
+
+    /// Makes the channel full once its backlog takes this many bytes, at least 2 MiB. By default, it is never full.
+    ///
+    /// The backlog reaches from the oldest value without an ack to the newest, with about 100 bytes of headers for each. The
+    /// last value can exceed the limit. Only the senders from this builder wait, and only a standalone broker in this process
+    /// supports a limit.
+    pub fn max_bytes(mut self, bytes: u64) -> Self {
+        self.max_bytes = Some(bytes);
+        self
+    }
+
+    /// Ends the receivers when `stop` is used, and leaves the remaining values on disk. From then on, a send to a full channel
+    /// fails instead of waiting.
+    pub fn until(mut self, stop: &StopHandle) -> Self {
+        self.stop = stop.clone();
+        self
+    }
+
+    /// Changes the settings of the channel's queue, such as its backoff or its dead-letter topic.
+    pub fn queue(mut self, set: impl FnOnce(QueueBuilder) -> QueueBuilder) -> Self {
+        self.queue = set(self.queue);
+        self
+    }
+
+    /// Opens both halves.
+    ///
+    /// # Errors
+    /// - [`Error::InvalidConfig`] or [`Error::Unsupported`] if [`max_bytes`](Self::max_bytes) cannot be enforced.
+    /// - The errors of [`TopicBuilder::open_or_create`](crate::TopicBuilder::open_or_create), [`Topic::producer`] and
+    ///   [`QueueBuilder::build`].
+    pub fn open(self) -> Result<(Sender<T>, Receiver<T>)> {
+        let topic = self.topic()?;
+        let receiver = self.receiver()?;
+        Ok((self.sender(&topic)?, receiver))
+    }
+
+    /// Opens only the sending half.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_sender(self) -> Result<Sender<T>> {
+        let topic = self.topic()?;
+        match self.register_queue(&topic) {
+            // A receiver on another node has registered it, or this principal may only send.
+            Ok(()) | Err(Error::GroupInUse { .. } | Error::Denied { .. }) => self.sender(&topic),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Opens only the receiving half.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_receiver(self) -> Result<Receiver<T>> {
+        self.topic()?;
+        self.receiver()
+    }
+
+    fn topic(&self) -> Result<Topic> {
+        let topic = self.broker.topic(&self.name).retention(Retention::UNTIL_CONSUMED);
+        let Some(bytes) = self.max_bytes else {
+            return match topic.open_or_create() {
+                Err(Error::Unsupported { .. }) if self.broker.role().is_remote() => {
+                    self.broker.topic(&self.name).retention(Retention::forever()).open_or_create()
+                }
+                opened => opened,
+            };
+        };
+        if bytes < MAX_BYTES_MIN {
+            let limit = format!("it must be at least {MAX_BYTES_MIN}");
+            return Err(Error::InvalidConfig { setting: "max_bytes", value: bytes.to_string(), limit });
+        }
+        if !self.broker.role().is_standalone() {
+            let what = "only a standalone broker in this process can enforce `max_bytes`; open the channel without it";
+            return Err(Error::Unsupported { what: what.into() });
+        }
+        topic.segment_bytes((bytes / SEGMENTS_PER_LIMIT).clamp(MAX_BYTES_MIN, SEGMENT_BYTES_DEFAULT)).open_or_create()
+    }
+
+    /// Opens the queue once if no receiver ever has. Otherwise retention would delete the values that other groups have read.
+    fn register_queue(&self, topic: &Topic) -> Result<()> {
+        match self.broker.group(&self.name).offsets() {
+            Ok(offsets) if offsets.iter().any(|it| it.partition.topic == *topic.name()) => Ok(()),
+            Ok(_) | Err(Error::UnknownGroup { .. }) => self.queue.clone().build().map(drop),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn sender(&self, topic: &Topic) -> Result<Sender<T>> {
+        let producer = topic.producer_builder().acks(self.acks).build()?;
+        let limit = match self.max_bytes {
+            Some(bytes) => {
+                self.queue.clone().build()?.local().map(|queue| SizeLimit { bytes, queue, stop: self.stop.clone() })
+            }
+            None => None,
+        };
+        let sender = DurableSender::new(self.broker.clone(), Arc::clone(&self.codec), limit, producer);
+        Ok(Sender(sender::Flavor::Durable(Box::new(sender))))
+    }
+
+    fn receiver(&self) -> Result<Receiver<T>> {
+        let source =
+            Source { queue: self.queue.clone().build()?, stop: self.stop.clone(), _broker: self.broker.clone() };
+        let receiver = DurableReceiver { source: Arc::new(source), codec: Arc::clone(&self.codec) };
+        Ok(Receiver::new(receiver::Flavor::Durable(Arc::new(receiver))))
+    }
+}
+
+impl<T: Send + 'static> ChannelBuilder<T> {
+    /// Async form of [`open`](Self::open).
+    ///
+    /// # Errors
+    /// As that method.
+    pub async fn open_async(self) -> Result<(Sender<T>, Receiver<T>)> {
+        self.unblock(Self::open).await
+    }
+
+    /// Async form of [`open_sender`](Self::open_sender).
+    ///
+    /// # Errors
+    /// As that method.
+    pub async fn open_sender_async(self) -> Result<Sender<T>> {
+        self.unblock(Self::open_sender).await
+    }
+
+    /// Async form of [`open_receiver`](Self::open_receiver).
+    ///
+    /// # Errors
+    /// As that method.
+    pub async fn open_receiver_async(self) -> Result<Receiver<T>> {
+        self.unblock(Self::open_receiver).await
+    }
+
+    async fn unblock<R: Send + 'static>(self, open: fn(Self) -> R) -> R {
+        self.broker.registry().context().fs.threads().unblock(move || open(self)).await
+    }
+}
+
+impl<T> fmt::Debug for ChannelBuilder<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ChannelBuilder")
+            .field("name", &self.name)
+            .field("max_bytes", &self.max_bytes)
+            .finish_non_exhaustive()
+    }
+}

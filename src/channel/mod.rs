@@ -1,0 +1,36 @@
+//! One channel for memory, a directory and other hosts. The [manual](crate::docs::channels) has a page on it.
+//!
+//! [`bounded`] creates a channel in memory, and [`Broker::channel`](crate::Broker::channel) opens a durable one. Both return a
+//! [`Sender`] and a [`Receiver`], so the code that uses them is the same.
+//!
+//! ```
+//! use headwater::channel::{self, Receiver};
+//! use headwater::{Broker, codec::Utf8};
+//!
+//! fn first_order(orders: &Receiver<String>) -> anyhow::Result<String> {
+//!     Ok(orders.recv()?.ack()?)
+//! }
+//!
+//! # let broker = Broker::in_memory()?;
+//! for (sender, receiver) in [channel::bounded(1024), broker.channel("orders", Utf8).open()?] {
+//!     sender.send("paid 19.90".to_owned())?;
+//!     assert_eq!(first_order(&receiver)?, "paid 19.90");
+//! }
+//! # anyhow::Ok(())
+//! ```
+
+mod error;
+mod received;
+mod size_limit;
+mod durable;
+mod sender;
+mod receiver;
+mod builder;
+mod select;
+
+pub use builder::{ChannelBuilder, bounded, try_bounded};
+pub use error::{RecvError, SendError};
+pub use received::{Receipt, Received};
+pub use receiver::{Iter, Receiver};
+pub use select::Select;
+pub use sender::Sender;

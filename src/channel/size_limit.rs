@@ -1,0 +1,100 @@
+//! The size limit of a durable channel, at which its senders wait in line.
+//!
+//! Each send measures the queue's backlog, so the limit has no state that a restart or another producer could outdate. A send
+//! is admitted while the backlog is below the limit, whatever its own size. A large value therefore never waits for ever.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::channel::error::SendError;
+use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::common::error::Error;
+use crate::platform::cooperative::track;
+use crate::platform::time::Deadline;
+use crate::queue::backlog::Backlog;
+use crate::queue::shared::Shared;
+use crate::ring::{Line, Notify, Turn};
+
+/// The interval at which a waiting sender looks for changes other than an ack, such as a purge, a stop or the broker's close.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Clone)]
+pub(super) struct SizeLimit {
+    pub(super) bytes: u64,
+    pub(super) queue: Arc<Shared>,
+    pub(super) stop: StopHandle,
+}
+
+/// The admission of one send, whose bytes count against the limit until this is dropped.
+pub(super) struct Admission<'a> {
+    backlog: &'a Backlog,
+    bytes: u64,
+}
+
+type Admitted<'a> = Result<Admission<'a>, SendError<()>>;
+
+impl SizeLimit {
+    /// Admits a value of `size` bytes, and blocks for up to `timeout` while the channel is full.
+    pub(super) fn admit(&self, size: usize, timeout: Duration) -> Admitted<'_> {
+        let deadline = Deadline::after(timeout);
+        let mut turn = self.turn();
+        let mut admitted = self.try_admit(size, &turn);
+        // A thread does not rely on the timer, which a manual clock or a simulated disk can stop.
+        while admitted.is_none() && deadline.left().is_some() {
+            admitted =
+                turn.sleep(deadline.earlier(Deadline::after(RECHECK_INTERVAL)), |turn| self.try_admit(size, turn));
+        }
+        turn.leave(|| true);
+        admitted.unwrap_or(Err(SendError::Full(())))
+    }
+
+    /// Waits asynchronously until it can admit a value of `size` bytes. This is cancel-safe.
+    pub(super) async fn admit_async(&self, size: usize) -> Admitted<'_> {
+        let mut turn = self.turn();
+        let admitted = poll_fn(|cx| track(turn.poll_ready(cx, |turn| self.try_admit(size, turn)))).await;
+        turn.leave(|| true);
+        admitted
+    }
+
+    fn backlog(&self) -> &Arc<Backlog> {
+        &self.queue.queue.backlog
+    }
+
+    fn turn(&self) -> Turn<&Notify> {
+        Turn::new(&self.backlog().shrunk, Line::of(&**self.backlog()))
+    }
+
+    /// Returns `None` if the sender has to wait.
+    fn try_admit(&self, size: usize, turn: &Turn<&Notify>) -> Option<Admitted<'_>> {
+        let bytes = (size + RECORD_OVERHEAD) as u64;
+        let mut sending = self.backlog().sending.lock();
+        let stored = match self.queue.backlog_bytes() {
+            Ok(stored) => stored,
+            Err(error) => return Some(Err(rejected(error))),
+        };
+        // A sender that gives way must not be the one that fills the channel.
+        let left_to_others = if turn.must_give_way() { bytes } else { 0 };
+        if stored + *sending + left_to_others >= self.bytes {
+            self.queue.queue.context.wake_timer.after(RECHECK_INTERVAL, self.backlog());
+            return self.stop.is_stopped().then_some(Err(SendError::Closed(())));
+        }
+        *sending += bytes;
+        Some(Ok(Admission { backlog: self.backlog(), bytes }))
+    }
+}
+
+/// An upper bound on the bytes that the log adds to a value: the headers of its frame, batch and record.
+const RECORD_OVERHEAD: usize = 128;
+
+/// Converts an error that has occurred before the value was appended.
+pub(super) fn rejected(error: Error) -> SendError<()> {
+    if error.is_closed() { SendError::Closed(()) } else { SendError::Rejected((), Box::new(error)) }
+}
+
+impl Drop for Admission<'_> {
+    fn drop(&mut self) {
+        *self.backlog.sending.lock() -= self.bytes;
+        self.backlog.shrunk.notify(1);
+    }
+}
