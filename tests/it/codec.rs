@@ -239,3 +239,28 @@ fn json_returns_every_finite_float_bit_for_bit() {
         assert_eq!(round_trip(single).to_bits(), single.to_bits(), "{single:e}");
     }
 }
+
+#[cfg(all(feature = "json", feature = "postcard"))]
+#[test]
+fn value_that_cannot_be_read_back_is_not_sent() -> anyhow::Result<()> {
+    use headwater::codec::{Json, Postcard};
+    #[derive(serde::Serialize, serde::Deserialize)]
+    #[serde(tag = "type")]
+    enum Event {
+        Paid,
+    }
+    let topic = Broker::in_memory()?.topic("events").create()?;
+    let mut events = topic.typed(Postcard).producer()?;
+    assert_eq!(events.send_nowait(&Event::Paid).expect_err("postcard has no tags").kind(), "codec");
+    assert!(headwater::AtomicBatch::new().produce_typed(&mut events, &Event::Paid).is_err());
+    let mut prices = topic.typed(Json).producer()?;
+    prices.send(&1.5)?;
+    assert_eq!(prices.send(&f64::NAN).expect_err("JSON has no NaN").kind(), "codec");
+    prices.check_round_trip(false).send(&f64::NAN)?;
+
+    let mut reader = topic.typed::<f64, _>(Json).consumer(Start::Earliest)?;
+    let batch = reader.poll(Duration::ZERO)?.expect("two records");
+    let read = Vec::from_iter(batch.records().map(|record| anyhow::Ok(record?.into_value())));
+    assert!(matches!(read[..], [Ok(Some(1.5)), Err(_)]), "{read:?}");
+    Ok(())
+}

@@ -10,7 +10,9 @@ use std::time::Duration;
 use headwater::memory::{Builder, Consumer, Producer, RecvError, Topic};
 use headwater::{MemoryRetention, OnFull, SlotLayout, WaitStrategy};
 
-use crate::memory_support::{DropTracker, broker, drain, new_queue, new_topic, queue, read_to_end, take_all, topic};
+use crate::memory_support::{
+    DropTracker, broker, drain, new_queue, new_topic, queue, read_to_end, spawn_asleep, take_all, topic,
+};
 use crate::support::{FOREVER, TEST_TIMEOUT, block_on, join_progressing, join_thread, wait_until};
 
 // ── Closing ──
@@ -467,4 +469,37 @@ fn ping_pong_loses_no_value_under_any_wait_strategy() {
             join_thread("the echo ends", echo);
         }
     }
+}
+
+#[test]
+fn send_fails_once_no_consumer_can_come() -> anyhow::Result<()> {
+    let broker = headwater::Broker::in_memory()?;
+    let queue = broker.memory_queue("jobs").capacity(2).create()?;
+    let mut unread = broker.memory_topic("ticks").create()?.producer()?;
+    let mut producer = queue.producer()?;
+    let consumer = queue.consumer();
+    drop((broker, queue));
+    producer.send_slice(&[1, 2])?;
+    let blocked = spawn_asleep(move || producer.send(3));
+    drop(consumer);
+    assert!(join_thread("the producer", blocked).is_err_and(|error| error.is_closed()));
+    Ok(unread.send("a topic needs no consumer")?)
+}
+
+#[test]
+fn option_closes_a_topic_after_its_last_consumer() -> anyhow::Result<()> {
+    let broker = headwater::Broker::in_memory()?;
+    let topic = broker.memory_topic("ticks").close_after_consumers().create()?;
+    let mut producer = topic.producer()?;
+    let consumer = topic.consumer();
+    drop(topic.consumer());
+    let value = std::sync::Arc::new(());
+    producer.send(value.clone())?;
+    let closed = crate::waiting::Waiter::new(producer.closed());
+    assert_eq!(consumer.into_iter().take(1).count(), 1);
+    assert!(closed.is_woken() && topic.is_closed());
+    drop(closed);
+    drop((topic, producer));
+    assert_eq!(std::sync::Arc::strong_count(&value), 1, "the broker should have released the topic");
+    Ok(())
 }

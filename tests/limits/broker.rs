@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use headwater::time::Clock;
 use headwater::{
     Broker, BrokerBuilder, CleanupPolicy, JobOptions, LagThreshold, Quota, QuotaEntity, Record, Retention, Timestamp,
-    TopicBuilder, TopicConfig,
+    TopicBuilder, TopicConfig, channel,
 };
 
 use crate::process::{Case, PATIENCE, run_each};
@@ -217,6 +217,19 @@ fn memory_settings() {
             block_on(consumer.recv_batch_async(&mut values, Value::at(level)))?;
             values.extend(consumer.try_recv()?.into_iter().chain(consumer.try_recv()?));
             ensure!(values == [1, 2]);
+            Ok(())
+        }),
+        row("::bounded, ::try_bounded", Fails("capacity"), Fails("capacity"), |v| Ok(channel::try_bounded::<u8>(v).map(drop)?)),
+        row("ChannelBuilder::max_bytes", Fails("max_bytes"), Works, |v| {
+            Ok(Broker::in_memory()?.channel("c", headwater::codec::Bytes).max_bytes(v).open_sender()?.send(vec![1])?)
+        }),
+        row("Sender::send_timeout, Receiver::recv_timeout, Select::wait_timeout", Works, Works, |v| {
+            let durable = Broker::in_memory()?.channel("c", headwater::codec::Bytes).max_bytes(1 << 30).open()?;
+            for (sender, receiver) in [channel::bounded(2), durable] {
+                (0..2).try_for_each(|value| sender.send_timeout(vec![value], v))?;
+                ensure!(receiver.recv_timeout(v)?.is_some());
+                ensure!(channel::Select::new().on(receiver.recv_async(), |value| value.is_ok()).wait_timeout(v) == Some(true));
+            }
             Ok(())
         }),
         row("QueueConsumer::take_timeout, QueueConsumer::take_batch, QueueConsumer::take_batch_async", Works, Works, move |level| {

@@ -206,3 +206,55 @@ fn now_or_never_sees_the_records_and_jobs_of_new_handles() {
         Ok(())
     });
 }
+
+/// Returns a consumer with `BACKLOG` values, and a handle that has not been stopped.
+fn values_and_stop() -> anyhow::Result<(headwater::memory::QueueConsumer<u64>, headwater::StopHandle)> {
+    let queue = Broker::in_memory()?.memory_queue("values").create()?;
+    queue.producer()?.send_batch(&mut Vec::from_iter(0..BACKLOG))?;
+    Ok((queue.consumer(), headwater::StopHandle::new()))
+}
+
+#[tokio::test]
+async fn biased_select_drains_before_it_stops() -> anyhow::Result<()> {
+    let (mut first, stop) = values_and_stop()?;
+    let (mut second, _) = values_and_stop()?;
+    let ticks = start_timer();
+    stop.stop();
+    loop {
+        tokio::select! {
+            biased;
+            Ok(_) = first.take_async() => work(),
+            Ok(_) = std::future::poll_fn(|cx| second.poll_take(cx)) => work(),
+            () = stop.stopped() => break,
+        }
+    }
+    assert_eq!((first.lag(), second.lag()), (0, 0));
+    assert!(ticks.load(Ordering::SeqCst) >= TICKS);
+    Ok(())
+}
+
+#[tokio::test]
+async fn stop_in_the_first_branch_wins_at_once() -> anyhow::Result<()> {
+    let (mut values, stop) = values_and_stop()?;
+    let stopper = stop.clone();
+    tokio::spawn(async move { stopper.stop() });
+    loop {
+        tokio::select! {
+            biased;
+            () = stop.stopped() => return Ok(()),
+            _ = values.take_async() => assert!(!stop.is_stopped()),
+        }
+        work();
+    }
+}
+
+#[tokio::test]
+async fn stop_ends_a_branch_that_is_a_busy_loop() -> anyhow::Result<()> {
+    let (mut values, stop) = values_and_stop()?;
+    stop.stop();
+    tokio::select! {
+        biased;
+        () = async { while values.take_async().await.is_ok() { work() } } => panic!("the loop ran to its end"),
+        () = stop.stopped() => Ok(()),
+    }
+}

@@ -1,0 +1,141 @@
+//! Which waiters a value or a free slot wakes. The tests poll futures by hand and count their wake-ups.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use headwater::{Broker, Record, channel};
+
+use crate::memory_support::{queue, spawn_asleep, topic};
+use crate::support::{CountingWaker, FOREVER, join_thread};
+
+/// A future that is waiting, and knows whether it has been woken since.
+pub(crate) struct Waiter<'a, R> {
+    future: Pin<Box<dyn Future<Output = R> + 'a>>,
+    wakes: Arc<CountingWaker>,
+}
+
+impl<'a, R> Waiter<'a, R> {
+    pub(crate) fn new(future: impl Future<Output = R> + 'a) -> Self {
+        let mut waiter = Self { future: Box::pin(future), wakes: Arc::default() };
+        assert!(waiter.poll().is_none(), "the call should have to wait");
+        waiter
+    }
+
+    pub(crate) fn is_woken(&self) -> bool {
+        self.wakes.times() > 0
+    }
+
+    /// Polls the future until it is ready, or pending for another reason than a yield.
+    pub(crate) fn poll(&mut self) -> Option<R> {
+        loop {
+            self.wakes = Arc::default();
+            match self.future.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.wakes)))) {
+                Poll::Ready(output) => return Some(output),
+                Poll::Pending if self.is_woken() => {}
+                Poll::Pending => return None,
+            }
+        }
+    }
+}
+
+fn woken<R>(waiters: &[Waiter<'_, R>]) -> Vec<usize> {
+    (0..waiters.len()).filter(|index| waiters[*index].is_woken()).collect()
+}
+
+#[test]
+fn each_free_slot_wakes_the_next_producer() -> anyhow::Result<()> {
+    let queue = queue(4);
+    queue.producer()?.send_slice(&[0; 4])?;
+    let mut consumer = queue.consumer();
+    let mut producers = (0..5).map(|_| queue.producer()).collect::<Result<Vec<_>, _>>()?;
+    let waiters = Vec::from_iter(producers.iter_mut().map(|producer| Waiter::new(producer.send_async(1))));
+    consumer.take()?;
+    assert_eq!(woken(&waiters), [0]);
+    assert_eq!(consumer.take_batch(&mut Vec::new(), 2, Duration::ZERO)?, 2);
+    assert_eq!(woken(&waiters), [0, 1, 2]);
+    queue.close();
+    assert_eq!(woken(&waiters), [0, 1, 2, 3, 4]);
+    Ok(())
+}
+
+#[test]
+fn each_value_wakes_one_member_of_every_group() -> anyhow::Result<()> {
+    let topic = topic(8);
+    let mut members = ["a", "a", "a", "a", "b", "b", "c"].map(|group| topic.group(group).join());
+    let waiters = members.each_mut().map(|member| Waiter::new(member.recv_async()));
+    drop(topic.consumer());
+    topic.producer()?.send(1)?;
+    assert_eq!(woken(&waiters), [0, 4, 6]);
+    topic.producer()?.send_slice(&[2, 3])?;
+    assert_eq!(woken(&waiters), [0, 1, 2, 4, 5, 6]);
+    Ok(())
+}
+
+#[test]
+fn new_sender_leaves_the_last_slot_to_the_line() -> anyhow::Result<()> {
+    let (sender, receiver) = channel::bounded(1);
+    sender.send(0)?;
+    let mut first = Waiter::new(sender.send_async(1));
+    receiver.recv()?.ack()?;
+    let second = Waiter::new(sender.send_async(2));
+    assert!(matches!(first.poll(), Some(Ok(()))) && !second.is_woken());
+    assert_eq!((*receiver.recv()?, second.is_woken()), (1, true));
+    Ok(())
+}
+
+#[test]
+fn waiter_keeps_its_place_until_it_is_cancelled() -> anyhow::Result<()> {
+    let (sender, receiver) = channel::bounded(4);
+    let mut waiters = Vec::from_iter((0..3).map(|_| Waiter::new(receiver.recv_async())));
+    sender.send(1)?;
+    assert!(receiver.try_recv()?.is_some() && waiters[0].poll().is_none());
+    sender.send(2)?;
+    assert_eq!(woken(&waiters), [0]);
+    waiters.remove(0);
+    assert_eq!(woken(&waiters), [0]);
+    assert_eq!(*waiters[0].poll().expect("the value of the cancelled call")?, 2);
+    Ok(())
+}
+
+#[test]
+fn stream_that_is_no_longer_polled_holds_up_no_value() -> anyhow::Result<()> {
+    let queue = queue(4);
+    let [mut stream, mut other] = [queue.consumer(), queue.consumer()];
+    assert!(stream.poll_take(&mut Context::from_waker(Waker::noop())).is_pending());
+    let waiter = Waiter::new(other.take_async());
+    queue.producer()?.send(1)?;
+    assert!(waiter.is_woken());
+    Ok(())
+}
+
+#[test]
+fn each_job_wakes_one_taker_which_then_wakes_the_next() -> anyhow::Result<()> {
+    let broker = Broker::in_memory()?;
+    let mut producer = broker.topic("jobs").create()?.producer()?;
+    let queue = broker.queue("workers").topic("jobs").build()?;
+    producer.produce(Record::new("creates the files"))?;
+    queue.ack_all(queue.take(Duration::ZERO)?)?;
+    let mut waiters = Vec::from_iter((0..6).map(|_| Waiter::new(queue.take_async())));
+    producer.produce(Record::new("one"))?;
+    assert_eq!(woken(&waiters), [0]);
+    waiters.remove(0).poll().expect("the job")?.ack()?;
+    assert_eq!(woken(&waiters), [0]);
+    assert!(waiters[0].poll().is_none());
+    producer.send_batch(&[Record::new("two"), Record::new("three")])?;
+    assert_eq!(woken(&waiters), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn taker_that_the_job_did_not_wake_gets_it_after_its_timeout() -> anyhow::Result<()> {
+    let broker = Broker::in_memory()?;
+    let mut producer = broker.topic("jobs").create()?.producer()?;
+    let queue = broker.queue("workers").topic("jobs").visibility_timeout(Duration::from_millis(20)).build()?;
+    let takers = [queue.clone(), queue.clone(), queue].map(|queue| spawn_asleep(move || queue.take(FOREVER)));
+    producer.produce(Record::new("never acked"))?;
+    let jobs = takers.map(|taker| join_thread("a taker", taker).expect("an open queue").expect("the job"));
+    assert_eq!(jobs.iter().map(|job| job.delivery_count()).sum::<u32>(), 1 + 2 + 3);
+    Ok(())
+}
