@@ -16,6 +16,7 @@ use crate::rounds::{Options, remove, spread};
 
 mod append;
 mod bytes;
+mod channel;
 mod daemon;
 #[path = "../common/fill.rs"]
 mod fill;
@@ -32,6 +33,7 @@ mod rounds;
 mod synced;
 mod tasks;
 mod threads;
+mod waiting;
 
 const VALUE_BYTES: usize = 100;
 
@@ -43,8 +45,9 @@ type Row = (&'static str, &'static str, &'static str, &'static str, fn(&Options)
 
 const MAPPED: &str = "a mapped file with CRC-32C";
 const DISK: &str = "the disk's fastest synced write";
+const CHANNELS: &str = "the fastest of three channels";
 
-const ROWS: [Row; 18] = [
+const ROWS: [Row; 26] = [
     ("loop", "Poll a backlog, read every byte, commit", MAPPED, "M/s", replay::with_commits),
     ("pipeline", "`send_nowait`, fsync, consume and commit", "`write` and one fsync", "M/s", pipeline::compare),
     ("append", "Single sends to the page cache", "khata-rs with checksums", "M/s", append::compare),
@@ -61,6 +64,14 @@ const ROWS: [Row; 18] = [
     ("java", "Java producer, `acks=all`", "`acks=1`", "MB/s", java::compare),
     ("latency", "p99 to a blocking reader at 20,000/s", "crossbeam-channel", "µs", threads::latency),
     ("memory", "Memory topic, 1 to 1", "rtrb, spinning", "M/s", threads::memory),
+    ("idle32", "A value each millisecond to one of 32 threads", "crossbeam-channel", "k/CPU s", waiting::idle_threads),
+    ("idle1000", "A value each millisecond to 1,000 tasks", "tokio's broadcast", "k/CPU s", waiting::idle_tasks),
+    ("tasks4", "Memory queue, 4 tasks to 1", "tokio's mpsc", "M/s", |options| waiting::busy_tasks(options, 4)),
+    ("tasks2000", "Memory queue, 2,000 tasks to 1", "tokio's mpsc", "M/s", |it| waiting::busy_tasks(it, 2000)),
+    ("channel11", "Memory channel, 1 to 1", CHANNELS, "M/s", |options| channel::memory(options, 1, 1)),
+    ("channel41", "Memory channel, 4 to 1", CHANNELS, "M/s", |options| channel::memory(options, 4, 1)),
+    ("channel44", "Memory channel, 4 to 4", CHANNELS, "M/s", |options| channel::memory(options, 4, 4)),
+    ("buffer", "Durable channel, 4 to 4", "a producer and a queue", "k/s", channel::durable),
     ("cluster", "Fsynced batches of 100, three nodes", "one standalone broker", "k/s", daemon::cluster),
     ("tail", "Tailing a file into a topic", "copying the file, with one fsync", "M/s", daemon::tail),
 ];
