@@ -76,6 +76,8 @@
 //!
 //! ## Memory topics
 //!
+//! If each value goes to one receiver, start with a [`channel`], which can become durable by changing one line.
+//!
 //! A [memory topic](memory) keeps the latest values of one type in a bounded ring. Every group receives every value, and
 //! the members of a group divide them. A consumer without a group acts as a group of one.
 //!
@@ -407,7 +409,8 @@
 //! | [`Delivery`] | `ack_async`, `retry_async`, `retry_after_async`, `release_async`, `extend_async`, `reject_async` |
 //! | [`GroupHandle`], and the handles for ACLs, quotas and users | Each call that reads or changes them, with the suffix `_async` |
 //! | [`AtomicBatch`] | `send_async`, `Batch::commit_with_async`, `Delivery::ack_with_async` |
-//! | [`memory::Producer`] | `send_async`, `send_batch_async`, `send_slice_async`, `reserve_async` |
+//! | [`channel`] | `open_async`, `send_async`, `recv_async`, `ack_async`, `closed`; a receiver is a `Stream` (feature `stream`) |
+//! | [`memory::Producer`] | `send_async`, `send_batch_async`, `send_slice_async`, `reserve_async`, `closed` |
 //! | [`memory::Consumer`] | `recv_async`, `recv_batch_async`, `poll_async`, `poll_recv` |
 //! | [`memory::QueueConsumer`] | `take_async`, `take_batch_async`, `poll_take` |
 //!

@@ -2,6 +2,7 @@
 //!
 //! | To do this | Read |
 //! |---|---|
+//! | Pass values between threads, tasks or hosts | [`channels`] |
 //! | Send and read records | [`consuming`] |
 //! | Run jobs | [`queues`] |
 //! | Read from other processes on the host | [`followers`] |
@@ -28,6 +29,10 @@ pub mod architecture {}
 #[doc = include_str!("links.md")]
 #[doc = include_str!("life_of_a_record.md")]
 pub mod life_of_a_record {}
+
+#[doc = include_str!("links.md")]
+#[doc = include_str!("channels.md")]
+pub mod channels {}
 
 #[doc = include_str!("links.md")]
 #[doc = include_str!("consuming.md")]
