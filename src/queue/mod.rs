@@ -36,6 +36,7 @@ mod atomic;
 pub(crate) mod builder;
 mod eraser;
 mod steering;
+pub(crate) mod reopen;
 pub(crate) mod worker;
 #[cfg(feature = "stream")]
 pub(crate) mod stream;

@@ -7,9 +7,9 @@ use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::clients::producer::atomic::AtomicBatch;
 use crate::common::error::Result;
 use crate::queue::delivery::Delivery;
+use crate::queue::reopen::{PAUSE, may_pass};
 use crate::queue::store::failure::Reason;
 use crate::queue::worker::job::{JobError, Verdict};
-use crate::queue::worker::run::{PAUSE, may_pass};
 
 /// The reason why a job is not acked.
 pub(super) enum Unfinished {

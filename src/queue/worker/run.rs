@@ -1,7 +1,4 @@
 //! The state of a running worker: the queue that it serves now, and its response to errors.
-//!
-//! In a cluster, a node loses a queue when a write of its state fails or another node takes it over. The state in memory
-//! may then differ from the stored one, so the worker opens the queue again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +14,11 @@ use crate::platform::timer::Timer;
 use crate::queue::access::is_about_dead_letters;
 use crate::queue::delivery::Delivery;
 use crate::queue::open_queue::WorkerStatus;
+use crate::queue::reopen::{PAUSE, Reopening, may_pass};
 use crate::queue::worker::alarm::Alarm;
 use crate::queue::{Backend, Queue};
 use crate::ring::wait_any;
 
-/// The pause after a take has failed for a reason that may pass, such as a full disk. In a cluster, it is also the
-/// interval at which an idle worker checks that its node still has the queue.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// How long a worker waits for a deleted topic to be created again.
 const TOPIC_WAIT: Duration = Duration::from_secs(10);
 
@@ -31,8 +26,8 @@ const TOPIC_WAIT: Duration = Duration::from_secs(10);
 pub(super) struct Run {
     /// No other lock is taken while this one is held.
     served: Mutex<Arc<Served>>,
-    /// Held while the queue is reopened. Contains the kind of the last error that was reported for that.
-    reopening: Mutex<Option<&'static str>>,
+    /// Held while the queue is reopened.
+    reopening: Mutex<Reopening>,
     /// The caller's stop signal, which may also stop other workers.
     pub(super) stop: StopHandle,
     pub(super) stops_when_empty: bool,
@@ -87,21 +82,12 @@ impl Served {
         Arc::new(Self { queue, status })
     }
 
-    pub(super) fn is_lost(&self) -> bool {
-        // A remote queue reconnects by itself.
-        matches!(&self.queue.backend, Backend::Local(shared) if shared.queue.is_lost())
-    }
-
     fn is_closed(&self) -> bool {
         self.queue.context().check_open().is_err()
     }
 
     fn report_problem(&self, problem: String) {
         self.queue.context().alerts.raise(Alert::QueueProblem { queue: self.queue.name().into(), problem });
-    }
-
-    pub(super) fn can_be_lost(&self) -> bool {
-        self.queue.reopener.is_some()
     }
 
     /// Returns whether the worker has no job of this queue.
@@ -131,7 +117,7 @@ impl Run {
         let clock = queue.context().clock.clone();
         Self {
             served: Mutex::new(Served::new(queue, name, concurrency)),
-            reopening: Mutex::new(None),
+            reopening: Mutex::default(),
             stop,
             stops_when_empty,
             ended: StopHandle::new(),
@@ -200,7 +186,7 @@ impl Run {
         match error {
             _ if served.is_closed() => self.ended.stop(),
             // `reopen` reports the loss.
-            _ if served.is_lost() => {}
+            _ if served.queue.is_lost() => {}
             // A worker's lock has no timeout, so it has ended with the connection to the broker, which reports that.
             Error::DeliveryExpired { .. } => {}
             Error::TopicDeleted { .. } if self.awaits_topic(served, &error) => {}
@@ -232,31 +218,17 @@ impl Run {
     /// Opens the queue again if it is lost, and returns whether the worker can go on. Blocks, unless another thread is
     /// already trying.
     pub(super) fn reopen(&self) -> bool {
-        let Some(mut reported) = self.reopening.try_lock() else { return false };
+        let Some(mut reopening) = self.reopening.try_lock() else { return false };
         let served = self.served();
-        let Some(builder) = served.queue.reopener.as_deref().filter(|_| served.is_lost()) else { return true };
-        let Backend::Local(shared) = &served.queue.backend else { return true };
-        let lost = &shared.queue;
-        if lost.context.check_open().is_ok() && reported.is_none() {
-            *reported = Some("");
-            lost.report_problem("this node has lost the queue, and a worker is opening it again".into());
-        }
-        // The application's handles, and the jobs that still run, would keep the queue's name reserved.
-        lost.membership.release();
-        match builder.clone().build() {
-            Ok(queue) => {
-                let reopened = Served::new(queue, &served.status.name, served.status.concurrency);
-                (*self.served.lock(), *reported) = (reopened, None);
-                return true;
-            }
-            Err(_) if lost.context.check_open().is_err() => self.ended.stop(),
+        let attempt = reopening.attempt(&served.queue);
+        let can_go_on = attempt.is_ok();
+        match attempt {
+            Ok(Some(queue)) => *self.served.lock() = Served::new(queue, &served.status.name, served.status.concurrency),
+            Err(_) if served.is_closed() => self.ended.stop(),
             Err(error) if !may_pass(&error) => self.fail(error),
-            Err(error) if reported.replace(error.kind()) != Some(error.kind()) => {
-                lost.report_problem(format!("a worker cannot open the queue again, and keeps trying: {error}"));
-            }
-            Err(_) => {}
+            Ok(None) | Err(_) => {}
         }
-        false
+        can_go_on
     }
 
     /// Ends the worker with `error`, unless it already has one.
@@ -268,10 +240,4 @@ impl Run {
     pub(super) fn finish(&self) -> Result<()> {
         self.error.lock().take().map_or(Ok(()), Err)
     }
-}
-
-/// Returns whether the cause of `error` can go away while the worker runs. An upgrade of the other nodes ends
-/// [`Error::Unsupported`].
-pub(super) fn may_pass(error: &Error) -> bool {
-    error.is_full() || error.is_retriable() || matches!(error, Error::Unsupported { .. })
 }

@@ -1,6 +1,5 @@
 //! How a worker takes its next jobs, on a thread or as a future.
 
-use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +10,8 @@ use crate::common::error::Result;
 use crate::platform::time::Deadline;
 use crate::queue::delivery::{Delivery, WHILE_HELD};
 use crate::queue::idle_taker::Wake;
-use crate::queue::worker::run::{PAUSE, Run, Running, Served};
+use crate::queue::reopen::PAUSE;
+use crate::queue::worker::run::{Run, Running, Served};
 use crate::queue::{Backend, Queue};
 
 /// The most jobs that a worker takes in one call, which stores their delivery counts with one append.
@@ -26,13 +26,13 @@ pub(super) fn take(run: &Run, free_slots: usize) -> Option<Vec<(Delivery, Runnin
         return None;
     }
     let served = run.served();
-    let jobs = if served.is_lost() {
+    let jobs = if served.queue.is_lost() {
         run.reopen().then(Vec::new)
     } else {
         let is_last = run.stops_when_empty && served.is_idle();
         let deadline = match () {
             () if run.stops_when_empty => Deadline::after(if is_last { Duration::ZERO } else { EMPTY_CHECK }),
-            () if served.can_be_lost() => Deadline::after(PAUSE),
+            () if served.queue.can_be_lost() => Deadline::after(PAUSE),
             () => Deadline::never(),
         };
         let size = take_size(&served.queue, free_slots);
@@ -49,7 +49,7 @@ pub(super) fn take(run: &Run, free_slots: usize) -> Option<Vec<(Delivery, Runnin
 pub(super) async fn take_async(run: &Arc<Run>, free_slots: usize, is_last: bool) -> Vec<(Delivery, Running)> {
     let served = run.served();
     let (threads, size) = (served.queue.context().fs.threads(), take_size(&served.queue, free_slots));
-    let jobs = if served.is_lost() {
+    let jobs = if served.queue.is_lost() {
         threads.unblock_with(run, |run| run.reopen()).await.then(Vec::new)
     } else if is_last {
         let take = move |queue: &Queue| {
@@ -58,15 +58,14 @@ pub(super) async fn take_async(run: &Arc<Run>, free_slots: usize, is_last: bool)
         let taken = threads.unblock_with(&served.queue, take).await;
         begin(run, &served, taken.map(|mut jobs| std::mem::take(&mut jobs.0)), true)
     } else {
-        match select(pin!(served.queue.take_locked_async(size, WHILE_HELD, Wake::InTurn)), pin!(until_lost(&served)))
-            .await
-        {
+        let taken = pin!(served.queue.take_locked_async(size, WHILE_HELD, Wake::InTurn));
+        match select(taken, pin!(served.queue.until_lost())).await {
             Either::Left((taken, _)) => begin(run, &served, taken, false),
             Either::Right(_) => Some(Vec::new()),
         }
     };
     if jobs.is_none() && !run.ended.is_stopped() {
-        pause_async(&served).await;
+        served.queue.pause_async().await;
     }
     jobs.unwrap_or_default()
 }
@@ -90,7 +89,7 @@ fn begin(
 ) -> Option<Vec<(Delivery, Running)>> {
     let jobs = taken.map_err(|error| run.note_failed_take(served, error)).ok()?;
     // The jobs of a lost queue may have been finished elsewhere.
-    if served.is_lost() {
+    if served.queue.is_lost() {
         return Some(Vec::new());
     }
     if is_last && jobs.is_empty() {
@@ -107,22 +106,5 @@ fn take_size(queue: &Queue, free_slots: usize) -> usize {
         // A take serves one partition first, so each gets its share of the slots.
         Backend::Local(shared) => free_slots.div_ceil(shared.lines().len()).min(TAKE_MAX),
         Backend::Remote(_) => free_slots.min(TAKE_MAX),
-    }
-}
-
-async fn until_lost(served: &Served) {
-    if !served.can_be_lost() {
-        return pending().await;
-    }
-    while !served.is_lost() {
-        pause_async(served).await;
-    }
-}
-
-/// Waits until the queue changes, or for the pause.
-async fn pause_async(served: &Served) {
-    match &served.queue.backend {
-        Backend::Local(shared) => shared.pause(PAUSE).await,
-        Backend::Remote(remote) => remote.pause(PAUSE).await,
     }
 }
