@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
-use crate::channel::durable::{DurableReceiver, DurableSender, Source};
+use crate::channel::durable::{DurableReceiver, DurableSender};
 use crate::channel::receiver::{self, Receiver};
 use crate::channel::sender::{self, Sender};
 use crate::channel::size_limit::SizeLimit;
+use crate::channel::source::Source;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::codec::Codec;
 use crate::common::config::{Acks, Retention, SEGMENT_BYTES_DEFAULT};
@@ -121,7 +122,7 @@ impl<T> ChannelBuilder<T> {
         Ok((self.sender(&topic)?, receiver))
     }
 
-    /// Opens only the sending half.
+    /// Opens only the sending half. If the channel exists, that needs only the permission to write to its topic.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -143,7 +144,18 @@ impl<T> ChannelBuilder<T> {
         self.receiver()
     }
 
+    /// Checks that a caller that is about to create the topic may also [register the queue](Self::register_queue).
+    fn check_creator(&self) -> Result<()> {
+        if let Err(Error::UnknownTopic { .. }) = self.broker.topic(&self.name).open()
+            && let Err(error @ Error::Denied { .. }) = self.queue.clone().build()
+        {
+            return Err(error);
+        }
+        Ok(())
+    }
+
     fn topic(&self) -> Result<Topic> {
+        self.check_creator()?;
         let topic = self.broker.topic(&self.name).retention(Retention::UNTIL_CONSUMED);
         let Some(bytes) = self.max_bytes else {
             return match topic.open_or_create() {
@@ -186,8 +198,7 @@ impl<T> ChannelBuilder<T> {
     }
 
     fn receiver(&self) -> Result<Receiver<T>> {
-        let source =
-            Source { queue: self.queue.clone().build()?, stop: self.stop.clone(), _broker: self.broker.clone() };
+        let source = Source::new(self.queue.clone().build()?, self.stop.clone(), self.broker.clone());
         let receiver = DurableReceiver { source: Arc::new(source), codec: Arc::clone(&self.codec) };
         Ok(Receiver::new(receiver::Flavor::Durable(Arc::new(receiver))))
     }

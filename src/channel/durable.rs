@@ -1,16 +1,13 @@
 //! The two halves of a durable channel: a producer and a queue, each with the codec.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-
-use futures_util::future::{Either, select};
 
 use crate::broker::Broker;
 use crate::channel::error::{RecvError, SendError};
 use crate::channel::received::Received;
 use crate::channel::size_limit::{SizeLimit, rejected};
-use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::channel::source::Source;
 use crate::clients::producer::Producer;
 use crate::clients::typed::consumer::decode_failed;
 use crate::clients::typed::producer::encode_failed;
@@ -18,10 +15,7 @@ use crate::common::codec::{Codec, encode_checked};
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::time::Deadline;
-use crate::queue::delivery::WHILE_HELD;
-use crate::queue::idle_taker::Wake;
-use crate::queue::{Delivery, Queue};
+use crate::queue::Delivery;
 
 pub(super) struct DurableSender<T> {
     /// Keeps the broker's housekeeping running, which deletes the acked values.
@@ -121,34 +115,6 @@ impl<T> Drop for Lease<'_, T> {
 pub(super) struct DurableReceiver<T> {
     pub(super) source: Arc<Source>,
     pub(super) codec: Arc<dyn Codec<T>>,
-}
-
-/// The part of a receiver that does not depend on the type of its values.
-pub(super) struct Source {
-    pub(super) queue: Queue,
-    pub(super) stop: StopHandle,
-    /// Keeps the broker's housekeeping running, which deletes the acked values.
-    pub(super) _broker: Broker,
-}
-
-impl Source {
-    fn take(&self, timeout: Duration) -> Result<Option<Delivery>, RecvError> {
-        let mut jobs =
-            self.queue.take_until(1, WHILE_HELD, Deadline::after(timeout), &[&self.stop]).map_err(take_failed)?;
-        if jobs.is_empty() && self.stop.is_stopped() { Err(RecvError::Closed) } else { Ok(jobs.pop()) }
-    }
-
-    pub(super) async fn take_async(self: Arc<Self>, wake: Wake) -> Result<Delivery, RecvError> {
-        let stopped = pin!(self.stop.notifier().until(|| self.stop.is_stopped().then_some(())));
-        match select(stopped, pin!(self.queue.take_locked_async(1, WHILE_HELD, wake))).await {
-            Either::Left(_) => Err(RecvError::Closed),
-            Either::Right((jobs, _)) => Ok(jobs.map_err(take_failed)?.remove(0)),
-        }
-    }
-}
-
-fn take_failed(error: Error) -> RecvError {
-    if error.is_closed() { RecvError::Closed } else { RecvError::Failed(Box::new(error)) }
 }
 
 impl<T> DurableReceiver<T> {

@@ -22,6 +22,7 @@
 mod error;
 mod received;
 mod size_limit;
+mod source;
 mod durable;
 mod sender;
 mod receiver;

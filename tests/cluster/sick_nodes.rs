@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
+use headwater::channel::Select;
 use headwater::codec::Utf8;
 use headwater::fs::Simulated;
 use headwater::fs::simulated::Allocation;
@@ -92,6 +93,36 @@ fn idle_queue_that_lost_its_reservation_in_an_outage_is_opened_again() {
     let queue = until_queue_opens(&nodes[0], &topic);
     queue.take(Duration::from_secs(30)).expect("a take").expect("the job").ack().expect("acked");
     drop(old);
+}
+
+#[test]
+fn waiting_receivers_of_a_channel_outlive_an_outage() -> anyhow::Result<()> {
+    let (seeds, disks) = (addresses(2), [(); 2].map(|()| disk(2 * RESERVE)));
+    let start = |at: usize| open(&disks[at], config(at, &seeds[at], &seeds).request_timeout(Duration::from_secs(10)));
+    let mut nodes = vec![start(0), start(1)];
+    create_topic(&nodes);
+    let mut senders = Vec::new();
+    let mut receivers = Vec::new();
+    let mut waits = Vec::new();
+    for name in ["blocking", "async"] {
+        nodes[0].topic(name).segment_bytes(64 << 10).create()?;
+        let (sender, receiver) = nodes[0].channel(name, Utf8).open()?;
+        senders.push(sender);
+        receivers.push(receiver.clone());
+        waits.push(std::thread::spawn(move || match name {
+            "blocking" => receiver.recv(),
+            _ => Select::new().on(receiver.recv_async(), |it| it).wait(),
+        }));
+    }
+    nodes.pop();
+    receivers.iter().for_each(|receiver| until("the loss of the queue", || receiver.try_recv().is_err()));
+    nodes.push(start(1));
+    for (sender, wait) in senders.iter().zip(waits) {
+        until("a send", || sender.send("after".into()).is_ok());
+        until("the value", || wait.is_finished());
+        assert_eq!(wait.join().expect("no panic")?.ack()?, "after");
+    }
+    Ok(())
 }
 
 #[test]

@@ -49,6 +49,7 @@ macro_rules! anywhere {
 mod admin;
 mod async_forms;
 mod basic;
+mod channels;
 #[cfg(feature = "cli")]
 mod consume_command;
 mod differential;

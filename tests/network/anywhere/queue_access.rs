@@ -24,14 +24,14 @@ anywhere! {
 }
 
 /// Returns a handle of the anonymous user. In a cluster, it is connected to another node than the application's.
-fn user(site: &Site) -> Result<Broker> {
+pub(super) fn user(site: &Site) -> Result<Broker> {
     if site.is_kafka() {
         return Err(headwater::Error::Unsupported { what: "this test sets ACLs and quotas".into() }.into());
     }
     Ok(if site.is_remote() { site.connect() } else { site.server.as_principal(Principal::anonymous())? })
 }
 
-fn allow(site: &Site, grants: &[(Operation, Resource<'static>)]) -> Result<()> {
+pub(super) fn allow(site: &Site, grants: &[(Operation, Resource<'static>)]) -> Result<()> {
     site.server.acls().add(grants.iter().map(|(may, on)| Acl::allow(Principal::anonymous(), *may, on.clone())))?;
     let acls = site.server.acls().list()?;
     wait_until("the ACLs", || site.nodes.iter().all(|(_, node)| node.acls().list().is_ok_and(|it| it == acls)));
@@ -50,7 +50,7 @@ fn set_quota(site: &Site, entity: &QuotaEntity, quota: Quota) -> Result<()> {
     Ok(())
 }
 
-fn kind<T>(result: headwater::Result<T>) -> &'static str {
+pub(super) fn kind<T>(result: headwater::Result<T>) -> &'static str {
     result.map_or_else(|error| error.kind(), |_| "ok")
 }
 

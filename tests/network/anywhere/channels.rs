@@ -1,0 +1,67 @@
+//! A durable channel behaves the same wherever the broker is.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use headwater::Operation::{Create, Write};
+use headwater::channel::{RecvError, Select, SendError};
+use headwater::codec::Utf8;
+use headwater::{Resource, StopHandle};
+
+use super::Site;
+use super::queue_access::{allow, kind, user};
+use crate::support::{TEST_TIMEOUT, wait_until};
+
+anywhere! {
+    separate_halves_pass_values_in_order,
+    dropped_value_is_delivered_again,
+    size_limit_is_refused_unless_it_is_enforced,
+    sender_that_cannot_register_the_queue_creates_no_topic,
+}
+
+fn separate_halves_pass_values_in_order(site: &Site) -> Result<()> {
+    let sender = site.connect().channel("c", Utf8).open_sender()?;
+    (0..20).try_for_each(|value| sender.send(value.to_string()))?;
+    assert!(matches!(sender.send("x".repeat(2 << 20)), Err(SendError::Rejected(..))));
+    let stop = StopHandle::new();
+    let receiver = site.broker.channel("c", Utf8).until(&stop).open_receiver()?;
+    for expected in 0..20 {
+        let value = if expected % 2 == 0 {
+            receiver.recv_timeout(TEST_TIMEOUT)?
+        } else {
+            Select::new().on(receiver.recv_async(), |it| it).wait_timeout(TEST_TIMEOUT).transpose()?
+        };
+        assert_eq!(value.context("no value has arrived")?.ack()?, expected.to_string());
+    }
+    assert!(receiver.recv_timeout(Duration::from_millis(10))?.is_none());
+    stop.stop();
+    assert!(matches!(receiver.recv(), Err(RecvError::Closed)));
+    Ok(())
+}
+
+fn dropped_value_is_delivered_again(site: &Site) -> Result<()> {
+    let (sender, receiver) = site.broker.channel("c", Utf8).open()?;
+    sender.send("twice".into())?;
+    for _ in 0..2 {
+        assert_eq!(*receiver.recv_timeout(TEST_TIMEOUT)?.context("no value has arrived")?, "twice");
+    }
+    Ok(())
+}
+
+fn size_limit_is_refused_unless_it_is_enforced(site: &Site) -> Result<()> {
+    let opened = site.broker.channel("c", Utf8).max_bytes(2 << 20).open_sender();
+    assert_eq!(kind(opened), if site.is_remote() { "unsupported" } else { "ok" });
+    Ok(())
+}
+
+fn sender_that_cannot_register_the_queue_creates_no_topic(site: &Site) -> Result<()> {
+    let user = user(site)?;
+    allow(site, &[(Create, Resource::topic("c")), (Write, Resource::topic("c"))])?;
+    assert_eq!(kind(user.channel("c", Utf8).open_sender()), "denied");
+    assert_eq!(kind(site.server.topic("c").open()), "unknown_topic");
+    let receiver = site.server.channel("c", Utf8).open_receiver()?;
+    wait_until("the topic", || user.topic("c").open().is_ok());
+    user.channel("c", Utf8).open_sender()?.send("sent".into())?;
+    assert_eq!(receiver.recv_timeout(TEST_TIMEOUT)?.context("no value has arrived")?.ack()?, "sent");
+    Ok(())
+}
