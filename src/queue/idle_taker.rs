@@ -8,11 +8,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::task::Waker;
 
-use crate::common::config::WaitStrategy;
 use crate::platform::time::Deadline;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::{Lines, Shared};
-use crate::ring::{Line, Notify, SpinBackoff, Turn, Waiting, arm_all, park, thread_waker};
+use crate::ring::{Line, Notify, Turn, Waiting, arm_all, park, thread_waker};
 
 /// Whether a taker can be trusted with the only wake-up for a job.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,12 +29,11 @@ pub(super) struct IdleTaker<'a> {
     /// The partitions to which `turns` belong.
     partitions: Option<Lines>,
     turns: Vec<Turn<Appends>>,
-    backoff: SpinBackoff,
 }
 
 impl<'a> IdleTaker<'a> {
     pub(super) fn new(shared: &'a Shared, wake: Wake) -> Self {
-        Self { shared, wake, partitions: None, turns: Vec::new(), backoff: SpinBackoff::new(WaitStrategy::Park) }
+        Self { shared, wake, partitions: None, turns: Vec::new() }
     }
 
     /// Returns the registrations that the taker needs besides its places in line.
@@ -68,7 +66,7 @@ impl<'a> IdleTaker<'a> {
         deadline: Deadline,
         has_news: impl Fn() -> bool,
     ) {
-        let mut backoff = self.backoff.clone();
+        let backoff = &self.shared.idle_backoff;
         let sleep = |_| {
             let waker = thread_waker();
             loop {
@@ -81,8 +79,7 @@ impl<'a> IdleTaker<'a> {
                 }
             }
         };
-        backoff.wait(deadline, || has_news().then_some(()), sleep);
-        self.backoff = backoff;
+        backoff.with(|backoff| backoff.wait(deadline, || has_news().then_some(()), sleep));
     }
 
     /// Gives up the places in line, because the taker cannot take a job for now.

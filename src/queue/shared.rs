@@ -34,7 +34,7 @@ use crate::queue::partition::take::{Budget, Recipient, by_priority};
 use crate::queue::store::failure::Reason;
 use crate::queue::suspects::{Isolation, Turn};
 use crate::queue::wishes::Wish;
-use crate::ring::{Notify, Waiting};
+use crate::ring::{Notify, SharedBackoff, Waiting};
 
 /// Extra time that the queue's background timer waits before it moves a failed job to the dead-letter topic. It gives a
 /// worker that calls `take` the chance to move the job first.
@@ -75,6 +75,8 @@ pub(crate) struct Shared {
     background: Arc<Background>,
     cleanup: Arc<Cleanup>,
     waker: Arc<WakeTasks>,
+    /// Decides how long an idle taker spins before it parks.
+    pub(super) idle_backoff: SharedBackoff,
     /// Each handle in this process has a clone. The sessions of remote handles have none.
     pub(super) handles: Arc<()>,
     /// Set once a take has prepared the queue's state topic for appends.
@@ -188,6 +190,7 @@ impl Shared {
             cleanup,
             background: Arc::new(Background(Mutex::new(Some(Arc::clone(&queue))))),
             waker: Arc::new(WakeTasks(Arc::clone(&queue.changed))),
+            idle_backoff: SharedBackoff::default(),
             handles: Arc::default(),
             is_prepared: Arc::default(),
             settings,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::common::config::WaitStrategy;
 use crate::platform::runtime_thread::assert_may_block;
-use crate::platform::sync::{IS_MODEL, spin, yield_now};
+use crate::platform::sync::{IS_MODEL, Mutex, spin, yield_now};
 use crate::platform::time::{Deadline, Stopwatch};
 
 /// Adaptive policy for how long a waiter spins and yields before it parks.
@@ -118,6 +118,24 @@ impl SpinBackoff {
             }
         }
         None
+    }
+}
+
+/// A backoff that learns from the waits of all threads that share a handle.
+pub(crate) struct SharedBackoff(Mutex<SpinBackoff>);
+
+impl SharedBackoff {
+    pub(crate) fn with<R>(&self, wait: impl FnOnce(&mut SpinBackoff) -> R) -> R {
+        let mut backoff = self.0.lock().clone();
+        let result = wait(&mut backoff);
+        *self.0.lock() = backoff;
+        result
+    }
+}
+
+impl Default for SharedBackoff {
+    fn default() -> Self {
+        Self(Mutex::new(SpinBackoff::new(WaitStrategy::Park)))
     }
 }
 

@@ -22,8 +22,8 @@ pub(crate) mod multicast;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use backoff::SpinBackoff;
+pub(crate) use backoff::SharedBackoff;
 pub(crate) use combiner::{Combiner, Writer};
-pub(crate) use notify::{Notify, Waiting, arm_all, park, thread_waker, wait_any, wake_each};
+pub(crate) use notify::{Notify, Waiting, arm_all, park, thread_waker, wait_any, wait_any_with, wake_each};
 pub(crate) use turn::Turn;
 pub(crate) use wakers::Line;

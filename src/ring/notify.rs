@@ -228,7 +228,7 @@ impl Notify {
         deadline: Deadline,
         ready: impl FnMut() -> Option<R>,
     ) -> Option<R> {
-        wait_with(backoff, &[self], deadline, ready)
+        wait_any_with(backoff, &[self], deadline, ready)
     }
 }
 
@@ -327,10 +327,11 @@ pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], wak
 
 /// Blocks like [`Notify::wait`], but wakes up when any of `notifies` is notified.
 pub(crate) fn wait_any<R>(notifies: &[&Notify], deadline: Deadline, ready: impl FnMut() -> Option<R>) -> Option<R> {
-    wait_with(&mut SpinBackoff::new(WaitStrategy::Park), notifies, deadline, ready)
+    wait_any_with(&mut SpinBackoff::new(WaitStrategy::Park), notifies, deadline, ready)
 }
 
-fn wait_with<R>(
+/// Blocks like [`wait_any`], with a `backoff` that has learnt from the caller's earlier waits.
+pub(crate) fn wait_any_with<R>(
     backoff: &mut SpinBackoff,
     notifies: &[&Notify],
     deadline: Deadline,

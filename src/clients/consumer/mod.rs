@@ -53,7 +53,7 @@ use crate::common::types::{Offset, Timestamp, TopicIdPartition, TopicName, Topic
 use crate::log::isolation::IsolationLevel;
 use crate::platform::blocking::{BlockingTask, Threads};
 use crate::platform::time::Deadline;
-use crate::ring::{Notify, wait_any};
+use crate::ring::{Notify, SharedBackoff, wait_any_with};
 
 /// Reads records from one or more topics, either standalone or as a member of a consumer group.
 ///
@@ -120,6 +120,7 @@ use crate::ring::{Notify, wait_any};
 /// | `commit_with` | It needs Headwater. After any failure, the consumer rejoins and continues at the committed offsets. |
 pub struct Consumer {
     fetcher: Fetcher,
+    backoff: SharedBackoff,
     subscription: Subscription,
     /// Cached authorization to read the named topics and the group.
     permit: CachedAuthorization,
@@ -224,6 +225,7 @@ impl Consumer {
         }
         let mut consumer = Self {
             fetcher,
+            backoff: SharedBackoff::default(),
             subscription,
             permit,
             start,
@@ -615,7 +617,9 @@ impl Consumer {
         let group = self.joined.as_ref().map_or_else(Deadline::never, |joined| joined.member().deadline());
         let quota = self.fetcher.throttled().map_or_else(Deadline::never, |(_, left)| Deadline::after(left));
         let has_news = || (wants_records && self.fetcher.is_ready() || self.has_changes() || is_done()).then_some(());
-        wait_any(&news, deadline.earlier(group).earlier(quota), has_news).is_some() || deadline.left().is_some()
+        let until = deadline.earlier(group).earlier(quota);
+        self.backoff.with(|backoff| wait_any_with(backoff, &news, until, has_news)).is_some()
+            || deadline.left().is_some()
     }
 
     /// Returns the notifiers that can wake this consumer: those of its group, the topic registry and its quota manager,

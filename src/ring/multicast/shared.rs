@@ -13,7 +13,7 @@ use crossbeam::utils::CachePadded;
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::sync::{Mutex, yield_now};
 use crate::platform::time::Deadline;
-use crate::ring::backoff::SpinBackoff;
+use crate::ring::backoff::SharedBackoff;
 use crate::ring::multicast::config::{DropPolicy, RingConfig};
 use crate::ring::multicast::credit::PushError;
 use crate::ring::multicast::groups::{JoinOptions, Start};
@@ -36,14 +36,14 @@ pub(crate) fn shared_queue<T>(capacity: usize) -> Option<(SharedWriter<T>, Share
         closes_after_readers: false,
     })?);
     let reader = ring.reader(&JoinOptions { group: None, start: Start::Oldest, is_lossy: false }, WaitStrategy::Park);
-    let writer = SharedWriter { ring: Arc::clone(&ring), backoff: SharedBackoff::new() };
-    Some((writer, SharedReader { ring, reader: CachePadded::new(Mutex::new(reader)), backoff: SharedBackoff::new() }))
+    let writer = SharedWriter { ring: Arc::clone(&ring), backoff: CachePadded::default() };
+    Some((writer, SharedReader { ring, reader: CachePadded::new(Mutex::new(reader)), backoff: CachePadded::default() }))
 }
 
 /// The writing end. Dropping it closes the queue.
 pub(crate) struct SharedWriter<T> {
     ring: Arc<Ring<T>>,
-    backoff: SharedBackoff,
+    backoff: CachePadded<SharedBackoff>,
 }
 
 /// The right to write one value. Its slot is lost unless it is used.
@@ -100,7 +100,7 @@ pub(crate) struct SharedReader<T> {
     ring: Arc<Ring<T>>,
     /// No user code runs while this is locked. Lock order: before the groups lock.
     reader: CachePadded<Mutex<Reader<T>>>,
-    backoff: SharedBackoff,
+    backoff: CachePadded<SharedBackoff>,
 }
 
 /// The registration of a stream with a [`SharedReader`]. Every value wakes it.
@@ -196,21 +196,5 @@ impl<T> Drop for SharedReader<T> {
     fn drop(&mut self) {
         self.ring.close();
         drop_all(std::iter::from_fn(|| self.try_take()?.ok()));
-    }
-}
-
-/// A backoff that learns from the waits of all threads at one end.
-struct SharedBackoff(CachePadded<Mutex<SpinBackoff>>);
-
-impl SharedBackoff {
-    fn new() -> Self {
-        Self(CachePadded::new(Mutex::new(SpinBackoff::new(WaitStrategy::Park))))
-    }
-
-    fn with<R>(&self, wait: impl FnOnce(&mut SpinBackoff) -> R) -> R {
-        let mut backoff = self.0.lock().clone();
-        let result = wait(&mut backoff);
-        *self.0.lock() = backoff;
-        result
     }
 }
