@@ -131,7 +131,7 @@ impl Pacer {
 }
 
 /// Awaits a stop signal, but stays pending while an earlier branch of its `select!` is only paused.
-pub(crate) async fn after_paused_calls(signal: impl Future<Output = ()>) {
+pub(crate) async fn after_paused_calls<F: Future>(signal: F) -> F::Output {
     let mut signal = pin!(signal);
     // Relaxed: numbers are only compared within one task.
     let first_later = PAUSED_CALLS.load(Ordering::Relaxed);
@@ -143,7 +143,7 @@ pub(crate) async fn after_paused_calls(signal: impl Future<Output = ()>) {
         }
         signal.as_mut().poll(cx)
     })
-    .await;
+    .await
 }
 
 #[inline]

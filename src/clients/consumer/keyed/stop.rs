@@ -35,7 +35,8 @@ impl StopHandle {
     /// cancel-safe.
     ///
     /// To drain a consumer before stopping, call this in the last branch of a biased `select!`, in each round of the loop. It
-    /// stays pending while an earlier branch only [yields](crate#async) to the executor.
+    /// stays pending while an earlier branch only [yields](crate#async) to the executor. If you pin the future outside the loop,
+    /// wrap it in [`when_drained`](crate::channel::when_drained).
     pub async fn stopped(&self) {
         after_paused_calls(self.0.notify.until(|| self.is_stopped().then_some(()))).await;
     }
