@@ -44,7 +44,11 @@ impl Source {
             return Ok(queue);
         }
         // Without a quorum, each caller that queued for the lock would add a request timeout.
-        let mut reopening = self.reopening.try_lock().ok_or(Error::OutOfTouch)?;
+        let mut reopening = self.reopening.try_lock().ok_or(Error::Timeout {
+            what: "opening the channel's queue again",
+            after: Duration::ZERO,
+            way_out: "another receiver is still trying; retry later",
+        })?;
         let queue = self.last_queue();
         if let Some(reopened) = reopening.attempt(&queue)? {
             *self.queue.lock() = Arc::new(reopened);

@@ -139,3 +139,25 @@ fn taker_that_the_job_did_not_wake_gets_it_after_its_timeout() -> anyhow::Result
     assert_eq!(jobs.iter().map(|job| job.delivery_count()).sum::<u32>(), 1 + 2 + 3);
     Ok(())
 }
+
+/// A service can enter its sandbox after it has created its channels.
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+#[test]
+fn channel_survives_a_sandbox_that_forbids_membarrier() -> anyhow::Result<()> {
+    use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch};
+    const MEMBARRIER: i64 = 324;
+    const EPERM: u32 = 1;
+    let rules = [(MEMBARRIER, Vec::new())].into();
+    let filter = SeccompFilter::new(rules, SeccompAction::Allow, SeccompAction::Errno(EPERM), TargetArch::x86_64)?;
+    let (sender, receiver) = channel::bounded(1000);
+    // After so many sends without a waiter, the next wait needs the system call.
+    (0..1000).try_for_each(|value| sender.send(value))?;
+    let receiving = spawn_asleep(move || {
+        seccompiler::apply_filter(&BpfProgram::try_from(filter)?)?;
+        anyhow::Ok(receiver.into_iter().count())
+    });
+    sender.send(1000)?;
+    drop(sender);
+    assert_eq!(join_thread("the receiver", receiving)?, 1001);
+    Ok(())
+}

@@ -19,6 +19,7 @@ use crate::ring::multicast::credit::PushError;
 use crate::ring::multicast::groups::{JoinOptions, Start};
 use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;
+use crate::ring::multicast::shared::shared_queue;
 use crate::ring::multicast::slots::Layout;
 use crate::ring::multicast::writer::Writer;
 use crate::ring::seeded_bugs::Bug;
@@ -716,6 +717,21 @@ fn cancelled_waiter_passes_its_turn_on() {
 #[test]
 fn close_wakes_the_whole_line() {
     explore_within(2, "line: close, three writers", 1_000, close_and_three_writers_in_line);
+}
+
+/// The last sender of a channel sends a value and leaves, while one receiver waits in line and another arrives.
+#[test]
+fn shared_readers_get_the_last_value_and_the_end() {
+    explore_within(2, "channel: last writer, two readers", 100, || {
+        let (writer, reader) = shared_queue(1).expect("a small queue");
+        let reader = Arc::new(reader);
+        let [first, second] = [Arc::clone(&reader), reader].map(|reader| async move { reader.take_async().await.ok() });
+        let first = Task::start(first);
+        let writing = spawn(move || writer.reserve(Duration::ZERO).expect("a free slot").put(7));
+        let reading = spawn(move || [Task::start(second), first.step()]);
+        assert_eq!(join(writing), Ok(()));
+        assert_eq!(sorted(join(reading).into_iter().filter_map(Task::finish)), [7], "every item once");
+    });
 }
 
 // ── Mutants ──
