@@ -207,9 +207,10 @@ fn cancelled_receive_loses_no_value_or_wake_up() {
                 assert!(future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             }
             producer.send(round).expect("capacity");
-            assert!(wakers.iter().all(|woken| woken.times() == 1), "all are woken");
-            // All woken futures are cancelled before they are polled again.
+            assert_eq!(Vec::from_iter(wakers.iter().map(|woken| woken.times())), [1, 0, 0, 0]);
+            // Each future is cancelled before it is polled again, and passes its wake-up on.
         }
+        assert!(wakers.iter().all(|woken| woken.times() == 1), "all are woken");
         assert_eq!(members[round as usize % 4].try_recv(), Ok(Some(round)));
     }
     // A cancelled wait leaves no waker behind.
