@@ -1,6 +1,6 @@
 //! The size limit of a durable channel, at which its senders wait in line.
 //!
-//! Each send measures the queue's backlog, so the limit has no state that a restart or another producer could outdate. A send
+//! Senders measure the queue's backlog, so the limit has no state that a restart or another producer could outdate. A send
 //! is admitted while the backlog is below the limit, whatever its own size. A large value therefore never waits for ever.
 
 use std::future::poll_fn;
@@ -12,7 +12,7 @@ use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::Error;
 use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
-use crate::queue::backlog::Backlog;
+use crate::queue::backlog::{Backlog, Measurement, Usage};
 use crate::queue::shared::Shared;
 use crate::ring::{Line, Notify, Turn};
 
@@ -68,19 +68,32 @@ impl SizeLimit {
     /// Returns `None` if the sender has to wait.
     fn try_admit(&self, size: usize, turn: &Turn<&Notify>) -> Option<Admitted<'_>> {
         let bytes = (size + RECORD_OVERHEAD) as u64;
-        let mut sending = self.backlog().sending.lock();
-        let stored = match self.queue.backlog_bytes() {
-            Ok(stored) => stored,
-            Err(error) => return Some(Err(rejected(error))),
-        };
+        let mut usage = self.backlog().usage.lock();
         // A sender that gives way must not be the one that fills the channel.
         let left_to_others = if turn.must_give_way() { bytes } else { 0 };
-        if stored + *sending + left_to_others >= self.bytes {
-            self.queue.queue.context.wake_timer.after(RECHECK_INTERVAL, self.backlog());
-            return self.stop.is_stopped().then_some(Err(SendError::Closed(())));
+        match self.is_backlog_below(self.bytes.saturating_sub(usage.sending + left_to_others), &mut usage) {
+            Ok(true) => {
+                usage.sending += bytes;
+                Some(Ok(Admission { backlog: self.backlog(), bytes }))
+            }
+            Ok(false) => {
+                self.queue.queue.context.wake_timer.after(RECHECK_INTERVAL, self.backlog());
+                self.stop.is_stopped().then_some(Err(SendError::Closed(())))
+            }
+            Err(error) => Some(Err(rejected(error))),
         }
-        *sending += bytes;
-        Some(Ok(Admission { backlog: self.backlog(), bytes }))
+    }
+
+    /// Measures the backlog unless it is far below `bytes`, because that competes with the receivers for their locks.
+    fn is_backlog_below(&self, bytes: u64, usage: &mut Usage) -> Result<bool, Error> {
+        let lines = self.queue.lines();
+        let appended = lines.iter().map(|line| line.partition().bytes_appended()).sum();
+        if usage.measured.and_then(|last| last.upper_bound(appended)).is_some_and(|bound| bound < bytes) {
+            return Ok(true);
+        }
+        let stored = lines.iter().map(|line| line.census().backlog_bytes()).sum::<Result<_, _>>()?;
+        usage.measured = Some(Measurement { stored, appended });
+        Ok(stored < bytes)
     }
 }
 
@@ -94,7 +107,7 @@ pub(super) fn rejected(error: Error) -> SendError<()> {
 
 impl Drop for Admission<'_> {
     fn drop(&mut self) {
-        *self.backlog.sending.lock() -= self.bytes;
+        self.backlog.usage.lock().sending -= self.bytes;
         self.backlog.shrunk.notify(1);
     }
 }

@@ -9,15 +9,42 @@ use crate::ring::Notify;
 
 /// What the senders that limit a queue's backlog share.
 pub(crate) struct Backlog {
-    /// The bytes of the sends that were admitted and have not returned. Lock order: before a partition's `jobs`.
-    pub(crate) sending: Mutex<u64>,
+    /// Lock order: before a partition's `jobs`.
+    pub(crate) usage: Mutex<Usage>,
     /// Wakes the waiting senders when jobs are acked.
     pub(crate) shrunk: Notify,
 }
 
+#[derive(Default)]
+pub(crate) struct Usage {
+    /// The bytes of the sends that were admitted and have not returned.
+    pub(crate) sending: u64,
+    pub(crate) measured: Option<Measurement>,
+}
+
+/// The size of a backlog at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct Measurement {
+    pub(crate) stored: u64,
+    /// The bytes that all producers had appended to the queue's partitions just before.
+    pub(crate) appended: u64,
+}
+
+impl Measurement {
+    /// The appended bytes after which a measurement is out of date.
+    const GROWTH_MAX: u64 = 64 << 10;
+
+    /// Returns an upper bound on the backlog now that `appended` bytes have been appended, unless too much has changed.
+    pub(crate) fn upper_bound(self, appended: u64) -> Option<u64> {
+        let growth = appended.checked_sub(self.appended).filter(|growth| *growth < Self::GROWTH_MAX)?;
+        // The counter leaves out the framing of a batch, which is smaller than the batch.
+        Some(self.stored + 2 * growth)
+    }
+}
+
 impl Backlog {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { sending: Mutex::new(0), shrunk: Notify::new() })
+        Arc::new(Self { usage: Mutex::default(), shrunk: Notify::new() })
     }
 }
 

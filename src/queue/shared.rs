@@ -668,11 +668,6 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns the size of the records that the queue still needs, in its topics and as copies.
-    pub(crate) fn backlog_bytes(&self) -> Result<u64> {
-        self.lines().iter().map(|line| line.census().backlog_bytes()).sum()
-    }
-
     pub(crate) fn metrics(&self) -> QueueMetrics {
         // `take` reports a partition that cannot be opened.
         let _ = self.follow_topics();

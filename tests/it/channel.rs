@@ -195,12 +195,25 @@ fn size_limit_holds_across_a_restart_and_each_ack_makes_room() -> Result<()> {
 }
 
 #[test]
+fn records_of_another_producer_count_against_the_limit() -> Result<()> {
+    let broker = Broker::in_memory()?;
+    let sender = broker.channel("c", Bytes).max_bytes(LIMIT).open_sender()?;
+    sender.send(vec![])?;
+    let mut producer = broker.topic("c").open()?.producer()?;
+    (0..LARGE_VALUES).try_for_each(|_| producer.produce(Record::new(&[0; LARGE])).map(drop))?;
+    assert_eq!(fill(&sender), 0);
+    Ok(())
+}
+
+#[test]
 fn values_that_wait_for_a_retry_count_against_the_limit() -> Result<()> {
     let broker = Broker::in_memory()?;
     let backoff = Backoff::fixed(Duration::from_secs(3600));
     let (sender, receiver) = broker.channel("c", Bytes).max_bytes(LIMIT).queue(|it| it.backoff(backoff)).open()?;
     receiver.iter().take(fill(&sender)).for_each(drop);
-    wait_until("the queue has moved the values", || broker.group("c").offsets().expect("a group")[0].lag() == 0);
+    wait_until("the queue has moved the values", || {
+        broker.group("c").offsets().expect("a group")[0].offset == LARGE_VALUES as u64
+    });
     assert_eq!((fill(&sender), receiver.lag()?), (0, LARGE_VALUES as u64));
     Ok(())
 }

@@ -42,8 +42,8 @@ use crate::log::writer::LogWriter;
 use crate::log::{Log, LogSpec, TruncationListener};
 use crate::platform::blocking::run_or_defer;
 use crate::platform::counter::Counter;
-use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::{Clock, Deadline};
 use crate::ring::{Combiner, Notify};
 use crate::storage::file_name::{CONTROL, FileName};
@@ -608,6 +608,11 @@ impl Partition {
         });
     }
 
+    /// Returns the size of the batches that were appended since the partition was opened.
+    pub(crate) fn bytes_appended(&self) -> u64 {
+        self.shared.bytes.value()
+    }
+
     pub(crate) fn metrics(&self) -> PartitionMetrics {
         let (segments, bytes_on_disk) = self.log().size();
         let (segments_deleted, bytes_deleted) = self.log().deleted();
@@ -619,7 +624,7 @@ impl Partition {
             oldest_ahead_ms: self.log().ahead_ms(),
             batches_appended: self.shared.batches.value(),
             records_appended: self.shared.records.value(),
-            bytes_appended: self.shared.bytes.value(),
+            bytes_appended: self.bytes_appended(),
             bytes_read: self.shared.bytes_read.value(),
             appends_refused: self.shared.refused.value(),
             offsets_skipped: self.shared.skipped.value(),
