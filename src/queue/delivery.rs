@@ -306,22 +306,27 @@ impl Delivery {
     /// [`Error::DeliveryExpired`] if the job has already timed out. A write error if the
     /// release cannot be written; the delivery then counts, and the job is redelivered after the backoff.
     #[doc(alias = "snooze", alias = "defer")]
-    pub fn release(mut self, delay: Duration) -> Result<()> {
+    pub fn release(self, delay: Duration) -> Result<()> {
+        self.release_after(Some(delay))
+    }
+
+    /// Releases the job. Without a `delay`, it keeps its place.
+    pub(crate) fn release_after(mut self, delay: Option<Duration>) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => shared.release(line, self.taken.id(), Some(delay)),
-            Origin::Remote(remote) => remote.settle(Settlement::Release(delay)),
+            Origin::Local { shared, line } => shared.release(line, self.taken.id(), delay),
+            Origin::Remote(remote) => remote.settle(Settlement::Release(delay.unwrap_or(Settlement::IN_PLACE))),
         }?;
         self.is_settled = true;
         Ok(())
     }
 
-    /// Returns a job that has not failed, without counting its delivery and without blocking. It keeps its place, unless
-    /// the handle is remote. If that cannot be stored, the job is dropped.
+    /// Returns a job that has not failed, without counting its delivery and without blocking. It keeps its place.
+    /// If that cannot be stored, the job is dropped.
     pub(crate) fn give_back(mut self) {
         self.is_settled = match &self.origin {
             Origin::Local { shared, line } => shared.release(line, self.taken.id(), None).is_ok(),
             Origin::Remote(remote) => {
-                remote.start(Settlement::Release(Duration::ZERO));
+                remote.start(Settlement::Release(Settlement::IN_PLACE));
                 true
             }
         };

@@ -368,6 +368,7 @@ impl WorkerSession {
             Settlement::Ack => return job.ack(),
             Settlement::Retry { delay: None, error } => return with(job, error).retry(),
             Settlement::Retry { delay: Some(delay), error } => return with(job, error).retry_after(*delay),
+            Settlement::Release(Settlement::IN_PLACE) => return job.release_after(None),
             Settlement::Release(delay) => return job.release(*delay),
             Settlement::Reject { is_undecodable: true, error } => {
                 return with(job, error).retry_with(None, Reason::Undecodable);

@@ -108,6 +108,12 @@ pub(crate) enum Settlement {
     Extend(Duration),
 }
 
+impl Settlement {
+    /// The delay of a `Release` that keeps the job's place in the queue. A broker before 0.1.4 takes it for an ordinary delay,
+    /// whereas a new variant would end the session.
+    pub(crate) const IN_PLACE: Duration = Duration::from_nanos(1);
+}
+
 #[derive(Debug)]
 pub(crate) enum Answer {
     Done,

@@ -32,7 +32,7 @@ pub(crate) struct RemoteQueue {
     pub(crate) link: Arc<dyn QueueLink>,
     /// The latest watch, which all waiting takes share. It is weak, so that the link can tell when none waits any more.
     watch: Mutex<Weak<Pending>>,
-    /// The takes whose callers have gone. No other lock is taken while this one is held, except that of a `Pending`.
+    /// The takes whose callers have gone. Lock order: before the link's state and a `Pending`.
     abandoned: Mutex<Vec<StartedTake>>,
     /// The last metrics that the broker has sent.
     metrics: Mutex<QueueMetrics>,
@@ -81,15 +81,13 @@ impl Timed for RemoteQueue {
     /// Releases the jobs of abandoned takes.
     fn fire(self: Arc<Self>) -> Option<Duration> {
         let mut abandoned = self.abandoned.lock();
-        let answered = Vec::from_iter(abandoned.extract_if(.., |take| take.pending.is_complete()));
-        let next = (!abandoned.is_empty()).then(|| self.timer.due_in(ABANDONED_KEPT));
-        drop(abandoned);
-        for take in answered {
+        // The lock keeps a new take from overtaking the releases.
+        for take in abandoned.extract_if(.., |take| take.pending.is_complete()) {
             if let Some(Ok(Answer::Jobs(jobs))) = take.pending.take() {
                 self.link.give_back(jobs);
             }
         }
-        next
+        (!abandoned.is_empty()).then(|| self.timer.due_in(ABANDONED_KEPT))
     }
 }
 

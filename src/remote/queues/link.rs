@@ -142,7 +142,7 @@ impl QueueLink for SessionLink {
     fn give_back(&self, jobs: Vec<RemoteJob>) {
         self.submit(
             jobs.iter()
-                .map(|job| (Call::Settle(job.key, Settlement::Release(Duration::ZERO)), Pending::new()))
+                .map(|job| (Call::Settle(job.key, Settlement::Release(Settlement::IN_PLACE)), Pending::new()))
                 .collect(),
         );
     }

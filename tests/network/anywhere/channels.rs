@@ -15,6 +15,7 @@ use crate::support::{TEST_TIMEOUT, wait_until};
 anywhere! {
     separate_halves_pass_values_in_order,
     dropped_value_is_delivered_again,
+    cancelled_receive_keeps_the_order,
     size_limit_is_refused_unless_it_is_enforced,
     sender_that_cannot_register_the_queue_creates_no_topic,
 }
@@ -45,6 +46,24 @@ fn dropped_value_is_delivered_again(site: &Site) -> Result<()> {
     for _ in 0..2 {
         assert_eq!(*receiver.recv_timeout(TEST_TIMEOUT)?.context("no value has arrived")?, "twice");
     }
+    Ok(())
+}
+
+fn cancelled_receive_keeps_the_order(site: &Site) -> Result<()> {
+    let (sender, receiver) = site.broker.channel("c", Utf8).open()?;
+    let queue = site.broker.queue("c").topic("c").build()?;
+    (0..5).try_for_each(|value| sender.send(value.to_string()))?;
+    queue.try_metrics()?;
+    wait_until("the values", || queue.metrics().ready == 5);
+    let mut values = Vec::new();
+    match Select::biased().on(receiver.recv_async(), Some).on(async {}, |()| None).wait() {
+        Some(value) => values.push(value?.ack()?),
+        None => wait_until("the release", || queue.metrics().delivered == 1 && queue.metrics().ready == 5),
+    }
+    while values.len() < 5 {
+        values.push(receiver.recv_timeout(TEST_TIMEOUT)?.context("no value has arrived")?.ack()?);
+    }
+    assert_eq!(values, ["0", "1", "2", "3", "4"]);
     Ok(())
 }
 
