@@ -33,5 +33,5 @@ pub use builder::{ChannelBuilder, bounded, try_bounded};
 pub use error::{RecvError, SendError};
 pub use received::{Receipt, Received};
 pub use receiver::{Iter, Receiver};
-pub use select::{Select, when_drained};
+pub use select::Select;
 pub use sender::Sender;

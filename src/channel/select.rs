@@ -1,4 +1,4 @@
-//! Waiting for the first of several async calls.
+//! Blocking a thread until the first of several async calls completes.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -8,39 +8,10 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::platform::cooperative::{after_paused_calls, without_pauses};
+use crate::platform::cooperative::without_pauses;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::{park, thread_waker};
-
-/// Wraps the last branch of a biased `select!`, so that it wins only when the earlier branches have no values.
-///
-/// A busy receiver [yields](crate#async) to its executor about once a millisecond, which `select!` cannot tell from an empty
-/// channel. This future stays pending meanwhile. Call it in each round of the loop, around any signal or pinned future.
-/// A new [`StopHandle::stopped`](crate::StopHandle::stopped) does the same by itself.
-///
-/// ```
-/// use headwater::channel::{self, when_drained};
-///
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> anyhow::Result<()> {
-/// let (sender, orders) = channel::bounded(50_000);
-/// (0..50_000).try_for_each(|order| sender.try_send(order))?;
-/// let (_, mut shutdown) = tokio::sync::oneshot::channel::<()>();
-/// loop {
-///     tokio::select! {
-///         biased;
-///         order = orders.recv_async() => order?.ack_async().await?,
-///         _ = when_drained(&mut shutdown) => break,
-///     };
-/// }
-/// assert_eq!(orders.lag()?, 0);
-/// # Ok(())
-/// # }
-/// ```
-pub async fn when_drained<F: Future>(signal: F) -> F::Output {
-    after_paused_calls(signal).await
-}
 
 /// A blocking wait for the first of several calls. It needs no async runtime.
 ///

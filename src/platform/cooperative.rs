@@ -9,9 +9,10 @@
 //! signal, the loop ends although values are left. So a signal waits for the calls that its task had paused before the signal
 //! was first polled. It does not wait for later ones: a branch that is a busy loop of its own would never let it complete.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
 use crate::platform::sync::{Ordering, StaticCounter};
@@ -41,20 +42,22 @@ struct Budget {
     random: u32,
 }
 
-/// A call that has had to yield.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct PausedCall {
+/// A poll in which a call has had to yield.
+#[derive(Clone)]
+struct PausedPoll {
     /// The address of its waker's data.
     task: usize,
     number: usize,
+    /// The number of the call's first such poll. It is gone once the call has proceeded or was cancelled, on any thread.
+    first: Weak<usize>,
 }
 
-/// The number of calls in the process that have had to yield. It numbers them, because a task can move to another thread.
-static PAUSED_CALLS: StaticCounter = StaticCounter::new(0);
+/// The number of polls in the process that have had to yield. It numbers them, because a task can move to another thread.
+static PAUSED_POLLS: StaticCounter = StaticCounter::new(0);
 
 thread_local! {
-    /// The call that has yielded last, unless it has proceeded or a signal has seen it.
-    static LAST_PAUSED: Cell<Option<PausedCall>> = const { Cell::new(None) };
+    /// The last poll that has yielded, unless a `select!` with a signal has ended since.
+    static LAST_PAUSED: RefCell<Option<PausedPoll>> = const { RefCell::new(None) };
     /// The calls that may proceed before `BUDGET` is checked again.
     static UNCHECKED_CALLS: Cell<u32> = const { Cell::new(0) };
     /// Whether the thread polls calls for a blocking wait, and so has no executor to yield to.
@@ -80,13 +83,11 @@ impl Budget {
 }
 
 /// The progress of one async call. A stream keeps one for its next item.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Debug)]
 pub(crate) enum Pacer {
-    #[default]
     New,
-    Paused {
-        number: usize,
-    },
+    /// The call has yielded, first in the poll with this number.
+    Paused(Arc<usize>),
     Proceeded,
 }
 
@@ -107,7 +108,7 @@ impl Pacer {
     #[inline]
     pub(crate) fn poll_proceed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let polled = poll_thread(cx);
-        if polled.is_pending() || matches!(self, Self::Paused { .. }) {
+        if polled.is_pending() || matches!(self, Self::Paused(_)) {
             self.note_pause(cx, polled);
         }
         polled
@@ -115,39 +116,59 @@ impl Pacer {
 
     #[cold]
     fn note_pause(&mut self, cx: &Context<'_>, polled: Poll<()>) {
-        let number = match *self {
-            Self::Paused { number } => number,
-            // Relaxed: numbers are only compared within one task.
-            Self::New | Self::Proceeded => PAUSED_CALLS.fetch_add(1, Ordering::Relaxed),
-        };
+        let previous = std::mem::replace(self, Self::New);
         if polled.is_pending() {
-            *self = Self::Paused { number };
-            LAST_PAUSED.set(Some(PausedCall { task: cx.waker().data().addr(), number }));
-        } else {
-            *self = Self::New;
-            LAST_PAUSED.set(LAST_PAUSED.get().filter(|last| last.number != number));
+            // Relaxed: numbers are only compared within one task.
+            let number = PAUSED_POLLS.fetch_add(1, Ordering::Relaxed);
+            let first = if let Self::Paused(first) = previous { first } else { Arc::new(number) };
+            let poll = PausedPoll { task: cx.waker().data().addr(), number, first: Arc::downgrade(&first) };
+            let _ = LAST_PAUSED.try_with(|last| last.replace(Some(poll)));
+            *self = Self::Paused(first);
         }
     }
 }
 
 /// Awaits a stop signal, but stays pending while an earlier branch of its `select!` is only paused.
-pub(crate) async fn after_paused_calls<F: Future>(signal: F) -> F::Output {
+pub(crate) async fn after_paused_calls(signal: impl Future<Output = ()>) {
     let mut signal = pin!(signal);
     // Relaxed: numbers are only compared within one task.
-    let first_later = PAUSED_CALLS.load(Ordering::Relaxed);
+    let mut state = SignalState { first_later: PAUSED_POLLS.load(Ordering::Relaxed), last_seen: None };
     poll_fn(|cx| {
-        let is_earlier = |call: PausedCall| call.task == cx.waker().data().addr() && call.number < first_later;
-        if LAST_PAUSED.take().is_some_and(is_earlier) {
+        if state.must_wait(cx.waker()) {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         signal.as_mut().poll(cx)
     })
-    .await
+    .await;
 }
 
+/// What a stop signal knows of the paused polls.
+struct SignalState {
+    /// The first number after the signal's own first poll.
+    first_later: usize,
+    /// The signal waits once for each poll, because a paused stream may never be polled again.
+    last_seen: Option<usize>,
+}
+
+impl SignalState {
+    fn must_wait(&mut self, task: &Waker) -> bool {
+        let Ok(Some(poll)) = LAST_PAUSED.try_with(|last| last.borrow().clone()) else { return false };
+        let is_earlier = poll.first.upgrade().is_some_and(|first| *first < self.first_later);
+        is_earlier && poll.task == task.data().addr() && self.last_seen.replace(poll.number) != Some(poll.number)
+    }
+}
+
+/// A stream stays paused after its `select!` has ended. The next round must not take it for an earlier branch.
+impl Drop for SignalState {
+    fn drop(&mut self) {
+        let _ = LAST_PAUSED.try_with(RefCell::take);
+    }
+}
+
+/// Returns `Pending` and wakes the task if it has to yield. No stop signal waits for that.
 #[inline]
-fn poll_thread(cx: &mut Context<'_>) -> Poll<()> {
+pub(crate) fn poll_thread(cx: &mut Context<'_>) -> Poll<()> {
     match UNCHECKED_CALLS.get().checked_sub(1) {
         Some(left) => {
             UNCHECKED_CALLS.set(left);

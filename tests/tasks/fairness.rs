@@ -217,7 +217,7 @@ fn values_and_stop() -> anyhow::Result<(headwater::memory::QueueConsumer<u64>, h
 #[tokio::test]
 async fn biased_select_drains_before_it_stops() -> anyhow::Result<()> {
     let (mut first, stop) = values_and_stop()?;
-    let (mut second, _) = values_and_stop()?;
+    let (mut second, unused) = values_and_stop()?;
     let ticks = start_timer();
     stop.stop();
     loop {
@@ -225,6 +225,7 @@ async fn biased_select_drains_before_it_stops() -> anyhow::Result<()> {
             biased;
             Ok(_) = first.take_async() => work(),
             Ok(_) = std::future::poll_fn(|cx| second.poll_take(cx)) => work(),
+            () = unused.stopped() => unreachable!(),
             () = stop.stopped() => break,
         }
     }
@@ -257,4 +258,18 @@ async fn stop_ends_a_branch_that_is_a_busy_loop() -> anyhow::Result<()> {
         () = async { while values.take_async().await.is_ok() { work() } } => panic!("the loop ran to its end"),
         () = stop.stopped() => Ok(()),
     }
+}
+
+#[tokio::test]
+async fn finished_or_cancelled_call_does_not_delay_a_stop() -> anyhow::Result<()> {
+    let (mut values, stop) = values_and_stop()?;
+    let mut producer = Broker::in_memory()?.topic("events").create()?.producer()?;
+    stop.stop();
+    for _ in 0..BACKLOG {
+        work();
+        tokio::select! { biased; _ = values.take_async() => {}, () = async {} => {} }
+        producer.send_nowait(headwater::Record::new(""))?.await?;
+        assert!(tokio::select! { biased; () = stop.stopped() => true, () = async {} => false });
+    }
+    Ok(())
 }

@@ -16,7 +16,7 @@ use crate::common::error::Error;
 use crate::common::record::DeliveryError;
 use crate::common::types::Offset;
 use crate::log::until_durable::{UntilDurable, until_durable};
-use crate::platform::cooperative::{Pacer, track};
+use crate::platform::cooperative::{poll_thread, track};
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, Waiting};
 
@@ -116,7 +116,7 @@ impl Future for SendFuture {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         if self.waits.is_none() && self.receipt.threads.are_allowed() {
             // The record is sent even if a stop signal wins, so the future need not remember its pause.
-            ready!(Pacer::New.poll_proceed(cx));
+            ready!(poll_thread(cx));
         }
         track(self.get_mut().poll_acknowledged(cx))
     }

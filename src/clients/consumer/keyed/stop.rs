@@ -34,9 +34,8 @@ impl StopHandle {
     /// Waits until [`stop`](Self::stop) has been called on this handle or a clone. It works with any runtime, and is
     /// cancel-safe.
     ///
-    /// To drain a consumer before stopping, call this in the last branch of a biased `select!`, in each round of the loop. It
-    /// stays pending while an earlier branch only [yields](crate#async) to the executor. If you pin the future outside the loop,
-    /// wrap it in [`when_drained`](crate::channel::when_drained).
+    /// In a biased `select!`, a new call stays pending while an earlier branch only [yields](crate#async) to the executor. So a
+    /// loop that has it as its last branch drains a memory channel first. It does not wait for a disk or another host.
     pub async fn stopped(&self) {
         after_paused_calls(self.0.notify.until(|| self.is_stopped().then_some(()))).await;
     }
