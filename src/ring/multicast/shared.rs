@@ -140,13 +140,13 @@ impl<T> SharedReader<T> {
         let sleep = |_| turn.sleep(deadline, |_| self.take_published());
         let taken = self.backoff.with(|backoff| backoff.wait(deadline, || self.take_published(), sleep));
         turn.leave(|| self.has_unread());
-        taken
+        taken.or_else(|| self.try_take())
     }
 
     /// Waits asynchronously for the next value. This is cancel-safe.
     pub(crate) async fn take_async(&self) -> Result<T, ReadError> {
         let mut turn = self.turn();
-        let taken = poll_fn(|cx| turn.poll_ready(cx, |_| self.take_published())).await;
+        let taken = poll_fn(|cx| turn.poll_ready(cx, |_| self.try_take())).await;
         turn.leave(|| self.has_unread());
         taken
     }
@@ -159,7 +159,7 @@ impl<T> SharedReader<T> {
         wait: &mut Option<StreamWait<T>>,
     ) -> Poll<Result<T, ReadError>> {
         let wait = wait.get_or_insert_with(|| StreamWait(Waiting::new(ReaderNotify(Arc::clone(&self.ring)))));
-        wait.0.poll_ready(cx, || self.take_published())
+        wait.0.poll_ready(cx, || self.try_take())
     }
 
     fn turn(&self) -> Turn<&Notify> {

@@ -734,6 +734,24 @@ fn shared_readers_get_the_last_value_and_the_end() {
     });
 }
 
+/// A sender polls once for a value, while another may have claimed an earlier slot without publishing it.
+#[test]
+fn shared_reader_sees_a_value_whose_send_has_returned() {
+    explore_within(2, "channel: two writers, one poll", 5, || {
+        let (writer, reader) = shared_queue(2).expect("a small queue");
+        let writer = Arc::new(writer);
+        let send = move || assert_eq!(writer.reserve(Duration::ZERO).expect("a free slot").put(7), Ok(()));
+        let other = spawn(send.clone());
+        let polling = spawn(move || {
+            send();
+            assert!(pin!(reader.take_async()).poll(&mut Context::from_waker(Waker::noop())).is_ready());
+            (send, reader)
+        });
+        join(other);
+        drop(join(polling));
+    });
+}
+
 // ── Mutants ──
 
 /// Returns the models that must fail when `bug` is enabled.
