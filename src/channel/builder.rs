@@ -17,8 +17,7 @@ use crate::common::error::{Error, Result};
 use crate::queue::QueueBuilder;
 use crate::ring::multicast::{CAPACITY_MAX, shared_queue};
 
-/// The lowest size limit. A value that is held or retried keeps the later ones on disk until the queue has moved it, which it
-/// does after a mebibyte at most.
+/// The lowest size limit. It is also the lowest segment size, which has room for a value of the default maximum size.
 const MAX_BYTES_MIN: u64 = 2 << 20;
 /// Space is freed in whole segments, so a limit gets this many of them.
 const SEGMENTS_PER_LIMIT: u64 = 8;
@@ -91,7 +90,7 @@ impl<T> ChannelBuilder<T> {
     ///
     /// The backlog reaches from the oldest value without an ack to the newest, with about 100 bytes of headers for each. The
     /// last value can exceed the limit. Only the senders from this builder wait, and only a standalone broker in this process
-    /// supports a limit.
+    /// supports a limit. An existing topic must have [`Retention::UNTIL_CONSUMED`].
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = Some(bytes);
         self
@@ -173,7 +172,15 @@ impl<T> ChannelBuilder<T> {
             let what = "only a standalone broker in this process can enforce `max_bytes`; open the channel without it";
             return Err(Error::Unsupported { what: what.into() });
         }
-        topic.segment_bytes((bytes / SEGMENTS_PER_LIMIT).clamp(MAX_BYTES_MIN, SEGMENT_BYTES_DEFAULT)).open_or_create()
+        let segment_bytes = (bytes / SEGMENTS_PER_LIMIT).clamp(MAX_BYTES_MIN, SEGMENT_BYTES_DEFAULT);
+        let topic = topic.segment_bytes(segment_bytes).open_or_create()?;
+        // Any other retention either deletes values before the senders wait, or keeps the acked ones on disk.
+        if topic.config().retention != Retention::UNTIL_CONSUMED {
+            let limit =
+                format!("it needs `Retention::UNTIL_CONSUMED`; change the retention of the topic {}", self.name);
+            return Err(Error::InvalidConfig { setting: "max_bytes", value: bytes.to_string(), limit });
+        }
+        Ok(topic)
     }
 
     /// Opens the queue once if no receiver ever has. Otherwise retention would delete the values that other groups have read.

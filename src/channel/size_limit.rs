@@ -14,10 +14,10 @@ use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
 use crate::queue::backlog::{Backlog, Measurement, Usage};
 use crate::queue::shared::Shared;
-use crate::ring::{Line, Notify, Turn};
+use crate::ring::{Line, Notify, Turn, Waiting, thread_waker};
 
-/// The interval at which a waiting sender looks for changes other than an ack, such as a purge, a stop or the broker's close.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which the waiting senders look for rare changes, such as a purge or a deleted topic.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct SizeLimit {
@@ -42,6 +42,8 @@ impl SizeLimit {
         let mut admitted = self.try_admit(size, &turn);
         // A thread does not rely on the timer, which a manual clock or a simulated disk can stop.
         while admitted.is_none() && deadline.left().is_some() {
+            let mut stop = Waiting::new(self.stop.notifier());
+            stop.arm(&thread_waker());
             admitted =
                 turn.sleep(deadline.earlier(Deadline::after(RECHECK_INTERVAL)), |turn| self.try_admit(size, turn));
         }
@@ -52,7 +54,12 @@ impl SizeLimit {
     /// Waits asynchronously until it can admit a value of `size` bytes. This is cancel-safe.
     pub(super) async fn admit_async(&self, size: usize) -> Admitted<'_> {
         let mut turn = self.turn();
-        let admitted = poll_fn(|cx| track(turn.poll_ready(cx, |turn| self.try_admit(size, turn)))).await;
+        let mut stop = Waiting::new(self.stop.notifier());
+        let admitted = poll_fn(|cx| {
+            stop.arm(cx.waker());
+            track(turn.poll_ready(cx, |turn| self.try_admit(size, turn)))
+        })
+        .await;
         turn.leave(|| true);
         admitted
     }
@@ -77,6 +84,7 @@ impl SizeLimit {
                 Some(Ok(Admission { backlog: self.backlog(), bytes }))
             }
             Ok(false) => {
+                self.queue.hurry_copies();
                 self.queue.queue.context.wake_timer.after(RECHECK_INTERVAL, self.backlog());
                 self.stop.is_stopped().then_some(Err(SendError::Closed(())))
             }

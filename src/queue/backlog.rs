@@ -11,7 +11,7 @@ use crate::ring::Notify;
 pub(crate) struct Backlog {
     /// Lock order: before a partition's `jobs`.
     pub(crate) usage: Mutex<Usage>,
-    /// Wakes the waiting senders when jobs are acked.
+    /// Wakes the waiting senders when jobs are acked or copied.
     pub(crate) shrunk: Notify,
 }
 
@@ -48,10 +48,10 @@ impl Backlog {
     }
 }
 
-/// A timer makes the first waiting sender measure the backlog again.
+/// A timer makes the waiting senders measure the backlog again. It also fires when the broker closes.
 impl Timed for Backlog {
     fn fire(self: Arc<Self>) -> Option<Duration> {
-        self.shrunk.notify(1);
+        self.shrunk.notify_all();
         None
     }
 }

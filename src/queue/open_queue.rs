@@ -444,6 +444,7 @@ impl OpenQueue {
             let copied = if is_due { copy_jobs(&self.table, &self.registry, lines) } else { Ok(()) };
             let synced = lines.iter().try_for_each(|line| line.committer().sync_ids());
             lines.iter().for_each(|line| line.committer().commit(&self.membership, CommitPolicy::Now));
+            self.backlog.shrunk.notify(1);
             let moved = copied.and(self.table.collect(clock.uptime(), clock.now()));
             let outcome = moved.map_err(|error| ("move waiting jobs", error));
             let outcome = outcome.and(synced.map_err(|error| ("fsync job IDs", error)));

@@ -421,6 +421,13 @@ impl Shared {
         jobs
     }
 
+    /// Schedules a copy of the waiting jobs that keep finished ones in the backlog, because a sender needs that room.
+    pub(crate) fn hurry_copies(&self) {
+        for line in self.lines().iter().filter(|line| line.rows().hurry_copies()) {
+            self.announce_return(line);
+        }
+    }
+
     /// Sets the background timer for a commit that a partition has postponed.
     pub(super) fn schedule_commit(&self, line: &QueuePartition) {
         line.committer().next_idle_commit().into_iter().for_each(|at| self.set_timer_at(at));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use headwater::channel::{self, Receiver, RecvError, Select, SendError, Sender};
 use headwater::codec::{Bytes, Utf8};
-use headwater::{Acks, Backoff, Broker, Record, Start, StopHandle};
+use headwater::{Acks, Backoff, Broker, Record, Retention, Start, StopHandle};
 
 use crate::memory_support::{SHORT_TIMEOUT, spawn_asleep};
 use crate::support::{
@@ -159,6 +159,7 @@ fn stop_and_close_end_every_wait() -> Result<()> {
         fill(&sender);
         let [blocking, task] = [sender.clone(), sender.clone()];
         let values = receiver.iter();
+        let _never_polled_again = Waiter::new(sender.send_async(vec![]));
         let waits = [
             spawn_asleep(move || matches!(blocking.send(vec![]), Err(SendError::Closed(_)))),
             spawn_asleep(move || matches!(block_on(task.send_async(vec![])), Err(SendError::Closed(_)))),
@@ -215,6 +216,32 @@ fn values_that_wait_for_a_retry_count_against_the_limit() -> Result<()> {
         broker.group("c").offsets().expect("a group")[0].offset == LARGE_VALUES as u64
     });
     assert_eq!((fill(&sender), receiver.lag()?), (0, LARGE_VALUES as u64));
+    Ok(())
+}
+
+#[test]
+fn value_that_keeps_failing_does_not_fill_the_channel() -> Result<()> {
+    let backoff = Backoff::fixed(Duration::from_secs(50));
+    let channel = Broker::in_memory()?.channel("c", Bytes).max_bytes(LIMIT);
+    let (sender, receiver) = channel.queue(|it| it.backoff(backoff)).open()?;
+    for number in 0..8 {
+        sender.send_timeout(vec![number; 8 * LARGE], TEST_TIMEOUT)?;
+        let value = receiver.recv()?;
+        if value[0] > 0 {
+            value.ack()?;
+        }
+    }
+    assert_eq!(receiver.lag()?, 1);
+    Ok(())
+}
+
+#[test]
+fn size_limit_refuses_a_topic_with_another_retention() -> Result<()> {
+    let broker = Broker::in_memory()?;
+    for (name, retention) in [("deletes", Retention::bytes(LIMIT / 2)), ("grows", Retention::forever())] {
+        broker.topic(name).retention(retention).create()?;
+        assert_eq!(broker.channel(name, Bytes).max_bytes(LIMIT).open().expect_err(name).kind(), "invalid_config");
+    }
     Ok(())
 }
 

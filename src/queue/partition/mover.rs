@@ -118,6 +118,15 @@ impl Rows<'_> {
         jobs.parking.next_copy().into_iter().chain(jobs.next_long_run()).min()
     }
 
+    /// Marks all parked jobs for copying if nothing is left to read, and they hold back finished ones. Returns whether it has
+    /// marked any.
+    pub(crate) fn hurry_copies(&self) -> bool {
+        let mut jobs = self.jobs.lock();
+        let end = jobs.state.next();
+        let in_window = jobs.state.len() as u64;
+        end >= self.partition().log().end() && jobs.parking.hurry_copies(end, in_window)
+    }
+
     /// Adds the records that are worth copying to `round`, until that is full.
     fn gather(&self, round: &mut Round) -> Result<()> {
         self.outcomes().park_long_runs()?;

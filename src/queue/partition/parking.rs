@@ -181,6 +181,17 @@ impl Parking {
         if is_large && overtaken / 4 >= self.uncopied.len() { &self.uncopied } else { &self.long }
     }
 
+    /// Treats all uncopied jobs as long ones if a finished job lies between them and `end`. `in_window` other jobs are
+    /// unfinished. Returns whether that has changed anything.
+    pub(in crate::queue) fn hurry_copies(&mut self, end: Offset, in_window: u64) -> bool {
+        let held_back = self.uncopied.first().map_or(0, |first| end.saturating_sub(first));
+        let is_useful = held_back > self.uncopied.len() + in_window && self.long.len() < self.uncopied.len();
+        if is_useful {
+            self.long = self.uncopied.clone();
+        }
+        is_useful
+    }
+
     /// Returns the uptime of the next round of copying, or `None` if there is nothing to copy.
     pub(in crate::queue) fn next_copy(&self) -> Option<Duration> {
         let count = self.to_copy().len();
