@@ -443,13 +443,13 @@ impl Queue {
             }
             let lines = shared.lines();
             let mut waiting = idle.other_waits(&lines);
-            let mut is_first = true;
+            let mut reminder = None;
             poll_fn(|cx| {
-                if !std::mem::take(&mut is_first) {
+                if reminder.is_some() {
                     // Check again after any wake-up; that is cheap.
                     return Poll::Ready(());
                 }
-                idle.arm(&lines, &mut waiting, cx.waker());
+                reminder = Some(idle.arm(&lines, &mut waiting, cx.waker()));
                 shared.wake_at_next_tick(&lines);
                 if shared.has_work(&lines) { Poll::Ready(()) } else { track(Poll::Pending) }
             })

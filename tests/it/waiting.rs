@@ -112,7 +112,9 @@ fn stream_that_is_no_longer_polled_holds_up_no_value() -> anyhow::Result<()> {
 
 #[test]
 fn each_job_wakes_one_taker_which_then_wakes_the_next() -> anyhow::Result<()> {
-    let broker = Broker::in_memory()?;
+    // With a real clock, a taker that is polled late would wake the others.
+    let clock = headwater::time::Clock::manual(headwater::Timestamp(0));
+    let broker = Broker::builder().fs(headwater::fs::Simulated::memory()).data_dir("/data").clock(clock).open()?;
     let mut producer = broker.topic("jobs").create()?.producer()?;
     let queue = broker.queue("workers").topic("jobs").build()?;
     producer.produce(Record::new("creates the files"))?;
@@ -125,6 +127,17 @@ fn each_job_wakes_one_taker_which_then_wakes_the_next() -> anyhow::Result<()> {
     assert!(waiters[0].poll().is_none());
     producer.send_batch(&[Record::new("two"), Record::new("three")])?;
     assert_eq!(woken(&waiters), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn take_that_is_no_longer_polled_holds_up_no_job() -> anyhow::Result<()> {
+    let (sender, receiver) = Broker::in_memory()?.channel("c", headwater::codec::Utf8).open()?;
+    let _first_in_line = Waiter::new(receiver.recv_async());
+    let other = receiver.clone();
+    let other = spawn_asleep(move || other.recv());
+    sender.send("job".into())?;
+    assert_eq!(*join_thread("the other taker", other)?, "job");
     Ok(())
 }
 
