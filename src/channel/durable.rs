@@ -38,6 +38,17 @@ impl<T> DurableSender<T> {
         self.template.topic().check_open()
     }
 
+    pub(super) fn lag(&self) -> Result<u64> {
+        let topic = self.template.topic();
+        let offsets = self.broker.group(topic.name().as_str()).offsets()?;
+        let lags = offsets.iter().filter(|it| it.partition.topic == *topic.name()).map(|it| it.lag());
+        match lags.reduce(|sum, lag| sum + lag) {
+            Some(lag) => Ok(lag),
+            // No receiver has opened the channel yet.
+            None => topic.offsets(0).map(|log| log.end - log.start),
+        }
+    }
+
     pub(super) async fn until_closed(&self) {
         let Ok(partition) = self.template.topic().partition(0) else { return };
         partition.visibility_notify(Default::default()).until(|| self.check_open().err()).await;

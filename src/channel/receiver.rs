@@ -88,6 +88,14 @@ impl<T> Receiver<T> {
         self.clone().into_iter()
     }
 
+    /// Returns the number of values that fill a memory channel, or `None` for a durable one.
+    pub fn capacity(&self) -> Option<u64> {
+        match &self.flavor {
+            Flavor::Memory(reader) => Some(reader.capacity()),
+            Flavor::Durable(_) => None,
+        }
+    }
+
     /// Returns the number of values in the channel. A durable channel counts a value until it is acked.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::channel::durable::DurableSender;
 use crate::channel::error::SendError;
+use crate::common::error::Error;
 use crate::platform::cooperative::cooperate;
 use crate::ring::multicast::{PushError, Reservation, SharedWriter};
 
@@ -68,6 +69,27 @@ impl<T> Sender<T> {
                 let sent = Box::pin(async { sender.send_async(encoded?).await }).await;
                 sent.map_err(|error| error.map(|()| value))
             }
+        }
+    }
+
+    /// Returns the number of values in the channel, like [`Receiver::lag`](super::Receiver::lag).
+    ///
+    /// # Errors
+    /// Those of [`Broker::group`](crate::Broker::group)'s `offsets`. A memory channel has none.
+    #[doc(alias = "len")]
+    pub fn lag(&self) -> Result<u64, Error> {
+        match &self.0 {
+            // The two ends are read one after the other.
+            Flavor::Memory(writer) => Ok(writer.ring().depth().min(writer.ring().capacity())),
+            Flavor::Durable(sender) => sender.lag(),
+        }
+    }
+
+    /// Returns the number of values that fill a memory channel, or `None` for a durable one.
+    pub fn capacity(&self) -> Option<u64> {
+        match &self.0 {
+            Flavor::Memory(writer) => Some(writer.ring().capacity()),
+            Flavor::Durable(_) => None,
         }
     }
 

@@ -42,6 +42,7 @@ fn every_form_keeps_the_order() -> Result<()> {
         sender.send_timeout("3".into(), TEST_TIMEOUT)?;
         assert_eq!(receiver.lag()?, 3);
         assert_eq!(block_on(block_on(receiver.recv_async())?.ack_async())?, "1");
+        assert_eq!(sender.lag()?, 2);
         block_on(sender.send_async("4".into()))?;
         assert_eq!(receiver.iter().next().expect("a value")?.ack()?, "2");
         assert_eq!(drain(&receiver)?, ["3", "4"]);
@@ -70,6 +71,7 @@ fn shared_halves_pass_each_value_once() -> Result<()> {
 fn memory_channel_is_full_at_exactly_its_capacity() -> Result<()> {
     for capacity in [1, 2, 3, 100, 1024] {
         let (sender, receiver) = channel::bounded(capacity);
+        assert_eq!([sender.capacity(), receiver.capacity()], [Some(capacity as u64); 2]);
         (0..capacity).try_for_each(|value| sender.clone().try_send(value))?;
         for value in capacity..3 * capacity {
             assert!(matches!(sender.try_send(value), Err(SendError::Full(back)) if back == value));

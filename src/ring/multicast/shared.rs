@@ -107,6 +107,10 @@ pub(crate) struct SharedReader<T> {
 pub(crate) struct StreamWait<T>(Waiting<ReaderNotify<T>>);
 
 impl<T> SharedReader<T> {
+    pub(crate) fn capacity(&self) -> u64 {
+        self.ring.capacity()
+    }
+
     /// Returns the number of values in the queue, including those that are being published.
     pub(crate) fn len(&self) -> u64 {
         let reader = self.reader.lock();
