@@ -493,13 +493,24 @@ fn option_closes_a_topic_after_its_last_consumer() -> anyhow::Result<()> {
     let mut producer = topic.producer()?;
     let consumer = topic.consumer();
     drop(topic.consumer());
-    let value = std::sync::Arc::new(());
+    let value = Arc::new(());
     producer.send(value.clone())?;
     let closed = crate::waiting::Waiter::new(producer.closed());
     assert_eq!(consumer.into_iter().take(1).count(), 1);
     assert!(closed.is_woken() && topic.is_closed());
     drop(closed);
     drop((topic, producer));
-    assert_eq!(std::sync::Arc::strong_count(&value), 1, "the broker should have released the topic");
+    assert_eq!(Arc::strong_count(&value), 1, "the broker should have released the topic");
+    Ok(())
+}
+
+#[test]
+fn topic_that_closes_after_its_consumers_drops_the_unread_values() -> anyhow::Result<()> {
+    let topic = new_topic().keep(MemoryRetention::UntilConsumed).close_after_consumers().create()?;
+    let consumer = topic.consumer();
+    let value = Arc::new(());
+    topic.producer()?.send(value.clone())?;
+    drop(consumer);
+    assert_eq!(Arc::strong_count(&value), 1);
     Ok(())
 }

@@ -264,6 +264,10 @@ impl<T> Ring<T> {
                 }
             }
         }
+        if self.config.closes_after_readers && self.is_closed() {
+            // No group is expected any more, so unread values need not wait for one.
+            lowest = lowest.or_else(|| Some(self.slots.visible_end(&self.tail, gate, self.sent())));
+        }
         // Do not move the gate further than is useful: a group that joins later can still read values above it.
         let enough = match self.config.drop_policy {
             DropPolicy::UntilOverwritten => want.max(gate + (self.capacity() / GATE_DIVISOR).max(1)),
