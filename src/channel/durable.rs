@@ -57,7 +57,8 @@ impl<T> DurableSender<T> {
     pub(super) fn encode(&self, value: &T) -> Result<Vec<u8>, SendError<()>> {
         self.check_open().map_err(rejected)?;
         let mut bytes = Vec::new();
-        let encoded = encode_checked(&*self.codec, value, &mut bytes);
+        // Unlike the readers of a topic, the receivers have the same type and codec.
+        let encoded = encode_checked(&*self.codec, value, &mut bytes, |bytes| self.codec.decode(bytes).map(drop));
         encoded.map_err(|error| rejected(encode_failed::<T>(self.template.topic().name(), &error)))?;
         Ok(bytes)
     }

@@ -55,10 +55,13 @@ pub trait Codec<T>: Send + Sync {
     /// producers may write to the topic.
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
 
-    /// Returns whether `encode` accepts values that `decode` cannot read back, so that typed producers should
-    /// [check](crate::TypedProducer::check_round_trip) them. The default is `false`. `Json` and `Postcard` return `true`.
-    fn needs_round_trip_check(&self) -> bool {
-        false
+    /// Checks the output of `encode` before a [typed producer](crate::TypedProducer::check_round_trip) sends it. The default
+    /// accepts everything.
+    ///
+    /// # Errors
+    /// Fails if no reader could get the value back from these bytes.
+    fn check(&self, _encoded: &[u8]) -> Result<(), CodecError> {
+        Ok(())
     }
 }
 
@@ -71,22 +74,21 @@ impl<T, C: Codec<T> + ?Sized> Codec<T> for Arc<C> {
         (**self).decode(bytes)
     }
 
-    fn needs_round_trip_check(&self) -> bool {
-        (**self).needs_round_trip_check()
+    fn check(&self, encoded: &[u8]) -> Result<(), CodecError> {
+        (**self).check(encoded)
     }
 }
 
-/// Appends the encoded value to `into`, and fails if the codec cannot decode it again.
+/// Appends the encoded value to `into`, and fails if `check` rejects those bytes.
 pub(crate) fn encode_checked<T>(
     codec: &(impl Codec<T> + ?Sized),
     value: &T,
     into: &mut Vec<u8>,
+    check: impl FnOnce(&[u8]) -> Result<(), CodecError>,
 ) -> Result<(), CodecError> {
     let start = into.len();
     codec.encode(value, into)?;
-    let unreadable =
-        |error| CodecError::new(format_args!("its codec cannot read it back ({error}); change the type or the codec"));
-    codec.decode(&into[start..]).map(drop).map_err(unreadable)
+    check(&into[start..]).map_err(|error| CodecError::new(format_args!("its codec cannot read it back: {error}")))
 }
 
 /// An error message from a codec that failed to encode or decode a value.
@@ -140,8 +142,8 @@ impl Codec<String> for Utf8 {
 
 /// A codec that stores each value as one compact JSON document.
 ///
-/// JSON has no NaN or infinity: serde_json writes them as `null`, which does not decode as a number. Map keys must be
-/// strings or numbers, and encoding fails for other keys.
+/// JSON has no NaN or infinity: serde_json writes them as `null`, which does not decode as a number, and is `None` in an
+/// `Option`. Map keys must be strings or numbers, and encoding fails for other keys.
 ///
 /// ```
 /// use headwater::codec::{Codec, Json};
@@ -166,8 +168,15 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Json {
         serde_json::from_slice(bytes).map_err(CodecError::new)
     }
 
-    fn needs_round_trip_check(&self) -> bool {
-        true
+    /// Rejects a `null` that has replaced a number, and nesting beyond 128 levels. Other differences, such as a skipped field,
+    /// are the choice of the type's author, and a reader with another type can decode them.
+    fn check(&self, encoded: &[u8]) -> Result<(), CodecError> {
+        match serde_json::from_slice::<T>(encoded) {
+            Err(error) if !error.is_data() || error.to_string().starts_with("invalid type: null") => {
+                Err(CodecError::new(error))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -204,8 +213,8 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Postcard {
         Err(CodecError::new(format_args!("the value ends at byte {end} of {len}")))
     }
 
-    fn needs_round_trip_check(&self) -> bool {
-        true
+    fn check(&self, encoded: &[u8]) -> Result<(), CodecError> {
+        Codec::<T>::decode(self, encoded).map(drop)
     }
 }
 

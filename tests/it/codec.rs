@@ -264,3 +264,20 @@ fn value_that_cannot_be_read_back_is_not_sent() -> anyhow::Result<()> {
     assert!(matches!(read[..], [Ok(Some(1.5)), Err(_)]), "{read:?}");
     Ok(())
 }
+
+#[cfg(feature = "json")]
+#[test]
+fn json_with_a_skipped_field_is_sent_unless_its_own_type_must_read_it() -> anyhow::Result<()> {
+    use headwater::codec::Json;
+    #[derive(serde::Serialize, serde::Deserialize, Default)]
+    struct User {
+        #[serde(skip_serializing)]
+        _password: String,
+    }
+    let broker = Broker::in_memory()?;
+    let mut users = broker.topic("users").create()?.typed(Json).producer()?;
+    users.send(&User::default())?;
+    assert!(users.check_round_trip(true).send(&User::default()).is_err());
+    assert!(broker.channel("c", Json).open_sender()?.send(User::default()).is_err());
+    Ok(())
+}

@@ -140,7 +140,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     /// Sets whether the producer decodes every value before it sends it, or none. A value that cannot be read back fails with
     /// [`Error::Codec`].
     ///
-    /// By default, values are checked if the [codec asks for that](Codec::needs_round_trip_check). A release build then checks
+    /// By default, the producer runs [`Codec::check`], which `Json` and `Postcard` implement. A release build checks
     /// the first value, and each that is sent alone and waits for an fsync. A debug build checks all of them.
     #[must_use]
     pub fn check_round_trip(mut self, checks: bool) -> Self {
@@ -336,11 +336,11 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         let codec = &*self.coder.codec;
         let is_cheap = send == SendKind::Single && self.producer.acks() != Acks::Appended;
         let is_due = is_cheap || !self.has_encoded || cfg!(debug_assertions);
-        let encoded = if self.checks_round_trip.unwrap_or_else(|| is_due && codec.needs_round_trip_check()) {
-            encode_checked(codec, value, &mut self.bytes)
-        } else {
-            codec.encode(value, &mut self.bytes)
-        };
+        let encoded = encode_checked(codec, value, &mut self.bytes, |bytes| match self.checks_round_trip {
+            Some(true) => codec.decode(bytes).map(drop),
+            None if is_due => codec.check(bytes),
+            Some(false) | None => Ok(()),
+        });
         encoded.map_err(|error| encode_failed::<T>(self.producer.topic().name(), &error))?;
         self.has_encoded = true;
         Ok(Some(start..self.bytes.len()))
