@@ -411,7 +411,7 @@ pub enum Error {
     /// The visibility timeout of a job from a work queue expired before the worker acknowledged the job, so the job has
     /// been or will be redelivered.
     #[error(
-        "the visibility timeout for offset {offset} of {partition} in queue {queue:?} has expired; the call had no effect and the job will be redelivered: extend the delivery in time, or choose a longer visibility timeout"
+        "the delivery of offset {offset} of {partition} in queue {queue:?} has expired, with its visibility timeout or its session with the broker; the call had no effect and the job will be redelivered: if it was too slow, extend the delivery in time, or choose a longer visibility timeout"
     )]
     DeliveryExpired {
         /// The queue.

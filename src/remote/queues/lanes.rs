@@ -106,7 +106,16 @@ impl Lane<'_> {
                     // The jobs of a take return with the session, so it can be repeated.
                     let is_unknown = |it: &mut Submitted| matches!(it.call, Call::Settle(..) | Call::Redrive(_));
                     if !is_certain {
-                        fail(calls.extract_if(.., is_unknown).collect(), session.timed_out());
+                        let error = Error::Timeout {
+                            what: "a call to a remote queue",
+                            after: session
+                                .connector
+                                .request_timeout()
+                                .saturating_sub(deadline.left().unwrap_or_default()),
+                            way_out: "its session with the broker has ended; the call may have taken effect, and any job \
+                                      that is not finished is delivered again",
+                        };
+                        fail(calls.extract_if(.., is_unknown).collect(), error);
                     }
                     if !is_certain && deadline.left().is_none() {
                         return fail(calls, session.timed_out());

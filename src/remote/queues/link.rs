@@ -1,7 +1,6 @@
 //! The link of a handle to a Headwater broker: opens its worker session, starts the threads, and closes it.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use crate::admin::queues::messages::QueueReply;
 use crate::broker::topic::context::BrokerContext;
