@@ -8,7 +8,7 @@ use crate::broker::topic::handle::Topic;
 use crate::channel::durable::{DurableReceiver, DurableSender};
 use crate::channel::receiver::{self, Receiver};
 use crate::channel::sender::{self, Sender};
-use crate::channel::size_limit::SizeLimit;
+use crate::channel::size_limit::{MAX_BYTES_MIN, SizeLimit, segment_bytes};
 use crate::channel::source::Source;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::codec::Codec;
@@ -16,11 +16,6 @@ use crate::common::config::{Acks, Retention, SEGMENT_BYTES_DEFAULT};
 use crate::common::error::{Error, Result};
 use crate::queue::QueueBuilder;
 use crate::ring::multicast::{CAPACITY_MAX, shared_queue};
-
-/// The lowest size limit. It is also the lowest segment size, which has room for a value of the default maximum size.
-const MAX_BYTES_MIN: u64 = 2 << 20;
-/// Space is freed in whole segments, so a limit gets this many of them.
-const SEGMENTS_PER_LIMIT: u64 = 8;
 
 /// Creates a channel in memory that is full at exactly `capacity` values. It needs no broker and no codec.
 ///
@@ -90,7 +85,8 @@ impl<T> ChannelBuilder<T> {
     ///
     /// The backlog reaches from the oldest value without an ack to the newest, with about 100 bytes of headers for each. The
     /// last value can exceed the limit. Only the senders from this builder wait, and only a standalone broker in this process
-    /// supports a limit. An existing topic must have [`Retention::UNTIL_CONSUMED`].
+    /// supports a limit. An existing topic must have [`Retention::UNTIL_CONSUMED`]. If it has the default segment size, it gets
+    /// segments of an eighth of the limit, and at least 2 MiB.
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = Some(bytes);
         self
@@ -172,13 +168,17 @@ impl<T> ChannelBuilder<T> {
             let what = "only a standalone broker in this process can enforce `max_bytes`; open the channel without it";
             return Err(Error::Unsupported { what: what.into() });
         }
-        let segment_bytes = (bytes / SEGMENTS_PER_LIMIT).clamp(MAX_BYTES_MIN, SEGMENT_BYTES_DEFAULT);
+        let segment_bytes = segment_bytes(bytes);
         let topic = topic.segment_bytes(segment_bytes).open_or_create()?;
         // Any other retention either deletes values before the senders wait, or keeps the acked ones on disk.
         if topic.config().retention != Retention::UNTIL_CONSUMED {
             let limit =
                 format!("it needs `Retention::UNTIL_CONSUMED`; change the retention of the topic {}", self.name);
             return Err(Error::InvalidConfig { setting: "max_bytes", value: bytes.to_string(), limit });
+        }
+        // A receiver without a limit may have created the topic.
+        if topic.config().segment_bytes == SEGMENT_BYTES_DEFAULT && segment_bytes < SEGMENT_BYTES_DEFAULT {
+            topic.alter(|config| config.segment_bytes = segment_bytes)?;
         }
         Ok(topic)
     }

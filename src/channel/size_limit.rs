@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::channel::error::SendError;
 use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::common::config::SEGMENT_BYTES_DEFAULT;
 use crate::common::error::Error;
 use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
@@ -18,6 +19,13 @@ use crate::ring::{Line, Notify, Turn, Waiting, thread_waker};
 
 /// The interval at which the waiting senders look for rare changes, such as a purge or a deleted topic.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The lowest size limit. It is also the lowest segment size, which has room for a value of the default maximum size.
+pub(super) const MAX_BYTES_MIN: u64 = 2 << 20;
+
+/// Returns the largest segment size for a channel with this `limit`. Space is freed in whole segments.
+pub(super) fn segment_bytes(limit: u64) -> u64 {
+    (limit / 8).clamp(MAX_BYTES_MIN, SEGMENT_BYTES_DEFAULT)
+}
 
 #[derive(Clone)]
 pub(super) struct SizeLimit {
@@ -100,7 +108,11 @@ impl SizeLimit {
             return Ok(true);
         }
         let stored = lines.iter().map(|line| line.census().backlog_bytes()).sum::<Result<_, _>>()?;
-        usage.measured = Some(Measurement { stored, appended });
+        let previous = usage.measured.replace(Measurement { stored, appended });
+        // Otherwise the acked values of a whole housekeeping interval would stay on disk.
+        if previous.is_none_or(|it| it.appended / segment_bytes(self.bytes) != appended / segment_bytes(self.bytes)) {
+            self.queue.hurry_retention();
+        }
         Ok(stored < bytes)
     }
 }

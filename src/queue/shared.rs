@@ -428,6 +428,14 @@ impl Shared {
         }
     }
 
+    /// Commits the queue's progress, and has the finished segments deleted before the next pass of housekeeping.
+    pub(crate) fn hurry_retention(&self) {
+        for line in self.lines().iter() {
+            line.committer().commit(&self.queue.membership, CommitPolicy::Now);
+            self.queue.context.maintenance.budget().note_rolled(line.partition().log().partition_key());
+        }
+    }
+
     /// Sets the background timer for a commit that a partition has postponed.
     pub(super) fn schedule_commit(&self, line: &QueuePartition) {
         line.committer().next_idle_commit().into_iter().for_each(|at| self.set_timer_at(at));

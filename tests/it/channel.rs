@@ -238,6 +238,21 @@ fn value_that_keeps_failing_does_not_fill_the_channel() -> Result<()> {
 }
 
 #[test]
+fn acked_values_leave_the_disk_without_housekeeping() -> Result<()> {
+    let dir = directory();
+    let broker = Broker::builder().data_dir(dir.path()).housekeeping_interval(Duration::from_secs(3600)).open()?;
+    let receiver = broker.channel("c", Bytes).open_receiver()?;
+    let sender = broker.channel("c", Bytes).max_bytes(LIMIT).open_sender()?;
+    for _ in 0..10 * LARGE_VALUES {
+        sender.send(vec![0; LARGE])?;
+        receiver.recv()?.ack()?;
+    }
+    let topic = broker.topic("c").open()?;
+    wait_until("the deletion", || topic.offsets(0).expect("the offsets").start >= 5 * LARGE_VALUES as u64);
+    Ok(())
+}
+
+#[test]
 fn size_limit_refuses_a_topic_with_another_retention() -> Result<()> {
     let broker = Broker::in_memory()?;
     for (name, retention) in [("deletes", Retention::bytes(LIMIT / 2)), ("grows", Retention::forever())] {

@@ -49,7 +49,10 @@ impl Maintenance {
             let Some(partition) = partition.filter(|it| it.decides_on_retention() && !self.is_ended()) else {
                 continue;
             };
-            let (log, check) = (partition.log(), retention_check(&partition, self.clock.now()));
+            let log = partition.log();
+            let consumed = self.consumed_offsets_if_needed(&[Arc::downgrade(&partition)]);
+            let min_committed = consumed.get(&key).copied().filter(|_| partition.is_coordinated_here());
+            let check = RetentionCheck { min_committed, ..retention_check(&partition, self.clock.now()) };
             if let Some(end) = expired_end(log, &check) {
                 self.unreported_add(self.trim(&partition, end).unwrap_or_default());
             }
