@@ -42,10 +42,54 @@ mod imp {
     /// The model checker's threads. Models have no clock, so timeouts never expire and a lost wake-up shows as a
     /// deadlock.
     pub(crate) mod thread {
+        #[cfg(shuttle)]
         pub(crate) use super::checker::thread::{Thread, current, park};
+        #[cfg(loom)]
+        pub(crate) use super::parking::{Thread, current, park};
 
         pub(crate) fn park_timeout(_: std::time::Duration) {
             park();
+        }
+    }
+
+    /// Loom's `unpark` also resumes a thread that waits for a mutex, which then panics. So only a parked thread gets that call.
+    #[cfg(loom)]
+    mod parking {
+        use std::sync::Arc;
+
+        use crossbeam::atomic::AtomicCell;
+
+        #[derive(Clone, Copy, PartialEq, Eq)]
+        enum State {
+            Running,
+            Parked,
+            Notified,
+        }
+
+        loom::thread_local! {
+            static STATE: Arc<AtomicCell<State>> = Arc::new(AtomicCell::new(State::Running));
+        }
+
+        pub(crate) struct Thread(loom::thread::Thread, Arc<AtomicCell<State>>);
+
+        impl Thread {
+            pub(crate) fn unpark(&self) {
+                if self.1.swap(State::Notified) == State::Parked {
+                    self.0.unpark();
+                }
+            }
+        }
+
+        pub(crate) fn current() -> Thread {
+            Thread(loom::thread::current(), STATE.with(Arc::clone))
+        }
+
+        pub(crate) fn park() {
+            let state = STATE.with(Arc::clone);
+            if state.swap(State::Parked) != State::Notified {
+                loom::thread::park();
+            }
+            state.store(State::Running);
         }
     }
 
