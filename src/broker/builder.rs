@@ -510,7 +510,7 @@ impl BrokerBuilder {
             dirs: Mutex::default(),
             refused: Default::default(),
             linger_timer: Arc::new(timers.create("headwater-linger", &Clock::system())),
-            wake_timer: timers.create("headwater-wake", &clock),
+            wake_timer: Arc::new(timers.create("headwater-wake", &clock)),
             timers,
             fs,
             dir,

@@ -71,6 +71,9 @@ impl<T> Receiver<T> {
 
     /// Async form of [`recv`](Self::recv), for any runtime. This is cancel-safe: dropping the future loses no value.
     ///
+    /// Each value wakes one call. In memory, a pending call that you keep without polling it leaves its value in the channel until
+    /// another receiver looks. The receiver's `Stream` may stay unpolled.
+    ///
     /// # Errors
     /// As [`recv`](Self::recv).
     pub async fn recv_async(&self) -> Result<Received<T>, RecvError> {

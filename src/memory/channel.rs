@@ -1,10 +1,18 @@
 //! The state that all handles of a memory topic or queue share.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::common::types::TopicName;
-use crate::ring::multicast::{DropPolicy, Ring, RingConfig};
+use crate::platform::blocking::Threads;
+use crate::platform::time::Clock;
+use crate::platform::timer::Timer;
+use crate::platform::watchdog::Watchdog;
+use crate::ring::multicast::{DropPolicy, ReadError, Reader, Ring, RingConfig};
+
+/// The timer of all watchdogs. It has a thread only while tasks that share a group are being woken.
+static TIMER: LazyLock<Arc<Timer>> =
+    LazyLock::new(|| Arc::new(Timer::new("headwater-wake", &Clock::system(), Threads::ALLOWED)));
 
 /// The shared state of a memory topic or queue: its ring buffer, name and wait strategy. Cloning it is cheap.
 #[derive(Debug)]
@@ -13,6 +21,7 @@ pub(super) struct Channel<T> {
     pub(super) ring: Arc<Ring<T>>,
     pub(super) config: RingConfig,
     pub(super) wait: WaitStrategy,
+    watchdog: Arc<Watchdog>,
     /// The guard that closes the ring once nothing can send. Only a consumer has none.
     send_guard: Option<Arc<CloseGuard<T>>>,
     /// The guard that closes the ring once nothing can receive, if that ends the channel. A producer has none.
@@ -34,14 +43,23 @@ impl<T> Channel<T> {
         policy: RingConfig,
         wait: WaitStrategy,
         list: Weak<dyn ChannelList>,
-    ) -> Option<Self> {
+    ) -> Option<Self>
+    where
+        T: Send + 'static,
+    {
         let ring = Arc::new(Ring::new(policy)?);
         let guard = || Arc::new(CloseGuard(Arc::clone(&ring)));
         // Other channels overwrite their values while they have no consumer, so they never block a producer for ever.
         let keeps_values = policy.drop_policy == DropPolicy::UntilTaken && policy.on_full != OnFull::DropOldest;
         let send_guard = Some(guard());
         let receive_guard = (keeps_values || policy.closes_after_readers).then(guard);
-        Some(Self { name, ring, config: policy, wait, send_guard, receive_guard, list })
+        let watched = Arc::downgrade(&ring);
+        let watchdog = Watchdog::new(&TIMER, move || {
+            if let Some(ring) = watched.upgrade() {
+                ring.wake_readers_if_unread();
+            }
+        });
+        Some(Self { name, ring, config: policy, wait, watchdog, send_guard, receive_guard, list })
     }
 
     pub(super) fn for_producer(&self) -> Endpoint<T> {
@@ -71,6 +89,7 @@ impl<T> Clone for Channel<T> {
             ring: Arc::clone(&self.ring),
             config: self.config,
             wait: self.wait,
+            watchdog: Arc::clone(&self.watchdog),
             send_guard: self.send_guard.clone(),
             receive_guard: self.receive_guard.clone(),
             list: Weak::clone(&self.list),
@@ -80,6 +99,15 @@ impl<T> Clone for Channel<T> {
 
 /// A producer's or consumer's share of the channel. Drop it after the writer or reader, whose drop may close the channel.
 pub(super) struct Endpoint<T>(pub(super) Channel<T>);
+
+impl<T> Endpoint<T> {
+    /// Waits asynchronously until `reader` has a value, and lets it claim up to `max`.
+    #[inline]
+    pub(super) fn until_ready(&self, reader: &mut Reader<T>, max: u64) -> impl Future<Output = Result<(), ReadError>> {
+        let watchdog = &self.0.watchdog;
+        reader.wait_async(max, move |task| watchdog.watch(task))
+    }
+}
 
 impl<T> Drop for Endpoint<T> {
     fn drop(&mut self) {

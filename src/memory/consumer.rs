@@ -202,7 +202,7 @@ impl<T: Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn poll_async(&mut self, f: impl FnMut(&T)) -> Result<usize, RecvError> {
-        cooperate(pin!(self.reader.wait_async(POLL_MAX))).await?;
+        cooperate(pin!(self.channel.until_ready(&mut self.reader, POLL_MAX))).await?;
         Ok(as_usize(self.reader.visit(u64::MAX, f)))
     }
 }
@@ -262,7 +262,7 @@ impl<T: Clone + Sync> Consumer<T> {
         if max == 0 {
             return Ok(0);
         }
-        cooperate(pin!(self.reader.wait_async(max))).await?;
+        cooperate(pin!(self.channel.until_ready(&mut self.reader, max))).await?;
         Ok(as_usize(self.reader.visit(max, |value| values.push(value.clone()))))
     }
 
@@ -272,7 +272,7 @@ impl<T: Clone + Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn recv_async(&mut self) -> Result<T, RecvError> {
-        cooperate(pin!(self.reader.wait_async(self.prefetch))).await?;
+        cooperate(pin!(self.channel.until_ready(&mut self.reader, self.prefetch))).await?;
         Ok(self.reader.read(T::clone))
     }
 

@@ -116,6 +116,8 @@
 //!
 //! [`recv_async`](Consumer::recv_async) and the other async receive methods are cancel-safe. They own no value until
 //! they complete, so dropping the future loses no value. A dropped future never uses up another task's wake-up.
+//! Each value wakes one member of a group. If that task keeps its future without polling it, the thread `headwater-wake`
+//! wakes the others within half a second.
 //!
 //! A call can be pending although the topic has values or room, because a busy task [yields](crate#async) to its executor
 //! about once per millisecond.

@@ -105,7 +105,7 @@ impl<T> QueueConsumer<T> {
         if max == 0 {
             return Ok(0);
         }
-        cooperate(pin!(self.reader.wait_async(max))).await?;
+        cooperate(pin!(self.channel.until_ready(&mut self.reader, max))).await?;
         Ok(self.reader.take_many(max, values))
     }
 
@@ -115,7 +115,7 @@ impl<T> QueueConsumer<T> {
     /// # Errors
     /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub async fn take_async(&mut self) -> Result<T, RecvError> {
-        cooperate(pin!(self.reader.wait_async(self.prefetch))).await?;
+        cooperate(pin!(self.channel.until_ready(&mut self.reader, self.prefetch))).await?;
         Ok(self.reader.take())
     }
 

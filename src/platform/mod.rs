@@ -15,4 +15,5 @@ pub(crate) mod worker;
 pub(crate) mod cooperative;
 pub(crate) mod blocking;
 pub(crate) mod timer;
+pub(crate) mod watchdog;
 pub(crate) mod parallel;

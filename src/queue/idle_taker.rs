@@ -5,13 +5,10 @@
 //! of a queue wake every taker.
 
 use std::ops::Deref;
-use std::sync::{Arc, Weak};
-use std::task::{self, Waker};
-use std::time::Duration;
+use std::sync::Arc;
+use std::task::Waker;
 
-use crate::broker::topic::context::BrokerContext;
 use crate::platform::time::Deadline;
-use crate::platform::timer::Timed;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::{Lines, Shared};
 use crate::ring::{Line, Notify, Turn, Waiting, arm_all, park, thread_waker};
@@ -52,16 +49,11 @@ impl<'a> IdleTaker<'a> {
 
     /// Registers a task in the lines of `partitions`, and with `others`. The caller must then look for work again, and keep the
     /// result until it is polled again.
-    pub(super) fn arm(&mut self, partitions: &Lines, others: &mut [Waiting<&Notify>], task: &Waker) -> Arc<Reminder> {
-        let queue = &self.shared.queue;
-        let reminder = Arc::new(Reminder {
-            task: task.clone(),
-            context: Arc::downgrade(&queue.context),
-            others: Arc::clone(&queue.changed),
-        });
-        self.join_lines(partitions, &Waker::from(Arc::clone(&reminder)));
+    pub(super) fn arm(&mut self, partitions: &Lines, others: &mut [Waiting<&Notify>], task: &Waker) -> Waker {
+        let watched = self.shared.watchdog.watch(task);
+        self.join_lines(partitions, &watched);
         arm_all(others, task);
-        reminder
+        watched
     }
 
     fn join_lines(&mut self, partitions: &Lines, waker: &Waker) {
@@ -102,32 +94,6 @@ impl<'a> IdleTaker<'a> {
     pub(super) fn step_aside(&mut self) {
         self.partitions = None;
         self.turns.clear();
-    }
-}
-
-/// The waker of a task in line. A task can keep its take without polling it, so this wakes the other takers if it still exists
-/// 100 to 200 ms after a wake-up.
-pub(super) struct Reminder {
-    task: Waker,
-    context: Weak<BrokerContext>,
-    others: Arc<Notify>,
-}
-
-impl task::Wake for Reminder {
-    fn wake(self: Arc<Self>) {
-        if let Some(context) = self.context.upgrade().filter(|context| !context.clock.is_manual()) {
-            // With rounded deadlines, the timer's thread wakes ten times a second at most.
-            let tenths = context.wake_timer.now().as_millis() as u64 / 100;
-            context.wake_timer.at(Duration::from_millis((tenths + 2) * 100), &self);
-        }
-        self.task.wake_by_ref();
-    }
-}
-
-impl Timed for Reminder {
-    fn fire(self: Arc<Self>) -> Option<Duration> {
-        self.others.notify_all();
-        None
     }
 }
 

@@ -443,13 +443,13 @@ impl Queue {
             }
             let lines = shared.lines();
             let mut waiting = idle.other_waits(&lines);
-            let mut reminder = None;
+            let mut watched = None;
             poll_fn(|cx| {
-                if reminder.is_some() {
+                if watched.is_some() {
                     // Check again after any wake-up; that is cheap.
                     return Poll::Ready(());
                 }
-                reminder = Some(idle.arm(&lines, &mut waiting, cx.waker()));
+                watched = Some(idle.arm(&lines, &mut waiting, cx.waker()));
                 shared.wake_at_next_tick(&lines);
                 if shared.has_work(&lines) { Poll::Ready(()) } else { track(Poll::Pending) }
             })

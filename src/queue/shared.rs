@@ -21,6 +21,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::Clock;
 use crate::platform::timer::{Timed, Timer};
+use crate::platform::watchdog::Watchdog;
 use crate::queue::backoff::Backoff;
 use crate::queue::catch_up::Control;
 use crate::queue::metrics::QueueMetrics;
@@ -77,6 +78,7 @@ pub(crate) struct Shared {
     waker: Arc<WakeTasks>,
     /// Decides how long an idle taker spins before it parks.
     pub(super) idle_backoff: SharedBackoff,
+    pub(super) watchdog: Arc<Watchdog>,
     /// Each handle in this process has a clone. The sessions of remote handles have none.
     pub(super) handles: Arc<()>,
     /// Set once a take has prepared the queue's state topic for appends.
@@ -182,6 +184,7 @@ impl Shared {
             lines: Mutex::new(Arc::clone(&lines)),
         });
         queue.registry.observe(Arc::<Cleanup>::downgrade(&cleanup));
+        let changed = Arc::clone(&queue.changed);
         Ok(Self {
             lines: Mutex::new(lines),
             next_partition: AtomicUsize::new(0),
@@ -191,6 +194,7 @@ impl Shared {
             background: Arc::new(Background(Mutex::new(Some(Arc::clone(&queue))))),
             waker: Arc::new(WakeTasks(Arc::clone(&queue.changed))),
             idle_backoff: SharedBackoff::default(),
+            watchdog: Watchdog::new(&queue.context.wake_timer, move || changed.notify_all()),
             handles: Arc::default(),
             is_prepared: Arc::default(),
             settings,

@@ -131,6 +131,17 @@ fn each_job_wakes_one_taker_which_then_wakes_the_next() -> anyhow::Result<()> {
 }
 
 #[test]
+fn member_that_is_no_longer_polled_holds_up_no_value() -> anyhow::Result<()> {
+    let queue = queue(4);
+    let [mut first, mut other] = [queue.consumer(), queue.consumer()];
+    let _first_in_line = Waiter::new(first.take_async());
+    let other = spawn_asleep(move || other.take());
+    queue.producer()?.send(1)?;
+    assert_eq!(join_thread("the other member", other)?, 1);
+    Ok(())
+}
+
+#[test]
 fn take_that_is_no_longer_polled_holds_up_no_job() -> anyhow::Result<()> {
     let (sender, receiver) = Broker::in_memory()?.channel("c", headwater::codec::Utf8).open()?;
     let _first_in_line = Waiter::new(receiver.recv_async());

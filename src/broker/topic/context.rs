@@ -77,7 +77,7 @@ pub(crate) struct BrokerContext {
     /// Sends producers' batches when their linger time ends, in real time.
     pub(crate) linger_timer: Arc<Timer>,
     /// Wakes async tasks that wait for a time on the broker's clock. Its targets do no I/O.
-    pub(crate) wake_timer: Timer,
+    pub(crate) wake_timer: Arc<Timer>,
     /// The source of the broker's timers, whose threads end when it closes.
     pub(crate) timers: Timers,
     pub(crate) producer_ids: ProducerIds,

@@ -6,7 +6,7 @@ use std::hint::cold_path;
 use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
@@ -212,8 +212,8 @@ impl<T> Reader<T> {
     }
 
     /// Waits asynchronously until this reader has a value to read, claiming up to `max` values from its group if
-    /// necessary.
-    pub(crate) async fn wait_async(&mut self, max: u64) -> Result<(), ReadError> {
+    /// necessary. A reader that waits in line does so with the waker from `wrap`, and keeps that until its next poll.
+    pub(crate) async fn wait_async(&mut self, max: u64, wrap: impl Fn(&Waker) -> Waker) -> Result<(), ReadError> {
         let Self { ring, run, .. } = self;
         if run.has_next(ring) {
             return Ok(());
@@ -221,7 +221,15 @@ impl<T> Reader<T> {
         let Some(mut turn) = run.turn(ring) else {
             return ring.readers.until(|| run.refill(ring, max, OnContention::Spin)).await;
         };
-        let answer = poll_fn(|cx| turn.poll_ready(cx, |_| run.refill(ring, max, OnContention::Spin))).await;
+        let mut waker = None;
+        let answer = poll_fn(|cx| {
+            let answer = run.refill(ring, max, OnContention::Spin).or_else(|| {
+                turn.arm(waker.insert(wrap(cx.waker())));
+                run.refill(ring, max, OnContention::Spin)
+            });
+            answer.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await;
         turn.leave(|| run.has_unclaimed(ring));
         answer
     }

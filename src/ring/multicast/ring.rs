@@ -118,6 +118,13 @@ impl<T> Ring<T> {
         }
     }
 
+    /// Wakes all readers, unless every group has read everything.
+    pub(crate) fn wake_readers_if_unread(&self) {
+        if self.depth() > 0 {
+            self.readers.notify_all();
+        }
+    }
+
     /// Returns `true` if a writer that has just published a value has nothing left to do: the ring is open, and no thread
     /// needs a wake-up. Otherwise the writer must call `notify_published` and check `end`.
     #[inline(always)]

@@ -354,7 +354,7 @@ fn writer_and_a_cancelled_member() {
     let cancelled = spawn(move || {
         // If the future is pending, dropping it deregisters it. If it claimed the value, dropping the reader returns
         // it.
-        let _ = pin!(cancelled.wait_async(1)).poll(&mut Context::from_waker(Waker::noop()));
+        let _ = pin!(cancelled.wait_async(1, Waker::clone)).poll(&mut Context::from_waker(Waker::noop()));
     });
     let staying = spawn(move || read(&mut staying, 1));
     let writing = spawn(move || send(&mut writer, [7]));
@@ -631,7 +631,7 @@ impl<R> Task<R> {
 
 /// Starts a task that reads one value. It returns its reader, whose drop could wake other tasks.
 fn reading_task(mut reader: Reader<u32>) -> Task<(Result<u32, ReadError>, Reader<u32>)> {
-    Task::start(async move { (reader.wait_async(1).await.map(|()| reader.read(|value| *value)), reader) })
+    Task::start(async move { (reader.wait_async(1, Waker::clone).await.map(|()| reader.read(|value| *value)), reader) })
 }
 
 fn reserving_task(ring: &Arc<Ring<u32>>) -> Task<Result<u64, PushError>> {

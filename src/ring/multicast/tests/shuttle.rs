@@ -246,7 +246,7 @@ fn cancelled_members_and_one_that_waits(policy: RingConfig) {
     let cancelling = spawn(move || {
         let mut seen = Seen::default();
         for _ in 0..3 {
-            let polled = pin!(fickle.wait_async(1)).poll(&mut Context::from_waker(Waker::noop()));
+            let polled = pin!(fickle.wait_async(1, Waker::clone)).poll(&mut Context::from_waker(Waker::noop()));
             if polled == std::task::Poll::Ready(Ok(())) {
                 seen.values.push(next(&mut fickle, policy.drop_policy));
             }
