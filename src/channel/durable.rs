@@ -42,11 +42,9 @@ impl<T> DurableSender<T> {
         let topic = self.template.topic();
         let offsets = self.broker.group(topic.name().as_str()).offsets()?;
         let lags = offsets.iter().filter(|it| it.partition.topic == *topic.name()).map(|it| it.lag());
-        match lags.reduce(|sum, lag| sum + lag) {
-            Some(lag) => Ok(lag),
-            // No receiver has opened the channel yet.
-            None => topic.offsets(0).map(|log| log.end - log.start),
-        }
+        let what =
+            "the channel's lag is unknown: it needs a Headwater broker on which a receiver has opened the channel";
+        lags.reduce(|sum, lag| sum + lag).ok_or_else(|| Error::Unsupported { what: what.into() })
     }
 
     pub(super) async fn until_closed(&self) {
@@ -137,6 +135,7 @@ impl<T> DurableReceiver<T> {
 
     /// Decodes a value. If that fails, the queue delivers it again after its backoff.
     pub(super) fn decode(&self, delivery: Delivery) -> Result<Received<T>, RecvError> {
+        delivery.report_if_at_risk();
         match self.codec.decode(delivery.record().value()) {
             Ok(value) => Ok(Received::from_queue(value, delivery)),
             Err(cause) => {

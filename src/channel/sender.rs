@@ -75,7 +75,8 @@ impl<T> Sender<T> {
     /// Returns the number of values in the channel, like [`Receiver::lag`](super::Receiver::lag).
     ///
     /// # Errors
-    /// Those of [`Broker::group`](crate::Broker::group)'s `offsets`. A memory channel has none.
+    /// Those of [`Broker::group`](crate::Broker::group)'s `offsets`, and [`Error::Unsupported`] if that has none for the topic.
+    /// A memory channel has none.
     #[doc(alias = "len")]
     pub fn lag(&self) -> Result<u64, Error> {
         match &self.0 {

@@ -320,6 +320,22 @@ impl Delivery {
         Ok(())
     }
 
+    /// Raises an alert if the broker may give this job up without a trace. Kafka's lowest delivery limit is 2.
+    pub(crate) fn report_if_at_risk(&self) {
+        if let Origin::Remote(remote) = &self.origin
+            && self.delivery_count() >= 2
+            && remote.queue.link.gives_jobs_up()
+        {
+            remote.queue.report_problem(format!(
+                "offset {} of {} has been delivered {} times; unless it is acked, the share group skips it at its \
+                 delivery limit, and it stays only in the topic",
+                self.offset(),
+                self.topic_partition(),
+                self.delivery_count()
+            ));
+        }
+    }
+
     /// Returns a job that has not failed, without counting its delivery and without blocking. It keeps its place.
     /// If that cannot be stored, the job is dropped.
     pub(crate) fn give_back(mut self) {

@@ -44,6 +44,11 @@ pub(crate) trait QueueLink: Send + Sync {
     /// Returns jobs that no caller has seen, without blocking and without using up a delivery.
     fn give_back(&self, jobs: Vec<RemoteJob>);
 
+    /// Returns whether the broker gives a job up after some deliveries, although the queue has no dead-letter topic.
+    fn gives_jobs_up(&self) -> bool {
+        false
+    }
+
     /// Lists a typed worker on the broker for as long as `worker` lives.
     fn add_worker(&self, worker: Weak<WorkerStatus>);
 

@@ -169,6 +169,10 @@ impl QueueLink for ShareLink {
         Err(unsupported("`job`, `peek` or `set_paused`"))
     }
 
+    fn gives_jobs_up(&self) -> bool {
+        true
+    }
+
     /// Keeps the jobs for the next take, because a share group counts every release as a delivery.
     fn give_back(&self, jobs: Vec<RemoteJob>) {
         self.0.state.lock().returned.extend(jobs);

@@ -75,6 +75,25 @@ fn settings_that_the_program_chose_are_sent_and_no_others() -> Result<()> {
     Ok(())
 }
 
+/// KIP-932 archives a record after five deliveries by default.
+#[test]
+fn channel_keeps_its_values_and_names_one_that_the_share_group_may_give_up() -> Result<()> {
+    let (kafka, _proxy, _listener, server) = behind_proxy(Broker::in_memory()?)?;
+    let mut alerts = kafka.alerts()?;
+    let channel = || kafka.channel("c", headwater::codec::Utf8);
+    channel().open_sender()?.send("dropped".into())?;
+    assert_eq!(server.topic("c").open()?.config().retention, Retention::forever());
+    let receiver = channel().open_receiver()?;
+    for _ in 0..2 {
+        assert_eq!(*receiver.recv_timeout(TEST_TIMEOUT)?.expect("the value"), "dropped");
+    }
+    wait_until(
+        "the alert",
+        || matches!(alerts.try_recv(), Ok(Some(alert)) if alert.to_string().contains("offset 0 of c-0")),
+    );
+    Ok(())
+}
+
 /// KIP-126.
 #[test]
 fn batch_that_is_too_large_is_split_and_only_a_large_record_fails() -> Result<()> {
