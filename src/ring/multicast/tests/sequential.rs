@@ -638,13 +638,14 @@ fn cancelled_future_loses_no_value() {
     let wakers = [0, 1].map(|index: usize| Waker::from(Arc::clone(&woken[index])));
     {
         let mut waiting = pin!(staying.wait_async(1, Waker::clone));
-        assert!(waiting.as_mut().poll(&mut Context::from_waker(&wakers[1])).is_pending());
         {
             let mut cancelled = pin!(dropped.wait_async(1, Waker::clone));
             assert!(cancelled.as_mut().poll(&mut Context::from_waker(&wakers[0])).is_pending());
+            assert!(waiting.as_mut().poll(&mut Context::from_waker(&wakers[1])).is_pending());
             assert_eq!(send(&mut writer, 7..8), [0; 0]);
-            assert_eq!((woken[0].times(), woken[1].times()), (1, 1), "both tasks should be woken");
+            assert_eq!((woken[0].times(), woken[1].times()), (1, 0), "only the first task should be woken");
         }
+        assert_eq!(woken[1].times(), 1, "the cancelled task should pass its wake-up on");
         assert!(waiting.as_mut().poll(&mut Context::from_waker(&wakers[1])).is_ready(), "the value should remain");
     }
     assert_eq!(read(&mut staying), oks(7..8));

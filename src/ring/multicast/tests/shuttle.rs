@@ -32,8 +32,9 @@ use crate::ring::seeded_bugs::{Bug, plant};
 const EXECUTIONS: usize = 300;
 /// The bug depth of the PCT scheduler, which bounds how often it changes thread priorities.
 const DEPTH: usize = 3;
-/// Step limit of one execution. It is far above what any model needs, so exceeding it means a livelock.
-const STEPS_MAX: usize = 200_000;
+/// Step limit of one execution. It is far above what any model needs, so exceeding it means a livelock. Shuttle
+/// wakes parked threads at random, so it needs many steps to see all threads of a deadlock parked at once.
+const STEPS_MAX: usize = 5_000_000;
 
 /// Returns the seed in `HEADWATER_SHUTTLE_SEED`, or a random one if that is not set.
 fn seed() -> u64 {
