@@ -35,12 +35,12 @@ use crate::ring::wakers::{Lines, WakerKey, WakerSlab};
 
 /// An eventcount that wakes the threads and tasks that wait for a condition to change.
 pub(crate) struct Notify {
-    summary: CachePadded<Summary>,
+    state: CachePadded<State>,
+    /// A copy of `WakerSlab::epoch`, from which a woken waiter learns that it has nothing to remove.
+    epoch: AtomicU64,
     barrier: Barrier,
     /// Number of notifications that have found no waiter since the last registration. Concurrent notifiers can lose counts.
     idle_streak: AtomicUsize,
-    /// The waiters' wakers. No waker code runs and no other lock is taken while this lock is held.
-    registered: Mutex<Waiters>,
 }
 
 #[derive(Default)]
@@ -51,17 +51,20 @@ pub(super) struct Waiters {
     skips_fences: bool,
 }
 
-/// The facts about `Waiters` that are loaded without the lock. They are only stored with it.
-struct Summary {
+/// The waiters, and the facts about them that are loaded without the lock. Those are only stored with it, so they
+/// share its cache lines.
+struct State {
     /// Number of registered wakers, plus `NEEDS_FENCE` unless notifiers skip their fence.
     waiting: AtomicUsize,
     /// A copy of `Lines::woken`.
     woken: AtomicUsize,
     /// A copy of `Lines::woken_end`.
     woken_end: AtomicU64,
+    /// The waiters' wakers. No waker code runs and no other lock is taken while this lock is held.
+    registered: Mutex<Waiters>,
 }
 
-/// The bit of `Summary::waiting` that sends every notifier to the slow path, which runs the fence.
+/// The bit of `State::waiting` that sends every notifier to the slow path, which runs the fence.
 const NEEDS_FENCE: usize = 1 << (usize::BITS - 1);
 /// Number of fences that cost about as much as one heavy barrier, if that has to interrupt another core.
 const IDLE_STREAK: usize = 128;
@@ -79,17 +82,13 @@ impl Notify {
     }
 
     fn with_barrier(barrier: Barrier) -> Self {
-        let summary = Summary {
+        let state = State {
             waiting: AtomicUsize::new(NEEDS_FENCE),
             woken: AtomicUsize::new(0),
             woken_end: AtomicU64::new(0),
-        };
-        Self {
-            summary: CachePadded::new(summary),
-            barrier,
-            idle_streak: AtomicUsize::new(0),
             registered: Mutex::default(),
-        }
+        };
+        Self { state: CachePadded::new(state), barrier, idle_streak: AtomicUsize::new(0), epoch: AtomicU64::new(0) }
     }
 
     /// Wakes all waiting threads and tasks. Call this after changing the condition that they wait for. Without waiters,
@@ -119,7 +118,7 @@ impl Notify {
         // word is never 0.
         compiler_fence(Ordering::SeqCst);
         // Relaxed: ordered by the barrier above. The models have symmetric barriers, so they can skip the load.
-        !IS_MODEL && self.summary.waiting.load(Ordering::Relaxed) == 0
+        !IS_MODEL && self.state.waiting.load(Ordering::Relaxed) == 0
     }
 
     #[cold]
@@ -130,8 +129,11 @@ impl Notify {
         }
         if self.count() > 0 {
             let count = usize::try_from(count).unwrap_or(usize::MAX);
-            let (first, others) =
-                self.update(|waiters| (waiters.lines.take_first_of_each(count), waiters.slab.take_all()));
+            let (first, others) = self.update(|waiters| {
+                let others = waiters.slab.take_all();
+                self.epoch.store(waiters.slab.epoch, Ordering::Relaxed); // Relaxed: see `Waiting::disarm`.
+                (waiters.lines.take_first_of_each(count), others)
+            });
             wake_each(first.into_iter().chain(others.into_iter().flatten()));
         } else if self.barrier.is_asymmetric() {
             self.count_idle_notification();
@@ -152,44 +154,45 @@ impl Notify {
     /// Returns the number of registered wakers.
     pub(super) fn count(&self) -> usize {
         // Relaxed: the caller runs a fence first, or holds the lock.
-        self.summary.waiting.load(Ordering::Relaxed) & !NEEDS_FENCE
+        self.state.waiting.load(Ordering::Relaxed) & !NEEDS_FENCE
     }
 
     /// Returns whether a waiter in a line was woken and has yet to run.
     #[inline]
     pub(super) fn has_woken_waiters(&self) -> bool {
         // Relaxed: a waiter loads this again after `fence_registrations`, before it sleeps.
-        self.summary.woken.load(Ordering::Relaxed) > 0
+        self.state.woken.load(Ordering::Relaxed) > 0
     }
 
     /// Returns whether the waiter with this ticket, or a later one, has ever been woken.
     pub(super) fn has_reached(&self, ticket: u64) -> bool {
         // Relaxed: a waiter takes the lock and loads this again before it sleeps or leaves.
-        ticket < self.summary.woken_end.load(Ordering::Relaxed)
+        ticket < self.state.woken_end.load(Ordering::Relaxed)
     }
 
     /// Changes the waiters without adding a waker. `change` must return the wakers that it removes.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut Waiters) -> R) -> R {
-        let mut waiters = self.registered.lock();
+        let mut waiters = self.state.registered.lock();
         let result = change(&mut waiters);
         let fence_bit = if waiters.skips_fences { 0 } else { NEEDS_FENCE };
         // Relaxed (all three): ordered by the lock, and by `fence_registrations`.
-        self.summary.waiting.store((waiters.slab.count() + waiters.lines.sleeping()) | fence_bit, Ordering::Relaxed);
-        self.summary.woken.store(waiters.lines.woken(), Ordering::Relaxed);
-        self.summary.woken_end.store(waiters.lines.woken_end(), Ordering::Relaxed);
+        self.state.waiting.store((waiters.slab.count() + waiters.lines.sleeping()) | fence_bit, Ordering::Relaxed);
+        self.state.woken.store(waiters.lines.woken(), Ordering::Relaxed);
+        self.state.woken_end.store(waiters.lines.woken_end(), Ordering::Relaxed);
         result
     }
 
     /// Lets `add` store a waker. The caller must then call [`fence_registrations`].
     pub(super) fn register<R>(&self, add: impl FnOnce(&mut Waiters) -> R) -> R {
         self.update(|waiters| {
-            if self.barrier.is_asymmetric() {
-                self.idle_streak.store(0, Ordering::Relaxed); // Relaxed: the streak only affects speed.
+            // Relaxed (both): the streak only affects speed.
+            if self.barrier.is_asymmetric() && self.idle_streak.load(Ordering::Relaxed) > 0 {
+                self.idle_streak.store(0, Ordering::Relaxed);
             }
             if std::mem::take(&mut waiters.skips_fences) {
                 // Relaxed: ordered by the heavy barrier, which pairs with the compiler fence in `is_idle`. It runs under
                 // the lock, because the next waiter relies on it too.
-                self.summary.waiting.store(NEEDS_FENCE, Ordering::Relaxed);
+                self.state.waiting.store(NEEDS_FENCE, Ordering::Relaxed);
                 self.barrier.heavy();
             }
             add(waiters)
@@ -289,7 +292,8 @@ impl<N: Deref<Target = Notify>> Waiting<N> {
 
     /// Deregisters the waker, if one is registered.
     pub(crate) fn disarm(&mut self) {
-        if let Some(place) = self.key.take() {
+        // Relaxed: a stale epoch only leads to the lock, under which it is checked again.
+        if let Some(place) = self.key.take().filter(|key| key.epoch >= self.notify.epoch.load(Ordering::Relaxed)) {
             let _waker = self.notify.update(|waiters| waiters.slab.remove(place));
         }
     }
@@ -489,7 +493,7 @@ mod tests {
         let mut done = Waiting::new(&notify);
         let polled = done.poll_ready(&mut Context::from_waker(&waker), || answers.next().flatten());
         assert_eq!((polled, notify.count()), (Poll::Ready(1), 2), "the recheck should succeed and deregister");
-        assert_eq!(notify.registered.lock().slab.wakers.len(), 5, "freed slots should be reused");
+        assert_eq!(notify.state.registered.lock().slab.wakers.len(), 5, "freed slots should be reused");
         notify.notify_all();
         assert_eq!((woken.times(), Arc::strong_count(&woken)), (2, 2));
     }

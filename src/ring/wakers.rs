@@ -8,7 +8,7 @@ use crate::ring::seeded_bugs::{Bug, is_seeded};
 /// A slab of registered wakers. A notification removes them all and increments the epoch, which invalidates all keys.
 #[derive(Default)]
 pub(super) struct WakerSlab {
-    epoch: u64,
+    pub(super) epoch: u64,
     pub(super) wakers: Vec<Option<Waker>>,
     free: Vec<usize>,
 }
@@ -17,7 +17,7 @@ pub(super) struct WakerSlab {
 /// increments the slab's `epoch`.
 #[derive(Clone, Copy)]
 pub(super) struct WakerKey {
-    epoch: u64,
+    pub(super) epoch: u64,
     index: usize,
 }
 
@@ -53,9 +53,11 @@ impl WakerSlab {
 
     /// Removes all wakers, and invalidates their keys.
     pub(super) fn take_all(&mut self) -> Vec<Option<Waker>> {
+        // Most waiters come back. Growing the slab for them would prolong each other's waits for the lock.
+        let next = Vec::with_capacity(self.count());
         self.epoch += 1;
         self.free.clear();
-        std::mem::take(&mut self.wakers)
+        std::mem::replace(&mut self.wakers, next)
     }
 
     pub(super) fn remove(&mut self, key: WakerKey) -> Option<Waker> {

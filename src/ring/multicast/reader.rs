@@ -697,7 +697,9 @@ impl Run {
                 Some(closed_at) => end.min(closed_at),
                 None => end,
             };
-            ring.slots.warm(start + 1..self.published, Access::Read);
+            if self.published > start + 1 {
+                ring.slots.warm(start + 1..self.published, Access::Read);
+            }
             let found = self.published - from;
             let is_backlog = found >= RUN_MAX.min(ring.capacity() / BACKLOG_DIVISOR);
             // The cast cannot truncate: `DELAY_MAX` is small.
