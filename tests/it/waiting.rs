@@ -185,3 +185,17 @@ fn channel_survives_a_sandbox_that_forbids_membarrier() -> anyhow::Result<()> {
     assert_eq!(join_thread("the receiver", receiving)?, 1001);
     Ok(())
 }
+
+#[test]
+fn sent_value_is_never_hidden_behind_another_producers_send() -> anyhow::Result<()> {
+    const VALUES: u64 = 100_000;
+    let topic = topic(1 << 18);
+    let mut consumer = topic.consumer();
+    let [mut own, mut other] = [topic.producer()?, topic.producer()?];
+    let other = std::thread::spawn(move || (0..VALUES).try_for_each(|_| other.send(0)));
+    for value in 1..=VALUES {
+        own.send(value)?;
+        while consumer.try_recv()?.expect("the value whose send has returned") != value {}
+    }
+    Ok(join_thread("the other producer", other)?)
+}

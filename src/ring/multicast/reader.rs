@@ -180,7 +180,13 @@ impl<T> Reader<T> {
             return Some(Ok(()));
         }
         self.backoff.delay(self.run.delay);
-        self.ready(1)
+        self.ready_if_published()
+    }
+
+    /// Checks for a value like [`ready`](Self::ready), but never waits for a writer to publish an earlier one.
+    #[inline]
+    pub(super) fn ready_if_published(&mut self) -> Option<Result<(), ReadError>> {
+        if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.run.refill(&self.ring, 1, OnContention::Spin) }
     }
 
     /// Resumes a member's prefetched run, without the cost of setting up a wait.
@@ -193,7 +199,7 @@ impl<T> Reader<T> {
     fn refill_within(&mut self, max: u64, timeout: Duration) -> Option<Result<(), ReadError>> {
         let Self { ring, run, backoff, .. } = self;
         if timeout.is_zero() {
-            return run.refill(ring, max, OnContention::Spin);
+            return run.refill_with_sent(ring, max);
         }
         if !run.is_claimed || run.group.position() >= run.published {
             backoff.delay(run.delay);
@@ -219,13 +225,13 @@ impl<T> Reader<T> {
             return Ok(());
         }
         let Some(mut turn) = run.turn(ring) else {
-            return ring.readers.until(|| run.refill(ring, max, OnContention::Spin)).await;
+            return ring.readers.until(|| run.refill_with_sent(ring, max)).await;
         };
         let mut waker = None;
         let answer = poll_fn(|cx| {
             let answer = run.refill(ring, max, OnContention::Spin).or_else(|| {
                 turn.arm(waker.insert(wrap(cx.waker())));
-                run.refill(ring, max, OnContention::Spin)
+                run.refill_with_sent(ring, max)
             });
             answer.map_or(Poll::Pending, Poll::Ready)
         })
@@ -242,7 +248,7 @@ impl<T> Reader<T> {
             return Poll::Ready(Ok(()));
         }
         let waiting = polled.get_or_insert_with(|| Waiting::new(ReaderNotify(Arc::clone(ring))));
-        waiting.poll_ready(cx, || run.refill(ring, max, OnContention::Spin))
+        waiting.poll_ready(cx, || run.refill_with_sent(ring, max))
     }
 
     /// Returns the next position that this reader expects to read. Another member of its group may claim that position
@@ -518,6 +524,24 @@ impl Run {
     fn refill<T>(&mut self, ring: &Ring<T>, max: u64, on_contention: OnContention) -> Option<Result<(), ReadError>> {
         debug_assert!(self.next == self.end, "run refilled at position {}, before its end {}", self.next, self.end);
         if self.is_claimed { self.claim(ring, max, on_contention) } else { self.extend_unclaimed(ring) }
+    }
+
+    /// Refills like [`refill`](Self::refill), but returns `None` only if the group has taken every value whose send has
+    /// returned. Such a value can be hidden behind an earlier position that another writer is about to publish.
+    #[inline]
+    fn refill_with_sent<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
+        loop {
+            let sent = ring.sent();
+            let position = if self.is_claimed { self.group.position() } else { self.next };
+            if position >= sent && !self.is_claimed && !ring.is_closed() {
+                return None;
+            }
+            let answer = self.refill(ring, max, OnContention::Spin);
+            if answer.is_some() || position + 1 >= sent {
+                return answer;
+            }
+            yield_now();
+        }
     }
 
     /// Extends the range of readable positions to newly written values, for a reader that is alone in its group and

@@ -176,7 +176,7 @@ impl<T> SharedReader<T> {
 
     #[inline]
     fn take_published(&self) -> Option<Result<T, ReadError>> {
-        self.take_if(|reader| reader.ready(1))
+        self.take_if(Reader::ready_if_published)
     }
 
     #[inline]
