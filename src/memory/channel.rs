@@ -1,6 +1,7 @@
 //! The state that all handles of a memory topic or queue share.
 
 use std::sync::{Arc, LazyLock, Weak};
+use std::task::Waker;
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::common::types::TopicName;
@@ -10,7 +11,7 @@ use crate::platform::timer::Timer;
 use crate::platform::watchdog::Watchdog;
 use crate::ring::multicast::{DropPolicy, ReadError, Reader, Ring, RingConfig};
 
-/// The timer of all watchdogs. It has a thread only while tasks that share a group are being woken.
+/// The timer of all watchdogs. It has a thread only while tasks that compete with others are being woken.
 static TIMER: LazyLock<Arc<Timer>> =
     LazyLock::new(|| Arc::new(Timer::new("headwater-wake", &Clock::system(), Threads::ALLOWED)));
 
@@ -56,7 +57,7 @@ impl<T> Channel<T> {
         let watched = Arc::downgrade(&ring);
         let watchdog = Watchdog::new(&TIMER, move || {
             if let Some(ring) = watched.upgrade() {
-                ring.wake_readers_if_unread();
+                ring.wake_all_that_can_proceed();
             }
         });
         Some(Self { name, ring, config: policy, wait, watchdog, send_guard, receive_guard, list })
@@ -106,6 +107,13 @@ impl<T> Endpoint<T> {
     pub(super) fn until_ready(&self, reader: &mut Reader<T>, max: u64) -> impl Future<Output = Result<(), ReadError>> {
         let watchdog = &self.0.watchdog;
         reader.wait_async(max, move |task| watchdog.watch(task))
+    }
+
+    /// Returns the function that makes the waker with which a producer waits for a slot.
+    #[inline]
+    pub(super) fn producer_waker(&self) -> impl Fn(&Waker) -> Waker + Copy {
+        // A ring has at least two slots, so one producer alone cannot hold up those that come later.
+        |task| if self.0.ring.writer_count() > 1 { self.0.watchdog.watch(task) } else { task.clone() }
     }
 }
 

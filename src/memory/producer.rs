@@ -230,7 +230,7 @@ impl<T> Producer<T> {
     async fn reserve_credit_async(&mut self) -> Result<(), PushError> {
         match self.on_full {
             OnFull::Reject => self.writer.try_reserve(),
-            OnFull::Block | OnFull::DropOldest => self.writer.reserve_async(1).await,
+            OnFull::Block | OnFull::DropOldest => self.writer.reserve_async(1, self.channel.producer_waker()).await,
         }
     }
 
@@ -280,7 +280,9 @@ impl<T> Producer<T> {
     async fn put_all_async(&mut self, values: &mut impl BatchInput<T>) -> Result<(), SendErrorKind> {
         let settled = match self.on_full {
             OnFull::Reject => self.try_put_all(values),
-            OnFull::Block | OnFull::DropOldest => self.writer.put_all_async(values).await,
+            OnFull::Block | OnFull::DropOldest => {
+                self.writer.put_all_async(values, self.channel.producer_waker()).await
+            }
         };
         settled.map_err(|rejection| self.error_kind(rejection))
     }

@@ -1,4 +1,4 @@
-//! A bound on how long a task can keep the only wake-up for a value or a job.
+//! A bound on how long a task can keep the only wake-up for a value, a slot or a job.
 //!
 //! A task can keep a pending future without polling it, for example inside `stream::unfold`. If that future is first in line,
 //! its item would wait although others are idle.

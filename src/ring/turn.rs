@@ -12,6 +12,7 @@
 //! Those two rules would allow waking only one waiter at a time. However, a task can keep a future without polling it, and
 //! that future would then stop the whole line. With a wake-up for each item, it delays only one item.
 
+use std::future::poll_fn;
 use std::ops::Deref;
 use std::task::{Context, Poll, Waker};
 
@@ -59,6 +60,22 @@ impl<N: Deref<Target = Notify>> Turn<N> {
             ready(self)
         });
         answer.map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// Waits asynchronously until `ready` returns `Some`. It registers the waker from `wrap`, and keeps that until the next poll.
+    pub(crate) fn until<R>(
+        &mut self,
+        wrap: impl Fn(&Waker) -> Waker,
+        mut ready: impl FnMut(&Self) -> Option<R>,
+    ) -> impl Future<Output = R> {
+        let mut waker = None;
+        poll_fn(move |cx| {
+            let answer = ready(self).or_else(|| {
+                self.arm(waker.insert(wrap(cx.waker())));
+                ready(self)
+            });
+            answer.map_or(Poll::Pending, Poll::Ready)
+        })
     }
 
     /// Parks the thread until `ready` returns `Some`. Returns `None` if the deadline passes first.

@@ -199,3 +199,17 @@ fn sent_value_is_never_hidden_behind_another_producers_send() -> anyhow::Result<
     }
     Ok(join_thread("the other producer", other)?)
 }
+
+#[test]
+fn producers_that_are_no_longer_polled_hold_up_no_slot() -> anyhow::Result<()> {
+    let queue = queue(2);
+    let [mut first, mut second, mut other] = [queue.producer()?, queue.producer()?, queue.producer()?];
+    other.send_slice(&[0; 2])?;
+    let _first_in_line = [Waiter::new(first.send_async(1)), Waiter::new(second.send_async(2))];
+    let other = spawn_asleep(move || other.send(3));
+    let mut consumer = queue.consumer();
+    assert_eq!([consumer.take()?, consumer.take()?], [0; 2]);
+    join_thread("the other producer", other)?;
+    assert_eq!(consumer.take()?, 3);
+    Ok(())
+}

@@ -4,7 +4,7 @@
 //! advances whenever the ring fills up. It may use all other slots: handing over each of them would cost a context switch
 //! for every value.
 
-use std::future::poll_fn;
+use std::task::Waker;
 
 use crate::platform::counter::Counter;
 use crate::platform::time::{Deadline, Stopwatch};
@@ -69,14 +69,14 @@ impl<T> Ring<T> {
     }
 
     /// Waits asynchronously until it has reserved from 1 to `ask` slots, and returns their number. A cancelled call
-    /// reserves nothing.
-    pub(super) async fn until_credit(&self, ask: u64) -> Result<u64, PushError> {
+    /// reserves nothing. The task waits in line with the waker from `wrap`.
+    pub(super) async fn until_credit(&self, ask: u64, wrap: impl Fn(&Waker) -> Waker) -> Result<u64, PushError> {
         if let Some(settled) = self.credit_at_once(ask) {
             return settled;
         }
         let _blocked = BlockedTimer { ns: &self.blocked_ns, since: Stopwatch::start() };
         let mut turn = self.writer_turn();
-        let settled = poll_fn(|cx| turn.poll_ready(cx, |turn| self.poll_in_turn(turn, 1, ask))).await;
+        let settled = turn.until(wrap, |turn| self.poll_in_turn(turn, 1, ask)).await;
         turn.leave(|| self.may_have_room());
         settled
     }

@@ -1,7 +1,6 @@
 //! The read path of a ring: a group member, and the run of values that it is reading.
 
 use std::fmt;
-use std::future::poll_fn;
 use std::hint::cold_path;
 use std::mem::ManuallyDrop;
 use std::ops::Deref;
@@ -227,15 +226,7 @@ impl<T> Reader<T> {
         let Some(mut turn) = run.turn(ring) else {
             return ring.readers.until(|| run.refill_with_sent(ring, max)).await;
         };
-        let mut waker = None;
-        let answer = poll_fn(|cx| {
-            let answer = run.refill(ring, max, OnContention::Spin).or_else(|| {
-                turn.arm(waker.insert(wrap(cx.waker())));
-                run.refill_with_sent(ring, max)
-            });
-            answer.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await;
+        let answer = turn.until(wrap, |_| run.refill_with_sent(ring, max)).await;
         turn.leave(|| run.has_unclaimed(ring));
         answer
     }

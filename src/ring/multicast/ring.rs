@@ -118,8 +118,11 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Wakes all readers, unless every group has read everything.
-    pub(crate) fn wake_readers_if_unread(&self) {
+    /// Wakes all writers unless the ring is full, and all readers unless every group has read everything.
+    pub(crate) fn wake_all_that_can_proceed(&self) {
+        if self.may_have_room() {
+            self.writers.notify_all();
+        }
         if self.depth() > 0 {
             self.readers.notify_all();
         }

@@ -5,7 +5,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
@@ -73,7 +73,7 @@ impl<T> SharedWriter<T> {
 
     /// Waits asynchronously for a slot. This is cancel-safe.
     pub(crate) async fn reserve_async(&self) -> Result<Reservation<'_, T>, PushError> {
-        self.ring.until_credit(1).await?;
+        self.ring.until_credit(1, Waker::clone).await?;
         Ok(Reservation(&self.ring))
     }
 }

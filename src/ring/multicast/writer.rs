@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::task::Waker;
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::sync::Ordering;
@@ -97,10 +98,10 @@ impl<T> Writer<T> {
     }
 
     /// Waits asynchronously until this writer has at least one slot reserved. If it has none, it tries to reserve `ask`
-    /// slots and accepts fewer.
-    pub(crate) async fn reserve_async(&mut self, ask: u64) -> Result<(), PushError> {
+    /// slots and accepts fewer. The task waits in line with the waker from `wrap`.
+    pub(crate) async fn reserve_async(&mut self, ask: u64, wrap: impl Fn(&Waker) -> Waker) -> Result<(), PushError> {
         if !self.has_credit() {
-            self.credit_end += self.ring.until_credit(ask.max(self.credit_batch)).await?;
+            self.credit_end += self.ring.until_credit(ask.max(self.credit_batch), wrap).await?;
         }
         Ok(())
     }
@@ -227,9 +228,13 @@ impl<T> Writer<T> {
 
     /// Writes all values, waiting asynchronously while the ring is full. This is cancel-safe: at every await point,
     /// each value is either published or still in `values`.
-    pub(crate) async fn put_all_async(&mut self, values: &mut impl BatchInput<T>) -> Result<(), PushError> {
+    pub(crate) async fn put_all_async(
+        &mut self,
+        values: &mut impl BatchInput<T>,
+        wrap: impl Fn(&Waker) -> Waker + Copy,
+    ) -> Result<(), PushError> {
         while values.len() > 0 {
-            self.reserve_async(values.len() as u64).await?;
+            self.reserve_async(values.len() as u64, wrap).await?;
             self.put_some(values)?;
         }
         Ok(())

@@ -263,7 +263,7 @@ fn panic_dropping_consumed_value_frees_slot_and_wakes_writer() {
     let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilConsumed, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, drops.bombs(0..1).into_iter().chain(drops.values(1..4))).len(), 0);
-    let (woken, mut blocked) = (Arc::new(CountingWaker::default()), pin!(writer.reserve_async(1)));
+    let (woken, mut blocked) = (Arc::new(CountingWaker::default()), pin!(writer.reserve_async(1, Waker::clone)));
     let waker = Waker::from(Arc::clone(&woken));
     assert!(blocked.as_mut().poll(&mut Context::from_waker(&waker)).is_pending(), "the ring should be full");
     assert_eq!(reader.ready(1), Some(Ok(())));
