@@ -8,7 +8,7 @@ use crate::broker::topic::handle::Topic;
 use crate::channel::durable::{DurableReceiver, DurableSender};
 use crate::channel::receiver::{self, Receiver};
 use crate::channel::sender::{self, Sender};
-use crate::channel::size_limit::{MAX_BYTES_MIN, SizeLimit, segment_bytes};
+use crate::channel::size_limit::{MAX_BYTES_MIN, SizeLimit, check_topic, segment_bytes};
 use crate::channel::source::Source;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::codec::Codec;
@@ -85,7 +85,7 @@ impl<T> ChannelBuilder<T> {
     ///
     /// The backlog reaches from the oldest value without an ack to the newest, with about 100 bytes of headers for each. The
     /// last value can exceed the limit. Only the senders from this builder wait, and only a standalone broker in this process
-    /// supports a limit. An existing topic must have [`Retention::UNTIL_CONSUMED`]. If it has the default segment size, it gets
+    /// supports a limit. The topic must have and keep [`Retention::UNTIL_CONSUMED`]. If it has the default segment size, it gets
     /// segments of an eighth of the limit, and at least 2 MiB.
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = Some(bytes);
@@ -172,12 +172,7 @@ impl<T> ChannelBuilder<T> {
         }
         let segment_bytes = segment_bytes(bytes);
         let topic = topic.segment_bytes(segment_bytes).open_or_create()?;
-        // Any other retention either deletes values before the senders wait, or keeps the acked ones on disk.
-        if topic.config().retention != Retention::UNTIL_CONSUMED {
-            let limit =
-                format!("it needs `Retention::UNTIL_CONSUMED`; change the retention of the topic {}", self.name);
-            return Err(Error::InvalidConfig { setting: "max_bytes", value: bytes.to_string(), limit });
-        }
+        check_topic(&topic.config(), bytes)?;
         // A receiver without a limit may have created the topic.
         if topic.config().segment_bytes == SEGMENT_BYTES_DEFAULT && segment_bytes < SEGMENT_BYTES_DEFAULT {
             topic.alter(|config| config.segment_bytes = segment_bytes)?;

@@ -5,11 +5,12 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use crate::channel::error::SendError;
 use crate::clients::consumer::keyed::stop::StopHandle;
-use crate::common::config::SEGMENT_BYTES_DEFAULT;
+use crate::common::config::{Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::Error;
 use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
@@ -25,6 +26,19 @@ pub(super) const MAX_BYTES_MIN: u64 = 2 << 20;
 /// Returns the largest segment size for a channel with this `limit`. Space is freed in whole segments.
 pub(super) fn segment_bytes(limit: u64) -> u64 {
     (limit / 8).clamp(MAX_BYTES_MIN, SEGMENT_BYTES_DEFAULT)
+}
+
+/// Checks that a topic deletes exactly the acked values. Any other setting either deletes values before the senders wait, or
+/// keeps the acked ones on disk.
+pub(super) fn check_topic(config: &TopicConfig, limit: u64) -> Result<(), Error> {
+    if config.retention == Retention::UNTIL_CONSUMED && config.has_retention() {
+        return Ok(());
+    }
+    Err(Error::InvalidConfig {
+        setting: "max_bytes",
+        value: limit.to_string(),
+        limit: "the channel's topic needs `Retention::UNTIL_CONSUMED` and a cleanup policy that deletes".into(),
+    })
 }
 
 #[derive(Clone)]
@@ -64,8 +78,12 @@ impl SizeLimit {
         let mut turn = self.turn();
         let mut stop = Waiting::new(self.stop.notifier());
         let admitted = poll_fn(|cx| {
-            stop.arm(cx.waker());
-            track(turn.poll_ready(cx, |turn| self.try_admit(size, turn)))
+            let admitted = self.try_admit(size, &turn).or_else(|| {
+                stop.arm(cx.waker());
+                turn.arm(cx.waker());
+                self.try_admit(size, &turn)
+            });
+            track(admitted.map_or(Poll::Pending, Poll::Ready))
         })
         .await;
         turn.leave(|| true);
@@ -86,11 +104,19 @@ impl SizeLimit {
         let mut usage = self.backlog().usage.lock();
         // A sender that gives way must not be the one that fills the channel.
         let left_to_others = if turn.must_give_way() { bytes } else { 0 };
-        match self.is_backlog_below(self.bytes.saturating_sub(usage.sending + left_to_others), &mut usage) {
-            Ok(true) => {
-                usage.sending += bytes;
-                Some(Ok(Admission { backlog: self.backlog(), bytes }))
-            }
+        let segments = self.segments_appended(&usage);
+        let has_room = self.is_backlog_below(self.bytes.saturating_sub(usage.sending + left_to_others), &mut usage);
+        if matches!(has_room, Ok(true)) {
+            usage.sending += bytes;
+        }
+        let has_filled_segment = self.segments_appended(&usage) != segments;
+        drop(usage);
+        // Otherwise the acked values of a whole housekeeping interval would stay on disk.
+        if has_filled_segment {
+            self.queue.hurry_retention();
+        }
+        match has_room {
+            Ok(true) => Some(Ok(Admission { backlog: self.backlog(), bytes })),
             Ok(false) => {
                 self.queue.hurry_copies();
                 self.queue.queue.context.wake_timer.after(RECHECK_INTERVAL, self.backlog());
@@ -100,6 +126,10 @@ impl SizeLimit {
         }
     }
 
+    fn segments_appended(&self, usage: &Usage) -> Option<u64> {
+        usage.measured.map(|last| last.appended / segment_bytes(self.bytes))
+    }
+
     /// Measures the backlog unless it is far below `bytes`, because that competes with the receivers for their locks.
     fn is_backlog_below(&self, bytes: u64, usage: &mut Usage) -> Result<bool, Error> {
         let lines = self.queue.lines();
@@ -107,12 +137,10 @@ impl SizeLimit {
         if usage.measured.and_then(|last| last.upper_bound(appended)).is_some_and(|bound| bound < bytes) {
             return Ok(true);
         }
+        // The topic's settings can change while the channel is open.
+        lines.iter().try_for_each(|line| check_topic(&line.partition().log().settings().config(), self.bytes))?;
         let stored = lines.iter().map(|line| line.census().backlog_bytes()).sum::<Result<_, _>>()?;
-        let previous = usage.measured.replace(Measurement { stored, appended });
-        // Otherwise the acked values of a whole housekeeping interval would stay on disk.
-        if previous.is_none_or(|it| it.appended / segment_bytes(self.bytes) != appended / segment_bytes(self.bytes)) {
-            self.queue.hurry_retention();
-        }
+        usage.measured = Some(Measurement { stored, appended });
         Ok(stored < bytes)
     }
 }

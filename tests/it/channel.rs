@@ -259,6 +259,9 @@ fn size_limit_refuses_a_topic_with_another_retention() -> Result<()> {
         broker.topic(name).retention(retention).create()?;
         assert_eq!(broker.channel(name, Bytes).max_bytes(LIMIT).open().expect_err(name).kind(), "invalid_config");
     }
+    let (sender, _receiver) = broker.channel("altered", Bytes).max_bytes(LIMIT).open()?;
+    broker.topic("altered").open()?.alter(|config| config.retention = Retention::bytes(LIMIT / 2))?;
+    assert!(matches!(sender.send(vec![1]), Err(SendError::Rejected(..))));
     Ok(())
 }
 
