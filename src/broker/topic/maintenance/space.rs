@@ -44,14 +44,16 @@ impl Maintenance {
     /// Applies retention to the partitions that have rolled a segment. Errors are left to the next pass.
     pub(super) fn trim_rolled(&self) {
         let _passing = self.pass_lock.lock();
-        for key in self.budget.take_rolled() {
-            let partition = self.partitions.lock().by_key.get(&key).and_then(Weak::upgrade);
-            let Some(partition) = partition.filter(|it| it.decides_on_retention() && !self.is_ended()) else {
+        let rolled = self.budget.take_rolled();
+        let rolled =
+            Vec::from_iter(rolled.into_iter().filter_map(|key| self.partitions.lock().by_key.get(&key).cloned()));
+        let consumed = self.consumed_offsets_if_needed(&rolled);
+        for partition in rolled.iter().filter_map(Weak::upgrade) {
+            if !partition.decides_on_retention() || self.is_ended() {
                 continue;
-            };
+            }
             let log = partition.log();
-            let consumed = self.consumed_offsets_if_needed(&[Arc::downgrade(&partition)]);
-            let min_committed = consumed.get(&key).copied().filter(|_| partition.is_coordinated_here());
+            let min_committed = consumed.get(&log.partition_key()).copied().filter(|_| partition.is_coordinated_here());
             let check = RetentionCheck { min_committed, ..retention_check(&partition, self.clock.now()) };
             if let Some(end) = expired_end(log, &check) {
                 self.unreported_add(self.trim(&partition, end).unwrap_or_default());
