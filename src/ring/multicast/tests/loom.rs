@@ -636,7 +636,7 @@ fn reading_task(mut reader: Reader<u32>) -> Task<(Result<u32, ReadError>, Reader
 
 fn reserving_task(ring: &Arc<Ring<u32>>) -> Task<Result<u64, PushError>> {
     let ring = Arc::clone(ring);
-    Task::start(async move { ring.until_credit(1).await })
+    Task::start(async move { ring.until_credit(1, std::task::Waker::clone).await })
 }
 
 /// If the values are published out of order, both wake-ups can go to the first member.
