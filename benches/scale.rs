@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! cargo bench --bench scale -- [--rounds N] [--topics] [PARTITIONS ...]
+//! cargo bench --bench scale -- --idle [--rounds N] [ROW ...]
 //! ```
 //! The defaults are 3 rounds of 1,000 and 10,000 partitions in one topic. With `--topics`, each partition is a topic.
+//! `--idle` measures single operations instead, as the module `idle_state` describes.
 //!
 //! # Method
 //! Each round has a new directory and two child processes, both limited to 256 open files. Linux only.
@@ -21,6 +23,13 @@
 #[path = "common/log.rs"]
 #[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 mod log;
+#[cfg(target_os = "linux")]
+#[path = "common/rounds.rs"]
+#[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
+mod rounds;
+#[cfg(target_os = "linux")]
+#[path = "common/idle_state.rs"]
+mod idle_state;
 
 fn main() {
     #[cfg(target_os = "linux")]
@@ -60,6 +69,9 @@ mod linux {
     pub(crate) fn main() {
         if let Ok(order) = env::var(CHILD) {
             return child(&order);
+        }
+        if env::args().any(|word| word == "--idle") {
+            return crate::idle_state::print();
         }
         let (mut rounds, mut as_topics, mut is_bench, mut counts) = (3, false, false, Vec::new());
         let mut words = env::args().skip(1);

@@ -12,6 +12,7 @@ use std::time::Duration;
 use headwater::Broker;
 use tempfile::TempDir;
 
+use crate::neighbour::Stream;
 use crate::rounds::{Options, remove, spread};
 
 mod append;
@@ -25,6 +26,7 @@ mod java;
 #[path = "../common/log.rs"]
 #[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 mod log;
+mod neighbour;
 mod pipeline;
 mod replay;
 #[path = "../common/rounds.rs"]
@@ -45,9 +47,10 @@ type Row = (&'static str, &'static str, &'static str, &'static str, fn(&Options)
 
 const MAPPED: &str = "a mapped file with CRC-32C";
 const DISK: &str = "the disk's fastest synced write";
+const LEAST: &str = "the least code";
 const CHANNELS: &str = "the fastest of three channels";
 
-const ROWS: [Row; 26] = [
+const ROWS: [Row; 30] = [
     ("loop", "Poll a backlog, read every byte, commit", MAPPED, "M/s", replay::with_commits),
     ("pipeline", "`send_nowait`, fsync, consume and commit", "`write` and one fsync", "M/s", pipeline::compare),
     ("append", "Single sends to the page cache", "khata-rs with checksums", "M/s", append::compare),
@@ -61,6 +64,10 @@ const ROWS: [Row; 26] = [
     ("worker", "Async typed worker, 64 slots, a backlog", DISK, "k/s", tasks::worker),
     ("jobs", "Jobs, 4 senders and 4 workers", DISK, "k/s", synced::jobs),
     ("keyed", "Fsynced keyed batches, 64 partitions", "1 partition", "k/s", synced::keyed),
+    ("neighbour", "1/p99 beside single sends", LEAST, "/s", |it| neighbour::compare(it, Stream::Singles)),
+    ("neighbour-batches", "1/p99 beside batches", LEAST, "/s", |it| neighbour::compare(it, Stream::Batches)),
+    ("neighbour-retention", "1/p99 beside retention", LEAST, "/s", |it| neighbour::compare(it, Stream::Retention)),
+    ("neighbour-synced", "1/p99 beside fsynced batches", LEAST, "/s", |it| neighbour::compare(it, Stream::Synced)),
     ("java", "Java producer, `acks=all`", "`acks=1`", "MB/s", java::compare),
     ("latency", "p99 to a blocking reader at 20,000/s", "crossbeam-channel", "µs", threads::latency),
     ("memory", "Memory topic, 1 to 1", "rtrb, spinning", "M/s", threads::memory),
