@@ -24,10 +24,11 @@ use rust::{has_word, inline_modules, is_word, references, resolve, tokens};
 use tree::{Declared, Finding, Source, Tree, finding};
 
 /// Path prefixes of the files that may use `unsafe`.
-const UNSAFE_PATHS: [&str; 6] = [
+const UNSAFE_PATHS: [&str; 7] = [
     "src/ring/",
     "src/platform/crc.rs",
     "src/platform/system_clock.rs",
+    "src/platform/write_back.rs",
     "src/storage/guarded_store.rs",
     "src/storage/mmap.rs",
     "src/storage/activity/words.rs",

@@ -21,6 +21,7 @@
 //!
 //! - Segments are preallocated for a fast stream or a quickly filled segment, so that a roll neither waits nor fails.
 //! - Records that no caller waits for are fsynced after `flush.ms`, after `flush.messages` or after 32 MiB.
+//! - Their write-back starts after each MiB or folio. Otherwise those 32 MiB would hold up the fsyncs of all other logs.
 //! - The control file is fsynced one second after the recovery point has moved.
 //! - The segments behind a file of the shared log are fsynced when that file is full, has 2 MiB per partition, or is
 //!   30 seconds old.
@@ -96,6 +97,7 @@ use crate::storage::losses::Losses;
 use crate::storage::quarantine::Quarantine;
 use crate::storage::recovery::{self, RecoveryContext, RecoveryReport, ShutdownKind};
 use crate::storage::segment::FIRST_FRAME;
+use crate::storage::segment::file::SegmentFile;
 use crate::storage::segment::writer::SegmentWriter;
 
 pub(crate) use cursor::{Cursor, Fetched};
@@ -141,6 +143,8 @@ pub(crate) struct Workers {
     read_ahead: Arc<Worker<ReadAheadJob>>,
     /// The thread that runs the fsyncs that no caller waits for.
     pub(crate) flush: Arc<Worker<(Weak<Log>, FlushReason)>>,
+    /// The thread that starts the write-back of streams.
+    write_back: Arc<Worker<WriteBackJob>>,
     /// The threads that run the fsyncs that are needed at once.
     sync: Arc<SyncThreads>,
     /// The shared write-ahead log, from which logs are recovered.
@@ -161,6 +165,9 @@ pub(crate) struct Workers {
     pub(crate) activity: Option<Arc<ActivityWriter>>,
 }
 
+/// A segment, and a range of it that the writer has finished.
+type WriteBackJob = (Weak<SegmentFile>, Range<u64>);
+
 impl Workers {
     /// Creates the workers without starting any thread.
     pub(crate) fn new() -> Self {
@@ -168,7 +175,13 @@ impl Workers {
         let flush =
             |(log, why): (Weak<Log>, FlushReason)| log.upgrade().iter().for_each(|log| log.flush_in_background(why));
         let checkpoint = |log: Weak<Log>| log.upgrade().iter().for_each(|log| log.flush.sync_checkpoint(Duration::MAX));
+        let write_back = |(segment, range): WriteBackJob| {
+            if let Some(segment) = segment.upgrade() {
+                segment.start_write_back(range);
+            }
+        };
         Self {
+            write_back: Arc::new(Worker::new("headwater-write", write_back)),
             checkpoint: Arc::new(Worker::new("headwater-checkpoint", checkpoint)),
             prepare: Arc::new(Worker::new("headwater-prepare", prepare)),
             read_ahead: Arc::new(Worker::new("headwater-read", ReadAheadJob::run)),
@@ -201,6 +214,7 @@ impl Workers {
     /// Lets the threads exit after the jobs that are due.
     pub(crate) fn stop(&self) {
         self.prepare.stop();
+        self.write_back.stop();
         self.read_ahead.stop();
         self.checkpoint.stop();
         self.sync.stop();
@@ -854,6 +868,16 @@ impl Log {
         if self.spec.fs.allows_threads() {
             // If the thread cannot be started, the appender allocates what it needs.
             let _ = self.spec.workers.prepare.submit(Arc::downgrade(self));
+        }
+    }
+
+    /// Has the write-back of a finished range started in the background, unless callers are fsyncing the segment anyway.
+    #[cold]
+    fn write_back_soon(&self, segment: &Arc<SegmentFile>, range: Range<u64>) {
+        let is_synced_anyway = self.flush.is_awaited_directly(self.flush.flushed().saturating_sub(1));
+        if self.spec.fs.allows_threads() && !self.spec.fs.never_blocks() && !is_synced_anyway {
+            // Without the thread, the next fsync writes the range.
+            let _ = self.spec.workers.write_back.submit((Arc::downgrade(segment), range));
         }
     }
 

@@ -147,6 +147,9 @@ impl LogWriter {
             }
             _ => {}
         }
+        if let Some(range) = current.take_finished(bytes.len()) {
+            log.write_back_soon(current.segment(), range);
+        }
         self.begun.get_or_insert(now);
         self.end = span.end_offset;
         // Relaxed: only a hint for the choice of an fsync.

@@ -4,6 +4,8 @@ pub(crate) mod runtime_thread;
 pub(crate) mod sync;
 #[cfg(target_os = "linux")]
 pub(crate) mod system_clock;
+#[cfg(target_os = "linux")]
+mod write_back;
 pub mod time;
 pub mod fs;
 pub(crate) mod counter;

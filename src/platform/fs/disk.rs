@@ -317,6 +317,13 @@ impl File for DiskFile {
         or_plain_fsync(&self.file, self.file.sync_data())
     }
 
+    #[cfg(target_os = "linux")]
+    fn start_write_back(&self, range: Range<u64>) {
+        if !range.is_empty() {
+            crate::platform::write_back::start(std::os::fd::AsFd::as_fd(&self.file), range);
+        }
+    }
+
     fn bypass_cache(&self) -> bool {
         // Other file systems emulate direct I/O, or have to do more work for it.
         file_system(&self.file) == FileSystem::Ext && self.set_direct(true)

@@ -177,6 +177,9 @@ pub trait File: Send + Sync + fmt::Debug {
     /// Makes all bytes written so far durable, with the metadata needed to read them (`fdatasync`). This includes
     /// writes through a memory map if [`Fs::has_unified_cache`] is true.
     fn sync_data(&self) -> io::Result<()>;
+    /// Starts to write a range to the disk, so that the next fsync has less to do. This makes nothing durable, and leaves any
+    /// error to that fsync. The default does nothing.
+    fn start_write_back(&self, _range: Range<u64>) {}
     /// Asks that small writes go to the disk without passing through the page cache, and returns whether they will. That makes
     /// a write of whole 4 KiB pages and its fsync faster. The writes still need [`sync_data`](Self::sync_data). The default
     /// returns `false`.

@@ -414,6 +414,13 @@ impl SegmentFile {
         }
     }
 
+    /// Starts to write a range that the writer has finished to the disk, if the file is open.
+    pub(crate) fn start_write_back(&self, range: Range<u64>) {
+        if let Some(open) = self.writable.as_ref().and_then(|writable| writable.file.get_if_open()) {
+            open.file.start_write_back(range);
+        }
+    }
+
     /// Closes the file, unmaps the pages and writes the index of a sealed and fsynced segment. Errors are ignored,
     /// because a missing index is rebuilt.
     pub(crate) fn retire(&self, fs: &dyn Fs) {

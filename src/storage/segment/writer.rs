@@ -22,6 +22,8 @@ use crate::storage::segment::{FIRST_FRAME, PAGE, Span, index_frame};
 
 /// The largest step in which a segment's disk allocation grows, in bytes.
 const STEP_MAX: u64 = 8 << 20;
+/// The step in which a stream is written back. An fsync of any other file waits for about this many bytes.
+const WRITE_BACK_BYTES: u64 = 1 << 20;
 /// The number of bytes that are appended without a memory map after the attempt to create one has failed.
 const UNMAPPED_BYTES: u64 = 1 << 20;
 
@@ -60,6 +62,8 @@ pub(crate) struct SegmentWriter {
     prepared: u64,
     /// The byte position before which no new attempt is made to map the segment.
     unmapped_until: u64,
+    /// The byte position up to which the write-back has been requested.
+    written_back: u64,
     /// Whether recovery could not clear the stale bytes after the last frame, so that the segment accepts no more
     /// batches; see [`Tail::is_frozen`].
     is_frozen: bool,
@@ -123,6 +127,7 @@ impl SegmentWriter {
             allocated,
             prepared: 0,
             unmapped_until: 0,
+            written_back: position / WRITE_BACK_BYTES * WRITE_BACK_BYTES,
             is_frozen: false,
         }
     }
@@ -156,6 +161,15 @@ impl SegmentWriter {
         // Relaxed: a hint.
         self.segment.wanted.store(self.prepared, Ordering::Relaxed);
         true
+    }
+
+    /// Returns the range whose write-back should start after a batch of `len` bytes, if there is one.
+    #[inline]
+    pub(crate) fn take_finished(&mut self, len: usize) -> Option<Range<u64>> {
+        // The next store into an unfinished folio would have all of it written again.
+        let step = WRITE_BACK_BYTES.max(if len < WRITE_FROM { self.store_unit() } else { 0 });
+        let end = self.position & !(step - 1);
+        (end > self.written_back).then(|| std::mem::replace(&mut self.written_back, end)..end)
     }
 
     /// Writes zeros to the next `ahead` bytes of the segment, about once every `ahead` / 2 bytes. The fsync of a block
