@@ -84,7 +84,9 @@ impl Fs for Disk {
             return self.create_dir(path);
         }
         check_not_inherited(path)?;
-        when_unshared(|| std::fs::DirBuilder::new().mode(OWNER_ONLY_MODE | SHARED_BITS).recursive(true).create(path))
+        // The directory inherits the set-group-ID bit. systemd's `RestrictSUIDSGID` refuses a mode that has it.
+        let mode = OWNER_ONLY_MODE | SHARED_BITS & if cfg!(target_os = "linux") { 0o777 } else { 0o7777 };
+        when_unshared(|| std::fs::DirBuilder::new().mode(mode).recursive(true).create(path))
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
@@ -632,10 +634,11 @@ fn file_system(_: &std::fs::File) -> FileSystem {
 #[cfg(target_os = "linux")]
 fn fallocate(file: &std::fs::File, mode: rustix::fs::FallocateFlags, range: &Range<u64>) -> io::Result<bool> {
     use rustix::io::Errno;
+    // The file system lacks the call or its mode, or a sandbox forbids it. If the file may not be written, the fallback fails.
+    const REFUSALS: [Errno; 5] = [Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::PERM, Errno::ACCESS];
     match retry_interrupted(|| rustix::fs::fallocate(file, mode, range.start, range.end - range.start)) {
         Ok(()) => Ok(true),
-        // ENOSYS: the kernel, or a sandbox that emulates it, does not implement `fallocate`.
-        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::OPNOTSUPP | Errno::NOSYS)) => Ok(false),
+        Err(error) if Errno::from_io_error(&error).is_some_and(|code| REFUSALS.contains(&code)) => Ok(false),
         Err(error) => Err(error),
     }
 }
