@@ -22,6 +22,7 @@ use crate::platform::fs::File;
 use crate::platform::sync::Ordering;
 use crate::storage::activity::writer::AppendSignal;
 use crate::storage::frame;
+use crate::storage::guarded_store::check_signal_mask;
 use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::header::Header;
 use crate::storage::segment::writer::{SegmentWriter, WRITE_FROM, WritePattern, allocation_end};
@@ -107,6 +108,7 @@ impl LogWriter {
         let EncodedBatch { bytes, count, max_timestamp } = appending;
         self.check_writable()?;
         let now = self.log.spec.clock.now();
+        check_signal_mask(Some(now.0));
         if self.is_old(now) {
             self.roll_for_age(bytes.len())?;
         }
@@ -363,6 +365,7 @@ impl LogWriter {
     #[cold]
     fn roll(&mut self, len: usize) -> Result<()> {
         self.unstage()?;
+        check_signal_mask(None);
         let log = &self.log;
         if let Some(current) = &mut self.current {
             reserve_seal(log, current)?;

@@ -18,6 +18,7 @@ use crate::platform::fs::checked::CheckedRegion;
 use crate::platform::fs::fork::Process;
 use crate::platform::fs::{File, Fs};
 use crate::storage::file_name::CONTROL;
+use crate::storage::guarded_store::check_signal_mask;
 use crate::storage::mmap::{Map, MapWriter};
 
 const MAGIC: &[u8; 8] = b"HWCNTRL\0"; // F-5
@@ -286,6 +287,7 @@ impl ControlFile {
         let (sequence, has_producers) = (self.sequence() + 1, self.has_producers);
         let slot = control.encode(sequence, self.owner, has_producers);
         let (at, map) = ((sequence % 2) * SLOT_LEN, self.map.as_mut().filter(|(_, process)| process.is_current()));
+        check_signal_mask(None);
         let is_stored =
             map.zip(slot.split_first_chunk()).is_some_and(|((map, _), (head, rest))| map.store_frame(at, *head, rest));
         if !is_stored {

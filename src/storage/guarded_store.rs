@@ -9,18 +9,26 @@
 //! The handler is installed before the first store into a file. It keeps the flags and the mask of the one that was installed
 //! before, and passes every other SIGBUS on to that. If the application replaces it later, only this protection is lost. Other
 //! systems store nothing through a map, and Linux on other processors does not have the protection.
+//!
+//! No handler runs on a thread that blocks SIGBUS, as those of a daemon with `sigwait` do. Such a thread leaves its stores to
+//! the kernel. Reading the signal mask takes a system call, so appends do that once for each tick of the clock.
 #![allow(unsafe_code)] // Mapped memory and signal handlers have no safe API.
 
 /// The minimum length of a payload. A batch's header alone is longer.
 pub(super) const PAYLOAD_MIN: usize = 16;
 
 #[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
-pub(super) use guarded::{increment_word, install_handler, store_frame, store_word};
+pub(crate) use guarded::check_signal_mask;
+#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
+pub(super) use guarded::{increment_word, install_handler, is_guarded, store_frame, store_word};
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri))))]
-pub(super) use plain::{increment_word, install_handler, store_frame, store_word};
+pub(crate) use plain::check_signal_mask;
+#[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri))))]
+pub(super) use plain::{increment_word, install_handler, is_guarded, store_frame, store_word};
 
 #[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
 mod guarded {
+    use std::cell::Cell;
     use std::ffi::{c_int, c_void};
     use std::sync::atomic::AtomicU32;
     use std::sync::{Once, OnceLock};
@@ -31,6 +39,57 @@ mod guarded {
 
     /// The action that SIGBUS had before.
     static PREVIOUS: OnceLock<libc::sigaction> = OnceLock::new();
+
+    thread_local! {
+        /// The tick at which this thread last read its signal mask, and whether that let SIGBUS through.
+        static MASK: Cell<(Option<i64>, Option<bool>)> = const { Cell::new((None, None)) };
+    }
+
+    /// Reads this thread's signal mask, unless it has done so at the same `tick` of a clock.
+    #[inline]
+    pub(crate) fn check_signal_mask(tick: Option<i64>) {
+        if tick.is_none() || MASK.get().0 != tick {
+            MASK.set((tick, Some(allows_bus_error())));
+        }
+    }
+
+    #[cold]
+    fn allows_bus_error() -> bool {
+        // SAFETY: the set has only integers.
+        let mut blocked: libc::sigset_t = unsafe { mem::zeroed() };
+        // SAFETY: without a new mask, the call only fills in `blocked`.
+        let is_known = unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, ptr::null(), &raw mut blocked) } == 0;
+        // SAFETY: the set is initialized.
+        is_known && unsafe { libc::sigismember(&raw const blocked, libc::SIGBUS) } == 0
+    }
+
+    /// Returns whether a fault would reach the handler, according to this thread's last [`check_signal_mask`].
+    #[inline]
+    pub(in crate::storage) fn is_guarded() -> bool {
+        MASK.get().1.unwrap_or_else(allows_bus_error)
+    }
+
+    /// Stores `value` in `word`, with at least release ordering. An unguarded thread only changes the word.
+    #[inline]
+    pub(in crate::storage) fn store_word(word: &AtomicU32, value: u32) {
+        if is_guarded() { store_word_directly(word, value) } else { change_in_kernel(word) }
+    }
+
+    /// Increases `word` atomically, with at least release ordering.
+    pub(in crate::storage) fn increment_word(word: &AtomicU32) {
+        check_signal_mask(None);
+        if is_guarded() { increment_word_directly(word) } else { change_in_kernel(word) }
+    }
+
+    /// Has the kernel add to `word`. A fault is then an error of the call.
+    #[cold]
+    fn change_in_kernel(word: &AtomicU32) {
+        use rustix::thread::futex::{Flags, WakeOp, WakeOpCmp, wake_op};
+        // The largest operand. With a small one, the next store of a log's end could leave the word as it is.
+        const STEP: u16 = 2047;
+        // Nobody waits on these words as private futexes, so the call wakes nobody.
+        let _ = wake_op(word, Flags::PRIVATE, 0, 0, word, WakeOp::Add, WakeOpCmp::Eq, STEP, 0);
+    }
 
     /// Copies `len` bytes from `payload` to `to + 16`, stores `tail` at `to + 8`, and last of all stores `word` at `to`.
     /// Returns `false` if a page is inaccessible, and has then not stored `word`.
@@ -97,7 +156,7 @@ mod guarded {
 
     /// Stores `value` in `word`, with at least release ordering.
     #[unsafe(naked)]
-    pub(in crate::storage) extern "C" fn store_word(word: &AtomicU32, value: u32) {
+    extern "C" fn store_word_directly(word: &AtomicU32, value: u32) {
         #[cfg(target_arch = "x86_64")]
         std::arch::naked_asm!("2:", "mov [rdi], esi", "ret", ".org 2b + {at}, 0xcc", "ret", at = const FAILED_AT);
         #[cfg(target_arch = "aarch64")]
@@ -106,7 +165,7 @@ mod guarded {
 
     /// Adds 1 to `word` atomically, with at least release ordering.
     #[unsafe(naked)]
-    pub(in crate::storage) extern "C" fn increment_word(word: &AtomicU32) {
+    extern "C" fn increment_word_directly(word: &AtomicU32) {
         #[cfg(target_arch = "x86_64")]
         std::arch::naked_asm!("2:", "lock inc dword ptr [rdi]", "ret", ".org 2b + {at}, 0xcc", "ret", at = const FAILED_AT);
         #[cfg(target_arch = "aarch64")]
@@ -153,8 +212,11 @@ mod guarded {
         let next = &mut registers.gregs[libc::REG_RIP as usize];
         #[cfg(target_arch = "aarch64")]
         let next = &mut registers.pc;
-        let starts =
-            [store_frame as *const () as usize, store_word as *const () as usize, increment_word as *const () as usize];
+        let starts = [
+            store_frame as *const () as usize,
+            store_word_directly as *const () as usize,
+            increment_word_directly as *const () as usize,
+        ];
         let is_in = |start: &usize| is_fault && (*start..start + FAILED_AT).contains(&(*next as usize));
         if let Some(start) = starts.into_iter().find(is_in) {
             *next = (start + FAILED_AT) as _;
@@ -193,6 +255,13 @@ mod plain {
     use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
     pub(in crate::storage) fn install_handler() {}
+
+    pub(crate) fn check_signal_mask(_tick: Option<i64>) {}
+
+    /// Returns `true`, because the signal mask makes no difference without a handler.
+    pub(in crate::storage) fn is_guarded() -> bool {
+        true
+    }
 
     #[inline]
     pub(in crate::storage) fn store_word(word: &AtomicU32, value: u32) {

@@ -355,7 +355,7 @@ pub(crate) struct MapWriter {
 impl MapWriter {
     /// Stores a frame at position `at`. The first word of its `head` makes it valid and is stored last, so a process
     /// crash never leaves that word without the rest. Returns `false`, and no valid frame, if the kernel cannot provide a
-    /// page, or if the map is not known to be writable.
+    /// page, if the thread blocks SIGBUS, or if the map is not known to be writable.
     ///
     /// # Panics
     /// Panics if the frame is not between the committed position and the end of the map, if `at` is not a multiple of 8,
@@ -367,6 +367,9 @@ impl MapWriter {
         assert!(at.is_multiple_of(8) && payload.len() >= PAYLOAD_MIN, "a payload of {} bytes at {at}", payload.len());
         if !matches!(self.map.origin, Origin::Disk { is_writable: true } | Origin::Private) {
             return self.store_atomically(at, head, payload);
+        }
+        if !matches!(self.map.origin, Origin::Private) && !guarded_store::is_guarded() {
+            return false;
         }
         if self.needs_handler {
             guarded_store::install_handler();

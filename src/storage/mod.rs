@@ -18,7 +18,7 @@
 
 pub(crate) mod file_name;
 pub(crate) mod frame;
-mod guarded_store;
+pub(crate) mod guarded_store;
 pub(crate) mod mmap;
 pub(crate) mod activity;
 pub(crate) mod index;
