@@ -64,6 +64,7 @@ use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::Waker;
 use std::time::Duration;
 
 use crate::alert::{Alert, Alerts};
@@ -91,6 +92,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
+use crate::ring::{Notify, Waiting};
 use crate::storage::activity::writer::{ActivityWriter, AppendSignal};
 use crate::storage::control_file::Owner;
 use crate::storage::losses::Losses;
@@ -234,6 +236,10 @@ pub(crate) struct Log {
     segments: Segments,
     /// The log end offset: the offset after the last appended record.
     end: AtomicU64,
+    /// The value that `end` has or is about to get.
+    coming_end: AtomicU64,
+    /// Notified between the stores of `coming_end` and `end`, under the append lock. It is only for silent markers.
+    publishing: Arc<Notify>,
     /// Whether the latest batch was small enough to be stored through the map.
     has_small_batches: AtomicBool,
     /// Whether the writer is allocating space for an output of a committed atomic batch, beyond the disk budget.
@@ -306,6 +312,8 @@ impl Log {
             this: Weak::clone(this),
             segments: Segments::new(recovered.log_start, &recovered.bases),
             end: AtomicU64::new(recovered.end_offset),
+            coming_end: AtomicU64::new(recovered.end_offset),
+            publishing: Arc::new(Notify::asymmetric()),
             has_small_batches: AtomicBool::new(false),
             is_overdrawing: AtomicBool::new(false),
             signal: spec.workers.activity.as_ref().map(|file| AppendSignal::new(file, &spec.partition, &spec.clock)),
@@ -889,9 +897,20 @@ impl Log {
         self.segments.prepare(self);
     }
 
+    /// Has `silent_marker` woken before a record at `position` becomes visible, for as long as the result lives. Whoever learns of
+    /// that record therefore finds the mark. Returns `None` unless the log is local and still ends at `position`.
+    pub(crate) fn watch_end(&self, position: Offset, silent_marker: &Waker) -> Option<Waiting<Arc<Notify>>> {
+        let mut waiting = Waiting::new(Arc::clone(&self.publishing));
+        waiting.arm(silent_marker);
+        // Relaxed: ordered by the fence in `arm`.
+        (self.remote().is_none() && self.coming_end.load(Ordering::Relaxed) == position).then_some(waiting)
+    }
+
     /// Makes the records below `end` visible. `now` is the time of the append.
     #[inline]
     fn publish(&self, end: Offset, now: Timestamp) {
+        self.coming_end.store(end, Ordering::Relaxed); // Relaxed: ordered by the notification's barrier.
+        self.publishing.notify_all();
         // Release: pairs with the Acquire in `end`.
         self.end.store(end, Ordering::Release);
         if let Some(signal) = &self.signal {

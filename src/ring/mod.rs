@@ -18,6 +18,7 @@ mod backoff;
 mod wakers;
 mod notify;
 mod turn;
+mod ready;
 pub(crate) mod multicast;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -25,5 +26,6 @@ pub(crate) mod tests;
 pub(crate) use backoff::SharedBackoff;
 pub(crate) use combiner::{Combiner, Writer};
 pub(crate) use notify::{Notify, Waiting, arm_all, park, thread_waker, wait_any, wait_any_with, wake_each};
+pub(crate) use ready::ReadySet;
 pub(crate) use turn::Turn;
 pub(crate) use wakers::Line;

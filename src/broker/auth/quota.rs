@@ -154,7 +154,7 @@ impl QuotaManager {
         self.version() != 0
     }
 
-    fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         // Relaxed: a thread that sees the new version then reads the quotas under the lock that the writer held.
         self.version.load(Ordering::Relaxed)
     }

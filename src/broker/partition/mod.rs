@@ -45,7 +45,7 @@ use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::{Clock, Deadline};
-use crate::ring::{Combiner, Notify};
+use crate::ring::{Combiner, Notify, Waiting};
 use crate::storage::file_name::{CONTROL, FileName};
 
 /// The maximum number of batches that can wait in a partition's queue while another thread is appending. Every
@@ -495,6 +495,11 @@ impl Partition {
             Visibility::Durable if self.replicated.is_none() => self.log().flush().synced(),
             Visibility::Durable => &self.shared.appended,
         }
+    }
+
+    /// Returns a registration for appends, the close and the deletion that does not borrow the partition.
+    pub(crate) fn waiting_for_appends(&self) -> Waiting<Arc<Notify>> {
+        Waiting::new(Arc::clone(&self.shared.appended))
     }
 
     /// Returns the index of the partition's transaction markers and aborted records.

@@ -10,6 +10,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::offset_lookups::{OffsetLookups, Position};
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::commit::PartitionOffset;
+use crate::clients::reader::active::ActivePartitions;
 use crate::clients::reader::runs::{MAPPED_MAX, READ_AHEAD_MAX, Run, RunBuffer};
 use crate::clients::reader::{Limits, PartitionReader};
 use crate::common::config::{Start, Visibility};
@@ -32,6 +33,10 @@ use crate::ring::{Notify, wait_any};
 /// One consumer's assigned partitions, and the result of its last fetch.
 pub(crate) struct Fetcher {
     assigned: Vec<Assigned>,
+    /// The indexes in `assigned` that a fetch visits.
+    active: ActivePartitions,
+    /// The version of the quotas when all partitions were last active.
+    quotas_seen: u64,
     /// Each partition's index in `assigned`.
     indexes: SortedMap<TopicPartition, usize>,
     /// The number of assigned partitions that have `keeps_map` set.
@@ -142,6 +147,8 @@ impl Fetcher {
     pub(crate) fn new(visibility: Visibility, limits: Limits) -> Self {
         Self {
             assigned: Vec::new(),
+            active: ActivePartitions::new(0),
+            quotas_seen: 0,
             indexes: SortedMap::new(),
             mapped: 0,
             mapped_max: MAPPED_MAX,
@@ -193,6 +200,7 @@ impl Fetcher {
         self.indexes.entry(partition.name().clone()).or_insert(self.assigned.len());
         let (keeps_map, is_paused, lost_start) = (false, false, 0..0);
         let _interest = partition.log().remote().map(|remote| Arc::clone(&remote.consumers));
+        self.active.push();
         self.assigned.push(Assigned { topic, meter, partition, reader, keeps_map, is_paused, lost_start, _interest });
         Ok(())
     }
@@ -251,6 +259,7 @@ impl Fetcher {
             is_theirs(topic, partition)
         });
         self.assigned = kept;
+        self.active = ActivePartitions::new(self.assigned.len());
         let names = self.assigned.iter().map(|assigned| assigned.partition.name().clone());
         self.indexes = names.zip(0..).collect();
         self.mapped = self.assigned.iter().filter(|assigned| assigned.keeps_map).count();
@@ -286,7 +295,23 @@ impl Fetcher {
 
     /// Returns the notifiers that signal new records in the assigned partitions.
     pub(crate) fn notifiers(&self) -> impl Iterator<Item = &Notify> {
-        self.assigned.iter().map(|assigned| assigned.partition.visibility_notify(self.visibility))
+        self.active()
+            .map(|assigned| assigned.partition.visibility_notify(self.visibility))
+            .chain(self.active.notifier())
+    }
+
+    fn active(&self) -> impl Iterator<Item = &Assigned> {
+        self.active.iter().map(|at| &self.assigned[at])
+    }
+
+    /// Activates the quiet partitions that have changed, or all of them if a new quota or a close may make them fail.
+    fn activate_changed(&mut self) {
+        self.active.activate_marked();
+        let Some(context) = self.assigned.first().map(|assigned| assigned.topic.context()) else { return };
+        let quotas = context.limiter.version();
+        if std::mem::replace(&mut self.quotas_seen, quotas) != quotas || context.check_open().is_err() {
+            self.active = ActivePartitions::new(self.assigned.len());
+        }
     }
 
     /// Returns whether a fetch may find records or report that a topic is closed.
@@ -298,11 +323,12 @@ impl Fetcher {
                 assigned.reader.position() < log.visible_end(self.visibility) && !assigned.reader.cursor.awaits_repair()
             }
         };
-        let is_ready = self.assigned.iter().any(|assigned| {
-            let is_closed = || assigned.topic.check_open().is_err();
-            let may_be_read = || !assigned.is_paused && assigned.meter.cached_throttle_time().is_zero();
-            (has_next(assigned) && may_be_read()) || is_closed()
-        });
+        let is_ready = self.active.has_marks()
+            || self.active().any(|assigned| {
+                let is_closed = || assigned.topic.check_open().is_err();
+                let may_be_read = || !assigned.is_paused && assigned.meter.cached_throttle_time().is_zero();
+                (has_next(assigned) && may_be_read()) || is_closed()
+            });
         if !is_ready {
             self.starve();
         }
@@ -315,7 +341,7 @@ impl Fetcher {
             Some(filter) if reader.can_unblock().is_some() => filter.source.expects_more(),
             _ => reader.cursor.expects_more(),
         };
-        let remote = self.assigned.iter().filter(|assigned| assigned.partition.log().remote().is_some());
+        let remote = self.active().filter(|assigned| assigned.partition.log().remote().is_some());
         remote.filter(|it| !it.is_paused && it.meter.cached_throttle_time().is_zero()).any(expects_more)
     }
 
@@ -341,7 +367,7 @@ impl Fetcher {
     /// time. Returns `None` if no partition is throttled.
     pub(crate) fn throttled(&self) -> Option<(&Arc<QuotaManager>, Duration)> {
         let left = |assigned: &Assigned| assigned.meter.cached_throttle_time();
-        let throttled = self.assigned.iter().filter(|assigned| !assigned.is_paused && !left(assigned).is_zero());
+        let throttled = self.active().filter(|assigned| !assigned.is_paused && !left(assigned).is_zero());
         throttled.map(|assigned| (assigned.meter.limiter(), left(assigned))).min_by_key(|(_, left)| *left)
     }
 
@@ -360,9 +386,14 @@ impl Fetcher {
     pub(crate) fn fetch_up_to(&mut self, limits: Limits) -> Result<bool> {
         self.release_fetched();
         self.fetched.limits = limits;
-        for _ in 0..self.assigned.len() {
-            let at = self.next_partition;
-            self.next_partition = (self.next_partition + 1) % self.assigned.len();
+        self.activate_changed();
+        let first = self.next_partition;
+        let count = self.active.iter().len();
+        let mut is_whole_round = true;
+        for _ in 0..count {
+            let Some(at) = self.active.next_from(self.next_partition) else { break };
+            self.next_partition = (at + 1) % self.assigned.len();
+            is_whole_round = false;
             let is_due = self.assigned[at].is_readable();
             let fetched = is_due.and_then(|is_due| if is_due { self.fetch_from(at) } else { Ok(()) });
             let assigned = &mut self.assigned[at];
@@ -389,6 +420,15 @@ impl Fetcher {
             if self.fetched.is_full() || self.touched.len() >= self.mapped_max {
                 break;
             }
+            let Assigned { topic, partition, reader, keeps_map, .. } = &self.assigned[at];
+            // A partition that has just had records is likely to have more at the next fetch.
+            if self.touched.last() != Some(&at) && !keeps_map && reader.can_unblock().is_none() {
+                self.active.rest(at, topic, partition, reader.position());
+            }
+            is_whole_round = true;
+        }
+        if is_whole_round {
+            self.next_partition = first;
         }
         let has_found = !self.fetched.records.is_empty() || !self.skipped.is_empty();
         if !has_found {
@@ -691,8 +731,9 @@ impl Fetcher {
     }
 
     fn find_mut(&mut self, partition: &TopicPartition) -> Result<&mut Assigned> {
-        let found = self.indexes.get(partition).map(|at| &mut self.assigned[*at]);
-        found.ok_or_else(|| not_assigned(partition))
+        let at = *self.indexes.get(partition).ok_or_else(|| not_assigned(partition))?;
+        self.active.activate(at);
+        Ok(&mut self.assigned[at])
     }
 
     /// Rewinds the positions, so that the next poll returns the records of the last fetch again.

@@ -340,9 +340,12 @@ impl Consumer {
     /// Turns a `TopicDeleted` error into an empty fetch, because the consumer may have other topics to read. The next
     /// subscription refresh removes the deleted topic. A consumer created with `Topic::consumer` has only that topic,
     /// so it gets the error.
-    fn ignore_deleted_topic(&self, found: Result<bool>) -> Result<bool> {
+    fn ignore_deleted_topic(&mut self, found: Result<bool>) -> Result<bool> {
         match found {
-            Err(Error::TopicDeleted { .. }) if self.registry.is_some() => Ok(false),
+            Err(Error::TopicDeleted { .. }) if self.registry.is_some() => {
+                self.subscription.note_deletion();
+                Ok(false)
+            }
             found => found,
         }
     }

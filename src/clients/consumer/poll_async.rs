@@ -121,7 +121,7 @@ impl Consumer {
         self.finish_preparing().await?;
         match self.registry.as_ref().filter(|_| self.subscription.may_open_topics()) {
             None => self.refresh_subscription()?,
-            Some(registry) if self.subscription.is_stale(registry) => {
+            Some(registry) if self.subscription.needs_refresh(registry) => {
                 let (registry, mut subscription) = (Arc::clone(registry), Box::new(self.subscription.clone()));
                 self.prepare(move || {
                     let has_changed = subscription.refresh(&registry);

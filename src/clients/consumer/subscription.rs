@@ -149,10 +149,9 @@ impl Subscription {
         self.seen != Some((registry.version(), self.caller.version())) || self.retry_at.is_some_and(is_due)
     }
 
-    /// Returns whether [`refresh`](Self::refresh) has anything to do.
-    pub(crate) fn is_stale(&self, registry: &Registry) -> bool {
-        // A topic is marked as deleted shortly before the registry's version changes.
-        self.needs_refresh(registry) || self.topics.iter().any(is_gone)
+    /// Makes a refresh due. A topic is marked as deleted shortly before the registry's version changes.
+    pub(crate) fn note_deletion(&mut self) {
+        self.seen = None;
     }
 
     /// Updates the subscribed topics from the registry. Returns whether topics or partitions were added or removed. A
@@ -162,7 +161,7 @@ impl Subscription {
     /// Returns [`Error::Closed`] if the broker is closed.
     pub(crate) fn refresh(&mut self, registry: &Arc<Registry>) -> Result<bool> {
         let version = (registry.version(), self.caller.version());
-        if !self.is_stale(registry) {
+        if !self.needs_refresh(registry) {
             return Ok(false);
         }
         // Build the new state separately. If an error left `self` half updated, the next refresh would miss the change.

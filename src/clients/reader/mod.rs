@@ -3,6 +3,7 @@
 //! It keeps a position, applies `read_committed`, decompresses batches and locates their records. Its owner chooses which
 //! partition to read next, and what to do about deleted records.
 
+pub(crate) mod active;
 pub(crate) mod runs;
 
 use crate::batch::decode::{Progress, Wanted};

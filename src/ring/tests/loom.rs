@@ -245,6 +245,40 @@ fn dropped_registration_does_not_steal_another_wakeup() {
     explore("notify: notify, wait, drop", 1_000, notifier_waiter_and_a_dropped_future);
 }
 
+// ── Ready sets ──
+
+/// A reader looks only at the marked ones of two sources, one of which changes twice.
+fn reader_of_marked_sources() {
+    let stages = [Stage::new(), Stage::new()];
+    let writers = [(0, 2), (1, 1)].map(|(source, last): (usize, usize)| {
+        let stage = Arc::clone(&stages[source]);
+        spawn(move || (1..=last).for_each(|next| stage.reach(next)))
+    });
+    let reader = spawn(move || {
+        let ready = crate::ring::ReadySet::new();
+        let mut waiting = stages.each_ref().map(|stage| Waiting::new(&stage.notify));
+        let mut seen = [0, 0];
+        let mut sources = vec![0, 1];
+        loop {
+            for source in sources.drain(..) {
+                waiting[source].arm(&ready.marker(source));
+                seen[source] = stages[source].reached.load(Ordering::Relaxed);
+            }
+            if seen == [2, 1] {
+                return;
+            }
+            ready.changed().wait(Deadline::never(), || ready.has_marks().then_some(()));
+            ready.take(&mut sources);
+        }
+    });
+    writers.into_iter().chain([reader]).for_each(|thread| thread.join().expect("no thread panics"));
+}
+
+#[test]
+fn no_mark_of_a_ready_set_is_lost() {
+    explore("ready set: mark, mark, read", 1_000, reader_of_marked_sources);
+}
+
 // ── Mutants ──
 
 /// A model, and the text that its failure message must contain.
@@ -262,7 +296,9 @@ fn models_against(bug: Bug) -> Vec<Twin> {
         Bug::CombinerOvertakes => (submit_then_with, "are out of order"),
         Bug::CombinerStaysAnnounced => (two_waiters_and_a_submitter, "every item once"),
         Bug::NotifySleepsUnasked => (notifier_and_two_waiters, "deadlock"),
-        Bug::NotifyWithoutFence => (notifier_and_two_waiters, "deadlock"),
+        Bug::NotifyWithoutFence => {
+            return vec![(notifier_and_two_waiters, "deadlock"), (reader_of_marked_sources, "deadlock")];
+        }
         Bug::NotifyForgetsEpoch => (notifier_waiter_and_a_dropped_future, "deadlock"),
         ring => return multicast::tests::loom::models_against(ring),
     };
