@@ -1,8 +1,8 @@
 //! The wakers of the tasks that wait for a log's durable offset.
 
+use std::collections::BTreeMap;
 use std::task::Waker;
 
-use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::platform::sync::plain::Mutex;
 use crate::ring::wake_each;
@@ -11,7 +11,7 @@ use crate::ring::wake_each;
 #[derive(Debug, Default)]
 pub(super) struct WaitingTasks {
     /// The wakers, and the number of registrations so far. No waker code runs while this lock is held.
-    wakers: Mutex<(SortedMap<TaskKey, Waker>, u64)>,
+    wakers: Mutex<(BTreeMap<TaskKey, Waker>, u64)>,
 }
 
 /// The offset for which a task waits, and the number of its registration.

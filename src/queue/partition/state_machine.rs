@@ -20,11 +20,11 @@
 //!
 //! The caller passes in the time, which must come from a monotonic clock.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
-use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp};
 use crate::queue::partition::schedule::Rank;
 use crate::queue::store::failure::Reason;
@@ -49,9 +49,9 @@ pub(crate) struct State<R> {
     /// is read from the log, so they matter only for offsets from `next` on.
     saved: PersistedState,
     /// The jobs that were read in the order of the log.
-    jobs: SortedMap<Offset, Job<R>>,
+    jobs: BTreeMap<Offset, Job<R>>,
     /// The parked jobs that are loaded for delivery. They keep their entries in the queue's state.
-    loaded: SortedMap<Offset, Job<R>>,
+    loaded: BTreeMap<Offset, Job<R>>,
     phase_index: PhaseIndex,
     expired: u64,
 }
@@ -60,11 +60,11 @@ pub(crate) struct State<R> {
 /// dead-letter topic. The sets make the next due job quick to find. Each job is in at most one set (invariant QUEUE-2).
 #[derive(Debug, Default)]
 struct PhaseIndex {
-    ready: SortedSet<Rank>,
+    ready: BTreeSet<Rank>,
     /// The ready jobs whose latest delivery a crash has interrupted, unless that was their first of several.
-    suspects: SortedSet<Offset>,
-    timers: SortedSet<(Duration, Offset)>,
-    failed: SortedSet<Offset>,
+    suspects: BTreeSet<Offset>,
+    timers: BTreeSet<(Duration, Offset)>,
+    failed: BTreeSet<Offset>,
 }
 
 /// A work queue job that has been read from the log, and is not yet acked or dead-lettered.
@@ -180,8 +180,8 @@ impl<R> State<R> {
             next_due: Timestamp(i64::MIN),
             finished_bytes: 0,
             saved,
-            jobs: SortedMap::new(),
-            loaded: SortedMap::new(),
+            jobs: BTreeMap::new(),
+            loaded: BTreeMap::new(),
             phase_index: PhaseIndex::default(),
             expired: 0,
         }
@@ -341,7 +341,7 @@ impl<R> State<R> {
     }
 
     /// Returns the ready jobs that may have crashed the process.
-    pub(crate) fn suspects(&self) -> &SortedSet<Offset> {
+    pub(crate) fn suspects(&self) -> &BTreeSet<Offset> {
         &self.phase_index.suspects
     }
 

@@ -1,8 +1,8 @@
 //! Why the last delivery of a parked job has failed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::queue::store::paged_set::{Paged, PagedSet};
 
@@ -50,7 +50,7 @@ impl Failure {
 pub(crate) struct Failures {
     by_job: PagedSet<Entry>,
     /// The distinct failures, each with its index in `slots`.
-    distinct: SortedMap<Arc<Failure>, usize>,
+    distinct: BTreeMap<Arc<Failure>, usize>,
     /// Each distinct failure with the number of its jobs, and the indexes of the slots that are empty.
     slots: Vec<Option<(Arc<Failure>, usize)>>,
     free: Vec<usize>,

@@ -1,15 +1,15 @@
 //! A set of offsets, stored as ranges.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 
 /// A set of offsets that is small if they are mostly consecutive.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Ranges {
     /// Maps each range's start to its exclusive end. Ranges are non-empty and never touch.
-    by_start: SortedMap<Offset, Offset>,
+    by_start: BTreeMap<Offset, Offset>,
     len: u64,
 }
 

@@ -3,11 +3,11 @@
 //! Each changelog record holds updates that are applied to the state in order. A full copy of the state can appear
 //! anywhere after the updates that it summarizes. `format.md` gives the bytes.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::broker::state_store::changelog::{RecordDecodeError, after_version};
 use crate::common::byte_reader::ByteReader;
-use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::{Claim, JobId};
@@ -128,7 +128,7 @@ pub(crate) struct PersistedState {
     /// The offsets of jobs that finished out of order, while an earlier job is still unfinished.
     done: Ranges,
     /// The jobs that were delivered but are not finished.
-    attempts: SortedMap<Offset, Attempts>,
+    attempts: BTreeMap<Offset, Attempts>,
 }
 
 impl PersistedState {
@@ -368,14 +368,14 @@ mod tests {
     use proptest::prelude::*;
     use std::time::Duration;
 
-    use crate::common::sorted::SortedSet;
+    use std::collections::BTreeSet;
 
     /// Reference model of `PersistedState` that stores each offset separately.
     #[derive(Default)]
     struct Naive {
         base: Offset,
-        done: SortedSet<Offset>,
-        tries: SortedMap<Offset, Attempts>,
+        done: BTreeSet<Offset>,
+        tries: BTreeMap<Offset, Attempts>,
     }
 
     impl Naive {
