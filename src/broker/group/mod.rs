@@ -13,6 +13,7 @@ pub(crate) mod member;
 pub(crate) mod assignor;
 pub(crate) mod state_machine;
 pub(crate) mod offset_record;
+mod group_map;
 pub(crate) mod resume;
 pub(crate) mod end_check;
 pub(crate) mod offsets;
@@ -29,6 +30,7 @@ mod persistence;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -110,7 +112,9 @@ const GENERATIONS_PER_TERM: u32 = 1 << 12;
 #[derive(Debug, Default)]
 struct State {
     /// The groups that have members, by name. The references are weak, so a group is dropped with its last member.
-    live: SortedMap<String, Weak<ActiveGroup>>,
+    live: BTreeMap<String, Weak<ActiveGroup>>,
+    /// The size of `live` at which the dropped groups are next removed from it.
+    prune_at: usize,
     /// Groups that are reserved for exclusive use by one reader, such as a work queue. Each has the Raft term in which
     /// it was reserved.
     reserved: SortedMap<String, u64>,
@@ -354,7 +358,10 @@ impl GroupCoordinator {
         if state.reserved.contains_key(group) && !holds_reservation {
             return Err(Error::GroupInUse { group: group.into() });
         }
-        state.live.retain(|_, group| group.strong_count() > 0);
+        if state.live.len() >= state.prune_at {
+            state.live.retain(|_, group| group.strong_count() > 0);
+            state.prune_at = 2 * state.live.len();
+        }
         let live = state.live.get(group).and_then(Weak::upgrade);
         Ok(live.unwrap_or_else(|| self.activate_group(&caretaker, &mut state, group)))
     }

@@ -13,6 +13,7 @@
 //! Kafka client, and stops being one at the first commit of a Headwater client. A lost or missing record therefore
 //! never makes an offset expire.
 
+use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use crate::alert::{Alert, Alerts};
 use crate::broker::atomic::write::Outputs;
 use crate::broker::group::end_check::EndCheck;
+use crate::broker::group::group_map::GroupMap;
 use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, is_reserved_name};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::broker::partition::Partition;
@@ -63,18 +65,16 @@ pub(crate) struct Offsets {
 
 #[derive(Debug, Default)]
 struct Table {
-    commits: SortedMap<Key, Committed>,
-    /// The number of entries in `commits` for each group that has any.
-    commit_counts: SortedMap<Arc<str>, usize>,
+    commits: GroupMap<Committed>,
     /// The groups for which only Kafka clients have committed.
     kafka_groups: SortedSet<Arc<str>>,
     /// The offsets that a standalone broker has loaded, until they are compared with their logs.
     unchecked: SortedMap<Key, Offset>,
     /// For each group that was seen with members, the time until which it counts as active for offset expiry.
-    alive_until: SortedMap<Arc<str>, Timestamp>,
-    resumes: SortedMap<Key, Resume>,
+    alive_until: BTreeMap<Arc<str>, Timestamp>,
+    resumes: GroupMap<Resume>,
     /// The rank of each pending offset among those of the same key, or [`SUPERSEDED`].
-    pending: SortedMap<(Key, TransactionKey), u64>,
+    pending: BTreeMap<(Key, TransactionKey), u64>,
     /// The latest commit timestamp so far, which is the lower bound for the timestamps of new commits. Without this
     /// bound, a commit made while the clock is set back would expire early once the clock is corrected.
     latest: Timestamp,
@@ -211,7 +211,7 @@ impl Offsets {
                 suspects.extend((now.offset.min(*loaded) > end).then(|| (key.clone(), *loaded, partition, end)));
                 false
             });
-            for (key, committed) in &*commits {
+            for (key, committed) in commits.iter() {
                 let Some(partition) = partition_of(key) else { continue };
                 let end = partition.log().end();
                 suspects.extend((committed.offset > end).then(|| (key.clone(), committed.offset, partition, end)));
@@ -229,7 +229,9 @@ impl Offsets {
         let mut lasting = self.groups(awaited_topics);
         if !all_expire {
             let table = self.store.table.lock();
-            lasting.extend(table.commit_counts.keys().filter(|it| !table.kafka_groups.contains(*it)).cloned());
+            lasting.extend(
+                table.commits.keys().map(|key| &key.group).filter(|it| !table.kafka_groups.contains(*it)).cloned(),
+            );
         }
         lasting
     }
@@ -268,11 +270,10 @@ impl Offsets {
     pub(crate) fn has_group(&self, group: &str) -> bool {
         let table = self.store.table.lock();
         let mut pending = table.pending.iter().filter(|(_, rank)| **rank != SUPERSEDED).map(|((key, _), _)| key);
-        table.commit_counts.contains_key(group) || pending.any(|key| &*key.group == group)
+        table.commits.has_group(group) || pending.any(|key| &*key.group == group)
     }
 
-    /// Returns the positions at which a group continues in partitions where it has no committed offset. Scans the
-    /// entries of all groups.
+    /// Returns the positions at which a group continues in partitions where it has no committed offset.
     pub(crate) fn resume_points(&self, group: &str) -> ResumePoints {
         let table = self.store.table.lock();
         ResumePoints::new(group, &table.commits, &table.resumes)
@@ -282,7 +283,7 @@ impl Offsets {
     /// were kept from expired commits are not included.
     pub(crate) fn starts_of(&self, group: &str) -> Vec<(TopicIdPartition, Offset)> {
         let table = self.store.table.lock();
-        let starts = table.resumes.iter().filter(|(key, resume)| &*key.group == group && !resume.is_expired);
+        let starts = table.resumes.of_group(group).filter(|(_, resume)| !resume.is_expired);
         starts.map(|(key, resume)| ((key.topic, key.partition), resume.offset)).collect()
     }
 
@@ -348,17 +349,17 @@ impl Offsets {
         table.commits.keys().chain(table.resumes.keys()).map(|key| key.topic).collect()
     }
 
-    /// Returns all committed offsets of `group`. Scans the entries of all groups.
+    /// Returns all committed offsets of `group`.
     pub(crate) fn of_group(&self, group: &str) -> Vec<(TopicId, PartitionId, Committed)> {
         let mut theirs = self.of_group_with_negative(group);
         theirs.retain(|(_, _, committed)| committed.negative.is_none());
         theirs
     }
 
-    /// Returns all commits of `group`, including the negative ones. Scans the entries of all groups.
+    /// Returns all commits of `group`, including the negative ones.
     pub(crate) fn of_group_with_negative(&self, group: &str) -> Vec<(TopicId, PartitionId, Committed)> {
         let table = self.store.table.lock();
-        let theirs = table.commits.iter().filter(|(key, _)| &*key.group == group);
+        let theirs = table.commits.of_group(group);
         theirs.map(|(key, committed)| (key.topic, key.partition, committed.clone())).collect()
     }
 
@@ -556,7 +557,7 @@ impl Offsets {
         let mut table = self.store.table.lock();
         self.remove_resumes(&mut table, |key| &*key.group == group)?;
         self.cancel_pending(&mut table, |key| &*key.group == group)?;
-        let all = table.commits.keys().filter(|key| &*key.group == group).cloned().collect();
+        let all = table.commits.keys_of(group);
         self.remove_keys(&mut table, all)
     }
 
@@ -628,7 +629,7 @@ impl Offsets {
         self.remove_resumes(&mut table, |key| unused.contains(&key.group) && !current.contains_key(&key.group))?;
         let mut expired = Vec::new();
         for (group, _) in silent.iter().filter(|(group, _)| current.get(group).is_some_and(|sign| is_over(*sign))) {
-            let theirs: Vec<Key> = table.commits.keys().filter(|key| key.group == *group).cloned().collect();
+            let theirs: Vec<Key> = table.commits.keys_of(group);
             let excess = (table.resumes.len() + theirs.len()).saturating_sub(RESUME_POINTS_MAX);
             if excess > 0 {
                 // The start offsets of groups that still have commits must stay.
@@ -646,7 +647,7 @@ impl Offsets {
         }
         // An aborted transaction leaves a Kafka group without commits.
         let has_pending: SortedSet<_> = table.pending.keys().map(|(key, _)| &key.group).collect();
-        let is_unused = |group: &&Arc<str>| !table.commit_counts.contains_key(*group) && !has_pending.contains(group);
+        let is_unused = |group: &&Arc<str>| !table.commits.has_group(group) && !has_pending.contains(group);
         let unused = table.kafka_groups.iter().filter(is_unused);
         let unused = unused.map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: false }).collect();
         // The alerts must follow even if this fails. The next pass tries again.
@@ -729,7 +730,7 @@ impl Offsets {
         let mut removed = SortedMap::<Arc<str>, usize>::new();
         keys.iter().for_each(|key| *removed.entry(Arc::clone(&key.group)).or_default() += 1);
         let mut entries: Vec<_> = keys.into_iter().map(|key| Entry::Commit { key, committed: None }).collect();
-        for (group, _) in removed.into_iter().filter(|(group, count)| table.commit_counts.get(group) == Some(count)) {
+        for (group, _) in removed.into_iter().filter(|(group, count)| table.commits.of_group(group).count() == *count) {
             if table.kafka_groups.contains(&group) {
                 entries.push(Entry::KafkaGroup { group: Arc::clone(&group), is_set: false });
             }
@@ -768,24 +769,15 @@ impl Table {
             Entry::Commit { key, committed: Some(committed) } => {
                 self.latest = self.latest.max(committed.committed_at);
                 self.has_had_negative |= committed.negative.is_some();
-                let group = Arc::clone(&key.group);
-                if self.commits.insert(key, committed).is_none() {
-                    *self.commit_counts.entry(group).or_default() += 1;
-                }
+                self.commits.insert(key, committed);
             }
-            Entry::Commit { key, committed: None } => {
-                if self.commits.remove(&key).is_some()
-                    && let Some(count) = self.commit_counts.remove(&key.group).filter(|count| *count > 1)
-                {
-                    self.commit_counts.insert(key.group, count - 1);
-                }
-            }
+            Entry::Commit { key, committed: None } => self.commits.remove(key),
             Entry::KafkaGroup { group, is_set: true } => _ = self.kafka_groups.insert(group),
             Entry::KafkaGroup { group, is_set: false } => _ = self.kafka_groups.remove(&group),
             Entry::Alive { group, until: Some(until) } => _ = self.alive_until.insert(group, until),
             Entry::Alive { group, until: None } => _ = self.alive_until.remove(&group),
-            Entry::Resume { key, resume: Some(resume) } => _ = self.resumes.insert(key, resume),
-            Entry::Resume { key, resume: None } => _ = self.resumes.remove(&key),
+            Entry::Resume { key, resume: Some(resume) } => self.resumes.insert(key, resume),
+            Entry::Resume { key, resume: None } => self.resumes.remove(key),
             // An older release does not delete a negative commit when it commits again.
             Entry::Negative { key, .. } if self.commit(&key).is_some() => {}
             Entry::Negative { key, committed } => self.read(Entry::Commit { key, committed }),
@@ -799,7 +791,7 @@ impl Table {
         let is_set = self.kafka_groups.contains(group);
         let changes = match client {
             ClientKind::Headwater => is_set,
-            ClientKind::Kafka => !is_set && !self.commit_counts.contains_key(group),
+            ClientKind::Kafka => !is_set && !self.commits.has_group(group),
         };
         changes.then(|| Entry::KafkaGroup { group: Arc::clone(group), is_set: !is_set })
     }
@@ -862,7 +854,7 @@ impl Table {
     /// Returns the last known activity time of each group that has committed offsets.
     fn last_activity(&self) -> SortedMap<Arc<str>, Timestamp> {
         let mut signs = SortedMap::new();
-        for (key, committed) in &self.commits {
+        for (key, committed) in self.commits.iter() {
             let sign = signs.entry(Arc::clone(&key.group)).or_insert(committed.committed_at);
             *sign = committed.committed_at.max(*sign);
         }
@@ -925,7 +917,7 @@ impl OwnedTable for Table {
 
 /// Returns up to `limit` entries of `table` with keys after `last`, and sets `last` to the final key returned.
 fn next_chunk<'a, K: Ord + Clone, V>(
-    table: &'a SortedMap<K, V>,
+    table: &'a BTreeMap<K, V>,
     last: &mut Option<K>,
     limit: usize,
 ) -> Vec<(&'a K, &'a V)> {

@@ -4,7 +4,8 @@
 //! A group lacks a commit if its offsets expired, if it has not received a record from the partition yet, or if the
 //! partition was added while it was inactive. Resume points are not visible to Kafka clients or in group descriptions.
 
-use crate::broker::group::offset_record::{Committed, Key, Resume};
+use crate::broker::group::group_map::GroupMap;
+use crate::broker::group::offset_record::{Committed, Resume};
 use crate::common::config::Start;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
@@ -30,11 +31,11 @@ pub(crate) struct ResumePoints {
 impl ResumePoints {
     /// Collects where `group` should resume in the partitions for which it has no committed offset. The result is empty
     /// if the group has never committed, so such a group counts as new whenever its first member joins.
-    pub(crate) fn new(group: &str, commits: &SortedMap<Key, Committed>, resumes: &SortedMap<Key, Resume>) -> Self {
-        let resumes: Vec<_> = resumes.iter().filter(|(key, _)| &*key.group == group).collect();
+    pub(crate) fn new(group: &str, commits: &GroupMap<Committed>, resumes: &GroupMap<Resume>) -> Self {
+        let resumes: Vec<_> = resumes.of_group(group).collect();
         let mut oldest_commits: SortedMap<TopicId, Timestamp> = SortedMap::new();
         let is_progress = |commit: &Committed| commit.negative.is_none() && commit.metadata != START_METADATA;
-        for (key, committed) in commits.iter().filter(|(key, it)| &*key.group == group && is_progress(it)) {
+        for (key, committed) in commits.of_group(group).filter(|(_, it)| is_progress(it)) {
             let oldest = oldest_commits.entry(key.topic).or_insert(committed.committed_at);
             *oldest = committed.committed_at.min(*oldest);
         }
