@@ -110,8 +110,9 @@ fn latest_is_not_applied_again_to_partitions_without_a_commit() {
     world.send(1, 1);
     assert_eq!(world.read(Start::Latest), []);
     world.send(1, 1);
-    let mut member = world.join(Start::Latest);
-    assert_eq!(drain(&mut member), [], "a group that has never committed is new each time");
+    let member = world.broker.consumer("g", Start::Latest).topics(["t"]).new_until_first_commit();
+    let mut member = member.build().expect("a member");
+    assert_eq!(drain(&mut member), []);
     world.send(0, 1);
     commit_one(&mut member);
     drop(member);
@@ -121,6 +122,21 @@ fn latest_is_not_applied_again_to_partitions_without_a_commit() {
     world.send(2, 1);
     let world = world.restart();
     assert_eq!(world.read(Start::Latest), [(1, 2), (2, 0)]);
+    world.broker.group("g").delete().expect("deleted");
+    assert_eq!(world.read(Start::Latest), []);
+}
+
+#[test]
+fn group_without_a_commit_continues_where_it_first_started() {
+    let world = Fixture::new(2);
+    world.send(1, 1);
+    assert_eq!(world.read(Start::Latest), []);
+    world.topic().alter(|config| config.partitions = 3).expect("altered");
+    world.send(1, 1);
+    world.send(2, 1);
+    world.broker.housekeep().expect("a pass");
+    let world = world.restart();
+    assert_eq!(world.read(Start::Latest), [(1, 1), (2, 0)]);
     world.broker.group("g").delete().expect("deleted");
     assert_eq!(world.read(Start::Latest), []);
 }

@@ -70,7 +70,8 @@ struct Table {
     kafka_groups: SortedSet<Arc<str>>,
     /// The offsets that a standalone broker has loaded, until they are compared with their logs.
     unchecked: SortedMap<Key, Offset>,
-    /// For each group that was seen with members, the time until which it counts as active for offset expiry.
+    /// For each group that was seen with members, the time until which it counts as active for offset expiry. Until a
+    /// group commits, that is the time of its first start.
     alive_until: BTreeMap<Arc<str>, Timestamp>,
     resumes: GroupMap<Resume>,
     /// The rank of each pending offset among those of the same key, or [`SUPERSEDED`].
@@ -276,7 +277,10 @@ impl Offsets {
     /// Returns the positions at which a group continues in partitions where it has no committed offset.
     pub(crate) fn resume_points(&self, group: &str) -> ResumePoints {
         let table = self.store.table.lock();
-        ResumePoints::new(group, &table.commits, &table.resumes)
+        match table.first_start(group) {
+            Some(since) => ResumePoints::of_starts(group, &table.resumes, since),
+            None => ResumePoints::new(group, &table.commits, &table.resumes),
+        }
     }
 
     /// Returns the offsets at which a group first started consuming partitions where it has no commit. Offsets that
@@ -297,7 +301,11 @@ impl Offsets {
         let mut table = self.store.table.lock();
         let is_known = table.resumes.get(&key).is_some_and(|known| known.is_expired || *known == resume);
         if !is_known && table.commit(&key).is_none() {
-            let _ = self.apply(&mut table, vec![Entry::Resume { key, resume: Some(resume) }]);
+            let is_first =
+                !table.commits.has_group(group) && !table.resumes.has_group(group) && !is_reserved_name(group);
+            let started = is_first.then(|| Entry::Alive { group: group.into(), until: Some(self.clock.now()) });
+            let entries = started.into_iter().chain([Entry::Resume { key, resume: Some(resume) }]).collect();
+            let _ = self.apply(&mut table, entries);
         }
     }
 
@@ -623,11 +631,8 @@ impl Offsets {
 
         // Read the activity times again, because a group may have committed while the lock was released.
         let current = table.last_activity();
-        // Drop the start offsets of inactive groups that have never committed: they start as new groups when they
-        // return.
         table.resumes.iter().filter(|(_, resume)| resume.is_expired).for_each(|(key, _)| _ = unused.remove(&key.group));
-        self.remove_resumes(&mut table, |key| unused.contains(&key.group) && !current.contains_key(&key.group))?;
-        let mut expired = Vec::new();
+        let mut expired = self.evict_starts(&mut table, &unused)?;
         for (group, _) in silent.iter().filter(|(group, _)| current.get(group).is_some_and(|sign| is_over(*sign))) {
             let theirs: Vec<Key> = table.commits.keys_of(group);
             let excess = (table.resumes.len() + theirs.len()).saturating_sub(RESUME_POINTS_MAX);
@@ -658,6 +663,27 @@ impl Offsets {
             .into_iter()
             .for_each(|(group, partitions)| self.alerts.raise_for_group(Alert::OffsetsExpired { group, partitions }));
         Ok(offsets)
+    }
+
+    /// Drops start offsets of the `unused` groups that have never committed, the oldest first, while there are too many. Returns
+    /// those groups, each with its number of partitions.
+    fn evict_starts(&self, table: &mut Table, unused: &SortedSet<Arc<str>>) -> Result<Vec<(String, usize)>> {
+        let uncommitted = unused.iter().filter(|group| !table.commits.has_group(group));
+        let by_age = SortedSet::from_iter(uncommitted.map(|group| (table.first_start(group), group)));
+        let mut evicted = Vec::new();
+        for (since, group) in by_age {
+            // Start offsets without a time are from an earlier release, and are never used.
+            if since.is_some() && table.resumes.len() <= RESUME_POINTS_MAX {
+                break;
+            }
+            let keys = table.resumes.keys_of(group);
+            evicted.extend(since.map(|_| (group.to_string(), keys.len())));
+            self.apply(table, keys.into_iter().map(|key| Entry::Resume { key, resume: None }).collect())?;
+        }
+        let is_empty = |group: &&Arc<str>| !table.commits.has_group(group) && !table.resumes.has_group(group);
+        let empty = table.alive_until.keys().filter(is_empty).cloned();
+        let entries = empty.map(|group| Entry::Alive { group, until: None }).collect();
+        self.apply(table, entries).map(|_| evicted)
     }
 
     /// Returns the changelog that stores the commits, so that callers can wait for durability.
@@ -794,6 +820,11 @@ impl Table {
             ClientKind::Kafka => !is_set && !self.commits.has_group(group),
         };
         changes.then(|| Entry::KafkaGroup { group: Arc::clone(group), is_set: !is_set })
+    }
+
+    /// Returns the time at which `group` first started, if it has never committed.
+    fn first_start(&self, group: &str) -> Option<Timestamp> {
+        self.alive_until.get(group).copied().filter(|_| !self.commits.has_group(group))
     }
 
     /// Returns the commit of `key`, unless it is negative.

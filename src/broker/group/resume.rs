@@ -26,11 +26,14 @@ pub(crate) struct ResumePoints {
     /// For each topic that the group has consumed, the start position in partitions that have no saved offset, such as
     /// newly added ones.
     topics: SortedMap<TopicId, Start>,
+    /// Whether the group has never committed, so that the positions only say where it first started.
+    #[cfg_attr(feature = "client", serde(skip))]
+    pub(crate) are_starts: bool,
 }
 
 impl ResumePoints {
     /// Collects where `group` should resume in the partitions for which it has no committed offset. The result is empty
-    /// if the group has never committed, so such a group counts as new whenever its first member joins.
+    /// if the group has never committed.
     pub(crate) fn new(group: &str, commits: &GroupMap<Committed>, resumes: &GroupMap<Resume>) -> Self {
         let resumes: Vec<_> = resumes.of_group(group).collect();
         let mut oldest_commits: SortedMap<TopicId, Timestamp> = SortedMap::new();
@@ -45,12 +48,22 @@ impl ResumePoints {
         // If the group has commits, start at the time of the oldest. The log start could replay an old partition whose
         // member was merely slow to start.
         let topics = oldest_commits.into_iter().map(|(topic, since)| (topic, Start::Timestamp(since))).collect();
-        let mut points = Self { offsets: SortedMap::new(), topics };
+        let mut points = Self { offsets: SortedMap::new(), topics, are_starts: false };
         for (key, resume) in resumes {
             points.offsets.insert((key.topic, key.partition), resume.offset);
             if resume.is_expired {
                 points.topics.entry(key.topic).or_insert(Start::Earliest);
             }
+        }
+        points
+    }
+
+    /// Collects where a `group` that has never committed first started, which was at the time `since`.
+    pub(super) fn of_starts(group: &str, resumes: &GroupMap<Resume>, since: Timestamp) -> Self {
+        let mut points = Self { are_starts: true, ..Self::default() };
+        for (key, resume) in resumes.of_group(group) {
+            points.offsets.insert((key.topic, key.partition), resume.offset);
+            points.topics.insert(key.topic, Start::Timestamp(since));
         }
         points
     }

@@ -43,12 +43,13 @@ pub(crate) struct GroupSpec {
     pub(crate) poll_timeout: Duration,
     pub(crate) session_timeout: Duration,
     pub(crate) rebalance_timeout: Option<Duration>,
+    pub(crate) is_new_until_commit: bool,
 }
 
 impl GroupSpec {
     /// Builds the join request for a consumer that subscribes to `topics`.
     pub(crate) fn join(&self, topics: SortedSet<TopicId>) -> JoinSpec {
-        let Self { name: _, instance, assignor, poll_timeout, session_timeout, rebalance_timeout } = self.clone();
+        let Self { instance, assignor, poll_timeout, session_timeout, rebalance_timeout, .. } = self.clone();
         let rebalance_timeout = rebalance_timeout.unwrap_or(poll_timeout);
         JoinSpec {
             instance,
@@ -78,6 +79,7 @@ impl Broker {
         let group = GroupSpec {
             name: group.into(),
             instance: None,
+            is_new_until_commit: false,
             assignor: Assignor::default(),
             poll_timeout: POLL_TIMEOUT_DEFAULT,
             session_timeout: SESSION_TIMEOUT_DEFAULT,
@@ -335,6 +337,13 @@ impl ConsumerBuilder {
     #[doc(alias = "poll_timeout")]
     pub fn max_poll_interval(self, timeout: Duration) -> Self {
         self.with_group(|group| group.poll_timeout = timeout)
+    }
+
+    /// Applies [`Start::Latest`] again whenever a group that has never committed gets its first member, as releases before
+    /// 0.1.4 did. The group then skips the records that arrived while it had no member. By default, it continues where it
+    /// first started. This has no effect through a listener, where the start is committed.
+    pub fn new_until_first_commit(self) -> Self {
+        self.with_group(|group| group.is_new_until_commit = true)
     }
 
     /// The former name of [`max_poll_interval`](Self::max_poll_interval).

@@ -51,6 +51,15 @@ impl StartOffsets {
                 break;
             }
         }
+        if self.start == Start::Latest
+            && resume_points.get().is_some()
+            && let Some(joined) = &self.joined
+            && let Membership::Local(member) = &**joined.member()
+        {
+            // The start offsets must survive a power cut, but a full disk must not stop a consumer.
+            let changelog = member.offsets().changelog();
+            let _ = changelog.sync_to(changelog.end());
+        }
         starts
     }
 
@@ -120,6 +129,12 @@ impl StartOffsets {
                     let begin = || {
                         let read = || joined.groups.resume_points(&joined.spec.name, Duration::ZERO);
                         let resume = match resume_points.get_or_init(read) {
+                            Ok(points)
+                                if points.are_starts
+                                    && (wanted != Start::Latest || joined.spec.is_new_until_commit) =>
+                            {
+                                None
+                            }
                             Ok(points) => points.of(place),
                             // Starting at the end could skip records that a returning group has not read.
                             Err(error) if self.start == Start::Latest => return Err(error.clone()),

@@ -93,7 +93,8 @@ pub enum Acks {
 /// | Records arrived in a partition without a commit, and the group has commits in other partitions | With `Latest`, the group resumes where it first started in that partition. In a newly added partition, it starts at the time of its oldest commit, so it misses records with earlier timestamps |
 /// | Retention deleted jobs of a queue | The queue continues with the oldest remaining job, and counts the others in [`QueueMetrics::skipped`](crate::QueueMetrics::skipped) |
 ///
-/// A group that has never committed, or was deleted, counts as new. The broker remembers the expired offsets of up to
+/// With `Latest`, a group that has never committed continues where it first started. A deleted group counts as new.
+/// The broker remembers the start offsets and the expired offsets of up to
 /// 100,000 partitions across all groups. Kafka clients and the clients of a cluster port do not use them, and start at
 /// their `auto.offset.reset` or `Start`.
 ///
