@@ -152,6 +152,16 @@ impl Settings {
         }
     }
 
+    /// Returns the bytes from which an active segment is too large for the disk `budget`, or `None` if none of the topic's
+    /// segments is ever deleted. All such active segments together take at most half of the budget.
+    pub(crate) fn active_bytes_max(&self, budget: u64) -> Option<u64> {
+        let sizer = self.sizer.as_ref().filter(|_| get(&self.has_cleanup) != 0)?;
+        Some(match get(&self.segment_bytes) {
+            SEGMENT_BYTES_DEFAULT => sizer.segment_bytes(true),
+            _ => (budget / 2 / sizer.partitions().max(1)).max(SEGMENT_BYTES_MIN),
+        })
+    }
+
     /// Returns the maximum size of a batch, in bytes.
     pub(crate) fn max_message_bytes(&self) -> usize {
         get(&self.max_message_bytes) as usize

@@ -267,6 +267,12 @@ impl LogWriter {
 
     #[inline(always)]
     fn make_room_or_free_space(&mut self, len: usize) -> Result<()> {
+        let must_grow = self.current.as_ref().is_some_and(|current| current.range_to_reserve(len).is_some());
+        if must_grow && self.is_oversized() {
+            // An empty segment needs no budget. After a failure, the old segment can still take the batch.
+            let _ = self.roll(0);
+            self.check_writable()?;
+        }
         if let Err(error) = self.make_room(len) {
             Arc::clone(&self.log.spec.budget).retry_with_space(error, || self.make_room(len))?;
         }
@@ -289,6 +295,18 @@ impl LogWriter {
         age.is_some_and(|age| age >= self.log.spec.settings.segment_age_ms())
     }
 
+    /// Returns whether the active segment takes more than its share of the disk budget, which can free only sealed ones. The
+    /// segment may be older than the budget or than other partitions, or its topic may ask for large segments.
+    #[cold]
+    fn is_oversized(&self) -> bool {
+        let LogSpec { budget, settings, .. } = &self.log.spec;
+        let Some(max) = budget.limit().and_then(|limit| settings.active_bytes_max(limit)) else { return false };
+        let Some(current) = self.current.as_ref().filter(|it| it.segment().header().bytes > max) else { return false };
+        // Sealing also frees the blocks that were allocated ahead.
+        let bytes = if budget.is_below_mark(0) { current.position() } else { self.log.segments.active_bytes() };
+        current.position() > FIRST_FRAME && bytes.max(current.position()) >= max
+    }
+
     /// Rolls the log before a batch of `len` bytes because of the active segment's age. If there are no resources for a
     /// new segment, the old one takes the batch if it can, and the next append tries again.
     #[cold]
@@ -299,7 +317,7 @@ impl LogWriter {
         }
     }
 
-    /// Rolls the log if the active segment has reached its maximum age or has expired. Returns whether the log was
+    /// Rolls the log if the active segment has reached its maximum age, has expired or is oversized. Returns whether the log was
     /// rolled. Only sealed segments can be deleted or repaired, so retention and repair depend on this.
     ///
     /// `expired` is the log end offset at which the caller found all records of the active segment expired. It is
@@ -312,7 +330,7 @@ impl LogWriter {
         // After a crash the last segment may be sealed and have no successor.
         let last = if is_forced { self.log.segments.base_of(self.end) } else { self.segment() };
         let is_empty = last.is_none_or(|base| base == self.end);
-        let is_to_roll = is_forced || self.is_old(now) || expired == Some(self.end);
+        let is_to_roll = is_forced || self.is_old(now) || self.is_oversized() || expired == Some(self.end);
         if is_empty || !is_to_roll || self.log.failure().is_some() {
             return Ok(false);
         }
