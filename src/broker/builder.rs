@@ -297,7 +297,8 @@ impl BrokerBuilder {
     /// Sets how often the broker applies retention, compaction, the disk budget and the expiry of committed offsets.
     /// This covers all topics, even those that the application has not opened. Minimum: 1 ms. Default: 30 s.
     ///
-    /// The first pass after a restart runs after a sixth of the interval. A short
+    /// The first pass after a restart runs after a sixth of the interval. If a process ends sooner and the last pass is
+    /// an interval ago, closing or dropping the broker runs one, for at most 5 s. A short
     /// [`max_compaction_lag`](TopicConfig::max_compaction_lag) makes passes up to thirty times as frequent. Once the
     /// last `Broker` handle is dropped, topics that are no longer in use may get no housekeeping.
     #[doc(alias = "log.retention.check.interval.ms")]
@@ -560,6 +561,9 @@ impl BrokerBuilder {
             broker.service(|| RedoService(redo));
         }
         broker.resume_housekeeping(is_node);
+        if !is_node && !is_in_memory && !is_backup {
+            broker.watch_for_overdue_housekeeping();
+        }
         Ok(broker)
     }
 }

@@ -14,6 +14,8 @@ pub(crate) trait BrokerService: Any + Send + Sync {
     /// Lets the service finish its work while the broker is still open, and blocks until then or until `deadline`.
     /// Called before a blocking close.
     fn drain(&self, _deadline: Deadline) {}
+    /// Lets the service finish its work when the last clone of the broker is dropped, before any service is stopped.
+    fn before_drop(&self) {}
     /// Signals the service to stop. Called when the broker starts to close, and when its last clone is dropped. It must
     /// not block.
     fn end(&self);
@@ -123,6 +125,7 @@ impl Drop for Extensions {
     fn drop(&mut self) {
         // Guarded services stop last, because the others may need them until they have stopped.
         let _guarded: Vec<_> = self.0.lock().extract_if(.., |extension| extension.guard.is_some()).collect();
+        self.services().iter().for_each(|service| service.before_drop());
         self.stop_services();
         self.services().iter().for_each(|service| runtime_thread::blocking(|| service.wait_ended()));
     }

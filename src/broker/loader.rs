@@ -6,19 +6,23 @@
 
 use std::sync::{Arc, Weak};
 
+use crate::alert::Alert;
 use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::extensions::BrokerService;
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::offsets::OFFSETS_TOPIC;
 use crate::broker::handle::Broker;
 use crate::broker::state_store::changelog::Changelog;
+use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::maintenance::Loader;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
+use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::{AtomicBool, Ordering};
+use crate::platform::time::Deadline;
 
 /// A service that opens stored topics and committed offsets, so that housekeeping also covers those that the
 /// application has not opened. The service stops when the last `Broker` handle is dropped, so it never keeps the data
@@ -43,6 +47,24 @@ impl Broker {
         let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
         let has_work = is_node || has_topics || has_wal || Changelog::exists(&self.registry, OFFSETS_TOPIC);
         context.maintenance.set_loader(loader, has_work);
+    }
+
+    /// Makes sure that a standalone broker gets housekeeping however briefly its processes run.
+    pub(super) fn watch_for_overdue_housekeeping(&self) {
+        let maintenance = &self.registry.context().maintenance;
+        if maintenance.read_marker() {
+            // A longer pass goes on in the background.
+            maintenance.catch_up(Deadline::never());
+        }
+    }
+}
+
+/// Runs an overdue pass of housekeeping in a broker that is about to end.
+pub(super) fn housekeep_if_overdue(context: &BrokerContext, deadline: Deadline) {
+    if context.maintenance.is_overdue() && !context.maintenance.catch_up(deadline) {
+        let reason =
+            "overdue housekeeping has not finished before the broker ended; call `Broker::housekeep` in short runs";
+        context.alerts.raise(Alert::StorageWarning { path: context.dir.clone(), reason: reason.into() });
     }
 }
 
@@ -112,6 +134,12 @@ impl Loader for BrokerLoader {
 }
 
 impl BrokerService for BrokerLoader {
+    fn before_drop(&self) {
+        if !std::thread::panicking() {
+            blocking(|| housekeep_if_overdue(self.registry.context(), Deadline::never()));
+        }
+    }
+
     fn end(&self) {
         // Relaxed: the flag only makes `load` return early. The lock in `wait_ended` orders everything else.
         self.is_ended.store(true, Ordering::Relaxed);
@@ -119,5 +147,6 @@ impl BrokerService for BrokerLoader {
 
     fn wait_ended(&self) {
         self.registry.context().maintenance.stop_loading();
+        self.registry.context().maintenance.release_marker();
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::handle::Broker;
 use crate::broker::handle::Closing;
+use crate::broker::loader::housekeep_if_overdue;
 use crate::common::error::{Error, Result};
 use crate::platform::blocking::Threads;
 use crate::platform::sync::Ordering;
@@ -19,7 +20,8 @@ impl Broker {
     /// Closes the broker and every handle created from it, blocking for at most `timeout`. Producers' pending batches
     /// are appended and all partitions are fsynced, so the next open needs no recovery.
     ///
-    /// [Pipelines](crate::connect) first get half of `timeout`, and at most 10 s, to commit and stop.
+    /// [Pipelines](crate::connect) first get half of `timeout`, and at most 10 s, to commit and stop. Overdue
+    /// [housekeeping](crate::BrokerBuilder::housekeeping_interval) gets the rest of that time.
     ///
     /// The directory and the listeners' addresses are free when this returns `Ok`. The broker's threads end and its files
     /// are closed even if other handles still exist. Threads exit shortly after the call returns.
@@ -48,6 +50,7 @@ impl Broker {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let (deadline, drained_by) = (Deadline::after(timeout), Deadline::after((timeout / 2).min(DRAIN_MAX)));
         self.services.services().iter().for_each(|service| service.drain(drained_by));
+        housekeep_if_overdue(self.registry.context(), drained_by);
         let closing = self.begin_close();
         let closed = closing.done.wait(deadline, || closing.outcome.get().cloned());
         closed.unwrap_or_else(|| {
@@ -63,6 +66,14 @@ impl Broker {
     /// Returns the errors of [`close`](Self::close), except for the timeout.
     pub async fn close_async(self) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
+        if self.registry.context().maintenance.is_overdue() {
+            let this = self.clone();
+            let catch_up_and_close = move || {
+                housekeep_if_overdue(this.registry.context(), Deadline::never());
+                this.begin_close();
+            };
+            self.closing_threads().unblock(catch_up_and_close).await;
+        }
         let closing = self.begin_close();
         let closed = closing.done.until(|| closing.outcome.get().cloned()).await;
         // Dropping the last handle joins the threads of the services.

@@ -63,6 +63,8 @@ pub(crate) enum WakeReason {
     Now,
     /// A partition with a size limit has rolled a segment.
     Rolled,
+    /// A broker that is opening or ending waits for a whole pass.
+    Overdue,
 }
 
 /// A reservation of bytes from the disk budget. It must be held until the bytes are allocated on disk.

@@ -9,6 +9,7 @@
 
 mod space;
 pub(crate) mod erasure;
+mod overdue;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -90,6 +91,7 @@ pub(crate) struct Maintenance {
     /// Held while tasks run, so a pass holds no reference to a task after [`remove_task`](Self::remove_task) returns.
     task_run_lock: Mutex<()>,
     erasers: erasure::Erasers,
+    first_pass: overdue::FirstPass,
     /// Makes sure that only one maintenance pass at a time applies retention and the disk budget. No other code takes
     /// this lock.
     pass_lock: Mutex<()>,
@@ -183,6 +185,7 @@ impl Maintenance {
                 tasks: Mutex::default(),
                 task_run_lock: Mutex::default(),
                 erasers: erasure::Erasers::default(),
+                first_pass: overdue::FirstPass::default(),
                 pass_lock: Mutex::new(()),
                 unremoved: Mutex::default(),
                 space_lock: Mutex::new(()),
@@ -331,6 +334,9 @@ impl Maintenance {
         if call == WakeReason::Rolled {
             return self.trim_rolled();
         }
+        if call == WakeReason::Overdue {
+            return self.run_overdue_pass();
+        }
         // Skip a tick that was superseded by an earlier one.
         if call == WakeReason::Tick && self.next_tick.lock().is_none_or(|next| next.left().is_some()) {
             return;
@@ -401,6 +407,7 @@ impl Maintenance {
         let mut kept = HousekeepingReport::default();
         let tended = self.run_cleanup(&mut kept).and(self.begin_erasure(&mut kept));
         let compacted = self.compact();
+        self.note_whole_pass();
         match tended.and(compacted) {
             Ok(HousekeepingReport { segments_compacted, bytes_compacted, records_compacted, .. }) => {
                 Ok(HousekeepingReport { segments_compacted, bytes_compacted, records_compacted, ..kept })
@@ -486,8 +493,11 @@ impl Maintenance {
 
     /// Queues a background compaction if any open partition has work for it and no such job is queued yet.
     fn compact_later(&self) {
+        if !self.compacts_any() {
+            return self.note_whole_pass();
+        }
         // Relaxed (both accesses): the flag only coalesces requests, and the next tick repeats a missed one.
-        if self.compacts_any() && !self.is_compaction_queued.swap(true, Ordering::Relaxed) && !self.submit(None) {
+        if !self.is_compaction_queued.swap(true, Ordering::Relaxed) && !self.submit(None) {
             self.is_compaction_queued.store(false, Ordering::Relaxed);
         }
     }
@@ -521,6 +531,7 @@ impl Maintenance {
         }
         // A failed compaction is retried by the next job. Only a waiting caller receives the error.
         let compacted = self.compact_all();
+        self.note_whole_pass();
         let _ = client.as_ref().map(|client| client.send(compacted));
     }
 

@@ -249,7 +249,7 @@ pub(super) fn retention_check(partition: &Partition, now: Timestamp) -> Retentio
 }
 
 /// Deletes the preallocated segment files of `partitions`, and returns whether there were any.
-fn delete_preallocated(partitions: &[Weak<Partition>]) -> bool {
+pub(super) fn delete_preallocated(partitions: &[Weak<Partition>]) -> bool {
     partitions.iter().filter_map(Weak::upgrade).filter(|open| open.log().delete_preallocated()).count() > 0
 }
 
