@@ -557,16 +557,17 @@ impl Offsets {
     }
 
     /// Deletes all committed offsets of a group, and its resume points (saved positions in partitions without a
-    /// commit).
+    /// commit). The start offsets of a group that has never committed count as deleted offsets.
     ///
     /// # Errors
     /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove_group(&self, group: &str) -> Result<Removed> {
         let mut table = self.store.table.lock();
+        let starts = table.first_start(group).map_or(0, |_| table.resumes.of_group(group).count());
         self.remove_resumes(&mut table, |key| &*key.group == group)?;
         self.cancel_pending(&mut table, |key| &*key.group == group)?;
         let all = table.commits.keys_of(group);
-        self.remove_keys(&mut table, all)
+        self.remove_keys(&mut table, all).map(|removed| Removed { offsets: removed.offsets + starts, ..removed })
     }
 
     /// Deletes a group's committed offsets in `partitions`, ignoring partitions without a commit. Also deletes the
