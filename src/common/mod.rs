@@ -10,6 +10,7 @@ pub(crate) mod node_identity;
 pub(crate) mod record;
 pub(crate) mod metrics;
 pub(crate) mod byte_reader;
+pub(crate) mod line_file;
 #[cfg(any(feature = "http", feature = "files"))]
 pub mod json_record;
 pub mod codec;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
+use crate::common::line_file::{self, Extent};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
 
@@ -49,17 +50,6 @@ pub(super) enum Change {
     /// Adds a topic or replaces its configuration.
     Put(TopicName, Entry),
     Delete(TopicId),
-}
-
-/// The layout of a file to which changes may be appended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Extent {
-    /// The length of the list with its checksum line, in bytes.
-    pub(super) list_len: u64,
-    /// The length of the list and the valid changes after it.
-    pub(super) len: u64,
-    /// The list's checksum. The checksum of each change starts from it, so a line of another file is not valid here.
-    pub(super) crc: u32,
 }
 
 impl List {
@@ -130,26 +120,11 @@ pub(super) fn print(list: &List, is_open: bool) -> (String, Option<Extent>) {
         text += &print_change(&change);
         text.push('\n');
     }
-    let crc = crc32fast::hash(text.as_bytes());
-    text += &format!("crc32 {crc:08x}\n");
-    let len = text.len() as u64;
-    (text, is_open.then_some(Extent { list_len: len, len, crc }))
+    let extent = line_file::seal(&mut text);
+    (text, is_open.then_some(extent))
 }
 
-/// Encodes `change` as a line to append to the file that `extent` describes.
-pub(super) fn print_appended(change: &Change, extent: Extent) -> String {
-    let line = print_change(change);
-    let checksum = checksum_suffix(&line, extent.crc);
-    line + &checksum
-}
-
-fn checksum_suffix(line: &str, list_crc: u32) -> String {
-    let mut crc = crc32fast::Hasher::new_with_initial(list_crc);
-    crc.update(line.as_bytes());
-    format!(" crc32={:08x}\n", crc.finalize())
-}
-
-fn print_change(change: &Change) -> String {
+pub(super) fn print_change(change: &Change) -> String {
     match change {
         Change::Cluster(id) => format!("cluster id={id:032x}"),
         Change::Put(name, Entry { id, config }) => {
@@ -173,7 +148,7 @@ pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<(List, Option<Extent>)>
         )
     };
     let is_open = bytes.starts_with(format!("{FIRST_LINE}{VERSION}\n").as_bytes());
-    let (bytes, appended) = bytes.split_at(if is_open { list_len(bytes) } else { bytes.len() });
+    let (bytes, appended) = line_file::split(bytes, is_open);
     let text = std::str::from_utf8(bytes).map_err(|_| no_meta("is not valid UTF-8 text; restore it from a backup"))?;
     let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
     let version = version.ok_or_else(|| no_meta("has an invalid first line; restore it from a backup"))?;
@@ -182,56 +157,20 @@ pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<(List, Option<Extent>)>
         Ok(found) => return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION }),
         Err(_) => return Err(no_meta("has no valid version number; restore it from a backup")),
     }
-    let end = text.strip_suffix('\n').and_then(|text| text.rfind('\n')).map_or(0, |end| end + 1);
-    let (body, last) = text.split_at(end);
-    let crc = crc32fast::hash(body.as_bytes());
-    if last != format!("crc32 {crc:08x}\n") {
-        return Err(corrupt());
-    }
-    // A crash can tear only the last change, because each is fsynced before the next is written.
-    let mut changes = lines(appended).map(|line| Some((line.len() as u64, checked(line, crc)?)));
-    let valid: Vec<_> = changes.by_ref().map_while(|change| change).collect();
-    if changes.any(|change| change.is_some()) {
-        return Err(corrupt());
-    }
+    let content = line_file::verify(text, appended).ok_or_else(corrupt)?;
     let mut list = List::default();
     let unreadable = || no_meta("contains a topic entry that cannot be parsed");
-    for line in body.lines().skip(1) {
+    for line in content.list.lines().skip(1) {
         match parse_change(line).ok_or_else(unreadable)? {
             // Earlier releases could write both lines for one topic, which then counts as listed.
             Change::Delete(id) if list.names.contains_key(&id) => {}
             change => list.apply(change),
         }
     }
-    for (_, line) in &valid {
+    for line in content.changes {
         list.apply(parse_change(line).ok_or_else(unreadable)?);
     }
-    let list_len = bytes.len() as u64;
-    let len = list_len + valid.iter().map(|(len, _)| len).sum::<u64>();
-    Ok((list, is_open.then_some(Extent { list_len, len, crc })))
-}
-
-fn lines(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    bytes.split_inclusive(|byte| *byte == b'\n')
-}
-
-/// Returns the length of the list, up to the end of its checksum line, or the whole length if that line is missing.
-fn list_len(bytes: &[u8]) -> usize {
-    let mut len = 0;
-    for line in lines(bytes) {
-        len += line.len();
-        if line.starts_with(b"crc32 ") {
-            break;
-        }
-    }
-    len
-}
-
-/// Returns an appended line without its checksum, or `None` if the checksum is wrong.
-fn checked(line: &[u8], list_crc: u32) -> Option<&str> {
-    let line = std::str::from_utf8(line).ok()?;
-    let (change, suffix) = line.split_at(line.rfind(' ')?);
-    (suffix == checksum_suffix(change, list_crc)).then_some(change)
+    Ok((list, is_open.then_some(content.extent)))
 }
 
 fn parse_change(line: &str) -> Option<Change> {

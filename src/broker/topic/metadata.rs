@@ -13,8 +13,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use crate::broker::topic::leader_epoch;
-use crate::broker::topic::meta_format::{self, Change, Extent, List};
+use crate::broker::topic::meta_format::{self, Change, List};
 use crate::common::error::{Error, Result, is_full};
+use crate::common::line_file::{APPENDED_FROM, Extent};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{LeaderEpoch, PartitionId, Timestamp, TopicId, TopicName};
 use crate::platform::fs::Fs;
@@ -34,8 +35,6 @@ pub(crate) const INITIALIZED: &str = "initialized";
 /// Name prefix of a tombstone: an empty file that marks a topic as deleted even if `meta` lists it. The topic ID
 /// follows the prefix.
 const TOMBSTONE: &str = "deleted-";
-/// The number of topics from which changes are appended to `meta`. A shorter file costs no more to rewrite than to fsync.
-const APPENDED_FROM: usize = 128;
 
 /// The in-memory list of a broker's topics, persisted in the `meta` file.
 #[derive(Debug)]
@@ -370,7 +369,7 @@ impl MetadataStore {
 
     /// Makes `change` durable, and then visible.
     fn commit(&self, files: &mut Files, change: Change) -> Result<(), MetadataWriteError> {
-        match files.extent.filter(|extent| files.may_append && extent.len < 2 * extent.list_len) {
+        match files.extent.filter(|extent| files.may_append && extent.has_room()) {
             Some(extent) => self.append(files, extent, &change)?,
             None => self.rewrite(files, Some(&change), true)?,
         }
@@ -379,7 +378,8 @@ impl MetadataStore {
     }
 
     fn append(&self, files: &mut Files, extent: Extent, change: &Change) -> Result<(), MetadataWriteError> {
-        let (path, line) = (self.dir.join(META), meta_format::print_appended(change, extent));
+        let path = self.dir.join(META);
+        let (line, longer) = extent.append(&meta_format::print_change(change));
         let unwritten = |e, is_unchanged| MetadataWriteError { error: Error::io("write", &path, e), is_unchanged };
         files.may_append = false;
         let file = self.fs.open(&path).map_err(|e| unwritten(e, true))?;
@@ -389,7 +389,8 @@ impl MetadataStore {
             unwritten(e, is_cut)
         })?;
         file.sync_data().map_err(|e| unwritten(e, false))?;
-        (files.extent, files.may_append) = (Some(Extent { len: extent.len + line.len() as u64, ..extent }), true);
+        files.extent = Some(longer);
+        files.may_append = true;
         Ok(())
     }
 
