@@ -17,8 +17,10 @@ use crate::ring::Notify;
 /// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits. Level 2 adds
 /// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks. Level 3
 /// adds splits, zones and staged batches. Level 4 adds the steering of jobs, the committed facts about members,
-/// queue state outside the metadata shard, and `retention.from.append`.
-pub(crate) const FEATURE_LEVEL: u32 = 4;
+/// queue state outside the metadata shard, and `retention.from.append`. Level 5 adds the deletion of producer names.
+pub(crate) const FEATURE_LEVEL: u32 = 5;
+/// The feature level from which nodes report their versions and clocks.
+pub(crate) const REPORT_LEVEL: u32 = 4;
 /// The feature level from which nodes can split shards, place them by zone, and stage batches.
 pub(crate) const SPLIT_LEVEL: u32 = 3;
 /// The time after a node's start during which a topic change may wait for all members to report their feature level.
@@ -128,6 +130,8 @@ impl FeatureLevels {
                 self.feature_level().map(|level| level >= 2)
             }
             Capability::SteeredJobs | Capability::TableStates => self.feature_level().map(|level| level >= 4),
+            // A silent member may be older, and its replicas would differ. Only an admin call asks, so it may wait.
+            Capability::DeletedNames => Some(self.wait_for_feature_levels() && self.feature_level() >= Some(5)),
             // Relaxed: see `set_level_committed`.
             Capability::SpreadQueues | Capability::LeaderAdmissions
                 if self.is_level_committed.load(Ordering::Relaxed) =>
@@ -154,7 +158,7 @@ impl FeatureLevels {
         let is_overdue = || self.feature_levels_due.get().is_some_and(|due| due.left().is_none());
         // Relaxed: ordered by the load above.
         let lowest = self.lowest_level.load(Ordering::Relaxed) as u32;
-        (are_known || lowest < FEATURE_LEVEL || is_overdue()).then_some(lowest)
+        (are_known || lowest < REPORT_LEVEL || is_overdue()).then_some(lowest)
     }
 }
 

@@ -205,6 +205,14 @@ impl RemoteHooks for RemoteBroker {
         self.ask_for_name(ProducerRequest::Check { topic, name: name.into(), ids, epoch })
     }
 
+    fn producer_names(&self, topic: TopicId) -> Result<Vec<String>> {
+        self.ask_for_name(ProducerRequest::Names { topic })
+    }
+
+    fn delete_producer_name(&self, topic: TopicId, name: &str) -> Result<bool> {
+        self.ask_for_name(ProducerRequest::DeleteName { topic, name: name.into() })
+    }
+
     fn has_login(&self) -> bool {
         true
     }

@@ -25,9 +25,9 @@ use std::time::Duration;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::appender::{Appender, Producers, Shared};
 use crate::broker::partition::pending_batch::PendingBatch;
-use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
+use crate::broker::partition::producer_state::ids::{DeletedName, ProducerIdAndEpoch};
 use crate::broker::partition::producer_state::snapshot::Snapshots;
-use crate::broker::partition::producer_state::state::{ProducerEntry, ProducerStates};
+use crate::broker::partition::producer_state::state::{DELETION, NAMED_PRODUCER_ID_MIN, ProducerEntry, ProducerStates};
 use crate::broker::partition::replication::{Replica, ReplicaCounts, ReplicaPoint, Replicated, Role};
 use crate::common::config::{Acks, Visibility};
 use crate::common::error::{Corruption, Error, Result};
@@ -314,6 +314,23 @@ impl Partition {
             None => self.apply_epoch(producer.id(), producer.epoch),
             Some(replicated) => replicated.raise_epoch(producer.id(), producer.epoch)?,
         }
+        Ok(())
+    }
+
+    /// Fences the producer of a deleted name, and drops its sequence numbers.
+    ///
+    /// # Errors
+    /// As [`raise_epoch`](Self::raise_epoch).
+    pub(crate) fn delete_producer(&self, name: &DeletedName) -> Result<()> {
+        if let Some(replicated) = &self.replicated {
+            return name.ids.iter().try_for_each(|id| replicated.raise_epoch(*id, DELETION));
+        }
+        // A restart before the next snapshot brings an entry back, so each deletion also covers the earlier ones.
+        let earlier = self.with_appender(|appender| {
+            let named = appender.producers.states.entries.range(NAMED_PRODUCER_ID_MIN..);
+            Vec::from_iter(named.filter(|(id, entry)| !entry.is_deleted() && name.is_unused(**id)).map(|(id, _)| *id))
+        });
+        name.ids.iter().chain(&earlier).for_each(|id| self.apply_epoch(*id, DELETION));
         Ok(())
     }
 

@@ -139,6 +139,8 @@ pub(crate) enum Capability {
     SpreadQueues,
     /// Admitting a producer with the first batch of its transaction.
     LeaderAdmissions,
+    /// Reading and applying the deletion of a producer name (F-19).
+    DeletedNames,
 }
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.
@@ -200,6 +202,18 @@ pub(crate) trait RemoteHooks: Replication {
     /// # Errors
     /// The errors of [`open_producer_name`](Self::open_producer_name).
     fn check_producer_name(&self, topic: TopicId, name: &str, identity: &ProducerIdAndEpoch) -> Result<()>;
+
+    /// Returns the producer names of a topic.
+    ///
+    /// # Errors
+    /// The errors of [`open_producer_name`](Self::open_producer_name).
+    fn producer_names(&self, topic: TopicId) -> Result<Vec<String>>;
+
+    /// Deletes a producer name, and returns whether it existed.
+    ///
+    /// # Errors
+    /// The errors of [`open_producer_name`](Self::open_producer_name).
+    fn delete_producer_name(&self, topic: TopicId, name: &str) -> Result<bool>;
 
     /// Returns whether the other broker checks permissions, by the login of the connection.
     fn has_login(&self) -> bool;

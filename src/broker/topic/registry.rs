@@ -554,6 +554,7 @@ impl Registry {
         let partitions: Vec<_> = open.values().flat_map(Topic::begin_close).collect();
         let closed = self.context.parallel.for_each(&partitions, |partition| partition.close());
         self.context.meta.close();
+        self.context.producer_ids.close();
         open.values().for_each(|topic| self.notify_ended(topic));
         closed
     }

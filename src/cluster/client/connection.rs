@@ -150,6 +150,14 @@ impl RemoteHooks for ClusterConnection {
         Err(no_named_producers())
     }
 
+    fn producer_names(&self, _: TopicId) -> Result<Vec<String>> {
+        Err(no_named_producers())
+    }
+
+    fn delete_producer_name(&self, _: TopicId, _: &str) -> Result<bool> {
+        Err(no_named_producers())
+    }
+
     fn has_login(&self) -> bool {
         false
     }

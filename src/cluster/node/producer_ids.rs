@@ -4,14 +4,13 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::broker::partition::producer_state::ids::{
-    ProducerIdAndEpoch, ProducerIdStore, Table, parse_producer, print_producer, read_file,
-};
+use crate::broker::partition::producer_state::ids::{ProducerIdStore, read_file};
+use crate::broker::partition::producer_state::table::{Edit, NameEdit, Table};
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::types::{TopicId, TopicName};
+use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
 
 /// The internal topic that stores the table of named producers. Each record value is a line of text (format rule F-19).
@@ -34,15 +33,12 @@ impl OwnedTable for Table {
 
     fn apply_record(&mut self, _: &[u8], value: Option<&[u8]>) -> Result<(), RecordDecodeError> {
         let line = value.and_then(|value| std::str::from_utf8(value).ok());
-        let read = line.and_then(|line| match line.strip_prefix("next ") {
-            Some(next) => next.parse().ok().map(|next| self.next = next),
-            None => parse_producer(line).map(|(name, identity)| _ = self.names.insert(name, identity)),
-        });
+        let read = line.and_then(|line| Edit::parse(line, self.next)).map(|edit| self.apply(edit));
         read.ok_or(RecordDecodeError::Malformed("it is not a valid producer ID record"))
     }
 
     fn next_chunk(&mut self, (): &mut ()) -> (Vec<Change>, ControlFlow<()>) {
-        (changelog_records(self.next, self.names.iter()), ControlFlow::Break(()))
+        (changelog_records(self.next, self.puts()), ControlFlow::Break(()))
     }
 }
 
@@ -56,13 +52,13 @@ impl ClusterProducerIds {
         let store = OwnedStore::<Table>::open(&self.registry, PRODUCERS_TOPIC, Access::Write, empty)?;
         // Drop the names that belong to deleted topics.
         let topics = self.registry.ids();
-        store.table.lock().names.retain(|(topic, _), _| topics.contains(topic));
+        store.table.lock().retain_topics(|topic| topics.contains(&topic));
         Ok(store)
     }
 }
 
 impl ProducerIdStore for ClusterProducerIds {
-    fn change(&self, change: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()> {
+    fn change(&self, change: &mut dyn FnMut(&Table) -> Result<Option<Edit>>) -> Result<()> {
         let mut slot = self.cached.lock();
         loop {
             let store = match &mut *slot {
@@ -70,21 +66,20 @@ impl ProducerIdStore for ClusterProducerIds {
                 none => none.insert(self.read()?),
             };
             let (changelog, table) = (&store.changelog, store.table.get_mut());
-            let mut after = table.clone();
-            change(&mut after)?;
-            let news = after.names.iter().filter(|(name, identity)| table.names.get(*name) != Some(*identity));
-
+            // A refusal counts only once the write below has shown that the table is current.
+            let changed = change(table);
+            let edit = changed.clone().ok().flatten().unwrap_or(Edit { next: table.next, name: None });
             // Write the next ID even if it is unchanged: a successful write proves that no other node changed the
             // table.
-            let changes = changelog_records(after.next, news);
+            let changes = changelog_records(edit.next, edit.name.clone());
             match changelog.append(changes).and_then(|end| changelog.sync_to(end)) {
                 Ok(()) => {
-                    *table = after;
-                    if changelog.needs_rewrite(table.names.len() + 1) {
+                    table.apply(edit);
+                    if changelog.needs_rewrite(table.len() + 1) {
                         // A failed rewrite is harmless, and is retried after a later change.
                         let _ = store.rewrite(|| ());
                     }
-                    return Ok(());
+                    return changed.map(drop);
                 }
                 Err(Error::NotCoordinator { .. }) => *slot = None,
                 Err(error) => {
@@ -109,7 +104,7 @@ pub(crate) fn copy_file_to_topic(registry: &Registry) -> Result<()> {
     }
 
     Changelog::open(registry, PRODUCERS_TOPIC, |_, _| Ok(()))?
-        .append(changelog_records(table.next, table.names.iter()))
+        .append(changelog_records(table.next, table.puts()))
         .map(drop)
 }
 
@@ -126,12 +121,11 @@ pub(crate) fn move_topic_to_file(registry: &Arc<Registry>) -> Result<()> {
     registry.delete(&TopicName::new(PRODUCERS_TOPIC)?)
 }
 
-fn changelog_records<'a>(
-    next: i64,
-    names: impl Iterator<Item = (&'a (TopicId, String), &'a ProducerIdAndEpoch)>,
-) -> Vec<Change> {
-    let note = |key: String, value: String| Change { key: key.into_bytes(), value: Some(value.into_bytes()) };
-    let names =
-        names.map(|((topic, name), identity)| note(format!("{topic} {name}"), print_producer(*topic, name, identity)));
-    names.chain([note(NEXT.into(), format!("{NEXT} {next}"))]).collect()
+fn changelog_records(next: i64, names: impl IntoIterator<Item = NameEdit>) -> Vec<Change> {
+    let record = |key: String, value: String| Change { key: key.into_bytes(), value: Some(value.into_bytes()) };
+    let names = names.into_iter().map(|edit| {
+        let (NameEdit::Put(topic, name, _) | NameEdit::Delete(topic, name)) = &edit;
+        record(format!("{topic} {name}"), edit.print())
+    });
+    names.chain([record(NEXT.into(), format!("{NEXT} {next}"))]).collect()
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::compat::{FEATURE_LEVEL, SPLIT_LEVEL, release_of};
+use crate::cluster::compat::{FEATURE_LEVEL, REPORT_LEVEL, SPLIT_LEVEL, release_of};
 use crate::cluster::health::warnings;
 use crate::cluster::majority_clock::corrected_time;
 use crate::cluster::node::Node;
@@ -100,7 +100,7 @@ impl IsrMonitor<'_> {
         }
         liveness.reports.extend(responses.iter().filter_map(|(id, it)| Some((*id, it.storage.clone()?))));
         liveness.reports.retain(|id, _| levels.get(id) >= Some(&SPLIT_LEVEL));
-        liveness.node_reports.retain(|id, _| levels.get(id) >= Some(&FEATURE_LEVEL));
+        liveness.node_reports.retain(|id, _| levels.get(id) >= Some(&REPORT_LEVEL));
         let version = |(id, level): (&NodeId, &u32)| {
             let reported = liveness.reports.get(id).map(|report| report.version.as_str());
             Some((*id, reported.or(release_of(*level))?.to_owned()))

@@ -3,8 +3,8 @@
 //! A named producer keeps its ID within a topic across restarts, and gets a new epoch each time it is opened, which
 //! fences older instances. Kafka clients have no names and get a fresh ID.
 //!
-//! The table is one small file, created for the first producer. It is rewritten and fsynced whenever a name is opened,
-//! before the epoch is used. So no epoch is issued twice, and no ID goes to two names. Unnamed IDs come from the same
+//! The table is one file, created for the first producer. Each change rewrites it or, if it is long, appends a line, and is
+//! fsynced before the epoch is used. So no epoch is issued twice, and no ID goes to two names. Unnamed IDs come from the same
 //! counter, offset to start at 0 instead of the first named ID. They are reserved in blocks, with one write per block.
 //!
 //! In a cluster, a [`ProducerIdStore`] holds the shared table instead of the file.
@@ -15,80 +15,77 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::broker::partition::producer_state::state::NAMED_PRODUCER_ID_MIN;
+use crate::broker::partition::producer_state::state::{DELETED_EPOCH, NAMED_PRODUCER_ID_MIN};
+use crate::broker::partition::producer_state::table::{Edit, NameEdit, Table, allows_edits, parse, print};
 use crate::common::error::{Error, Result};
-use crate::common::sorted::SortedMap;
+use crate::common::line_file::{APPENDED_FROM, Extent};
 use crate::common::types::{TopicId, check_name};
-use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
+use crate::platform::fs::{File, Fs};
 use crate::platform::sync::plain::Mutex;
 
-/// The name of the file in the data directory that stores the allocated producer IDs and epochs (format rule F-19).
-pub(crate) const PRODUCERS: &str = "producers";
+pub(crate) use crate::broker::partition::producer_state::table::{PRODUCERS, ProducerIdAndEpoch};
+
 /// The name prefix of an empty marker file whose name ends in the next free producer ID. When the broker opens, it
 /// compares that number with the `producers` file to detect that the file is missing or outdated.
 pub(crate) const NEXT_ID_MARKER: &str = "next-producer-id-";
 const PRODUCERS_NEW: &str = "producers.new";
-const FIRST_LINE: &str = "headwater producers "; // F-19: followed by the version
-const VERSION: u32 = 1; // F-18
 /// The number of IDs that one write reserves for unnamed producers, such as Kafka clients. Reserved IDs that are unused
 /// when the process exits are never issued.
 const UNNAMED_AT_ONCE: i64 = 1000;
 /// The limit of the IDs that a broker skips once. It is far below the 2^32 by which the marker file may lag after a crash.
 const GAP_MAX: u64 = 1 << 24; // F-19
-/// The maximum number of distinct names under which applications can open idempotent producers for one topic. Names
-/// never expire.
-const NAMES_MAX: usize = 10_000;
-
-/// The producer IDs and current epoch of an idempotent producer that the application identifies by a name.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ProducerIdAndEpoch {
-    /// All producer IDs that this producer name has had, ending with the current one. The name gets a new ID after
-    /// 32,768 epochs.
-    pub(crate) ids: Vec<i64>,
-    pub(crate) epoch: i16,
-}
-
-impl ProducerIdAndEpoch {
-    /// Returns the producer's current ID.
-    pub(crate) fn id(&self) -> i64 {
-        *self.ids.last().expect("a producer name has at least one ID")
-    }
-}
 
 /// The producer ID allocator of one broker.
 #[derive(Debug)]
 pub(crate) struct ProducerIds {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    /// The next free producer ID and the ID and epoch of every producer name, loaded from the `producers` file on first
-    /// use. The lock also protects that file.
-    table: Mutex<Option<Table>>,
+    /// The lock is held while the file is written.
+    file: Mutex<TableFile>,
     /// The IDs that are reserved for unnamed producers, such as Kafka clients, and not yet issued. The lock is held
-    /// while a new block of IDs is reserved. Lock order: this lock, then `table`.
+    /// while a new block of IDs is reserved. Lock order: this lock, then `file`.
     unnamed: Mutex<Range<i64>>,
     has_allocated: OnceLock<()>,
     /// In a cluster, the replicated store that holds the producer IDs and epochs instead of the local `producers` file.
     pub(in crate::broker) store: OnceLock<Weak<dyn ProducerIdStore>>,
 }
 
+/// The `producers` file of a standalone broker.
+#[derive(Debug, Default)]
+struct TableFile {
+    /// `None` until the first use.
+    table: Option<Table>,
+    /// The layout of the file, if this process has written it in the version that allows edits, and no write has failed since.
+    extent: Option<Extent>,
+    /// Whether this process has changed the table. A program that opens one name leaves a plain file, and its close has no work.
+    has_changed: bool,
+}
+
+/// The outcome of deleting a name.
+pub(crate) struct DeletedName {
+    /// The IDs that the name has had.
+    pub(crate) ids: Vec<i64>,
+    /// The IDs of the topic's other names, sorted.
+    others: Vec<i64>,
+    next: i64,
+}
+
+impl DeletedName {
+    /// Returns whether the named producer `id` belongs to this name or to one that was deleted earlier.
+    pub(crate) fn is_unused(&self, id: i64) -> bool {
+        id < self.next && self.others.binary_search(&id).is_err()
+    }
+}
+
 /// Replicated storage for the producer IDs and epochs that all nodes of a cluster share.
 pub(crate) trait ProducerIdStore: Send + Sync + fmt::Debug {
-    /// Applies `change` to the cluster's table of producer IDs and epochs, and blocks until the result is committed. If
+    /// Applies the edit that `change` returns to the cluster's table of producer IDs and epochs, and blocks until the result is committed. If
     /// another node changes the table first, `change` is called again.
     ///
     /// # Errors
     /// The error of `change`, in which case the table is unchanged, or [`Error::Timeout`] without a quorum.
-    fn change(&self, change: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()>;
-}
-
-/// The producer ID table: the next free ID, and the ID and epoch of every producer name.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Table {
-    /// The ID that the next new named producer gets. The next ID for an unnamed producer is this value minus
-    /// [`NAMED_PRODUCER_ID_MIN`].
-    pub(crate) next: i64,
-    pub(crate) names: SortedMap<(TopicId, String), ProducerIdAndEpoch>,
+    fn change(&self, change: &mut dyn FnMut(&Table) -> Result<Option<Edit>>) -> Result<()>;
 }
 
 impl ProducerIds {
@@ -96,7 +93,7 @@ impl ProducerIds {
         Self {
             fs,
             dir,
-            table: Mutex::new(None),
+            file: Mutex::default(),
             unnamed: Mutex::new(0..0),
             has_allocated: OnceLock::new(),
             store: OnceLock::new(),
@@ -111,7 +108,7 @@ impl ProducerIds {
     pub(crate) fn open(&self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch> {
         check_name("producer name", name)?;
         // If the write fails, the epoch is neither used nor issued again.
-        self.allocate(|table| table.open(topic, name))
+        self.allocate(|table, next| table.open(topic, name, next))
     }
 
     /// Allocates a fresh producer ID for a producer without a name, such as a Kafka client. IDs are reserved 1,000 at a
@@ -122,10 +119,9 @@ impl ProducerIds {
     pub(crate) fn unnamed(&self) -> Result<i64> {
         let mut unnamed = self.unnamed.lock();
         if unnamed.is_empty() {
-            *unnamed = self.allocate(|table| {
-                let first = table.next - NAMED_PRODUCER_ID_MIN;
-                table.next += UNNAMED_AT_ONCE;
-                Ok(first..first + UNNAMED_AT_ONCE)
+            *unnamed = self.allocate(|_, next| {
+                let first = next - NAMED_PRODUCER_ID_MIN;
+                Ok((Edit { next: next + UNNAMED_AT_ONCE, name: None }, first..first + UNNAMED_AT_ONCE))
             })?;
         }
         Ok(unnamed.next().expect("a block of IDs is reserved"))
@@ -134,59 +130,107 @@ impl ProducerIds {
     /// Changes the table like [`change`](Self::change). The broker's first allocation skips a random number of IDs. A restored
     /// table would otherwise issue the IDs again that were issued after its backup. Their producers may still run, and the
     /// batches of one would be dropped as duplicates of the other's.
-    fn allocate<R>(&self, change: impl Fn(&mut Table) -> Result<R>) -> Result<R> {
+    fn allocate<R>(&self, change: impl Fn(&Table, i64) -> Result<(Edit, R)>) -> Result<R> {
         let gap = if self.has_allocated.get().is_some() { 0 } else { self.fs.random() % GAP_MAX };
         let allocated = self.change(|table| {
-            table.next += gap.cast_signed();
-            change(table)
-        });
-        // The file's table keeps the gap even if its write has failed.
-        if allocated.is_ok() || self.table.lock().is_some() {
-            self.has_allocated.get_or_init(|| ());
-        }
-        allocated
+            let (edit, result) = change(table, table.next + gap.cast_signed())?;
+            // The file's table keeps the gap even if its write fails.
+            if self.store.get().is_none() {
+                self.has_allocated.get_or_init(|| ());
+            }
+            Ok((Some(edit), result))
+        })?;
+        self.has_allocated.get_or_init(|| ());
+        Ok(allocated)
+    }
+
+    /// Returns the producer names of a topic, sorted.
+    ///
+    /// # Errors
+    /// Fails if the table cannot be read.
+    pub(crate) fn names(&self, topic: TopicId) -> Result<Vec<String>> {
+        self.change(|table| Ok((None, table.names_of(topic).map(|(name, _)| name.clone()).collect())))
+    }
+
+    /// Durably deletes a name. An unknown one is written too, because an earlier attempt may have failed.
+    ///
+    /// # Errors
+    /// Fails if the table cannot be read or persisted.
+    pub(crate) fn delete(&self, topic: TopicId, name: &str) -> Result<DeletedName> {
+        self.change(|table| {
+            let ids = table.get(topic, name).map(|identity| identity.ids.clone()).unwrap_or_default();
+            let others = table.names_of(topic).filter(|(other, _)| *other != name);
+            let mut others = Vec::from_iter(others.flat_map(|(_, identity)| &identity.ids).copied());
+            others.sort_unstable();
+            let edit = Edit { next: table.next, name: Some(NameEdit::Delete(topic, name.into())) };
+            Ok((Some(edit), DeletedName { ids, others, next: table.next }))
+        })
     }
 
     /// Replaces the table of a new directory, which continues the data of another.
     ///
     /// # Errors
-    /// Fails if the table cannot be read or persisted.
+    /// Fails if the table cannot be persisted.
     pub(crate) fn replace(&self, with: &Table) -> Result<()> {
-        self.change(|table| {
-            table.clone_from(with);
-            Ok(())
-        })
+        let TableFile { table, extent, .. } = &mut *self.file.lock();
+        self.rewrite(table.insert(with.clone()), extent, false)
     }
 
-    /// Applies `change` to the table of producer IDs and epochs, and persists the result in the `producers` file or, in
-    /// a cluster, in the replicated store.
-    fn change<R>(&self, change: impl Fn(&mut Table) -> Result<R>) -> Result<R> {
-        if let Some(store) = self.store.get() {
-            let store = store.upgrade().ok_or(Error::Closed { what: "the broker" })?;
-            let mut changed = None;
-            store.change(&mut |table| {
-                changed = Some(change(table)?);
-                Ok(())
-            })?;
-            return Ok(changed.expect("a store that succeeds has called `change`"));
-        }
-        let mut slot = self.table.lock();
-        let table = match &mut *slot {
-            Some(table) => table,
-            None => slot.insert(self.read()?),
+    /// Applies the edit that `change` returns, and persists it in the `producers` file or, in a cluster, in the replicated store.
+    fn change<R>(&self, change: impl Fn(&Table) -> Result<(Option<Edit>, R)>) -> Result<R> {
+        let mut result = None;
+        let change = &mut |table: &Table| {
+            let (edit, answer) = change(table)?;
+            result = Some(answer);
+            Ok(edit)
         };
-        let changed = change(table)?;
-        self.write(table)?;
-        Ok(changed)
+        match self.store.get() {
+            Some(store) => store.upgrade().ok_or(Error::Closed { what: "the broker" })?.change(change)?,
+            None => self.change_file(change)?,
+        }
+        Ok(result.expect("a store that succeeds has called `change`"))
     }
 
-    fn write(&self, table: &Table) -> Result<()> {
-        replace_file(&*self.fs, &self.dir, PRODUCERS_NEW, &self.dir.join(PRODUCERS), print(table).as_bytes())?;
-        // A stale marker is safe: it only detects fewer outdated files.
+    fn change_file(&self, change: &mut dyn FnMut(&Table) -> Result<Option<Edit>>) -> Result<()> {
+        let TableFile { table, extent, has_changed } = &mut *self.file.lock();
+        let table = self.load(table)?;
+        let Some(edit) = change(table)? else { return Ok(()) };
+        let line = edit.print();
+        table.apply(edit);
+        let expects_more = std::mem::replace(has_changed, true) && table.len() >= APPENDED_FROM;
+        let Some(before) = extent.take().filter(|extent| extent.has_room()) else {
+            return self.rewrite(table, extent, expects_more);
+        };
+        let (line, after) = before.append(&line);
+        let path = self.dir.join(PRODUCERS);
+        let append = |file: Arc<dyn File>| file.write_at(line.as_bytes(), before.len).and_then(|()| file.sync_data());
+        self.fs.open(&path).and_then(append).map_err(|e| Error::io("write", &path, e))?;
+        *extent = Some(after);
         let _ = self.mark_next_id(table.next);
         Ok(())
     }
 
+    fn rewrite(&self, table: &Table, extent: &mut Option<Extent>, is_open: bool) -> Result<()> {
+        let (text, layout) = print(table, is_open);
+        *extent = None;
+        replace_file(&*self.fs, &self.dir, PRODUCERS_NEW, &self.dir.join(PRODUCERS), text.as_bytes())?;
+        *extent = layout;
+        let _ = self.mark_next_id(table.next);
+        Ok(())
+    }
+
+    /// Rewrites a file that allows edits as a plain table, which earlier releases read. If that fails, the file is still valid.
+    pub(crate) fn close(&self) {
+        let TableFile { table, extent, .. } = &mut *self.file.lock();
+        // An earlier process may have left the file.
+        let is_open =
+            self.store.get().is_none() && self.fs.read(&self.dir.join(PRODUCERS)).is_ok_and(|it| allows_edits(&it));
+        if is_open && let Ok(table) = self.load(table) {
+            let _ = self.rewrite(table, extent, false);
+        }
+    }
+
+    /// Updates the marker. A stale one is safe: it only detects fewer outdated files.
     fn mark_next_id(&self, next: i64) -> io::Result<()> {
         let marker = format!("{NEXT_ID_MARKER}{next}");
         match self.fs.list(&self.dir)?.iter().find(|name| name.starts_with(NEXT_ID_MARKER)) {
@@ -201,40 +245,36 @@ impl ProducerIds {
         if self.store.get().is_some() {
             return;
         }
-        let mut slot = self.table.lock();
-        if slot.is_none() {
-            *slot = self.read().ok();
-        }
-        let Some(table) = &mut *slot else { return };
-        let before = table.names.len();
-        table.names.retain(|(of, _), _| *of != topic);
-        if table.names.len() < before {
-            let _ = self.write(table);
+        let TableFile { table, extent, .. } = &mut *self.file.lock();
+        if let Ok(table) = self.load(table)
+            && table.names_of(topic).next().is_some()
+        {
+            table.retain_topics(|other| other != topic);
+            let _ = self.rewrite(table, extent, false);
         }
     }
 
     /// Checks that `identity` is still the current ID and epoch of the producer `name`.
     ///
     /// # Errors
-    /// [`Error::ProducerFenced`] if the name has been opened again since.
+    /// [`Error::ProducerFenced`] if the name has been opened again or deleted since.
     pub(crate) fn check(&self, topic: TopicId, name: &str, identity: &ProducerIdAndEpoch) -> Result<()> {
-        let compare = |table: &Table| match table.names.get(&(topic, name.to_owned())) {
-            Some(current) if current != identity => {
-                let (producer_id, epoch, current) = (identity.id(), identity.epoch, current.epoch);
-                Err(Error::ProducerFenced { producer_id, epoch, current })
-            }
-            _ => Ok(()),
-        };
-        match self.store.get() {
-            Some(_) => self.change(|table| compare(table)),
-            None => self.table.lock().as_ref().map_or(Ok(()), compare),
+        // Only a call that succeeds proves that a node's copy of the table is current, so the comparison follows it.
+        let current = self.change(|table| Ok((None, table.get(topic, name).cloned())))?;
+        if current.as_ref() == Some(identity) {
+            return Ok(());
         }
+        let current = current.map_or(DELETED_EPOCH, |current| current.epoch);
+        Err(Error::ProducerFenced { producer_id: identity.id(), epoch: identity.epoch, current })
     }
 
-    fn read(&self) -> Result<Table> {
-        // Start at a random ID, so that after a loss of the file a new name does not inherit an old ID's state in the
-        // partitions.
-        Ok(read_file(&*self.fs, &self.dir)?.unwrap_or_else(|| Table::new(self.fs.random())))
+    fn load<'a>(&self, table: &'a mut Option<Table>) -> Result<&'a mut Table> {
+        Ok(match table {
+            Some(table) => table,
+            // Start at a random ID, so that after a loss of the file a new name does not inherit an old ID's state in the
+            // partitions.
+            None => table.insert(read_file(&*self.fs, &self.dir)?.unwrap_or_else(|| Table::new(self.fs.random()))),
+        })
     }
 }
 
@@ -246,96 +286,6 @@ pub(crate) fn read_file(fs: &dyn Fs, dir: &Path) -> Result<Option<Table>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Error::io("read", &path, error)),
     }
-}
-
-impl Table {
-    /// Creates a producer ID table without names, whose first ID is derived from `random`.
-    pub(crate) fn new(random: u64) -> Self {
-        Self { next: NAMED_PRODUCER_ID_MIN + (random >> 3).cast_signed(), names: SortedMap::new() }
-    }
-
-    fn open(&mut self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch> {
-        let key = (topic, name.to_owned());
-        let Self { next, names } = self;
-        if !names.contains_key(&key) && names.keys().filter(|(of, _)| *of == topic).count() >= NAMES_MAX {
-            let limit = format!(
-                "a topic has at most {NAMES_MAX} producer names, and they never expire; reuse an existing name"
-            );
-            return Err(Error::InvalidConfig { setting: "producer name", value: name.into(), limit });
-        }
-        let mut new_id = || {
-            *next += 1;
-            *next - 1
-        };
-        let identity = match names.get(&key) {
-            None => ProducerIdAndEpoch { ids: vec![new_id()], epoch: 0 },
-            Some(known) if known.epoch < i16::MAX => {
-                ProducerIdAndEpoch { ids: known.ids.clone(), epoch: known.epoch + 1 }
-            }
-            Some(known) => ProducerIdAndEpoch { ids: known.ids.iter().copied().chain([new_id()]).collect(), epoch: 0 },
-        };
-        names.insert(key, identity.clone());
-        Ok(identity)
-    }
-}
-
-/// Encodes the contents of the `producers` file (format rule F-19): a header line, the next free producer ID, one line
-/// per producer name, and a last line with the CRC-32 of all preceding bytes.
-fn print(table: &Table) -> String {
-    let mut text = format!("{FIRST_LINE}{VERSION}\nnext {}\n", table.next);
-    for ((topic, name), identity) in &table.names {
-        text += &print_producer(*topic, name, identity);
-        text.push('\n');
-    }
-    let crc = crc32fast::hash(text.as_bytes());
-    text + &format!("crc32 {crc:08x}\n")
-}
-
-fn parse(path: &Path, bytes: &[u8]) -> Result<Table> {
-    let refuse = |reason: &str| Error::NotADataDirectory {
-        path: path.parent().map(PathBuf::from).unwrap_or_default(),
-        reason: format!("`{PRODUCERS}` {reason}"),
-    };
-    let text = std::str::from_utf8(bytes).map_err(|_| refuse("is not text"))?;
-    let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
-    let version = version.ok_or_else(|| refuse("has no valid header line"))?;
-    match version.parse::<u32>() {
-        Ok(VERSION) => {}
-        Ok(found) => return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION }),
-        Err(_) => return Err(refuse("has no version")),
-    }
-    let end = text.strip_suffix('\n').and_then(|text| text.rfind('\n')).map_or(0, |end| end + 1);
-    let (body, last) = text.split_at(end);
-    if last != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
-        return Err(refuse("is corrupt: checksum mismatch; restore it from a backup"));
-    }
-    let strange = || refuse("contains a malformed line");
-    let mut lines = body.lines().skip(1);
-    let next = lines.next().and_then(|line| line.strip_prefix("next ")?.parse().ok()).ok_or_else(strange)?;
-    let names = lines.map(|line| parse_producer(line).ok_or_else(strange)).collect::<Result<_>>()?;
-    Ok(Table { next, names })
-}
-
-/// Formats the line of the `producers` file that holds one producer name's IDs and epoch, without the line break.
-pub(crate) fn print_producer(
-    topic: TopicId,
-    name: &str,
-    ProducerIdAndEpoch { ids, epoch }: &ProducerIdAndEpoch,
-) -> String {
-    let ids: Vec<_> = ids.iter().map(i64::to_string).collect();
-    format!("producer {topic} {name} epoch={epoch} ids={}", ids.join(","))
-}
-
-/// Parses a line of the `producers` file into a topic ID, a producer name, and that name's IDs and epoch. Returns
-/// `None` if the line is malformed.
-pub(crate) fn parse_producer(line: &str) -> Option<((TopicId, String), ProducerIdAndEpoch)> {
-    let mut words = line.strip_prefix("producer ")?.split(' ');
-    let topic = TopicId(u128::from_str_radix(words.next()?, 16).ok()?);
-    let name = words.next()?;
-    check_name("producer name", name).ok()?;
-    let epoch = words.next()?.strip_prefix("epoch=")?.parse().ok()?;
-    let ids = words.next()?.strip_prefix("ids=")?.split(',').map(|id| id.parse().ok()).collect::<Option<Vec<i64>>>()?;
-    Some(((topic, name.to_owned()), ProducerIdAndEpoch { ids, epoch }))
 }
 
 #[cfg(test)]
@@ -410,37 +360,21 @@ mod tests {
     }
 
     #[test]
-    fn exhausted_epoch_allocates_new_id_and_keeps_old() {
-        let mut table = Table { next: NAMED_PRODUCER_ID_MIN, names: SortedMap::new() };
-        let first = table.open(ORDERS, "loader").expect("opened").id();
-        table.names.values_mut().for_each(|identity| identity.epoch = i16::MAX);
-        let second = table.open(ORDERS, "loader").expect("opened");
-        assert_eq!(second, ProducerIdAndEpoch { ids: vec![first, first + 1], epoch: 0 });
-    }
-
-    #[test]
-    fn id_file_round_trips_and_detects_any_changed_byte() {
-        let mut table = Table { next: NAMED_PRODUCER_ID_MIN + 9, names: SortedMap::new() };
-        table.open(ORDERS, "a").expect("opened");
-        table.open(TopicId(u128::MAX), "b.c").expect("opened");
-        let text = print(&table);
-        assert_eq!(parse(Path::new("d/producers"), text.as_bytes()).expect("as written"), table);
-        for at in 0..text.len() {
-            let mut bytes = text.clone().into_bytes();
-            bytes[at] ^= 1;
-            parse(Path::new("d/producers"), &bytes).expect_err("a byte was changed");
+    fn long_table_survives_a_power_cut_after_each_change() {
+        let machine = Simulated::new(3);
+        machine.create_dir(Path::new("/data")).and_then(|()| machine.sync_dir(Path::new("/"))).expect("made");
+        let ids = ids(&machine);
+        let first_line = |fs: &Simulated| fs.read(Path::new("/data/producers")).expect("read")[..21].to_vec();
+        for number in 0..400 {
+            ids.open(ORDERS, &(number % 300).to_string()).expect("opened");
+            if number % 7 == 6 {
+                ids.delete(ORDERS, &(number - 3).to_string()).expect("deleted");
+            }
+            assert_eq!(read_file(&machine.crash(number), Path::new("/data")).expect("read"), ids.file.lock().table);
         }
-    }
-
-    #[test]
-    fn producer_names_per_topic_are_limited() {
-        let mut table = Table { next: NAMED_PRODUCER_ID_MIN, names: SortedMap::new() };
-        let known =
-            (0..NAMES_MAX).map(|number| ((ORDERS, number.to_string()), ProducerIdAndEpoch { ids: vec![0], epoch: 0 }));
-        table.names.extend(known);
-        let rejection = table.open(ORDERS, "more").expect_err("one too many");
-        assert!(rejection.to_string().contains("10000 producer names"), "{rejection}");
-        table.open(ORDERS, "7").expect("a known one");
-        table.open(TopicId(2), "more").expect("another topic's");
+        assert_eq!(first_line(&machine), b"headwater producers 2");
+        ids.close();
+        assert_eq!(first_line(&machine), b"headwater producers 1");
+        assert_eq!(read_file(&machine, Path::new("/data")).expect("read"), ids.file.lock().table);
     }
 }

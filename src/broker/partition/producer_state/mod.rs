@@ -11,4 +11,5 @@
 pub(crate) mod transactions;
 pub(crate) mod state;
 pub(crate) mod snapshot;
+pub(crate) mod table;
 pub(crate) mod ids;

@@ -9,7 +9,7 @@
 //! 6. Any sequence is accepted from an unknown producer, because its state may have expired.
 //!
 //! Headwater adds one rule: the records of a *named* producer carry the application's own sequence numbers, which must
-//! increase (see [`SEQUENCE_HEADER`]). These numbers persist across epochs and never expire.
+//! increase (see [`SEQUENCE_HEADER`]). These numbers persist across epochs, until the name is deleted.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -36,6 +36,10 @@ const ANONYMOUS_MAX: usize = 10_000;
 /// The number of idle producers whose state is evicted together when a partition tracks too many, so that the scan for
 /// the longest-idle ones runs rarely.
 const FORGOTTEN_AT_ONCE: usize = ANONYMOUS_MAX / 10;
+/// The epoch of a named producer whose name has been deleted. It fences every instance, until the entry expires.
+pub(crate) const DELETED_EPOCH: i16 = i16::MAX;
+/// The argument of [`ProducerStates::raise`] that deletes a named producer (F-19).
+pub(crate) const DELETION: i16 = -1;
 
 /// The producer ID, epoch and sequence range of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -267,6 +271,10 @@ impl ProducerStates {
 
     /// Fences all epochs of a producer before `epoch`.
     pub(crate) fn raise(&mut self, producer_id: i64, epoch: i16, now: Timestamp) {
+        if epoch == DELETION && producer_id >= NAMED_PRODUCER_ID_MIN {
+            self.entries.insert(producer_id, Entry { epoch: DELETED_EPOCH, seen: now, ..Entry::default() });
+            return;
+        }
         let entry = self.entries.entry(producer_id).or_insert_with(|| Entry { epoch, seen: now, ..Entry::default() });
         if entry.epoch < epoch {
             entry.epoch = epoch;
@@ -329,10 +337,16 @@ impl ProducerStates {
 /// application-assigned name never expires, because its application may resume after any time.
 fn is_expired(producer_id: i64, entry: &Entry, now: Timestamp) -> bool {
     // A clock that jumps back expires no producer.
-    producer_id < NAMED_PRODUCER_ID_MIN && now.0.saturating_sub(entry.seen.0) >= EXPIRATION.as_millis() as i64
+    (producer_id < NAMED_PRODUCER_ID_MIN || entry.is_deleted())
+        && now.0.saturating_sub(entry.seen.0) >= EXPIRATION.as_millis() as i64
 }
 
 impl Entry {
+    /// Returns whether this is what the deletion of a name has left.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.epoch == DELETED_EPOCH && self.last_number.is_none()
+    }
+
     /// Returns the base offset of the recent batch with the same epoch and sequences as `claim`, if there is one.
     fn find(&self, claim: &BatchSequence) -> Option<Offset> {
         let is_it = |batch: &&KnownBatch| (batch.first, batch.last) == (claim.first, claim.last);

@@ -9,6 +9,7 @@
 //! epoch fences older instances with the same name.
 
 mod conflict;
+mod names;
 mod send_async;
 
 use std::fmt;
@@ -83,7 +84,7 @@ impl SendOutcome {
 ///   hold.
 /// - *Only one instance per name can send.* Building a producer with a name that is in use fences the older instance,
 ///   which then gets [`Error::ProducerFenced`]. Names are scoped to a topic and never expire. A topic can have up to
-///   10,000 names.
+///   10,000 names, so [delete](Topic::delete_producer_name) that of a source which will never be sent again.
 /// - *A resent record must go to the same partition.* The record's explicit partition or its key decides; without
 ///   either, its number does. A custom partitioner must be deterministic. Add partitions only when everything sent so
 ///   far is known to be stored.

@@ -56,6 +56,13 @@ pub(super) fn run(session: &RequestContext, request: ProducerRequest) -> Result<
         }
         ProducerRequest::AtomicCommit(request) => commit_atomic(session, &request).map(|()| encode(&())),
         ProducerRequest::Atomic { batches } => send_atomic(session, batches).map(|()| encode(&())),
+        ProducerRequest::Names { topic } => {
+            session.topic_by_id(topic)?.for_caller(session.caller()).producer_names().map(|names| encode(&names))
+        }
+        ProducerRequest::DeleteName { topic, name } => {
+            let topic = session.topic_by_id(topic)?.for_caller(session.caller());
+            topic.delete_producer_name(&name).map(|has_existed| encode(&has_existed))
+        }
         ProducerRequest::NewId => {
             if !session.caller().may_with_any(Operation::Write, ResourceKind::Topic) {
                 session.caller().check(Operation::IdempotentWrite, &Resource::CLUSTER)?;
