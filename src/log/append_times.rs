@@ -81,7 +81,8 @@ impl AppendTimes {
     pub(crate) fn record(&self, offsets: Range<Offset>, time: Timestamp) {
         let mut entries = self.entries.lock();
         let entry = entries.entry(offsets.start).or_insert(Entry { end: offsets.end, first: time, last: time });
-        (entry.end, entry.last) = (entry.end.max(offsets.end), entry.last.max(time));
+        entry.end = entry.end.max(offsets.end);
+        entry.last = entry.last.max(time);
     }
 
     /// Returns the time of the first recorded append to the segment at `base`.
@@ -226,7 +227,8 @@ fn parse(bytes: &[u8]) -> Option<Entries> {
     }
     let entry = |line: &str| {
         let [base, end, first, last] = line.split(' ').collect::<Vec<_>>().try_into().ok()?;
-        let (first, last) = (Timestamp(first.parse().ok()?), Timestamp(last.parse().ok()?));
+        let first = Timestamp(first.parse().ok()?);
+        let last = Timestamp(last.parse().ok()?);
         Some((base.parse().ok()?, Entry { end: end.parse().ok()?, first, last }))
     };
     body.strip_prefix(FIRST_LINE)?.lines().map(entry).collect()

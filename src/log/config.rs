@@ -213,10 +213,12 @@ impl Settings {
 
     /// Returns the timestamps that records may have now, or `None` if the topic has no limit or replaces them.
     pub(crate) fn timestamp_window(&self, clock: &Clock) -> Option<TimestampWindow> {
-        let (before, after) = (get(&self.timestamp_before_ms), get(&self.timestamp_after_ms));
+        let before = get(&self.timestamp_before_ms);
+        let after = get(&self.timestamp_after_ms);
         ((before != NEVER || after != NEVER) && !self.stamps_append_time()).then(|| {
             let now = clock.now().0;
-            let (earliest, latest) = (now.saturating_sub_unsigned(before), now.saturating_add_unsigned(after));
+            let earliest = now.saturating_sub_unsigned(before);
+            let latest = now.saturating_add_unsigned(after);
             TimestampWindow { earliest: Timestamp(earliest), latest: Timestamp(latest) }
         })
     }

@@ -171,7 +171,11 @@ impl Cursor {
     /// Moves the cursor to `offset`. The next read checks whether the offset is in range.
     pub(crate) fn seek(&mut self, offset: Offset) {
         if offset != self.next {
-            (self.next, self.place, self.parked, self.reader, self.awaited) = (offset, None, None, None, None);
+            self.next = offset;
+            self.place = None;
+            self.parked = None;
+            self.reader = None;
+            self.awaited = None;
         }
     }
 
@@ -254,7 +258,10 @@ impl Cursor {
                 }
             }
         }
-        (self.log, self.place, self.parked, self.reader) = (Arc::clone(self.log.current()), None, None, None);
+        self.log = Arc::clone(self.log.current());
+        self.place = None;
+        self.parked = None;
+        self.reader = None;
         self.next(visible.min(self.log.end()))
     }
 
@@ -334,7 +341,8 @@ impl Cursor {
                     }
                     // A gap left by compaction extends to the high watermark.
                     if offsets.start >= visible {
-                        (self.next, self.place) = (visible, Some((segment, position)));
+                        self.next = visible;
+                        self.place = Some((segment, position));
                         return Ok(None);
                     }
                     let start = position + HEAD_LEN;
@@ -527,7 +535,8 @@ impl BatchCursor for Cursor {
         };
         let is_next = Arc::ptr_eq(segment, current) && !last.is_compressed && self.next == last.offsets.end;
         (is_next && self.next >= self.log.start() && !self.log.is_superseded()).then(|| {
-            let (buffer, verified) = (last.buffer(), self.read_ahead.verified(segment.map()));
+            let buffer = last.buffer();
+            let verified = self.read_ahead.verified(segment.map());
             let loaded_end = self.frames.borrowable_end(segment, *position).max(verified.end).max(*position);
             Following {
                 offsets: self.next..visible.min(segment.end_offset()),

@@ -31,7 +31,9 @@ impl Log {
     /// # Errors
     /// [`Error::Io`] if a segment cannot be opened.
     pub(crate) fn epoch_end(self: &Arc<Self>, epoch: LeaderEpoch, end: Offset) -> Result<(LeaderEpoch, Offset)> {
-        let (mut low, mut high, mut found) = (self.start(), end, (epoch, end));
+        let mut low = self.start();
+        let mut high = end;
+        let mut found = (epoch, end);
         // Start with the last batch, which decides the question if nothing was appended in a later epoch.
         let mut probe = end.saturating_sub(1);
         while low < high {
@@ -87,7 +89,8 @@ mod tests {
             // The epoch of each offset.
             let mut epochs: Vec<LeaderEpoch> = Vec::new();
             for (step, count) in batches {
-                let (epoch, mut batch) = (epochs.last().unwrap_or(&1) + step, BatchBuilder::new());
+                let epoch = epochs.last().unwrap_or(&1) + step;
+                let mut batch = BatchBuilder::new();
                 for _ in 0..count {
                     batch.push(&Record::new(&[7; 300]), Timestamp(0)).unwrap();
                     epochs.push(epoch);

@@ -269,7 +269,8 @@ impl Flush {
     /// waiting for other records, and not for the first time. One overlap is not worth creating the shared log's files.
     pub(super) fn add_waiter(&self, end: Offset) -> bool {
         // Relaxed (both): only hints for the choice of an fsync.
-        let (other, durable) = (self.awaited.fetch_max(end, Ordering::Relaxed), self.durable());
+        let other = self.awaited.fetch_max(end, Ordering::Relaxed);
+        let durable = self.durable();
         other != end && other > durable && self.first_overlap.fetch_min(durable, Ordering::Relaxed) < durable
     }
 
@@ -727,7 +728,8 @@ impl Flush {
     /// Marks the log as failed after a write or fsync error, wakes every waiter and raises an alert. Returns the error
     /// that all further appends get.
     pub(crate) fn mark_failed(&self, log: &Log, source: io::Error) -> Error {
-        let (durable_end, reason) = (self.durable(), source.to_string());
+        let durable_end = self.durable();
+        let reason = source.to_string();
         let is_first = self.failure.set(LogFailure::Failed { durable_end, source: Arc::new(source) }).is_ok();
         let fence = self.failure.get().expect("the failure was set by this thread or another");
         {
@@ -831,7 +833,8 @@ impl ControlFileState {
         let control = Control { log_start, recovery_point, boot_id, left, shared_log_run };
         self.checkpoint.write(&control)?;
         self.is_clean = left == ShutdownState::Clean;
-        (self.log_start, self.recovery_point) = (log_start, recovery_point);
+        self.log_start = log_start;
+        self.recovery_point = recovery_point;
         Ok(())
     }
 }
@@ -847,7 +850,8 @@ mod tests {
 
     #[test]
     fn requested_flush_keeps_scheduled_flush_pending() {
-        let (disk, dir) = (Simulated::memory(), Path::new("/p"));
+        let disk = Simulated::memory();
+        let dir = Path::new("/p");
         disk.create_dir(dir).expect("made");
         let owner = Owner { topic: TopicId(1), partition: 0 };
         let checkpoint = ControlFile::open(&disk, dir, owner).expect("created").0;

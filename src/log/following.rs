@@ -60,14 +60,17 @@ impl<'a> Following<'a> {
         accelerated(
             #[inline(always)]
             || {
-                let (mut local, mut bytes) = (self.clone(), 0);
+                let mut local = self.clone();
+                let mut bytes = 0;
                 local.offsets.end = local.offsets.end.min(local.offsets.start.saturating_add(max as u64));
                 while bytes < bytes_max
                     && let Some(len) = local.locate_single(found)
                 {
                     bytes += len;
                 }
-                (self.offsets.start, self.next, self.passed) = (local.offsets.start, local.next, local.passed);
+                self.offsets.start = local.offsets.start;
+                self.next = local.next;
+                self.passed = local.passed;
                 bytes
             },
         )
@@ -102,7 +105,9 @@ impl<'a> Following<'a> {
 
     #[inline(always)]
     fn pass(&mut self, end_offset: Offset, end: u64) {
-        (self.offsets.start, self.passed, self.next.position) = (end_offset, Some(self.next.position), end);
+        self.offsets.start = end_offset;
+        self.passed = Some(self.next.position);
+        self.next.position = end;
     }
 }
 
@@ -126,7 +131,9 @@ mod tests {
     fn is_accepted(frame: &[u8]) -> bool {
         let start =
             Following { buffer: frame, buffer_at: 4096, verified: 0..0, offsets: 5..9, next: PLACE, passed: None };
-        let (mut fast, mut general, mut found) = (start.clone(), start, Vec::with_capacity(2));
+        let mut fast = start.clone();
+        let mut general = start;
+        let mut found = Vec::with_capacity(2);
         if fast.locate_singles(2, usize::MAX, &mut found) == 0 {
             assert!(found.is_empty() && fast.passed.is_none());
             return false;

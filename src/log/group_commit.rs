@@ -73,7 +73,8 @@ impl GroupCommit {
         lead: impl FnOnce() -> L,
     ) -> Turn<T, L> {
         let mut state = self.state.lock();
-        let (mut is_counted, mut is_due) = (false, false);
+        let mut is_counted = false;
+        let mut is_due = false;
         loop {
             if let Some(outcome) = outcome() {
                 if is_due {
@@ -98,7 +99,9 @@ impl GroupCommit {
             }
             state = self.state.lock();
         }
-        (state.has_leader, state.has_timekeeper, state.round) = (true, false, state.round + 1);
+        state.has_leader = true;
+        state.has_timekeeper = false;
+        state.round = state.round + 1;
         let served = std::mem::take(&mut state.waiting);
         drop(state);
         let _leading = LeaderGuard(self);
@@ -106,7 +109,8 @@ impl GroupCommit {
         let led = lead();
         let took = clock.uptime().saturating_sub(begun);
         let mut state = self.state.lock();
-        (state.expected_waiters, state.gather_timeout) = (served + state.waiting, GATHERING_MAX.min(took / 2));
+        state.expected_waiters = served + state.waiting;
+        state.gather_timeout = GATHERING_MAX.min(took / 2);
         Turn::Led(led)
     }
 
@@ -126,9 +130,11 @@ impl GroupCommit {
     /// It is due when the last task has returned. It is also due after `gather_timeout`, but not while threads of the
     /// previous group are still waiting for a core.
     fn keep_time<'a>(&'a self, mut state: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, bool) {
-        let (round, timeout) = (state.round, state.gather_timeout);
+        let round = state.round;
+        let timeout = state.gather_timeout;
         // Use the system clock, because the log's clock may be a manual one.
-        let (soon, latest) = (Deadline::after(timeout), Deadline::after(GATHERING_MAX.max(timeout)));
+        let soon = Deadline::after(timeout);
+        let latest = Deadline::after(GATHERING_MAX.max(timeout));
         state.has_timekeeper = true;
         while state.round == round {
             // Relaxed: only a hint.
@@ -207,11 +213,14 @@ mod tests {
 
     #[test]
     fn leader_waits_for_previous_group_to_return() {
-        let (group, clock, syncs) = (GroupCommit::default(), Clock::manual(Timestamp(0)), Mutex::new(0));
+        let group = GroupCommit::default();
+        let clock = Clock::manual(Timestamp(0));
+        let syncs = Mutex::new(0);
         {
             // Simulate a previous group of two, with a timeout that the test never reaches.
             let mut state = group.state.lock();
-            (state.expected_waiters, state.gather_timeout) = (2, Duration::from_secs(600));
+            state.expected_waiters = 2;
+            state.gather_timeout = Duration::from_secs(600);
         }
         let join = || group.join(&clock, || (*syncs.lock() > 0).then_some(()), || *syncs.lock() += 1);
         std::thread::scope(|scope| {
@@ -227,11 +236,13 @@ mod tests {
 
     #[test]
     fn leader_waits_for_tasks_only_on_a_slow_disk() {
-        let (group, clock) = (GroupCommit::default(), Clock::manual(Timestamp(0)));
+        let group = GroupCommit::default();
+        let clock = Clock::manual(Timestamp(0));
         group.add_task();
         let mut state = group.state.lock();
         assert_eq!(state.waiting, 0);
-        (state.expected_waiters, state.gather_timeout) = (8, Duration::from_secs(600));
+        state.expected_waiters = 8;
+        state.gather_timeout = Duration::from_secs(600);
         drop(state);
         std::thread::scope(|scope| {
             scope.spawn(|| group.join(&clock, || None::<()>, || ()));
@@ -248,9 +259,12 @@ mod tests {
     #[test]
     fn waiter_leads_if_the_timekeeper_needs_no_fsync_any_more() {
         for expected in [3, LARGE_FROM] {
-            let (group, clock, is_served) = (GroupCommit::default(), Clock::manual(Timestamp(0)), Mutex::new(false));
+            let group = GroupCommit::default();
+            let clock = Clock::manual(Timestamp(0));
+            let is_served = Mutex::new(false);
             let mut state = group.state.lock();
-            (state.expected_waiters, state.gather_timeout) = (expected, Duration::from_millis(200));
+            state.expected_waiters = expected;
+            state.gather_timeout = Duration::from_millis(200);
             drop(state);
             let (sender, led) = std::sync::mpsc::channel();
             std::thread::scope(|scope| {

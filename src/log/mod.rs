@@ -205,12 +205,16 @@ impl Workers {
 
     /// Tells followers to check their topics and files, after a change other than an append or a roll.
     pub(crate) fn announce_to_followers(&self) {
-        self.activity.iter().for_each(|activity| activity.announce());
+        if let Some(activity) = &self.activity {
+            activity.announce();
+        }
     }
 
     /// Tells followers that the broker has stopped. Call this before the data directory is unlocked.
     pub(crate) fn close_activity(&self) {
-        self.activity.iter().for_each(|activity| activity.close());
+        if let Some(activity) = &self.activity {
+            activity.close();
+        }
     }
 
     /// Lets the threads exit after the jobs that are due.
@@ -365,7 +369,9 @@ impl Log {
                 log.flush.catch_up(&log).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })?;
             }
         }
-        log.spec.workers.wal.iter().for_each(|wal| wal.adopt(&log));
+        if let Some(wal) = &log.spec.workers.wal {
+            wal.adopt(&log);
+        }
         Ok((log, writer))
     }
 

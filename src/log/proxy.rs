@@ -318,7 +318,8 @@ impl Reader {
             if let Some(stale_at) = state.stale_at.filter(|_| matches!(state.failure, Some(Error::Timeout { .. }))) {
                 state.is_retrying = !state.is_retrying && stale_at.left().is_none();
                 if state.is_retrying {
-                    (state.failure, state.exhausted) = (None, None);
+                    state.failure = None;
+                    state.exhausted = None;
                     let next = state.next;
                     drop(state);
                     self.0.remote.source.start_prefetch(Arc::clone(&self.0));
@@ -330,7 +331,8 @@ impl Reader {
         };
         let had_room = state.bytes < self.0.remote.ahead;
         state.bytes -= received.bytes.len();
-        let (has_room, is_empty) = (state.bytes < self.0.remote.ahead, state.bytes == 0);
+        let has_room = state.bytes < self.0.remote.ahead;
+        let is_empty = state.bytes == 0;
         drop(state);
         self.0.release(received.bytes.len());
         // The consumer may already count as starved, so that its next empty poll wakes nobody.
@@ -358,7 +360,8 @@ impl PrefetchBuffer {
     fn discard(&self, end: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         end(&mut state);
-        let (bytes, _batches) = (std::mem::take(&mut state.bytes), std::mem::take(&mut state.ready));
+        let bytes = std::mem::take(&mut state.bytes);
+        let _batches = std::mem::take(&mut state.ready);
         drop(state);
         self.release(bytes);
     }

@@ -91,11 +91,14 @@ impl ReadAhead {
 
     fn advance_below(&mut self, map: &Arc<Map>, frame: FrameLocation, end: u64) -> Option<ReadAheadJob> {
         let FrameLocation { generation, position } = frame;
-        let (step, last) = (position / STEP * STEP, std::mem::replace(&mut self.position, position));
+        let step = position / STEP * STEP;
+        let last = std::mem::replace(&mut self.position, position);
         let is_sequential = position >= last && step <= last + 2 * STEP;
         if self.map.as_ptr() != Arc::as_ptr(map) || !is_sequential {
-            (self.map, self.held_from, self.window, self.verification) =
-                (Arc::downgrade(map), position, step..step, None);
+            self.map = Arc::downgrade(map);
+            self.held_from = position;
+            self.window = step..step;
+            self.verification = None;
             return None;
         }
         // Relaxed: an older position only makes the thread verify more.
@@ -113,7 +116,8 @@ impl ReadAhead {
         self.window = held_from..ahead.end.max(ahead.start);
         self.verification.take_if(|it| it.expires.left().is_none());
         let verification = Arc::downgrade(self.verification.get_or_insert_with(|| {
-            let (reader, end) = (AtomicU64::new(position), AtomicU64::new(position));
+            let reader = AtomicU64::new(position);
+            let end = AtomicU64::new(position);
             Arc::new(Verification { generation, reader, end, expires: Deadline::after(VERIFIED_FOR) })
         }));
         Some(ReadAheadJob { map: Arc::downgrade(map), ahead, behind, frame: None, verification })
@@ -222,7 +226,8 @@ mod tests {
         const FRAME: u64 = 64 << 10;
         const CORRUPT: u64 = 2 * STEP + 5 * FRAME;
         let map = Arc::new(Map::new(CheckedRegion::zeroed(4 * STEP as usize), 0));
-        let (mut writer, at) = (map.writer(), |position| FrameLocation { generation: 7, position });
+        let mut writer = map.writer();
+        let at = |position| FrameLocation { generation: 7, position };
         let mut batch = vec![0; (FRAME - HEAD_LEN) as usize];
         crate::batch::header::reseal(&mut batch);
         for position in (0..4 * STEP).step_by(FRAME as usize) {
@@ -234,7 +239,8 @@ mod tests {
         let verified_until = |expires| {
             let mut reader = ReadAhead::default();
             reader.advance(&map, at(0));
-            let (generation, [position, end]) = (7, [0, 0].map(AtomicU64::new));
+            let generation = 7;
+            let [position, end] = [0, 0].map(AtomicU64::new);
             reader.verification = Some(Arc::new(Verification { generation, reader: position, end, expires }));
             reader.verification.iter().for_each(|it| it.extend(&map, STEP));
             reader
@@ -252,7 +258,8 @@ mod tests {
     #[test]
     fn unsynced_backlog_ends_at_a_pad_or_at_the_first_unwritten_frame() {
         let map = Arc::new(Map::new(CheckedRegion::zeroed(4096), 0));
-        let (mut writer, at) = (map.writer(), |position| FrameLocation { generation: 7, position });
+        let mut writer = map.writer();
+        let at = |position| FrameLocation { generation: 7, position };
         let mut write = |position, kind, len| {
             let head = Head::new(at(position), kind, len, &[0; 104]).encode(at(position));
             assert!(writer.store_frame(position, head, &[0; 104]));

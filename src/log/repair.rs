@@ -63,7 +63,8 @@ impl Log {
     /// Reads about `bytes` bytes from offset `from` on to detect corruption. Returns the offset at which to continue,
     /// or `None` at the end of the log.
     pub(crate) fn scrub(self: &Arc<Self>, from: Offset, bytes: usize) -> Option<Offset> {
-        let (mut cursor, mut read) = (Cursor::new(Arc::clone(self), from.max(self.start())), 0);
+        let mut cursor = Cursor::new(Arc::clone(self), from.max(self.start()));
+        let mut read = 0;
         while read < bytes {
             match cursor.next(self.end()) {
                 Ok(fetched) => read += fetched?.len(),
@@ -169,7 +170,8 @@ impl Repair {
         if let Some(output) = self.output.take() {
             return Ok(output);
         }
-        let (LogSpec { fs, dir, owner, .. }, base) = (&self.log.spec, self.offsets.start);
+        let LogSpec { fs, dir, owner, .. } = &self.log.spec;
+        let base = self.offsets.start;
         let begun = self.log.with_names(|| Output::begin(&**fs, dir, base, *owner))?;
         begun.map_err(|e| self.log.space_error("create", &FileName::Cleaned(base).path(dir), e, 0))
     }
@@ -181,7 +183,8 @@ impl Repair {
     /// [`Error::StorageFull`], [`Error::Io`], [`Error::Closed`].
     pub(crate) fn finish(mut self, damage: &Corruption) -> Result<bool> {
         let output = self.take_output()?;
-        let (path, needed) = (output.path().to_path_buf(), output.len());
+        let path = output.path().to_path_buf();
+        let needed = output.len();
         let finished = output.finish(self.log.file_cache(), self.offsets.end, self.offsets.start, self.offsets.end);
         let segment = finished.map_err(|e| self.log.space_error("write", &path, e, needed))?;
         self.log.spec.quarantine.save_copy(&*self.log.spec.fs, &damage.path);

@@ -43,7 +43,8 @@ impl Log {
     /// # Errors
     /// The errors of [`open`](Self::open).
     pub(crate) fn open_proxy(&self, remote: ProxyLog) -> Result<Arc<Self>> {
-        let (fs, dir) = (Simulated::memory(), std::path::PathBuf::from("/remote"));
+        let fs = Simulated::memory();
+        let dir = std::path::PathBuf::from("/remote");
         fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
         remote.advance_offsets(self.start()..self.known_end());
         let spec = LogSpec { fs: Arc::new(fs), dir, is_new: true, remote: Some(Arc::new(remote)), ..self.spec.clone() };

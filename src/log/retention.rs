@@ -76,7 +76,8 @@ impl Log {
     /// Returns how many of the oldest segments in `pieces` can be deleted so that the others still store at least
     /// `limit` bytes or records, depending on `unit`. A segment that cannot be read counts as empty.
     fn beyond_limit(&self, pieces: &[SegmentEntry], unit: Unit, limit: u64) -> usize {
-        let (mut count, mut kept) = (pieces.len(), 0);
+        let mut count = pieces.len();
+        let mut kept = 0;
         while kept < limit && count > 0 {
             count -= 1;
             kept += pieces[count].stored(unit, || {
@@ -113,7 +114,9 @@ impl Log {
             let offsets = segment.base_offset()..segment.end_offset();
             return Ok(offsets.end - offsets.start - self.losses.count_within(offsets));
         }
-        let (mut position, mut records, mut reader) = (FIRST_FRAME, 0, FrameReader::default());
+        let mut position = FIRST_FRAME;
+        let mut records = 0;
+        let mut reader = FrameReader::default();
         loop {
             match reader.at(segment, position)? {
                 FrameRead::Batch { batch, end } => {

@@ -98,7 +98,9 @@ impl Slot {
 
     /// Closes the segment's file, whose path is about to vanish or to name another file.
     fn close(&self) {
-        self.writable().iter().for_each(|file| file.close());
+        if let Some(file) = self.writable() {
+            file.close();
+        }
     }
 }
 
@@ -257,7 +259,8 @@ impl Segments {
             },
             _ => {}
         }
-        let (is_last, end) = (end.is_none(), end.unwrap_or_else(|| log.end()));
+        let is_last = end.is_none();
+        let end = end.unwrap_or_else(|| log.end());
         let opened = Segment::open_sealed(log.file_cache(), &spec.dir, slot.base..end, spec.owner, is_durable);
         // A deleted log's files are missing on purpose, and the path of its last segment may belong to a new log by now.
         if let Some(deleted @ LogFailure::Deleted) = log.failure().filter(|_| is_last || !matches!(opened, Ok(Ok(_)))) {
@@ -357,7 +360,9 @@ impl Segments {
     /// Records that the last segment uses `bytes` on disk now that it is sealed.
     pub(crate) fn record_sealed_bytes(&self, bytes: u64) {
         // Relaxed: the size is used only for metrics and limits.
-        self.slots.read().last().iter().for_each(|last| last.bytes.store(bytes, Ordering::Relaxed));
+        if let Some(last) = self.slots.read().last() {
+            last.bytes.store(bytes, Ordering::Relaxed);
+        }
     }
 
     /// Returns a segment's size on disk in bytes, or 0 if it cannot be determined.
@@ -437,7 +442,9 @@ impl Segments {
             }
         }
         if freed.segments > 0 {
-            let (partition, segments, bytes) = (log.partition(), freed.segments, freed.bytes);
+            let partition = log.partition();
+            let segments = freed.segments;
+            let bytes = freed.bytes;
             event!(target: "headwater::log::segments", INFO, "deleted segments", partition = partition, segments = segments, bytes = bytes);
         }
         self.deleted_segments.add(freed.segments);
@@ -452,7 +459,8 @@ impl Segments {
     /// # Errors
     /// [`Error::Io`] with the first file that is still there.
     pub(crate) fn retry_removals(&self, log: &Log) -> Result<()> {
-        let (mut bases, mut first_error) = (std::mem::take(&mut *self.unremoved.lock()), None);
+        let mut bases = std::mem::take(&mut *self.unremoved.lock());
+        let mut first_error = None;
         bases.retain(|base| {
             let path = FileName::Segment(*base).path(&log.spec.dir);
             let error = log.spec.fs.remove(&path).err().filter(|error| error.kind() != std::io::ErrorKind::NotFound);

@@ -18,9 +18,11 @@ pub(super) fn end_before_loss(log: &Log, segment: &Segment, next_base: Offset) -
     }
     let last_batch_end = || {
         let mut reader = FrameReader::default();
-        let (mut position, mut next) = (segment.position_before(&mut reader, next_base), segment.base_offset());
+        let mut position = segment.position_before(&mut reader, next_base);
+        let mut next = segment.base_offset();
         while let FrameRead::Batch { batch, end } = reader.at(segment, position)? {
-            (position, next) = (end, batch.header().end_offset());
+            position = end;
+            next = batch.header().end_offset();
         }
         std::io::Result::Ok(next)
     };

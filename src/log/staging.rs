@@ -105,7 +105,8 @@ impl StagedSync {
         match needs_dir.then(|| log.spec.fs.sync_dir(log.dir())) {
             // Without the directory, the topic has been deleted.
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
-                let (kind, error) = (error.kind(), Error::io("fsync", log.dir(), error));
+                let kind = error.kind();
+                let error = Error::io("fsync", log.dir(), error);
                 let can_retry = error.is_full() || error.is_retriable();
                 Err(if can_retry { error } else { log.flush.mark_failed(log, io::Error::new(kind, error)) })
             }

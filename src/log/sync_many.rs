@@ -56,7 +56,8 @@ fn is_durable((log, end): &(&Arc<Log>, Offset)) -> bool {
 
 /// Routes the logs for which a thread or a task is going to wait.
 fn route_waiter<'a>(ends: &[(&'a Arc<Log>, Offset)]) -> Route<'a> {
-    let (mut logs, mut has_concurrent_waiters) = (Vec::new(), false);
+    let mut logs = Vec::new();
+    let mut has_concurrent_waiters = false;
     for (log, end) in ends.iter().filter(|one| !is_durable(one) && write_refusal(one.0).is_none()) {
         // For larger batches, writing everything twice costs as much time as the shared log saves.
         has_concurrent_waiters |= log.flush.add_waiter(*end) && log.has_small_batches();

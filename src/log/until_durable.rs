@@ -101,7 +101,8 @@ pub(crate) async fn until_all_durable(ends: &[(&Arc<Log>, Offset)]) -> Result<()
 /// nothing once `is_done` is set. Errors are left for the append to report.
 pub(crate) async fn until_marked_open(log: &Arc<Log>, is_done: &Arc<OnceLock<()>>) {
     if is_done.get().is_none() && log.spec.fs.allows_threads() && !log.is_replica() {
-        let (log, is_done) = (Arc::clone(log), Arc::clone(is_done));
+        let log = Arc::clone(log);
+        let is_done = Arc::clone(is_done);
         let threads = log.spec.fs.threads().if_task_has_waker().await;
         let mark_open = move || {
             let _ = log.flush().mark_open(&log);

@@ -75,7 +75,8 @@ impl Workload {
             let left = self.small_syncs_left.saturating_sub(1);
             self.small_syncs_left = if flush.is_awaited_directly(self.flushed) { 0 } else { left };
             self.bytes_per_sync = (3 * self.bytes_per_sync + self.bytes_since.min(STREAM_BYTES)) / 4;
-            (self.flushed, self.bytes_since) = (flushed, 0);
+            self.flushed = flushed;
+            self.bytes_since = 0;
         }
         self.bytes_total += bytes;
         self.bytes_since += bytes;

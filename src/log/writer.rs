@@ -174,7 +174,8 @@ impl LogWriter {
         owner: &Arc<dyn StagingOwner>,
     ) -> Result<Option<StagedSync>> {
         self.check_writable()?;
-        let (bytes, span) = ((*batch).as_ref(), (*batch).as_ref().len() + ahead as usize);
+        let bytes = (*batch).as_ref();
+        let span = (*batch).as_ref().len() + ahead as usize;
         if ahead > 0 && self.current.as_ref().is_none_or(|current| !current.has_room(span)) {
             return Ok(None);
         }
@@ -186,7 +187,8 @@ impl LogWriter {
             self.unstage()?;
         }
         self.make_room(span)?;
-        let (position, Self { log, current, staging, .. }) = (position(self), self);
+        let position = position(self);
+        let Self { log, current, staging, .. } = self;
         let current = current.as_mut().expect("`make_room` provides an active segment");
         let failed = |error, path: &Path| log.space_error("write", path, error, bytes.len() as u64);
         let file = current.segment().descriptor().map_err(|e| failed(e, current.segment().path()))?.file;
@@ -389,7 +391,8 @@ impl LogWriter {
             reserve_seal(log, current)?;
         }
         let LogSpec { fs, dir, owner, settings, .. } = &log.spec;
-        let (full, used) = (settings.segment_bytes(), self.current.as_ref().map_or(0, SegmentWriter::position));
+        let full = settings.segment_bytes();
+        let used = self.current.as_ref().map_or(0, SegmentWriter::position);
         // Without sparse files, the unused part of a segment takes space, and recovery reads it. So a segment has at most twice
         // what its predecessor has used, and starts small again when the log is idle or the disk is nearly full.
         let grown = || if len == 0 { 0 } else { (2 * used).min(log.space_on_disk() / 2) / PAGE * PAGE };
@@ -412,7 +415,8 @@ impl LogWriter {
             }
         };
         let mut spare = log.segments.take_preallocated(log, bytes, allocate)?;
-        let (generation, base_offset) = (fs.random(), self.end);
+        let generation = fs.random();
+        let base_offset = self.end;
         let header = Header { generation, base_offset, bytes, owner: *owner, compacted: None };
         let failed = |e| log.space_error("create a segment in", &log.spec.dir, e, bytes);
         // An empty segment that is too small for the batch has the new one's name, so it is replaced and not sealed. The
@@ -454,7 +458,8 @@ impl LogWriter {
         log.flush.begin_segment(Arc::clone(next.segment()));
         log.signal.iter().for_each(AppendSignal::rolled);
         self.current = Some(next);
-        (self.begun, self.records_times) = (None, false);
+        self.begun = None;
+        self.records_times = false;
         log.segments.want_preallocated(log, spares);
         if base_offset > 0 {
             log.note_rolled();
@@ -481,7 +486,8 @@ impl LogWriter {
         self.records_unflushed += u64::from(records);
         let has_many = self.log.spec.settings.flush_messages().is_some_and(|limit| self.records_unflushed >= limit);
         if has_many || self.bytes_unflushed >= FLUSH_BYTES {
-            (self.bytes_unflushed, self.records_unflushed) = (0, 0);
+            self.bytes_unflushed = 0;
+            self.records_unflushed = 0;
             self.log.request_flush();
         } else {
             self.log.schedule_flush();
@@ -581,7 +587,8 @@ impl Log {
             let free = fs.free_space(dir).map_err(|e| io_error(self, "query the free space of", dir, e))?;
             if free < min_free.saturating_add(needed) {
                 budget.record_rejected(needed);
-                let (path, min_free) = (dir.clone(), *min_free);
+                let path = dir.clone();
+                let min_free = *min_free;
                 return Err(Error::StorageFull { path, free, needed, min_free, budget: None });
             }
         }
@@ -589,7 +596,8 @@ impl Log {
     }
 
     fn budget_error(&self, needed: u64, BudgetExceeded { limit, left }: BudgetExceeded) -> Error {
-        let (path, min_free) = (self.spec.dir.clone(), self.spec.min_free);
+        let path = self.spec.dir.clone();
+        let min_free = self.spec.min_free;
         Error::StorageFull { path, free: left, needed, min_free, budget: Some(limit) }
     }
 

@@ -516,7 +516,8 @@ mod tests {
     fn batch_of(sent: &[Sent], attributes: i16, producer_id: i64) -> Vec<u8> {
         let mut builder = BatchBuilder::new();
         for (key, value, time) in sent {
-            let (key, time) = ([*key], Timestamp(NOW.0.wrapping_add(*time)));
+            let key = [*key];
+            let time = Timestamp(NOW.0.wrapping_add(*time));
             let record = match value {
                 Some(value) => Record::new(value).key(&key).timestamp(time).header("h", b"x"),
                 None => Record::tombstone(&key).timestamp(time),
@@ -599,7 +600,8 @@ mod tests {
             } else {
                 prop_assert_eq!(verdict, BatchRetention::Changed { removed });
                 prop_assert_eq!(records(&out), stays);
-                let (before, after) = (BatchHeader::parse(&bytes).expect("sane"), BatchHeader::parse(&out).expect("sane"));
+                let before = BatchHeader::parse(&bytes).expect("sane");
+                let after = BatchHeader::parse(&out).expect("sane");
                 prop_assert_eq!((before.base_offset, before.end_offset()), (after.base_offset, after.end_offset()));
                 let latest = records(&out).iter().map(|record| NOW.0.wrapping_add(record.3)).max();
                 prop_assert_eq!(Some(after.max_timestamp.0), latest);

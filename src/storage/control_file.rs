@@ -284,9 +284,11 @@ impl ControlFile {
     }
 
     fn write_slot(&mut self, control: &Control) -> io::Result<()> {
-        let (sequence, has_producers) = (self.sequence() + 1, self.has_producers);
+        let sequence = self.sequence() + 1;
+        let has_producers = self.has_producers;
         let slot = control.encode(sequence, self.owner, has_producers);
-        let (at, map) = ((sequence % 2) * SLOT_LEN, self.map.as_mut().filter(|(_, process)| process.is_current()));
+        let at = (sequence % 2) * SLOT_LEN;
+        let map = self.map.as_mut().filter(|(_, process)| process.is_current());
         check_signal_mask(None);
         let is_stored =
             map.zip(slot.split_first_chunk()).is_some_and(|((map, _), (head, rest))| map.store_frame(at, *head, rest));
@@ -326,7 +328,8 @@ impl ControlFile {
     /// Returns an open file whose fsync makes the latest write durable, so that the caller can fsync it without blocking
     /// writers of the control file.
     pub(crate) fn prepare_sync(&mut self) -> io::Result<Arc<dyn File>> {
-        (self.writes, self.map) = (0, None);
+        self.writes = 0;
+        self.map = None;
         let Descriptor { file, since } = self.descriptor()?;
         // The file was closed after the latest write, so an error of that write may have gone unreported.
         if since == self.sequence() {
@@ -352,7 +355,8 @@ mod tests {
 
     #[test]
     fn control_file_of_another_partition_is_ignored() {
-        let (disk, dir) = (Simulated::new(1), Path::new("/p"));
+        let disk = Simulated::new(1);
+        let dir = Path::new("/p");
         disk.create_dir(dir).expect("made");
         ControlFile::open(&disk, dir, OWNER).expect("created").0.write(&control(1)).expect("written");
         assert!(ControlFile::open(&disk, dir, OWNER).expect("opens").1.is_some());
@@ -368,7 +372,8 @@ mod tests {
 
     #[test]
     fn torn_newer_slot_falls_back_to_older_slot() {
-        let (disk, dir) = (Simulated::new(1), Path::new("/p"));
+        let disk = Simulated::new(1);
+        let dir = Path::new("/p");
         disk.create_dir(dir).expect("made");
         let (mut checkpoint, nothing) = ControlFile::open(&disk, dir, OWNER).expect("created");
         assert_eq!(nothing, None);
@@ -386,7 +391,8 @@ mod tests {
 
     #[test]
     fn newer_control_file_version_is_rejected() {
-        let (disk, dir) = (Simulated::new(1), Path::new("/p"));
+        let disk = Simulated::new(1);
+        let dir = Path::new("/p");
         disk.create_dir(dir).expect("made");
         ControlFile::open(&disk, dir, OWNER).expect("created").0.write(&control(1)).expect("written");
         disk.corrupt(dir.join(CONTROL), |bytes| {
@@ -403,8 +409,9 @@ mod tests {
     #[test]
     fn busy_file_is_written_without_system_calls_and_stays_valid() {
         use crate::platform::fs::simulated::OpKind;
-        let (fs, dir, owner) =
-            (crate::platform::fs::Simulated::new(1), Path::new("/p"), Owner { topic: TopicId(1), partition: 0 });
+        let fs = crate::platform::fs::Simulated::new(1);
+        let dir = Path::new("/p");
+        let owner = Owner { topic: TopicId(1), partition: 0 };
         fs.create_dir(dir).and_then(|()| fs.sync_dir(Path::new("/"))).expect("created");
         let (mut file, _) = ControlFile::open(&fs, dir, owner).expect("created");
         fs.sync_dir(dir).expect("synced");

@@ -296,7 +296,8 @@ mod tests {
         let payload = [7; 64];
         let bytes = encode(PLACE, &payload);
         for bit in 0..(16 + 21) * 8 {
-            let (mut bytes, mut payload) = (bytes, payload);
+            let mut bytes = bytes;
+            let mut payload = payload;
             match bit / 8 {
                 byte @ 0..16 => bytes[byte] ^= 1 << (bit % 8),
                 byte => payload[byte - 16] ^= 1 << (bit % 8),
@@ -312,7 +313,8 @@ mod tests {
             let head = Head { kind: Kind::Batch, len, crc: 0, flags };
             let place = FrameLocation { generation, position };
             assert_eq!(head.batch_checksum(place, &covered), head.general_checksum(place, &covered));
-            let (head, place) = (Head { flags: 0, ..head }, FrameLocation { position: position >> 32, ..place });
+            let head = Head { flags: 0, ..head };
+            let place = FrameLocation { position: position >> 32, ..place };
             assert_eq!(head.batch_checksum(place, &[0; 21]), head.general_checksum(place, &[0; 21]));
         }
     }

@@ -38,7 +38,9 @@ pub(crate) struct LostTail {
 impl LostTail {
     /// Describes the offsets that may be lost, if the records that were found end at `end`.
     pub(crate) fn after(&self, partition: &TopicPartition, end: Offset) -> Corruption {
-        let (partition, path, to) = (partition.clone(), self.path.clone(), end.saturating_add(self.offsets_max));
+        let partition = partition.clone();
+        let path = self.path.clone();
+        let to = end.saturating_add(self.offsets_max);
         Corruption { partition, path, position: 0, from: end, to, reason: self.reason }
     }
 }
@@ -131,7 +133,8 @@ impl Losses {
     /// Describes the start of `gap`, a range of unreadable offsets, if that is a recorded loss of the partition in `dir`.
     pub(crate) fn explain(&self, partition: &TopicPartition, dir: &Path, gap: Range<Offset>) -> Option<Corruption> {
         let lost = self.0.iter().find(|lost| lost.contains(&gap.start) && !gap.is_empty())?;
-        let (from, to) = (gap.start, gap.end.min(lost.end));
+        let from = gap.start;
+        let to = gap.end.min(lost.end);
         let reason = Corruption::RECORDED_LOSS;
         Some(Corruption { partition: partition.clone(), path: dir.join(FILE), position: 0, from, to, reason })
     }

@@ -257,7 +257,8 @@ impl Map {
         if let Region::Mapped(map) = &self.region {
             // A copy has no gaps, and readers borrow up to the committed position.
             let range = self.copies.as_ref().map_or(range, |copies| copies.lock().filled as u64..self.committed());
-            let (start, len) = (range.start as usize, (range.end - range.start) as usize);
+            let start = range.start as usize;
+            let len = (range.end - range.start) as usize;
             return match map.advise_range(memmap2::Advice::PopulateRead, start, len) {
                 // Linux before 5.14.
                 Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => Ok(()),
@@ -306,7 +307,8 @@ impl Map {
     pub(crate) fn populate(&self, range: Range<u64>) {
         #[cfg(target_os = "linux")]
         if let Region::Mapped(map) = &self.region {
-            let (start, len) = (range.start as usize, (range.end - range.start) as usize);
+            let start = range.start as usize;
+            let len = (range.end - range.start) as usize;
             let _ = map.advise_range(memmap2::Advice::PopulateWrite, start, len);
         }
         #[cfg(not(target_os = "linux"))]
@@ -319,7 +321,8 @@ impl Map {
         match &self.region {
             #[cfg(target_os = "linux")]
             Region::Mapped(map) => {
-                let (start, len) = (range.start as usize, (range.end - range.start) as usize);
+                let start = range.start as usize;
+                let len = (range.end - range.start) as usize;
                 map.advise_range(memmap2::Advice::PopulateRead, start, len).is_ok()
             }
             region => range.is_empty() || matches!(region, Region::Memory(..)),
@@ -333,7 +336,8 @@ impl Map {
             && range.start <= range.end
             && range.end <= self.len
         {
-            let (start, len) = (range.start as usize, (range.end - range.start) as usize);
+            let start = range.start as usize;
+            let len = (range.end - range.start) as usize;
             // SAFETY: the map is shared and backed by a file, so dropping its pages loses nothing. The next access from
             // any thread finds the same bytes in the page cache (MMAP-1).
             let _ = unsafe { map.unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, start, len) };
@@ -503,8 +507,10 @@ mod tests {
     #[test]
     fn committed_bytes_can_be_borrowed_during_later_writes() {
         for len in PAYLOAD_MIN..100 {
-            let (map, payload) = (map_of(32), Vec::from_iter(1..=len as u8));
-            let (mut writer, end) = (map.writer(), (24 + len as u64).next_multiple_of(8));
+            let map = map_of(32);
+            let payload = Vec::from_iter(1..=len as u8);
+            let mut writer = map.writer();
+            let end = (24 + len as u64).next_multiple_of(8);
             assert!(writer.store_frame(8, *b"the commit word!", &payload));
             writer.commit(end);
             let seen = map.slice(0..end);

@@ -78,7 +78,8 @@ impl Quarantine {
     /// Copies the first page of the file `path`, and its bytes from byte `position` on, to `<partition>-<name>` in the
     /// quarantine directory. Returns the copy's path, or `None` if that file already exists.
     fn copy(&self, fs: &dyn Fs, path: &Path, name: &str, position: u64) -> io::Result<Option<PathBuf>> {
-        let (from, copy) = (fs.open_read(path)?, self.dir.join(format!("{}-{name}", self.partition)));
+        let from = fs.open_read(path)?;
+        let copy = self.dir.join(format!("{}-{name}", self.partition));
         fs.create_dir(&self.dir)?;
         let to = match fs.create(&copy) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
@@ -121,7 +122,8 @@ mod tests {
 
     #[test]
     fn file_is_removed_only_after_it_is_copied() {
-        let (disk, dir) = (Simulated::memory(), Path::new("/orders"));
+        let disk = Simulated::memory();
+        let dir = Path::new("/orders");
         let partition = TopicPartition { topic: TopicName::new("orders").expect("a name"), partition: 0 };
         let quarantine = Quarantine::new("/quarantine".into(), partition);
         disk.create_dir(dir).expect("made");

@@ -172,7 +172,8 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         Shutdown::SameBoot => ShutdownKind::ProcessDied,
         Shutdown::Failed => ShutdownKind::Fenced,
     };
-    let (log_start, recovery_point) = (view.bounds.log_start, view.bounds.point);
+    let log_start = view.bounds.log_start;
+    let recovery_point = view.bounds.point;
     let mut control = control.unwrap_or(Control {
         log_start,
         recovery_point,
@@ -650,8 +651,10 @@ impl<'a> LogScan<'a> {
         match ended {
             ShutdownKind::New if site.is_new => {}
             ShutdownKind::New => {
-                let (partition, path) = (site.partition.clone(), site.dir.into());
-                let (to, reason) = (end.offset.saturating_add(OFFSETS_MAX), NO_FILES);
+                let partition = site.partition.clone();
+                let path = site.dir.into();
+                let to = end.offset.saturating_add(OFFSETS_MAX);
+                let reason = NO_FILES;
                 walk.lose_end(Corruption { partition, path, position: 0, from: 0, to, reason })?;
             }
             _ => walk.run(view)?,
@@ -698,7 +701,8 @@ impl<'a> LogScan<'a> {
                 let to = if is_end_known { lost.to } else { lost.to.max(base.saturating_add(OFFSETS_MAX)) };
                 return self.lose_end(Corruption { to, ..lost });
             }
-            (base, self.last_kept) = (lost.to, Some(lost.to - 1));
+            base = lost.to;
+            self.last_kept = Some(lost.to - 1);
             self.apply_policy(lost)?;
         }
     }
@@ -710,7 +714,8 @@ impl<'a> LogScan<'a> {
         if let Some(compacted) = segment.header.compacted {
             // A compacted segment was fsynced before it was renamed, so it has no torn tail and needs no scan. Readers
             // detect and report any corruption in it.
-            (self.end.offset, self.end.position) = (at.offset.max(compacted.end_offset), segment.size);
+            self.end.offset = at.offset.max(compacted.end_offset);
+            self.end.position = segment.size;
             return Ok(true);
         }
         if self.ended == ShutdownKind::Closed {
@@ -734,7 +739,8 @@ impl<'a> LogScan<'a> {
             }
             Ok(true)
         })?;
-        (self.end.offset, self.end.position) = (at.offset, at.position);
+        self.end.offset = at.offset;
+        self.end.position = at.position;
         let lost_end = corrupt.pop_if(|last| is_last && last.to == at.offset);
         for corruption in corrupt {
             // The end of the log is known, so the partition opens under every policy. Readers that reach the range may
@@ -794,7 +800,8 @@ impl<'a> LogScan<'a> {
 
     /// Applies the corruption policy to offsets at the end of the log, and continues the log after them.
     fn lose_end(&mut self, lost: Corruption) -> Result<()> {
-        (self.lost_end, self.end.offset) = (Some(lost.from..lost.to), lost.to);
+        self.lost_end = Some(lost.from..lost.to);
+        self.end.offset = lost.to;
         self.apply_policy(lost)
     }
 

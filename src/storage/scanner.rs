@@ -245,7 +245,8 @@ fn for_each_data_page(
         while !rest.is_empty() {
             let (page, behind) = rest.split_at(rest.len().min((PAGE - position % PAGE) as usize));
             let range = position..position + page.len() as u64;
-            (position, rest) = (range.end, behind);
+            position = range.end;
+            rest = behind;
             if !is_zeros(page) && visit(range).is_break() {
                 return Ok(());
             }

@@ -58,7 +58,8 @@ pub(crate) struct Truncation<'a> {
 impl Truncation<'_> {
     /// Removes a whole segment from the log, saving any valid batches. The caller must fsync the directory.
     pub(crate) fn remove_segment(&mut self, base: Offset) -> Result<()> {
-        let (fs, path) = (self.fs, FileName::Segment(base).path(self.dir));
+        let fs = self.fs;
+        let path = FileName::Segment(base).path(self.dir);
         let mut remove = || {
             match fs.remove(&FileName::Index(base).path(self.dir)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

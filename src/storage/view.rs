@@ -161,7 +161,8 @@ impl OpenSegment {
 
     /// Describes the file as invalid if it is shorter than its header says.
     pub(crate) fn as_truncated(&self) -> Option<InvalidSegment> {
-        let (base, flaw) = (self.key.base_offset, Flaw::BlankFile);
+        let base = self.key.base_offset;
+        let flaw = Flaw::BlankFile;
         (self.header.bytes < self.size).then(|| InvalidSegment {
             base,
             path: self.path.clone(),
@@ -194,7 +195,8 @@ impl PartitionDir<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             listed => listed.map_err(|e| Error::io("list", self.path, e))?,
         };
-        let (mut segments, mut swaps) = (Listing::new(), Listing::new());
+        let mut segments = Listing::new();
+        let mut swaps = Listing::new();
         for name in names.iter().filter_map(|name| FileName::parse(name)) {
             match name {
                 FileName::Segment(base) => drop(segments.insert(base, name.path(self.path))),
@@ -288,7 +290,8 @@ impl<'a> PartitionView<'a> {
         if let Some(listing) = self.listing.get() {
             return Ok(listing);
         }
-        let (PartitionDir { fs, path, owner, .. }, mut listing) = (self.dir, self.dir.segments()?);
+        let PartitionDir { fs, path, owner, .. } = self.dir;
+        let mut listing = self.dir.segments()?;
         self.wal.iter().try_for_each(|wal| wal.add_segments(fs, path, owner, &mut listing))?;
         Ok(self.listing.get_or_init(|| listing))
     }
@@ -339,8 +342,11 @@ impl<'a> PartitionView<'a> {
         at: &mut FramePosition,
         visit: &mut dyn FnMut(Found<'_>) -> Result<bool>,
     ) -> Result<WalkEnd> {
-        let (base, point, compacted) = (segment.key.base_offset, self.bounds.point, segment.header.compacted);
-        let (mut scanner, unreadable) = (segment.scanner(), |e| segment.unreadable(e));
+        let base = segment.key.base_offset;
+        let point = self.bounds.point;
+        let compacted = segment.header.compacted;
+        let mut scanner = segment.scanner();
+        let unreadable = |e| segment.unreadable(e);
         let mut reread_at = None;
         while at.position.saturating_add(HEAD_LEN) <= segment.size {
             let FramePosition { position, offset } = *at;
@@ -454,7 +460,8 @@ impl<'a> PartitionView<'a> {
 
     /// Describes the gap at `offset`, whose file is `invalid` or missing.
     fn file_gap(&self, offset: Offset, invalid: Option<&InvalidSegment>) -> Result<Gap> {
-        let (Bounds { log_start, point, .. }, listing) = (self.bounds, self.segments()?);
+        let Bounds { log_start, point, .. } = self.bounds;
+        let listing = self.segments()?;
         let offset = offset.max(log_start);
         // If the recovery point's segment is missing, the offsets after that point are lost with it, unless retention has
         // deleted it.
@@ -469,7 +476,8 @@ impl<'a> PartitionView<'a> {
 
     /// Describes the loss of those `offsets` that are in the log.
     fn corruption(&self, path: &Path, position: u64, offsets: Range<Offset>, reason: &'static str) -> Corruption {
-        let (from, to) = (offsets.start.max(self.bounds.log_start), offsets.end);
+        let from = offsets.start.max(self.bounds.log_start);
+        let to = offsets.end;
         let recorded = self.losses.explain(self.dir.name, self.dir.path, from..to).filter(|loss| loss.to == to);
         recorded.unwrap_or_else(|| Corruption {
             partition: self.dir.name.clone(),

@@ -65,10 +65,6 @@ impl<K, V> SortedMap<K, V> {
         IntoValues(self.into_iter())
     }
 
-    pub(crate) fn first_key_value(&self) -> Option<(&K, &V)> {
-        self.iter().next()
-    }
-
     pub(crate) fn last_key_value(&self) -> Option<(&K, &V)> {
         self.iter().next_back()
     }

@@ -38,7 +38,8 @@ pub(crate) struct DeletedPrefix<'a>(pub(crate) &'a Arc<Log>);
 impl DeletedPrefix<'_> {
     /// Returns whether the files may still hold deleted records that are to be erased now. Does no I/O.
     pub(crate) fn is_due(self) -> bool {
-        let (log, start) = (self.0, self.0.start());
+        let log = self.0;
+        let start = self.0.start();
         let Progress { erased_to, not_before } = *log.compactor.erasure.lock();
         start > erased_to
             && log.segments.base_of(start - 1).is_some()
@@ -110,14 +111,16 @@ impl DeletedPrefix<'_> {
     /// Replaces `segment`, which precedes the one at `next_base`, by a copy of its records from `start` on. Returns `false` if it is corrupt,
     /// or has been deleted meanwhile.
     fn replace(self, memory: &mut CompactorState, segment: &Segment, start: Offset, next_base: Offset) -> Result<bool> {
-        let (log, base) = (self.0, segment.base_offset());
+        let log = self.0;
+        let base = segment.base_offset();
         let end = skipped::end_before_loss(log, segment, next_base)?.max(start);
         let LogSpec { fs, dir, owner, .. } = &log.spec;
         let failed = |error| log.space_error("write", &FileName::Cleaned(base).path(dir), error, segment.size());
         log.flush.persist_recovery_point(log)?;
         let mut output = log.with_names(|| Output::begin(&**fs, dir, base, *owner))?.map_err(failed)?;
         let mut reader = FrameReader::default();
-        let (mut position, mut next) = (segment.position_before(&mut reader, start), start);
+        let mut position = segment.position_before(&mut reader, start);
+        let mut next = start;
         let is_intact = loop {
             log.compactor.check()?;
             match reader.at(segment, position).map_err(|e| Error::io("read", segment.path(), e))? {

@@ -410,7 +410,8 @@ impl<'a> Run<'a> {
     /// Returns the largest timestamp of a segment's first batch of data records, or `AGE_UNKNOWN` if it is missing or
     /// in the future.
     fn first_time(&self, segment: &Segment) -> Timestamp {
-        let (mut position, mut reader) = (FIRST_FRAME, FrameReader::default());
+        let mut position = FIRST_FRAME;
+        let mut reader = FrameReader::default();
         while let Ok(FrameRead::Batch { batch, end }) = reader.at(segment, position) {
             let header = batch.header();
             if !header.is_control() && header.records_count > 0 {
@@ -463,7 +464,8 @@ impl<'a> Run<'a> {
         let bytes = |dirty: bool| -> u64 {
             sources.iter().filter(|source| source.is_dirty() == dirty).map(|source| source.known.bytes).sum()
         };
-        let (dirty, all) = (bytes(true), bytes(true) + bytes(false));
+        let dirty = bytes(true);
+        let all = bytes(true) + bytes(false);
         let percent = u64::from(self.policy.min_dirty_percent);
         let is_overdue = |source: &InputSegment| {
             source.may_have_stubs() || self.policy.max_lag.is_some_and(|lag| source.known.first_time <= self.ago(lag))
@@ -578,8 +580,10 @@ impl<'a> Run<'a> {
             Err(Stop::Unreadable)
         };
         let may_have_gaps = segment.compacted().is_some();
-        let (mut position, mut next) = (FIRST_FRAME, source.offsets.start);
-        let (mut yield_at, mut reader) = (FIRST_FRAME + YIELD_BYTES, FrameReader::default());
+        let mut position = FIRST_FRAME;
+        let mut next = source.offsets.start;
+        let mut yield_at = FIRST_FRAME + YIELD_BYTES;
+        let mut reader = FrameReader::default();
         loop {
             self.log.compactor.check()?;
             if position >= yield_at {
@@ -593,7 +597,8 @@ impl<'a> Run<'a> {
                         return damaged();
                     }
                     visit(&batch, batch.bytes())?;
-                    (position, next) = (end, header.end_offset());
+                    position = end;
+                    next = header.end_offset();
                 }
                 FrameRead::End => break,
                 FrameRead::Hole(hole) if hole.resume_offset.is_none() && source.known.lost_from == Some(next) => break,
@@ -611,7 +616,8 @@ impl<'a> Run<'a> {
         let producers = self.memory.producers.take().unwrap_or_default();
         let transactions = std::mem::take(&mut self.memory.transactions);
         let rewritten = self.rewrite_with(sources, lesson, &producers, &transactions.outcomes);
-        (self.memory.producers, self.memory.transactions) = (Some(producers), transactions);
+        self.memory.producers = Some(producers);
+        self.memory.transactions = transactions;
         rewritten
     }
 
@@ -760,19 +766,24 @@ impl<'a> Run<'a> {
         judge: &RecordFilter<'_>,
         limit: Option<u64>,
     ) -> Result<bool, Stop> {
-        let (mark, before) = (group.output.mark(), group.output.len());
+        let mark = group.output.mark();
+        let before = group.output.len();
         let path = group.output.path().to_path_buf();
         let write_error = |e: io::Error| self.log.space_error("write", &path, e, source.known.bytes);
-        let (mut scratch, mut removed, mut changed) = (Scratch::after(&self.awaiting_before), 0, source.is_dirty());
+        let mut scratch = Scratch::after(&self.awaiting_before);
+        let mut removed = 0;
+        let mut changed = source.is_dirty();
         let walked = self.scan_batches(source, |batch, bytes| {
             let put = match judge.judge(batch, &mut scratch)? {
                 BatchRetention::Same => group.output.put(bytes),
                 BatchRetention::Changed { removed: gone } => {
-                    (removed, changed) = (removed + u64::from(gone), true);
+                    removed = removed + u64::from(gone);
+                    changed = true;
                     group.output.put(&scratch.out)
                 }
                 BatchRetention::Gone { removed: gone } => {
-                    (removed, changed) = (removed + u64::from(gone), true);
+                    removed = removed + u64::from(gone);
+                    changed = true;
                     Ok(())
                 }
             };
@@ -814,7 +825,8 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let SegmentGroup { output, bases, end, bytes_in, removed, .. } = group;
-        let (path, needed) = (output.path().to_path_buf(), output.len());
+        let path = output.path().to_path_buf();
+        let needed = output.len();
         let next_base = self.log.segment_around(end - 1).end;
         let finished = output.finish(self.log.file_cache(), end, known_to.min(end), next_base);
         let swapped = finished
@@ -918,7 +930,8 @@ impl Log {
 
     fn rename(&self, from: FileName, to: FileName) -> Result<()> {
         let LogSpec { fs, dir, .. } = &self.spec;
-        let (from, to) = (from.path(dir), to.path(dir));
+        let from = from.path(dir);
+        let to = to.path(dir);
         self.with_names(|| fs.rename(&from, &to))?.map_err(|e| Error::io("rename", &from, e))
     }
 

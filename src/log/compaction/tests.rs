@@ -8,7 +8,8 @@ use crate::log::writer::EncodedBatch;
 
 #[test]
 fn cursor_stops_at_high_watermark_inside_compaction_gap() {
-    let (config, now) = (TopicConfig::default(), Timestamp(0));
+    let config = TopicConfig::default();
+    let now = Timestamp(0);
     let (log, mut writer) = Log::open(LogSpec::in_memory(config.clone())).expect("opens");
     for _ in 0..3 {
         let mut batch = BatchBuilder::new();

@@ -26,7 +26,8 @@ impl TransactionScan {
     /// # Errors
     /// [`Error::Io`]; [`Error::Closed`] if the compaction was stopped.
     pub(super) fn stable_end(&mut self, log: &Arc<Log>, dirty: Range<Offset>) -> Result<Offset> {
-        let (outcomes, from) = (&mut self.outcomes, dirty.start.max(log.start()));
+        let outcomes = &mut self.outcomes;
+        let from = dirty.start.max(log.start());
         if outcomes.stable_end() < from {
             *outcomes = Outcomes::new(from);
         }

@@ -117,7 +117,8 @@ impl TransactionIndex {
             return position;
         }
         self.with_scan(log, next..self.end(), |scan| {
-            let (mut steps, mut has_more) = (0..bytes / STEP_BYTES, true);
+            let mut steps = 0..bytes / STEP_BYTES;
+            let mut has_more = true;
             loop {
                 next = scan.outcomes.skip_hidden(next);
                 if next < scan.outcomes.stable_end() || !has_more || steps.next().is_none() {
@@ -166,7 +167,8 @@ impl TransactionIndex {
             return None;
         }
         let mut cache = self.scans.lock();
-        let ((scanned_at, scans), rewrites) = (&mut *cache, log.segments.rewrites());
+        let (scanned_at, scans) = &mut *cache;
+        let rewrites = log.segments.rewrites();
         // Compaction turns markers and aborted records into gaps, which count differently.
         if std::mem::replace(scanned_at, rewrites) != rewrites {
             scans.clear();

@@ -64,7 +64,8 @@ impl LogMarkers {
                 true => "keep the `Broker` until the consumer is built",
                 false => "enable the feature `network`, or run `headwater serve` on the directory until it times out",
             };
-            let (partition, offset) = (log.partition(), scan.outcomes.stable_end());
+            let partition = log.partition();
+            let offset = scan.outcomes.stable_end();
             let what =
                 format!("{partition} has an open transaction at offset {offset} that no coordinator can end; {remedy}");
             return Err(Error::Unsupported { what });
@@ -77,12 +78,14 @@ impl MarkerSource for LogMarkers {
     type Cursor = Cursor;
 
     fn restart(&mut self, cursor: &Cursor) {
-        let (log, position) = (cursor.log(), cursor.position());
+        let log = cursor.log();
+        let position = cursor.position();
         // If the coordinator does not respond, the reader may pass a transaction that began before `position`. It still
         // gets none of that transaction's records before the marker.
         let stable = self.coordinator().and_then(|it| it.last_stable_offset(log.partition_key(), position).ok());
         let stable = stable.map(|stable| stable.max(log.start())).filter(|stable| *stable < position);
-        (self.start, self.scan) = (position, stable.map(|stable| TransactionScan::beside(cursor, stable)));
+        self.start = position;
+        self.scan = stable.map(|stable| TransactionScan::beside(cursor, stable));
     }
 
     fn is_clear(&self) -> bool {
@@ -97,7 +100,8 @@ impl MarkerSource for LogMarkers {
     }
 
     fn scan(&mut self, cursor: &Cursor, batch: &BatchView<'_>, position: Offset) -> Result<Scanned<'_>> {
-        let (has_outcome, end) = (batch.header().is_transactional_data(), batch.header().end_offset());
+        let has_outcome = batch.header().is_transactional_data();
+        let end = batch.header().end_offset();
         let is_passed = |scan: &mut TransactionScan| {
             let is_behind = scan.outcomes.next < position || scan.outcomes.next == position && !has_outcome;
             is_behind && scan.outcomes.next >= self.start && scan.outcomes.first_open().is_none()
@@ -114,7 +118,9 @@ impl MarkerSource for LogMarkers {
         let Some(scan) = self.scan.as_ref().filter(|_| has_outcome) else { return Ok(Scanned::NoOutcome) };
         if position < scan.outcomes.from.max(log.start()) {
             // Retention overtook the reader, and may have deleted the marker before the scan got there.
-            let (partition, first, end) = (log.partition().clone(), log.start(), log.end());
+            let partition = log.partition().clone();
+            let first = log.start();
+            let end = log.end();
             return Err(Error::OffsetOutOfRange { partition, offset: position, first, end });
         }
         Ok(Scanned::Known(&scan.outcomes))

@@ -60,7 +60,8 @@ impl TransactionScan {
         }
         let mut cursor = self.cursor.take().unwrap_or_else(|| Cursor::new(Arc::clone(log), self.outcomes.next));
         cursor.context.demand.clone_from(&self.demand);
-        let (end, mut read) = (log.visible_end(Visibility::APPENDED), 0);
+        let end = log.visible_end(Visibility::APPENDED);
+        let mut read = 0;
         while read < bytes {
             let fetched = cursor.next_when_repaired(end);
             cursor.take_skipped().into_iter().for_each(|damage| self.skip_corruption(&Arc::new(damage), true));

@@ -237,7 +237,8 @@ impl Files {
                 FileList { revision: 0, runs: first..first, files: Vec::new() }
             };
             let runs = &mut content.get_or_insert_with(empty).runs;
-            (*is_synced, runs.end) = (false, runs.end.wrapping_add(1));
+            *is_synced = false;
+            runs.end = runs.end.wrapping_add(1);
             runs.end.wrapping_sub(1)
         })
     }
@@ -252,7 +253,9 @@ impl Files {
         if *is_synced && files == content.files {
             return Ok(());
         }
-        (*is_synced, content.revision, content.files) = (false, content.revision.wrapping_add(1), files);
+        *is_synced = false;
+        content.revision = content.revision.wrapping_add(1);
+        content.files = files;
         // Open it by name each time, so that a list that was deleted comes back.
         let file = self.change(|| {
             let file = match fs.open(&list::path(dir)) {
@@ -268,7 +271,8 @@ impl Files {
         if !*is_name_synced && !seeded_bug!("wal_name_not_synced") {
             fs.sync_dir(dir)?;
         }
-        (*is_synced, *is_name_synced) = (true, true);
+        *is_synced = true;
+        *is_name_synced = true;
         Ok(())
     }
 
@@ -358,7 +362,8 @@ impl Files {
             // A deleted topic's pins may have been removed already, and nothing would remove a new one.
             for (log, end) in logs.filter(|(log, _)| !matches!(log.failure(), Some(LogFailure::Deleted))) {
                 let pin = used.pins.entry(log.partition_key()).or_default();
-                (pin.log, pin.end) = (Arc::downgrade(log), end);
+                pin.log = Arc::downgrade(log);
+                pin.end = end;
             }
         }
         let growth = file.written_after(commit, *capacity) - file.written();
@@ -372,7 +377,8 @@ impl Files {
         let mut state = self.state.lock();
         let Some(listed) = state.used.get_mut(&file.name).and_then(|used| used.listed.as_mut()) else { return Ok(()) };
         let has_grown = listed.size < file.size;
-        (listed.size, listed.synced) = (file.size, file.position());
+        listed.size = file.size;
+        listed.synced = file.position();
         drop(state);
         if has_grown { self.write_list() } else { Ok(()) }
     }
@@ -380,7 +386,8 @@ impl Files {
     /// Ends the commits to a file, so that a checkpoint covers it. A file whose write or fsync has failed is not reused.
     pub(super) fn deactivate(&self, ActiveFile { file, .. }: ActiveFile, has_failed: bool) {
         if let Some(used) = self.state.lock().used.get_mut(&file.name) {
-            (used.is_active, used.reusable) = (false, (!has_failed).then_some(file));
+            used.is_active = false;
+            used.reusable = (!has_failed).then_some(file);
         }
     }
 

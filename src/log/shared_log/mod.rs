@@ -125,7 +125,8 @@ impl SharedLog {
         alerts: &Alerts,
         partitions: &SortedMap<TopicId, PartitionId>,
     ) -> Result<Arc<Self>> {
-        let (inherited, clock) = (reader::scan(&*spec.fs, &spec.dir)?, spec.clock.clone());
+        let inherited = reader::scan(&*spec.fs, &spec.dir)?;
+        let clock = spec.clock.clone();
         for Damage { path, position, .. } in inherited.files.iter().filter_map(|file| file.damage.clone()) {
             alerts.raise_and_retain(Alert::WalCorrupt { path, position });
         }
@@ -332,7 +333,8 @@ impl SharedLog {
     /// waiters get direct fsyncs.
     fn recover_from_panic(&self) -> (bool, bool) {
         let mut writer = self.writer.lock();
-        (writer.active, writer.pause) = (None, PAUSE_COMMITS);
+        writer.active = None;
+        writer.pause = PAUSE_COMMITS;
         self.files.deactivate_all();
         (false, true)
     }
@@ -416,7 +418,8 @@ impl SharedLog {
         }
         writer.due = None;
         let Some(active) = writer.active.take() else {
-            (writer.commit, writer.frames) = Default::default();
+            writer.commit = Default::default();
+            writer.frames = Default::default();
             self.files.remove_free(|_| true);
             return true;
         };
@@ -461,14 +464,16 @@ fn copy_unsynced(log: &Log, active: &ActiveFile, frames: &mut Vec<u8>, commit: &
         *frames = vec![0; len.next_power_of_two()];
     }
     let read = segment.read_recent(&mut frames[..len], from.position).ok()?;
-    let (header, mut to) = (*segment.header(), from);
+    let header = *segment.header();
+    let mut to = from;
     // Check each frame, which may come from the file. If its write-back has failed, the kernel may have dropped the page,
     // and only an fsync of the segment would report that.
     while to.offset < end {
         let place = FrameLocation { generation: header.generation, position: to.position };
         match frame::decode(place, frames[..read].get((to.position - from.position) as usize..)?) {
             Ok(Frame::Batch { batch, end }) if batch.header().base_offset == to.offset => {
-                (to.offset, to.position) = (batch.header().end_offset(), end);
+                to.offset = batch.header().end_offset();
+                to.position = end;
             }
             _ => return None,
         }

@@ -32,7 +32,8 @@ fn assert_wakes(mut signal: impl FnMut(&Arc<ActivityWriter>)) {
     // This finds no sleeper, which mutes the channel.
     signal(&writer);
     let sleep = move || while reader.sleep(channels, TIMEOUT, || false) != Some(SleepEnd::Woken) {};
-    let (sleeper, started) = (std::thread::spawn(sleep), Instant::now());
+    let sleeper = std::thread::spawn(sleep);
+    let started = Instant::now();
     while !sleeper.is_finished() {
         assert!(started.elapsed() < TIMEOUT, "the sleeper was not woken");
         signal(&writer);

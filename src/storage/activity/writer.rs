@@ -175,7 +175,8 @@ impl ActivityWriter {
     /// Wakes the followers on `channel` ahead of an append, if the channel has been quiet. Returns whether it woke any. This
     /// never keeps the append from making its own call.
     fn wake_early(&self, channel: usize, tick: Timestamp) -> bool {
-        let (limiter, now_ns) = (&self.limiters[channel], self.started.elapsed_ns());
+        let limiter = &self.limiters[channel];
+        let now_ns = self.started.elapsed_ns();
         // Without slots, a follower that arrives too early cannot see the append before it sleeps, and would miss its wake.
         let is_quiet = self.has_slots && now_ns >= get(&limiter.next_wake_ns) + QUIET_NS && !limiter.is_muted(tick);
         let found_sleeper = is_quiet && self.wake_now(channel);
@@ -398,7 +399,8 @@ mod tests {
 
     #[test]
     fn only_the_first_miss_after_a_sleeper_starts_no_gap() {
-        let (limiter, expected) = (WakeLimiter::default(), AtomicU64::default());
+        let limiter = WakeLimiter::default();
+        let expected = AtomicU64::default();
         let mut made = Vec::new();
         limiter.finish(true, 0, Timestamp(1), &expected);
         for now_ns in [1_000, 2_000, 3_000, 2_000 + WAKE_GAP_NS].into_iter().filter(|now_ns| limiter.begin(*now_ns)) {

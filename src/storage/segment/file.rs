@@ -278,7 +278,8 @@ impl SegmentFile {
             appended.map = Some((Arc::clone(&map), writer));
         }
         let segment = Arc::new(Segment::new(Arc::clone(self), map, cache.clone()));
-        (mapping.current, mapping.kept) = (Arc::downgrade(&segment), Some(Arc::clone(&segment)));
+        mapping.current = Arc::downgrade(&segment);
+        mapping.kept = Some(Arc::clone(&segment));
         drop(mapping);
         let owner: Weak<Self> = Arc::downgrade(self);
         cache.admit_map(owner, len);
@@ -293,10 +294,14 @@ impl SegmentFile {
         let current = mapping.current.upgrade();
         let mut appended = self.appended.write();
         let Some(outgrown) = appended.map.take_if(|(map, _)| map.len() < end) else { return };
-        current.iter().for_each(|segment| segment.stop_at(self.end_offset()));
+        if let Some(segment) = &current {
+            segment.stop_at(self.end_offset());
+        }
         drop(appended);
         drop(outgrown);
-        (mapping.current, mapping.kept, mapping.stand_in) = (Weak::new(), None, None);
+        mapping.current = Weak::new();
+        mapping.kept = None;
+        mapping.stand_in = None;
     }
 
     /// Stops publishing to `map`, whose last reader has gone.
@@ -348,7 +353,9 @@ impl SegmentFile {
                 stand_in.and_then(|(raw, _)| raw.upgrade()).filter(|raw| raw.len() as u64 >= written),
             )
         };
-        current.iter().for_each(|segment| segment.release_behind());
+        if let Some(segment) = &current {
+            segment.release_behind();
+        }
         let open = writable.file.get_if_open();
         if synced.rewrite_end == 0 && open.as_ref().is_none_or(|open| open.since > synced.end) {
             if written == synced.end {
@@ -428,7 +435,9 @@ impl SegmentFile {
             self.write_index(fs);
             self.close();
             let current = self.mapping.lock().current.upgrade();
-            current.iter().for_each(|segment| segment.release_pages());
+            if let Some(segment) = &current {
+                segment.release_pages();
+            }
         }
     }
 
@@ -448,7 +457,9 @@ impl SegmentFile {
         let mut mapping = self.mapping.lock();
         let kept = mapping.kept.take();
         mapping.is_closed = true;
-        self.writable.iter().for_each(|writable| writable.file.close());
+        if let Some(writable) = &self.writable {
+            writable.file.close();
+        }
         drop(mapping);
         drop(kept);
     }
@@ -460,7 +471,9 @@ impl SegmentFile {
 
     /// Forbids reopening the file, because another broker may soon own it.
     pub(crate) fn stop_reopening(&self) {
-        self.writable.iter().for_each(|writable| writable.file.stop_reopening());
+        if let Some(writable) = &self.writable {
+            writable.file.stop_reopening();
+        }
     }
 }
 

@@ -232,7 +232,8 @@ impl Segment {
     /// Searches for the next valid frame after the invalid one at the start of `readable`. Returns the corrupt range.
     fn hole(&self, readable: Range<u64>, reason: &'static str) -> io::Result<CorruptRange> {
         let Range { start: position, end: committed } = readable;
-        let (mut resume, mut reader) = (position + frame::ALIGN, FrameReader::default());
+        let mut resume = position + frame::ALIGN;
+        let mut reader = FrameReader::default();
         while resume + HEAD_LEN <= committed {
             match reader.frame(self, resume..committed)? {
                 Ok(FrameRead::Batch { batch, .. }) => {
@@ -297,7 +298,8 @@ impl Segment {
         if let Some(index) = &self.file.appended.read().index {
             return Ok(ask(index));
         }
-        let (mut built, mut reader) = (Index::default(), FrameReader::default());
+        let mut built = Index::default();
+        let mut reader = FrameReader::default();
         let scanned = self.committed();
         self.extend(&mut built, &mut reader)?;
         let mut appended = self.file.appended.write();

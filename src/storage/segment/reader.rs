@@ -37,7 +37,8 @@ impl LoadedPages {
             self.bytes = 0..0;
         }
         let FrameLocation { generation, position } = place;
-        let (committed, head) = (map.committed(), position..position + HEAD_LEN);
+        let committed = map.committed();
+        let head = position..position + HEAD_LEN;
         head.end <= committed
             && self.cover(map, generation, head.clone())
             && self.cover(map, generation, position..frame_end(place, map.slice(head)).min(committed))
@@ -60,8 +61,10 @@ impl LoadedPages {
             let end = range.end.max(range.start + ahead.min(AHEAD_MAX)).min(map.committed());
             // The pages ahead may be a hole, for which a full tmpfs has no room.
             let loaded = [end, range.end].into_iter().find(|end| map.check_readable(range.start..*end).is_ok());
-            let (end, has_failed) = (loaded.unwrap_or(end), loaded.is_none());
-            let (bytes, expires) = (range.start..end.next_multiple_of(PAGE), Some(Deadline::after(LOADED_FOR)));
+            let end = loaded.unwrap_or(end);
+            let has_failed = loaded.is_none();
+            let bytes = range.start..end.next_multiple_of(PAGE);
+            let expires = Some(Deadline::after(LOADED_FOR));
             *self = Self { generation, bytes, has_failed, expires };
         }
         !self.has_failed
@@ -144,7 +147,8 @@ impl FrameReader {
             bytes.resize((end - range.start) as usize, 0);
             let count = read(segment, &mut bytes, range.start)?;
             bytes[count..].fill(0);
-            (self.start, self.bytes) = ((segment.generation(), range.start), bytes);
+            self.start = (segment.generation(), range.start);
+            self.bytes = bytes;
         }
         Ok(&self.bytes[(range.start - self.start.1) as usize..(range.end - self.start.1) as usize])
     }

@@ -256,7 +256,8 @@ impl SegmentWriter {
     /// Writes the records of `batch` to where they belong if its frame starts at `position`, beyond the end of the segment.
     /// Readers and recovery ignore them, because the frame has no head. The blocks must be reserved.
     pub(crate) fn write_body(&mut self, position: u64, batch: &[u8]) -> io::Result<()> {
-        let (start, end) = (position + HEAD_LEN + HEADER_LEN as u64, position + HEAD_LEN + batch.len() as u64);
+        let start = position + HEAD_LEN + HEADER_LEN as u64;
+        let end = position + HEAD_LEN + batch.len() as u64;
         let file = self.segment.descriptor()?.file;
         // The first and the last page are written again with a head. Each gets a write of its own, because a large write
         // creates a large folio, and the head would dirty all of it.

@@ -88,7 +88,8 @@ impl FileHeader {
         let copies = HEADER_COPIES.iter().filter_map(|at| page.get(*at..at + HEADER_LEN));
         let valid = copies.filter_map(|copy| {
             let mut fields = ByteReader::new(copy);
-            let (magic, version) = (fields.array()?, fields.u32()?);
+            let magic = fields.array()?;
+            let version = fields.u32()?;
             let header = Self { generation: fields.u64()?, sequence: fields.u64()? };
             (magic == *MAGIC && fields.u32()? == crc32fast::hash(&copy[..HEADER_CRC_AT])).then_some((version, header))
         });
@@ -156,10 +157,13 @@ impl EntryHead {
     /// Returns `None` unless a complete and valid entry is there.
     pub(super) fn decode(bytes: &[u8], generation: u64, at: u64) -> Option<Self> {
         let mut fields = ByteReader::new(bytes);
-        let (crc, len) = (fields.u64().filter(|found| *found == generation).and(fields.u32())?, fields.u32()?);
+        let crc = fields.u64().filter(|found| *found == generation).and(fields.u32())?;
+        let len = fields.u32()?;
         let owner = Owner { topic: TopicId(fields.u128()?), partition: fields.u32()? };
-        let (commit, flags) = (u64::from(fields.u16()?) * PAGE, fields.u16()?);
-        let (generation, base_offset) = (fields.u64()?, fields.u64()?);
+        let commit = u64::from(fields.u16()?) * PAGE;
+        let flags = fields.u16()?;
+        let generation = fields.u64()?;
+        let base_offset = fields.u64()?;
         let segment = Header { generation, base_offset, bytes: fields.u32()?.into(), owner, compacted: None };
         let target = Target { segment, position: fields.u32()?.into(), end_offset: fields.u64()? };
         let entry = bytes.get(..ENTRY_HEAD_LEN.checked_add(len as usize)?)?;

@@ -64,7 +64,8 @@ impl FileList {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(|e| Error::io("open", &path, e))?,
         };
-        let (mut copies, mut failure) = (Vec::new(), None);
+        let mut copies = Vec::new();
+        let mut failure = None;
         for at in COPIES {
             let mut bytes = [0; COPY_LEN];
             match file.read_at(&mut bytes, at).map(|_| Self::decode(&bytes)) {
@@ -110,9 +111,12 @@ impl FileList {
             return Err(NoHeader::Version(found));
         }
         let mut list = || {
-            let (count, revision, runs) = (fields.u32()?, fields.u64()?, fields.u64()?..fields.u64()?);
+            let count = fields.u32()?;
+            let revision = fields.u64()?;
+            let runs = fields.u64()?..fields.u64()?;
             let listed = |_| {
-                let (number, run) = (fields.u64()?, fields.u64()?);
+                let number = fields.u64()?;
+                let run = fields.u64()?;
                 let header = FileHeader { generation: fields.u64()?, sequence: fields.u64()? };
                 Some(Listed { number, run, header, size: fields.u32()?.into(), synced: fields.u32()?.into() })
             };

@@ -140,7 +140,8 @@ pub(crate) fn scan(fs: &dyn Fs, dir: &Path) -> Result<Scan> {
     names.extend(all_listed.iter().map(|listed| Name::new(listed.number)));
     let mut files = Vec::new();
     for name in names {
-        let (path, listed) = (name.path(dir), all_listed.iter().find(|it| Name::new(it.number) == name).copied());
+        let path = name.path(dir);
+        let listed = all_listed.iter().find(|it| Name::new(it.number) == name).copied();
         let sequence = listed.map_or(0, |listed| listed.header.sequence);
         let mut scanned = ScannedFile { name, sequence, listed, entries: Vec::new(), damage: None };
         match fs.open_read(&path) {
@@ -199,7 +200,9 @@ impl ScannedFile {
     /// Collects the valid entries, and returns the byte ranges in which fsynced entries are missing.
     fn find_entries(&mut self, content: &mut Content<'_>, source: &Arc<Source>) -> io::Result<Vec<Range<u64>>> {
         let generation = source.header.generation;
-        let (mut expected, mut synced, mut gaps) = (PAGE, self.listed.map_or(0, |listed| listed.synced), Vec::new());
+        let mut expected = PAGE;
+        let mut synced = self.listed.map_or(0, |listed| listed.synced);
+        let mut gaps = Vec::new();
         loop {
             // The next valid entry is in the current commit, or else it starts the next commit.
             let bytes = content.up_to(expected.max(synced) + COMMIT_MAX + PAGE)?;

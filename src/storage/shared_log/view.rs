@@ -120,7 +120,8 @@ impl WalView {
             return Ok(file);
         }
         let restored = (!redo.was_synced(&header)).then_some(header);
-        let (entries, from) = (entries.cloned().collect(), redo.first_position(&header));
+        let entries = entries.cloned().collect();
+        let from = redo.first_position(&header);
         Ok(Some(Arc::new(Replayed { file, restored, entries, from })))
     }
 
@@ -165,7 +166,8 @@ impl Replayed {
 
 /// Copies those of `bytes`, which belong at byte `position` of a file, that fall into `buf`, which was read at `at`.
 fn lay_over(buf: &mut [u8], at: u64, bytes: &[u8], position: u64) {
-    let (start, end) = (at.max(position), (at + buf.len() as u64).min(position + bytes.len() as u64));
+    let start = at.max(position);
+    let end = (at + buf.len() as u64).min(position + bytes.len() as u64);
     if start < end {
         let part = |first: u64| (start - first) as usize..(end - first) as usize;
         buf[part(at)].copy_from_slice(&bytes[part(position)]);

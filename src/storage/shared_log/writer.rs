@@ -76,7 +76,8 @@ pub(crate) struct WalFile {
 impl WalFile {
     /// Creates an empty file in the data directory `dir`. It must be [reset](Self::reset) before use.
     pub(crate) fn create(fs: &dyn Fs, dir: &Path, name: Name, created_at: Duration) -> io::Result<Self> {
-        let (file, header) = (fs.create(&name.path(dir))?, FileHeader { generation: 0, sequence: 0 });
+        let file = fs.create(&name.path(dir))?;
+        let header = FileHeader { generation: 0, sequence: 0 };
         Ok(Self { name, size: 0, created_at, is_direct: file.bypass_cache(), file, header, position: PAGE, written: 0 })
     }
 
@@ -85,7 +86,9 @@ impl WalFile {
     pub(crate) fn reset(&mut self, header: FileHeader) -> io::Result<()> {
         self.grow(FILE_MIN, FILE_MIN)?;
         self.file.write_at(&header.encode(), 0)?;
-        (self.header, self.position, self.written) = (header, PAGE, self.written.max(PAGE));
+        self.header = header;
+        self.position = PAGE;
+        self.written = self.written.max(PAGE);
         Ok(())
     }
 
@@ -133,11 +136,13 @@ impl WalFile {
 
     /// Writes `commit` after the previous one. It must end within `capacity` bytes.
     pub(crate) fn write(&mut self, commit: &mut Commit, capacity: u64) -> io::Result<()> {
-        let (end, written) = (self.position + commit.len(), self.written_after(commit, capacity));
+        let end = self.position + commit.len();
+        let written = self.written_after(commit, capacity);
         assert!(end <= capacity, "a commit ends at byte {end} of a file that may have {capacity}");
         self.grow(written, capacity)?;
         self.file.write_at(commit.encode(self.header.generation, self.position), self.position)?;
-        (self.position, self.written) = (end, self.written.max(end));
+        self.position = end;
+        self.written = self.written.max(end);
         // In the page cache, a large write creates a large folio, which each later commit would dirty as a whole.
         while self.written < written {
             let step = (written - self.written).min(if self.is_direct { DIRECT_BYTES_MAX as u64 } else { PAGE });
