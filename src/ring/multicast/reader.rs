@@ -103,6 +103,9 @@ enum OnContention {
 const RUN_MAX: u64 = 256;
 /// Maximum of `Run::delay`, about a microsecond.
 const DELAY_MAX: u64 = 32;
+/// Number of spins that outlast a send of a `SharedWriter` whose cache lines the reader has just taken. With fewer for each
+/// value, the delay would never grow, and both would stay at half their speed.
+const SHARED_SEND_SPINS: u32 = 32;
 /// A reader that finds at least `capacity / BACKLOG_DIVISOR` values is far enough behind the writers to need no delay.
 const BACKLOG_DIVISOR: u64 = 4;
 /// Number of spin-loop hints for which a reader backs off after another reader in its group won the race to claim the
@@ -178,7 +181,7 @@ impl<T> Reader<T> {
         if self.run.has_next(&self.ring) {
             return Some(Ok(()));
         }
-        self.backoff.delay(self.run.delay);
+        self.backoff.delay(self.run.delay * SHARED_SEND_SPINS);
         self.ready_if_published()
     }
 

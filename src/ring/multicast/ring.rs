@@ -194,8 +194,10 @@ impl<T> Ring<T> {
             );
             match outcome {
                 Ok(_) => {
-                    // Credit is not tied to positions, but some writer is about to fill these.
-                    self.slots.warm(granted..granted + credit, Access::Write);
+                    // Credit is not tied to positions, but some writer is about to fill these. For one slot, it is too late.
+                    if credit > 1 {
+                        self.slots.warm(granted..granted + credit, Access::Write);
+                    }
                     return Some(credit);
                 }
                 Err(moved_to) => granted = moved_to,
