@@ -139,8 +139,19 @@ impl AsRef<[u8]> for Committed {
 impl Cursor {
     /// Creates a cursor whose next read starts at `offset`. It copies the batches, so a failing disk causes an error.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
-        let (place, parked, reader, context, skipped, awaited, read_ahead, frames) = Default::default();
-        Self { log, next: offset, resumed_at: 0, place, parked, reader, context, skipped, awaited, read_ahead, frames }
+        Self {
+            log,
+            next: offset,
+            resumed_at: 0,
+            place: None,
+            parked: None,
+            reader: None,
+            context: ReadContext::default(),
+            skipped: Vec::new(),
+            awaited: None,
+            read_ahead: ReadAhead::default(),
+            frames: FrameReader::default(),
+        }
     }
 
     /// Creates a cursor for a consumer, which borrows the batches from the segments' maps.

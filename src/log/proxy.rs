@@ -196,9 +196,18 @@ impl ProxyLog {
     /// Starts prefetching at offset `next` and returns the reader of the fetched batches.
     pub(crate) fn read_from(self: &Arc<Self>, next: Offset, context: &ReadContext) -> Reader {
         let epoch = context.epochs.as_ref().and_then(|epochs| epochs.epoch_at(next));
-        let (ready, bytes, exhausted, divergence, failure, stale_at, is_retrying, has_left) = Default::default();
-        let state =
-            State { next, epoch, ready, bytes, exhausted, divergence, failure, stale_at, is_retrying, has_left };
+        let state = State {
+            next,
+            epoch,
+            ready: Default::default(),
+            bytes: 0,
+            exhausted: Default::default(),
+            divergence: None,
+            failure: None,
+            stale_at: Default::default(),
+            is_retrying: false,
+            has_left: false,
+        };
         let feed = Arc::new(PrefetchBuffer {
             remote: Arc::clone(self),
             demand: context.demand.clone(),

@@ -87,8 +87,13 @@ pub(crate) struct Freed {
 
 impl Slot {
     fn new(base: Offset, bytes: u64, source: Source) -> Arc<Self> {
-        let (stored_bytes, stored_records) = Default::default();
-        Arc::new(Self { base, bytes: AtomicU64::new(bytes), source: Mutex::new(source), stored_bytes, stored_records })
+        Arc::new(Self {
+            base,
+            bytes: AtomicU64::new(bytes),
+            source: Mutex::new(source),
+            stored_bytes: OnceLock::new(),
+            stored_records: OnceLock::new(),
+        })
     }
 
     /// Returns the segment's file if it is being written or is not fsynced yet.

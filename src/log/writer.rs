@@ -123,7 +123,8 @@ impl LogWriter {
         let mut is_staged = false;
         if self.staging.is_some() {
             // Zeros must not be written ahead.
-            (pace, is_staged) = (WritePattern::Stream, self.is_staged(bytes)?);
+            pace = WritePattern::Stream;
+            is_staged = self.is_staged(bytes)?;
         }
         self.make_room_or_free_space(bytes.len())?;
         let Self { log, current, staging, .. } = self;

@@ -645,9 +645,18 @@ impl<'a> LogScan<'a> {
                 forget().map_err(|e| Error::io("drop the cache of", path, e))?;
             }
         }
-        let (tail, stop, lost_end, skipped, corrupt) = Default::default();
         let last_kept = end.segment.checked_sub(1);
-        let mut walk = Self { site, ended, end, tail, last_kept, stop, lost_end, skipped, corrupt };
+        let mut walk = Self {
+            site,
+            ended,
+            end,
+            tail: Default::default(),
+            last_kept,
+            stop: Default::default(),
+            lost_end: Default::default(),
+            skipped: Vec::new(),
+            corrupt: Vec::new(),
+        };
         match ended {
             ShutdownKind::New if site.is_new => {}
             ShutdownKind::New => {
