@@ -244,7 +244,7 @@ pub(crate) struct Log {
     coming_end: AtomicU64,
     /// Notified between the stores of `coming_end` and `end`, under the append lock. It is only for silent markers.
     publishing: Arc<Notify>,
-    /// Whether the latest batch was small enough to be stored through the map.
+    /// Whether the latest batch was small enough to gain from the shared log.
     has_small_batches: AtomicBool,
     /// Whether the writer is allocating space for an output of a committed atomic batch, beyond the disk budget.
     is_overdrawing: AtomicBool,

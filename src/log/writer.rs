@@ -25,13 +25,16 @@ use crate::storage::frame;
 use crate::storage::guarded_store::check_signal_mask;
 use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::header::Header;
-use crate::storage::segment::writer::{SegmentWriter, WRITE_FROM, WritePattern, allocation_end};
+use crate::storage::segment::writer::{SegmentWriter, WritePattern, allocation_end};
 use crate::storage::segment::{FIRST_FRAME, Span};
 
 /// The number of appended bytes that triggers a background fsync, regardless of the acks setting. This bounds the stall
 /// of a later fsync, keeps the log below the kernel's dirty page limit, and shortens the recovery scan.
 const FLUSH_BYTES: u64 = 32 << 20;
 
+/// The batch size below which the concurrent senders of one partition use the shared log. That saves each of them a system
+/// call, but writes the batch twice.
+const SHARED_BATCH_BYTES: usize = 2 << 10;
 /// The number of bytes by which a segment's disk allocation grows once the disk budget is nearly used up.
 const SMALL_STEP_BYTES: u64 = 256 << 10;
 /// The first allocation of a segment of an internal topic, in bytes. It lets consumers commit for a while after the disk
@@ -156,7 +159,7 @@ impl LogWriter {
         self.begun.get_or_insert(now);
         self.end = span.end_offset;
         // Relaxed: only a hint for the choice of an fsync.
-        self.log.has_small_batches.store(bytes.len() < WRITE_FROM, Ordering::Relaxed);
+        self.log.has_small_batches.store(bytes.len() < SHARED_BATCH_BYTES, Ordering::Relaxed);
         self.log.publish(self.end, now);
         self.ask_for_flush(bytes.len() as u64, count);
         Ok(base_offset)
