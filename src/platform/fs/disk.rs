@@ -416,7 +416,7 @@ impl DiskFile {
         Ok(())
     }
 
-    /// Writes a copy of `bytes` that is aligned in memory, as direct I/O requires. If the disk needs a coarser alignment, the
+    /// Writes `bytes`, or a copy unless they are aligned in memory as direct I/O requires. If the disk needs a coarser alignment, the
     /// file goes back to the page cache.
     fn write_direct(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         if bytes.len() > DIRECT_BYTES_MAX && self.set_direct(false) {
@@ -424,11 +424,16 @@ impl DiskFile {
             self.set_direct(true);
             return written;
         }
-        let mut copy = Vec::<u8>::with_capacity(BLOCK_BYTES + bytes.len());
-        let start = copy.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
-        copy.resize(start, 0);
-        copy.extend_from_slice(bytes);
-        match self.write_all_at(&copy[start..], at) {
+        let mut copy = Vec::<u8>::new();
+        let mut aligned = bytes;
+        if !bytes.as_ptr().addr().is_multiple_of(BLOCK_BYTES) {
+            copy.reserve(BLOCK_BYTES + bytes.len());
+            let start = copy.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
+            copy.resize(start, 0);
+            copy.extend_from_slice(bytes);
+            aligned = &copy[start..];
+        }
+        match self.write_all_at(aligned, at) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput && self.set_direct(false) => {
                 self.write_all_at(bytes, at)
             }

@@ -14,24 +14,28 @@ use crate::storage::shared_log::format::{ENTRY_HEAD_LEN, EntryHead, FILE_MIN, Fi
 pub(crate) struct Commit {
     /// The entries, with gaps for their heads. A head depends on the commit's place in a file.
     bytes: Vec<u8>,
+    /// The index of the first entry in `bytes`, which aligns it in memory for direct I/O.
+    start: usize,
     targets: Vec<(Target, u32)>,
 }
 
 impl Commit {
     /// Removes all entries and keeps the memory.
     pub(crate) fn clear(&mut self) {
-        self.bytes.clear();
+        self.start = self.bytes.as_ptr().addr().wrapping_neg() % PAGE as usize;
+        // A commit for which the buffer moves is copied when it is written.
+        self.bytes.resize(self.start, 0);
         self.targets.clear();
     }
 
     /// Returns the number of bytes that the commit takes in a file.
     pub(crate) fn len(&self) -> u64 {
-        (self.bytes.len() as u64).next_multiple_of(PAGE)
+        ((self.bytes.len() - self.start) as u64).next_multiple_of(PAGE)
     }
 
     /// Adds a copy of `frames`, unless the commit would then exceed `limit` bytes. Returns whether it was added.
     pub(crate) fn push(&mut self, target: Target, frames: &[u8], limit: u64) -> bool {
-        let end = self.bytes.len() + ENTRY_HEAD_LEN + frames.len();
+        let end = self.bytes.len() - self.start + ENTRY_HEAD_LEN + frames.len();
         let Some(len) = u32::try_from(frames.len()).ok().filter(|_| (end as u64).next_multiple_of(PAGE) <= limit)
         else {
             return false;
@@ -47,11 +51,11 @@ impl Commit {
         let mut at = 0;
         for (index, (target, len)) in self.targets.iter().enumerate() {
             let head = EntryHead { target: *target, len: *len, commit, is_last: index + 1 == self.targets.len() };
-            head.encode(&mut self.bytes[at..at + head.entry_len()], generation, commit + at as u64);
+            head.encode(&mut self.bytes[self.start + at..][..head.entry_len()], generation, commit + at as u64);
             at += head.entry_len();
         }
-        self.bytes.resize(self.len() as usize, 0);
-        &self.bytes
+        self.bytes.resize(self.start + self.len() as usize, 0);
+        &self.bytes[self.start..]
     }
 }
 
