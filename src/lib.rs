@@ -394,7 +394,7 @@
 //! | [`Broker`] | `open_async`, `try_topics_async`, `groups_async`, `delete_topic_async`, `housekeep_async`, `backup_async`, `close_async` |
 //! | [`BrokerBuilder`], `NodeBuilder`, `ClusterClientBuilder` | `open_async` |
 //! | [`TopicBuilder`] | `create_async`, `open_async`, `open_or_create_async`, `open_or_create_strict_async`, `create_or_alter_async` |
-//! | [`Topic`] | `offsets_async`, `try_config_async`, `alter_async`, `delete_records_before_async` |
+//! | [`Topic`] | `offsets_async`, `try_config_async`, `alter_async`, `delete_records_before_async`, `producer_names_async`, `delete_producer_name_async` |
 //! | [`ConsumerBuilder`], [`FollowerConsumerBuilder`], [`QueueBuilder`]; [`ProducerBuilder`]; [`TypedTopic`] | `build_async`; `build_idempotent_async`; `consumer_async` |
 //! | [`Producer`] | `send_async`, `send_batch_async`, `send_if_next_offset_async`, `send_batch_if_next_offset_async`, `flush_async`, `close_async`, [`SendFuture`] |
 //! | [`TypedProducer`] | `send_async`, `send_keyed_async`, `send_batch_async`, `flush_async`, `close_async` |
