@@ -27,6 +27,7 @@ use crate::broker::backup::files::{Files, read_optional};
 use crate::broker::backup::partition::PartitionCopy;
 use crate::broker::backup::target::Target;
 use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS};
+use crate::broker::partition::producer_state::table;
 use crate::broker::topic::context::is_node_dir;
 use crate::broker::topic::data_dir::{self, LOCK, TOPICS};
 use crate::broker::topic::leader_epoch::EPOCH_MARKER;
@@ -308,6 +309,7 @@ impl<'a> DirectoryCopy<'a> {
         // The marker is read before `producers`, because it must not be ahead of it.
         let names = data_dir::list(files.from, source)?.unwrap_or_default();
         if let Some(producers) = read_optional(files.from, &source.join(PRODUCERS))? {
+            let producers = table::without_edits(&source.join(PRODUCERS), producers)?;
             files.write(&target.join(PRODUCERS), &producers)?;
             if let Some(marker) = names.iter().find(|name| name.starts_with(NEXT_ID_MARKER)) {
                 files.write(&target.join(marker), &[])?;

@@ -180,6 +180,11 @@ pub(super) fn print(table: &Table, is_open: bool) -> (String, Option<Extent>) {
     (text, is_open.then_some(extent))
 }
 
+/// Converts the content of the file at `path` to the version that earlier releases read.
+pub(crate) fn without_edits(path: &Path, file: Vec<u8>) -> Result<Vec<u8>> {
+    Ok(if allows_edits(&file) { print(&parse(path, &file)?, false).0.into_bytes() } else { file })
+}
+
 pub(super) fn allows_edits(file: &[u8]) -> bool {
     file.starts_with(format!("{FIRST_LINE}{VERSION}\n").as_bytes())
 }
