@@ -87,6 +87,16 @@ fn bus_error_does_not_end_a_sender_and_still_ends_others() {
     let output = host.output().expect("it starts");
     assert!(String::from_utf8_lossy(&output.stdout).contains("the send has returned"), "{output:?}");
     assert_eq!(output.status.signal(), Some(7), "the reader's SIGBUS was swallowed: {output:?}");
+
+    // No handler runs in a program that blocks the signal. Only GNU's `env` can start one like that.
+    let blocking = ["--block-signal=BUS"];
+    if Command::new("env").args(blocking).arg("true").status().is_ok_and(|status| status.success()) {
+        let dir = directory();
+        let mut env = Command::new("env");
+        env.args(blocking).arg(host.get_program()).args(host.get_args()).env(IS_HOST, "1").current_dir(&dir);
+        let output = env.output().expect("it starts");
+        assert!(String::from_utf8_lossy(&output.stdout).contains("the send has returned"), "{output:?}");
+    }
 }
 
 /// Only on x86-64, because an emulator of another processor catches SIGBUS itself.
@@ -257,4 +267,29 @@ fn lost_directory_is_noticed_without_a_free_descriptor() {
         assert_eq!(broker.readiness_problems().expect("open"), [headwater::NotReadyReason::DirectoryLost]);
         setrlimit(Resource::Nofile, limit).expect("restored");
     });
+}
+
+/// The rule for `mkdir` is that of systemd's `RestrictSUIDSGID`.
+#[test]
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+fn shared_directory_works_in_a_sandbox_without_fallocate_and_setgid_modes() {
+    use seccompiler::*;
+    use std::os::unix::fs::PermissionsExt;
+    const MKDIR: i64 = 83;
+    const FALLOCATE: i64 = 285;
+    const EPERM: u32 = 1;
+    let run = || {
+        std::fs::create_dir("data")?;
+        std::fs::set_permissions("data", PermissionsExt::from_mode(0o2750))?;
+        let has_setgid = SeccompCondition::new(1, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(0o2000), 0o2000)?;
+        let rules = [(MKDIR, vec![SeccompRule::new(vec![has_setgid])?]), (FALLOCATE, Vec::new())].into();
+        let filter = SeccompFilter::new(rules, SeccompAction::Allow, SeccompAction::Errno(EPERM), TargetArch::x86_64)?;
+        apply_filter(&BpfProgram::try_from(filter)?)?;
+        let topic = Broker::open("data")?.topic("t").create()?;
+        topic.producer()?.produce(Record::new("v0"))?;
+        assert_eq!(values(&topic), numbered(0..1));
+        assert_eq!(std::fs::metadata("data/topics")?.permissions().mode() & 0o2707, 0o2700);
+        anyhow::Ok(())
+    };
+    in_own_process("host::shared_directory_works", || run().expect("every call succeeds"));
 }

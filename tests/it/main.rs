@@ -52,6 +52,7 @@ mod retention;
 mod retention_time;
 mod scale;
 mod segment;
+mod service;
 mod skips;
 mod subscription;
 mod ticket;

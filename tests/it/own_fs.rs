@@ -24,6 +24,8 @@ macro_rules! delegate {
     )*};
 }
 
+static WRITTEN_BACK: Mutex<Vec<(Box<Path>, Range<u64>)>> = Mutex::new(Vec::new());
+
 type MapFn = fn(&OwnFile, usize) -> Result<Region>;
 
 /// A file system whose writable files have their own [`File::map`].
@@ -70,6 +72,10 @@ impl<F: Fs> Fs for OwnFs<F> {
 impl File for OwnFile {
     fn map(&self, len: usize) -> Result<Region> {
         (self.map)(self, len)
+    }
+
+    fn start_write_back(&self, range: Range<u64>) {
+        WRITTEN_BACK.lock().expect("no panic").push((self.path.clone(), range));
     }
 
     fn mapped_write_unit(&self) -> Option<u64> {
@@ -199,4 +205,18 @@ fn borrowed_value_survives_changes_of_a_simulated_file_and_later_reads_see_them(
             assert_eq!(std::hint::black_box(value), b"v0", "{name}");
         }
     }
+}
+
+#[test]
+fn write_back_of_a_stream_starts_after_each_mib() {
+    let dir = directory();
+    let broker = open(Disk, &dir, |file, len| file.inner.map(len));
+    let mut producer = unsynced_producer(&broker.topic("t").flush_interval(None).create().expect("a topic"));
+    (0..25).for_each(|_| _ = producer.produce(Record::new(&[7; 100_000])).expect("sent"));
+    let ranges = || {
+        let all = WRITTEN_BACK.lock().expect("no panic");
+        Vec::from_iter(all.iter().filter(|(path, _)| path.starts_with(&dir)).map(|(_, range)| range.clone()))
+    };
+    crate::support::wait_until("the write-back", || ranges().len() >= 2);
+    assert_eq!(ranges(), [0..1 << 20, 1 << 20..2 << 20]);
 }

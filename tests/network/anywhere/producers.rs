@@ -9,6 +9,7 @@ use crate::support::{block_on, numbered, values};
 anywhere! {
     named_producer_resumes_and_fences_its_predecessor,
     named_producer_finds_a_false_duplicate,
+    deleted_name_fences_its_producer_and_starts_again,
     conditional_send_appends_only_at_the_expected_offset,
     atomic_batch_reaches_several_topics,
     replicated_acks_need_a_cluster,
@@ -25,6 +26,20 @@ fn named_producer_resumes_and_fences_its_predecessor(site: &Site) -> Result<()> 
     assert_eq!(outcomes.iter().map(|outcome| outcome.is_new()).collect::<Vec<_>>(), [false, true]);
     assert!(matches!(first.produce(3, Record::new("late")), Err(Error::ProducerFenced { epoch: 0, current: 1, .. })));
     assert_eq!(values(&topic), numbered(0..3));
+    Ok(())
+}
+
+fn deleted_name_fences_its_producer_and_starts_again(site: &Site) -> Result<()> {
+    let topic = site.broker.topic("t").create()?;
+    let open = |name| topic.producer_builder().build_idempotent(name);
+    let mut deleted = open("a")?;
+    deleted.produce(0, Record::new("v0"))?;
+    open("b")?.produce(0, Record::new("v1"))?;
+    assert_eq!([topic.delete_producer_name("a")?, topic.delete_producer_name("a")?], [true, false]);
+    assert_eq!(topic.producer_names()?, ["b"]);
+    assert!(matches!(deleted.produce(1, Record::new("late")), Err(Error::ProducerFenced { .. })));
+    assert!(open("a")?.produce(0, Record::new("v2"))?.is_new());
+    assert!(!open("b")?.produce(0, Record::new("v1"))?.is_new());
     Ok(())
 }
 

@@ -1,0 +1,115 @@
+//! The library inside a program: quiet partitions, short runs, and limits that are added later.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use headwater::{Broker, Error, Record, Retention};
+
+use crate::support::{
+    SMALL, block_on, builder_on, close, directory, drain, open_dir, open_on, partition_of, reader, simulated_fs,
+    unsynced_producer,
+};
+use crate::waiting::Waiter;
+
+#[test]
+fn quiet_partition_is_read_after_an_append_or_a_seek_and_reports_its_deletion() -> Result<()> {
+    let broker = Broker::in_memory()?;
+    let topic = broker.topic("t").partitions(20).create()?;
+    let mut consumer = reader(&topic);
+    let mut waiter = Waiter::new(async { consumer.poll_async().await.map(|batch| batch.len()) });
+    topic.producer()?.produce(Record::new("v").partition(7))?;
+    assert!(waiter.is_woken() && matches!(waiter.poll(), Some(Ok(1))));
+    drop(waiter);
+    assert_eq!(drain(&mut consumer).len(), 0);
+    consumer.seek(&partition_of("t", 7), 0)?;
+    assert_eq!(drain(&mut consumer).len(), 1);
+    broker.delete_topic("t")?;
+    assert!(matches!(consumer.poll(Duration::ZERO), Err(Error::TopicDeleted { .. })));
+    Ok(())
+}
+
+#[test]
+fn poll_never_misses_a_record_that_the_lag_has_shown() -> Result<()> {
+    let topic = Broker::in_memory()?.topic("t").partitions(3).create()?;
+    let mut consumer = reader(&topic);
+    let mut producer = unsynced_producer(&topic);
+    let (ask, asked) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        asked.iter().try_for_each(|at| producer.produce(Record::new("v").partition(at)).map(drop))
+    });
+    for number in 0..2000 {
+        ask.send(number % 3)?;
+        while consumer.lag() == 0 {
+            std::thread::yield_now();
+        }
+        assert_eq!(drain(&mut consumer).len(), 1, "record {number}");
+    }
+    Ok(())
+}
+
+#[test]
+fn disk_budget_frees_active_segments_that_exceed_their_share() -> Result<()> {
+    let value = vec![7; 100_000];
+    // The last directory already exceeds the budget, and has no sealed segment.
+    for (segment_bytes, earlier_sends) in [(64 << 20, 4), (16 << 20, 0), (64 << 20, 120)] {
+        let fs = simulated_fs();
+        let send = |broker: Broker, count: u32| {
+            let topic = broker.topic("t").partitions(4).segment_bytes(segment_bytes).retention(Retention::days(7));
+            let mut producer = topic.open_or_create()?.producer()?;
+            (0..count).try_for_each(|at| producer.produce(Record::new(&value).partition(at % 4)).map(drop))?;
+            close(broker);
+            anyhow::Ok(())
+        };
+        send(open_on(&fs), earlier_sends)?;
+        send(builder_on(&fs).disk_budget(8 << 20).open()?, 200)?;
+    }
+    Ok(())
+}
+
+/// Opens a broker whose first periodic pass comes long after the test.
+fn open_for_a_short_run(dir: &Path) -> Result<Broker> {
+    Ok(Broker::builder().data_dir(dir).housekeeping_interval(Duration::from_secs(3600)).open()?)
+}
+
+fn marker(dir: &Path) -> Result<String> {
+    let names = std::fs::read_dir(dir)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    Ok(names.filter(|name| name.starts_with("housekeeping-")).collect())
+}
+
+/// Creates a directory whose only record has expired.
+fn with_expired_record() -> Result<tempfile::TempDir> {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    let topic = broker.topic("t").segment_bytes(SMALL).retention(Retention::days(1)).create()?;
+    topic.producer()?.produce(Record::new("v").timestamp(headwater::Timestamp(1)))?;
+    close(broker);
+    Ok(dir)
+}
+
+#[test]
+fn short_run_ends_with_housekeeping_only_if_that_is_overdue() -> Result<()> {
+    for end in [close, drop, |broker: Broker| block_on(broker.close_async()).expect("closed")] {
+        let dir = with_expired_record()?;
+        let dir = dir.path();
+        let start = || anyhow::Ok(open_for_a_short_run(dir)?.topic("t").open()?.offsets(0)?.start);
+        end(open_for_a_short_run(dir)?);
+        assert_eq!(start()?, 0);
+        std::fs::rename(dir.join(marker(dir)?), dir.join("housekeeping-1000-0"))?; // F-80
+        let broker = open_for_a_short_run(dir)?;
+        assert_eq!(marker(dir)?, "housekeeping-1000-1");
+        end(broker);
+        assert!(marker(dir)?.ends_with("-0"));
+        assert_eq!(start()?, 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn housekeeping_that_two_runs_have_missed_is_done_when_the_broker_opens() -> Result<()> {
+    let dir = with_expired_record()?;
+    std::fs::rename(dir.path().join(marker(dir.path())?), dir.path().join("housekeeping-1000-2"))?;
+    let broker = open_for_a_short_run(dir.path())?;
+    assert_eq!(broker.topic("t").open()?.offsets(0)?, 1..1);
+    Ok(())
+}
