@@ -24,7 +24,8 @@ use rust::{has_word, inline_modules, is_word, references, resolve, tokens};
 use tree::{Declared, Finding, Source, Tree, finding};
 
 /// Path prefixes of the files that may use `unsafe`.
-const UNSAFE_PATHS: [&str; 7] = [
+const UNSAFE_PATHS: [&str; 8] = [
+    "benches/defaults/neighbour.rs",
     "src/ring/",
     "src/platform/crc.rs",
     "src/platform/system_clock.rs",

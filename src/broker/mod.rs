@@ -12,9 +12,9 @@ pub(crate) mod listener_stats;
 pub(crate) mod cluster_hooks;
 mod handle;
 pub(crate) mod pipeline_status;
+mod loader;
 mod shutdown;
 mod erasure;
-mod loader;
 mod builder;
 mod async_admin;
 

@@ -6,10 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use headwater::{Broker, Error, Record, Retention};
 
-use crate::support::{
-    SMALL, block_on, builder_on, close, directory, drain, open_dir, open_on, partition_of, reader, simulated_fs,
-    unsynced_producer,
-};
+use crate::support::{SMALL, block_on, close, directory, drain, open_dir, partition_of, reader, unsynced_producer};
 use crate::waiting::Waiter;
 
 #[test]
@@ -53,7 +50,7 @@ fn disk_budget_frees_active_segments_that_exceed_their_share() -> Result<()> {
     let value = vec![7; 100_000];
     // The last directory already exceeds the budget, and has no sealed segment.
     for (segment_bytes, earlier_sends) in [(64 << 20, 4), (16 << 20, 0), (64 << 20, 120)] {
-        let fs = simulated_fs();
+        let dir = directory();
         let send = |broker: Broker, count: u32| {
             let topic = broker.topic("t").partitions(4).segment_bytes(segment_bytes).retention(Retention::days(7));
             let mut producer = topic.open_or_create()?.producer()?;
@@ -61,8 +58,8 @@ fn disk_budget_frees_active_segments_that_exceed_their_share() -> Result<()> {
             close(broker);
             anyhow::Ok(())
         };
-        send(open_on(&fs), earlier_sends)?;
-        send(builder_on(&fs).disk_budget(8 << 20).open()?, 200)?;
+        send(open_dir(dir.path()), earlier_sends)?;
+        send(Broker::builder().data_dir(dir.path()).disk_budget(8 << 20).open()?, 200)?;
     }
     Ok(())
 }

@@ -255,7 +255,7 @@ fn reader_of_marked_sources() {
         spawn(move || (1..=last).for_each(|next| stage.reach(next)))
     });
     let reader = spawn(move || {
-        let ready = crate::ring::ReadySet::new();
+        let ready = crate::ring::ready::ReadySet::new();
         let mut waiting = stages.each_ref().map(|stage| Waiting::new(&stage.notify));
         let mut seen = [0, 0];
         let mut sources = vec![0, 1];
