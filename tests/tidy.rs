@@ -90,6 +90,11 @@ fn imports_follow_layer_order_and_avoid_reexports() {
 }
 
 #[test]
+fn imports_of_the_command_follow_layer_order() {
+    expect_none(&layers(&Tree::of_this_crate().of_the_command()));
+}
+
+#[test]
 fn every_source_file_is_a_declared_module() {
     expect_none(&undeclared_files(Tree::of_this_crate()));
 }

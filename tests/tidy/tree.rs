@@ -59,6 +59,15 @@ impl Tree {
         Self { files }.with_test_files_marked()
     }
 
+    /// Returns the files of the `headwater` command, with the paths that they would have in a library.
+    pub(crate) fn of_the_command(&self) -> Self {
+        let files = self.rust(&["src/bin/headwater/"]).map(|(path, source)| {
+            let path = path.replace("bin/headwater/main.rs", "lib.rs").replace("bin/headwater/", "");
+            (path.clone(), Source::new(&path, &source.text))
+        });
+        Self { files: files.collect() }.with_test_files_marked()
+    }
+
     /// Marks every line of a file as test code if its module, or an ancestor module, is declared under `#[cfg(test)]`.
     fn with_test_files_marked(mut self) -> Self {
         let is_test = |module: &[String]| {

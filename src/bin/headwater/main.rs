@@ -11,6 +11,7 @@ mod signal;
 mod confirm;
 mod format;
 mod backend;
+mod default_broker;
 mod pipeline_file;
 mod pipeline_check;
 mod status_file;
@@ -25,7 +26,6 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::args::default_broker::with_default_broker;
 use crate::args::rewrite::{rewrite, with_aliases};
 use crate::backend::target::WithTarget;
 use crate::commands::acls;
@@ -46,6 +46,7 @@ use crate::commands::serve;
 use crate::commands::topics;
 use crate::commands::transactions;
 use crate::commands::users;
+use crate::default_broker::with_default_broker;
 use crate::exit::{EXIT_CODES, Failure};
 use crate::output::{COMMON_HEADING, Output};
 

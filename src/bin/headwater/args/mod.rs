@@ -9,4 +9,3 @@ pub(crate) mod recovery;
 pub(crate) mod cluster_security;
 pub(crate) mod node;
 pub(crate) mod rewrite;
-pub(crate) mod default_broker;

@@ -3,15 +3,18 @@
 use clap::Args;
 use headwater::client::{QueueReply, Steering};
 use headwater::json_record::{Embed, write_bytes};
-use headwater::{JobAction, JobInfo, JobKey};
+use headwater::{JobAction, JobInfo, JobKey, Timestamp};
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 
 use crate::args::position::format_time;
 use crate::backend::target::Opened;
-use crate::commands::queues::{due_cell, start, steer, unexpected_reply};
+use crate::commands::queue_request::{steer, unexpected_reply};
 use crate::exit::{Exit, Failure, warn};
 use crate::output::{Output, Row, UNKNOWN};
+
+/// The number of characters of a job's value or error that a table shows.
+const CELL_CHARS_MAX: usize = 100;
 
 /// The options that name a job.
 #[derive(Args)]
@@ -63,6 +66,22 @@ pub(super) fn act(
         return Err(Failure::new(Exit::Conflict, "job_state", words));
     }
     output.table(&[JobRow(job)])
+}
+
+/// Returns as much of a job's value or error as a table shows.
+pub(super) fn start(text: Option<&str>) -> String {
+    let text = text.unwrap_or("-");
+    text.char_indices().nth(CELL_CHARS_MAX).map_or_else(|| text.into(), |(end, _)| format!("{}…", &text[..end]))
+}
+
+/// Returns a job's due time for a table. A time that no date can express, as after an endless delay, is shown by its bound.
+pub(super) fn due_cell(due: Option<Timestamp>) -> String {
+    match due {
+        None => "-".into(),
+        Some(due) if jiff::Timestamp::from_millisecond(due.0).is_ok() => format_time(due),
+        Some(due) if due.0 < 0 => format!("before {:.0}", jiff::Timestamp::MIN),
+        Some(_) => format!("after {:.0}", jiff::Timestamp::MAX),
+    }
 }
 
 struct JobRow(JobInfo);

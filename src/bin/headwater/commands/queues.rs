@@ -17,17 +17,15 @@ use serde::ser::{SerializeMap, Serializer};
 use crate::args::position::{format_time, time};
 use crate::args::units::parse_duration;
 use crate::backend::target::{IfMissing, Opened, WithTarget};
-use crate::commands::job::{self, JobName};
+use crate::commands::job::{self, JobName, due_cell, start};
+use crate::commands::queue_request::{run, steer, unexpected_reply};
 use crate::confirm::Confirmation;
-use crate::exit::{Exit, Failure, escape_control_chars, warn};
-
+use crate::exit::{Failure, escape_control_chars, warn};
 use crate::help;
 use crate::output::{Output, Row, UNKNOWN, seconds_cell};
 
 /// The number of dead letters that one request redrives, so that it ends well within the request timeout.
 const REDRIVE_CHUNK: u64 = 4096;
-/// The number of characters of a job's value or error that a table shows.
-const CELL_CHARS_MAX: usize = 100;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -208,35 +206,6 @@ pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Resu
     store.close()
 }
 
-fn run(store: &mut Opened, queue: &str, command: QueueCommand) -> Result<QueueReply, Failure> {
-    send(store, queue, &QueueRequest::Queue(queue.into(), command))
-}
-
-pub(super) fn steer(store: &mut Opened, queue: &str, steering: Steering) -> Result<QueueReply, Failure> {
-    send(store, queue, &QueueRequest::Steer(queue.into(), steering))
-}
-
-fn send(store: &mut Opened, queue: &str, request: &QueueRequest) -> Result<QueueReply, Failure> {
-    store.queue_admin(request).map_err(|failure| match failure {
-        Failure::Error { kind: "unknown_group", .. } => {
-            let words = format!("queue {queue:?} does not exist; see `headwater queues list`");
-            Failure::new(Exit::NotFound, "unknown_queue", words)
-        }
-        Failure::Error { kind: "group_in_use" | "inconsistent_group", .. } => {
-            let words = format!(
-                "queue {queue:?} cannot be opened, because consumers use its name, or the node that has it open does \
-                 not respond or runs an earlier release; see `headwater groups describe`"
-            );
-            Failure::new(Exit::Conflict, "group_in_use", words)
-        }
-        failure => failure,
-    })
-}
-
-pub(super) fn unexpected_reply() -> Failure {
-    Failure::new(Exit::Unreachable, "unreachable", "the broker's reply does not match the request")
-}
-
 fn describe(store: &mut Opened, queue: &str) -> Result<QueueDescription, Failure> {
     match run(store, queue, QueueCommand::Describe)? {
         QueueReply::Description(description) => Ok(description),
@@ -342,22 +311,6 @@ fn print_description(queue: &QueueDescription, is_first: bool, output: &mut Outp
     let Some(workers) = described.workers.filter(|workers| !workers.is_empty()) else { return Ok(()) };
     writeln!(output)?;
     output.table(workers)
-}
-
-/// Returns as much of a job's value or error as a table shows.
-pub(super) fn start(text: Option<&str>) -> String {
-    let text = text.unwrap_or("-");
-    text.char_indices().nth(CELL_CHARS_MAX).map_or_else(|| text.into(), |(end, _)| format!("{}…", &text[..end]))
-}
-
-/// Returns a job's due time for a table. A time that no date can express, as after an endless delay, is shown by its bound.
-pub(super) fn due_cell(due: Option<Timestamp>) -> String {
-    match due {
-        None => "-".into(),
-        Some(due) if jiff::Timestamp::from_millisecond(due.0).is_ok() => format_time(due),
-        Some(due) if due.0 < 0 => format!("before {:.0}", jiff::Timestamp::MIN),
-        Some(_) => format!("after {:.0}", jiff::Timestamp::MAX),
-    }
 }
 
 fn list(names: &[String]) -> String {

@@ -7,8 +7,8 @@ pub(crate) mod template;
 pub(crate) mod cell;
 pub(crate) mod delimited;
 pub(crate) mod metadata;
-pub(crate) mod table;
 pub(crate) mod xlsx;
+pub(crate) mod table;
 
 use std::io::{self, Write};
 
