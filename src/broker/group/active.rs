@@ -16,9 +16,8 @@ use crate::broker::group::offsets::{Commit, OffsetAndMetadata, Offsets};
 use crate::broker::group::state_machine::client_led::LeaderAssignment;
 use crate::broker::group::state_machine::{Evicted, GroupDescription, GroupStateMachine, Heartbeat};
 use crate::broker::group::store::MembershipStore;
-use crate::broker::group::topic_metadata::{TopicShape, Topics};
+use crate::broker::group::topic_metadata::{Topics, TopicsCache};
 use crate::broker::partition::atomic_batch::{PartitionBatch, check_partition_batches};
-use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
@@ -44,6 +43,7 @@ pub(crate) struct ActiveGroup {
     offsets: Arc<Offsets>,
     store: Arc<MembershipStore>,
     registry: Arc<Registry>,
+    topics: Arc<TopicsCache>,
     timer: Arc<Timer>,
     /// A counter that increases with every change to the group that may affect a member's assignment. Written only
     /// under the group's lock.
@@ -93,6 +93,7 @@ impl ActiveGroup {
         offsets: Arc<Offsets>,
         store: Arc<MembershipStore>,
         registry: Arc<Registry>,
+        topics: Arc<TopicsCache>,
         timer: Arc<Timer>,
     ) -> Self {
         let mut coordinator = GroupStateMachine::new(name);
@@ -115,6 +116,7 @@ impl ActiveGroup {
             offsets,
             store,
             registry,
+            topics,
             timer,
             version: AtomicU64::new(0),
             changed: Notify::new(),
@@ -378,10 +380,7 @@ impl ActiveGroup {
         if state.topics_version == Some(version) {
             return;
         }
-        let shape =
-            |(name, entry): (TopicName, Entry)| (entry.id, TopicShape { name, partitions: entry.config.partitions });
-        let topics = self.registry.context().meta.topics().into_iter().map(shape).collect();
-        let before = std::mem::replace(&mut state.topics, topics);
+        let before = std::mem::replace(&mut state.topics, self.topics.get(&self.registry.context().meta));
         state.note_added_partitions(&before);
         state.topics_version = Some(version);
         state.coordinator.topics_changed(now, &state.topics);

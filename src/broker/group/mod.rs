@@ -46,6 +46,7 @@ use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::restored::Restored;
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::store::{MembershipStore, not_coordinator};
+use crate::broker::group::topic_metadata::TopicsCache;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::state_store::share_groups::ShareGroupNames;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
@@ -71,6 +72,7 @@ pub(crate) struct OffsetsRetention {
 #[derive(Debug)]
 pub(crate) struct GroupCoordinator {
     registry: Arc<Registry>,
+    topics: Arc<TopicsCache>,
     timer: Arc<Timer>,
     retention: OffsetsRetention,
     /// The committed offsets and persisted members of all groups. They are loaded on first use, and again each time
@@ -132,7 +134,17 @@ impl GroupCoordinator {
         let timer = Arc::new(registry.context().timers.create("headwater-group", &registry.context().clock));
         let (caretaker, opening, carrier, state) = Default::default();
         let share_groups = Arc::new(ShareGroupNames::new(Arc::clone(&registry)));
-        Self { registry, timer, retention, loaded_state: caretaker, opening, transport: carrier, state, share_groups }
+        Self {
+            registry,
+            topics: Arc::default(),
+            timer,
+            retention,
+            loaded_state: caretaker,
+            opening,
+            transport: carrier,
+            state,
+            share_groups,
+        }
     }
 
     /// Returns the committed offsets of all groups, loading them on first use. Loading may block on other nodes.
@@ -374,7 +386,8 @@ impl GroupCoordinator {
         let stored = store.read(group, |stored| stored.ownership.generation).unwrap_or(0);
         // Truncating the term is safe, because only generations of nearby terms are compared.
         let generation = (caretaker.term as u32).wrapping_mul(GENERATIONS_PER_TERM).max(stored);
-        let made = Arc::new(ActiveGroup::new(group, generation, offsets, store, registry, timer));
+        let made =
+            Arc::new(ActiveGroup::new(group, generation, offsets, store, registry, Arc::clone(&self.topics), timer));
         state.live.insert(group.into(), Arc::downgrade(&made));
         made
     }

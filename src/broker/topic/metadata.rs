@@ -49,6 +49,7 @@ pub(crate) struct MetadataStore {
     /// The leader epoch of this run, unless it is 0.
     leader_epoch: OnceLock<LeaderEpoch>,
     version: AtomicU64,
+    revision: AtomicU64,
     changed: Notify,
 }
 
@@ -114,7 +115,17 @@ impl MetadataStore {
         tombstones.iter().for_each(|id| list.apply(Change::Delete(*id)));
         let files = Mutex::new(Files { extent, may_append: false, tombstones, is_initialized });
         let (version, changed) = (AtomicU64::new(0), Notify::new());
-        Ok(Self { fs, dir, list: RwLock::new(list), files, has_file, leader_epoch: OnceLock::new(), version, changed })
+        Ok(Self {
+            fs,
+            dir,
+            list: RwLock::new(list),
+            files,
+            has_file,
+            leader_epoch: OnceLock::new(),
+            version,
+            revision: AtomicU64::new(0),
+            changed,
+        })
     }
 
     /// Raises the leader epoch of a standalone broker that is opening, if it has ever had a Kafka listener. The caller
@@ -196,6 +207,20 @@ impl MetadataStore {
         self.version.load(Ordering::Acquire)
     }
 
+    /// Returns a counter of the changes to the topics. Unlike the [version](Self::version), it increases before the change
+    /// becomes visible, so it can validate a cache.
+    pub(crate) fn revision(&self) -> u64 {
+        // Acquire: pairs with the Release in `edit_topics`, so a later read of the list waits for that edit.
+        self.revision.load(Ordering::Acquire)
+    }
+
+    fn edit_topics(&self, edit: impl FnOnce(&mut List)) {
+        let mut list = self.list.write();
+        // Release: pairs with the Acquire in `revision`.
+        self.revision.fetch_add(1, Ordering::Release);
+        edit(&mut list);
+    }
+
     /// Returns the notifier that fires whenever the [version](Self::version) changes.
     pub(crate) fn changed(&self) -> &Notify {
         &self.changed
@@ -250,7 +275,7 @@ impl MetadataStore {
     /// the `meta` file.
     pub(crate) fn mirror(&self, topics: SortedMap<TopicName, Entry>) {
         let _files = self.files.lock();
-        self.list.write().replace_topics(topics);
+        self.edit_topics(|list| list.replace_topics(topics));
     }
 
     /// Durably adds a new topic to the `meta` file. The topic's directories must already exist.
@@ -324,7 +349,7 @@ impl MetadataStore {
         } else {
             Deletion::Unknown(unwritten.error)
         };
-        self.list.write().apply(Change::Delete(id));
+        self.edit_topics(|list| list.apply(Change::Delete(id)));
         Ok((id, deletion))
     }
 
@@ -373,7 +398,7 @@ impl MetadataStore {
             Some(extent) => self.append(files, extent, &change)?,
             None => self.rewrite(files, Some(&change), true)?,
         }
-        self.list.write().apply(change);
+        self.edit_topics(|list| list.apply(change));
         Ok(())
     }
 
