@@ -194,9 +194,11 @@ impl<T> Ring<T> {
             );
             match outcome {
                 Ok(_) => {
-                    // Credit is not tied to positions, but some writer is about to fill these. For one slot, it is too late.
+                    // Credit is not tied to positions, but some writer is about to fill these.
                     if credit > 1 {
                         self.slots.warm(granted..granted + credit, Access::Write);
+                    } else if granted.is_multiple_of(WARM_AHEAD) && room >= 2 * WARM_AHEAD {
+                        self.slots.warm(granted + WARM_AHEAD..granted + 2 * WARM_AHEAD, Access::Write);
                     }
                     return Some(credit);
                 }
@@ -442,6 +444,8 @@ const DROP_DIVISOR: u64 = 16;
 /// Slots are freed for reuse in steps of `capacity / GATE_DIVISOR`, and not all at once, so that a group that joins
 /// later can still read the remaining values.
 const GATE_DIVISOR: u64 = 4;
+/// A writer that reserves single slots prefetches this many, this far ahead. For its own slot, a prefetch would be too late.
+const WARM_AHEAD: u64 = 16;
 
 /// Drops every value, even if a destructor panics, and then resumes the first panic.
 pub(super) fn drop_all<T>(values: impl IntoIterator<Item = T>) {
