@@ -101,7 +101,7 @@ impl GroupCommit {
         }
         state.has_leader = true;
         state.has_timekeeper = false;
-        state.round = state.round + 1;
+        state.round += 1;
         let served = std::mem::take(&mut state.waiting);
         drop(state);
         let _leading = LeaderGuard(self);

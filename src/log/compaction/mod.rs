@@ -777,12 +777,12 @@ impl<'a> Run<'a> {
             let put = match judge.judge(batch, &mut scratch)? {
                 BatchRetention::Same => group.output.put(bytes),
                 BatchRetention::Changed { removed: gone } => {
-                    removed = removed + u64::from(gone);
+                    removed += u64::from(gone);
                     changed = true;
                     group.output.put(&scratch.out)
                 }
                 BatchRetention::Gone { removed: gone } => {
-                    removed = removed + u64::from(gone);
+                    removed += u64::from(gone);
                     changed = true;
                     Ok(())
                 }
