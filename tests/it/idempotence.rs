@@ -460,10 +460,10 @@ fn producers_file_with_newer_version_or_bad_checksum_is_rejected() {
     close(broker);
 
     let names = fs.kill();
-    names.corrupt("/data/producers", |bytes| bytes[20] = b'2').expect("the file exists");
+    names.corrupt("/data/producers", |bytes| bytes[20] = b'9').expect("the file exists");
     let topic = small_topic(&open_on(&names), "t");
-    let refusal = topic.producer_builder().build_idempotent("loader").expect_err("version 2");
-    assert!(matches!(refusal, Error::UnsupportedVersion { found: 2, .. }), "{refusal}");
+    let refusal = topic.producer_builder().build_idempotent("loader").expect_err("version 9");
+    assert!(matches!(refusal, Error::UnsupportedVersion { found: 9, .. }), "{refusal}");
     names.corrupt("/data/producers", |bytes| bytes[40] ^= 1).expect("the file exists");
     names.corrupt("/data/producers", |bytes| bytes[20] = b'1').expect("the file exists");
     let refusal = topic.producer_builder().build_idempotent("loader").expect_err("corrupt");
