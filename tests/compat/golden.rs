@@ -171,11 +171,15 @@ impl Directory {
         paths.map(|path| (path.clone(), fs::read(path).expect("a segment"))).collect()
     }
 
-    /// Returns the bytes of all files except `LOCK` and `activity`, which every open rewrites.
+    /// Returns the bytes of all files except `LOCK`, `activity` and the empty marker of F-80, which any open may write.
     pub(crate) fn snapshot(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut files = files(&self.path());
         files.remove(&self.path().join("LOCK"));
         files.remove(&self.path().join("activity"));
+        let marker = self.path().join("housekeeping-");
+        files.retain(|path, bytes| {
+            !(bytes.is_empty() && path.to_string_lossy().starts_with(&*marker.to_string_lossy()))
+        });
         files
     }
 }
