@@ -762,11 +762,11 @@ pub(in crate::ring) fn models_against(bug: Bug) -> Vec<Twin> {
             (two_writers_and_a_reader_by_stamps, "Causality violation"),
             (writer_reader_and_close_by_cursor, "Causality violation"),
         ],
-        // A reader that was overrun waits for ever for the overwritten value.
+        // A reader that was overrun waits for ever for the overwritten value. A non-blocking read spins for it.
         Bug::RingGrantsWithoutRoom => vec![
             (two_writers_and_a_reader_by_flags, "deadlock"),
             (two_writers_and_a_reader_by_stamps, "deadlock"),
-            (two_writers_and_a_group_at_the_beginning, "deadlock"),
+            (two_writers_and_a_group_at_the_beginning, "exceeded maximum number of branches"),
         ],
         Bug::RingReadsOn => vec![
             (two_writers_and_a_reader_by_flags, "Causality violation"),
