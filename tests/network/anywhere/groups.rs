@@ -183,7 +183,7 @@ fn running_latest_group_reads_partitions_that_go_to_a_new_member(site: &Site) ->
 
 fn latest_group_reads_a_partition_that_was_added_in_its_absence(site: &Site) -> Result<()> {
     let orders = site.broker.topic("orders").create()?;
-    let join = || billing(&site.broker, Start::Latest).build();
+    let join = || billing(&site.broker, Start::Latest).new_until_first_commit().build();
     drop(join()?);
     // A group that has only started is still new, as it is for the second of two members that join together.
     orders.alter(|config| config.partitions = 2)?;
