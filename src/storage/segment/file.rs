@@ -354,7 +354,7 @@ impl SegmentFile {
             )
         };
         if let Some(segment) = &current {
-            segment.release_behind();
+            segment.release_behind(u64::MAX);
         }
         let open = writable.file.get_if_open();
         if synced.rewrite_end == 0 && open.as_ref().is_none_or(|open| open.since > synced.end) {
@@ -423,6 +423,10 @@ impl SegmentFile {
 
     /// Starts to write a range that the writer has finished to the disk, if the file is open.
     pub(crate) fn start_write_back(&self, range: Range<u64>) {
+        let current = self.mapping.lock().current.upgrade();
+        if let Some(segment) = current {
+            segment.release_behind(range.end);
+        }
         if let Some(open) = self.writable.as_ref().and_then(|writable| writable.file.get_if_open()) {
             open.file.start_write_back(range);
         }

@@ -345,12 +345,12 @@ impl Segment {
         }
     }
 
-    /// Unmaps the fully written pages once enough have accumulated. An fsync has to write-protect each mapped page that
+    /// Unmaps the written pages below `limit` once enough have accumulated. A write-back has to write-protect each mapped page that
     /// is dirty, which interrupts every other core.
-    fn release_behind(&self) {
+    fn release_behind(&self, limit: u64) {
         const WORTH_IT: u64 = 256 << 10;
         let mut released = self.released.lock();
-        let end = self.map.committed() / PAGE * PAGE;
+        let end = self.map.committed().min(limit) / PAGE * PAGE;
         if end >= *released + WORTH_IT {
             self.map.release(*released..end);
             *released = end;
