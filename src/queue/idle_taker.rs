@@ -4,13 +4,10 @@
 //! next. That taker looks for further jobs, and also learns when the delivery that has just begun times out. All other changes
 //! of a queue wake every taker.
 
-use std::ops::Deref;
-use std::sync::Arc;
 use std::task::Waker;
 
 use crate::platform::time::Deadline;
-use crate::queue::partition::state::QueuePartition;
-use crate::queue::shared::{Lines, Shared};
+use crate::queue::shared::Shared;
 use crate::ring::{Line, Notify, Turn, Waiting, arm_all, park, thread_waker};
 
 /// Whether a taker can be trusted with the only wake-up for a job.
@@ -22,62 +19,49 @@ pub(crate) enum Wake {
     Always,
 }
 
-/// A taker's places in the lines of a queue's partitions. It keeps them until it is dropped.
+/// A taker's place in the line of a queue. It keeps that until it is dropped.
 pub(super) struct IdleTaker<'a> {
     shared: &'a Shared,
     wake: Wake,
-    /// The partitions to which `turns` belong.
-    partitions: Option<Lines>,
-    turns: Vec<Turn<Appends>>,
+    turn: Option<Turn<&'a Notify>>,
 }
 
 impl<'a> IdleTaker<'a> {
     pub(super) fn new(shared: &'a Shared, wake: Wake) -> Self {
-        Self { shared, wake, partitions: None, turns: Vec::new() }
+        Self { shared, wake, turn: None }
     }
 
-    /// Returns the registrations that the taker needs besides its places in line.
-    pub(super) fn other_waits<'b>(&self, partitions: &'b Lines) -> Vec<Waiting<&'b Notify>>
-    where
-        'a: 'b,
-    {
+    /// Returns the registrations that the taker needs besides its place in line.
+    pub(super) fn other_waits(&self) -> Vec<Waiting<&'a Notify>> {
         match self.wake {
             Wake::InTurn => self.shared.changes().map(Waiting::new).into(),
-            Wake::Always => self.shared.notifications(partitions).into_iter().map(Waiting::new).collect(),
+            Wake::Always => self.shared.notifications().map(Waiting::new).collect(),
         }
     }
 
-    /// Registers a task in the lines of `partitions`, and with `others`. The caller must then look for work again, and keep the
-    /// result until it is polled again.
-    pub(super) fn arm(&mut self, partitions: &Lines, others: &mut [Waiting<&Notify>], task: &Waker) -> Waker {
+    /// Registers a task in the line, and with `others`. The caller must then look for work again, and keep the result until it
+    /// is polled again.
+    pub(super) fn arm(&mut self, others: &mut [Waiting<&Notify>], task: &Waker) -> Waker {
         let watched = self.shared.watchdog.watch(task);
-        self.join_lines(partitions, &watched);
+        self.join_line(&watched);
         arm_all(others, task);
         watched
     }
 
-    fn join_lines(&mut self, partitions: &Lines, waker: &Waker) {
-        if self.wake == Wake::InTurn && !self.partitions.as_ref().is_some_and(|known| Arc::ptr_eq(known, partitions)) {
-            let turn = |partition: &Arc<_>| Turn::new(Appends(Arc::clone(partition)), Line::of(self.shared));
-            self.turns = partitions.iter().map(turn).collect();
-            self.partitions = Some(Arc::clone(partitions));
+    fn join_line(&mut self, waker: &Waker) {
+        if self.wake == Wake::InTurn {
+            let join = || Turn::new(self.shared.partitions.appended(), Line::of(self.shared));
+            self.turn.get_or_insert_with(join).arm(waker);
         }
-        self.turns.iter_mut().for_each(|turn| turn.arm(waker));
     }
 
     /// Blocks until `has_news` returns `true`, or the deadline passes.
-    pub(super) fn wait(
-        &mut self,
-        partitions: &Lines,
-        others: &mut [Waiting<&Notify>],
-        deadline: Deadline,
-        has_news: impl Fn() -> bool,
-    ) {
+    pub(super) fn wait(&mut self, others: &mut [Waiting<&Notify>], deadline: Deadline, has_news: impl Fn() -> bool) {
         let backoff = &self.shared.idle_backoff;
         let sleep = |_| {
             let waker = thread_waker();
             loop {
-                self.join_lines(partitions, &waker);
+                self.join_line(&waker);
                 arm_all(others, &waker);
                 if !has_news() {
                     park(deadline.left()?);
@@ -90,20 +74,8 @@ impl<'a> IdleTaker<'a> {
         backoff.with(|backoff| backoff.wait(deadline, || has_news().then_some(()), sleep));
     }
 
-    /// Gives up the places in line, because the taker cannot take a job for now.
+    /// Gives up the place in line, because the taker cannot take a job for now.
     pub(super) fn step_aside(&mut self) {
-        self.partitions = None;
-        self.turns.clear();
-    }
-}
-
-/// An owning pointer to the `Notify` of a partition's appends.
-struct Appends(Arc<QueuePartition>);
-
-impl Deref for Appends {
-    type Target = Notify;
-
-    fn deref(&self) -> &Notify {
-        self.0.partition().visibility_notify(Default::default())
+        self.turn = None;
     }
 }

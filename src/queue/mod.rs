@@ -28,6 +28,7 @@ pub(crate) mod catch_up;
 pub(crate) mod control;
 mod redrive;
 pub(crate) mod suspects;
+mod active;
 pub(crate) mod shared;
 pub(crate) mod idle_taker;
 pub(crate) mod remote;
@@ -384,15 +385,14 @@ impl Queue {
                 wait_any(&notifiers, until, || is_stopped().then_some(()));
                 continue;
             }
-            let lines = shared.lines();
-            let tick = shared.next_tick(&lines);
+            let tick = shared.next_tick();
             let until_tick = tick.map_or(Deadline::never(), |tick| Deadline::after(shared.time_until(tick)));
             // Another worker may retry a job with an earlier deadline than `tick`.
-            let is_earlier = || shared.next_tick(&lines).is_some_and(|next| tick.is_none_or(|tick| next < tick));
-            let has_news = || shared.has_work(&lines) || is_earlier() || is_stopped();
-            let mut waiting = idle.other_waits(&lines);
+            let is_earlier = || shared.next_tick().is_some_and(|next| tick.is_none_or(|tick| next < tick));
+            let has_news = || shared.has_work() || is_earlier() || is_stopped();
+            let mut waiting = idle.other_waits();
             waiting.extend(stops.iter().map(|stop| Waiting::new(stop.notifier())));
-            idle.wait(&lines, &mut waiting, deadline.earlier(until_tick), has_news);
+            idle.wait(&mut waiting, deadline.earlier(until_tick), has_news);
         }
         Ok(Vec::new())
     }
@@ -441,17 +441,16 @@ impl Queue {
             if !jobs.is_empty() || max == 0 {
                 return Ok(self.hand_out(shared, jobs));
             }
-            let lines = shared.lines();
-            let mut waiting = idle.other_waits(&lines);
+            let mut waiting = idle.other_waits();
             let mut watched = None;
             poll_fn(|cx| {
                 if watched.is_some() {
                     // Check again after any wake-up; that is cheap.
                     return Poll::Ready(());
                 }
-                watched = Some(idle.arm(&lines, &mut waiting, cx.waker()));
-                shared.wake_at_next_tick(&lines);
-                if shared.has_work(&lines) { Poll::Ready(()) } else { track(Poll::Pending) }
+                watched = Some(idle.arm(&mut waiting, cx.waker()));
+                shared.wake_at_next_tick();
+                if shared.has_work() { Poll::Ready(()) } else { track(Poll::Pending) }
             })
             .await;
         }
@@ -482,7 +481,7 @@ impl Queue {
     /// Waits asynchronously until the records that the queue will deliver next are on disk, so that taking a job
     /// afterwards does not block on an fsync.
     async fn until_durable(shared: &Shared) -> Result<()> {
-        until_all_durable(&to_be_synced(&shared.lines())).await
+        until_all_durable(&to_be_synced(&shared.partitions.active())).await
     }
 
     /// Acks several jobs, and blocks once until all acks are as durable as the queue's

@@ -22,6 +22,7 @@ use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::Clock;
 use crate::platform::timer::{Timed, Timer};
 use crate::platform::watchdog::Watchdog;
+use crate::queue::active::{Lines, WorkerPartitions};
 use crate::queue::backoff::Backoff;
 use crate::queue::catch_up::Control;
 use crate::queue::metrics::QueueMetrics;
@@ -63,9 +64,8 @@ pub(crate) struct Shared {
     /// The identity that has opened the first of the handles.
     pub(crate) caller: Caller,
     wish: Arc<Wish>,
-    /// The partitions that the workers read. Share consumers may have opened more. No other lock is taken while this
-    /// one is held.
-    lines: Mutex<Lines>,
+    /// The partitions that the workers read. Share consumers may have opened more.
+    pub(super) partitions: WorkerPartitions,
     /// Round-robin counter that selects the partition to read first.
     next_partition: AtomicUsize,
     /// The turn of suspects in this process.
@@ -84,10 +84,6 @@ pub(crate) struct Shared {
     /// Set once a take has prepared the queue's state topic for appends.
     is_prepared: Arc<OnceLock<()>>,
 }
-
-/// The open partitions of a queue's workers. The list is replaced when a topic gains partitions, or is created
-/// again.
-pub(crate) type Lines = Arc<[Arc<QueuePartition>]>;
 
 /// A delivered job, with its partition.
 pub(crate) struct Job {
@@ -186,7 +182,7 @@ impl Shared {
         queue.registry.observe(Arc::<Cleanup>::downgrade(&cleanup));
         let changed = Arc::clone(&queue.changed);
         Ok(Self {
-            lines: Mutex::new(lines),
+            partitions: WorkerPartitions::new(lines),
             next_partition: AtomicUsize::new(0),
             isolation,
             timer,
@@ -222,18 +218,22 @@ impl Shared {
     }
 
     pub(crate) fn lines(&self) -> Lines {
-        Arc::clone(&self.lines.lock())
+        self.partitions.all()
     }
 
-    /// Returns whether a topic has partitions that are not in `lines`, or has been deleted and created again.
-    fn has_changed_topics(&self, lines: &Lines) -> bool {
-        self.changed_topics(lines).next().is_some()
+    /// Returns whether a topic has partitions that are not open, or has been deleted and created again.
+    fn has_changed_topics(&self) -> bool {
+        self.changed_topics(&self.lines()).next().is_some()
     }
 
-    fn changed_topics<'a>(&'a self, lines: &'a Lines) -> impl Iterator<Item = &'a Topic> {
-        // The partitions of a topic are next to each other.
-        let by_topic = lines.chunk_by(|one, next| one.topic().id() == next.topic().id());
-        by_topic.map(|lines| (lines[0].topic(), lines.len())).filter_map(|(topic, open)| match topic.check_open() {
+    fn changed_topics<'a>(&'a self, mut lines: &'a [Arc<QueuePartition>]) -> impl Iterator<Item = &'a Topic> {
+        let by_topic = std::iter::from_fn(move || {
+            let topic = lines.first()?.topic();
+            let open = lines.partition_point(|line| line.topic().id() == topic.id());
+            lines = &lines[open..];
+            Some((topic, open))
+        });
+        by_topic.filter_map(|(topic, open)| match topic.check_open() {
             Ok(()) => (topic.partition_count() as usize > open).then_some(topic),
             Err(Error::TopicDeleted { .. }) => {
                 self.queue.context.meta.find(topic.name()).filter(|entry| entry.id != topic.id()).map(|_| topic)
@@ -250,7 +250,7 @@ impl Shared {
         for old in self.changed_topics(&self.lines()) {
             let topic = self.queue.registry.topic(old.name(), OpenMode::Open, &TopicConfig::default())?;
             let opened = self.queue.open_topics(std::slice::from_ref(&topic), &self.wish.rules, Start::Earliest)?;
-            let (mut to_clean_up, mut lines) = (self.cleanup.lines.lock(), self.lines.lock());
+            let mut lines = self.cleanup.lines.lock();
             let is_old = |line: &Arc<QueuePartition>| line.topic().id() == old.id();
             let (at, count) = (lines.iter().position(is_old), lines.iter().filter(|line| is_old(line)).count());
             // Another thread may have been quicker.
@@ -258,8 +258,8 @@ impl Shared {
             let mut all = lines.to_vec();
             let replaced = Vec::from_iter(all.splice(at..at + count, opened));
             *lines = all.into();
-            to_clean_up.clone_from(&lines);
-            drop((to_clean_up, lines));
+            self.partitions.replace(Arc::clone(&lines));
+            drop(lines);
             if topic.id() != old.id() {
                 self.cleanup.topics.lock().iter_mut().filter(|id| **id == old.id()).for_each(|id| *id = topic.id());
                 let lost: u64 = replaced.iter().map(|line| line.census().stored_unfinished()).sum();
@@ -277,7 +277,7 @@ impl Shared {
     /// finds no job.
     fn prepare(&self) -> Option<Error> {
         let opened = self.follow_topics();
-        let lines = self.lines();
+        let lines = self.partitions.active();
         lines.iter().for_each(|line| line.intake().scan(Blocking::Allowed));
         let written = write_due_dead_letters(&self.queue, &lines);
         // Maintaining here also covers acks and retries, because a take follows them.
@@ -321,18 +321,19 @@ impl Shared {
     pub(crate) async fn take_now_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
         until_marked_open(self.queue.table.changelog().log(), &self.is_prepared).await;
-        let lines = self.lines();
+        let mut lines = self.partitions.active();
         let has_dead_letter = |line: &QueuePartition| {
             let (jobs, now) = line.lock_and_tick();
             jobs.state.failed().next().is_some() || jobs.parking.due_failed(now).is_some()
         };
-        let may_block = self.has_changed_topics(&lines)
+        let may_block = self.has_changed_topics()
             || lines.iter().any(|line| has_dead_letter(line) || line.intake().unscanned() > READ_WITHOUT_BLOCKING)
             || self.queue.needs_maintenance(&lines, self.lacks_timer());
         let mut problem = None;
         if may_block {
             let this = Arc::clone(self);
             problem = self.threads().if_task_has_waker().await.unblock(move || this.prepare()).await;
+            lines = self.partitions.active();
         }
         lines.iter().for_each(|line| line.intake().scan(Blocking::Forbidden));
         if let Some(end) = lines.iter().filter_map(|line| line.committer().unsynced_ids_end()).max() {
@@ -351,7 +352,8 @@ impl Shared {
         mut problem: Option<Error>,
         blocking: Blocking,
     ) -> Result<Vec<Job>> {
-        let (lines, mut jobs) = (self.lines(), Vec::new());
+        let lines = self.partitions.active();
+        let mut jobs = Vec::new();
         // Reading can turn up suspects, so they get a second look if there is no other job.
         for is_first in [true, false].into_iter().filter(|_| max > 0) {
             match isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
@@ -385,6 +387,9 @@ impl Shared {
         let compaction = (self.queue.table.needs_compaction() && self.queue.table.is_large()).then_some(Duration::ZERO);
         if let Some(at) = compaction.or_else(|| self.queue.next_maintenance(&lines)) {
             self.set_timer_at(at);
+        }
+        if lines.len() > 1 {
+            self.partitions.rest_idle();
         }
         self.queue.counters.delivered.add(jobs.len() as u64);
         match problem {
@@ -447,7 +452,7 @@ impl Shared {
 
     /// Sets the background timer, so that its work is done even if no worker calls `take`.
     fn set_timer(&self) {
-        next_timer(&self.queue, &self.lines()).into_iter().for_each(|at| self.set_timer_at(at));
+        next_timer(&self.queue, &self.partitions.active()).into_iter().for_each(|at| self.set_timer_at(at));
     }
 
     fn set_timer_at(&self, at: Duration) {
@@ -457,18 +462,18 @@ impl Shared {
         }
     }
 
-    /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed. A caller
-    /// that waits on the notifiers of `lines` must also start again if partitions have been added since.
-    pub(crate) fn has_work(&self, lines: &Lines) -> bool {
-        self.has_work_for(&self.isolation, lines)
+    /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed.
+    pub(crate) fn has_work(&self) -> bool {
+        self.has_work_for(&self.isolation)
     }
 
     /// Returns [`has_work`](Self::has_work) for the process that has the turn `isolation`.
-    pub(crate) fn has_work_for(&self, isolation: &Isolation, lines: &Lines) -> bool {
-        if self.queue.context.check_open().is_err() || self.has_changed_topics(lines) {
+    pub(crate) fn has_work_for(&self, isolation: &Isolation) -> bool {
+        let lines = self.partitions.active();
+        if self.queue.context.check_open().is_err() || self.has_changed_topics() {
             return true;
         }
-        match isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
+        match isolation.turn(&lines, self.clock(), self.settings.visibility_timeout) {
             Turn::Others => lines.iter().any(|line| line.dispatch().has_work()),
             Turn::Wait => false,
             Turn::Suspect(_) => true,
@@ -476,14 +481,15 @@ impl Shared {
     }
 
     /// Returns the broker uptime at which the next visibility timeout or wait ends in any partition of the queue.
-    pub(crate) fn next_tick(&self, lines: &Lines) -> Option<Duration> {
-        self.next_tick_for(&self.isolation, lines)
+    pub(crate) fn next_tick(&self) -> Option<Duration> {
+        self.next_tick_for(&self.isolation)
     }
 
     /// Returns [`next_tick`](Self::next_tick) for the process that has the turn `isolation`.
-    pub(crate) fn next_tick_for(&self, isolation: &Isolation, lines: &Lines) -> Option<Duration> {
+    pub(crate) fn next_tick_for(&self, isolation: &Isolation) -> Option<Duration> {
         let isolated = isolation.next_change(self.clock().uptime());
-        lines
+        self.partitions
+            .active()
             .iter()
             .filter_map(|line| line.dispatch().next_tick())
             .chain(isolated)
@@ -496,11 +502,10 @@ impl Shared {
         tick.saturating_sub(self.clock().uptime())
     }
 
-    /// Returns the notifiers on which a worker waits for a job: one per partition for new records, one for retried jobs
-    /// and freed `max_in_flight` capacity, one for added partitions, and one for the turn of suspects.
-    pub(crate) fn notifications<'a>(&'a self, lines: &'a Lines) -> Vec<&'a Notify> {
-        let appended = lines.iter().map(|line| line.partition().visibility_notify(Default::default()));
-        appended.chain(self.changes()).collect()
+    /// Returns the notifiers on which a worker waits for a job: one for new records, one for retried jobs and freed
+    /// `max_in_flight` capacity, one for added partitions, and one for the turn of suspects.
+    pub(crate) fn notifications(&self) -> impl Iterator<Item = &Notify> {
+        std::iter::once(self.partitions.appended()).chain(self.changes())
     }
 
     /// Returns the [`notifications`](Self::notifications) other than those for new records.
@@ -509,9 +514,9 @@ impl Shared {
     }
 
     /// Schedules a timer that wakes the tasks waiting in `take_async` when the next visibility timeout or wait ends.
-    pub(crate) fn wake_at_next_tick(&self, lines: &Lines) {
+    pub(crate) fn wake_at_next_tick(&self) {
         // If no thread can be started, the next notification wakes the task.
-        self.next_tick(lines).into_iter().for_each(|next| _ = self.queue.context.wake_timer.at(next, &self.waker));
+        self.next_tick().into_iter().for_each(|next| _ = self.queue.context.wake_timer.at(next, &self.waker));
     }
 
     /// Waits asynchronously until the queue changes, or for `time`.

@@ -110,3 +110,42 @@ fn housekeeping_that_two_runs_have_missed_is_done_when_the_broker_opens() -> Res
     assert_eq!(broker.topic("t").open()?.offsets(0)?, 1..1);
     Ok(())
 }
+
+#[test]
+fn quiet_partition_of_a_queue_delivers_sent_and_redriven_jobs() -> Result<()> {
+    let broker = Broker::in_memory()?;
+    let topic = broker.topic("t").partitions(20).create()?;
+    let queue = broker.queue("q").topic("t").dead_letter("dead").build()?;
+    let other = broker.queue("q").topic("t").dead_letter("dead").visibility_timeout(Duration::from_secs(99)).build()?;
+    let take = |queue: &headwater::Queue| queue.take(Duration::ZERO).expect("take failed");
+    for partition in [7, 7, 25] {
+        assert!(take(&queue).is_none());
+        topic.alter(|config| config.partitions = config.partitions.max(partition + 1))?;
+        topic.producer()?.produce(Record::new("v").partition(partition))?;
+        take(&queue).expect("the job").reject()?;
+        assert!(take(&queue).is_none() && take(&other).is_none());
+        assert_eq!(other.redrive(1)?, 1);
+        take(&queue).expect("the redriven job").ack()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn blocked_takers_get_one_job_each_from_quiet_partitions() -> Result<()> {
+    const TAKERS: u32 = 4;
+    let broker = Broker::in_memory()?;
+    let mut producer = broker.topic("t").partitions(5).create()?.producer()?;
+    let queue = broker.queue("q").topic("t").build()?;
+    for round in 0..300 {
+        let (taken, jobs) = std::sync::mpsc::channel();
+        for (queue, taken) in std::iter::repeat_n((queue.clone(), taken), TAKERS as usize) {
+            std::thread::spawn(move || taken.send(queue.take(Duration::MAX)).ok());
+        }
+        (0..TAKERS).try_for_each(|at| producer.produce(Record::new("v").partition((round + at / 3) % 5)).map(drop))?;
+        let jobs = Vec::from_iter((0..TAKERS).map(|_| jobs.recv_timeout(Duration::from_secs(20))));
+        for job in jobs {
+            job??.expect("a job").ack()?;
+        }
+    }
+    Ok(())
+}

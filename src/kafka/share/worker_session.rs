@@ -200,12 +200,12 @@ impl WorkerSession {
     async fn until_work(&self, task: &impl TaskContext) -> bool {
         let (shared, deadline) = (&self.shared, Deadline::after(HEARTBEAT_INTERVAL));
         while let Some(left) = deadline.left() {
-            let (lines, woken) = (shared.lines(), Arc::new(Woken(StopHandle::new())));
-            let notifiers = shared.notifications(&lines).into_iter().chain([self.ended.notifier()]);
+            let woken = Arc::new(Woken(StopHandle::new()));
+            let notifiers = shared.notifications().chain([self.ended.notifier()]);
             let mut waiting = Vec::from_iter(notifiers.map(Waiting::new));
             arm_all(&mut waiting, &Waker::from(Arc::clone(&woken)));
             // These take locks whose holders may be waiting for an RPC that needs this thread.
-            let look = || (shared.has_work_for(&self.isolation, &lines), shared.next_tick_for(&self.isolation, &lines));
+            let look = || (shared.has_work_for(&self.isolation), shared.next_tick_for(&self.isolation));
             let (has_work, tick) = task.block_on_work(look).await;
             if has_work || self.ended.is_stopped() {
                 return has_work;

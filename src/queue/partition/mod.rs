@@ -32,6 +32,7 @@ pub(crate) mod parking;
 pub(crate) mod reader;
 pub(crate) mod loader;
 pub(crate) mod dead_letter;
+pub(crate) mod watched;
 pub(crate) mod state;
 pub(crate) mod commit;
 pub(crate) mod settle;

@@ -68,6 +68,12 @@ impl Parking {
         parking
     }
 
+    /// Returns whether no job is parked outside the window, and no read has to be repeated.
+    pub(super) fn is_empty(&self) -> bool {
+        let scheduled = self.schedule.ready_len() + self.schedule.waiting_len() + self.schedule.loading_len();
+        scheduled == 0 && self.failed.len() == 0 && self.uncopied.len() == 0 && !self.is_paused()
+    }
+
     fn rank(&self, job: &ParkedJob) -> Rank {
         let is_retry = job.priority == 0 && !job.wait.follows_wall_clock();
         if (self.keeps_order || seeded_bug!("queue_runs_retries_before_older_jobs")) && is_retry {

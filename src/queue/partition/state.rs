@@ -17,7 +17,7 @@ use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::platform::counter::Counter;
-use crate::platform::sync::plain::{Mutex, MutexGuard};
+use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::dead_letter::DeadLetters;
@@ -25,6 +25,7 @@ use crate::queue::partition::loader::Loader;
 use crate::queue::partition::parking::Parking;
 use crate::queue::partition::reader::{DELETED, Reader};
 use crate::queue::partition::state_machine::{Holder, State};
+use crate::queue::partition::watched::{Guard, Idle, Watched};
 use crate::queue::store::failure::Failure;
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
@@ -57,7 +58,7 @@ pub(crate) struct QueuePartition {
     pub(in crate::queue) scanner: Mutex<(Reader, Duration)>,
     /// The reader for the records of parked jobs.
     pub(in crate::queue) loader: Mutex<Loader>,
-    pub(in crate::queue) jobs: Mutex<Jobs>,
+    pub(in crate::queue) jobs: Watched<Jobs>,
     skipped: Counter,
     pub(in crate::queue) duplicates: Counter,
 }
@@ -227,7 +228,7 @@ impl QueuePartition {
                 Duration::ZERO,
             )),
             loader: Mutex::new(Loader::new(topic.context(), &partition)),
-            jobs: Mutex::new(Jobs {
+            jobs: Watched::new(Jobs {
                 state,
                 rules,
                 committed,
@@ -377,7 +378,7 @@ impl QueuePartition {
 
     /// Locks `jobs` and applies the visibility timeouts and retry delays that have ended. Returns the lock guard and
     /// the broker's current uptime.
-    pub(in crate::queue) fn lock_and_tick(&self) -> (MutexGuard<'_, Jobs>, Duration) {
+    pub(in crate::queue) fn lock_and_tick(&self) -> (Guard<'_, Jobs>, Duration) {
         let mut jobs = self.jobs.lock();
         let now = self.clock.uptime();
         jobs.state.tick(now);
@@ -472,6 +473,15 @@ impl Jobs {
     /// that alone does not tell.
     pub(in crate::queue) fn holds(&self, id: DeliveryId, now: Duration) -> bool {
         self.state.is_held(id.offset, id.delivery, now) && self.state.since(id.offset) == Some(id.since)
+    }
+}
+
+impl Idle for Jobs {
+    fn idle_position(&self) -> Option<Offset> {
+        let next = self.state.next();
+        let is_empty = self.state.len() == 0 && self.parking.is_empty();
+        let is_stored = self.committed >= Some(next) && self.unsynced_ids.is_empty() && self.unsynced_acks.is_empty();
+        (is_empty && is_stored && self.scanned >= next).then_some(next)
     }
 }
 

@@ -1,0 +1,119 @@
+//! The partitions that a take has to visit. The others are quiet: they have no unfinished job and no unread record.
+//!
+//! Every append marks its partition and wakes one taker, so a taker waits in one line however many partitions there are.
+//!
+//! - ACTIVE-1: each partition's waking marker is registered, or its mark has yet to be taken. Whoever takes the mark registers
+//!   the marker again before it looks for jobs. An append that finds no marker is therefore seen by that look.
+//!
+//! A quiet partition also has two silent markers. One precedes the new log end, so a take never misses a job of which its caller
+//! knows. The other fires if the partition gets a job without an append, as from a redrive.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::task::Waker;
+
+use crate::platform::sync::plain::Mutex;
+use crate::queue::partition::state::QueuePartition;
+use crate::queue::partition::watched::Idle;
+use crate::ring::{Notify, ReadySet, Waiting};
+
+/// Partitions of a queue. Those of a topic are next to each other, in their order.
+pub(crate) type Lines = Arc<[Arc<QueuePartition>]>;
+
+/// The partitions of a queue's workers, and which of them are active.
+///
+/// The first partition of each topic is always active, because it stands for the topic when job IDs expire.
+pub(super) struct WorkerPartitions {
+    ready: Arc<ReadySet>,
+    /// Its holder never waits for a lock of a partition.
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    all: Lines,
+    watches: Vec<Watch>,
+    /// Indexes into `all`.
+    active: BTreeSet<usize>,
+    /// The partitions of `active`, unless that has changed since they were listed.
+    listed: Option<Lines>,
+    /// A buffer for the marks.
+    marked: Vec<usize>,
+}
+
+/// The registrations for one partition.
+struct Watch {
+    marker: Waker,
+    appends: Waiting<Arc<Notify>>,
+    /// The silent markers, while the partition is quiet.
+    silent: Option<[Waiting<Arc<Notify>>; 2]>,
+}
+
+impl WorkerPartitions {
+    pub(super) fn new(all: Lines) -> Self {
+        let partitions = Self { ready: ReadySet::new(), state: Mutex::default() };
+        partitions.replace(all);
+        partitions
+    }
+
+    /// Replaces the partitions, and makes all of them active.
+    pub(super) fn replace(&self, all: Lines) {
+        let watch = |(at, line): (usize, &Arc<QueuePartition>)| {
+            let marker = self.ready.marker(at);
+            let mut appends = line.partition().waiting_for_appends();
+            appends.arm(&marker);
+            Watch { marker, appends, silent: None }
+        };
+        // Without the lock, a mark of the new list could be applied to the old one (ACTIVE-1).
+        let mut state = self.state.lock();
+        let watches = all.iter().enumerate().map(watch).collect();
+        *state = State { watches, active: (0..all.len()).collect(), all, ..State::default() };
+    }
+
+    pub(super) fn all(&self) -> Lines {
+        Arc::clone(&self.state.lock().all)
+    }
+
+    /// Returns the active partitions, including those that have changed since the last call.
+    pub(super) fn active(&self) -> Lines {
+        let State { all, watches, active, listed, marked } = &mut *self.state.lock();
+        self.ready.take(marked);
+        for at in marked.drain(..) {
+            // The mark may belong to a list that was replaced.
+            let Some(watch) = watches.get_mut(at) else { continue };
+            watch.appends.arm(&watch.marker);
+            if watch.silent.take().is_some() {
+                active.insert(at);
+                *listed = None;
+            }
+        }
+        Arc::clone(listed.get_or_insert_with(|| active.iter().map(|at| Arc::clone(&all[*at])).collect()))
+    }
+
+    /// Makes the partitions quiet that are local and have nothing to do.
+    pub(super) fn rest_idle(&self) {
+        let State { all, watches, active, listed, .. } = &mut *self.state.lock();
+        active.retain(|&at| {
+            let Some(silent) = self.watch_if_idle(at, &all[at]) else { return true };
+            watches[at].silent = Some(silent);
+            *listed = None;
+            false
+        });
+    }
+
+    fn watch_if_idle(&self, at: usize, line: &QueuePartition) -> Option<[Waiting<Arc<Notify>>; 2]> {
+        let log = line.partition().log();
+        if line.partition().name().partition == 0 || log.remote().is_some() {
+            return None;
+        }
+        let mut jobs = line.jobs.try_lock()?;
+        let end = jobs.idle_position().filter(|position| *position == log.end())?;
+        let marker = self.ready.silent_marker(at);
+        Some([log.watch_end(end, &marker)?, jobs.watch(&marker)])
+    }
+
+    /// Returns the notifier for appends to any partition. A waiter must call [`active`](Self::active) after it has registered.
+    pub(super) fn appended(&self) -> &Notify {
+        self.ready.changed()
+    }
+}
