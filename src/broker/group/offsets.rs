@@ -23,7 +23,7 @@ use crate::broker::atomic::write::Outputs;
 use crate::broker::group::end_check::EndCheck;
 use crate::broker::group::group_map::GroupMap;
 use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, is_reserved_name};
-use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
+use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints, START_METADATA};
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
@@ -823,9 +823,15 @@ impl Table {
         changes.then(|| Entry::KafkaGroup { group: Arc::clone(group), is_set: !is_set })
     }
 
-    /// Returns the time at which `group` first started, if it has never committed.
+    /// Returns the time at which `group` first started, if it has committed nothing but start offsets.
     fn first_start(&self, group: &str) -> Option<Timestamp> {
-        self.alive_until.get(group).copied().filter(|_| !self.commits.has_group(group))
+        if !self.commits.has_group(group) {
+            return self.alive_until.get(group).copied();
+        }
+        let commits = || self.commits.of_group(group).map(|(_, commit)| commit);
+        let has_progress = commits().any(|commit| commit.metadata != START_METADATA)
+            || self.resumes.of_group(group).any(|(_, resume)| resume.is_expired);
+        commits().map(|commit| commit.committed_at).min().filter(|_| !has_progress)
     }
 
     /// Returns the commit of `key`, unless it is negative.

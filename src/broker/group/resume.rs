@@ -26,7 +26,7 @@ pub(crate) struct ResumePoints {
     /// For each topic that the group has consumed, the start position in partitions that have no saved offset, such as
     /// newly added ones.
     topics: SortedMap<TopicId, Start>,
-    /// Whether the group has never committed, so that the positions only say where it first started.
+    /// Whether the group has never committed, so that the positions only say where it first started. Remote clients do not learn this.
     #[cfg_attr(feature = "client", serde(skip))]
     pub(crate) are_starts: bool,
 }

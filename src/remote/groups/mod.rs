@@ -28,7 +28,7 @@ use crate::wire::native::groups::GroupRequest;
 /// tells a returning group with `Start::Latest` which partitions were added later, and have to be read from their
 /// beginning.
 const PARTITIONS_METADATA: &str = "headwater: partitions=";
-/// The same for a commit that only stores where a consumer has started. It counts only while the group keeps running.
+/// The same for a commit that only stores where a consumer has started.
 const START_PARTITIONS_METADATA: &str = "headwater: start offset, partitions=";
 
 /// Returns the partition count in a commit's `metadata`.
@@ -84,12 +84,8 @@ impl GroupTransport for KafkaGroups {
             let (known, topic) = (partition_count_in(&commit.metadata)?, mirror.find(&commit.partition.topic)?);
             (known < topic.config.partitions).then_some((topic.id, known, topic.config.partitions))
         };
-        let is_start = |commit: &CommittedOffset| commit.metadata.starts_with(START_PARTITIONS_METADATA);
         Some(connector.call(WHAT, |client| {
-            let mut commits = client.fetch_offsets(group, None)?;
-            if commits.iter().any(|it| is_start(it) && added(it).is_some()) && client.members(group)?.len() < 2 {
-                commits.retain(|commit| !is_start(commit));
-            }
+            let commits = client.fetch_offsets(group, None)?;
             let added = SortedSet::from_iter(commits.iter().filter_map(added));
             let places = added.into_iter().flat_map(|(id, from, to)| (from..to).map(move |at| (id, at)));
             Ok(ResumePoints::default().with_added(places))

@@ -183,17 +183,13 @@ fn running_latest_group_reads_partitions_that_go_to_a_new_member(site: &Site) ->
 
 fn latest_group_reads_a_partition_that_was_added_in_its_absence(site: &Site) -> Result<()> {
     let orders = site.broker.topic("orders").create()?;
-    let join = || billing(&site.broker, Start::Latest).new_until_first_commit().build();
+    let join = || billing(&site.broker, Start::Latest).build();
     drop(join()?);
-    // A group that has only started is still new, as it is for the second of two members that join together.
     orders.alter(|config| config.partitions = 2)?;
     send(&orders, 1..2)?;
     let mut consumer = join()?;
-    until("both partitions", || {
-        assert!(poll(&mut consumer)?.is_empty(), "a new group has read an old record");
-        Ok(consumer.positions().len() == 2)
-    })?;
-    assert_eq!(Vec::from_iter(consumer.positions().iter().map(|it| it.1)), [0, 1]);
+    assert_eq!(receive(&mut consumer, 1)?, [1]);
+    consumer.commit_offsets(consumer.positions())?;
     send(&orders, 2..3)?;
     consumer.poll(Duration::from_secs(60))?.expect("a record").commit()?;
     drop(consumer);
