@@ -103,7 +103,9 @@ fn workers_obey_job_options_on_a_node_without_a_replica() {
     until("the queue to see all jobs", || {
         queue.metrics().duplicates == 1 && queue.metrics().ready == BACKLOG as u64 + 2
     });
-    assert_eq!(run(&queue, &it.clock, BACKLOG + 2), ["urgent", "plain", "low"]);
+    // As the manual says, a few jobs may run first, while the urgent job's record is fetched for its delivery.
+    let order = run(&queue, &it.clock, BACKLOG + 2);
+    assert!(order == ["urgent", "plain", "low"] || order == ["plain", "urgent", "plain", "low"], "{order:?}");
     assert!(queue.take(Duration::ZERO).expect("a take").is_none());
     assert_eq!((queue.metrics().unfinished(), queue.metrics().duplicates), (1, 1));
     it.until_first_records_are_deleted(&queue);
