@@ -42,7 +42,12 @@ impl Stream {
 }
 
 pub(crate) fn compare(options: &Options, stream: Stream) -> Rounds {
-    options.interleave(|| headwater(options, stream), || least_code(options, stream))
+    let measure = |side: fn(&Options, Stream) -> f64| {
+        // A disk discards the blocks of the previous side's files about two seconds later, which stalls any write for 150 ms.
+        thread::sleep(Duration::from_millis(scaled(options, 3e3)));
+        side(options, stream)
+    };
+    options.interleave(|| measure(headwater), || measure(least_code))
 }
 
 fn headwater(options: &Options, stream: Stream) -> f64 {
