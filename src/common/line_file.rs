@@ -2,6 +2,10 @@
 //!
 //! The list ends with a line that has its CRC-32. Each change is one line with a checksum of its own.
 
+use std::path::{Path, PathBuf};
+
+use crate::common::error::{Error, Result};
+
 /// The number of entries from which changes are appended. A shorter list costs no more to rewrite than to fsync.
 pub(crate) const APPENDED_FROM: usize = 128;
 
@@ -23,6 +27,42 @@ pub(crate) struct Content<'a> {
     /// The changes without their checksums.
     pub(crate) changes: Vec<&'a str>,
     pub(crate) extent: Extent,
+}
+
+/// A kind of file. Its versions start at 1, and only the newest allows appended changes.
+pub(crate) struct Format {
+    pub(crate) name: &'static str,
+    /// The first line up to the version.
+    pub(crate) first_line: &'static str,
+    pub(crate) version: u32,
+    /// What an operator can do about a corrupt file.
+    pub(crate) remedy: &'static str,
+}
+
+impl Format {
+    pub(crate) fn allows_changes(&self, file: &[u8]) -> bool {
+        file.starts_with(format!("{}{}\n", self.first_line, self.version).as_bytes())
+    }
+
+    /// Checks the version and the checksums of the file at `path`.
+    pub(crate) fn read<'a>(&self, path: &Path, file: &'a [u8]) -> Result<Content<'a>> {
+        let corrupt = |reason: &str| self.refuse(path, &format!("{reason}; {}", self.remedy));
+        let (sealed, appended) = split(file, self.allows_changes(file));
+        let sealed = std::str::from_utf8(sealed).map_err(|_| corrupt("is not valid UTF-8 text"))?;
+        let version = sealed.lines().next().and_then(|line| line.strip_prefix(self.first_line));
+        let version = version.ok_or_else(|| corrupt("has an invalid first line"))?;
+        let found = version.parse().map_err(|_| corrupt("has no valid version number"))?;
+        if !(1..=self.version).contains(&found) {
+            return Err(Error::UnsupportedVersion { path: path.into(), found, supported: self.version });
+        }
+        verify(sealed, appended).ok_or_else(|| corrupt("is corrupt (checksum mismatch)"))
+    }
+
+    /// Returns the error for a file at `path` that cannot be used.
+    pub(crate) fn refuse(&self, path: &Path, reason: &str) -> Error {
+        let path = path.parent().map(PathBuf::from).unwrap_or_default();
+        Error::NotADataDirectory { path, reason: format!("`{}` {reason}", self.name) }
+    }
 }
 
 impl Extent {
@@ -47,7 +87,7 @@ pub(crate) fn seal(list: &mut String) -> Extent {
 }
 
 /// Splits a file after its checksum line, if it has one and its version allows changes (`is_open`).
-pub(crate) fn split(bytes: &[u8], is_open: bool) -> (&[u8], &[u8]) {
+fn split(bytes: &[u8], is_open: bool) -> (&[u8], &[u8]) {
     let mut len = 0;
     for line in lines(bytes) {
         len += line.len();
@@ -59,7 +99,7 @@ pub(crate) fn split(bytes: &[u8], is_open: bool) -> (&[u8], &[u8]) {
 }
 
 /// Checks the two parts of a file. Returns `None` if they are corrupt.
-pub(crate) fn verify<'a>(sealed: &'a str, appended: &'a [u8]) -> Option<Content<'a>> {
+fn verify<'a>(sealed: &'a str, appended: &'a [u8]) -> Option<Content<'a>> {
     let (list, last) = sealed.split_at(sealed.strip_suffix('\n')?.rfind('\n')? + 1);
     let crc = crc32fast::hash(list.as_bytes());
     let mut extent = Extent { list_len: sealed.len() as u64, len: sealed.len() as u64, crc };

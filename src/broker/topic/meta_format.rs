@@ -3,11 +3,11 @@
 //! The file has a version line, one line per topic and per deleted topic, and a line with the CRC-32 of all that. In
 //! version 3, changes follow, each as one line with a checksum of its own.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::common::config::TopicConfig;
-use crate::common::error::{Error, Result};
+use crate::common::error::Result;
 use crate::common::line_file::{self, Extent};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
@@ -15,9 +15,8 @@ use crate::common::types::{TopicId, TopicName};
 /// Name of the file in the data directory that lists the topics with their IDs and configurations.
 pub(crate) const META: &str = "meta";
 const FIRST_LINE: &str = "headwater meta "; // F-3: followed by the version
-/// The first version, which is still read. It has fewer topic settings and no lines for deleted topics.
-const VERSION_1: u32 = 1;
-/// The version of a file that ends with the list's checksum.
+/// The version of a file that ends with the list's checksum. Version 1, which is still read, has fewer topic settings
+/// and no lines for deleted topics.
 const VERSION_PLAIN: u32 = 2;
 /// The version of a file to which changes may have been appended.
 const VERSION: u32 = 3; // F-18
@@ -138,28 +137,12 @@ pub(super) fn print_change(change: &Change) -> String {
 
 /// Decodes the file at `path`. Also returns its layout, if its version allows appended changes.
 pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<(List, Option<Extent>)> {
-    let no_meta = |reason: &str| Error::NotADataDirectory {
-        path: path.parent().map(PathBuf::from).unwrap_or_default(),
-        reason: format!("`{META}` {reason}"),
-    };
-    let corrupt = || {
-        no_meta(
-            "is corrupt (checksum mismatch); restore it from a backup, or start a cluster node with an empty directory",
-        )
-    };
-    let is_open = bytes.starts_with(format!("{FIRST_LINE}{VERSION}\n").as_bytes());
-    let (bytes, appended) = line_file::split(bytes, is_open);
-    let text = std::str::from_utf8(bytes).map_err(|_| no_meta("is not valid UTF-8 text; restore it from a backup"))?;
-    let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
-    let version = version.ok_or_else(|| no_meta("has an invalid first line; restore it from a backup"))?;
-    match version.parse::<u32>() {
-        Ok(VERSION_1..=VERSION) => {}
-        Ok(found) => return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION }),
-        Err(_) => return Err(no_meta("has no valid version number; restore it from a backup")),
-    }
-    let content = line_file::verify(text, appended).ok_or_else(corrupt)?;
+    let remedy = "restore it from a backup, or start a cluster node with an empty directory";
+    let format = line_file::Format { name: META, first_line: FIRST_LINE, version: VERSION, remedy };
+    let is_open = format.allows_changes(bytes);
+    let content = format.read(path, bytes)?;
     let mut list = List::default();
-    let unreadable = || no_meta("contains a topic entry that cannot be parsed");
+    let unreadable = || format.refuse(path, "contains a topic entry that cannot be parsed");
     for line in content.list.lines().skip(1) {
         match parse_change(line).ok_or_else(unreadable)? {
             // Earlier releases could write both lines for one topic, which then counts as listed.
@@ -253,6 +236,6 @@ mod tests {
         }
         let later = print(&sample(), false).0.replacen("meta 2", "meta 4", 1);
         let rejection = parse(Path::new("d/meta"), later.as_bytes()).expect_err("version 4");
-        assert!(matches!(rejection, Error::UnsupportedVersion { found: 4, .. }), "{rejection}");
+        assert!(matches!(rejection, crate::Error::UnsupportedVersion { found: 4, .. }), "{rejection}");
     }
 }

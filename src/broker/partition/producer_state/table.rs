@@ -1,7 +1,7 @@
 //! The table of named producers, and its encoding in the `producers` file (F-19).
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::broker::partition::producer_state::state::{DELETED_EPOCH, NAMED_PRODUCER_ID_MIN};
 use crate::common::error::{Error, Result};
@@ -16,6 +16,8 @@ const FIRST_LINE: &str = "headwater producers "; // F-19: followed by the versio
 const VERSION_PLAIN: u32 = 1;
 /// The version of a file to which edits may have been appended.
 const VERSION: u32 = 2; // F-18
+const FORMAT: line_file::Format =
+    line_file::Format { name: PRODUCERS, first_line: FIRST_LINE, version: VERSION, remedy: "restore it from a backup" };
 /// The maximum number of names under which applications can open idempotent producers for one topic.
 const NAMES_MAX: usize = 10_000;
 
@@ -186,26 +188,12 @@ pub(crate) fn without_edits(path: &Path, file: Vec<u8>) -> Result<Vec<u8>> {
 }
 
 pub(super) fn allows_edits(file: &[u8]) -> bool {
-    file.starts_with(format!("{FIRST_LINE}{VERSION}\n").as_bytes())
+    FORMAT.allows_changes(file)
 }
 
 pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<Table> {
-    let refuse = |reason: &str| Error::NotADataDirectory {
-        path: path.parent().map(PathBuf::from).unwrap_or_default(),
-        reason: format!("`{PRODUCERS}` {reason}"),
-    };
-    let (bytes, appended) = line_file::split(bytes, allows_edits(bytes));
-    let text = std::str::from_utf8(bytes).map_err(|_| refuse("is not text"))?;
-    let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
-    let version = version.ok_or_else(|| refuse("has no valid header line"))?;
-    match version.parse::<u32>() {
-        Ok(VERSION_PLAIN..=VERSION) => {}
-        Ok(found) => return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION }),
-        Err(_) => return Err(refuse("has no version")),
-    }
-    let corrupt = || refuse("is corrupt: checksum mismatch; restore it from a backup");
-    let content = line_file::verify(text, appended).ok_or_else(corrupt)?;
-    let malformed = || refuse("contains a malformed line");
+    let content = FORMAT.read(path, bytes)?;
+    let malformed = || FORMAT.refuse(path, "contains a malformed line");
     let mut lines = content.list.lines().skip(1).chain(content.changes);
     let next = lines.next().and_then(|line| line.strip_prefix("next ")?.parse().ok()).ok_or_else(malformed)?;
     let mut table = Table { next, ..Table::new(0) };
