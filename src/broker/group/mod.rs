@@ -119,7 +119,7 @@ struct State {
     prune_at: usize,
     /// Groups that are reserved for exclusive use by one reader, such as a work queue. Each has the Raft term in which
     /// it was reserved.
-    reserved: SortedMap<String, u64>,
+    reserved: BTreeMap<String, u64>,
     /// Whether a Kafka listener has been opened. Without one, Kafka clients that were group members before a restart
     /// cannot reconnect.
     has_kafka_listener: bool,

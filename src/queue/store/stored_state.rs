@@ -2,6 +2,7 @@
 //!
 //! This is plain data, so it can be replayed from an open changelog or from the files of a directory that is in use.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::broker::state_store::changelog::RecordDecodeError;
@@ -18,11 +19,11 @@ const ENTRIES_AT_ONCE: usize = 4096;
 /// The state of the queues that share a changelog.
 #[derive(Debug, Default)]
 pub(crate) struct StoredState {
-    by_key: SortedMap<Key, RowId>,
+    by_key: BTreeMap<Key, RowId>,
     rows: Vec<Row>,
     /// The state of each queue in each topic, and the index of each pair in that list.
     topics: Vec<TopicState>,
-    by_topic: SortedMap<(String, TopicId), usize>,
+    by_topic: BTreeMap<(String, TopicId), usize>,
     /// The number of parked jobs and job IDs in all rows.
     entries: usize,
     /// The number of records in the job store that parked jobs refer to.
@@ -32,7 +33,7 @@ pub(crate) struct StoredState {
 /// What the partitions of one queue in one topic share.
 #[derive(Debug, Default)]
 struct TopicState {
-    rows: SortedMap<PartitionId, RowId>,
+    rows: BTreeMap<PartitionId, RowId>,
     ids: JobIds,
     parked: usize,
     error_bytes: usize,
@@ -41,10 +42,7 @@ struct TopicState {
 }
 
 /// Returns whether the job at an offset is unfinished. `topic` has the index in `rows` of each partition.
-fn is_unfinished<'a>(
-    rows: &'a [Row],
-    topic: &'a SortedMap<PartitionId, RowId>,
-) -> impl Fn(PartitionId, Offset) -> bool {
+fn is_unfinished<'a>(rows: &'a [Row], topic: &'a BTreeMap<PartitionId, RowId>) -> impl Fn(PartitionId, Offset) -> bool {
     |partition, offset| topic.get(&partition).is_some_and(|row| rows[row.0].is_unfinished(offset))
 }
 

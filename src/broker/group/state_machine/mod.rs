@@ -21,6 +21,7 @@
 
 pub(crate) mod client_led;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::broker::group::assignor::{MemberSubscription, assign};
@@ -48,10 +49,10 @@ pub(crate) struct GroupStateMachine {
     /// detect that the group must be persisted again.
     member_changes: u64,
     /// Active members, and static members that have left but whose assignments are kept.
-    members: SortedMap<MemberId, Member>,
+    members: BTreeMap<MemberId, Member>,
     /// Member IDs by static name (`group.instance.id`).
-    names: SortedMap<String, MemberId>,
-    owners: SortedMap<TopicIdPartition, MemberId>,
+    names: BTreeMap<String, MemberId>,
+    owners: BTreeMap<TopicIdPartition, MemberId>,
     next_id: u64,
     /// The reason why each former member was removed from the group, for up to [`GONE_MAX`] members.
     gone: SortedMap<MemberId, &'static str>,
@@ -153,9 +154,9 @@ impl GroupStateMachine {
             version: 0,
             generation_floor: 0,
             member_changes: 0,
-            members: SortedMap::new(),
-            names: SortedMap::new(),
-            owners: SortedMap::new(),
+            members: BTreeMap::new(),
+            names: BTreeMap::new(),
+            owners: BTreeMap::new(),
             next_id: 1,
             gone: SortedMap::new(),
             tick_at: Duration::MAX,

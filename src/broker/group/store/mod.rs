@@ -4,6 +4,7 @@
 //! A caller passes in the current state of a group, and the store appends only the difference. An update may need
 //! several records. A reader ignores an update whose last record is missing, so each update is atomic.
 
+use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError
 use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::sorted::SortedSet;
 use crate::common::types::Offset;
 use crate::platform::sync::plain::MutexGuard;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -42,7 +43,7 @@ pub(crate) struct MembershipStore {
 
 #[derive(Debug, Default)]
 struct Table {
-    groups: SortedMap<String, Entry>,
+    groups: BTreeMap<String, Entry>,
     /// Approximate size of the changelog, in bytes.
     log_bytes: u64,
     /// The size in bytes above which the membership changelog is compacted by rewriting it.
