@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use headwater::{Broker, Error, Record, Retention};
+use headwater::time::Clock;
+use headwater::{Broker, Error, Record, Retention, Start, Timestamp};
 
 use crate::support::{SMALL, block_on, close, directory, drain, open_dir, partition_of, reader, unsynced_producer};
 use crate::waiting::Waiter;
@@ -79,7 +80,7 @@ fn with_expired_record() -> Result<tempfile::TempDir> {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = broker.topic("t").segment_bytes(SMALL).retention(Retention::days(1)).create()?;
-    topic.producer()?.produce(Record::new("v").timestamp(headwater::Timestamp(1)))?;
+    topic.producer()?.produce(Record::new("v").timestamp(Timestamp(1)))?;
     close(broker);
     Ok(dir)
 }
@@ -106,6 +107,10 @@ fn short_run_ends_with_housekeeping_only_if_that_is_overdue() -> Result<()> {
 fn housekeeping_that_two_runs_have_missed_is_done_when_the_broker_opens() -> Result<()> {
     let dir = with_expired_record()?;
     std::fs::rename(dir.path().join(marker(dir.path())?), dir.path().join("housekeeping-1000-2"))?;
+    let without_passes =
+        Broker::builder().data_dir(dir.path()).housekeeping_interval(Duration::from_secs(1 << 32)).open()?;
+    assert_eq!(without_passes.topic("t").open()?.offsets(0)?, 0..1);
+    close(without_passes);
     let broker = open_for_a_short_run(dir.path())?;
     assert_eq!(broker.topic("t").open()?.offsets(0)?, 1..1);
     Ok(())

@@ -19,8 +19,10 @@ use crate::ring::Notify;
 const MARKER: &str = "housekeeping-";
 /// The number of runs that may miss an overdue pass before the next runs it when it opens.
 const MISSED_RUNS_MAX: u32 = 2;
-/// The longest time that opening, closing or dropping a broker waits for an overdue pass.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+/// How long opening, closing or dropping a broker waits for an overdue pass. An interrupted compaction has to scan its keys again,
+/// and might never end, so the time doubles with each run whose opening has waited in vain.
+const FIRST_WAIT: Duration = Duration::from_secs(5);
+const DOUBLINGS_MAX: u32 = 4;
 
 /// The state of this run's first pass.
 pub(super) struct FirstPass {
@@ -81,7 +83,8 @@ impl Maintenance {
         *self.first_pass.pending.lock() = Some(Pending { marker, process: Process::current() });
         // Beyond a new or lower budget, every send would fail until the first pass.
         let is_over_budget = self.budget.limit().is_some_and(|limit| self.budget.used() > limit);
-        has_work && (is_over_budget || found.is_some_and(|last| last.missed_runs >= MISSED_RUNS_MAX))
+        has_work
+            && (is_over_budget || found.is_some_and(|last| self.is_old(last) && last.missed_runs >= MISSED_RUNS_MAX))
     }
 
     /// Returns whether a broker that is ending should [catch up](Self::catch_up). Creates the marker if it is needed and missing.
@@ -95,7 +98,7 @@ impl Maintenance {
         marker.is_some_and(|last| self.is_old(last))
     }
 
-    /// Starts a pass, and blocks until it ends, but at most until `deadline` and for [`WAIT_MAX`]. Returns whether it has ended.
+    /// Starts a pass, and blocks until it ends, but at most until `deadline` and for its [limit](FIRST_WAIT). Returns whether it has ended.
     pub(crate) fn catch_up(&self, deadline: Deadline) -> bool {
         // The lock keeps `end` from stopping the thread between the check and the submission.
         let next_tick = self.next_tick.lock();
@@ -103,11 +106,13 @@ impl Maintenance {
             !self.is_ended() && self.worker.as_ref().is_some_and(|it| it.submit(WakeReason::Overdue).is_ok());
         drop(next_tick);
         let FirstPass { pending, ended } = &self.first_pass;
-        let limit = Deadline::after(WAIT_MAX);
+        let runs = pending.lock().as_ref().and_then(|it| it.marker).map_or(0, |marker| marker.missed_runs);
+        let doublings = runs.saturating_sub(MISSED_RUNS_MAX + 1).min(DOUBLINGS_MAX);
+        let limit = Deadline::after(FIRST_WAIT * (1 << doublings));
         let has_ended =
             is_started && ended.wait(deadline.earlier(limit), || pending.lock().is_none().then_some(())).is_some();
-        // A pass that takes too long delays one run in each interval, and not every run.
-        if limit.left().is_none() {
+        // A pass that takes even longer must not delay every run that much.
+        if doublings == DOUBLINGS_MAX && limit.left().is_none() {
             self.note_whole_pass();
         }
         has_ended
