@@ -626,6 +626,11 @@ impl Log {
         }
     }
 
+    /// Returns the disk space of the active segment.
+    pub(crate) fn active_bytes(&self) -> u64 {
+        self.segments.active_bytes()
+    }
+
     /// Returns whether the disk budget is nearly used up, or the last allocation that failed for lack of disk space
     /// would fail again.
     pub(crate) fn is_short_of_space(&self) -> bool {

@@ -154,3 +154,27 @@ fn blocked_takers_get_one_job_each_from_quiet_partitions() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn disk_budget_recovers_beside_a_topic_that_is_kept() -> Result<()> {
+    let value = vec![7; 10_000];
+    for is_compacted in [false, true] {
+        let dir = directory();
+        let broker = Broker::builder().data_dir(dir.path()).disk_budget(12 << 20).open()?;
+        let mut kept = unsynced_producer(&broker.topic("kept").create()?);
+        (0..600).try_for_each(|_| kept.produce(Record::new(&value)).map(drop))?;
+        let topic = match is_compacted {
+            true => broker.topic("t").cleanup_policy(headwater::CleanupPolicy::Compact),
+            false => broker.topic("t").partitions(4).segment_bytes(16 << 20).retention(Retention::days(7)),
+        };
+        let mut producer = unsynced_producer(&topic.create()?);
+        for key in (0..1500_u32).map(|number| (number % 350).to_be_bytes()) {
+            if producer.produce(Record::new(&value).key(&key)).is_err() {
+                broker.housekeep()?;
+                broker.housekeep()?;
+                producer.produce(Record::new(&value).key(&key))?;
+            }
+        }
+    }
+    Ok(())
+}

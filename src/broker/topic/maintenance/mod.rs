@@ -143,6 +143,8 @@ const FIRST_PASS_DIVISOR: u32 = 6;
 /// Maximum factor by which a short `max.compaction.lag.ms` increases the pass frequency. With the default interval,
 /// that allows one pass per second.
 const SPEEDUP_MAX: u32 = 30;
+/// The highest dirty ratio while the disk budget is nearly used up. The budget may leave no room to reach a topic's own ratio.
+const URGENT_DIRTY_PERCENT: u8 = 5;
 
 impl Maintenance {
     /// Creates the scheduler for retention, compaction and the disk budget of the data directory `dir`. No thread
@@ -558,7 +560,10 @@ impl Maintenance {
                 || partition
                     .replicated()
                     .is_some_and(|its| !its.role.node().is_some_and(|node| node.are_all_in_sync(its.shard)));
-            let policy = Compaction { keeps_tombstones, ..Compaction::of(&config, self.compaction_memory) };
+            let mut policy = Compaction { keeps_tombstones, ..Compaction::of(&config, self.compaction_memory) };
+            if !self.budget.is_below_mark(0) {
+                policy.min_dirty_percent = policy.min_dirty_percent.min(URGENT_DIRTY_PERCENT);
+            }
             match partition.log().compact(&policy, trusted.unwrap_or(now)) {
                 Ok(compacted) => kept.count_compacted(&compacted.unwrap_or_default()),
                 Err(error) => _ = failed.get_or_insert(error),

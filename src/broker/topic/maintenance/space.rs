@@ -27,6 +27,8 @@ use crate::platform::time::Deadline;
 const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long appends are rejected at once after an attempt to free space has failed. An attempt visits every partition.
 const FUTILE_FOR: Duration = Duration::from_millis(100);
+/// The size below which rolling an active segment frees too little, because its successor needs space too.
+const ROLLED_BYTES_MIN: u64 = 256 << 10;
 
 impl Maintenance {
     /// Deletes the segments of `partition` before `end`. The caller must hold no append lock.
@@ -82,7 +84,12 @@ impl Maintenance {
             self.budget.record_cleanup(false);
             return Ok(());
         }
-        let evicted = self.evict(partitions, now, mark, kept, |partition, end| self.trim(partition, end));
+        let evict = |kept: &mut _| self.evict(partitions, now, mark, kept, |partition, end| self.trim(partition, end));
+        let mut evicted = evict(kept);
+        if matches!(evicted, Ok(false)) && self.roll_largest(partitions, now) {
+            kept.segments_rolled += 1;
+            evicted = evict(kept);
+        }
         // If more could be deleted, do not measure again: concurrent appends would make the cleanup look exhausted.
         if matches!(evicted, Ok(true)) {
             self.budget.record_cleanup(false)
@@ -90,6 +97,26 @@ impl Maintenance {
             self.update_budget_backoff()
         }
         evicted.map(drop)
+    }
+
+    /// Rolls the largest active segment that can be deleted or compacted, if the budget rejects appends because of such segments.
+    /// Other topics may leave them too little room to fill up. Returns whether it has rolled one.
+    fn roll_largest(&self, partitions: &[Weak<Partition>], now: Timestamp) -> bool {
+        let used = self.measure();
+        let is_exhausted = |limit: &u64| used.saturating_add(self.budget.last_rejected()) > *limit;
+        let Some(limit) = self.budget.limit().filter(is_exhausted) else { return false };
+        let size = |partition: &Arc<Partition>| partition.log().active_bytes();
+        let can_shrink = |partition: &Arc<Partition>| {
+            let config = partition.log().settings().config();
+            size(partition) >= ROLLED_BYTES_MIN && (yields_to_budget(&config) || config.cleanup_policy.compacts())
+        };
+        let candidates = Vec::from_iter(partitions.iter().filter_map(Weak::upgrade).filter(can_shrink));
+        let is_enough = used.saturating_sub(candidates.iter().map(size).sum()) <= Budget::mark(limit);
+        is_enough
+            && candidates
+                .into_iter()
+                .max_by_key(size)
+                .is_some_and(|partition| matches!(partition.roll_if_old(now, Some(Offset::MAX)), Ok(true)))
     }
 
     /// Deletes old segments with `trim` until the topics use at most `target` bytes. Only the topics that [yield to the
