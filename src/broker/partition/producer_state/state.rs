@@ -272,6 +272,8 @@ impl ProducerStates {
     /// Fences all epochs of a producer before `epoch`.
     pub(crate) fn raise(&mut self, producer_id: i64, epoch: i16, now: Timestamp) {
         if epoch == DELETION && producer_id >= NAMED_PRODUCER_ID_MIN {
+            // A quiet partition rolls no segment, and would keep every deleted name.
+            self.expire(now);
             self.entries.insert(producer_id, Entry { epoch: DELETED_EPOCH, seen: now, ..Entry::default() });
             return;
         }
@@ -464,6 +466,14 @@ mod tests {
         assert!(states.entries.len() <= ANONYMOUS_MAX + 1, "{} are remembered", states.entries.len());
         let is_known = |id| states.entries.contains_key(&id);
         assert!(is_known(NAMED_PRODUCER_ID_MIN) && !is_known(0) && is_known(ANONYMOUS_MAX as i64));
+    }
+
+    #[test]
+    fn deleted_names_expire_without_a_roll() {
+        let mut states = ProducerStates::default();
+        states.raise(NAMED_PRODUCER_ID_MIN, DELETION, NOW);
+        states.raise(NAMED_PRODUCER_ID_MIN + 1, DELETION, Timestamp(NOW.0 + 86_400_000));
+        assert_eq!(states.entries.len(), 1);
     }
 
     #[test]
