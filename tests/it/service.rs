@@ -178,3 +178,35 @@ fn disk_budget_recovers_beside_a_topic_that_is_kept() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn group_that_joins_between_passes_keeps_its_offsets() -> Result<()> {
+    let clock = Clock::manual(Timestamp(0));
+    let day = Duration::from_secs(86_400);
+    let broker = Broker::builder().in_memory().clock(clock.clone()).offsets_retention(7 * day).open()?;
+    broker.topic("t").create()?.producer()?.produce(Record::new("v"))?;
+    let join = || broker.consumer("daily", Start::Earliest).topics(["t"]).build();
+    join()?.poll(Duration::ZERO)?.expect("a record").commit()?;
+    for _ in 0..10 {
+        clock.advance(day);
+        assert_eq!(drain(&mut join()?).len(), 0);
+        broker.housekeep()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn latest_group_skips_nothing_after_topics_were_created_and_deleted() -> Result<()> {
+    let broker = Broker::in_memory()?;
+    let send = |topic| anyhow::Ok(broker.topic(topic).open_or_create()?.producer()?.produce(Record::new("v"))?);
+    let join = || broker.consumer("g", Start::Latest).topics_matching("t*").build();
+    send("t0")?;
+    assert_eq!(drain(&mut join()?).len(), 0);
+    send("t1")?;
+    join()?.poll(Duration::ZERO)?.expect("the new topic's record").commit()?;
+    broker.delete_topic("t1")?;
+    broker.housekeep()?;
+    send("t0")?;
+    assert_eq!(drain(&mut join()?).len(), 1);
+    Ok(())
+}

@@ -598,7 +598,7 @@ impl LocalMember {
         let is_added = state.first_added.get(&place.0).is_some_and(|first| place.1 >= *first);
         if is_added && !state.start_offsets.contains_key(&place) {
             state.start_offsets.insert(place, 0);
-            self.group.offsets.record_start(&self.group.name, place, 0);
+            self.group.offsets.record_start(&self.group.name, place, 0, false);
         }
         state.start_offsets.get(&place).copied()
     }

@@ -10,6 +10,7 @@ use crate::broker::group::offsets::{Commit, Offsets};
 use crate::broker::group::remote::member_messages::{
     CoordinatorError, Granted, HeartbeatRequest, HeartbeatResponse, MemberOp,
 };
+use crate::broker::group::resume::LATEST_MARK;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
@@ -38,6 +39,7 @@ struct State {
     /// The number of the client's operations (commits, releases and so on) applied so far. Resent operations with a
     /// lower sequence number are skipped.
     done: u64,
+    starts_at_latest: bool,
     /// Offset commits whose results the client has not acknowledged, by the sequence number of the commit operation.
     commits: SortedMap<u64, CommitStatus>,
     /// The sequence number of the last heartbeat response sent to the client.
@@ -144,9 +146,10 @@ impl MemberSession {
                 }
                 (MemberOp::Subscribe(topics), Reader::Member(member)) => member.subscribe(topics.clone())?,
                 (MemberOp::Release(places), Reader::Member(member)) => member.release(places),
+                (MemberOp::Begin(LATEST_MARK, _), _) => state.starts_at_latest = true,
                 (MemberOp::Begin(place, offset), Reader::Member(member)) => {
                     let begun = member.begin(*place, || Ok(*offset))?;
-                    member.offsets().record_start(member.group(), *place, begun);
+                    member.offsets().record_start(member.group(), *place, begun, state.starts_at_latest);
                 }
                 (_, Reader::Exclusive(_)) => {}
             }

@@ -375,7 +375,10 @@ impl GroupCoordinator {
             state.prune_at = 2 * state.live.len();
         }
         let live = state.live.get(group).and_then(Weak::upgrade);
-        Ok(live.unwrap_or_else(|| self.activate_group(&caretaker, &mut state, group)))
+        Ok(live.unwrap_or_else(|| {
+            caretaker.note_use(group);
+            self.activate_group(&caretaker, &mut state, group)
+        }))
     }
 
     /// Creates the in-memory state of a group, without members. Its generation starts no lower than the last one that
@@ -433,6 +436,7 @@ impl GroupCoordinator {
         if state.reserved.contains_key(group) || !state.live.get(group).is_none_or(is_free) {
             return Err(Error::GroupInUse { group: group.into() });
         }
+        caretaker.note_use(group);
         state.live.remove(group);
         state.reserved.insert(group.into(), caretaker.term);
         Ok(GroupReservation::new(Arc::clone(self), Arc::clone(&caretaker.offsets), group.into(), caretaker.term))
@@ -516,6 +520,13 @@ impl Drop for GroupCoordinator {
 }
 
 impl OffsetExpiry {
+    /// Keeps the offsets of `group` from expiring in the pass that ends a short run, when its members have left.
+    fn note_use(&self, group: &str) {
+        if self.retention.is_chosen && self.registry.context().role().is_standalone() {
+            self.offsets.keep_alive(group, self.retention.time);
+        }
+    }
+
     fn evict_expired(&self) {
         let is_due = |group: &Arc<ActiveGroup>| group.is_due();
         let due: Vec<_> = self.state.lock().live.values().filter_map(Weak::upgrade).filter(is_due).collect();

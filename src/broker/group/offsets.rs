@@ -295,17 +295,39 @@ impl Offsets {
     /// expired commit there.
     ///
     /// The start offset becomes durable with the group's next fsynced commit. A write failure is ignored, because a
-    /// full disk must not stop a consumer.
-    pub(crate) fn record_start(&self, group: &str, (topic, partition): TopicIdPartition, offset: Offset) {
+    /// full disk must not stop a consumer. Only a start that `is_latest` makes a group without commits return to its starts.
+    pub(crate) fn record_start(
+        &self,
+        group: &str,
+        (topic, partition): TopicIdPartition,
+        offset: Offset,
+        is_latest: bool,
+    ) {
         let (key, resume) = (Key::new(topic, partition, group), Resume { offset, is_expired: false });
         let mut table = self.store.table.lock();
+        let mut entries = Vec::new();
+        if is_latest && table.lacks_first_start(group) {
+            entries.push(Entry::Alive { group: group.into(), until: Some(self.clock.now()) });
+        }
         let is_known = table.resumes.get(&key).is_some_and(|known| known.is_expired || *known == resume);
         if !is_known && table.commit(&key).is_none() {
-            let is_first =
-                !table.commits.has_group(group) && !table.resumes.has_group(group) && !is_reserved_name(group);
-            let started = is_first.then(|| Entry::Alive { group: group.into(), until: Some(self.clock.now()) });
-            let entries = started.into_iter().chain([Entry::Resume { key, resume: Some(resume) }]).collect();
-            let _ = self.apply(&mut table, entries);
+            entries.push(Entry::Resume { key, resume: Some(resume) });
+        }
+        let _ = self.apply(&mut table, entries);
+    }
+
+    /// Records that `group` is in use. No [pass](Self::expire) may see that if the process is short-lived.
+    pub(crate) fn keep_alive(&self, group: &str, retention: Duration) {
+        let mut table = self.store.table.lock();
+        let now = self.clock.now();
+        let committed = table.commits.of_group(group).map(|(_, commit)| commit.committed_at).max();
+        if committed.is_some()
+            && committed.max(table.alive_until.get(group).copied()) < Some(now)
+            && !is_reserved_name(group)
+        {
+            let until = Timestamp(now.0.saturating_add(i64::try_from(retention.as_millis() / 16).unwrap_or(i64::MAX)));
+            // A full disk must not stop a consumer.
+            let _ = self.apply(&mut table, vec![Entry::Alive { group: group.into(), until: Some(until) }]);
         }
     }
 
@@ -595,8 +617,17 @@ impl Offsets {
         let mut table = self.store.table.lock();
         self.remove_resumes(&mut table, |key| key.topic == topic)?;
         let from = table.commits.range(Key::new(topic, 0, "")..);
-        let all = from.map(|(key, _)| key).take_while(|key| key.topic == topic).cloned().collect();
-        self.remove_keys(&mut table, all)
+        let all = Vec::from_iter(
+            from.take_while(|(key, _)| key.topic == topic).map(|(key, it)| (key.clone(), it.committed_at)),
+        );
+        let removed = self.remove_keys(&mut table, all.iter().map(|(key, _)| key.clone()).collect())?;
+        // A group that has lost its last commit still returns to its starts in other topics.
+        for (Key { group, .. }, time) in all {
+            if table.resumes.has_group(&group) && table.lacks_first_start(&group) {
+                self.apply(&mut table, vec![Entry::Alive { group, until: Some(time) }])?;
+            }
+        }
+        Ok(removed)
     }
 
     /// Deletes the offsets of groups that have had no member and no commit for `retention`, and returns how many it
@@ -633,8 +664,10 @@ impl Offsets {
         // Read the activity times again, because a group may have committed while the lock was released.
         let current = table.last_activity();
         table.resumes.iter().filter(|(_, resume)| resume.is_expired).for_each(|(key, _)| _ = unused.remove(&key.group));
-        let mut expired = self.evict_starts(&mut table, &unused)?;
-        for (group, _) in silent.iter().filter(|(group, _)| current.get(group).is_some_and(|sign| is_over(*sign))) {
+        let expiring = || silent.iter().filter(|(group, _)| current.get(group).is_some_and(|sign| is_over(*sign)));
+        let room = expiring().map(|(group, _)| table.commits.of_group(group).count()).sum();
+        let mut expired = self.evict_starts(&mut table, &unused, room)?;
+        for (group, _) in expiring() {
             let theirs: Vec<Key> = table.commits.keys_of(group);
             let excess = (table.resumes.len() + theirs.len()).saturating_sub(RESUME_POINTS_MAX);
             if excess > 0 {
@@ -666,15 +699,20 @@ impl Offsets {
         Ok(offsets)
     }
 
-    /// Drops start offsets of the `unused` groups that have never committed, the oldest first, while there are too many. Returns
-    /// those groups, each with its number of partitions.
-    fn evict_starts(&self, table: &mut Table, unused: &SortedSet<Arc<str>>) -> Result<Vec<(String, usize)>> {
+    /// Drops start offsets of the `unused` groups that have never committed, the oldest first, until there is `room` for
+    /// more resume points. Returns those groups, each with its number of partitions.
+    fn evict_starts(
+        &self,
+        table: &mut Table,
+        unused: &SortedSet<Arc<str>>,
+        room: usize,
+    ) -> Result<Vec<(String, usize)>> {
         let uncommitted = unused.iter().filter(|group| !table.commits.has_group(group));
         let by_age = SortedSet::from_iter(uncommitted.map(|group| (table.first_start(group), group)));
         let mut evicted = Vec::new();
         for (since, group) in by_age {
-            // Start offsets without a time are from an earlier release, and are never used.
-            if since.is_some() && table.resumes.len() <= RESUME_POINTS_MAX {
+            // Start offsets without a time are from another `Start` or an earlier release, and are never used.
+            if since.is_some() && table.resumes.len() + room <= RESUME_POINTS_MAX {
                 break;
             }
             let keys = table.resumes.keys_of(group);
@@ -823,14 +861,25 @@ impl Table {
         changes.then(|| Entry::KafkaGroup { group: Arc::clone(group), is_set: !is_set })
     }
 
+    /// Returns whether `group` has neither commits, current or expired, nor the time of a first start.
+    fn lacks_first_start(&self, group: &str) -> bool {
+        !(self.alive_until.contains_key(group)
+            || self.commits.has_group(group)
+            || self.has_expired(group)
+            || is_reserved_name(group))
+    }
+
+    fn has_expired(&self, group: &str) -> bool {
+        self.resumes.of_group(group).any(|(_, resume)| resume.is_expired)
+    }
+
     /// Returns the time at which `group` first started, if it has committed nothing but start offsets.
     fn first_start(&self, group: &str) -> Option<Timestamp> {
         if !self.commits.has_group(group) {
             return self.alive_until.get(group).copied();
         }
         let commits = || self.commits.of_group(group).map(|(_, commit)| commit);
-        let has_progress = commits().any(|commit| commit.metadata != START_METADATA)
-            || self.resumes.of_group(group).any(|(_, resume)| resume.is_expired);
+        let has_progress = commits().any(|commit| commit.metadata != START_METADATA) || self.has_expired(group);
         commits().map(|commit| commit.committed_at).min().filter(|_| !has_progress)
     }
 

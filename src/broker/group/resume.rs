@@ -18,6 +18,10 @@ pub(crate) const RESUME_POINTS_MAX: usize = 100_000;
 /// does not make its group a returning one, because other members of a new group may not have started yet.
 pub(crate) const START_METADATA: &str = "headwater: start offset";
 
+/// The partition in which a cluster's member reports a start to say that its other starts are for `Start::Latest`. No topic has
+/// this ID, so the coordinator of an earlier release ignores it, whereas it could not decode a new operation.
+pub(crate) const LATEST_MARK: TopicIdPartition = (TopicId(0), 0);
+
 /// The positions at which one group continues in partitions where it has no committed offset.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
@@ -79,6 +83,14 @@ impl ResumePoints {
     pub(crate) fn retain_topics(&mut self, is_kept: impl Fn(TopicId) -> bool) {
         self.offsets.retain(|(topic, _), _| is_kept(*topic));
         self.topics.retain(|topic, _| is_kept(*topic));
+    }
+
+    /// Returns the time of the group's oldest commit, or of its first start.
+    pub(crate) fn since(&self) -> Option<Timestamp> {
+        self.topics
+            .values()
+            .filter_map(|start| if let Start::Timestamp(time) = start { Some(*time) } else { None })
+            .min()
     }
 
     /// Returns the position at which the group resumes in a partition, or `None` if it has no history in that topic.

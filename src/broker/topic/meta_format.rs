@@ -236,6 +236,6 @@ mod tests {
         }
         let later = print(&sample(), false).0.replacen("meta 2", "meta 4", 1);
         let rejection = parse(Path::new("d/meta"), later.as_bytes()).expect_err("version 4");
-        assert!(matches!(rejection, crate::Error::UnsupportedVersion { found: 4, .. }), "{rejection}");
+        assert!(matches!(rejection, crate::common::error::Error::UnsupportedVersion { found: 4, .. }), "{rejection}");
     }
 }

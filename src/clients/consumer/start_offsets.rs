@@ -98,6 +98,19 @@ impl StartOffsets {
         sync_all(&ends);
     }
 
+    /// Returns the log start if a pattern has selected `topic`, and all records of the partition are newer than the group's position.
+    /// A member that had stayed in the group would have read them.
+    fn start_if_created_meanwhile(
+        &self,
+        topic: &Topic,
+        place: TopicIdPartition,
+        points: &ResumePoints,
+    ) -> Result<Option<Start>> {
+        let Some(since) = points.since().filter(|_| self.subscription.matches_pattern(topic)) else { return Ok(None) };
+        let first_newer = topic.partition(place.1)?.log().offset_of(Start::Timestamp(since), Default::default())?;
+        Ok((first_newer == 0).then_some(Start::Earliest))
+    }
+
     fn start_of(
         &self,
         topic: &Topic,
@@ -135,7 +148,10 @@ impl StartOffsets {
                             {
                                 None
                             }
-                            Ok(points) => points.of(place),
+                            Ok(points) => match (points.of(place), wanted) {
+                                (None, Start::Latest) => self.start_if_created_meanwhile(topic, place, points)?,
+                                (resume, _) => resume,
+                            },
                             // Starting at the end could skip records that a returning group has not read.
                             Err(error) if self.start == Start::Latest => return Err(error.clone()),
                             Err(_) => None,
@@ -190,7 +206,7 @@ impl JoinedGroup {
         if let Membership::Local(member) = &**self.member()
             && topic.partition(place.1)?.log().sync_to(offset).is_ok()
         {
-            member.offsets().record_start(&self.spec.name, place, offset);
+            member.offsets().record_start(&self.spec.name, place, offset, true);
         }
         Ok(offset)
     }

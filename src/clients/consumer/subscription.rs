@@ -291,6 +291,10 @@ impl Subscription {
         self.ranks.get(&id).map(|rank| &self.topics[*rank])
     }
 
+    pub(crate) fn matches_pattern(&self, topic: &Topic) -> bool {
+        self.rules.iter().any(|rule| rule(topic.name()))
+    }
+
     /// Returns whether the partition joined the subscription after the consumer was created.
     pub(crate) fn is_new_partition(&self, (topic, partition): TopicIdPartition) -> bool {
         self.first_shape.as_ref().is_some_and(|shape| shape.get(&topic).is_none_or(|count| partition >= *count))

@@ -91,9 +91,11 @@ pub enum Acks {
 /// | The log was restored or lost records, and ends before the committed offset | Housekeeping raises [`Alert::CommitBeyondEnd`](crate::Alert::CommitBeyondEnd) once the topic is open. Polls fail until the log has grown to that offset, and then skip the records before it, so reset the group |
 /// | The topic was deleted and created again | The broker raises [`Alert::OffsetsDeleted`](crate::Alert::OffsetsDeleted). The group begins at its `Start` |
 /// | Records arrived in a partition without a commit, and the group has commits in other partitions | With `Latest`, the group resumes where it first started in that partition. In a newly added partition, it starts at the time of its oldest commit, so it misses records with earlier timestamps |
+/// | A topic was created that matches the group's pattern | With `Latest`, the group reads each partition whose first record is newer than its oldest commit |
 /// | Retention deleted jobs of a queue | The queue continues with the oldest remaining job, and counts the others in [`QueueMetrics::skipped`](crate::QueueMetrics::skipped) |
 ///
-/// With `Latest`, a group that has never committed continues where it first started. A deleted group counts as new.
+/// With `Latest`, a group that has never committed continues where it first started, and the time of that start stands for
+/// its oldest commit. A deleted group counts as new.
 /// The broker remembers the start offsets and the expired offsets of up to
 /// 100,000 partitions across all groups. Kafka clients and the clients of a cluster port do not use them, and start at
 /// their `auto.offset.reset` or `Start`.

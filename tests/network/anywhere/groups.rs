@@ -15,6 +15,7 @@ anywhere! {
     revoked_partition_moves_only_after_its_commit,
     classic_member_commits_before_its_partition_moves,
     latest_start_survives_a_rebalance,
+    latest_does_not_return_to_an_uncommitted_earliest,
     running_latest_group_reads_partitions_that_go_to_a_new_member,
     latest_group_reads_a_partition_that_was_added_in_its_absence,
     member_that_stops_polling_is_evicted_and_fenced,
@@ -152,6 +153,20 @@ fn revoked_partition_moves_only_after_its_commit(site: &Site) -> Result<()> {
 /// A remote member with this assignor uses the classic protocol.
 fn classic_member_commits_before_its_partition_moves(site: &Site) -> Result<()> {
     hand_over(site, Assignor::RoundRobin)
+}
+
+fn latest_does_not_return_to_an_uncommitted_earliest(site: &Site) -> Result<()> {
+    let orders = site.broker.topic("orders").create()?;
+    send(&orders, 0..2)?;
+    let mut first = billing(&site.broker, Start::Earliest).build()?;
+    assert_eq!(receive(&mut first, 2)?, [0, 1]);
+    first.commit_offsets([])?;
+    drop(first);
+    let mut second = billing(&site.broker, Start::Latest).build()?;
+    until("the start", || {
+        assert!(poll(&mut second)?.is_empty(), "the group has read old records");
+        Ok(second.positions().iter().any(|it| it.1 == 2))
+    })
 }
 
 fn latest_start_survives_a_rebalance(site: &Site) -> Result<()> {

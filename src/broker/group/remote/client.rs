@@ -14,6 +14,7 @@ use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::member_messages::{Granted, JoinKind, MemberOp};
 use crate::broker::group::remote::member_messages::{HeartbeatRequest, HeartbeatResponse};
+use crate::broker::group::resume::LATEST_MARK;
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::common::error::{Error, Result};
@@ -227,7 +228,10 @@ impl RemoteMember {
 
     /// Tells the transport that the consumer starts at the end of partitions that have no committed offset.
     pub(crate) fn start_at_latest(&self) {
-        self.0.state.lock().starts_at_latest = true;
+        if !std::mem::replace(&mut self.0.state.lock().starts_at_latest, true) {
+            // An evicted member has no start offset to record.
+            let _ = self.send(|_| MemberOp::Begin(LATEST_MARK, 0));
+        }
     }
 
     /// Leaves the group, as dropping the member does.

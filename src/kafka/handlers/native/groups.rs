@@ -35,7 +35,7 @@ pub(super) fn run(session: &RequestContext, request: GroupRequest) -> Result<Vec
                     && may_read(start.topic)
             };
             for start in starts.iter().filter(is_valid) {
-                offsets.record_start(group, (start.topic, start.partition), start.offset);
+                offsets.record_start(group, (start.topic, start.partition), start.offset, true);
             }
             Ok(encode(&()))
         }
