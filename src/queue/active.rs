@@ -1,6 +1,6 @@
 //! The partitions that a take has to visit. The others are quiet: they have no unfinished job and no unread record.
 //!
-//! Every append marks its partition and wakes one taker, so a taker waits in one line however many partitions there are.
+//! Every append marks its partition and wakes a taker for each record, so a taker waits in one line however many partitions there are.
 //!
 //! - ACTIVE-1: each partition's waking marker is registered, or its mark has yet to be taken. Whoever takes the mark registers
 //!   the marker again before it looks for jobs. An append that finds no marker is therefore seen by that look.
@@ -9,10 +9,12 @@
 //! knows. The other fires if the partition gets a job without an append, as from a redrive.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::task::Waker;
+use std::sync::{Arc, Weak};
+use std::task::{Wake, Waker};
 
+use crate::broker::partition::Partition;
 use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicU64, Ordering};
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::partition::watched::Idle;
 use crate::ring::{Notify, ReadySet, Waiting};
@@ -43,10 +45,35 @@ struct State {
 
 /// The registrations for one partition.
 struct Watch {
-    marker: Waker,
+    marker: Arc<AppendMarker>,
     appends: Waiting<Arc<Notify>>,
     /// The silent markers, while the partition is quiet.
     silent: Option<[Waiting<Arc<Notify>>; 2]>,
+}
+
+impl Watch {
+    fn arm(&mut self, partition: &Partition) {
+        self.marker.end.store(partition.log().end(), Ordering::Relaxed); // Relaxed: ordered by the registration's lock.
+        self.appends.arm(&Waker::from(Arc::clone(&self.marker)));
+    }
+}
+
+/// The waking marker of a partition.
+struct AppendMarker {
+    silent: Waker,
+    ready: Arc<ReadySet>,
+    partition: Weak<Partition>,
+    /// The log's end when the marker was registered.
+    end: AtomicU64,
+}
+
+impl Wake for AppendMarker {
+    fn wake(self: Arc<Self>) {
+        let end = self.partition.upgrade().map_or(0, |partition| partition.log().end());
+        let records = end.saturating_sub(self.end.load(Ordering::Relaxed)); // Relaxed: see `Watch::arm`.
+        self.silent.wake_by_ref();
+        self.ready.changed().notify(records.max(1));
+    }
 }
 
 impl WorkerPartitions {
@@ -59,10 +86,15 @@ impl WorkerPartitions {
     /// Replaces the partitions, and makes all of them active.
     pub(super) fn replace(&self, all: Lines) {
         let watch = |(at, line): (usize, &Arc<QueuePartition>)| {
-            let marker = self.ready.marker(at);
-            let mut appends = line.partition().waiting_for_appends();
-            appends.arm(&marker);
-            Watch { marker, appends, silent: None }
+            let marker = Arc::new(AppendMarker {
+                silent: self.ready.silent_marker(at),
+                ready: Arc::clone(&self.ready),
+                partition: Arc::downgrade(line.partition()),
+                end: AtomicU64::new(0),
+            });
+            let mut watch = Watch { marker, appends: line.partition().waiting_for_appends(), silent: None };
+            watch.arm(line.partition());
+            watch
         };
         // Without the lock, a mark of the new list could be applied to the old one (ACTIVE-1).
         let mut state = self.state.lock();
@@ -81,7 +113,7 @@ impl WorkerPartitions {
         for at in marked.drain(..) {
             // The mark may belong to a list that was replaced.
             let Some(watch) = watches.get_mut(at) else { continue };
-            watch.appends.arm(&watch.marker);
+            watch.arm(all[at].partition());
             if watch.silent.take().is_some() {
                 active.insert(at);
                 *listed = None;

@@ -23,7 +23,7 @@ impl ReadySet {
         Arc::new(Self { marked: Mutex::default(), has_marks: AtomicBool::new(false), changed: Notify::new() })
     }
 
-    /// Returns a waker that marks `source` and wakes the reader. Of readers that wait in line, it wakes the first.
+    /// Returns a waker that marks `source` and wakes the reader.
     pub(crate) fn marker(self: &Arc<Self>, source: usize) -> Waker {
         Waker::from(Arc::new(Marker { set: Arc::clone(self), source, wakes_reader: true }))
     }
@@ -67,7 +67,7 @@ impl Wake for Marker {
         self.set.has_marks.store(true, Ordering::Relaxed); // Relaxed: see `ReadySet::has_marks`.
         drop(marked);
         if self.wakes_reader {
-            self.set.changed.notify(1);
+            self.set.changed.notify_all();
         }
     }
 }
