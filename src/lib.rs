@@ -634,8 +634,8 @@ pub use clients::typed::{
 pub use platform::{fs, time};
 pub use queue::worker::job::JobResult;
 pub use queue::{
-    Backoff, Delivery, Job, JobAction, JobError, JobFilter, JobInfo, JobKey, JobOptions, JobState, Queue, QueueBuilder,
-    QueueMetrics, Worker, WorkerHandle,
+    Backoff, Delivery, Job, JobAction, JobError, JobFilter, JobInfo, JobKey, JobOptions, JobOutcome, JobState, Queue,
+    QueueBuilder, QueueMetrics, Worker, WorkerHandle,
 };
 
 // Used by tests/cluster to run simulated nodes. Not a stable API.

@@ -130,6 +130,7 @@ impl FeatureLevels {
                 self.feature_level().map(|level| level >= 2)
             }
             Capability::SteeredJobs | Capability::TableStates => self.feature_level().map(|level| level >= 4),
+            Capability::JobOutcomes => self.feature_level().map(|level| level >= 5),
             // A silent member may be older, and its replicas would differ. Only an admin call asks, so it may wait.
             Capability::DeletedNames => Some(self.wait_for_feature_levels() && self.feature_level() >= Some(5)),
             // Relaxed: see `set_level_committed`.

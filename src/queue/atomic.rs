@@ -16,6 +16,7 @@ use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::settle::Outcomes;
 use crate::queue::partition::state::DeliveryId;
 use crate::queue::remote::call::Settlement;
+use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::state_store::PendingAck;
 
 impl Delivery {
@@ -81,7 +82,7 @@ impl Delivery {
         queue.counters.acked.add(1);
         queue.changed.notify_all();
         line.table.finish_ack(ack, write)?;
-        line.jobs.lock().unsynced_acks.retain(|(_, its_end)| *its_end > end);
+        line.committer().note_synced(end);
         line.committer().commit(&queue.membership, CommitPolicy::AfterEnoughProgress);
         shared.schedule_commit(line);
         Ok(())
@@ -101,8 +102,8 @@ impl Outcomes<'_> {
             return Err(self.expired(answer.offset));
         }
         let scheduled = self.scheduled(&jobs, &[answer.offset]);
-        let ack =
-            self.table.append_ack((self.row, answer.offset), &jobs.finishing(&[answer.offset]), write, ack_log)?;
+        let updates = jobs.finishing(&[answer.offset], self.ending(JobOutcome::Succeeded));
+        let ack = self.table.append_ack((self.row, answer.offset), &updates, write, ack_log)?;
         jobs.remove_finished(&[answer.offset], &scheduled);
         if !seeded_bug!("atomic_queue_commits_before_ack") {
             jobs.unsynced_acks.push((answer.offset, ack.end));

@@ -9,19 +9,17 @@ use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::platform::time::Deadline;
 use crate::queue::catch_up::{CaughtUp, Control};
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, JobState};
-use crate::queue::job_options::JobHeaders;
 use crate::queue::open_queue::OpenQueue;
-use crate::queue::partition::dead_letter::{DELIVERIES, ERROR, Letters, REASON, encode_job, header, origin};
+use crate::queue::partition::dead_letter::{DELIVERIES, ERROR, REASON, header, is_same_job, job_of, origin, removing};
 use crate::queue::partition::state::QueuePartition;
-use crate::queue::partition::steering::{JOB_ID, Obstacle, id_is_taken, is_same_job};
+use crate::queue::partition::steering::{JOB_ID, Obstacle, id_is_taken};
+use crate::queue::store::dead_jobs::{id_hash, position_hash};
+use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::RetryDelay;
-use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
 
-/// The most dead letters that are redriven with one fsync.
-pub(super) const REDRIVE_BATCH_MAX: usize = 256;
 /// The interval at which a node checks whether it has learnt the other nodes' releases.
 const LEVELS_CHECK: Duration = Duration::from_millis(10);
 /// The longest wait for that.
@@ -38,7 +36,7 @@ struct DeadJob {
     info: JobInfo,
     /// The job as it was sent.
     record: JobRecord,
-    /// Its letters, oldest first, each with the row of its partition. A crash can leave several.
+    /// Its letters, each with the row of its partition. An earlier release can have left several.
     letters: Vec<(RowId, JobRecord)>,
 }
 
@@ -89,7 +87,6 @@ impl Control<'_> {
         };
         let mut caught_up = self.catch_up(Some(key));
         let mut job = caught_up.act_on_unfinished(key, action)?.ok();
-        let was_failed = job.as_ref().is_some_and(|job| job.state == JobState::Cancelled && job.reason.is_some());
         if job.is_none() {
             if action == JobAction::Redrive {
                 self.wait_for_quota()?;
@@ -109,7 +106,6 @@ impl Control<'_> {
                 self.sync()?;
             }
         }
-        job.as_ref().filter(|_| was_failed).map(|job| caught_up.drop_stray_letter(job)).transpose()?;
         Ok(job)
     }
 
@@ -125,18 +121,6 @@ impl Control<'_> {
 }
 
 impl CaughtUp<'_> {
-    /// Drops the dead letter of a failed job that has been cancelled, in case its write has succeeded despite an error.
-    fn drop_stray_letter(&self, job: &JobInfo) -> Result<()> {
-        let (key, _no_redrive) = (job.into(), self.queue.table.redriving.lock());
-        // The dead-letter topic may be unreadable, since it was unwritable.
-        let is_same =
-            |DeadJob { info, .. }: &DeadJob| (&info.id, &info.key, &info.value) == (&job.id, &job.key, &job.value);
-        if let Some(dead) = self.find_dead(&key).ok().flatten().filter(is_same) {
-            self.act_on_dead(dead, JobAction::Cancel)?;
-        }
-        self.sync()
-    }
-
     /// Applies `action` to the job `key` if that is unfinished. The inner error has its description as a finished job.
     fn act_on_unfinished(&self, key: &JobKey, action: JobAction) -> Result<Result<JobInfo, Option<Finished>>> {
         let place = match key {
@@ -149,8 +133,8 @@ impl CaughtUp<'_> {
         let Some((line, offset, sent)) = place else { return Ok(Err(None)) };
         Ok(self.apply(line, offset, action)?.ok_or_else(|| {
             // A record behind an open transaction is not a job yet.
-            let (name, is_read) = (line.partition().name(), offset < line.jobs.lock().scanned);
-            is_read.then(|| (JobInfo::new(JobState::Finished, name.topic.as_str(), name.partition, offset), sent))
+            let job = describe_finished(line, offset);
+            (job.outcome.is_some() || offset < line.jobs.lock().scanned).then_some((job, sent))
         }))
     }
 
@@ -212,10 +196,13 @@ impl CaughtUp<'_> {
                 lines.try_for_each(|line| line.single_jobs().locate_old_ids())?;
                 claims = read();
             }
-            for (partition, claim) in claims {
+            let former = self.queue.table.read(|state| state.ids(first.row).former.get(hash));
+            for (partition, claim) in former.into_iter().chain(claims.iter().copied()) {
                 let Some((line, offset)) = line_of(partition).zip(claim.offset) else { continue };
                 let place = (line, offset, Some(claim.id.sent));
                 if line.read_row(|row| row.is_unfinished(offset)) {
+                    // A redriven job can have its ID both as a former and as a current one.
+                    unfinished.retain(|(other, at, _): &Place<'_>| (other.row, *at) != (line.row, offset));
                     unfinished.push(place);
                 } else if finished.is_none_or(|(.., sent)| sent <= place.2) {
                     finished = Some(place);
@@ -233,59 +220,78 @@ impl CaughtUp<'_> {
     }
 
     /// Applies `action` to the dead job that `key` names, or else returns the `finished` one.
-    fn act_on_ended(&self, key: &JobKey, finished: Option<Finished>, action: JobAction) -> Result<Option<JobInfo>> {
-        let mut dead = self.find_dead(key)?;
-        // A job that was sent again after its death may have succeeded, and must not be run once more by its ID.
-        let is_newer = |(_, sent): &&Finished| dead.as_ref().is_some_and(|dead| *sent > Some(dead.record.timestamp()));
-        if let Some((newer, _)) = finished.as_ref().filter(is_newer) {
-            dead = self.find_dead(&newer.into())?;
-        }
+    pub(super) fn act_on_ended(
+        &self,
+        key: &JobKey,
+        finished: Option<Finished>,
+        action: JobAction,
+    ) -> Result<Option<JobInfo>> {
+        let is_superseded = |dead: &DeadJob| match &finished {
+            // The letter is from an earlier topic of that name, or from before a reset.
+            Some((job, _)) if JobKey::from(job) == JobKey::from(&dead.info) => {
+                job.outcome.is_some_and(|outcome| outcome != JobOutcome::Failed)
+            }
+            // A job that was sent again after its death may have succeeded, and must not be run once more by its ID.
+            Some((_, sent)) => *sent >= Some(dead.record.timestamp()),
+            None => false,
+        };
+        let dead = self.find_dead(key)?.filter(|dead| !is_superseded(dead));
         dead.map_or(Ok(finished.map(|(job, _)| job)), |dead| self.act_on_dead(dead, action).map(Some))
     }
 
-    /// Returns the job that `key` names and that has died last. That takes a scan of the dead letters.
+    /// Returns the newest dead job that `key` names.
     fn find_dead(&self, key: &JobKey) -> Result<Option<DeadJob>> {
-        let only_topic = self.firsts().next().map(|line| line.topic().name().as_str());
-        let is_meant = |letter: &RecordView<'_>| match key {
-            JobKey::Id(id) => JobHeaders::parse(letter).is_ok_and(|options| options.id.is_some_and(|it| it.0 == id)),
+        let only_topic = self.firsts().next().map_or("", |line| line.topic().name().as_str());
+        let (id, position) = match key {
+            JobKey::Id(id) => (Some(&id[..]), Default::default()),
             JobKey::Position { topic, partition, offset } => {
-                origin(letter) == topic.as_deref().or(only_topic).map(|topic| (topic, *partition, *offset))
+                (None, (topic.as_deref().unwrap_or(only_topic), *partition, *offset))
             }
         };
-        let (mut found, mut newest) = (Vec::<(RowId, JobRecord)>::new(), None::<JobRecord>);
+        let is_meant = |job: &JobInfo| match id {
+            Some(_) => job.id.as_deref() == id,
+            None => (job.topic.as_str(), job.partition, job.offset) == position,
+        };
+        let mut newest = None::<DeadJob>;
         for topic in &self.dead_letters {
-            topic.scan(REDRIVE_BATCH_MAX, |Letters { row, records, .. }| {
-                for letter in records.into_iter().filter(|it| is_meant(&it.view()) && !self.is_of_other_handle(it)) {
-                    let job = job_of(&letter)?.0;
-                    match found.last().zip(newest.as_ref()) {
-                        Some(((_, last), its_job))
-                            if origin(&last.view()) == origin(&letter.view()) && is_same_job(its_job, &job) => {}
-                        Some(((_, last), _)) if last.timestamp() > letter.timestamp() => continue,
-                        _ => found.clear(),
+            topic.find(id.map_or_else(|| position_hash(position), id_hash), |row, letter| {
+                let info =
+                    describe_letter(&letter.view()).filter(|job| is_meant(job) && !self.is_of_other_topic(&letter));
+                let Some(info) = info else { return Ok(()) };
+                let mut job = DeadJob { info, record: job_of(&letter)?.0, letters: Vec::new() };
+                let age = |job: &DeadJob| (job.record.timestamp(), job.record.offset());
+                match &mut newest {
+                    Some(known) if age(known) > age(&job) => return Ok(()),
+                    Some(known)
+                        if JobKey::from(&known.info) == JobKey::from(&job.info)
+                            && is_same_job(&known.record, &job.record) =>
+                    {
+                        job.letters.append(&mut known.letters);
                     }
-                    found.push((row, letter));
-                    newest = Some(job);
+                    _ => {}
                 }
-                Ok(REDRIVE_BATCH_MAX)
+                job.letters.push((row, letter));
+                newest = Some(job);
+                Ok(())
             })?;
         }
-        let info = found.last().and_then(|(_, letter)| describe_letter(&letter.view()));
-        Ok(info.zip(newest).map(|(info, record)| DeadJob { info, record, letters: found }))
+        Ok(newest)
     }
 
     fn act_on_dead(&self, DeadJob { info: dead, record, letters }: DeadJob, action: JobAction) -> Result<JobInfo> {
-        let (_, letter) = letters.last().expect("a dead job has a letter");
+        let mut updates = Vec::new();
+        let (row, letter) = letters.last().expect("a dead job has a letter");
         let line = self.find_line(&dead.topic, dead.partition);
         let job = match action {
             JobAction::Cancel => {
                 if let Some(line) = line {
                     self.drop_duplicates(line, &dead);
-                    line.single_jobs().free_id(&record)?;
+                    updates = line.single_jobs().cancelling(&record);
                 }
                 JobInfo { state: JobState::Cancelled, ..dead }
             }
             JobAction::Redrive => {
-                let is_in_place = match self.send_back(std::slice::from_ref(letter))?[..] {
+                let is_in_place = match self.send_back(*row, std::slice::from_ref(letter))?[..] {
                     [(_, Obstacle::Id)] => return Err(id_is_taken(&dead)),
                     [(_, Obstacle::Room)] => return Err(self.state_limit_error()),
                     [(_, Obstacle::Unreadable(ref error))] => return Err(error.clone()),
@@ -294,17 +300,18 @@ impl CaughtUp<'_> {
                 let sent = JobInfo { state: JobState::Ready, deliveries: Some(0), error: None, reason: None, ..dead };
                 match line.filter(|_| is_in_place) {
                     // The job is not there if it has run already.
-                    Some(line) => self
-                        .apply(line, sent.offset, JobAction::LookUp)?
-                        .unwrap_or(JobInfo { state: JobState::Finished, ..sent }),
+                    Some(line) => self.apply(line, sent.offset, JobAction::LookUp)?.unwrap_or_else(|| JobInfo {
+                        state: JobState::Finished,
+                        outcome: describe_finished(line, sent.offset).outcome,
+                        ..sent
+                    }),
                     None => sent,
                 }
             }
             _ => return Ok(dead),
         };
-        for (row, letter) in &letters {
-            self.queue.table.append(*row, &[StateUpdate::Done(letter.offset()..letter.offset() + 1)])?;
-        }
+        let letters = Vec::from_iter(letters.iter().map(|(row, letter)| (*row, letter.offset())));
+        self.queue.table.update_rows(|state| [removing(state, &letters), updates].concat())?;
         Ok(JobInfo { was_changed: true, ..job })
     }
 }
@@ -320,8 +327,9 @@ fn describe_letter(letter: &RecordView<'_>) -> Option<JobInfo> {
     })
 }
 
-/// Returns the job of a dead letter as it was sent, as a record and as an encoded copy.
-pub(super) fn job_of(letter: &JobRecord) -> Result<(JobRecord, Vec<u8>)> {
-    let bytes = encode_job(&letter.view())?;
-    Ok((JobRecord::of_single_batch(bytes.clone()).expect("the batch was just encoded"), bytes))
+/// Describes the finished job at `offset`.
+fn describe_finished(line: &QueuePartition, offset: Offset) -> JobInfo {
+    let name = line.partition().name();
+    let outcome = line.read_row(|row| row.endings.outcome(offset));
+    JobInfo { outcome, ..JobInfo::new(JobState::Finished, name.topic.as_str(), name.partition, offset) }
 }

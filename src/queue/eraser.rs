@@ -115,11 +115,14 @@ impl Eraser for JobEraser {
         if !registry.context().may_erase(self.is_node) {
             return Ok(());
         }
+        let mut tables = self.broker.extension(QueueRegistry::default).open_tables();
+        // The queues of a standalone broker share their table.
+        tables.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        tables.iter().for_each(|table| table.forget_deleted_letters(registry));
         if !self.is_node {
             let table = self.partition_if_used(JOB_STORE_TOPIC)?.map(|_| table_if_any(&self.broker, "")).transpose()?;
             return table.flatten().map_or(Ok(()), |table| self.erase_in(&table));
         }
-        let tables = self.broker.extension(QueueRegistry::default).open_tables();
         let mut results = Vec::from_iter(tables.into_iter().map(|table| self.erase_in(&table)));
         let names = registry.names();
         let suffixes = names.iter().filter_map(|name| name.as_str().strip_prefix(JOB_STORE_TOPIC));

@@ -8,6 +8,7 @@ use crate::clients::producer::RecordMetadata;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::queue::job_options::JobHeaders;
+use crate::queue::store::endings::JobOutcome;
 
 /// How much of a job's key, and of its value, a description copies.
 const FIELD_BYTES_MAX: usize = 1 << 20;
@@ -89,8 +90,8 @@ pub enum JobState {
     Waiting,
     /// The job has failed for good, and has been neither redriven nor purged.
     Dead,
-    /// The job was acked, purged, dropped as a duplicate or cancelled earlier, or its dead letter has been deleted. The queue
-    /// does not remember which, so this does not say that the job has succeeded.
+    /// The job was acked, purged, dropped as a duplicate or cancelled earlier, or its dead letter has been deleted.
+    /// [`JobInfo::outcome`] says which.
     Finished,
     /// This call has cancelled the job.
     Cancelled,
@@ -110,7 +111,7 @@ impl JobState {
     }
 }
 
-/// A description of one job. Of a finished job, only the position is known.
+/// A description of one job. Of a finished job, only the position and the outcome are known.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -143,6 +144,10 @@ pub struct JobInfo {
     pub value: Option<Vec<u8>>,
     /// Whether the record was too large to be copied whole.
     pub is_truncated: bool,
+    /// How a [finished](JobState::Finished) job has ended. It is `None` if the queue has forgotten that or never knew it, as
+    /// for a record that retention has deleted unread. The field is not serialized.
+    #[cfg_attr(feature = "client", serde(skip))]
+    pub outcome: Option<JobOutcome>,
 }
 
 impl JobInfo {
@@ -165,6 +170,7 @@ impl JobInfo {
             key,
             value,
             is_truncated,
+            outcome: None,
         }
     }
 
@@ -228,11 +234,11 @@ impl JobFilter {
     }
 
     pub(crate) fn accepts_record(&self, record: &RecordView<'_>) -> bool {
-        let id = || JobHeaders::parse(record).ok()?.id;
+        let id = || JobHeaders::id_of(record);
         let has_part = |part: &[u8]| {
             part.is_empty() || record.value().windows(part.len()).any(|window| window[0] == part[0] && window == part)
         };
-        self.id_prefix.as_deref().is_none_or(|prefix| id().is_some_and(|(id, _)| id.starts_with(prefix)))
+        self.id_prefix.as_deref().is_none_or(|prefix| id().is_some_and(|id| id.starts_with(prefix)))
             && self.value_part.as_deref().is_none_or(has_part)
     }
 }
@@ -248,4 +254,16 @@ pub enum Steering {
     SetPaused(bool),
     /// Lists jobs.
     Peek(JobFilter),
+    /// Sends up to this many dead jobs as new records.
+    RedriveAsNew(u64),
+}
+
+#[cfg(feature = "client")]
+#[cfg_attr(not(feature = "kafka"), allow(unreachable_pub, reason = "only the Kafka client exports the type"))]
+impl Steering {
+    /// Returns whether the call may be sent again. A repeated change could hit a later job with the same ID, or one that has
+    /// failed again.
+    pub fn may_repeat(&self) -> bool {
+        matches!(self, Self::Job(_, JobAction::LookUp) | Self::SetPaused(_) | Self::Peek(_))
+    }
 }

@@ -223,6 +223,11 @@ pub(crate) struct JobHeaders<'a> {
 }
 
 impl<'a> JobHeaders<'a> {
+    /// Returns the ID of the job of `record`, unless it has none or its options are invalid.
+    pub(crate) fn id_of(record: &RecordView<'a>) -> Option<&'a [u8]> {
+        Self::parse(record).ok()?.id.map(|(id, _)| id)
+    }
+
     /// Reads the options of `record`. Unknown headers are ignored.
     ///
     /// # Errors

@@ -31,6 +31,7 @@ use crate::queue::backlog::Backlog;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
 use crate::queue::partition::dead_letter::DeadLetters;
+use crate::queue::partition::death::Death;
 use crate::queue::partition::mover::copy_jobs;
 use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpec, Rules, frees_id};
 use crate::queue::store::state_record::{Key, PersistedState};
@@ -374,31 +375,46 @@ impl OpenQueue {
         ))
     }
 
-    /// Writes a failed job of the partition `line` to the dead-letter topic, and marks the job as finished once the
-    /// copy is on disk. Picks the job at offset `wanted`, or the oldest if that is `None`. Returns the offset up to
-    /// which to fsync the queue's state topic, or `None` if no such job is due.
-    pub(crate) fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
-        let Some((topic, letter)) = line.outcomes().begin_dead_letter(wanted) else { return Ok(None) };
-        let sent = topic.send(&letter);
-        if frees_id(&letter.record) {
+    /// Writes the dead letter of the failed job at offset `wanted` of `line`, or of up to `most` of the oldest, and blocks until
+    /// their deaths are durable. Returns whether there was such a job.
+    ///
+    /// # Errors
+    /// The first write error. That job stays failed, and a later call tries it again.
+    pub(crate) fn write_dead_letters(
+        &self,
+        line: &QueuePartition,
+        wanted: Option<Offset>,
+        most: usize,
+    ) -> Result<bool> {
+        let deaths = std::iter::from_fn(|| line.deaths().begin(wanted)).take(most);
+        let Some(written) = deaths.map(|death| self.write_dead_letter(line, &death)).reduce(Result::and) else {
+            return Ok(false);
+        };
+        let synced = line.deaths().sync();
+        line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+        self.changed.notify_all();
+        written.and(synced).map(|()| true)
+    }
+
+    fn write_dead_letter(&self, line: &QueuePartition, death: &Death<'_>) -> Result<()> {
+        let written = line.deaths().write_letter(death);
+        if frees_id(&death.letter.record) {
             self.drop_duplicates(line);
         }
-        let ended = line.outcomes().end_dead_letter(letter.record.offset(), sent);
+        let ended = line.deaths().end(death, written);
         match &ended {
-            Ok(_) => self.counters.dead_lettered.add(1),
+            Ok(()) => self.counters.dead_lettered.add(1),
             Err(_) => self.counters.dead_letters_refused.add(1),
         }
         let denial = ended.as_ref().err().filter(|error| matches!(error, Error::Denied { .. }));
         // Relaxed: the flag only limits the alerts.
         if let Some(denial) = denial.filter(|_| !self.is_denial_reported.swap(true, Ordering::Relaxed)) {
-            let topic = topic.name();
+            let topic = death.topic.name();
             self.report_problem(format!(
                 "failed jobs wait until {topic} exists and is large enough for them: {denial}"
             ));
         }
-        line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
-        self.changed.notify_all();
-        ended.map(Some)
+        ended
     }
 
     /// Writes all failed jobs of the partition `line` to the dead-letter topic, or archives them if there is none, and
@@ -408,14 +424,12 @@ impl OpenQueue {
     /// The first write error. The remaining jobs stay failed, and a later call retries them.
     #[cfg(feature = "network")]
     pub(crate) fn remove_failed(&self, line: &QueuePartition) -> Result<Offset> {
-        let (mut end, archived) = line.share_locks().archive_failed()?;
+        let (end, archived) = line.share_locks().archive_failed()?;
         if archived > 0 {
             self.counters.archived.add(archived);
             self.changed.notify_all();
         }
-        while let Some(written) = self.write_dead_letter(line, None)? {
-            end = written;
-        }
+        while self.write_dead_letters(line, None, 1)? {}
         line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         Ok(end)
     }

@@ -7,18 +7,17 @@ use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::Header;
 use crate::common::sorted::SortedMap;
-use crate::common::types::{PartitionId, Timestamp};
+use crate::common::types::{Timestamp, TopicName};
 use crate::queue::access::Access;
 use crate::queue::catch_up::{CaughtUp, Control};
-use crate::queue::control::{REDRIVE_BATCH_MAX, job_of};
-use crate::queue::job_info::JobAction;
 #[cfg(feature = "network")]
 use crate::queue::job_info::JobState;
+use crate::queue::job_info::{JobAction, JobKey};
 use crate::queue::job_options::{self, JobHeaders};
 use crate::queue::open_queue::OpenQueue;
 #[cfg(feature = "network")]
 use crate::queue::partition::commit::CommitPolicy;
-use crate::queue::partition::dead_letter::{Letters, REASON, copy_of, header, origin};
+use crate::queue::partition::dead_letter::{LetterId, Letters, REASON, copy_of, header, job_of, origin, removing};
 use crate::queue::partition::intake::state_limit_error;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::state::QueuePartition;
@@ -28,6 +27,18 @@ use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
 
+/// The most dead jobs that are redriven with one fsync. Their updates fit into one batch of the changelog.
+const REDRIVE_BATCH_MAX: usize = 256;
+
+/// How a dead job comes back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Redrive {
+    /// With its ID, for this queue only, and if possible at its own offset.
+    InPlace,
+    /// As an ordinary new record, which keeps only its priority.
+    AsNew,
+}
+
 impl Control<'_> {
     /// Blocks while the caller has used up its quota for redrives.
     pub(super) fn wait_for_quota(&self) -> Result<()> {
@@ -35,17 +46,20 @@ impl Control<'_> {
     }
 
     /// Brings back up to `max` dead jobs, oldest first, and returns their number once that is durable.
-    ///
-    /// The jobs are stored before the queue stores how far it has read the dead-letter topic. After a crash in between, the
-    /// next call brings them back again.
-    pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
+    pub(crate) fn redrive(&self, max: u64, how: Redrive) -> Result<u64> {
         // A node that has just started has to learn first whether the jobs can return in place.
         self.queue
             .check_steering()
             .or_else(|error| if matches!(error, Error::Unsupported { .. }) { Ok(()) } else { Err(error) })?;
         self.wait_for_quota()?;
         let _one_at_a_time = self.queue.table.redriving.lock();
-        self.catch_up(None).bring_back(max)
+        let caught_up = self.catch_up(None);
+        match how {
+            Redrive::InPlace => caught_up.bring_back(max),
+            Redrive::AsNew => {
+                caught_up.remove_letters(max, |_, letters| caught_up.resend(letters, how).map(|()| (Vec::new(), true)))
+            }
+        }
     }
 
     /// Drops the jobs in `state`, and returns their number once that is durable.
@@ -64,24 +78,27 @@ impl Control<'_> {
         // The letters go last, so that no job escapes by becoming one in between.
         if state == JobState::Dead {
             let _no_redrive = self.queue.table.redriving.lock();
-            jobs += caught_up.remove_letters(u64::MAX, |_| Ok((Vec::new(), true)))?;
+            jobs += caught_up.remove_letters(u64::MAX, |_, _| Ok((Vec::new(), true)))?;
         }
         Ok(jobs)
     }
 }
 
 impl CaughtUp<'_> {
-    /// Returns whether a dead letter comes from a topic that only another handle of the queue reads.
-    pub(super) fn is_of_other_handle(&self, letter: &JobRecord) -> bool {
+    /// Returns whether a dead letter comes from a topic of the queue that this handle does not read.
+    pub(super) fn is_of_other_topic(&self, letter: &JobRecord) -> bool {
         let topic = origin(&letter.view()).map(|(topic, ..)| topic).filter(|topic| self.find_line(topic, 0).is_none());
-        topic.is_some_and(|topic| self.queue.wishes.has_topic(topic))
+        let topic = topic.and_then(|topic| self.queue.context.meta.find(&TopicName::new(topic).ok()?));
+        topic.is_some_and(|topic| self.queue.table.worker_settings(self.queue.membership.group(), topic.id).is_some())
     }
 
     fn bring_back(&self, max: u64) -> Result<u64> {
         let mut unreadable = None;
         let (mut rivals, mut is_full, limit) = (0, false, self.queue.context.queue_state_limit);
-        let mut count = self.remove_letters(max, |letters| {
-            let mut staying = self.send_back(letters)?;
+        // These may get their letters too late for the scan.
+        let without_letters = Vec::from_iter(self.lines.iter().map(|line| (line, line.jobs.lock().dead())));
+        let mut count = self.remove_letters(max, |row, letters| {
+            let mut staying = self.send_back(row, letters)?;
             staying.retain(|(_, obstacle)| !matches!(obstacle, Obstacle::Offset));
             for (_, obstacle) in &staying {
                 match obstacle {
@@ -97,11 +114,16 @@ impl CaughtUp<'_> {
             let goes_on = !is_full || self.firsts().any(|line| room(line) >= 2);
             Ok((staying.into_iter().map(|(index, _)| index).collect(), goes_on))
         })?;
-        for line in self.lines {
-            let failed = Vec::from_iter(line.jobs.lock().parking.failed().iter());
-            let mut offsets = failed.into_iter().flatten();
+        for (line, offsets) in without_letters {
+            let mut offsets = offsets.into_iter();
+            let name = line.partition().name();
             while let Some(offset) = offsets.next().filter(|_| count < max) {
-                match self.apply(line, offset, JobAction::Redrive) {
+                let key = JobKey::Position { topic: Some(name.topic.to_string()), partition: name.partition, offset };
+                let job = match self.apply(line, offset, JobAction::Redrive) {
+                    Ok(None) if !is_full => self.act_on_ended(&key, None, JobAction::Redrive),
+                    job => job,
+                };
+                match job {
                     Err(Error::InvalidConfig { setting: JOB_ID, .. }) => rivals += 1,
                     job => count += u64::from(job?.is_some_and(|job| job.was_changed)),
                 }
@@ -134,7 +156,7 @@ impl CaughtUp<'_> {
     fn remove_letters(
         &self,
         max: u64,
-        mut handle: impl FnMut(&[JobRecord]) -> Result<(Vec<usize>, bool)>,
+        mut handle: impl FnMut(RowId, &[JobRecord]) -> Result<(Vec<usize>, bool)>,
     ) -> Result<u64> {
         let (table, mut count) = (&self.queue.table, 0);
         let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
@@ -142,15 +164,22 @@ impl CaughtUp<'_> {
         for topic in &self.dead_letters {
             topic.scan(most(count), |Letters { row, mut records, end }| {
                 let before = records.len();
-                records.retain(|letter| !self.is_of_other_handle(letter));
-                let ((staying, goes_on), mut indexes) = (handle(&records)?, 0..);
+                records.retain(|letter| !self.is_of_other_topic(letter));
+                let ((staying, goes_on), mut indexes) = (handle(row, &records)?, 0..);
                 records.retain(|_| indexes.next().is_some_and(|index| !staying.contains(&index)));
                 with_gaps.extend((records.len() < before).then_some(row));
                 count += records.len() as u64;
-                let done = records.iter().map(|letter| StateUpdate::Done(letter.offset()..letter.offset() + 1));
-                let updates = if with_gaps.contains(&row) { done.collect() } else { vec![StateUpdate::Base(end)] };
-                if !updates.is_empty() {
-                    table.changelog().sync_to(table.append(row, &updates)?)?;
+                let letters = Vec::from_iter(records.iter().map(|letter| (row, letter.offset())));
+                table.update_rows(|state| {
+                    // The base also passes the untracked letters of other queues.
+                    let may_pass = !with_gaps.contains(&row) && !state.at(row).untracked().is_empty();
+                    removing(state, &letters)
+                        .into_iter()
+                        .chain(may_pass.then_some((row, StateUpdate::Base(end))))
+                        .collect()
+                })?;
+                if !letters.is_empty() {
+                    self.sync()?;
                 }
                 Ok(if goes_on { most(count) } else { 0 })
             })?;
@@ -160,7 +189,7 @@ impl CaughtUp<'_> {
 
     /// Returns the jobs of `letters` to the queue, without an fsync of its state. Returns the indexes of those that could
     /// not return in place, each with the reason.
-    pub(super) fn send_back(&self, letters: &[JobRecord]) -> Result<Vec<(usize, Obstacle)>> {
+    pub(super) fn send_back(&self, row: RowId, letters: &[JobRecord]) -> Result<Vec<(usize, Obstacle)>> {
         let (context, mut obstacles, mut claims) = (&self.queue.context, Vec::new(), Vec::new());
         let mut entries = SortedMap::<&str, usize>::new();
         let mut by_line: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
@@ -171,9 +200,7 @@ impl CaughtUp<'_> {
             if let Some(line) = self.find_line(topic, partition) {
                 let new = || (line, Loader::new(context, line.partition()), Vec::new());
                 let (_, loader, jobs) = by_line.entry(line.row).or_insert_with(new);
-                let view = record.view();
-                let id = JobHeaders::parse(&view).ok().and_then(|options| options.id).map(|(id, _)| id);
-                let rivals = match self.pending_rivals(line, record.offset(), id) {
+                let rivals = match self.pending_rivals(line, record.offset(), JobHeaders::id_of(&record.view())) {
                     Ok(rivals) => rivals,
                     Err(error) => {
                         obstacles.push((index, Obstacle::Unreadable(error)));
@@ -199,7 +226,7 @@ impl CaughtUp<'_> {
                         continue;
                     }
                     *used += needed;
-                    jobs.push(ReturningJob { index, record, bytes, due });
+                    jobs.push(ReturningJob { index, letter: (row, letter.offset()), record, bytes, due });
                     continue;
                 }
             }
@@ -208,11 +235,9 @@ impl CaughtUp<'_> {
         for (line, _, jobs) in by_line.into_values().filter(|(.., jobs)| !jobs.is_empty()) {
             obstacles.extend(self.park(line, jobs)?);
         }
-        let resent = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Offset)).map(|(index, _)| {
-            let (topic, partition, _) = origin(&letters[*index].view()).unwrap_or_default();
-            Ok((topic, partition, job_of(&letters[*index])?.0))
-        });
-        self.resend(&resent.collect::<Result<Vec<_>>>()?).map(|()| obstacles)
+        let resent = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Offset));
+        let resent = Vec::from_iter(resent.map(|(index, _)| letters[*index].clone()));
+        self.resend(&resent, Redrive::InPlace).map(|()| obstacles)
     }
 
     /// Copies `jobs` to the job store, and parks them in `line`. Returns those that cannot return there now.
@@ -225,20 +250,30 @@ impl CaughtUp<'_> {
         Access::Redrive.charge(context, self.caller, line.topic().name(), bytes);
         let only_writer = table.collector.lock();
         let copies = store.append(&copies, context.clock.now())?;
-        let returning =
-            jobs.iter().zip(copies).map(|(job, copy)| Returning { record: &job.record, copy, due: job.due });
+        let returning = jobs.iter().zip(copies).map(|(job, copy)| Returning {
+            record: &job.record,
+            copy,
+            due: job.due,
+            letter: job.letter,
+        });
         let refused = line.single_jobs().take_back(&Vec::from_iter(returning))?;
         drop(only_writer);
         self.queue.changed.notify_all();
         Ok(refused.into_iter().map(|(at, obstacle)| (jobs[at].index, obstacle)).collect())
     }
 
-    /// Sends jobs as new records to their topics and partitions, or to the queue's first topic if it no longer reads theirs.
-    /// A header keeps other queues from running them.
-    fn resend(&self, jobs: &[(&str, PartitionId, JobRecord)]) -> Result<()> {
+    /// Sends the jobs of `letters` as new records to their topics and partitions, or to the queue's first topic if theirs is not
+    /// the queue's any more. A header can keep other queues from running them.
+    fn resend(&self, letters: &[JobRecord], how: Redrive) -> Result<()> {
+        let jobs = letters.iter().map(|letter| {
+            let (topic, partition, _) = origin(&letter.view()).unwrap_or_default();
+            Ok((topic, partition, job_of(letter)?.0))
+        });
+        let jobs = jobs.collect::<Result<Vec<_>>>()?;
         let queue = self.queue.membership.group();
         for (at, first) in self.firsts().enumerate() {
-            let (topic, may_steer) = (first.topic(), first.may_steer());
+            let topic = first.topic();
+            let keeps_identity = how == Redrive::InPlace && first.may_steer();
             let is_for_topic = |name| name == topic.name().as_str() || (at == 0 && self.find_line(name, 0).is_none());
             let (mut records, mut bytes) = (Vec::new(), 0);
             for (_, partition, job) in jobs.iter().filter(|(name, ..)| is_for_topic(name)) {
@@ -246,11 +281,12 @@ impl CaughtUp<'_> {
                 // With its delay, the job would wait again. An older node would drop it as a duplicate of itself. Invalid
                 // options all stay: the job has never waited, and would run too early without them.
                 let is_valid = JobHeaders::parse(&job.view()).is_ok();
-                let is_kept = |name| name == job_options::PRIORITY || (may_steer && job_options::is_about_id(name));
+                let is_kept =
+                    |name| name == job_options::PRIORITY || (keeps_identity && job_options::is_about_id(name));
                 record.headers.retain(|it| !is_valid || !it.name.starts_with(job_options::PREFIX) || is_kept(it.name));
-                record
-                    .headers
-                    .extend(may_steer.then_some(Header { name: job_options::QUEUE, value: Some(queue.as_bytes()) }));
+                record.headers.extend(
+                    keeps_identity.then_some(Header { name: job_options::QUEUE, value: Some(queue.as_bytes()) }),
+                );
                 record.partition = Some(*partition).filter(|partition| *partition < topic.partition_count());
                 records.push(record);
                 bytes += job.size();
@@ -268,6 +304,7 @@ impl CaughtUp<'_> {
 struct ReturningJob {
     /// The index of its letter.
     index: usize,
+    letter: LetterId,
     record: JobRecord,
     bytes: Vec<u8>,
     due: Timestamp,

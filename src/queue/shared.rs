@@ -33,6 +33,7 @@ use crate::queue::partition::settle::Acked;
 use crate::queue::partition::state::{Blocking, DeliveryId, QueuePartition, Rules, Taken};
 use crate::queue::partition::state_machine::RetryOutcome;
 use crate::queue::partition::take::{Budget, Recipient, by_priority};
+use crate::queue::redrive::Redrive;
 use crate::queue::store::failure::Reason;
 use crate::queue::suspects::{Isolation, Turn};
 use crate::queue::wishes::Wish;
@@ -609,13 +610,16 @@ impl Shared {
         match fate {
             None => Err(line.expired(answered.offset)),
             Some(RetryOutcome::Again) => Ok(()),
-            Some(RetryOutcome::Exhausted) => self.write_dead_letter(line, answered).map(drop),
+            Some(RetryOutcome::Exhausted) => self.write_dead_letter(line, answered),
         }
     }
 
     /// Writes the dead letter of a job that has just failed. If that fails, the background timer tries again.
-    fn write_dead_letter(&self, line: &QueuePartition, answered: DeliveryId) -> Result<Option<Offset>> {
-        self.queue.write_dead_letter(line, Some(answered.offset)).inspect_err(|_| self.set_timer())
+    fn write_dead_letter(&self, line: &QueuePartition, answered: DeliveryId) -> Result<()> {
+        match self.queue.write_dead_letters(line, Some(answered.offset), 1).inspect_err(|_| self.set_timer())? {
+            true => Ok(()),
+            false => line.deaths().store_claimed(answered.offset),
+        }
     }
 
     /// Returns a job to the queue without counting its delivery. Without a `delay`, it keeps its place.
@@ -660,8 +664,7 @@ impl Shared {
         self.settings.backoff.delay(delivery, self.queue.context.fs.random())
     }
 
-    /// Moves a job to the dead-letter topic, and waits until the job's removal from the queue is as durable as
-    /// `ack_durability` requires.
+    /// Moves a job to the dead-letter topic, and waits until that is durable.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`], or any error from appending to
@@ -676,8 +679,7 @@ impl Shared {
             return Err(line.expired(answered.offset));
         }
         self.queue.counters.failed.add(1);
-        // `None` means that another worker is already writing this dead letter.
-        self.write_dead_letter(line, answered)?.map_or(Ok(()), |end| self.wait_for(end))
+        self.write_dead_letter(line, answered)
     }
 
     pub(crate) fn extend(&self, line: &QueuePartition, answered: DeliveryId, by: Duration) -> Result<()> {
@@ -699,13 +701,13 @@ impl Shared {
     }
 
     /// Brings back up to `max` dead jobs.
-    pub(crate) fn redrive(&self, max: u64, caller: &Caller) -> Result<u64> {
+    pub(crate) fn redrive(&self, max: u64, how: Redrive, caller: &Caller) -> Result<u64> {
         let Some(own) = self.wish.rules.dead_letters() else {
             let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         };
-        let sent =
-            self.control(caller, |control| Control { dead_letters: vec![Arc::clone(own)], ..control }.redrive(max));
+        let sent = self
+            .control(caller, |control| Control { dead_letters: vec![Arc::clone(own)], ..control }.redrive(max, how));
         self.queue.table.compact_if_needed();
         sent
     }
@@ -735,17 +737,8 @@ pub(crate) fn to_be_synced(lines: &Lines) -> Vec<(&Arc<Log>, Offset)> {
 /// Writes failed jobs to the dead-letter topic, at most `DEAD_LETTERS_PER_PASS` per partition. Continues after a
 /// failed write, and returns the first error.
 fn write_due_dead_letters(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Result<()> {
-    let mut problem = None;
-    for line in lines {
-        for _ in 0..DEAD_LETTERS_PER_PASS {
-            match queue.write_dead_letter(line, None) {
-                Ok(Some(_)) => {}
-                Ok(None) => break,
-                Err(error) => problem = problem.or(Some(error)),
-            }
-        }
-    }
-    problem.map_or(Ok(()), Err)
+    let written = lines.iter().map(|line| queue.write_dead_letters(line, None, DEAD_LETTERS_PER_PASS).map(drop));
+    written.reduce(Result::and).unwrap_or(Ok(()))
 }
 
 /// Returns the uptime at which the background timer has work: a job may have to be dead-lettered, for example because

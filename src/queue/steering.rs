@@ -4,15 +4,15 @@ use crate::common::error::Result;
 use crate::common::types::TopicName;
 use crate::queue::access::Access;
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, Steering};
+use crate::queue::redrive::Redrive;
 use crate::queue::{Backend, Queue};
 
 impl Queue {
     /// Looks up, cancels, reschedules or redrives one job, which `key` names by its ID or by the position that its send
     /// returned. Returns the job as it is afterwards, once any change is durable. Returns `None` if no such job is known.
-    /// The ID of a finished job is forgotten some time after its [window](crate::JobOptions::unique_for).
+    /// [`JobOutcome`](crate::JobOutcome) says how long the queue remembers a finished job.
     ///
-    /// The time to find an unfinished job hardly depends on the size of the queue. For any other job, the call reads the
-    /// dead letters that have been neither redriven nor purged.
+    /// The time to find a job hardly depends on the size of the queue. Dead letters from before release 0.1.4 are read once.
     ///
     /// ```
     /// use headwater::{Broker, JobAction, JobOptions, JobState, Record};
@@ -73,13 +73,13 @@ impl Queue {
     /// priority and timestamp, and its delivery count starts again. No other queue or group sees it. A job with an invalid
     /// option does not run, and becomes a dead letter again. A job whose ID now belongs to another stays dead, and the
     /// call raises an alert. That includes any job sent before the call, so a job with an ID also stays dead while a partition of
-    /// its topic cannot be read. The dead jobs of a topic that only another handle reads are left for that handle.
+    /// its topic cannot be read. The dead jobs of the queue's other topics are left for a handle that names those.
     ///
-    /// If the job's topic has been replaced, the job is sent as a new record that other queues skip. If the queue no longer
-    /// reads that topic, the record goes to the queue's first topic.
+    /// If the job's topic has been replaced, the job is sent as a new record that other queues skip. If the topic has been
+    /// deleted, the record goes to the queue's first topic.
     ///
     /// The queue remembers which dead letters it has redriven. They stay in the dead-letter topic until its retention
-    /// deletes them. A crash during the call can bring some back twice, but loses none.
+    /// deletes them. A crash during the call loses no job, and can repeat only one that is sent as a new record.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic, or its
@@ -87,10 +87,35 @@ impl Queue {
     /// [`Error::Denied`](crate::Error::Denied) without `Read` on
     /// that topic and `Write` on the queue's topics. Any error from reading or storing the jobs.
     pub fn redrive(&self, max: u64) -> Result<u64> {
+        self.bring_back(max, Redrive::InPlace)
+    }
+
+    /// Sends up to `max` dead letters to their topics as new records, oldest first, and returns the count. This is what
+    /// [`redrive`](Self::redrive) did before release 0.1.3.
+    ///
+    /// The records get the current timestamp, and keep only the priority among their options. Other queues and groups see them
+    /// too. A crash during the call can send some twice, but loses none. A remote handle covers all topics of the queue.
+    ///
+    /// # Errors
+    /// As [`redrive`](Self::redrive). [`Error::Unsupported`](crate::Error::Unsupported) if a remote broker is older than 0.1.4.
+    pub fn redrive_as_new(&self, max: u64) -> Result<u64> {
+        self.bring_back(max, Redrive::AsNew)
+    }
+
+    /// Async version of [`redrive_as_new`](Self::redrive_as_new). If the future is cancelled, the redrive continues.
+    ///
+    /// # Errors
+    /// As [`redrive_as_new`](Self::redrive_as_new).
+    pub async fn redrive_as_new_async(&self, max: u64) -> Result<u64> {
+        self.context().fs.threads().unblock_with(self, move |queue| queue.redrive_as_new(max)).await
+    }
+
+    fn bring_back(&self, max: u64, how: Redrive) -> Result<u64> {
         self.permit.check()?;
         self.authorize(Access::Redrive, self.settings().dead_letter.as_ref().map(TopicName::as_str).as_slice())?;
         match &self.backend {
-            Backend::Local(shared) => shared.redrive(max, self.broker.caller()),
+            Backend::Local(shared) => shared.redrive(max, how, self.broker.caller()),
+            Backend::Remote(remote) if how == Redrive::AsNew => remote.link.redrive_as_new(max),
             Backend::Remote(remote) => remote.redrive(max),
         }
     }

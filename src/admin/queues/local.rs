@@ -11,6 +11,7 @@ use crate::broker::Broker;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::table::Table as _;
 use crate::common::config::{OnThrottle, Start};
 use crate::common::error::{Error, Result};
@@ -22,6 +23,7 @@ use crate::queue::catch_up::Control;
 use crate::queue::job_info::{JobAction, JobFilter, Steering};
 use crate::queue::partition::state::Rules;
 use crate::queue::partition::state_machine::Holder;
+use crate::queue::redrive::Redrive;
 use crate::queue::store::state_store::{QUEUE_TOPIC, worker_settings};
 
 /// Returns the names of the queues and share groups that the caller may `Describe`, sorted.
@@ -90,7 +92,7 @@ impl Command {
             Self::Lag | Self::Workers => Access::Count,
             Self::Describe => Access::Describe,
             Self::Peek(status, _) => Access::of_peek(status.state()),
-            Self::Redrive(_) => Access::Redrive,
+            Self::Redrive(_) | Self::Steer(Steering::RedriveAsNew(_)) => Access::Redrive,
             Self::Purge(JobStatus::Dead) => Access::PurgeDead,
             Self::Purge(_) => Access::Purge,
             Self::Steer(Steering::Job(_, action)) => return Access::of_action(*action).to_vec(),
@@ -101,7 +103,12 @@ impl Command {
 
     /// Returns whether the command needs the queue to be open.
     fn opens_queue(&self) -> bool {
-        matches!(self, Self::Redrive(_) | Self::Purge(_) | Self::Steer(Steering::Job(..) | Steering::SetPaused(_)))
+        matches!(
+            self,
+            Self::Redrive(_)
+                | Self::Purge(_)
+                | Self::Steer(Steering::Job(..) | Steering::SetPaused(_) | Steering::RedriveAsNew(_))
+        )
     }
 }
 
@@ -137,6 +144,12 @@ impl AuthorizedCommand {
         // A user without access to the group must not learn whether it exists.
         accesses.iter().try_for_each(|access| access.check(caller, name, &[], &[]))?;
         context.check_open()?;
+        if matches!(command, Command::Steer(Steering::RedriveAsNew(_)))
+            && context.role().supports(Capability::JobOutcomes) == Some(false)
+        {
+            let what = "a node of the cluster is too old to redrive jobs as new records; upgrade every node first";
+            return Err(Error::Unsupported { what: what.into() });
+        }
         let queue = StoredQueue::read(broker, name)?;
         let is_share_group = broker.all_groups().share_groups.contains(name)?;
         if !queue.is_queue() && !is_share_group {
@@ -221,8 +234,10 @@ impl AuthorizedCommand {
             Command::Steer(Steering::Job(key, action)) => {
                 with_open_queue(broker, name, &topics, payer, |control| control.job(key, *action)).map(QueueReply::Job)
             }
-            Command::Redrive(max) => {
-                with_open_queue(broker, name, &topics, payer, |control| control.redrive(*max)).map(QueueReply::Changed)
+            Command::Redrive(max) | Command::Steer(Steering::RedriveAsNew(max)) => {
+                let how = if self.is_steering() { Redrive::AsNew } else { Redrive::InPlace };
+                with_open_queue(broker, name, &topics, payer, |control| control.redrive(*max, how))
+                    .map(QueueReply::Changed)
             }
             Command::Purge(JobStatus::Running) => {
                 let limit = "only ready, waiting and dead jobs can be purged".into();

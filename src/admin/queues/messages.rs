@@ -50,7 +50,7 @@ pub enum QueueRequest {
     /// Counts the lag of any group, as the coordinator's metrics do. Kafka's protocol does not tell where a group would
     /// continue in a partition without a commit, nor which offsets are transaction markers. Reply: `Progress`.
     GroupLag(String),
-    /// Sees or steers jobs of the queue with this name. Reply: `Job`, `Changed` with 0, or `Jobs`.
+    /// Sees or steers jobs of the queue with this name. Reply: `Job`, `Changed` or `Jobs`.
     Steer(String, Steering),
 }
 
@@ -73,7 +73,34 @@ pub enum QueueReply {
     /// A group's position and lag in each partition.
     Progress(Vec<PartitionProgress>),
     /// One job after an action, or `None` if it is not known.
-    Job(Option<JobInfo>),
+    Job(#[cfg_attr(feature = "client", serde(with = "with_outcome"))] Option<JobInfo>),
+}
+
+/// Sends the outcome of a finished job as its `reason`, because earlier releases could not decode another field.
+#[cfg(feature = "client")]
+mod with_outcome {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use crate::queue::job_info::{JobInfo, JobState};
+    use crate::queue::store::endings::JobOutcome;
+
+    pub(super) fn serialize<S: Serializer>(job: &Option<JobInfo>, to: S) -> Result<S::Ok, S::Error> {
+        match job {
+            Some(job @ JobInfo { outcome: Some(outcome), .. }) => {
+                Some(JobInfo { reason: Some(outcome.as_str().into()), ..job.clone() }).serialize(to)
+            }
+            _ => job.serialize(to),
+        }
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<JobInfo>, D::Error> {
+        let mut job = Option::<JobInfo>::deserialize(from)?;
+        if let Some(job) = job.as_mut().filter(|job| job.state == JobState::Finished) {
+            let name = job.reason.take();
+            job.outcome = JobOutcome::ALL.into_iter().find(|outcome| name.as_deref() == Some(outcome.as_str()));
+        }
+        Ok(job)
+    }
 }
 
 impl QueueReply {

@@ -258,15 +258,17 @@ impl<'a> QueueView<'a> {
         visit: &mut dyn FnMut(&RecordView<'_>) -> ControlFlow<()>,
     ) -> Result<u64> {
         let (log, key) = (self.source.log(name, true)?, self.queue.key(place));
-        let removed = self.queue.state.read(|state| state.row(&key).map(|row| row.saved.clone())).unwrap_or_default();
+        let state = self.queue.state.clone();
+        let first = state.read(|state| state.row(&key).map_or(0, |row| row.first_dead()));
+        let is_dead = |letter| state.read(|state| state.row(&key).is_none_or(|row| row.is_dead(letter)));
         let Range { start, end } = log.offsets();
         let mut unread = end;
-        log.scan(std::slice::from_ref(&(removed.base().clamp(start, end)..end)), &mut |letter| {
+        log.scan(std::slice::from_ref(&(first.clamp(start, end)..end)), &mut |letter| {
             if self.spend(letter).is_break() {
                 unread = letter.offset();
                 return ControlFlow::Break(());
             }
-            if is_from(letter, &self.queue.name) && !removed.is_done(letter.offset()) {
+            if is_from(letter, &self.queue.name) && is_dead(letter.offset()) {
                 visit(letter)
             } else {
                 ControlFlow::Continue(())

@@ -141,6 +141,8 @@ pub(crate) enum Capability {
     LeaderAdmissions,
     /// Reading and applying the deletion of a producer name (F-19).
     DeletedNames,
+    /// Reading the outcomes of jobs and the entries of dead ones (F-81), and redriving jobs as new records.
+    JobOutcomes,
 }
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.

@@ -20,6 +20,7 @@ use crate::queue::append_acks;
 use crate::queue::delivery::Delivery;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
+use crate::queue::redrive::Redrive;
 use crate::queue::remote::call::Settlement;
 use crate::queue::shared::Shared;
 use crate::queue::store::failure::Reason;
@@ -294,7 +295,9 @@ impl WorkerSession {
                     }
                     (Some(job), settlement) => self.settle(*number, job, settlement).map(|()| WorkerAnswer::Done),
                 },
-                WorkerCall::Redrive(max) => self.shared.redrive(*max, &self.caller).map(WorkerAnswer::Redriven),
+                WorkerCall::Redrive(max) => {
+                    self.shared.redrive(*max, Redrive::InPlace, &self.caller).map(WorkerAnswer::Redriven)
+                }
                 WorkerCall::Metrics => Ok(self.metrics()),
                 WorkerCall::Refused(error) => Ok(WorkerAnswer::Failed(error.clone())),
             };

@@ -13,6 +13,7 @@ use crate::queue::partition::reader::DELETED;
 use crate::queue::partition::state::{Blocking, QueuePartition, Rules, Taken, frees_id};
 use crate::queue::partition::state_machine::Holder;
 use crate::queue::partition::take::{Budget, Recipient, select};
+use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::failure::Reason;
 
 /// The alert reason for jobs that are archived.
@@ -128,7 +129,7 @@ impl ShareLocks<'_> {
         let ready = jobs.state.ready().map(|(rank, _)| rank.offset).filter(|offset| jobs.state.is_in_order(*offset));
         let deleted: Vec<Offset> = ready.take_while(|offset| *offset < start).collect();
         let Some(first) = deleted.first() else { return Ok(()) };
-        self.finish(&mut jobs, &deleted)?;
+        self.finish(&mut jobs, &deleted, None)?;
         drop(jobs);
         self.report_skip(*first..start, deleted.len() as u64, DELETED);
         Ok(())
@@ -178,9 +179,11 @@ impl ShareLocks<'_> {
             }
         }
         let archives = jobs.rules.dead_letters().is_none();
-        let is_final = |verdict| verdict == Verdict::Accept || (verdict == Verdict::Reject && archives);
-        let finished = verdicts.iter().filter(|(_, verdict)| is_final(*verdict)).map(|(offset, _)| *offset);
-        let end = self.finish(&mut jobs, &Vec::from_iter(finished))?;
+        let with = |wanted| Vec::from_iter(verdicts.iter().filter(|it| it.1 == wanted).map(|(offset, _)| *offset));
+        let mut end = self.finish(&mut jobs, &with(Verdict::Accept), Some(JobOutcome::Succeeded))?;
+        if archives {
+            end = end.max(self.finish(&mut jobs, &with(Verdict::Reject), Some(JobOutcome::Failed))?);
+        }
         // An ignored offset may come from a resent request, whose first copy is applied but not yet durable.
         let has_ignored = acknowledgements.iter().any(|it| it.first < start);
         let end = if has_ignored { self.table.changelog().end() } else { end };
@@ -237,7 +240,7 @@ impl ShareLocks<'_> {
         }
         let failed: Vec<Offset> = jobs.state.failed().collect();
         let Some((first, last)) = failed.first().zip(failed.last()) else { return Ok((0, 0)) };
-        let end = self.finish(&mut jobs, &failed)?;
+        let end = self.finish(&mut jobs, &failed, Some(JobOutcome::Failed))?;
         drop(jobs);
         self.alert(*first..*last + 1, failed.len() as u64, EXHAUSTED);
         Ok((end, failed.len() as u64))

@@ -77,7 +77,9 @@ impl Committer<'_> {
 
     /// Notes that the queue's state topic is durable up to `end`.
     pub(crate) fn note_synced(&self, end: Offset) {
-        self.jobs.lock().unsynced_ids.retain(|(_, its_end)| *its_end > end);
+        let mut jobs = self.jobs.lock();
+        jobs.unsynced_ids.retain(|(_, its_end)| *its_end > end);
+        jobs.unsynced_acks.retain(|(_, its_end)| *its_end > end);
     }
 
     /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if job IDs may hold back its commit.
@@ -105,10 +107,11 @@ impl Committer<'_> {
         self.idle_commit_at(&jobs).filter(|_| jobs.due_commit(CommitPolicy::AfterEnoughProgress, || true).is_some())
     }
 
-    /// Notes the job IDs that some other fsync has made durable.
+    /// Notes the job IDs and acks that some other fsync has made durable.
     pub(super) fn forget_synced_ids(&self, jobs: &mut Jobs) {
         let is_synced = |(_, end): &mut (Offset, Offset)| *end <= self.table.changelog().log().durable_end();
         while jobs.unsynced_ids.pop_front_if(is_synced).is_some() {}
+        jobs.unsynced_acks.retain_mut(|ack| !is_synced(ack));
     }
 
     /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.

@@ -1,9 +1,12 @@
 //! The dead-letter topic of a queue: writing failed jobs to it, and reading them back.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::encoded_len;
 use crate::broker::auth::caller::Caller;
+use crate::broker::partition::Partition;
+use crate::broker::partition::replication::Capability;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::clients::producer::Producer;
@@ -11,17 +14,17 @@ use crate::common::config::{Acks, OpenMode, SEGMENT_BYTES_MAX, Start, TopicConfi
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, RecordView};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
-use crate::log::Log;
-use crate::log::sync_many::sync_all;
 use crate::platform::sync::plain::Mutex;
 use crate::queue::access::{check_create, check_enlarge};
+use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::reader::{Read, Reader};
+use crate::queue::store::dead_jobs::{DeadJob, LetterPlace};
 use crate::queue::store::failure::{Reason, shorten};
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::job_store::encode_at;
-use crate::queue::store::state_record::Key;
+use crate::queue::store::state_record::{Key, StateUpdate};
 use crate::queue::store::state_store::Table;
-use crate::queue::store::stored_state::RowId;
+use crate::queue::store::stored_state::{RowId, StoredState};
 
 /// Header with the name of the queue that dead-lettered the job.
 const QUEUE: &str = "headwater.dead.queue";
@@ -37,6 +40,8 @@ const PREFIX: &str = "headwater.dead.";
 
 /// The size of the letters after which a scan visits them.
 const VISIT_BYTES: usize = 4 << 20;
+/// The number of letters that a search reads at once.
+const SEARCH_LETTERS: usize = 1024;
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
 const DEAD_LETTER_HEADER_BYTES: u32 = 2 << 10;
 
@@ -68,6 +73,9 @@ pub(crate) struct DeadLetter<'a> {
     pub(crate) reason: Reason,
     pub(crate) error: Option<String>,
 }
+
+/// The row of a partition of the dead-letter topic, and the offset of a letter there.
+pub(crate) type LetterId = (RowId, Offset);
 
 /// Some dead letters of a queue in one partition of the dead-letter topic.
 pub(crate) struct Letters {
@@ -144,8 +152,13 @@ impl DeadLetters {
     }
 
     /// Copies a job to the dead-letter topic and waits until the copy is on disk. The copy gets the current time as its
-    /// timestamp, so it is kept for the topic's full retention period.
-    pub(crate) fn send(&self, letter: &DeadLetter<'_>) -> Result<()> {
+    /// timestamp, so it is kept for the topic's full retention period. Calls `before_write` with the end of the letter's partition,
+    /// if the queue tracks the letters there.
+    pub(crate) fn send(
+        &self,
+        letter: &DeadLetter<'_>,
+        before_write: impl FnOnce(Option<LetterPlace>) -> Result<()>,
+    ) -> Result<LetterPlace> {
         let DeadLetter { from, record, deliveries, reason, error } = letter;
         let opened = self.opened()?;
         let view = record.view();
@@ -163,9 +176,55 @@ impl DeadLetters {
         let error = error.as_deref().map(|text| shorten(text).as_bytes());
         copy.headers.extend(error.map(|text| Header { name: ERROR, value: Some(text) }));
         self.make_room(&opened.topic, encoded_len(&copy))?;
-        copy.partition = Some(from.partition % opened.topic.partition_count());
-        opened.producer.clone().send(copy).map_err(Error::from)?;
-        Ok(())
+        let partition = opened.topic.partition(from.partition % opened.topic.partition_count())?;
+        let end = end_of(partition)?;
+        before_write(self.track(partition, end)?.then_some(end))?;
+        copy.partition = Some(end.partition);
+        Ok(LetterPlace { offset: opened.producer.clone().produce(copy)?.offset, ..end })
+    }
+
+    /// Stores that the letters from `end` on count only with an entry, if every node knows such entries. Returns whether they do.
+    fn track(&self, partition: &Partition, end: LetterPlace) -> Result<bool> {
+        let row = self.row_of(end);
+        let untracked_end = self.table.read(|state| state.at(row).dead.untracked.end);
+        if untracked_end == Offset::MAX
+            && self.registry.context().role().supports(Capability::JobOutcomes) != Some(true)
+        {
+            return Ok(false);
+        }
+        if untracked_end > end.offset {
+            // First every death has to end with an entry. The letters without one are then before the next end that is read.
+            self.table.append(row, &[StateUpdate::Untracked(0..Offset::MAX - 1)])?;
+            self.table.append(row, &[StateUpdate::Untracked(0..end_of(partition)?.offset)])?;
+        }
+        Ok(true)
+    }
+
+    pub(crate) fn row_of(&self, LetterPlace { topic, partition, .. }: LetterPlace) -> RowId {
+        self.table.row(&Key { queue: self.queue.clone(), topic, partition })
+    }
+
+    /// Returns the place of `letter`, if an earlier attempt has written it at or after `from`.
+    ///
+    /// # Errors
+    /// Any error from opening or reading the topic, except for corruption.
+    pub(crate) fn find_written(&self, letter: &DeadLetter<'_>, from: LetterPlace) -> Result<Option<LetterPlace>> {
+        let Some(topic) = self.existing()?.filter(|topic| topic.id() == from.topic) else { return Ok(None) };
+        let Ok(partition) = topic.partition(from.partition) else { return Ok(None) };
+        let position = (letter.from.topic.as_str(), letter.from.partition, letter.record.offset());
+        let is_meant = |other: &&JobRecord| {
+            origin(&other.view()) == Some(position)
+                && job_of(other).is_ok_and(|(job, _)| is_same_job(&job, &letter.record))
+        };
+        let mut found = None;
+        let read = self.read(partition, from.offset..end_of(partition)?.offset, SEARCH_LETTERS, &mut |records, _| {
+            found = records.iter().find(is_meant).map(|it| LetterPlace { offset: it.offset(), ..from });
+            Ok(if found.is_some() { 0 } else { SEARCH_LETTERS })
+        });
+        match read {
+            Ok(_) | Err(Error::Damaged(_)) => Ok(found),
+            Err(error) => Err(error),
+        }
     }
 
     /// Raises the size limit of `topic` if a dead letter of `size` bytes exceeds it. The limit of a source topic can grow
@@ -186,39 +245,127 @@ impl DeadLetters {
     /// Any error from reading the topic, or from `visit`.
     pub(crate) fn scan(&self, mut most: usize, mut visit: impl FnMut(Letters) -> Result<usize>) -> Result<()> {
         let Some(topic) = self.existing()? else { return Ok(()) };
-        let partitions = (0..topic.partition_count()).map(|partition| topic.partition(partition));
-        let partitions = partitions.collect::<Result<Vec<_>>>()?;
-        // Sync first: only durable dead letters may be redriven.
-        let end_of = |log: &Arc<Log>| log.offset_of(Start::Latest, Visibility::APPENDED);
-        let ends = partitions.iter().map(|partition| Ok((partition.log(), end_of(partition.log())?)));
-        let ends = ends.collect::<Result<Vec<_>>>()?;
-        for ((partition, (_, until)), synced) in partitions.into_iter().zip(&ends).zip(sync_all(&ends)) {
-            synced?;
-            let key = Key { queue: self.queue.clone(), topic: topic.id(), partition: partition.name().partition };
-            let row = self.table.row(&key);
-            let removed = self.table.saved(row);
-            let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), removed.base());
-            while most > 0 && reader.position() < *until {
-                let (mut records, mut bytes, start) = (Vec::new(), 0, reader.position());
-                // Each letter is a batch of its own, and a redrive needs fsyncs for each visit.
-                while records.len() < most && bytes < VISIT_BYTES && reader.position() < *until {
-                    let before = reader.position();
-                    let Read { records: mut read, position } = reader.read(most - records.len())?;
-                    if position == before && !reader.wait_for_remote(*until)? {
-                        break;
-                    }
-                    read.retain(|letter| !removed.is_done(letter.offset()) && is_from(&letter.view(), &self.queue));
-                    bytes += read.iter().map(JobRecord::size).sum::<usize>();
-                    records.extend(read);
-                }
-                if reader.position() == start {
-                    break;
-                }
-                most = visit(Letters { row, records, end: reader.position() })?;
+        // A job that dies again during the scan must not be visited twice.
+        let ends = (0..topic.partition_count()).map(|at| end_of(topic.partition(at)?));
+        for end in ends.collect::<Result<Vec<_>>>()? {
+            let row = self.row_of(end);
+            let first = self.table.read(|state| state.at(row).first_dead());
+            most = self.read(topic.partition(end.partition)?, first..end.offset, most, &mut |mut records, end| {
+                self.table.read(|state| records.retain(|letter| state.at(row).is_dead(letter.offset())));
+                visit(Letters { row, records, end })
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Visits the letters of the dead jobs that may have the position or ID with this `hash`. The first call reads the untracked
+    /// letters, and gives them entries. The caller holds the `redriving` lock.
+    ///
+    /// # Errors
+    /// As [`scan`](Self::scan).
+    pub(crate) fn find(&self, hash: u32, mut visit: impl FnMut(RowId, JobRecord) -> Result<()>) -> Result<()> {
+        let Some(topic) = self.existing()? else { return Ok(()) };
+        for at in 0..topic.partition_count() {
+            let partition = topic.partition(at)?;
+            let end = end_of(partition)?;
+            let row = self.row_of(end);
+            // A look-up also works while the state cannot be written.
+            let mut may_add = self.track(partition, end).unwrap_or(false);
+            let (mut found, untracked) = self
+                .table
+                .read(|state| (Vec::from_iter(state.at(row).dead.with_hash(hash)), state.at(row).untracked()));
+            self.read(
+                partition,
+                untracked.start..untracked.end.min(end.offset),
+                SEARCH_LETTERS,
+                &mut |records, next| {
+                    let mut jobs = Vec::from_iter(records.iter().map(|letter| entry_of(&letter.view())));
+                    self.table.read(|state| jobs.retain(|job| state.at(row).is_untracked(job.letter)));
+                    found.extend(jobs.iter().filter(|job| job.hashes.contains(&hash)).map(|job| job.letter));
+                    let updates =
+                        jobs.into_iter().map(StateUpdate::Dead).chain([StateUpdate::Untracked(next..Offset::MAX)]);
+                    may_add = may_add && self.table.append(row, &Vec::from_iter(updates)).is_ok();
+                    Ok(SEARCH_LETTERS)
+                },
+            )?;
+            for letter in found {
+                self.read(partition, letter..end.offset.min(letter + 1), 1, &mut |records, _| {
+                    records.into_iter().try_for_each(|letter| visit(row, letter)).map(|()| 0)
+                })?;
             }
         }
         Ok(())
     }
+
+    /// Makes the records in `offsets` durable, and visits the queue's letters among them, with the offset after each batch of
+    /// letters. `most` and the result of `visit` are as in [`scan`](Self::scan). Returns the last of them.
+    fn read(
+        &self,
+        partition: &Arc<Partition>,
+        offsets: Range<Offset>,
+        mut most: usize,
+        visit: &mut dyn FnMut(Vec<JobRecord>, Offset) -> Result<usize>,
+    ) -> Result<usize> {
+        if offsets.is_empty() {
+            return Ok(most);
+        }
+        partition.log().sync_to(offsets.end)?;
+        let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), offsets.start);
+        while most > 0 && reader.position() < offsets.end {
+            let start = reader.position();
+            let mut records = Vec::new();
+            let mut bytes = 0;
+            // Each letter is a batch of its own, and a redrive needs fsyncs for each visit.
+            while records.len() < most && bytes < VISIT_BYTES && reader.position() < offsets.end {
+                let before = reader.position();
+                let Read { records: mut read, position } = reader.read(most - records.len())?;
+                if position == before && !reader.wait_for_remote(offsets.end)? {
+                    break;
+                }
+                read.retain(|letter| letter.offset() < offsets.end && is_from(&letter.view(), &self.queue));
+                bytes += read.iter().map(JobRecord::size).sum::<usize>();
+                records.extend(read);
+            }
+            if reader.position() == start {
+                break;
+            }
+            most = visit(records, reader.position().min(offsets.end))?;
+        }
+        Ok(most)
+    }
+}
+
+/// Returns the end of a partition's log. That may take a request to another node.
+fn end_of(partition: &Partition) -> Result<LetterPlace> {
+    let offset = partition.log().offset_of(Start::Latest, Visibility::APPENDED)?;
+    let (topic, partition) = partition.log().partition_key();
+    Ok(LetterPlace { topic, partition, offset })
+}
+
+fn entry_of(letter: &RecordView<'_>) -> DeadJob {
+    DeadJob::new(letter.offset(), origin(letter).unwrap_or_default(), JobHeaders::id_of(letter))
+}
+
+/// Returns the updates after which `letters` stand for no dead job.
+pub(crate) fn removing(state: &StoredState, letters: &[LetterId]) -> Vec<(RowId, StateUpdate)> {
+    let mut updates = Vec::new();
+    for &(row, letter) in letters {
+        updates.extend(state.at(row).dead.has(letter).then_some((row, StateUpdate::NotDead(letter..letter + 1))));
+        updates.extend(state.at(row).is_untracked(letter).then_some((row, StateUpdate::Done(letter..letter + 1))));
+    }
+    updates
+}
+
+/// Returns the job of a dead letter as it was sent, as a record and as an encoded copy.
+pub(crate) fn job_of(letter: &JobRecord) -> Result<(JobRecord, Vec<u8>)> {
+    let bytes = encode_job(&letter.view())?;
+    Ok((JobRecord::of_single_batch(bytes.clone()).expect("the batch was just encoded"), bytes))
+}
+
+/// Returns whether two records with the same position are one job. They need not be, if the topic has been replaced.
+pub(crate) fn is_same_job(one: &JobRecord, other: &JobRecord) -> bool {
+    let (one, other) = (one.view(), other.view());
+    (one.timestamp(), one.key, one.value) == (other.timestamp(), other.key, other.value)
 }
 
 fn largest_record(sources: &[Topic]) -> u32 {
@@ -252,7 +399,7 @@ pub(crate) fn origin_in<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Option<
 ///
 /// # Errors
 /// [`Error::InvalidRecord`] if the record is too large for a batch.
-pub(crate) fn encode_job(letter: &RecordView<'_>) -> Result<Vec<u8>> {
+fn encode_job(letter: &RecordView<'_>) -> Result<Vec<u8>> {
     let mut job = copy_of(letter);
     job.headers.retain(|header| !header.name.starts_with(PREFIX));
     let sent = header(letter, TIMESTAMP).and_then(|text| text.parse().ok()).map_or(letter.timestamp(), Timestamp);

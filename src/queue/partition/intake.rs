@@ -15,6 +15,7 @@ use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::commit::IDS_SYNC_DELAY;
 use crate::queue::partition::reader::{Read, Reader, wait_for_arrival};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
+use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::job_record::JobRecord;
@@ -325,7 +326,7 @@ impl Intake<'_> {
                         self.scheduled(jobs, &[offset]).iter().for_each(|job| jobs.parking.remove(job));
                         jobs.parking.add_failed(offset, true);
                     }
-                    StateUpdate::Done(duplicate) => {
+                    StateUpdate::Done(duplicate) | StateUpdate::Ended(duplicate, _) => {
                         jobs.state.mark_done(duplicate.start);
                         self.duplicates.add(1);
                     }
@@ -363,7 +364,9 @@ impl Intake<'_> {
                 }),
             };
             if is_duplicate {
-                updates.extend((!is_parked).then(|| StateUpdate::Done(offset..offset + 1)));
+                updates.extend(
+                    (!is_parked).then(|| StateUpdate::done(offset..offset + 1, self.ending(JobOutcome::Duplicate))),
+                );
                 continue;
             }
             let due = options.due.map_or(sent, |due| due.max(sent));

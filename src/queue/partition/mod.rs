@@ -38,6 +38,7 @@ pub(crate) mod commit;
 pub(crate) mod settle;
 pub(crate) mod intake;
 pub(crate) mod rows;
+pub(crate) mod death;
 pub(crate) mod take;
 #[cfg(feature = "network")]
 pub(crate) mod acquire;

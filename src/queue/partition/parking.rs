@@ -111,9 +111,14 @@ impl Parking {
         self.schedule.remove(rank_of(job));
     }
 
-    /// Notes that a job holds back the commit from now on, and has to be copied soon.
-    pub(in crate::queue) fn add_long(&mut self, offset: Offset) {
+    /// Notes that a job holds back the commit from now on.
+    pub(in crate::queue) fn hold_record(&mut self, offset: Offset) {
         self.uncopied.insert(offset..offset + 1);
+    }
+
+    /// Does [`hold_record`](Self::hold_record) for a job that has to be copied soon.
+    pub(in crate::queue) fn add_long(&mut self, offset: Offset) {
+        self.hold_record(offset);
         self.long.insert(offset..offset + 1);
     }
 

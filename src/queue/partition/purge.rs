@@ -11,6 +11,7 @@ use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::reader::{Read, Reader, wait_for_arrival};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
+use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::state_record::{StateUpdate, UPDATES_PER_RECORD};
@@ -42,7 +43,8 @@ impl Purge<'_> {
             offsets.retain(|offset| current.binary_search(offset).is_ok());
             for offsets in offsets.chunks(JOBS_PER_APPEND) {
                 let freed = offsets.iter().filter_map(|offset| ids.get(offset).copied()).map(StateUpdate::Unclaimed);
-                synced = self.finish_with(&mut jobs, offsets, freed)?;
+                let freed = Vec::from_iter(freed.map(|update| (self.row, update)));
+                synced = self.finish_with(&mut jobs, offsets, Some(JobOutcome::Cancelled), &freed)?;
                 count += offsets.len() as u64;
             }
             if current.len() > offsets.len() {
@@ -116,7 +118,8 @@ impl Purge<'_> {
             let ready = Vec::from_iter(records.iter().map(JobRecord::offset));
             if !ready.is_empty() {
                 let runs = ready.chunk_by(|one, next| one + 1 == *next);
-                let done = runs.map(|run| StateUpdate::Done(run[0]..run[0] + run.len() as u64));
+                let ending = self.ending(JobOutcome::Cancelled);
+                let done = runs.map(|run| StateUpdate::done(run[0]..run[0] + run.len() as u64, ending));
                 let claimed = records.iter().filter(|record| record.offset() < scanned);
                 let freed = claimed.filter_map(|record| self.id_of(record)).map(StateUpdate::Unclaimed);
                 synced = self.table.append(self.row, &Vec::from_iter(done.chain(freed)))?;
@@ -135,7 +138,7 @@ impl Jobs {
         let mut offsets = match state {
             JobState::Ready => Vec::from_iter(window.ready().map(|(rank, _)| rank.offset).chain(schedule.ready())),
             JobState::Waiting => Vec::from_iter(window.delayed().map(|(offset, _)| offset).chain(schedule.waiting())),
-            JobState::Dead => Vec::from_iter(window.failed().chain(self.parking.failed().iter().flatten())),
+            JobState::Dead => self.dead(),
             JobState::Running | JobState::Finished | JobState::Cancelled => Vec::new(),
         };
         offsets.retain(|offset| *offset < end);

@@ -11,6 +11,7 @@ use crate::queue::partition::parking::rank_of;
 use crate::queue::partition::reader::DELETED;
 use crate::queue::partition::schedule::{Due, Rank};
 use crate::queue::partition::state::{Jobs, QueuePartition};
+use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::failure::Reason;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::job_store::assemble;
@@ -120,7 +121,9 @@ impl Rows<'_> {
                 jobs.state.mark_failed(offset, failure.verdict.unwrap_or(Reason::Retried));
                 jobs.state.set_error(offset, failure.error());
             }
-            Ok(Loaded::Gone(reason)) if job.copy() == copy && self.finish(&mut jobs, &[offset]).is_ok() => {
+            Ok(Loaded::Gone(reason))
+                if job.copy() == copy && self.finish(&mut jobs, &[offset], Some(JobOutcome::Failed)).is_ok() =>
+            {
                 drop(jobs);
                 reason.into_iter().for_each(|reason| self.report_skip(offset..offset + 1, 1, reason));
             }
@@ -191,7 +194,7 @@ impl Rows<'_> {
             let lost = gone.iter().filter(|job| !job.has_lost_its_ack(jobs.committed)).count();
             (Vec::from_iter(gone.iter().map(|job| job.offset)), lost)
         });
-        self.finish(&mut jobs, &gone)?;
+        self.finish(&mut jobs, &gone, None)?;
         drop(jobs);
         if let (Some(first), Some(last), Some(reason)) = (gone.first(), gone.last(), reason) {
             self.report_skip(*first..last + 1, lost as u64, reason);

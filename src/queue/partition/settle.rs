@@ -1,15 +1,13 @@
-//! The outcomes of a delivery in one partition: ack, retry, release, reject and the dead letter.
+//! The outcomes of a delivery in one partition: ack, retry, release and reject.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::queue::partition::commit::CommitPolicy;
-use crate::queue::partition::dead_letter::{DeadLetter, DeadLetters};
-use crate::queue::partition::parking::DEAD_LETTER_RETRY;
 use crate::queue::partition::state::{DeliveryId, Jobs, LONG_RUN, LONG_RUN_BYTES, QueuePartition};
 use crate::queue::partition::state_machine::{Phase, RetryOutcome};
+use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
 use crate::queue::store::state_record::{Attempts, StateUpdate};
@@ -32,7 +30,7 @@ const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// How a job leaves the window to be parked.
 #[derive(Clone, Copy)]
-struct Wait<'a> {
+pub(super) struct Wait<'a> {
     offset: Offset,
     /// The time until the job is due, or `None` if it keeps its place among the due jobs.
     delay: Option<Duration>,
@@ -44,9 +42,13 @@ struct Wait<'a> {
     failure: Option<(Option<Reason>, Option<&'a str>)>,
 }
 
-impl Wait<'_> {
+impl<'a> Wait<'a> {
     fn new(offset: Offset, delay: Option<Duration>) -> Self {
         Self { offset, delay, is_stored: true, is_counted: true, failure: None }
+    }
+
+    pub(super) fn failed(offset: Offset, verdict: Option<Reason>, error: Option<&'a str>) -> Self {
+        Self { failure: Some((verdict, error)), ..Self::new(offset, None) }
     }
 }
 
@@ -55,7 +57,7 @@ part! {
     Outcomes, outcomes
 }
 
-impl<'a> Outcomes<'a> {
+impl Outcomes<'_> {
     /// Marks the jobs delivered as `answers` as finished, and appends the acks to the queue's internal state topic
     /// without an fsync.
     ///
@@ -71,7 +73,7 @@ impl<'a> Outcomes<'a> {
         offsets.sort_unstable();
         offsets.dedup();
         Ok(Acked {
-            end: self.finish(&mut jobs, &offsets)?,
+            end: self.finish(&mut jobs, &offsets, Some(JobOutcome::Succeeded))?,
             expired,
             has_made_room: was_full && jobs.deliverable() > 0,
             wants_commit: self.committer().to_be_committed(&mut jobs, CommitPolicy::AfterEnoughProgress).is_some(),
@@ -177,7 +179,7 @@ impl<'a> Outcomes<'a> {
     }
 
     /// Moves jobs out of the window, after storing their entries.
-    fn park(&self, jobs: &mut Jobs, waits: &[Wait<'_>], now: Duration) -> Result<()> {
+    pub(super) fn park(&self, jobs: &mut Jobs, waits: &[Wait<'_>], now: Duration) -> Result<()> {
         let (wall, may_steer, mut rows) = (self.clock.now(), self.may_steer(), Vec::new());
         self.table.update(self.row, |state| {
             let (stored, mut updates) = (state.at(self.row), Vec::new());
@@ -187,13 +189,11 @@ impl<'a> Outcomes<'a> {
                 if let Some(delay) = delay {
                     job.wait = RetryDelay::new(wall, if is_stored { delay } else { Duration::ZERO });
                 }
-                let failure =
-                    failure.map(|(verdict, error)| Failure::new(verdict, error, state.room_for_errors(self.row)));
-                let last = stored.failures.get(offset).cloned().unwrap_or_default();
-                // A dead letter that keeps failing must not fill the state topic.
-                updates.extend((stored.parked.get(offset) != Some(job)).then_some(StateUpdate::Parked(job)));
-                updates
-                    .extend(failure.filter(|new| may_steer && *new != last).map(|it| StateUpdate::Failed(offset, it)));
+                let failure = failure.filter(|_| may_steer).map(|(verdict, error)| Failure {
+                    letter_from: verdict.and_then(|_| stored.failures.get(offset)?.letter_from),
+                    ..Failure::new(verdict, error, state.room_for_errors(self.row))
+                });
+                updates.extend(stored.parking(job, failure));
                 rows.push(job);
             }
             updates
@@ -258,64 +258,11 @@ impl<'a> Outcomes<'a> {
         }
         is_held
     }
-
-    /// Claims a failed job for writing to the dead-letter topic: the job at offset `wanted`, or the oldest if `wanted`
-    /// is `None`. The caller must report the result of the write with [`end_dead_letter`](Self::end_dead_letter).
-    pub(crate) fn begin_dead_letter(&self, wanted: Option<Offset>) -> Option<(Arc<DeadLetters>, DeadLetter<'a>)> {
-        let (mut jobs, now) = self.lock_and_tick();
-        if wanted.is_none() && jobs.state.failed().next().is_none() && jobs.parking.due_failed(now).is_some() {
-            drop(jobs);
-            self.rows().load_failed();
-            jobs = self.jobs.lock();
-        }
-        // Without a dead-letter topic, only a share group fails jobs, and it archives them itself.
-        jobs.rules.dead_letters()?;
-        let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
-        let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
-        let (from, record, error) = (self.0.partition().name(), record.clone(), self.last_error(&jobs, offset));
-        Some((Arc::clone(jobs.rules.dead_letters()?), DeadLetter { from, record, deliveries, reason, error }))
-    }
-
-    /// Records `copied`, the result of writing the job at `offset` to the dead-letter topic. On success, marks the job
-    /// as finished and returns the offset up to which to fsync the queue's state topic. On failure, parks the job
-    /// until the next attempt, so that it keeps neither the window nor the disk full.
-    ///
-    /// # Errors
-    /// The error in `copied`, or any error from appending to the state topic.
-    pub(crate) fn end_dead_letter(&self, offset: Offset, copied: Result<()>) -> Result<Offset> {
-        let mut jobs = self.jobs.lock();
-        let ended = copied.and_then(|()| self.finish(&mut jobs, &[offset]));
-        match ended {
-            Ok(_) => {}
-            // The broker has closed or the topic was deleted during the write, and the jobs were released.
-            Err(_) if jobs.state.job(offset).is_none() => {}
-            // Workers without a dead-letter topic have opened the queue during the write.
-            Err(_) if jobs.rules.dead_letters().is_none() => jobs.state.release(offset, Reason::Retried),
-            Err(_) => self.postpone_dead_letter(&mut jobs, offset),
-        }
-        ended
-    }
-
-    /// Returns the error of a failed job. A delivery that has timed out has none, but an earlier one may.
-    fn last_error(&self, jobs: &Jobs, offset: Offset) -> Option<String> {
-        let stored = || self.read_row(|row| row.failures.get(offset)?.error().map(Into::into));
-        jobs.state.error(offset).map(Into::into).or_else(stored)
-    }
-
-    fn postpone_dead_letter(&self, jobs: &mut Jobs, offset: Offset) {
-        let (now, error) = (self.clock.uptime(), self.last_error(jobs, offset));
-        let Some(Phase::DeadLettering { reason }) = jobs.state.phase_of(offset) else { return };
-        let wait = Wait { failure: Some((Some(reason), error.as_deref())), ..Wait::new(offset, None) };
-        jobs.parking.postpone_failed(offset, now);
-        if !self.may_steer() || self.park(jobs, &[wait], now).is_err() {
-            jobs.state.postpone_dead_letter(offset, now.saturating_add(DEAD_LETTER_RETRY));
-        }
-    }
 }
 
 impl Jobs {
     /// Returns the entry that parks the window's job at `offset` in its present place. `stored` is its entry so far.
-    fn entry_of(&self, offset: Offset, stored: Option<ParkedJob>) -> ParkedJob {
+    pub(super) fn entry_of(&self, offset: Offset, stored: Option<ParkedJob>) -> ParkedJob {
         let ((_, deliveries), rank) =
             self.state.job(offset).zip(self.state.rank(offset)).expect("the job is in the window");
         let mut job = stored.unwrap_or(ParkedJob::new(offset, 0, RetryDelay::new(rank.due(), Duration::ZERO)));
@@ -325,13 +272,13 @@ impl Jobs {
     }
 
     /// Returns the updates that finish the jobs at `offsets`.
-    pub(in crate::queue) fn finishing(&self, offsets: &[Offset]) -> Vec<StateUpdate> {
+    pub(in crate::queue) fn finishing(&self, offsets: &[Offset], ending: Option<Ending>) -> Vec<StateUpdate> {
         let mut updates = Vec::new();
         for &offset in offsets {
             match updates.last_mut() {
-                _ if !self.state.is_in_order(offset) => updates.push(StateUpdate::Unparked(offset)),
-                Some(StateUpdate::Done(range)) if range.end == offset => range.end += 1,
-                _ => updates.push(StateUpdate::Done(offset..offset + 1)),
+                _ if ending.is_none() && !self.state.is_in_order(offset) => updates.push(StateUpdate::Unparked(offset)),
+                Some(StateUpdate::Done(range) | StateUpdate::Ended(range, _)) if range.end == offset => range.end += 1,
+                _ => updates.push(StateUpdate::done(offset..offset + 1, ending)),
             }
         }
         updates

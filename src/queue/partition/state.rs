@@ -26,6 +26,7 @@ use crate::queue::partition::parking::Parking;
 use crate::queue::partition::reader::{DELETED, Reader};
 use crate::queue::partition::state_machine::{Holder, State};
 use crate::queue::partition::watched::{Guard, Idle, Watched};
+use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::Failure;
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
@@ -113,7 +114,7 @@ pub(in crate::queue) struct Jobs {
     pub(super) state_limit: usize,
     /// Whether the offsets of all IDs of unfinished jobs are known to be stored.
     pub(super) has_located_ids: bool,
-    /// The jobs whose [atomic acks](crate::queue::atomic) may not be durable yet, each with its ack's end in the state topic.
+    /// The jobs whose [atomic acks](crate::queue::atomic) or deaths may not be durable yet, each with its ack's end in the state topic.
     pub(in crate::queue) unsynced_acks: Vec<(Offset, Offset)>,
     /// The first job of each read whose job IDs may not be durable yet, with their end in the state topic. Jobs before the
     /// commit are not read again, so a power cut must not keep a commit after these jobs and lose their IDs.
@@ -386,13 +387,18 @@ impl QueuePartition {
         (jobs, now)
     }
 
-    /// Removes the jobs at `offsets`, which are in the window or parked, after storing that they are finished. Returns
-    /// the offset up to which the queue's state topic must be fsynced, which is 0 if there are none.
+    /// Removes the jobs at `offsets`, which are in the window or parked, after storing that they are finished. A job
+    /// that was lost has no `outcome`. Returns the offset up to which the queue's state topic must be fsynced, which is 0 if there are none.
     ///
     /// # Errors
     /// Any error from the append. No job is removed then.
-    pub(in crate::queue) fn finish(&self, jobs: &mut Jobs, offsets: &[Offset]) -> Result<Offset> {
-        self.finish_with(jobs, offsets, None)
+    pub(in crate::queue) fn finish(
+        &self,
+        jobs: &mut Jobs,
+        offsets: &[Offset],
+        outcome: Option<JobOutcome>,
+    ) -> Result<Offset> {
+        self.finish_with(jobs, offsets, outcome, &[])
     }
 
     /// Finishes jobs like [`finish`](Self::finish), and stores `others` with them.
@@ -400,13 +406,26 @@ impl QueuePartition {
         &self,
         jobs: &mut Jobs,
         offsets: &[Offset],
-        others: impl IntoIterator<Item = StateUpdate>,
+        outcome: Option<JobOutcome>,
+        others: &[(RowId, StateUpdate)],
     ) -> Result<Offset> {
-        let (scheduled, mut updates) = (self.scheduled(jobs, offsets), jobs.finishing(offsets));
-        updates.extend(others);
-        let end = if offsets.is_empty() { 0 } else { self.table.append(self.row, &updates)? };
+        let scheduled = self.scheduled(jobs, offsets);
+        let updates = jobs.finishing(offsets, outcome.and_then(|outcome| self.ending(outcome)));
+        let end = match (offsets, others) {
+            ([], _) => 0,
+            (_, []) => self.table.append(self.row, &updates)?,
+            _ => self
+                .table
+                .update_rows(|_| updates.into_iter().map(|it| (self.row, it)).chain(others.to_vec()).collect())?,
+        };
         jobs.remove_finished(offsets, &scheduled);
         Ok(end)
+    }
+
+    /// Returns `outcome` with the current time, if every node that may open the queue next can read it (F-81).
+    pub(in crate::queue) fn ending(&self, outcome: JobOutcome) -> Option<Ending> {
+        let is_known = self.topic.context().role().supports(Capability::JobOutcomes) == Some(true);
+        is_known.then(|| Ending::new(outcome, self.clock.now()))
     }
 
     /// Returns the entries of the parked jobs among `offsets` that are not in the window.
@@ -438,6 +457,11 @@ impl QueuePartition {
 impl Jobs {
     pub(in crate::queue) fn max_in_flight(&self) -> usize {
         self.rules.max_in_flight()
+    }
+
+    /// Returns the offsets of the dead jobs that have no letter yet.
+    pub(in crate::queue) fn dead(&self) -> Vec<Offset> {
+        self.state.dead().chain(self.parking.failed().iter().flatten()).collect()
     }
 
     /// Returns how many more jobs may be read from the log before `max_in_flight` is reached.

@@ -54,6 +54,8 @@ pub(crate) struct State<R> {
     loaded: BTreeMap<Offset, Job<R>>,
     phase_index: PhaseIndex,
     expired: u64,
+    /// The number of attempts to write a dead letter.
+    letter_attempts: u64,
 }
 
 /// The offsets of unfinished jobs, in three sets: ready for delivery, waiting for a timeout or delay, and due for the
@@ -145,6 +147,8 @@ pub(super) enum Phase {
     /// A thread is writing the job to the dead-letter topic, so no other thread may do so.
     DeadLettering {
         reason: Reason,
+        /// Tells this death from the next one, if the job is redriven meanwhile.
+        attempt: u64,
     },
 }
 
@@ -184,6 +188,7 @@ impl<R> State<R> {
             loaded: BTreeMap::new(),
             phase_index: PhaseIndex::default(),
             expired: 0,
+            letter_attempts: 0,
         }
     }
 
@@ -465,13 +470,14 @@ impl<R> State<R> {
             None => self.phase_index.failed.first().copied(),
         }?;
         let Phase::Failed { reason, .. } = self.phase(offset) else { return None };
-        self.enter(offset, Phase::DeadLettering { reason });
+        self.letter_attempts += 1;
+        self.enter(offset, Phase::DeadLettering { reason, attempt: self.letter_attempts });
         Some((offset, reason))
     }
 
     /// Schedules another attempt at `due`, after writing a dead letter has failed.
     pub(crate) fn postpone_dead_letter(&mut self, offset: Offset, due: Duration) {
-        if let Phase::DeadLettering { reason } = self.phase(offset) {
+        if let Phase::DeadLettering { reason, .. } = self.phase(offset) {
             self.enter(offset, Phase::Failed { reason, due: Some(due) });
         }
     }
@@ -575,6 +581,12 @@ impl<R> State<R> {
     /// Returns the offsets of the failed jobs that are due for the dead-letter topic, oldest first.
     pub(crate) fn failed(&self) -> impl Iterator<Item = Offset> {
         self.phase_index.failed.iter().copied()
+    }
+
+    /// Returns the offsets of all jobs in the window that have failed for good. Takes time linear in the number of jobs.
+    pub(crate) fn dead(&self) -> impl Iterator<Item = Offset> {
+        let is_dead = |job: &Job<R>| matches!(job.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
+        self.jobs.iter().chain(&self.loaded).filter(move |(_, job)| is_dead(job)).map(|(offset, _)| *offset)
     }
 
     /// Records that the job at `offset`, which was just taken, went to a share group member.

@@ -9,16 +9,19 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::queue::job_info::{JobAction, JobInfo, JobState};
 use crate::queue::job_options::JobHeaders;
+use crate::queue::partition::dead_letter::{LetterId, is_same_job, removing};
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::parking::rank_of;
 use crate::queue::partition::reader::{Read, Reader};
 use crate::queue::partition::state::{Jobs, QueuePartition};
 use crate::queue::partition::state_machine::Phase;
+use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
 use crate::queue::store::state_record::{StateUpdate, UPDATES_PER_RECORD};
+use crate::queue::store::stored_state::{Row, RowId};
 
 /// The setting that an error about a job's ID names.
 pub(crate) const JOB_ID: &str = "job ID";
@@ -30,12 +33,13 @@ pub(crate) struct Returning<'a> {
     /// The durable copy of that record.
     pub(crate) copy: StoredCopy,
     pub(crate) due: Timestamp,
+    pub(crate) letter: LetterId,
 }
 
 /// The reason why a dead job cannot return at its own offset.
 #[derive(Debug)]
 pub(crate) enum Obstacle {
-    /// Another job has the offset, or the job's dead letter is still being written. It can be sent as a new record.
+    /// Another job has the offset. It can be sent as a new record.
     Offset,
     /// Another job has its ID. It stays dead.
     Id,
@@ -61,13 +65,12 @@ impl SingleJobs<'_> {
         let Some(record) = self.read(&mut loader, offset)? else { return Ok(None) };
         let (mut jobs, now) = self.lock_and_tick();
         let Some(job) = self.describe(&jobs, &record, now) else { return Ok(None) };
-        // A job whose dead letter is being written is about to be that letter.
-        let is_free = !matches!(jobs.state.phase_of(offset), Some(Phase::DeadLettering { .. }));
         let (wall, mut deliveries, mut updates) = (self.clock.now(), job.deliveries.unwrap_or(0), Vec::new());
         let due = match (action, job.state) {
-            (JobAction::Cancel, _) if is_free => {
+            (JobAction::Cancel, _) => {
                 let (signal, member) = (jobs.state.cancellation(offset), jobs.state.holder(offset));
-                self.finish_with(&mut jobs, &[offset], self.freeing(&record))?;
+                let freed = self.freeing(&record).map(|update| (self.row, update));
+                self.finish_with(&mut jobs, &[offset], Some(JobOutcome::Cancelled), freed.as_slice())?;
                 jobs.cancelled.extend(member.map(|member| (member, offset)));
                 drop((jobs, loader));
                 signal.inspect(|signal| signal.stop());
@@ -75,7 +78,7 @@ impl SingleJobs<'_> {
             }
             (JobAction::RunNow, JobState::Waiting) => wall,
             (JobAction::RunAt(time), JobState::Ready | JobState::Waiting) => time.max(wall),
-            (JobAction::Redrive, JobState::Dead) if is_free => {
+            (JobAction::Redrive, JobState::Dead) => {
                 let claim = self.reclaim(&record);
                 if claim.is_some_and(|claim| self.is_duplicate(&claim, rivals)) {
                     return Err(id_is_taken(&job));
@@ -92,7 +95,7 @@ impl SingleJobs<'_> {
         }
         let mut row = ParkedJob::new(offset, job.priority.unwrap_or(0), RetryDelay::until(due));
         row.deliveries = deliveries;
-        self.repark(&mut jobs, vec![row], updates, now)?;
+        self.repark(&mut jobs, vec![row], updates, &[], now)?;
         Ok(self.describe(&jobs, &record, now).map(|job| JobInfo { was_changed: true, ..job }))
     }
 
@@ -142,7 +145,7 @@ impl SingleJobs<'_> {
             (Some(Phase::Ready), _) => waiting(None),
             (Some(Phase::Delayed { due }), _) => waiting(Some(at_uptime(due))),
             (Some(Phase::Taken { .. }), _) => (JobState::Running, None, None),
-            (Some(Phase::Failed { reason, .. } | Phase::DeadLettering { reason }), _) => {
+            (Some(Phase::Failed { reason, .. } | Phase::DeadLettering { reason, .. }), _) => {
                 (JobState::Dead, None, Some(reason))
             }
             (None, Some(_)) if jobs.parking.is_failed(offset) => (JobState::Dead, None, failure.verdict),
@@ -196,12 +199,17 @@ impl SingleJobs<'_> {
         Some(claim)
     }
 
-    /// Frees the ID of a dead job, without an fsync.
-    ///
-    /// # Errors
-    /// Any error from appending to the state topic.
-    pub(crate) fn free_id(&self, record: &JobRecord) -> Result<()> {
-        self.freeing(record).map_or(Ok(()), |freed| self.table.append(self.row, &[freed]).map(drop))
+    /// Returns the updates that free the ID of the dead job `record`, and record that it is cancelled.
+    pub(crate) fn cancelling(&self, record: &JobRecord) -> Vec<(RowId, StateUpdate)> {
+        let offset = record.offset();
+        // The offset may belong to another job by now.
+        let has_failed = |row: &Row| {
+            !row.is_unfinished(offset) && row.endings.outcome(offset).is_none_or(|it| it == JobOutcome::Failed)
+        };
+        let ending = self.ending(JobOutcome::Cancelled).filter(|_| self.read_row(has_failed));
+        let ended = ending.map(|ending| StateUpdate::Ended(offset..offset + 1, ending));
+        let former = ending.and(self.claim_of(record)).map(StateUpdate::FormerId);
+        [ended, self.freeing(record), former].into_iter().flatten().map(|update| (self.row, update)).collect()
     }
 
     /// Returns the update that frees the ID of a job, unless that is not stored.
@@ -217,22 +225,24 @@ impl SingleJobs<'_> {
     }
 
     /// Stores `rows` and then `updates`, and schedules the jobs in place of whatever they were. A row without a copy keeps
-    /// the one that is stored.
+    /// the one that is stored. The same append ends the entries of `letters`.
     fn repark(
         &self,
         jobs: &mut Jobs,
         mut rows: Vec<ParkedJob>,
         updates: Vec<StateUpdate>,
+        letters: &[LetterId],
         now: Duration,
     ) -> Result<()> {
         let scheduled = self.scheduled(jobs, &Vec::from_iter(rows.iter().map(|row| row.offset)));
         // Only the table's lock keeps a copy from being written or moved meanwhile.
-        self.table.update(self.row, |state| {
+        self.table.update_rows(|state| {
             for row in rows.iter_mut().filter(|row| row.copy().is_none()) {
                 let copy = state.at(self.row).parked.get(row.offset).and_then(ParkedJob::copy);
                 *row = copy.map_or(*row, |copy| row.with_copy(copy));
             }
-            rows.iter().copied().map(StateUpdate::Parked).chain(updates).collect()
+            let own = rows.iter().copied().map(StateUpdate::Parked).chain(updates);
+            own.map(|update| (self.row, update)).chain(removing(state, letters)).collect()
         })?;
         scheduled.iter().for_each(|old| jobs.parking.remove(old));
         let wall = self.clock.now();
@@ -275,13 +285,13 @@ impl SingleJobs<'_> {
         let _no_load = self.loader.lock();
         let (mut jobs, now) = self.lock_and_tick();
         let (mut rows, mut updates, mut claims, mut refused) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        for (index, Returning { record, copy, due }) in returning.iter().enumerate() {
+        for (index, Returning { record, copy, due, .. }) in returning.iter().enumerate() {
             let (offset, claim) = (record.offset(), self.reclaim(record).filter(|_| self.may_steer()));
             let earlier = returning[..index].iter().find(|other| other.record.offset() == offset);
             match (jobs.state.phase_of(offset), earlier) {
-                // A crash can leave two letters of one job.
+                // An earlier release can have left two letters of one job.
                 (_, Some(earlier)) if is_same_job(earlier.record, record) => {}
-                (_, Some(_)) | (Some(Phase::DeadLettering { .. }), _) => refused.push((index, Obstacle::Offset)),
+                (_, Some(_)) => refused.push((index, Obstacle::Offset)),
                 (Some(Phase::Taken { .. }), _) => {}
                 _ if claim.is_some_and(|claim| self.is_duplicate(&claim, &claims)) => {
                     refused.push((index, Obstacle::Id))
@@ -297,7 +307,9 @@ impl SingleJobs<'_> {
         }
         updates.extend(claims.into_iter().map(StateUpdate::Named));
         let offsets = Vec::from_iter(rows.iter().map(|row| row.offset));
-        self.repark(&mut jobs, rows, updates, now)?;
+        let returned = returning.iter().enumerate().filter(|(index, _)| refused.iter().all(|(at, _)| at != index));
+        let letters = Vec::from_iter(returned.map(|(_, job)| job.letter));
+        self.repark(&mut jobs, rows, updates, &letters, now)?;
         // If a crash loses an entry, the job is still a dead letter.
         offsets.into_iter().for_each(|offset| jobs.parking.release_record(offset));
         Ok(refused)
@@ -342,12 +354,6 @@ pub(crate) fn id_is_taken(job: &JobInfo) -> Error {
     let value = job.id.as_deref().unwrap_or_default().escape_ascii().to_string();
     let limit = "another job has this ID, so the job stays dead; redrive it once the ID is free, or cancel it".into();
     Error::InvalidConfig { setting: JOB_ID, value, limit }
-}
-
-/// Returns whether two records with the same position are one job. They need not be, if the topic has been replaced.
-pub(crate) fn is_same_job(one: &JobRecord, other: &JobRecord) -> bool {
-    let (one, other) = (one.view(), other.view());
-    (one.timestamp(), one.key, one.value) == (other.timestamp(), other.key, other.value)
 }
 
 /// Returns the time at which a job that has died for `reason` is due again, if it is redriven at `now`.

@@ -41,6 +41,12 @@ pub(crate) trait QueueLink: Send + Sync {
     /// The broker's error, [`Error::Timeout`](crate::Error::Timeout) or [`Error::Unsupported`](crate::Error::Unsupported).
     fn steer(&self, steering: Steering) -> Result<Vec<JobInfo>>;
 
+    /// Sends up to `max` dead jobs as new records, and returns their number. Blocks.
+    ///
+    /// # Errors
+    /// As [`steer`](Self::steer).
+    fn redrive_as_new(&self, max: u64) -> Result<u64>;
+
     /// Returns jobs that no caller has seen, without blocking and without using up a delivery.
     fn give_back(&self, jobs: Vec<RemoteJob>);
 

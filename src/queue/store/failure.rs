@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::types::Offset;
+use crate::queue::store::dead_jobs::LetterPlace;
 use crate::queue::store::paged_set::{Paged, PagedSet};
 
 /// The most bytes of an error's text that are kept, in the queue's state and in a dead letter.
@@ -11,7 +12,7 @@ const ERROR_BYTES_MAX: usize = 1024;
 /// The most memory that the distinct error texts of a queue take for one topic.
 pub(in crate::queue) const ERRORS_BYTES_MAX: usize = 32 << 20;
 /// The memory that a distinct failure takes besides its text.
-const OVERHEAD_BYTES: usize = 112;
+const OVERHEAD_BYTES: usize = 168;
 /// What stands for a text beyond that limit.
 const NOT_KEPT: &str = "(not kept, because the errors of the queue's unfinished jobs exceed 32 MiB)";
 
@@ -27,13 +28,15 @@ pub(crate) struct Failure {
     pub(crate) verdict: Option<Reason>,
     /// The error's text. It is empty if there was no room for it.
     pub(in crate::queue) error: Option<Box<str>>,
+    /// The place from which on the letter may have been written already (F-81).
+    pub(in crate::queue) letter_from: Option<LetterPlace>,
 }
 
 impl Failure {
     /// Creates a failure that keeps its text only if that has at most `room` bytes.
     pub(in crate::queue) fn new(verdict: Option<Reason>, error: Option<&str>, room: usize) -> Self {
         let error = error.map(shorten).filter(|text| !text.is_empty());
-        Self { verdict, error: error.map(|text| if text.len() <= room { text } else { "" }.into()) }
+        Self { verdict, letter_from: None, error: error.map(|text| if text.len() <= room { text } else { "" }.into()) }
     }
 
     pub(crate) fn error(&self) -> Option<&str> {

@@ -3,6 +3,7 @@
 use siphasher::sip128::SipHasher24;
 
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
+use crate::queue::store::endings::{TRIM_FROM, oldest_kept};
 use crate::queue::store::paged_set::{Paged, PagedSet};
 
 /// The number of IDs below which expired ones are not worth removing.
@@ -83,11 +84,50 @@ impl Paged for (PartitionId, Claim) {
     }
 }
 
+/// The newest job of each ID that has been freed, so that a look-up still finds its outcome.
+#[derive(Debug, Default)]
+pub(crate) struct FormerIds(PagedSet<(PartitionId, Claim)>);
+
+impl FormerIds {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn get(&self, hash: (u64, u32)) -> Option<(PartitionId, Claim)> {
+        self.iter_from(hash).next().filter(|(_, claim)| claim.id.hash == hash)
+    }
+
+    pub(super) fn iter_from(&self, hash: (u64, u32)) -> impl Iterator<Item = (PartitionId, Claim)> {
+        self.0.iter_from((hash, Timestamp(i64::MIN)))
+    }
+
+    pub(super) fn insert(&mut self, partition: PartitionId, claim: Claim) {
+        let known = self.get(claim.id.hash);
+        if claim.offset.is_none() || known.is_some_and(|(_, known)| known.id.sent > claim.id.sent) {
+            return;
+        }
+        if let Some(older) = known {
+            self.0.remove(older.key());
+        }
+        self.0.insert((partition, claim));
+        if self.len() > TRIM_FROM {
+            let age = |claim: &Claim| (claim.id.sent.0, claim.offset.unwrap_or(0));
+            let oldest = oldest_kept(self.0.iter().map(|(_, claim)| age(&claim)).collect());
+            self.retain(|_, claim| age(claim) >= oldest);
+        }
+    }
+
+    pub(super) fn retain(&mut self, keep: impl Fn(PartitionId, &Claim) -> bool) {
+        self.0.retain(|(partition, claim)| keep(*partition, claim));
+    }
+}
+
 /// The IDs of the jobs that a queue has accepted from one topic.
 #[derive(Debug, Default)]
 pub(crate) struct JobIds {
     /// Each claim with the partition of its job.
     entries: PagedSet<(PartitionId, Claim)>,
+    pub(crate) former: FormerIds,
     /// The number of entries that the last sweep kept, and its time.
     kept: usize,
     swept_at: i64,
@@ -126,7 +166,9 @@ impl JobIds {
     }
 
     pub(crate) fn remove(&mut self, id: &JobId) {
-        self.entries.remove((id.hash, id.sent));
+        if let Some((partition, claim)) = self.entries.remove((id.hash, id.sent)) {
+            self.former.insert(partition, claim);
+        }
     }
 
     /// Returns the IDs whose hash is at least `hash`, in the order of their hashes, each with its partition.
@@ -138,6 +180,7 @@ impl JobIds {
     /// jobs that are not read again, because they `stay` in the queue, keep theirs.
     pub(crate) fn forget_partition(&mut self, partition: PartitionId, stay: impl Fn(Offset) -> bool) {
         self.entries.retain(|&(its_partition, claim)| its_partition != partition || claim.offset.is_some_and(&stay));
+        self.former.retain(|its_partition, _| its_partition != partition);
     }
 
     /// Returns whether a [`sweep`](Self::sweep) is due. Calls `now` only if there are many IDs, or the state `is_large`.
@@ -165,7 +208,12 @@ impl JobIds {
             *self.newest.insert(self.newest.filter(|(seen, _)| *seen >= newest).unwrap_or((newest, now)));
         let expired = read_to.min(Timestamp(newest.0.saturating_add(now.0.saturating_sub(seen_at.0))));
         self.entries.retain(|&(partition, claim)| {
-            claim.id.until > expired || claim.offset.is_some_and(|offset| is_unfinished(partition, offset))
+            let is_needed =
+                claim.id.until > expired || claim.offset.is_some_and(|offset| is_unfinished(partition, offset));
+            if !is_needed {
+                self.former.insert(partition, claim);
+            }
+            is_needed
         });
         (self.kept, self.swept_at) = (self.len(), now.0);
     }

@@ -3,6 +3,8 @@
 
 pub(crate) mod ranges;
 pub(crate) mod paged_set;
+pub(crate) mod endings;
+pub(crate) mod dead_jobs;
 pub(crate) mod job_ids;
 pub(crate) mod parked;
 pub(crate) mod failure;

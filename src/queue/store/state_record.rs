@@ -1,4 +1,4 @@
-//! The persisted delivery state of one queue partition, and its encoding (F-21, F-51, F-74).
+//! The persisted delivery state of one queue partition, and its encoding (F-21, F-51, F-74, F-81).
 //!
 //! Each changelog record holds updates that are applied to the state in order. A full copy of the state can appear
 //! anywhere after the updates that it summarizes. `format.md` gives the bytes.
@@ -9,6 +9,8 @@ use std::ops::Range;
 use crate::broker::state_store::changelog::{RecordDecodeError, after_version};
 use crate::common::byte_reader::ByteReader;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
+use crate::queue::store::dead_jobs::{DeadJob, LetterPlace};
+use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::{Claim, JobId};
 use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
@@ -18,8 +20,10 @@ const KEY_VERSION: u16 = 1; // F-21
 const VALUE_VERSION: u16 = 1; // F-21
 /// The version of a value that has an update of kind 5 to 10.
 const VALUE_VERSION_PARKING: u16 = 2; // F-51
-/// The version of a value that has an update of a higher kind.
+/// The version of a value that has an update of kind 11 to 13.
 const VALUE_VERSION_STEERING: u16 = 3; // F-74
+/// The version of a value that has an update of a higher kind.
+const VALUE_VERSION_OUTCOMES: u16 = 4; // F-81
 
 const KIND_BEGIN: u8 = 0; // F-21
 const KIND_BASE: u8 = 1; // F-21
@@ -35,6 +39,12 @@ const KIND_UNCLAIMED: u8 = 10; // F-51
 const KIND_NAMED: u8 = 11; // F-74
 const KIND_FAILED: u8 = 12; // F-74
 const KIND_PAUSED: u8 = 13; // F-74
+const KIND_DYING: u8 = 14; // F-81
+const KIND_ENDED: u8 = 15; // F-81
+const KIND_FORMER_ID: u8 = 16; // F-81
+const KIND_DEAD: u8 = 17; // F-81
+const KIND_NOT_DEAD: u8 = 18; // F-81
+const KIND_UNTRACKED: u8 = 19; // F-81
 
 /// Size in bytes of the largest encoded `StateUpdate` without a text: a parked job.
 const UPDATE_LEN_MAX: usize = 41;
@@ -94,6 +104,16 @@ pub(crate) enum StateUpdate {
     Failed(Offset, Failure),
     /// The queue delivers no jobs, or delivers them again.
     Paused(bool),
+    /// The jobs in this range, parked or not, have finished like this.
+    Ended(Range<Offset>, Ending),
+    /// A finished job had this ID, which is free again.
+    FormerId(Claim),
+    /// A job is dead, and has its letter in this partition.
+    Dead(DeadJob),
+    /// The entries of the dead jobs with these letters end.
+    NotDead(Range<Offset>),
+    /// No letter outside this range counts without an entry.
+    Untracked(Range<Offset>),
 }
 
 impl StateUpdate {
@@ -102,10 +122,24 @@ impl StateUpdate {
         if claim.offset.is_some() { Self::Named(claim) } else { Self::Claimed(claim.id) }
     }
 
+    /// Returns the update that finishes `jobs` that are not parked, with their `ending` if that may be stored.
+    pub(crate) fn done(jobs: Range<Offset>, ending: Option<Ending>) -> Self {
+        match ending {
+            Some(ending) => Self::Ended(jobs, ending),
+            None => Self::Done(jobs),
+        }
+    }
+
     /// Returns the lowest version of a value that can hold this update.
     fn version(&self) -> u16 {
         match self {
             Self::Begin(_) | Self::Base(_) | Self::Done(_) | Self::Tried(..) => VALUE_VERSION,
+            Self::Failed(_, Failure { letter_from: Some(_), .. })
+            | Self::Ended(..)
+            | Self::FormerId(_)
+            | Self::Dead(_)
+            | Self::NotDead(_)
+            | Self::Untracked(_) => VALUE_VERSION_OUTCOMES,
             Self::Named(_) | Self::Failed(..) | Self::Paused(_) => VALUE_VERSION_STEERING,
             _ => VALUE_VERSION_PARKING,
         }
@@ -164,7 +198,7 @@ impl PersistedState {
             StateUpdate::Begin(offset) => *self = Self { base: *offset, ..Self::default() },
             StateUpdate::Rewind(_) => *self = Self::default(),
             StateUpdate::Base(offset) => self.advance_base(*offset),
-            StateUpdate::Done(range) => self.add_done(range.clone()),
+            StateUpdate::Done(range) | StateUpdate::Ended(range, _) => self.add_done(range.clone()),
             StateUpdate::Unparked(offset) => self.add_done(*offset..offset.saturating_add(1)),
             StateUpdate::Tried(offset, tries) if !self.is_done(*offset) => self.add_tries(*offset, *tries),
             StateUpdate::Parked(job) => {
@@ -280,18 +314,30 @@ fn encode_note(note: &StateUpdate, bytes: &mut Vec<u8>) {
             put(kind, hash.0, &[&hash.1.to_le_bytes(), &sent.0.to_le_bytes(), &until.0.to_le_bytes()]);
         }
         StateUpdate::Rewind(offset) => put(KIND_REWIND, *offset, &[]),
-        StateUpdate::Named(Claim { id: JobId { hash, sent, until }, offset, until_finished }) => {
+        StateUpdate::Named(claim) | StateUpdate::FormerId(claim) => {
+            let Claim { id: JobId { hash, sent, until }, offset, until_finished } = claim;
+            let kind = if matches!(note, StateUpdate::Named(_)) { KIND_NAMED } else { KIND_FORMER_ID };
             let id: [&[u8]; _] =
                 [&hash.0.to_le_bytes(), &hash.1.to_le_bytes(), &sent.0.to_le_bytes(), &until.0.to_le_bytes()];
-            put(KIND_NAMED, offset.unwrap_or(Offset::MAX), &id);
+            put(kind, offset.unwrap_or(Offset::MAX), &id);
             bytes.push(u8::from(*until_finished));
         }
-        StateUpdate::Failed(offset, Failure { verdict, error }) => {
+        StateUpdate::Failed(offset, Failure { verdict, error, letter_from }) => {
             let (verdict, text) = (verdict.map_or(0, |reason| reason as u8), error.as_deref().unwrap_or_default());
             let len = if error.is_some() { text.len() as u16 } else { u16::MAX };
-            put(KIND_FAILED, *offset, &[&[verdict], &len.to_le_bytes(), text.as_bytes()]);
+            let kind = if letter_from.is_some() { KIND_DYING } else { KIND_FAILED };
+            put(kind, *offset, &[&[verdict], &len.to_le_bytes(), text.as_bytes()]);
+            if let Some(LetterPlace { topic, partition, offset }) = letter_from {
+                bytes.extend([&topic.0.to_le_bytes()[..], &partition.to_le_bytes(), &offset.to_le_bytes()].concat());
+            }
         }
         StateUpdate::Paused(is_paused) => put(KIND_PAUSED, u64::from(*is_paused), &[]),
+        StateUpdate::Ended(jobs, Ending { outcome, minute }) => {
+            put(KIND_ENDED, jobs.start, &[&jobs.end.to_le_bytes(), &[*outcome as u8], &minute.to_le_bytes()]);
+        }
+        StateUpdate::Dead(job) => put(KIND_DEAD, job.letter, &[job.hashes.map(u32::to_le_bytes).as_flattened()]),
+        StateUpdate::NotDead(letters) => put(KIND_NOT_DEAD, letters.start, &[&letters.end.to_le_bytes()]),
+        StateUpdate::Untracked(letters) => put(KIND_UNTRACKED, letters.start, &[&letters.end.to_le_bytes()]),
     }
 }
 
@@ -304,7 +350,8 @@ pub(crate) fn decode_key(bytes: &[u8]) -> Result<Key, RecordDecodeError> {
 pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<StateUpdate>, RecordDecodeError> {
     let mut reader = after_version(bytes, VALUE_VERSION, MALFORMED)
         .or_else(|_| after_version(bytes, VALUE_VERSION_PARKING, MALFORMED))
-        .or_else(|_| after_version(bytes, VALUE_VERSION_STEERING, MALFORMED))?;
+        .or_else(|_| after_version(bytes, VALUE_VERSION_STEERING, MALFORMED))
+        .or_else(|_| after_version(bytes, VALUE_VERSION_OUTCOMES, MALFORMED))?;
     let mut notes = Vec::new();
     while !reader.is_empty() {
         notes.push(decode_note(&mut reader).ok_or(MALFORMED)?);
@@ -337,15 +384,16 @@ fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
             if kind == KIND_CLAIMED { StateUpdate::Claimed(id) } else { StateUpdate::Unclaimed(id) }
         }
         KIND_REWIND => StateUpdate::Rewind(offset),
-        KIND_NAMED => {
+        KIND_NAMED | KIND_FORMER_ID => {
             let id = JobId {
                 hash: (reader.u64()?, reader.u32()?),
                 sent: Timestamp(reader.i64()?),
                 until: Timestamp(reader.i64()?),
             };
-            StateUpdate::Named(Claim { id, offset: Some(offset), until_finished: reader.u8()? != 0 })
+            let claim = Claim { id, offset: Some(offset), until_finished: reader.u8()? != 0 };
+            if kind == KIND_NAMED { StateUpdate::Named(claim) } else { StateUpdate::FormerId(claim) }
         }
-        KIND_FAILED => {
+        KIND_FAILED | KIND_DYING => {
             let verdict = match reader.u8()? {
                 0 => None,
                 number => Some(Reason::from_number(number)?),
@@ -354,9 +402,25 @@ fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
                 u16::MAX => None,
                 len => Some(reader.text(len.into())?.into()),
             };
-            StateUpdate::Failed(offset, Failure { verdict, error })
+            let letter_from = match kind {
+                KIND_FAILED => None,
+                _ => Some(LetterPlace {
+                    topic: TopicId(reader.u128()?),
+                    partition: reader.u32()?,
+                    offset: reader.u64()?,
+                }),
+            };
+            StateUpdate::Failed(offset, Failure { verdict, error, letter_from })
         }
         KIND_PAUSED => StateUpdate::Paused(offset != 0),
+        KIND_ENDED => {
+            let jobs = offset..reader.u64().filter(|end| offset < *end)?;
+            let outcome = *JobOutcome::ALL.get(usize::from(reader.u8()?.checked_sub(1)?))?;
+            StateUpdate::Ended(jobs, Ending { outcome, minute: reader.u32()? })
+        }
+        KIND_DEAD => StateUpdate::Dead(DeadJob { letter: offset, hashes: [reader.u32()?, reader.u32()?] }),
+        KIND_NOT_DEAD => StateUpdate::NotDead(offset..reader.u64()?),
+        KIND_UNTRACKED => StateUpdate::Untracked(offset..reader.u64()?),
         _ => return None,
     })
 }
@@ -509,8 +573,8 @@ mod tests {
         .concat();
         let written: Vec<Vec<u8>> = encode_values(&notes).collect();
         assert_eq!(written, [expected]);
-        assert_eq!(decode_value(&[4, 0]), Err(RecordDecodeError::Version { found: 4, supported: 3 }));
-        assert_eq!(decode_value(&[1, 0, 14, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
+        assert_eq!(decode_value(&[5, 0]), Err(RecordDecodeError::Version { found: 5, supported: 4 }));
+        assert_eq!(decode_value(&[1, 0, 20, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
     }
 
     #[test]
@@ -565,6 +629,35 @@ mod tests {
         let expected = [&[3, 0][..], &named, &failed, &[13], &number(1)].concat();
         assert_eq!(decode_value(&expected), Ok(notes.to_vec()));
         assert_eq!(Vec::from_iter(encode_values(&notes)), [expected]);
+    }
+
+    #[test]
+    fn outcome_updates_match_documented_format() {
+        // F-81. The hashes are zlib's CRC-32 of "t:1:2", and the standard check value.
+        let letter_from = Some(LetterPlace { topic: TopicId(2), partition: 3, offset: 4 });
+        let id = JobId { hash: (2, 3), sent: Timestamp(4), until: Timestamp(5) };
+        let notes = [
+            StateUpdate::Failed(1, Failure { verdict: Some(Reason::Rejected), error: None, letter_from }),
+            StateUpdate::Ended(1..2, Ending::new(JobOutcome::Duplicate, Timestamp(240_000))),
+            StateUpdate::FormerId(Claim { id, offset: Some(1), until_finished: true }),
+            StateUpdate::Dead(DeadJob::new(1, ("t", 1, 2), Some(b"123456789"))),
+            StateUpdate::NotDead(1..2),
+            StateUpdate::Untracked(1..2),
+        ];
+        let number = |n: u64| n.to_le_bytes();
+        let rests = [
+            [&[1, 0xff, 0xff][..], &2_u128.to_le_bytes(), &[3, 0, 0, 0], &number(4)].concat(),
+            [&number(2)[..], &[3, 4, 0, 0, 0]].concat(),
+            [&number(2)[..], &[3, 0, 0, 0], &number(4), &number(5), &[1]].concat(),
+            [0x9d31_a989, 0xcbf4_3926].map(u32::to_le_bytes).concat(),
+            number(2).into(),
+            number(2).into(),
+        ];
+        for ((note, rest), kind) in notes.into_iter().zip(rests).zip(14..) {
+            let expected = [&[4, 0, kind][..], &number(1), &rest].concat();
+            assert_eq!(decode_value(&expected), Ok(vec![note.clone()]));
+            assert_eq!(Vec::from_iter(encode_values(&[note])), [expected]);
+        }
     }
 
     #[test]

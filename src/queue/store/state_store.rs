@@ -21,6 +21,7 @@ use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError
 use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::state_store::writer_fence::Gate;
 use crate::broker::topic::registry::Registry;
+use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
 use crate::common::sorted::SortedSet;
 use crate::common::types::{JOB_STORE_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName};
@@ -108,9 +109,11 @@ pub(in crate::queue) struct PendingAck {
 impl Rows {
     /// Appends updates of several rows as one batch, and applies them.
     fn append_all(&mut self, changelog: &Changelog, updates: &[(RowId, StateUpdate)]) -> Result<Offset> {
-        let encode =
-            |(row, update): &(RowId, StateUpdate)| Vec::from_iter(changes(&self.state, *row, from_ref(update)));
-        let end = changelog.append(updates.iter().flat_map(encode))?;
+        let encode = |run: &[(RowId, StateUpdate)]| {
+            let updates = Vec::from_iter(run.iter().map(|(_, update)| update.clone()));
+            Vec::from_iter(changes(&self.state, run[0].0, &updates))
+        };
+        let end = changelog.append(updates.chunk_by(|one, next| one.0 == next.0).flat_map(encode))?;
         updates.iter().for_each(|(row, update)| self.apply(*row, from_ref(update)));
         Ok(end)
     }
@@ -425,6 +428,40 @@ impl Table {
         let mut rows = self.store.table.lock();
         let updates = decide(&rows.state);
         Ok((self.append_locked(&mut rows, row, &updates)?, updates))
+    }
+
+    /// Does [`update`](Self::update) for several rows. A crash keeps or loses up to 64 KiB of updates as a whole.
+    pub(crate) fn update_rows(&self, decide: impl FnOnce(&StoredState) -> Vec<(RowId, StateUpdate)>) -> Result<Offset> {
+        let mut rows = self.store.table.lock();
+        let updates = decide(&rows.state);
+        rows.append_all(self.changelog(), &updates)
+    }
+
+    /// Drops the entries of the dead jobs whose letters were deleted. The next rewrite removes them from the changelog.
+    pub(crate) fn forget_deleted_letters(&self, registry: &Registry) {
+        let rows = self.read(|state| {
+            let rows = state.rows_from("").filter(|(_, row)| row.dead.len() > 0);
+            Vec::from_iter(rows.map(|(id, row)| (id, row.key.topic, row.key.partition)))
+        });
+        let meta = &registry.context().meta;
+        for (row, id, partition) in rows {
+            let start = match meta.name_of(id) {
+                // While a deleted topic has files, a failed disk may have left it open whether the deletion counts.
+                None if meta.deleted().is_empty() => Offset::MAX,
+                None => continue,
+                Some(name) => {
+                    let topic = registry.topic(&name, OpenMode::Open, &TopicConfig::default());
+                    topic.and_then(|topic| Ok(topic.partition(partition)?.log().start())).unwrap_or(0)
+                }
+            };
+            // Acks need the lock too, so each step removes only some entries.
+            let next_step = |state: &StoredState| {
+                state.at(row).dead.iter_from(0).take(UPDATES_AT_ONCE).take_while(|job| job.letter < start).last()
+            };
+            while let Some(last) = self.read(next_step) {
+                self.store.table.lock().state.update(row, &StateUpdate::NotDead(0..last.letter + 1));
+            }
+        }
     }
 
     fn append_locked(&self, rows: &mut Rows, row: RowId, updates: &[StateUpdate]) -> Result<Offset> {

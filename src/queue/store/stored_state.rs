@@ -8,6 +8,8 @@ use std::ops::Range;
 use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
+use crate::queue::store::dead_jobs::DeadJobs;
+use crate::queue::store::endings::{Endings, KEPT_MINUTES, TRIM_FROM, oldest_kept};
 use crate::queue::store::failure::{ERRORS_BYTES_MAX, Failure, Failures};
 use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::parked::{ParkedJob, ParkedJobs};
@@ -15,6 +17,8 @@ use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, decode
 
 /// The number of parked jobs or job IDs that one step of a rewrite copies.
 const ENTRIES_AT_ONCE: usize = 4096;
+/// The interval at which old outcomes are forgotten, in minutes.
+const TRIM_INTERVAL: u32 = 60;
 
 /// The state of the queues that share a changelog.
 #[derive(Debug, Default)]
@@ -24,7 +28,7 @@ pub(crate) struct StoredState {
     /// The state of each queue in each topic, and the index of each pair in that list.
     topics: Vec<TopicState>,
     by_topic: BTreeMap<(String, TopicId), usize>,
-    /// The number of parked jobs and job IDs in all rows.
+    /// The number of parked and dead jobs, job IDs and runs of outcomes in all rows.
     entries: usize,
     /// The number of records in the job store that parked jobs refer to.
     chunks: u64,
@@ -39,6 +43,26 @@ struct TopicState {
     error_bytes: usize,
     /// Whether the size has been reported as close to its limit.
     is_reported: bool,
+    /// The number of runs of outcomes in the rows.
+    runs: usize,
+    /// The minute from which an outcome makes the old ones expire.
+    trim_at: u32,
+}
+
+impl TopicState {
+    fn entries(&self) -> usize {
+        self.parked + self.ids.len() + self.ids.former.len() + self.runs
+    }
+
+    /// Forgets the outcomes that are too old at `minute` or too many, and their jobs' IDs.
+    fn trim_endings(&mut self, rows: &mut [Row], minute: u32) {
+        let ages = self.rows.values().flat_map(|row| rows[row.0].endings.ages());
+        let oldest = oldest_kept(ages.collect()).max((minute.saturating_sub(KEPT_MINUTES).into(), 0));
+        self.rows.values().for_each(|row| rows[row.0].endings.forget_before(oldest));
+        self.runs = self.rows.values().map(|row| rows[row.0].endings.len()).sum();
+        self.ids.former.retain(|partition, claim| rows[self.rows[&partition].0].has_outcome(claim));
+        self.trim_at = self.trim_at.max(minute.saturating_add(TRIM_INTERVAL));
+    }
 }
 
 /// Returns whether the job at an offset is unfinished. `topic` has the index in `rows` of each partition.
@@ -59,6 +83,9 @@ pub(crate) struct Row {
     pub(crate) scanned: Offset,
     /// The failures of parked jobs.
     pub(crate) failures: Failures,
+    pub(crate) endings: Endings,
+    /// Only the rows of dead-letter topics have these.
+    pub(crate) dead: DeadJobs,
     /// Only the row with the key [`Key::of_queue`] has this set.
     pub(crate) is_paused: bool,
     /// The index of the topic's state.
@@ -74,12 +101,57 @@ pub(crate) struct RowId(usize);
 pub(crate) enum CopyCursor {
     Row(usize),
     Parked(usize, Offset),
+    Endings(usize, Offset),
+    Dead(usize, Offset),
     Ids(usize, (u64, u32)),
+    FormerIds(usize, (u64, u32)),
 }
 
 impl Row {
     pub(crate) fn is_unfinished(&self, offset: Offset) -> bool {
         !self.saved.is_done(offset) || self.parked.get(offset).is_some()
+    }
+
+    fn has_outcome(&self, claim: &Claim) -> bool {
+        claim.offset.is_some_and(|offset| self.endings.outcome(offset).is_some())
+    }
+
+    /// Returns whether a letter of the queue at this offset stands for a dead job.
+    pub(crate) fn is_dead(&self, letter: Offset) -> bool {
+        self.dead.has(letter) || self.is_untracked(letter)
+    }
+
+    /// Returns whether it does so without an entry.
+    pub(crate) fn is_untracked(&self, letter: Offset) -> bool {
+        self.dead.untracked.contains(&letter) && !self.saved.is_done(letter)
+    }
+
+    /// Returns the offsets at which such letters can be.
+    pub(crate) fn untracked(&self) -> Range<Offset> {
+        self.saved.base().max(self.dead.untracked.start)..self.dead.untracked.end
+    }
+
+    /// Returns the offset before which no letter stands for a dead job.
+    pub(crate) fn first_dead(&self) -> Offset {
+        let tracked = self.dead.iter_from(0).next().map(|job| job.letter);
+        tracked.into_iter().chain(self.untracked().next()).min().unwrap_or(Offset::MAX)
+    }
+
+    /// Returns the updates that park `job` with `failure`, as far as they change anything. A dead letter that keeps failing must
+    /// not fill the state topic.
+    pub(in crate::queue) fn parking(
+        &self,
+        job: ParkedJob,
+        failure: Option<Failure>,
+    ) -> impl Iterator<Item = StateUpdate> {
+        let failure = failure.filter(|new| new != self.failures.get(job.offset).unwrap_or(&Failure::default()));
+        let parked = (self.parked.get(job.offset) != Some(job)).then_some(StateUpdate::Parked(job));
+        parked.into_iter().chain(failure.map(|failure| StateUpdate::Failed(job.offset, failure)))
+    }
+
+    fn unpark(&mut self, offset: Offset) {
+        self.chunks -= chunks_of(self.parked.remove(offset));
+        self.failures.remove(offset);
     }
 
     /// Counts the offsets in `offsets` that are neither finished nor parked.
@@ -108,8 +180,11 @@ impl StoredState {
 
     pub(in crate::queue) fn update(&mut self, id: RowId, update: &StateUpdate) {
         let row = &mut self.rows[id.0];
-        let TopicState { ids, parked, error_bytes, .. } = &mut self.topics[row.topic];
-        let (parked_before, ids_before) = (row.parked.len(), ids.len());
+        let topic = &mut self.topics[row.topic];
+        self.entries -= topic.entries() + row.dead.len();
+        let TopicState { ids, parked, error_bytes, runs, .. } = topic;
+        *parked -= row.parked.len();
+        *runs -= row.endings.len();
         let error_bytes_before = row.failures.bytes();
         let chunks_before = row.chunks;
         row.saved.add(update);
@@ -117,10 +192,21 @@ impl StoredState {
             StateUpdate::Parked(job) => {
                 row.chunks += chunks_of(Some(job));
                 row.chunks -= chunks_of(row.parked.insert(job));
+                row.endings.remove(job.offset..job.offset.saturating_add(1));
             }
-            StateUpdate::Unparked(offset) => {
-                row.chunks -= chunks_of(row.parked.remove(offset));
-                row.failures.remove(offset);
+            StateUpdate::Unparked(offset) => row.unpark(offset),
+            StateUpdate::Ended(ref jobs, ending) => {
+                let parked = row.parked.iter_from(jobs.start).map(|job| job.offset);
+                for offset in Vec::from_iter(parked.take_while(|offset| *offset < jobs.end)) {
+                    row.unpark(offset);
+                }
+                row.endings.insert(jobs.clone(), ending);
+            }
+            StateUpdate::FormerId(claim) => ids.former.insert(row.key.partition, claim),
+            StateUpdate::Dead(job) => row.dead.insert(job),
+            StateUpdate::NotDead(ref letters) => row.dead.remove(letters),
+            StateUpdate::Untracked(Range { start, end }) => {
+                row.dead.untracked = start.max(row.dead.untracked.start)..end.min(row.dead.untracked.end);
             }
             StateUpdate::Failed(offset, ref failure) => {
                 row.failures.remove(offset);
@@ -145,13 +231,22 @@ impl StoredState {
                 });
                 ids.forget_partition(row.key.partition, |offset| row.parked.get(offset).is_some());
                 row.scanned = 0;
+                row.endings = Endings::default();
+                row.dead = DeadJobs::default();
             }
             StateUpdate::Base(_) | StateUpdate::Done(_) | StateUpdate::Tried(..) => {}
         }
         self.chunks = self.chunks + row.chunks - chunks_before;
         *error_bytes = *error_bytes + row.failures.bytes() - error_bytes_before;
-        *parked = *parked + row.parked.len() - parked_before;
-        self.entries = self.entries + row.parked.len() + ids.len() - parked_before - ids_before;
+        *parked += row.parked.len();
+        *runs += row.endings.len();
+        self.entries += row.dead.len();
+        if let StateUpdate::Ended(_, ending) = update
+            && (ending.minute > topic.trim_at || topic.runs > TRIM_FROM)
+        {
+            topic.trim_endings(&mut self.rows, ending.minute);
+        }
+        self.entries += topic.entries();
     }
 
     /// Returns the ID of the row for `key`, and creates an empty row if needed.
@@ -173,6 +268,8 @@ impl StoredState {
             chunks: 0,
             scanned,
             failures,
+            endings: Endings::default(),
+            dead: DeadJobs::default(),
             is_paused,
             topic,
         });
@@ -241,10 +338,10 @@ impl StoredState {
 
     /// Forgets the job IDs of the row's queue and topic that are no longer needed; see [`JobIds::sweep`].
     pub(in crate::queue) fn sweep_ids(&mut self, row: RowId, read_to: Timestamp, now: Timestamp) {
-        let TopicState { rows, ids, .. } = &mut self.topics[self.rows[row.0].topic];
-        self.entries -= ids.len();
-        ids.sweep(read_to, now, is_unfinished(&self.rows, rows));
-        self.entries += ids.len();
+        let topic = &mut self.topics[self.rows[row.0].topic];
+        self.entries -= topic.entries();
+        topic.ids.sweep(read_to, now, is_unfinished(&self.rows, &topic.rows));
+        self.entries += topic.entries();
     }
 
     /// Returns the number of parked jobs and job IDs in the row's queue and topic.
@@ -265,7 +362,7 @@ impl StoredState {
         ERRORS_BYTES_MAX.saturating_sub(self.topic(row).error_bytes)
     }
 
-    /// Returns the number of rows, and the number of parked jobs and job IDs.
+    /// Returns the number of rows, and of their entries.
     pub(in crate::queue) fn size(&self) -> (usize, usize) {
         (self.by_key.len(), self.entries)
     }
@@ -305,11 +402,40 @@ impl StoredState {
                 let entries =
                     copied.flat_map(|job| std::iter::once(StateUpdate::Parked(job)).chain(failure(job.offset)));
                 updates.insert(RowId(at), entries.collect());
-                Some(jobs.next().map_or(CopyCursor::Row(at + 1), |job| CopyCursor::Parked(at, job.offset)))
+                Some(jobs.next().map_or(CopyCursor::Endings(at, 0), |job| CopyCursor::Parked(at, job.offset)))
+            }
+            CopyCursor::Endings(at, from) => {
+                let mut runs = self.rows[at].endings.iter_from(from);
+                let copied = runs.by_ref().take(ENTRIES_AT_ONCE);
+                updates.insert(RowId(at), copied.map(|(jobs, ending)| StateUpdate::Ended(jobs, ending)).collect());
+                Some(runs.next().map_or(CopyCursor::Dead(at, 0), |(jobs, _)| CopyCursor::Endings(at, jobs.start)))
+            }
+            CopyCursor::Dead(at, from) => {
+                let dead = &self.rows[at].dead;
+                let untracked = dead.is_tracking().then(|| StateUpdate::Untracked(dead.untracked.clone()));
+                let mut jobs = dead.iter_from(from);
+                let copied = jobs.by_ref().take(ENTRIES_AT_ONCE).map(StateUpdate::Dead);
+                updates.insert(RowId(at), copied.chain(untracked).collect());
+                Some(jobs.next().map_or(CopyCursor::Row(at + 1), |job| CopyCursor::Dead(at, job.letter)))
+            }
+            CopyCursor::FormerIds(at, from) => {
+                let TopicState { rows, ids, .. } = &self.topics[at];
+                let mut former = ids.former.iter_from(from);
+                for (partition, claim) in former.by_ref().take(ENTRIES_AT_ONCE) {
+                    // An outcome also shows that every node can read this update.
+                    if self.at(rows[&partition]).has_outcome(&claim) {
+                        updates.entry(rows[&partition]).or_default().push(StateUpdate::FormerId(claim));
+                    }
+                }
+                Some(
+                    former
+                        .next()
+                        .map_or(CopyCursor::Ids(at + 1, (0, 0)), |(_, it)| CopyCursor::FormerIds(at, it.id.hash)),
+                )
             }
             CopyCursor::Ids(at, from) => self.topics.get(at).map(|TopicState { rows, ids, .. }| {
                 // The next part starts at a new hash, so a part may be longer than the limit.
-                let (mut next, mut last) = (CopyCursor::Ids(at + 1, (0, 0)), from);
+                let (mut next, mut last) = (CopyCursor::FormerIds(at, (0, 0)), from);
                 for (count, (partition, claim @ Claim { id, .. })) in ids.iter_from(from).enumerate() {
                     if count >= ENTRIES_AT_ONCE && id.hash != last {
                         next = CopyCursor::Ids(at, id.hash);

@@ -4,9 +4,9 @@ use std::sync::{Arc, Weak};
 
 use crate::admin::queues::messages::QueueReply;
 use crate::broker::topic::context::BrokerContext;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::platform::time::Deadline;
-use crate::queue::job_info::{JobAction, JobInfo, Steering};
+use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::remote::call::{Call, Pending, QueueLink, RemoteJob, Settlement};
 use crate::queue::shared::Settings;
@@ -124,18 +124,14 @@ impl QueueLink for SessionLink {
 
     /// Uses a request of its own. In the session, a broker that does not know it would cost the handle its jobs.
     fn steer(&self, steering: Steering) -> Result<Vec<JobInfo>> {
-        let Session { connector, context, queue, .. } = &*self.0;
-        context.check_open()?;
-        // A repeated change could hit a later job with the same ID, or one that has failed again.
-        let may_repeat = !matches!(steering, Steering::Job(_, action) if action != JobAction::LookUp);
-        let (what, request, mut is_sent) = ("steering a job", NativeRequest::Steer(queue.clone(), steering), false);
-        let reply: QueueReply = connector.call(what, |client| {
-            if std::mem::replace(&mut is_sent, true) && !may_repeat {
-                return Ok(Err(self.0.timed_out()));
-            }
-            ask(client, Target::Any, &request)
-        })??;
-        reply.into_found_jobs()
+        steer(&self.0, steering)?.into_found_jobs()
+    }
+
+    fn redrive_as_new(&self, max: u64) -> Result<u64> {
+        match steer(&self.0, Steering::RedriveAsNew(max))? {
+            QueueReply::Changed(count) => Ok(count),
+            _ => Err(Error::Unsupported { what: "the broker has not said how many jobs it has redriven".into() }),
+        }
     }
 
     fn give_back(&self, jobs: Vec<RemoteJob>) {
@@ -165,4 +161,18 @@ impl QueueLink for SessionLink {
         let unsent = Vec::from_iter(session.state.lock().backlogs.iter_mut().flat_map(|it| it.calls.drain(..)));
         unsent.into_iter().for_each(|it| it.pending.complete(Err(CLOSED)));
     }
+}
+
+/// Runs `steering` on the broker. Blocks.
+fn steer(session: &Session, steering: Steering) -> Result<QueueReply> {
+    session.context.check_open()?;
+    let may_repeat = steering.may_repeat();
+    let request = NativeRequest::Steer(session.queue.clone(), steering);
+    let mut is_sent = false;
+    session.connector.call("steering a job", |client| {
+        if std::mem::replace(&mut is_sent, true) && !may_repeat {
+            return Ok(Err(session.timed_out()));
+        }
+        ask(client, Target::Any, &request)
+    })?
 }

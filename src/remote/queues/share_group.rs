@@ -169,6 +169,10 @@ impl QueueLink for ShareLink {
         Err(unsupported("`job`, `peek` or `set_paused`"))
     }
 
+    fn redrive_as_new(&self, _: u64) -> Result<u64> {
+        Err(unsupported("`redrive_as_new`"))
+    }
+
     fn gives_jobs_up(&self) -> bool {
         true
     }

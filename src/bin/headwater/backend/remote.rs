@@ -6,10 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use headwater::JobAction;
 use headwater::client::{
     Client, ClientError, GroupSummary, Positions, QueueCommand, QueueReply, QueueRequest, Replicas, Sending,
-    ShareOffset, Steering, TopicSetting, TransactionDescription,
+    ShareOffset, TopicSetting, TransactionDescription,
 };
 use headwater::fault::ErrorCode;
 use headwater::{
@@ -342,9 +341,7 @@ impl Backend for Remote {
             QueueRequest::Queue(_, QueueCommand::Redrive(_) | QueueCommand::Purge(_)) => {
                 Ok(self.client.queue_admin(request)?)
             }
-            QueueRequest::Steer(_, Steering::Job(_, action)) if *action != JobAction::LookUp => {
-                Ok(self.client.queue_admin(request)?)
-            }
+            QueueRequest::Steer(_, steering) if !steering.may_repeat() => Ok(self.client.queue_admin(request)?),
             _ => retrying(&mut self.client, |client| client.queue_admin(request)),
         }
     }

@@ -55,7 +55,7 @@ pub(super) fn act(
         let words = format!("queue {queue:?} has no such job; it forgets the ID of a finished job after a while");
         return Err(Failure::new(Exit::NotFound, "unknown_job", words));
     };
-    if job.state == headwater::JobState::Finished {
+    if job.state == headwater::JobState::Finished && job.outcome.is_none() {
         warn(
             "the job was acked, cancelled, purged or a duplicate, or its dead letter is gone; the queue cannot tell which",
         );
@@ -90,6 +90,7 @@ impl Serialize for JobRow {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (job, mut map) = (&self.0, serializer.serialize_map(None)?);
         map.serialize_entry("state", &job.state)?;
+        map.serialize_entry("outcome", &job.outcome.map(headwater::JobOutcome::as_str))?;
         map.serialize_entry("topic", &job.topic)?;
         map.serialize_entry("partition", &job.partition)?;
         map.serialize_entry("offset", &job.offset)?;
@@ -120,7 +121,7 @@ impl Row for JobRow {
             job.deliveries.map_or_else(|| UNKNOWN.into(), |count| count.to_string()),
             job.priority.map_or_else(|| UNKNOWN.into(), |priority| priority.to_string()),
             due_cell(job.due),
-            start(job.reason.as_deref()),
+            start(job.reason.as_deref().or(job.outcome.map(headwater::JobOutcome::as_str))),
             job.error.clone().unwrap_or_else(|| "-".into()),
             text(&job.value),
         ]

@@ -104,6 +104,9 @@ pub(crate) enum Command {
         /// Redrive at most this many [default: all]
         #[arg(long, short = 'n', value_name = "N", value_parser = value_parser!(u64).range(1..), conflicts_with = "job")]
         limit: Option<u64>,
+        /// Send the jobs as new records, which other queues and groups see too
+        #[arg(long, conflicts_with = "job")]
+        as_new: bool,
         #[command(flatten)]
         job: JobName,
     },
@@ -184,8 +187,8 @@ pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Resu
         Command::Redrive { queue, job, .. } if job.key().is_some() => {
             job::act(&mut store, queue, job, JobAction::Redrive, output)?
         }
-        Command::Redrive { queue, limit, .. } => {
-            let jobs = redrive(&mut store, queue, *limit)?;
+        Command::Redrive { queue, limit, as_new, .. } => {
+            let jobs = redrive(&mut store, queue, *limit, *as_new)?;
             let words = format!("dead letters of queue {} redriven: {jobs}", escape_control_chars(queue));
             output.print(&Changed { queue, done: "redriven", state: JobStatus::Dead, jobs }, words)?;
         }
@@ -197,7 +200,7 @@ pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Resu
             let shown = escape_control_chars(queue);
             consent.ask(&format!("drop all {} jobs of queue {shown}", names.join(" and ")))?;
             for state in states {
-                let jobs = change(&mut store, queue, QueueCommand::Purge(state))?;
+                let jobs = changed_jobs(run(&mut store, queue, QueueCommand::Purge(state)))?;
                 let words = format!("{} jobs of queue {shown} purged: {jobs}", state.as_str());
                 output.print(&Changed { queue, done: "purged", state, jobs }, words)?;
             }
@@ -236,8 +239,8 @@ fn describe_all(store: &mut Opened, named: &[String]) -> Result<Vec<QueueDescrip
     Ok(all)
 }
 
-fn change(store: &mut Opened, queue: &str, command: QueueCommand) -> Result<u64, Failure> {
-    match run(store, queue, command) {
+fn changed_jobs(reply: Result<QueueReply, Failure>) -> Result<u64, Failure> {
+    match reply {
         Ok(QueueReply::Changed(jobs)) => Ok(jobs),
         Ok(_) => Err(unexpected_reply()),
         Err(failure @ Failure::Error { kind: "unreachable" | "io", .. }) => {
@@ -248,13 +251,17 @@ fn change(store: &mut Opened, queue: &str, command: QueueCommand) -> Result<u64,
 }
 
 /// Redrives no more dead letters than there are now, so that the command ends even if the jobs fail again at once.
-fn redrive(store: &mut Opened, queue: &str, limit: Option<u64>) -> Result<u64, Failure> {
+fn redrive(store: &mut Opened, queue: &str, limit: Option<u64>, as_new: bool) -> Result<u64, Failure> {
     let dead = describe(store, queue)?.dead.unwrap_or(u64::MAX);
     let (wanted, mut sent) = (limit.map_or(dead, |limit| limit.min(dead)), 0);
     warn_of_invalid_options(store, queue, wanted);
     loop {
         let chunk = (wanted - sent).min(REDRIVE_CHUNK);
-        let jobs = change(store, queue, QueueCommand::Redrive(chunk)).map_err(|failure| match sent {
+        let reply = match as_new {
+            true => steer(store, queue, Steering::RedriveAsNew(chunk)),
+            false => run(store, queue, QueueCommand::Redrive(chunk)),
+        };
+        let jobs = changed_jobs(reply).map_err(|failure| match sent {
             0 => failure,
             _ => failure.with_detail(format_args!("at least {sent} were redriven")),
         })?;

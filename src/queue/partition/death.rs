@@ -1,0 +1,175 @@
+//! Turns a failed job into a dead one, and derives its dead letter.
+//!
+//! 1. The job is parked with its verdict and the end of the dead-letter topic, and that is fsynced. From here on it is dead.
+//! 2. The letter is written. After a failure or a crash, the next attempt first looks for it from that end on.
+//! 3. One append replaces the parked job with an [entry](crate::queue::store::dead_jobs) that refers to the letter.
+//!
+//! - DEATH-1: a letter counts only through that entry. A job can thus be cancelled or redriven between any two steps.
+//! - DEATH-2: the entry is durable before the queue's committed offset passes the job.
+
+use std::sync::Arc;
+
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::queue::job_options::JobHeaders;
+use crate::queue::partition::dead_letter::{DeadLetter, DeadLetters};
+use crate::queue::partition::parking::DEAD_LETTER_RETRY;
+use crate::queue::partition::settle::Wait;
+use crate::queue::partition::state::{Jobs, QueuePartition};
+use crate::queue::partition::state_machine::Phase;
+use crate::queue::store::dead_jobs::{DeadJob, LetterPlace};
+use crate::queue::store::endings::JobOutcome;
+use crate::queue::store::failure::{Failure, Reason};
+use crate::queue::store::state_record::StateUpdate;
+
+/// A failed job whose letter one thread is writing.
+pub(crate) struct Death<'a> {
+    pub(crate) topic: Arc<DeadLetters>,
+    pub(crate) letter: DeadLetter<'a>,
+    /// The job's phase for as long as nothing else has happened to it.
+    phase: Phase,
+}
+
+impl Death<'_> {
+    fn offset(&self) -> Offset {
+        self.letter.record.offset()
+    }
+
+    fn is_current(&self, jobs: &Jobs) -> bool {
+        jobs.state.phase_of(self.offset()) == Some(self.phase)
+    }
+}
+
+part! {
+    /// Records the deaths of a partition's jobs.
+    Deaths, deaths
+}
+
+impl<'a> Deaths<'a> {
+    /// Claims the failed job at offset `wanted`, or the oldest. The caller must pass the result of
+    /// [`write_letter`](Self::write_letter) to [`end`](Self::end).
+    pub(crate) fn begin(&self, wanted: Option<Offset>) -> Option<Death<'a>> {
+        let (mut jobs, now) = self.lock_and_tick();
+        if wanted.is_none() && jobs.state.failed().next().is_none() && jobs.parking.due_failed(now).is_some() {
+            drop(jobs);
+            self.rows().load_failed();
+            jobs = self.jobs.lock();
+        }
+        // Without a dead-letter topic, only a share group fails jobs, and it archives them itself.
+        jobs.rules.dead_letters()?;
+        let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
+        let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
+        // A delivery that has timed out has no error, but an earlier one may.
+        let stored = || self.read_row(|row| row.failures.get(offset)?.error().map(Into::into));
+        let error = jobs.state.error(offset).map(Into::into).or_else(stored);
+        Some(Death {
+            topic: Arc::clone(jobs.rules.dead_letters()?),
+            letter: DeadLetter { from: self.0.partition().name(), record: record.clone(), deliveries, reason, error },
+            phase: jobs.state.phase_of(offset)?,
+        })
+    }
+
+    /// Does steps 1 and 2, and returns the place of the durable letter. Blocks.
+    ///
+    /// # Errors
+    /// Any error from writing the queue's state or the dead-letter topic.
+    pub(crate) fn write_letter(&self, death: &Death<'_>) -> Result<LetterPlace> {
+        let earlier = self.read_row(|row| row.failures.get(death.offset())?.letter_from);
+        if let Some(from) = earlier.filter(|_| !seeded_bug!("queue_writes_dead_letter_again"))
+            && let Some(found) = death.topic.find_written(&death.letter, from)?
+        {
+            return Ok(found);
+        }
+        death.topic.send(&death.letter, |letter_from| {
+            if (letter_from.is_none() && !self.may_steer()) || seeded_bug!("queue_writes_letter_before_death") {
+                return Ok(());
+            }
+            let mut jobs = self.jobs.lock();
+            if death.is_current(&jobs) {
+                self.store(&mut jobs, death.offset(), letter_from)?;
+            }
+            drop(jobs);
+            self.sync()
+        })
+    }
+
+    /// Makes the death of the job at `offset` durable without waiting for its letter, which another thread has claimed.
+    pub(crate) fn store_claimed(&self, offset: Offset) -> Result<()> {
+        if self.may_steer() {
+            self.store(&mut self.jobs.lock(), offset, None)?;
+        }
+        self.sync()
+    }
+
+    /// Parks a claimed job with its verdict. It stays in the window.
+    fn store(&self, jobs: &mut Jobs, offset: Offset, letter_from: Option<LetterPlace>) -> Result<()> {
+        let Some(Phase::DeadLettering { reason, .. }) = jobs.state.phase_of(offset) else { return Ok(()) };
+        self.table.update(self.row, |state| {
+            let row = state.at(self.row);
+            let last = row.failures.get(offset);
+            let error = jobs.state.error(offset).or_else(|| last?.error());
+            let mut failure = Failure::new(Some(reason), error, state.room_for_errors(self.row));
+            failure.letter_from = letter_from.or_else(|| last?.letter_from);
+            row.parking(jobs.entry_of(offset, row.parked.get(offset)), Some(failure)).collect()
+        })?;
+        if jobs.state.is_in_order(offset) {
+            jobs.state.turn_into_loaded(offset);
+            jobs.parking.hold_record(offset);
+        }
+        Ok(())
+    }
+
+    /// Does step 3 if the letter was `written`, after which the caller must [`sync`](Self::sync). Otherwise takes the job out of the
+    /// window until the next attempt, so that it keeps neither the window nor the disk full.
+    ///
+    /// # Errors
+    /// The error in `written`, or any error from appending to the state topic.
+    pub(crate) fn end(&self, death: &Death<'_>, written: Result<LetterPlace>) -> Result<()> {
+        let mut jobs = self.jobs.lock();
+        if death.is_current(&jobs) {
+            let ended = written.and_then(|place| self.replace_with_entry(&mut jobs, death, place));
+            return ended.inspect_err(|_| self.postpone(&mut jobs, death));
+        }
+        // The job was cancelled or redriven, or the broker has closed. An untracked letter would still count.
+        let place = written?;
+        let row = death.topic.row_of(place);
+        let done = StateUpdate::Done(place.offset..place.offset + 1);
+        self.table
+            .update(row, |state| Vec::from_iter(state.at(row).is_untracked(place.offset).then_some(done)))
+            .map(drop)
+    }
+
+    fn replace_with_entry(&self, jobs: &mut Jobs, death: &Death<'_>, place: LetterPlace) -> Result<()> {
+        let DeadLetter { from, record, .. } = &death.letter;
+        let position = (from.topic.as_str(), from.partition, record.offset());
+        let entry = StateUpdate::Dead(DeadJob::new(place.offset, position, JobHeaders::id_of(&record.view())));
+        let row = death.topic.row_of(place);
+        let entry = self.table.read(|state| state.at(row).dead.is_tracking()).then_some((row, entry));
+        let end = self.finish_with(jobs, &[record.offset()], Some(JobOutcome::Failed), entry.as_slice())?;
+        jobs.unsynced_acks.push((record.offset(), end)); // DEATH-2
+        Ok(())
+    }
+
+    /// Blocks until the queue's state is durable, and lets the committed offset pass the deaths that have ended.
+    pub(crate) fn sync(&self) -> Result<()> {
+        let end = self.table.changelog().end();
+        self.table.changelog().sync_to(end)?;
+        self.committer().note_synced(end);
+        Ok(())
+    }
+
+    fn postpone(&self, jobs: &mut Jobs, death: &Death<'_>) {
+        let now = self.clock.uptime();
+        let offset = death.offset();
+        // Workers without a dead-letter topic may have changed the rules during the write.
+        let verdict = jobs.rules.dead_letters().map(|_| death.letter.reason);
+        let wait = Wait::failed(offset, verdict, death.letter.error.as_deref());
+        jobs.parking.postpone_failed(offset, now);
+        if !self.may_steer() || self.outcomes().park(jobs, &[wait], now).is_err() {
+            match verdict {
+                Some(_) => jobs.state.postpone_dead_letter(offset, now.saturating_add(DEAD_LETTER_RETRY)),
+                None => jobs.state.release(offset, Reason::Retried),
+            }
+        }
+    }
+}

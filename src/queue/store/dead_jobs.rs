@@ -1,0 +1,115 @@
+//! The dead jobs of a queue whose letters are in one partition of a dead-letter topic (F-81).
+//!
+//! A job is dead because it has an entry here. Its letter is only the copy of its record, and a letter without an entry means
+//! nothing to the queue. The exception are the *untracked* letters of earlier releases, which count until they are marked as done.
+
+use std::ops::Range;
+
+use crate::common::types::{Offset, PartitionId, TopicId};
+use crate::queue::store::paged_set::{Paged, PagedSet};
+
+/// An offset in a dead-letter topic.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct LetterPlace {
+    pub(crate) topic: TopicId,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+}
+
+/// The entry of a dead job. Hashes can collide, so only the letter tells which job it is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct DeadJob {
+    pub(crate) letter: Offset,
+    /// The hashes of the job's position and ID. Without an ID, both are that of the position.
+    pub(crate) hashes: [u32; 2],
+}
+
+impl DeadJob {
+    pub(crate) fn new(letter: Offset, position: (&str, PartitionId, Offset), id: Option<&[u8]>) -> Self {
+        let position = position_hash(position);
+        Self { letter, hashes: [position, id.map_or(position, id_hash)] }
+    }
+}
+
+pub(crate) fn position_hash((topic, partition, offset): (&str, PartitionId, Offset)) -> u32 {
+    id_hash(format!("{topic}:{partition}:{offset}").as_bytes()) // F-81
+}
+
+pub(crate) fn id_hash(id: &[u8]) -> u32 {
+    crc32fast::hash(id) // F-81
+}
+
+impl Paged for [u64; 2] {
+    type Key = Self;
+    type Fields = Self;
+
+    fn key(&self) -> Self {
+        *self
+    }
+
+    fn to_fields(self) -> Self {
+        self
+    }
+
+    fn from_fields(fields: Self) -> Self {
+        fields
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct DeadJobs {
+    /// Each letter's offset with both hashes.
+    by_letter: PagedSet<[u64; 2]>,
+    /// Each hash with its letter's offset.
+    by_hash: PagedSet<[u64; 2]>,
+    /// The offsets at which letters count without an entry. The range only ever shrinks.
+    pub(crate) untracked: Range<Offset>,
+}
+
+impl Default for DeadJobs {
+    fn default() -> Self {
+        Self { by_letter: PagedSet::default(), by_hash: PagedSet::default(), untracked: 0..Offset::MAX }
+    }
+}
+
+impl DeadJobs {
+    pub(crate) fn len(&self) -> usize {
+        self.by_letter.len()
+    }
+
+    /// Returns whether a new letter needs an entry.
+    pub(crate) fn is_tracking(&self) -> bool {
+        self.untracked.end < Offset::MAX
+    }
+
+    pub(crate) fn has(&self, letter: Offset) -> bool {
+        self.iter_from(letter).next().is_some_and(|job| job.letter == letter)
+    }
+
+    pub(crate) fn iter_from(&self, letter: Offset) -> impl Iterator<Item = DeadJob> {
+        let entries = self.by_letter.iter_from([letter, 0]);
+        entries.map(|[letter, both]| DeadJob { letter, hashes: [(both >> 32) as u32, both as u32] })
+    }
+
+    /// Returns the offsets of the letters whose job may have the position or ID with this `hash`.
+    pub(crate) fn with_hash(&self, hash: u32) -> impl Iterator<Item = Offset> {
+        let hash = u64::from(hash);
+        self.by_hash.iter_from([hash, 0]).map_while(move |[other, letter]| (other == hash).then_some(letter))
+    }
+
+    pub(super) fn insert(&mut self, DeadJob { letter, hashes }: DeadJob) {
+        let [position, id] = hashes.map(u64::from);
+        self.by_letter.insert([letter, position << 32 | id]);
+        self.by_hash.insert([position, letter]);
+        self.by_hash.insert([id, letter]);
+    }
+
+    pub(super) fn remove(&mut self, letters: &Range<Offset>) {
+        let gone = self.by_letter.iter_from([letters.start, 0]).take_while(|[letter, _]| *letter < letters.end);
+        for [letter, both] in Vec::from_iter(gone) {
+            self.by_letter.remove([letter, both]);
+            self.by_hash.remove([both >> 32, letter]);
+            self.by_hash.remove([both & u64::from(u32::MAX), letter]);
+        }
+    }
+}
