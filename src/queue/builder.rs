@@ -26,6 +26,7 @@ use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Settings, Shared};
 use crate::queue::store::state_store::Table;
 use crate::queue::suspects::Isolation;
+use crate::queue::wishes::Wish;
 use crate::ring::Notify;
 
 /// How long workers wait for a node that keeps their queue open for share consumers. If that node has died, its
@@ -35,16 +36,14 @@ const HANDOVER_TIMEOUT: Duration = MEMBER_SESSION_TIMEOUT.saturating_mul(3);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Upper limit for `max_in_flight`.
 const IN_FLIGHT_MAX: usize = 1_000_000;
-pub(crate) const IN_FLIGHT_DEFAULT: usize = 10_000;
 pub(crate) const VISIBILITY_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
-/// Default `max_deliveries` of a queue that has a dead-letter topic.
-const DELIVERIES_DEFAULT: u32 = 5;
 
 /// Builder for a [`Queue`](crate::Queue).
 ///
 /// Handles of one queue can have different settings, as they do during a rolling deploy. Each has its own topics, backoff,
 /// visibility timeout and ack durability. Among the open handles that read a topic, the highest `max_deliveries`, the
-/// lowest `max_in_flight` and the newest `dead_letter` topic apply to all.
+/// lowest `max_in_flight` and the newest `dead_letter` topic apply to all. The queue stores those three rules. A handle that
+/// takes no job changes only those that it sets, and closing a handle changes none before the next take.
 ///
 /// ```
 /// use headwater::{Backoff, Broker};
@@ -75,7 +74,7 @@ pub struct QueueBuilder {
     visibility_timeout: Duration,
     backoff: Backoff,
     ack_acks: Acks,
-    max_in_flight: usize,
+    max_in_flight: Option<usize>,
 }
 
 /// Registry of a broker's open work queues, and the shared store for their acks and delivery counts.
@@ -271,7 +270,7 @@ impl QueueBuilder {
             visibility_timeout: VISIBILITY_TIMEOUT_DEFAULT,
             backoff: Backoff::default(),
             ack_acks: Acks::default(),
-            max_in_flight: IN_FLIGHT_DEFAULT,
+            max_in_flight: None,
         }
     }
 
@@ -349,7 +348,7 @@ impl QueueBuilder {
     ///
     /// With a limit of 1, a retried job keeps its place however long it waits, so each partition is processed in order.
     pub fn max_in_flight(mut self, jobs: usize) -> Self {
-        self.max_in_flight = jobs;
+        self.max_in_flight = Some(jobs);
         self
     }
 
@@ -420,8 +419,8 @@ impl QueueBuilder {
         if self.visibility_timeout < Duration::from_millis(1) {
             return refuse("visibility_timeout", &self.visibility_timeout, "must be at least 1 ms");
         }
-        if !(1..=IN_FLIGHT_MAX).contains(&self.max_in_flight) {
-            return refuse("max_in_flight", &self.max_in_flight, &format!("must be from 1 to {IN_FLIGHT_MAX}"));
+        if let Some(jobs) = self.max_in_flight.filter(|jobs| !(1..=IN_FLIGHT_MAX).contains(jobs)) {
+            return refuse("max_in_flight", &jobs, &format!("must be from 1 to {IN_FLIGHT_MAX}"));
         }
         let mut topics =
             self.topics.iter().map(|name| TopicName::new_for_users(name)).collect::<Result<Vec<_>, _>>()?;
@@ -433,13 +432,25 @@ impl QueueBuilder {
         }
         Ok(Settings {
             topics,
-            max_deliveries: self.max_deliveries.or(dead_letter.is_some().then_some(DELIVERIES_DEFAULT)),
+            max_deliveries: self.max_deliveries,
             dead_letter,
             visibility_timeout: self.visibility_timeout,
             backoff: self.backoff,
             ack_acks: self.ack_acks,
             max_in_flight: self.max_in_flight,
         })
+    }
+
+    /// Returns the rules of the share group with this name, if there is one and this handle sets no rule of its own.
+    fn share_group_rules(&self) -> Result<Option<Rules>> {
+        #[cfg(feature = "network")]
+        if self.dead_letter.is_none()
+            && self.max_in_flight.is_none()
+            && self.broker.all_groups().share_groups.contains(&self.name)?
+        {
+            return Ok(Some(Rules::of_share_group(&self.broker.group_config(&self.name))));
+        }
+        Ok(None)
     }
 
     /// Returns the state of the handles with these settings, and creates it if this is the first one.
@@ -466,10 +477,17 @@ impl QueueBuilder {
         let queue = directory.find_or_open_locked(&mut opened, &self.broker, &self.name)?;
         let dead = settings.dead_letter.clone().map(|name| queue.dead_letters(name, &sources, self.caller().clone()));
         dead.iter().try_for_each(|dead| dead.check(&sources))?;
-        let rules =
-            Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters: settings.max_deliveries.zip(dead) };
+        let Settings { max_in_flight, max_deliveries, .. } = *settings;
+        let wish = Wish {
+            topics: settings.topics.clone(),
+            max_in_flight,
+            max_deliveries,
+            dead_letters: dead,
+            takes: false.into(),
+        };
+        let rules = self.share_group_rules()?.unwrap_or_else(|| wish.rules());
         let (isolation, caller) = (Arc::clone(&directory.isolation), self.caller().clone());
-        let workers = Arc::new(Shared::open(settings.clone(), queue, &sources, rules, isolation, caller)?);
+        let workers = Arc::new(Shared::open(settings.clone(), queue, &sources, wish, rules, isolation, caller)?);
         if let Some(entry) = directory.queues.lock().get_mut(&self.name) {
             entry.workers.retain(|workers| workers.strong_count() > 0);
             entry.workers.push(Arc::downgrade(&workers));

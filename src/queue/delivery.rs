@@ -95,7 +95,7 @@ impl Delivery {
     pub(super) fn remote(queue: &Arc<RemoteQueue>, job: RemoteJob) -> Self {
         let RemoteJob { key, partition, mut record, delivery, cancellation } = job;
         record.detach();
-        let is_last = queue.settings.max_deliveries.is_some_and(|max| delivery >= max);
+        let is_last = queue.settings.delivery_limit().is_some_and(|max| delivery >= max);
         let origin = RemoteOrigin { queue: Arc::clone(queue), key, partition, offset: record.offset() };
         let taken = Taken { record, delivery, since: Duration::ZERO, is_last, cancellation };
         Self { origin: Origin::Remote(Box::new(origin)), taken, error: None, is_settled: false }

@@ -20,7 +20,7 @@ pub(crate) mod access;
 pub(crate) mod partition;
 pub(crate) mod backoff;
 pub(crate) mod metrics;
-mod wishes;
+pub(crate) mod wishes;
 pub(crate) mod backlog;
 pub(crate) mod open_queue;
 mod missed;

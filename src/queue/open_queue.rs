@@ -37,7 +37,7 @@ use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpe
 use crate::queue::store::state_record::{Key, PersistedState};
 use crate::queue::store::state_store::{Table, WorkerSettings};
 use crate::queue::store::stored_state::RowId;
-use crate::queue::wishes::{Wish, Wishes};
+use crate::queue::wishes::Wishes;
 use crate::ring::Notify;
 
 /// The open partitions of a queue. No other lock is taken while this one is held.
@@ -188,6 +188,18 @@ impl OpenQueue {
         rules: &Rules,
         start: Start,
     ) -> Result<Vec<Arc<QueuePartition>>> {
+        let lines = self.open_partitions(topics, rules, start)?;
+        lines.iter().for_each(|line| line.jobs.lock().has_had_consumer = true);
+        Ok(lines)
+    }
+
+    /// Does [`open_topics`](Self::open_topics) for a caller that is no consumer, such as a command.
+    pub(crate) fn open_partitions(
+        &self,
+        topics: &[Topic],
+        rules: &Rules,
+        start: Start,
+    ) -> Result<Vec<Arc<QueuePartition>>> {
         let _one_at_a_time = self.opening.lock();
         let (name, table) = (self.membership.group(), &self.table);
         let committed = self.membership.committed().into_iter();
@@ -291,23 +303,27 @@ impl OpenQueue {
 
     /// Returns the rules for `topic` if a share group or workers open it with `rules`.
     fn effective_rules(&self, topic: &Topic, rules: &Rules) -> Rules {
-        let combined = matches!(rules, Rules::Workers { .. }).then(|| self.wishes.combine(topic.name()));
-        combined.flatten().unwrap_or_else(|| rules.clone())
+        if matches!(rules, Rules::Workers { .. }) { self.combined_rules(topic) } else { rules.clone() }
     }
 
-    /// Withdraws the settings of handles that have closed, and applies those of the others.
-    pub(super) fn withdraw(&self, wish: &Arc<Wish>) {
-        if !self.wishes.remove(wish) || self.context.check_open().is_err() {
-            return;
-        }
+    fn combined_rules(&self, topic: &Topic) -> Rules {
+        let current = self.partition((topic.id(), 0)).map(|first| first.rules());
+        self.wishes.combine(topic.name(), current.or_else(|| self.stored_rules(topic)))
+    }
+
+    /// Returns whether the handles want other rules for `topic` than those that are stored.
+    pub(super) fn has_outdated_rules(&self, topic: &Topic) -> bool {
+        settings_of(&self.combined_rules(topic)) != self.table.worker_settings(self.membership.group(), topic.id())
+    }
+
+    /// Applies the rules that the handles want for `topic`, and blocks until they are durable.
+    pub(super) fn update_rules(&self, topic: &Topic) -> Result<()> {
         let _one_at_a_time = self.opening.lock();
-        for line in self.partitions() {
-            let Some(rules) = self.wishes.combine(line.topic().name()) else { continue };
-            line.set_rules(&rules);
-            // The next handle that opens the topic stores them if this fails.
-            let _ = self.store_rules(line.topic(), &rules);
-        }
+        let rules = self.combined_rules(topic);
+        self.partitions().iter().filter(|line| line.topic().id() == topic.id()).for_each(|line| line.set_rules(&rules));
         self.changed.notify_all();
+        self.store_rules(topic, &rules)?;
+        self.table.changelog().sync_to(self.table.changelog().end())
     }
 
     /// Stops or resumes the delivery of jobs, and blocks until that is durable.
@@ -348,9 +364,7 @@ impl OpenQueue {
 
     /// Stores `rules` for `topic` without an fsync, if they are those of workers. Returns whether they have changed.
     fn store_rules(&self, topic: &Topic, rules: &Rules) -> Result<bool> {
-        let Rules::Workers { max_in_flight, dead_letters } = rules else { return Ok(false) };
-        let dead_letter = dead_letters.as_ref().map(|(max, topic)| (*max, topic.name().clone()));
-        let settings = WorkerSettings { max_in_flight: *max_in_flight, dead_letter };
+        let Some(settings) = settings_of(rules) else { return Ok(false) };
         self.table.store_worker_settings(self.membership.group(), topic.id(), &settings)
     }
 
@@ -561,6 +575,13 @@ impl OpenQueue {
     }
 }
 
+/// Returns the stored form of `rules`, if they are those of workers.
+fn settings_of(rules: &Rules) -> Option<WorkerSettings> {
+    let Rules::Workers { max_in_flight, dead_letters } = rules else { return None };
+    let dead_letter = dead_letters.as_ref().map(|(max, topic)| (*max, topic.name().clone()));
+    Some(WorkerSettings { max_in_flight: *max_in_flight, dead_letter })
+}
+
 impl Drop for OpenQueue {
     /// Commits each partition's progress as a consumer group offset, so that lag metrics are current. The queue's acks
     /// are stored separately, so recovery does not depend on this commit.
@@ -609,7 +630,11 @@ impl Gauge {
         };
         let mut oldest = None;
         let lines = self.partitions.upgrade()?.lock().clone();
-        for line in lines.values() {
+        // A command also opens the topics that the queue has read only in the past. Its consumers must not wait for those jobs.
+        let read = SortedSet::from_iter(
+            lines.iter().filter(|(_, line)| line.jobs.lock().has_had_consumer).map(|(it, _)| it.0),
+        );
+        for line in lines.values().filter(|line| read.is_empty() || read.contains(&line.topic().id())) {
             // Until their options are applied, waiting jobs and duplicates would count as ready.
             line.intake().scan(if line.partition().log().remote().is_some() {
                 Blocking::Forbidden

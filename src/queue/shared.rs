@@ -18,7 +18,7 @@ use crate::log::until_durable::until_marked_open;
 use crate::platform::blocking::Threads;
 use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicUsize, Ordering};
+use crate::platform::sync::{AtomicU64, AtomicUsize, Ordering};
 use crate::platform::time::Clock;
 use crate::platform::timer::{Timed, Timer};
 use crate::platform::watchdog::Watchdog;
@@ -36,7 +36,7 @@ use crate::queue::partition::take::{Budget, Recipient, by_priority};
 use crate::queue::redrive::Redrive;
 use crate::queue::store::failure::Reason;
 use crate::queue::suspects::{Isolation, Turn};
-use crate::queue::wishes::Wish;
+use crate::queue::wishes::{DELIVERIES_DEFAULT, Wish};
 use crate::ring::{Notify, SharedBackoff, Waiting};
 
 /// Extra time that the queue's background timer waits before it moves a failed job to the dead-letter topic. It gives a
@@ -50,12 +50,19 @@ const DEAD_LETTERS_PER_PASS: usize = 16;
 pub(crate) struct Settings {
     pub(crate) topics: Vec<TopicName>,
     pub(crate) dead_letter: Option<TopicName>,
-    /// The delivery limit, or `None` for unlimited deliveries.
+    /// This and `max_in_flight` are `None` unless the handle has set them.
     pub(crate) max_deliveries: Option<u32>,
     pub(crate) visibility_timeout: Duration,
     pub(crate) backoff: Backoff,
     pub(crate) ack_acks: Acks,
-    pub(crate) max_in_flight: usize,
+    pub(crate) max_in_flight: Option<usize>,
+}
+
+impl Settings {
+    /// Returns the delivery limit of a handle that takes jobs, or `None` for unlimited deliveries.
+    pub(crate) fn delivery_limit(&self) -> Option<u32> {
+        self.dead_letter.as_ref().map(|_| self.max_deliveries.unwrap_or(DELIVERIES_DEFAULT))
+    }
 }
 
 /// The state that the equal handles of an open queue share with their deliveries.
@@ -65,6 +72,10 @@ pub(crate) struct Shared {
     /// The identity that has opened the first of the handles.
     pub(crate) caller: Caller,
     wish: Arc<Wish>,
+    /// The rules with which the handles open partitions.
+    rules: Rules,
+    /// The version of the queue's wishes for which a take has last checked the rules.
+    checked_wishes: AtomicU64,
     /// The partitions that the workers read. Share consumers may have opened more.
     pub(super) partitions: WorkerPartitions,
     /// Round-robin counter that selects the partition to read first.
@@ -151,7 +162,7 @@ impl Drop for Shared {
             *self.cleanup.lines.lock() = Lines::default();
             self.timer.stop();
             self.background.0.lock().take();
-            self.queue.withdraw(&self.wish);
+            self.queue.wishes.remove(&self.wish);
         });
     }
 }
@@ -165,13 +176,14 @@ impl Shared {
         settings: Settings,
         queue: Arc<OpenQueue>,
         topics: &[Topic],
+        wish: Wish,
         rules: Rules,
         isolation: Arc<Isolation>,
         caller: Caller,
     ) -> Result<Self> {
-        let wish = Arc::new(Wish { topics: settings.topics.clone(), rules });
+        let wish = Arc::new(wish);
         queue.wishes.add(&wish);
-        let lines = queue.open_topics(topics, &wish.rules, Start::Earliest).inspect_err(|_| queue.withdraw(&wish))?;
+        let lines = queue.open_topics(topics, &rules, Start::Earliest).inspect_err(|_| queue.wishes.remove(&wish))?;
         let timer = Arc::new(queue.context.timers.create("headwater-queue", &queue.context.clock));
         let lines = Lines::from(lines);
         let cleanup = Arc::new_cyclic(|this| Cleanup {
@@ -198,6 +210,8 @@ impl Shared {
             queue,
             caller,
             wish,
+            rules,
+            checked_wishes: AtomicU64::new(u64::MAX),
         })
     }
 
@@ -250,7 +264,7 @@ impl Shared {
     pub(crate) fn follow_topics(&self) -> Result<()> {
         for old in self.changed_topics(&self.lines()) {
             let topic = self.queue.registry.topic(old.name(), OpenMode::Open, &TopicConfig::default())?;
-            let opened = self.queue.open_topics(std::slice::from_ref(&topic), &self.wish.rules, Start::Earliest)?;
+            let opened = self.queue.open_topics(std::slice::from_ref(&topic), &self.rules, Start::Earliest)?;
             let mut lines = self.cleanup.lines.lock();
             let is_old = |line: &Arc<QueuePartition>| line.topic().id() == old.id();
             let (at, count) = (lines.iter().position(is_old), lines.iter().filter(|line| is_old(line)).count());
@@ -262,6 +276,7 @@ impl Shared {
             self.partitions.replace(Arc::clone(&lines));
             drop(lines);
             if topic.id() != old.id() {
+                self.queue.wishes.note_change();
                 self.cleanup.topics.lock().iter_mut().filter(|id| **id == old.id()).for_each(|id| *id = topic.id());
                 let lost: u64 = replaced.iter().map(|line| line.census().stored_unfinished()).sum();
                 let name = topic.name();
@@ -274,10 +289,29 @@ impl Shared {
         Ok(())
     }
 
+    /// Notes that the handles take jobs, and returns the topics whose rules have to change before they do.
+    fn outdated_rules(&self) -> Vec<Topic> {
+        let version = self.queue.wishes.version();
+        // Relaxed (all three): the check takes the locks of the rules, and repeating it is harmless.
+        if self.checked_wishes.load(Ordering::Relaxed) == version {
+            return Vec::new();
+        }
+        self.wish.takes.store(true, Ordering::Relaxed);
+        let lines = self.partitions.active();
+        let topics = lines.iter().filter(|line| line.partition().name().partition == 0).map(|line| line.topic());
+        let outdated =
+            Vec::from_iter(topics.filter(|it| it.check_open().is_ok() && self.queue.has_outdated_rules(it)).cloned());
+        if outdated.is_empty() {
+            self.checked_wishes.store(version, Ordering::Relaxed);
+        }
+        outdated
+    }
+
     /// Does the steps before a take that may wait for the disk. Returns the first error, which the take reports if it
     /// finds no job.
     fn prepare(&self) -> Option<Error> {
         let opened = self.follow_topics();
+        let opened = opened.and(self.outdated_rules().iter().try_for_each(|topic| self.queue.update_rules(topic)));
         let lines = self.partitions.active();
         lines.iter().for_each(|line| line.intake().scan(Blocking::Allowed));
         let written = write_due_dead_letters(&self.queue, &lines);
@@ -328,6 +362,7 @@ impl Shared {
             jobs.state.failed().next().is_some() || jobs.parking.due_failed(now).is_some()
         };
         let may_block = self.has_changed_topics()
+            || !self.outdated_rules().is_empty()
             || lines.iter().any(|line| has_dead_letter(line) || line.intake().unscanned() > READ_WITHOUT_BLOCKING)
             || self.queue.needs_maintenance(&lines, self.lacks_timer());
         let mut problem = None;
@@ -670,7 +705,7 @@ impl Shared {
     /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`], or any error from appending to
     /// the changelog or the dead-letter topic.
     pub(crate) fn reject(&self, line: &QueuePartition, answered: DeliveryId, error: Option<&str>) -> Result<()> {
-        if self.wish.rules.dead_letters().is_none() {
+        if self.wish.dead_letters.is_none() {
             let limit =
                 "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
@@ -702,7 +737,7 @@ impl Shared {
 
     /// Brings back up to `max` dead jobs.
     pub(crate) fn redrive(&self, max: u64, how: Redrive, caller: &Caller) -> Result<u64> {
-        let Some(own) = self.wish.rules.dead_letters() else {
+        let Some(own) = &self.wish.dead_letters else {
             let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         };
@@ -716,7 +751,7 @@ impl Shared {
     pub(crate) fn control<R>(&self, caller: &Caller, steer: impl FnOnce(Control<'_>) -> Result<R>) -> Result<R> {
         self.queue.context.check_open()?;
         self.follow_topics()?;
-        let (lines, mut dead_letters) = (self.lines(), Vec::from_iter(self.wish.rules.dead_letters().cloned()));
+        let (lines, mut dead_letters) = (self.lines(), Vec::from_iter(self.wish.dead_letters.clone()));
         for line in lines.iter().filter(|line| line.partition().name().partition == 0) {
             let used = line.rules().dead_letters().cloned();
             dead_letters.extend(used.filter(|used| dead_letters.iter().all(|known| known.name() != used.name())));

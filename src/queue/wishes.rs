@@ -1,55 +1,92 @@
 //! Combines the settings of a queue's handles, which differ while two releases of a worker run at once.
 //!
 //! Each handle keeps its own backoff, visibility timeout and ack durability. The delivery limit, the dead-letter topic and
-//! `max_in_flight` belong to a partition, so they follow from all handles that read its topic.
+//! `max_in_flight` are stored rules of the queue. A handle has a say in a rule that it sets, and in all once it takes jobs. The
+//! rules are combined when a handle opens or takes, and never because one has gone.
 
 use std::sync::Arc;
 
 use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::state::Rules;
 
-/// The settings with which some handles read `topics`.
+pub(crate) const IN_FLIGHT_DEFAULT: usize = 10_000;
+/// Default `max_deliveries` of a queue that has a dead-letter topic.
+pub(crate) const DELIVERIES_DEFAULT: u32 = 5;
+
+/// The rules that some handles have set for `topics`.
 pub(crate) struct Wish {
     pub(super) topics: Vec<TopicName>,
-    pub(super) rules: Rules,
+    pub(super) max_in_flight: Option<usize>,
+    pub(super) max_deliveries: Option<u32>,
+    pub(super) dead_letters: Option<Arc<DeadLetters>>,
+    /// Whether the handles have tried to take a job.
+    pub(super) takes: AtomicBool,
 }
 
-/// The settings of the open handles of one queue, oldest first. No other lock is taken while this one is held.
+impl Wish {
+    fn takes(&self) -> bool {
+        self.takes.load(Ordering::Relaxed) // Relaxed: the thread that sets it combines the rules afterwards.
+    }
+
+    /// Returns the rules of these handles alone.
+    pub(super) fn rules(&self) -> Rules {
+        let limit = self.max_deliveries.unwrap_or(DELIVERIES_DEFAULT);
+        Rules::Workers {
+            max_in_flight: self.max_in_flight.unwrap_or(IN_FLIGHT_DEFAULT),
+            dead_letters: self.dead_letters.clone().map(|topic| (limit, topic)),
+        }
+    }
+}
+
+/// The settings of the open handles of one queue.
 #[derive(Default)]
-pub(super) struct Wishes(Mutex<Vec<Arc<Wish>>>);
+pub(super) struct Wishes {
+    /// Oldest first. No other lock is taken while this one is held.
+    open: Mutex<Vec<Arc<Wish>>>,
+    version: AtomicU64,
+}
 
 impl Wishes {
     pub(super) fn add(&self, wish: &Arc<Wish>) {
-        self.0.lock().push(Arc::clone(wish));
+        self.open.lock().push(Arc::clone(wish));
     }
 
-    /// Removes `wish`, and returns whether others remain.
-    pub(super) fn remove(&self, wish: &Arc<Wish>) -> bool {
-        let mut wishes = self.0.lock();
-        wishes.retain(|other| !Arc::ptr_eq(other, wish));
-        !wishes.is_empty()
+    pub(super) fn remove(&self, wish: &Arc<Wish>) {
+        self.open.lock().retain(|other| !Arc::ptr_eq(other, wish));
+        self.note_change();
     }
 
-    pub(super) fn has_topic(&self, topic: &str) -> bool {
-        self.0.lock().iter().flat_map(|wish| &wish.topics).any(|name| name.as_str() == topic)
+    /// Makes the next take of each handle combine the rules again.
+    pub(super) fn note_change(&self) {
+        self.version.fetch_add(1, Ordering::Release); // Release: pairs with the Acquire in `version`.
     }
 
-    /// Returns the rules for `topic`, if a handle reads it. No job dies sooner, and no more run at once, than any handle
-    /// wants. The newest dead-letter topic applies. A handle without one has no say in the delivery limit.
-    pub(super) fn combine(&self, topic: &TopicName) -> Option<Rules> {
-        let wishes = self.0.lock();
-        let rules = wishes.iter().filter(|wish| wish.topics.contains(topic)).map(|wish| wish.rules.clone());
-        rules.reduce(|older, newer| match (older, newer) {
-            (
-                Rules::Workers { max_in_flight, dead_letters },
-                Rules::Workers { max_in_flight: most, dead_letters: newer },
-            ) => {
-                let limit = dead_letters.as_ref().map_or(0, |(limit, _)| *limit);
-                let newer = newer.map(|(its_limit, topic)| (limit.max(its_limit), topic));
-                Rules::Workers { max_in_flight: max_in_flight.min(most), dead_letters: newer.or(dead_letters) }
-            }
-            (_, newer) => newer,
-        })
+    pub(super) fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire) // Acquire: pairs with the Release in `note_change`.
+    }
+
+    /// Returns the rules for `topic`. Those in which no handle has a say stay as they are `stored`. No job dies sooner, and no more
+    /// run at once, than any handle wants. The newest dead-letter topic applies. A handle without one has no say in the delivery limit.
+    pub(super) fn combine(&self, topic: &TopicName, stored: Option<Rules>) -> Rules {
+        let (in_flight, dead_letters) = match stored {
+            Some(Rules::Workers { max_in_flight, dead_letters }) => (max_in_flight, dead_letters),
+            _ => (IN_FLIGHT_DEFAULT, None),
+        };
+        let (limit, letters) = dead_letters.unzip();
+        let open = self.open.lock();
+        let wishes = || open.iter().filter(|wish| wish.topics.contains(topic));
+        let in_flights = wishes().filter_map(|wish| wish.max_in_flight.or(wish.takes().then_some(IN_FLIGHT_DEFAULT)));
+        let with_letters = wishes().filter(|wish| wish.dead_letters.is_some());
+        let limits = with_letters.filter_map(|wish| wish.max_deliveries.or(wish.takes().then_some(DELIVERIES_DEFAULT)));
+        let limit = limits.max().or(limit).unwrap_or(DELIVERIES_DEFAULT);
+        let newest = wishes().rev().find_map(|wish| wish.dead_letters.as_ref());
+        let letters = newest.or(letters.as_ref().filter(|_| !wishes().any(|wish| wish.takes())));
+        Rules::Workers {
+            max_in_flight: in_flights.min().unwrap_or(in_flight),
+            dead_letters: letters.map(|topic| (limit, Arc::clone(topic))),
+        }
     }
 }

@@ -260,18 +260,13 @@ fn with_open_queue<R: Default>(
     act: impl FnOnce(&Control<'_>) -> Result<R>,
 ) -> Result<R> {
     let sources = topics.sources.iter().map(|(topic, _)| broker.topic(topic.as_str()).open());
-    let (mut sources, registry) = (sources.collect::<Result<Vec<_>>>()?, broker.extension(QueueRegistry::default));
+    let (sources, registry) = (sources.collect::<Result<Vec<_>>>()?, broker.extension(QueueRegistry::default));
     let queue = registry.find_or_open(broker, name)?;
-    if registry.has_workers(name) {
-        // A topic that the queue has read only in the past has no workers, and this would open it again.
-        let open: SortedSet<_> = queue.partitions().iter().map(|partition| partition.topic().id()).collect();
-        sources.retain(|source| open.contains(&source.id()));
-    }
     if sources.is_empty() {
         return Ok(R::default());
     }
     // The stored settings of workers take precedence over these.
-    let lines = queue.open_topics(&sources, &Rules::of_share_group(&broker.group_config(name)), Start::Earliest)?;
+    let lines = queue.open_partitions(&sources, &Rules::of_share_group(&broker.group_config(name)), Start::Earliest)?;
     let open = |(topic, _): &(TopicName, _)| queue.dead_letters(topic.clone(), &sources, caller.clone());
     let result = act(&Control {
         queue: &queue,

@@ -17,11 +17,12 @@ use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::backoff::Backoff;
-use crate::queue::builder::{IN_FLIGHT_DEFAULT, VISIBILITY_TIMEOUT_DEFAULT};
+use crate::queue::builder::VISIBILITY_TIMEOUT_DEFAULT;
 use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, QueueLink, RemoteJob, Settlement};
 use crate::queue::shared::Settings;
+use crate::queue::wishes::IN_FLIGHT_DEFAULT;
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
 use crate::remote::client::share::{Acknowledge, AcquiredRecord, RecordLock, ShareMember, is_denied_topic};
@@ -89,7 +90,7 @@ fn check_settings(settings: &Settings) -> Result<()> {
     let own = [
         (settings.dead_letter.is_some(), "a queue with a `dead_letter` topic"),
         (settings.visibility_timeout != VISIBILITY_TIMEOUT_DEFAULT, "a queue with a `visibility_timeout`"),
-        (settings.max_in_flight != IN_FLIGHT_DEFAULT, "a queue with `max_in_flight`"),
+        (settings.max_in_flight.is_some_and(|jobs| jobs != IN_FLIGHT_DEFAULT), "a queue with `max_in_flight`"),
         (has_own_backoff, "a queue with a `backoff`"),
     ];
     own.iter().find(|(is_set, _)| *is_set).map_or(Ok(()), |(_, what)| Err(unsupported(what)))

@@ -20,6 +20,7 @@ use crate::queue::builder::QueueBuilder;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::remote::call::{Settlement, bounded};
 use crate::queue::shared::Settings;
+use crate::queue::wishes::IN_FLIGHT_DEFAULT;
 use crate::wire::native::error::RemoteError;
 use crate::wire::native::intern::TextPool;
 use crate::wire::protocol::error_code;
@@ -234,7 +235,7 @@ impl WorkerSettings {
                 Acks::Synced => AckDurability::Synced,
                 Acks::Replicated => AckDurability::Replicated,
             },
-            max_in_flight: settings.max_in_flight,
+            max_in_flight: settings.max_in_flight.unwrap_or(IN_FLIGHT_DEFAULT),
         }
     }
 
@@ -244,12 +245,14 @@ impl WorkerSettings {
             .queue(queue)
             .visibility_timeout(self.visibility_timeout)
             .backoff(Backoff::exponential(first, max).jitter(jitter))
-            .max_in_flight(self.max_in_flight)
             .ack_durability(match self.ack_durability {
                 AckDurability::Appended => Acks::Appended,
                 AckDurability::Synced => Acks::Synced,
                 AckDurability::Replicated => Acks::Replicated,
             });
+        // The message cannot say that the handle has not set this rule.
+        let builder =
+            if self.max_in_flight == IN_FLIGHT_DEFAULT { builder } else { builder.max_in_flight(self.max_in_flight) };
         let builder = self.topics.iter().fold(builder, |builder, topic| builder.topic(topic));
         let builder = self.dead_letter.iter().fold(builder, |builder, topic| builder.dead_letter(topic));
         self.max_deliveries.into_iter().fold(builder, QueueBuilder::max_deliveries)
