@@ -98,6 +98,7 @@ impl Outcomes<'_> {
         ack_log: Option<Arc<Changelog>>,
     ) -> Result<PendingAck> {
         let (mut jobs, now) = self.lock_and_tick();
+        self.check_not_abandoned(&jobs)?;
         if !self.accepts_ack(&mut jobs, &answer, now) {
             return Err(self.expired(answer.offset));
         }

@@ -164,6 +164,7 @@ impl Delivery {
 
     /// Returns whether the job has been [cancelled](crate::JobAction::Cancel), so that the work on it should stop. Settling
     /// it then fails with [`Error::DeliveryExpired`]. A remote handle learns of it within about a second.
+    /// A job that is [lost](crate::Job::is_cancelled) counts too, but not one that has only timed out.
     pub fn is_cancelled(&self) -> bool {
         self.taken.cancellation.as_ref().is_some_and(StopHandle::is_stopped)
     }

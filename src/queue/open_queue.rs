@@ -157,6 +157,12 @@ impl OpenQueue {
         self.table.changelog().is_lost()
     }
 
+    /// Tells the workers of a [lost](Self::is_lost) queue that their jobs will run elsewhere.
+    pub(super) fn abandon_deliveries(&self) {
+        let signals = Vec::from_iter(self.partitions().iter().flat_map(|line| line.jobs.lock().abandon()));
+        signals.iter().for_each(|signal| signal.stop());
+    }
+
     /// Returns a partition if it is open.
     pub(crate) fn partition(&self, place: TopicIdPartition) -> Option<Arc<QueuePartition>> {
         self.partitions.lock().get(&place).cloned()

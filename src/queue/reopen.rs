@@ -34,6 +34,7 @@ impl Reopening {
         }
         // The application's handles, and the jobs that still run, would keep the queue's name reserved.
         lost.membership.release();
+        lost.abandon_deliveries();
         match builder.clone().build() {
             Ok(queue) => {
                 *self = Self::default();

@@ -42,6 +42,8 @@ use crate::ring::{Notify, SharedBackoff, Waiting};
 /// Extra time that the queue's background timer waits before it moves a failed job to the dead-letter topic. It gives a
 /// worker that calls `take` the chance to move the job first.
 const TIMER_DELAY: Duration = Duration::from_millis(250);
+/// The interval at which a node checks that it still has a queue whose jobs are running. Its workers may all be busy.
+const LOSS_CHECK: Duration = Duration::from_secs(1);
 /// Maximum number of dead letters that one call of `write_due_dead_letters` writes per partition.
 const DEAD_LETTERS_PER_PASS: usize = 16;
 
@@ -120,8 +122,11 @@ struct Background(Mutex<Option<Arc<OpenQueue>>>);
 impl Timed for Background {
     fn fire(self: Arc<Self>) -> Option<Duration> {
         let queue = self.0.lock();
-        // A lost queue cannot record that it has written a dead letter, and would write it again and again.
-        let queue = queue.as_ref().filter(|queue| queue.context.check_open().is_ok() && !queue.is_lost())?;
+        let queue = queue.as_ref().filter(|queue| queue.context.check_open().is_ok())?;
+        if queue.is_lost() {
+            queue.abandon_deliveries();
+            return None;
+        }
         let lines = queue.partitions();
         // A failure is counted, and retried later.
         let _ = write_due_dead_letters(queue, &lines);
@@ -419,6 +424,9 @@ impl Shared {
         }
         if problem.is_some() || jobs.iter().any(|job| job.taken.is_last) {
             self.set_timer();
+        }
+        if !jobs.is_empty() && self.queue.context.role().is_clustered() {
+            self.set_timer_at(self.clock().uptime().saturating_add(LOSS_CHECK));
         }
         let compaction = (self.queue.table.needs_compaction() && self.queue.table.is_large()).then_some(Duration::ZERO);
         if let Some(at) = compaction.or_else(|| self.queue.next_maintenance(&lines)) {
@@ -781,5 +789,8 @@ fn write_due_dead_letters(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> R
 fn next_timer(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
     let failure = lines.iter().filter_map(|line| line.dispatch().next_dead_letter()).min();
     let dead_letter = failure.and_then(|at| at.max(queue.context.clock.uptime()).checked_add(TIMER_DELAY));
-    dead_letter.into_iter().chain(queue.next_maintenance(lines)).min()
+    let may_lose_jobs =
+        queue.context.role().is_clustered() && lines.iter().any(|line| line.jobs.lock().state.timer_count() > 0);
+    let loss_check = may_lose_jobs.then(|| queue.context.clock.uptime().saturating_add(LOSS_CHECK));
+    dead_letter.into_iter().chain(loss_check).chain(queue.next_maintenance(lines)).min()
 }

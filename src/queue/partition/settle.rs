@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::queue::partition::commit::CommitPolicy;
@@ -65,6 +66,7 @@ impl Outcomes<'_> {
     /// Any error from the append. No job is acked then.
     pub(crate) fn ack(&self, answers: &[DeliveryId]) -> Result<Acked> {
         let (mut jobs, now) = self.lock_and_tick();
+        self.check_not_abandoned(&jobs)?;
         let was_full = jobs.room() == 0;
         let (accepted, expired): (Vec<DeliveryId>, Vec<DeliveryId>) =
             answers.iter().partition(|answer| self.accepts_ack(&mut jobs, answer, now));
@@ -149,13 +151,23 @@ impl Outcomes<'_> {
         Ok(is_held)
     }
 
+    /// Fails if the workers were told of the broker's close. A handler may then return `Ok` without having done its job. A lost
+    /// queue needs no such check, because it can store nothing.
+    pub(in crate::queue) fn check_not_abandoned(&self, jobs: &Jobs) -> Result<()> {
+        if jobs.is_abandoned { self.topic().context().check_open() } else { Ok(()) }
+    }
+
     /// Takes back all running deliveries without counting them, because the broker is closing. Returns whether there
     /// were any.
     pub(crate) fn release_taken(&self) -> bool {
         let (mut jobs, now) = self.lock_and_tick();
+        let signals = jobs.abandon();
         let taken = Vec::from_iter(jobs.state.taken().map(|(offset, _)| offset));
         // If this cannot be stored, the deliveries count, as after a crash.
-        !taken.is_empty() && self.give_back(&mut jobs, &taken, None, now).is_ok()
+        let is_stored = !taken.is_empty() && self.give_back(&mut jobs, &taken, None, now).is_ok();
+        drop(jobs);
+        signals.iter().for_each(StopHandle::stop);
+        is_stored
     }
 
     fn give_back(&self, jobs: &mut Jobs, offsets: &[Offset], delay: Option<Duration>, now: Duration) -> Result<()> {
@@ -261,6 +273,12 @@ impl Outcomes<'_> {
 }
 
 impl Jobs {
+    /// Notes that the running deliveries have ended with the broker, or with this node's hold on the queue. Returns their signals.
+    pub(in crate::queue) fn abandon(&mut self) -> Vec<StopHandle> {
+        self.is_abandoned = true;
+        self.state.taken().filter_map(|(offset, _)| self.state.cancellation(offset)).collect()
+    }
+
     /// Returns the entry that parks the window's job at `offset` in its present place. `stored` is its entry so far.
     pub(super) fn entry_of(&self, offset: Offset, stored: Option<ParkedJob>) -> ParkedJob {
         let ((_, deliveries), rank) =

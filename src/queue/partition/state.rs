@@ -108,6 +108,8 @@ pub(in crate::queue) struct Jobs {
     /// Whether the queue has closed. A reader of its metrics may still have this partition, and must change nothing.
     pub(in crate::queue) is_closed: bool,
     pub(in crate::queue) is_paused: bool,
+    /// Whether the workers were told that their deliveries have ended.
+    pub(super) is_abandoned: bool,
     /// Whether a handle or a share consumer has opened the partition, and not only a command.
     pub(in crate::queue) has_had_consumer: bool,
     /// The jobs that were cancelled while share consumers held them. An answer for one must not void those for others.
@@ -240,6 +242,7 @@ impl QueuePartition {
                 scanned,
                 scanned_at: Timestamp(i64::MIN),
                 is_closed: false,
+                is_abandoned: false,
                 has_had_consumer: false,
                 is_paused,
                 cancelled: Vec::new(),

@@ -103,6 +103,9 @@ impl<T> Job<T> {
 
     /// Returns whether the job has been [cancelled](crate::JobAction::Cancel). A long handler should then return, and its
     /// result is ignored. A remote worker learns of it within about a second.
+    ///
+    /// This also becomes `true` if the worker has lost the job, which then runs again: the broker has closed or restarted, the queue
+    /// has moved to another node, or a remote worker has not reached the broker for 15 s.
     pub fn is_cancelled(&self) -> bool {
         self.cancellation.is_stopped()
     }

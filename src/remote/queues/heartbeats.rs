@@ -37,6 +37,7 @@ pub(super) fn open(session: &Session, channel: &mut Channel) -> Result<SessionId
 /// Runs until the link closes. `channel` has opened the session `id`.
 pub(super) fn run(session: &Session, mut channel: Channel, id: SessionId) {
     let (mut own, mut delay, mut refused_until) = (Some(id), RETRY_DELAY, None);
+    let mut expires = Deadline::after(SESSION_TIMEOUT);
     loop {
         let is_due = |it: &State| {
             it.stage > Stage::Open || it.id.is_none() || it.is_failing || it.has_new_worker || !it.watches.is_empty()
@@ -60,6 +61,7 @@ pub(super) fn run(session: &Session, mut channel: Channel, id: SessionId) {
         let (cause, refusal): (String, Option<Error>) = match result {
             Ok(()) => {
                 (delay, refused_until) = (RETRY_DELAY, None);
+                expires = Deadline::after(SESSION_TIMEOUT);
                 let mut state = session.state.lock();
                 (state.is_failing, state.refusal) = (false, None);
                 drop(state);
@@ -71,6 +73,8 @@ pub(super) fn run(session: &Session, mut channel: Channel, id: SessionId) {
         };
         if let (Some(id), Some(_)) = (id, &refusal) {
             session.give_up(id, &format!("the broker has refused a heartbeat: {cause}"));
+        } else if let Some(id) = id.filter(|_| expires.left().is_none()) {
+            session.give_up(id, &format!("its session has timed out: {cause}"));
         }
         refused_until = refusal.as_ref().map(|_| refused_until.unwrap_or_else(|| Deadline::after(REFUSAL_GRACE)));
         let mut state = session.state.lock();

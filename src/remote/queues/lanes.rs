@@ -171,7 +171,12 @@ impl Lane<'_> {
             let partition = TopicPartition { topic: self.session.topics.get(topic)?.clone(), partition };
             let record = JobRecord::of_single_batch(Vec::from(batch))?;
             let (key, signal) = (DeliveryKey { session: id, number }, StopHandle::new());
-            self.session.state.lock().cancellations.insert(key, signal.clone());
+            let mut state = self.session.state.lock();
+            if state.id == Some(id) {
+                state.cancellations.insert(key, signal.clone());
+            } else {
+                signal.stop();
+            }
             Some(RemoteJob { key, partition, record, delivery, cancellation: Some(signal) })
         };
         Some(match answer {

@@ -85,7 +85,7 @@ pub(super) struct State {
     pub(super) is_failing: bool,
     /// The backlog of each [`Kind`].
     pub(super) backlogs: [Backlog; 3],
-    /// The signals of the deliveries that have not been settled, which are used when their jobs are cancelled.
+    /// The signals of the deliveries that have not been settled, which are used when their jobs are cancelled or lost.
     pub(super) cancellations: SortedMap<DeliveryKey, StopHandle>,
     pub(super) watches: Vec<Arc<Pending>>,
     pub(super) workers: Vec<Weak<WorkerStatus>>,
@@ -144,11 +144,13 @@ impl Session {
         Error::Timeout { what: "a call to a remote queue", after: self.connector.request_timeout(), way_out }
     }
 
-    /// Gives up the session `id`, if it is the current one. The broker delivers its jobs again.
+    /// Gives up the session `id`, if it is the current one. The broker delivers its jobs again, so their handlers are told.
     pub(super) fn give_up(&self, id: SessionId, cause: &str) {
         let mut state = self.state.lock();
         let is_news = state.id.take_if(|current| *current == id).is_some() && state.stage == Stage::Open;
+        let lost = Vec::from_iter(state.cancellations.extract_if(.., |key, _| key.session == id));
         drop(state);
+        lost.iter().for_each(|(_, signal)| signal.stop());
         self.changed.notify_all();
         if is_news {
             self.report(format!("the jobs that this process holds will be delivered again, because {cause}"));
