@@ -44,6 +44,8 @@ use crate::ring::{Notify, SharedBackoff, Waiting};
 const TIMER_DELAY: Duration = Duration::from_millis(250);
 /// The interval at which a node checks that it still has a queue whose jobs are running. Its workers may all be busy.
 const LOSS_CHECK: Duration = Duration::from_secs(1);
+/// The size of the jobs that one take returns at most, unless its first job is larger.
+const TAKE_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of dead letters that one call of `write_due_dead_letters` writes per partition.
 const DEAD_LETTERS_PER_PASS: usize = 16;
 
@@ -333,12 +335,12 @@ impl Shared {
     /// Delivers up to `max` jobs that are ready now, each for the time `lock`. An error from reading one partition, or
     /// from writing a dead letter, is returned only if no job can be delivered.
     pub(crate) fn take_now(&self, max: usize, lock: Duration) -> Result<Vec<Job>> {
-        self.take_in_turn(&self.isolation, max, lock)
+        self.take_in_turn(&self.isolation, Budget::of_worker(max, TAKE_BYTES_MAX), lock)
     }
 
     /// Delivers jobs like [`take_now`](Self::take_now), to the remote client that has the turn `client`.
-    pub(crate) fn take_for(&self, client: &Isolation, max: usize, lock: Duration) -> Result<Vec<Job>> {
-        let jobs = self.take_in_turn(client, max, lock)?;
+    pub(crate) fn take_for(&self, client: &Isolation, budget: Budget, lock: Duration) -> Result<Vec<Job>> {
+        let jobs = self.take_in_turn(client, budget, lock)?;
         if !jobs.is_empty() {
             jobs.iter().for_each(|job| client.adopt(&job.line, &job.taken));
             // A suspect in this process may have begun to wait for these jobs.
@@ -347,9 +349,9 @@ impl Shared {
         Ok(jobs)
     }
 
-    fn take_in_turn(&self, isolation: &Isolation, max: usize, lock: Duration) -> Result<Vec<Job>> {
+    fn take_in_turn(&self, isolation: &Isolation, budget: Budget, lock: Duration) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
-        let jobs = self.deliver(isolation, max, lock, self.prepare(), Blocking::Allowed);
+        let jobs = self.deliver(isolation, budget, lock, self.prepare(), Blocking::Allowed);
         if jobs.as_ref().is_ok_and(|jobs| !jobs.is_empty()) {
             self.is_prepared.get_or_init(|| ());
         }
@@ -381,14 +383,14 @@ impl Shared {
             self.queue.table.changelog().until_synced(end).await?;
             lines.iter().for_each(|line| line.committer().note_synced(end));
         }
-        self.deliver(&self.isolation, max, lock, problem, Blocking::Forbidden)
+        self.deliver(&self.isolation, Budget::of_worker(max, TAKE_BYTES_MAX), lock, problem, Blocking::Forbidden)
     }
 
-    /// Delivers up to `max` ready jobs. If there are none, returns `problem` or else the first error.
+    /// Delivers the ready jobs that fit into `budget`. If there are none, returns `problem` or else the first error.
     fn deliver(
         &self,
         isolation: &Isolation,
-        max: usize,
+        budget: Budget,
         lock: Duration,
         mut problem: Option<Error>,
         blocking: Blocking,
@@ -396,10 +398,10 @@ impl Shared {
         let lines = self.partitions.active();
         let mut jobs = Vec::new();
         // Reading can turn up suspects, so they get a second look if there is no other job.
-        for is_first in [true, false].into_iter().filter(|_| max > 0) {
+        for is_first in [true, false].into_iter().filter(|_| budget.records > 0) {
             match isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
                 Turn::Others if is_first => {
-                    jobs = self.take_in_order(&lines, max, lock, &mut problem, blocking, isolation.recipient())
+                    jobs = self.take_in_order(&lines, budget, lock, &mut problem, blocking, isolation.recipient())
                 }
                 Turn::Others | Turn::Wait => break,
                 Turn::Suspect((line, taken)) => {
@@ -442,11 +444,11 @@ impl Shared {
         }
     }
 
-    /// Takes up to `max` jobs by priority, and round-robin among partitions. Puts the first error into `problem`.
+    /// Takes jobs by priority, and round-robin among partitions. Puts the first error into `problem`.
     fn take_in_order(
         &self,
         lines: &Lines,
-        max: usize,
+        mut budget: Budget,
         lock: Duration,
         problem: &mut Option<Error>,
         blocking: Blocking,
@@ -455,7 +457,7 @@ impl Shared {
         // Relaxed: the counter only affects fairness.
         let turn = self.next_partition.fetch_add(1, Ordering::Relaxed) % lines.len();
         let rotated = Vec::from_iter(lines[turn..].iter().chain(&lines[..turn]));
-        let (mut jobs, mut budget) = (Vec::new(), Budget::of_records(max));
+        let mut jobs = Vec::new();
         let mut may_share_sync = lines.len() > 1 && blocking == Blocking::Allowed;
         by_priority(&rotated, |at, floor| {
             let line = rotated[at];

@@ -20,6 +20,7 @@ use crate::queue::append_acks;
 use crate::queue::delivery::Delivery;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
+use crate::queue::partition::take::Budget;
 use crate::queue::redrive::Redrive;
 use crate::queue::remote::call::Settlement;
 use crate::queue::shared::Shared;
@@ -326,8 +327,9 @@ impl WorkerSession {
             return Err(Error::InvalidConfig { setting: "held jobs", value: held.to_string(), limit });
         }
         let fitting = ((REPLY_BYTES_MAX - *bytes) / job_bytes).clamp(1, HELD_MAX - held);
-        let taken =
-            self.shared.take_for(&self.isolation, usize::try_from(max).unwrap_or(usize::MAX).min(fitting), lock)?;
+        let budget =
+            Budget::of_worker(usize::try_from(max).unwrap_or(usize::MAX).min(fitting), REPLY_BYTES_MAX - *bytes);
+        let taken = self.shared.take_for(&self.isolation, budget, lock)?;
         let (mut jobs, mut problem, was_empty) = (Vec::new(), None, taken.is_empty());
         for job in taken.into_iter().map(|job| Delivery::new(&self.shared, job)) {
             let copy = (*bytes < REPLY_BYTES_MAX).then(|| encode_copy(&job.record())).transpose();

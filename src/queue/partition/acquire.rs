@@ -77,10 +77,10 @@ impl ShareLocks<'_> {
         if self.jobs.lock().is_paused {
             return Ok(Vec::new());
         }
-        let problem = self.load(budget).err().or(self.rows().load_parked(budget.records, floor).err());
+        let problem = self.load(budget).err().or(self.rows().load_parked(budget.records, budget.bytes, floor).err());
         let (mut jobs, now) = self.lock_and_tick();
         let mut left = *budget;
-        let chosen = select(&jobs, &mut left, floor, |_| true);
+        let chosen = select(&jobs, &mut left, floor, Recipient::ShareConsumer(holder));
         if self.dispatch().must_sync_ids(&mut jobs, &chosen) {
             drop(jobs);
             self.committer().sync_ids()?;
@@ -94,24 +94,22 @@ impl ShareLocks<'_> {
             problem,
         )?;
         *budget = left;
+        self.dispatch().report_if_blocked(jobs, &taken);
         Ok(taken)
     }
 
     /// Reads from the log until the ready jobs can fill `budget`.
     fn load(&self, budget: &Budget) -> Result<()> {
-        let bytes_before = self.reader.lock().bytes_read();
+        let mut enough_at = None;
         loop {
             self.skip_deleted()?;
-            let (bytes, is_inside_batch) = {
-                let reader = self.reader.lock();
-                (reader.bytes_read().wrapping_sub(bytes_before), reader.is_inside_batch())
-            };
+            let is_inside_batch = self.reader.lock().is_inside_batch();
             let wanted = if is_inside_batch && !budget.is_exact { usize::MAX } else { budget.records };
             let has_enough = {
                 let (mut jobs, now) = self.lock_and_tick();
                 self.outcomes().park_stragglers(&mut jobs, now);
-                let has_enough_bytes = bytes > budget.bytes && jobs.state.has_ready(1) && !is_inside_batch;
-                jobs.room() == 0 || jobs.state.has_ready(wanted) || has_enough_bytes
+                let mut has_enough_bytes = || !is_inside_batch && jobs.has_read(budget.bytes, &mut enough_at);
+                jobs.room() == 0 || jobs.state.has_ready(wanted) || has_enough_bytes()
             };
             if has_enough || !self.intake().read_more(wanted, Blocking::Allowed)? {
                 return Ok(());

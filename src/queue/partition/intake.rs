@@ -133,7 +133,10 @@ impl Intake<'_> {
         for record in records {
             let (offset, sent, invalid) =
                 (record.offset(), record.timestamp(), JobHeaders::parse(&record.view()).err());
+            let ready = jobs.state.ready_len();
+            let size = record.size();
             jobs.state.admit(offset, record, sent, now, wall);
+            jobs.read_bytes += ((jobs.state.ready_len() - ready) * size) as u64;
             let Some(invalid) = invalid.filter(|_| jobs.state.is_in_order(offset)) else { continue };
             if !jobs.fail_invalid(offset, &invalid) {
                 let partition = self.partition().name();

@@ -28,36 +28,46 @@ part! {
 
 impl Rows<'_> {
     /// Loads the ready parked jobs that are among the next `wanted` to be delivered, and have at least the priority
-    /// `floor`.
+    /// `floor`. Stops once the jobs that come first exceed `bytes`.
     ///
     /// # Errors
     /// The first error from reading a record. That job is tried again later, and delays no others.
-    pub(in crate::queue) fn load_parked(&self, wanted: usize, floor: i8) -> Result<()> {
+    pub(in crate::queue) fn load_parked(&self, wanted: usize, bytes: usize, floor: i8) -> Result<()> {
         if self.jobs.lock().parking.schedule.ready_len() == 0 {
             return Ok(());
         }
         let mut loader = self.loader.lock();
         let (mut problem, mut has_picked) = (self.give_up_deleted().err(), false);
         loop {
-            let picked = self.jobs.lock().pick_parked(wanted, floor);
+            let picked = self.jobs.lock().pick_parked(wanted, bytes, floor);
             has_picked |= !picked.is_empty();
             let (mut is_pending, mut has_room) = (false, false);
-            for rank in picked {
+            let mut loaded_bytes = 0;
+            for (rank, bytes_left) in picked {
+                let is_beyond = loaded_bytes > bytes_left;
                 let copy = self.copy_of(rank.offset);
-                let loaded =
-                    if is_pending { Ok(Loaded::Pending) } else { self.read_parked(&mut loader, rank.offset, copy) };
+                let loaded = if is_pending || is_beyond {
+                    Ok(Loaded::Pending)
+                } else {
+                    self.read_parked(&mut loader, rank.offset, copy)
+                };
                 let (mut jobs, now) = self.lock_and_tick();
                 // A late ack or a purge may have finished the job meanwhile.
                 if !jobs.parking.schedule.end_load(rank.offset) {
                     continue;
                 }
                 let Some(job) = self.read_row(|row| row.parked.get(rank.offset)) else { continue };
+                if is_beyond {
+                    jobs.parking.unload(&job);
+                    continue;
+                }
                 let deliverable = |jobs: &Jobs| jobs.state.ready_len() - jobs.state.suspects().len();
                 let before = deliverable(&jobs);
                 let handled = loaded.and_then(|loaded| {
                     match loaded {
                         Loaded::Record(record) => {
                             let invalid = JobHeaders::parse(&record.view()).err();
+                            loaded_bytes += record.size();
                             jobs.state.load(&job, rank, record);
                             // A redrive has brought back a job that would run too early without its options.
                             invalid.inspect(|invalid| _ = jobs.fail_invalid(job.offset, invalid));
@@ -214,15 +224,18 @@ impl Jobs {
         can_fail
     }
 
-    /// Removes the jobs from the schedule that are among the next `wanted` to be delivered.
-    fn pick_parked(&mut self, wanted: usize, floor: i8) -> Vec<Rank> {
+    /// Removes the jobs from the schedule that are among the next `wanted` to be delivered. Each comes with what the window's jobs
+    /// before it leave of `bytes`.
+    fn pick_parked(&mut self, wanted: usize, mut bytes: usize, floor: i8) -> Vec<(Rank, usize)> {
         let (wanted, Self { state, parking, .. }) = (wanted.min(self.deliverable()), self);
         let ready = state.ready().map(|(rank, _)| rank).filter(|rank| !state.suspects().contains(&rank.offset));
         let (mut ready, mut picked) = (ready.peekable(), Vec::new());
         for _ in 0..wanted {
             let Some(first) = parking.schedule.first_ready().filter(|rank| rank.priority() >= floor) else { break };
-            if ready.next_if(|rank| *rank < first).is_none() {
-                picked.extend(parking.schedule.begin_load());
+            match ready.next_if(|rank| *rank < first).and_then(|rank| state.job(rank.offset)) {
+                Some((record, _)) if record.size() > bytes => break,
+                Some((record, _)) => bytes -= record.size(),
+                None => picked.extend(parking.schedule.begin_load().map(|rank| (rank, bytes))),
             }
         }
         picked

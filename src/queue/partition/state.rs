@@ -101,6 +101,8 @@ pub(in crate::queue) struct Jobs {
     /// The uptime of the last attempt to commit.
     pub(super) committed_at: Option<Duration>,
     pub(in crate::queue) parking: Parking,
+    /// The total size of the jobs that were ready when they were read into the window.
+    pub(super) read_bytes: u64,
     /// The offset before which the job options of all records have been applied.
     pub(in crate::queue) scanned: Offset,
     /// The last time at which `scanned` was at the end of the log.
@@ -238,6 +240,7 @@ impl QueuePartition {
                 rules,
                 committed,
                 committed_at: None,
+                read_bytes: 0,
                 parking,
                 scanned,
                 scanned_at: Timestamp(i64::MIN),
@@ -468,6 +471,21 @@ impl Jobs {
     /// Returns the offsets of the dead jobs that have no letter yet.
     pub(in crate::queue) fn dead(&self) -> Vec<Offset> {
         self.state.dead().chain(self.parking.failed().iter().flatten()).collect()
+    }
+
+    /// Returns whether the ready jobs that were read in the order of the log exceed `bytes`. The calls of one take share `enough_at`,
+    /// so that only the first has to add up those jobs.
+    pub(super) fn has_read(&self, bytes: usize, enough_at: &mut Option<u64>) -> bool {
+        let is_counted = |offset: &Offset| self.state.is_in_order(*offset) && !self.state.suspects().contains(offset);
+        let ready = self.state.ready().map(|(rank, _)| rank.offset).filter(is_counted);
+        let missing = || (bytes as u64).saturating_add(1).saturating_sub(ready.map(|at| self.size_of(at) as u64).sum());
+        self.read_bytes >= *enough_at.get_or_insert_with(|| self.read_bytes.saturating_add(missing()))
+            && self.state.has_ready(1)
+    }
+
+    /// Returns the size of the window's job at `offset`, or 0 if there is none.
+    pub(super) fn size_of(&self, offset: Offset) -> usize {
+        self.state.job(offset).map_or(0, |(record, _)| record.size())
     }
 
     /// Returns how many more jobs may be read from the log before `max_in_flight` is reached.

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::alert::Alert;
 use crate::broker::partition::replication::Capability;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
@@ -15,6 +16,7 @@ use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::reader::wants_sync;
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition, Taken};
 use crate::queue::partition::state_machine::Holder;
+use crate::queue::partition::watched::Guard;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
 
 /// The interval at which a waiting worker checks whether its node is still cut off.
@@ -35,7 +37,7 @@ pub(crate) enum Recipient {
 #[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Budget {
     pub(crate) records: usize,
-    /// The size of the stored batches.
+    /// The size of the records, or of the stored batches for a share consumer.
     pub(crate) bytes: usize,
     /// Whether `records` is exact. Otherwise the last batch is acquired to its end.
     pub(crate) is_exact: bool,
@@ -44,8 +46,8 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    pub(crate) fn of_records(records: usize) -> Self {
-        Self { records, bytes: usize::MAX, is_exact: true, is_untouched: true }
+    pub(crate) fn of_worker(records: usize, bytes: usize) -> Self {
+        Self { records, bytes, is_exact: true, is_untouched: true }
     }
 
     pub(crate) fn is_spent(&self) -> bool {
@@ -183,13 +185,14 @@ impl<'a> Dispatch<'a> {
     ) -> Result<Vec<Taken>> {
         self.topic().check_open()?;
         let (mut problem, mut floor, mut start) = (None, floor, None);
+        let mut enough_at = None;
         let locked = loop {
             let (mut jobs, now) = self.lock_and_tick();
             self.outcomes().park_stragglers(&mut jobs, now);
             if !self.may_deliver(&jobs) {
                 return Ok(Vec::new());
             }
-            if jobs.state.has_ready(budget.records) || jobs.room() == 0 {
+            if jobs.state.has_ready(budget.records) || jobs.room() == 0 || jobs.has_read(budget.bytes, &mut enough_at) {
                 // Without a parked job to load, the usual take needs no second lock.
                 break (jobs.parking.schedule.ready_len() == 0).then_some((jobs, now));
             }
@@ -210,11 +213,11 @@ impl<'a> Dispatch<'a> {
             }
         };
         let (mut jobs, now) = locked.unwrap_or_else(|| {
-            problem = problem.take().or(self.rows().load_parked(budget.records, floor).err());
+            problem = problem.take().or(self.rows().load_parked(budget.records, budget.bytes, floor).err());
             self.lock_and_tick()
         });
         let mut left = *budget;
-        let chosen = select(&jobs, &mut left, floor, |offset| !jobs.state.suspects().contains(&offset));
+        let chosen = select(&jobs, &mut left, floor, recipient);
         if self.must_sync_ids(&mut jobs, &chosen) {
             drop(jobs);
             if blocking == Blocking::Forbidden {
@@ -225,7 +228,28 @@ impl<'a> Dispatch<'a> {
         }
         let taken = self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), recipient, problem)?;
         *budget = left;
+        self.report_if_blocked(jobs, &taken);
         Ok(taken)
+    }
+
+    /// Raises an alert if a job that keeps failing holds up an ordered partition: at its fourth delivery, its eighth, and so on.
+    pub(super) fn report_if_blocked(&self, jobs: Guard<'_, Jobs>, taken: &[Taken]) {
+        let keeps_order = jobs.parking.keeps_order;
+        drop(jobs);
+        if let [job] = taken
+            && keeps_order
+            && job.delivery >= 4
+            && job.delivery.is_power_of_two()
+        {
+            let problem = format!(
+                "the job at offset {} of {} has failed {} times, and all later jobs of that partition wait for it, because \
+                 `max_in_flight` is 1; fix or cancel it",
+                job.record.offset(),
+                self.partition().name(),
+                job.delivery - 1
+            );
+            self.topic().context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
+        }
     }
 
     /// Returns whether one of the `chosen` jobs has an ID that is not durable. It must not run yet: after a power failure,
@@ -304,7 +328,7 @@ impl<'a> Dispatch<'a> {
     }
 }
 
-/// Chooses the first ready jobs that fit into `budget`, have at least the priority `floor` and pass `is_eligible`.
+/// Chooses the first ready jobs that fit into `budget` and have at least the priority `floor`. Workers get no suspects.
 /// Subtracts them from the budget, and returns each with the number of its next delivery.
 ///
 /// A consumer that crashes on one record fails all others that it holds. As in Kafka, jobs that have used half of their
@@ -314,8 +338,10 @@ pub(in crate::queue) fn select(
     jobs: &Jobs,
     budget: &mut Budget,
     floor: i8,
-    is_eligible: impl Fn(Offset) -> bool,
+    recipient: Recipient,
 ) -> Vec<(Offset, u32)> {
+    let gets_batches = matches!(recipient, Recipient::ShareConsumer(_));
+    let is_eligible = |offset| gets_batches || !jobs.state.suspects().contains(&offset);
     let (state, is_kafka) = (&jobs.state, jobs.state.is_lenient());
     let limit = state.deliveries_max();
     let shrink_after = limit.div_ceil(2).max(2);
@@ -326,7 +352,9 @@ pub(in crate::queue) fn select(
         let is_new_batch = batch != Some(record.batch_offsets().start);
         // Only as many parked jobs were loaded as the budget asked for, and the rest of a batch must not overtake the others.
         let is_outranked = || jobs.parking.schedule.first_ready().is_some_and(|first| first < rank);
-        if budget.records == 0 && (is_new_batch || budget.is_exact || is_outranked()) {
+        if budget.records == 0 && (is_new_batch || budget.is_exact)
+            || gets_batches && !chosen.is_empty() && is_outranked()
+        {
             break;
         }
         let is_last = delivery >= limit && limit > 1 + u32::from(is_kafka);
@@ -347,9 +375,12 @@ pub(in crate::queue) fn select(
             let usual = state.ready_len().min(budget.records);
             count_max = Some(usual.checked_shr(delivery - shrink_after).unwrap_or(0).max(1));
         }
-        if is_new_batch && budget.bytes != usize::MAX {
-            let bytes = record.stored_batch().map_or(record.size(), |(_, range)| range.len());
+        if is_new_batch || !gets_batches {
+            let bytes =
+                gets_batches.then(|| record.stored_batch()).flatten().map_or(record.size(), |(_, range)| range.len());
             if bytes > budget.bytes && !budget.is_untouched {
+                // Smaller jobs of other partitions must not overtake this one.
+                budget.records = if gets_batches { budget.records } else { 0 };
                 break;
             }
             budget.bytes = budget.bytes.saturating_sub(bytes);
