@@ -362,11 +362,17 @@ impl Delivery {
     /// [`Error::InvalidConfig`] if the queue has no dead-letter topic; the job is
     /// redelivered. [`Error::DeliveryExpired`] if the job has timed out. A write error
     /// if the dead letter cannot be written; the job is not redelivered, and later `take` calls retry the write.
-    pub fn reject(mut self) -> Result<()> {
+    pub fn reject(self) -> Result<()> {
+        self.reject_with(Reason::Rejected)
+    }
+
+    pub(crate) fn reject_with(mut self, reason: Reason) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => shared.reject(line, self.taken.id(), self.error.as_deref()),
+            Origin::Local { shared, line } => shared.reject(line, self.taken.id(), reason, self.error.as_deref()),
             Origin::Remote(remote) => {
-                remote.settle(Settlement::Reject { is_undecodable: false, error: self.error_to_send() })
+                let prefix = if reason == Reason::Undecodable { Settlement::UNDECODABLE } else { "" };
+                let error = self.error_to_send().map(|text| format!("{prefix}{text}"));
+                remote.settle(Settlement::Reject { is_undecodable: false, error })
             }
         }?;
         self.is_settled = true;

@@ -714,13 +714,19 @@ impl Shared {
     /// # Errors
     /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`], or any error from appending to
     /// the changelog or the dead-letter topic.
-    pub(crate) fn reject(&self, line: &QueuePartition, answered: DeliveryId, error: Option<&str>) -> Result<()> {
+    pub(crate) fn reject(
+        &self,
+        line: &QueuePartition,
+        answered: DeliveryId,
+        reason: Reason,
+        error: Option<&str>,
+    ) -> Result<()> {
         if self.wish.dead_letters.is_none() {
             let limit =
                 "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         }
-        if !line.outcomes().reject(answered, Reason::Rejected, error) {
+        if !line.outcomes().reject(answered, reason, error) {
             return Err(line.expired(answered.offset));
         }
         self.queue.counters.failed.add(1);

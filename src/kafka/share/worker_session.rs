@@ -378,7 +378,12 @@ impl WorkerSession {
             Settlement::Reject { is_undecodable: true, error } => {
                 return with(job, error).retry_with(None, Reason::Undecodable);
             }
-            Settlement::Reject { is_undecodable: false, error } => return with(job, error).reject(),
+            Settlement::Reject { is_undecodable: false, error } => {
+                return match error.as_deref().and_then(|text| text.strip_prefix(Settlement::UNDECODABLE)) {
+                    Some(text) => job.with_error(text).reject_with(Reason::Undecodable),
+                    None => with(job, error).reject(),
+                };
+            }
             Settlement::Drop { error } => {
                 drop(with(job, error));
                 return Ok(());

@@ -123,6 +123,8 @@ impl Settlement {
     /// The delay of a `Release` that keeps the job's place in the queue. A broker before 0.1.4 takes it for an ordinary delay,
     /// whereas a new variant would end the session.
     pub(crate) const IN_PLACE: Duration = Duration::from_nanos(1);
+    /// The start of the error of a `Reject` with the reason `undecodable`. Release 0.1.3 would retry a job that `is_undecodable`.
+    pub(crate) const UNDECODABLE: &str = "headwater.undecodable: ";
 }
 
 #[derive(Debug)]

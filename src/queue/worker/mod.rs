@@ -54,7 +54,7 @@ const THREAD: &str = "headwater-job";
 /// | Returns [`JobError::reject`] | Becomes a dead letter at once |
 /// | Returns [`JobError::defer`] | Runs again later, and this delivery does not count |
 /// | Exceeds its [time limit](Self::timeout) | Is retried if the handler is async, and reported if it blocks |
-/// | Is not called, because the codec refuses the value | Is retried with the codec's error, so that another release of the worker can run it |
+/// | Is not called, because the codec refuses the value | Is retried with the codec's error, so that another release of the worker can run it, or is [rejected](Self::reject_undecodable) |
 ///
 /// The handler's error can be of any type that converts into a [`JobError`], such as `anyhow::Error`, `std::io::Error` or
 /// `Box<dyn Error + Send + Sync>`. A closure names the type by ending in `anyhow::Ok(())` or
@@ -90,6 +90,7 @@ pub struct Worker<T, C> {
     timeout: Option<Duration>,
     stop_timeout: Option<Duration>,
     stops_when_empty: bool,
+    rejects_undecodable: bool,
     values: PhantomData<fn() -> T>,
 }
 
@@ -108,6 +109,7 @@ impl Queue {
             timeout,
             stop_timeout,
             stops_when_empty,
+            rejects_undecodable: false,
             values,
         }
     }
@@ -140,6 +142,13 @@ impl<T, C: Codec<T>> Worker<T, C> {
     /// queue, and so do all jobs of a paused one. In a test, advance a [manual clock](crate::time::Clock::manual) and run a worker again.
     pub fn until_empty(mut self) -> Self {
         self.stops_when_empty = true;
+        self
+    }
+
+    /// Makes a job whose value the codec refuses a dead letter at once, as releases before 0.1.3 did. By default it is retried,
+    /// because another release of the worker may know that kind of job.
+    pub fn reject_undecodable(mut self) -> Self {
+        self.rejects_undecodable = true;
         self
     }
 
@@ -393,7 +402,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
             .map_err(|panic| panic_text("the codec", &*panic))
             .and_then(|decoded| decoded.map_err(|error| error.to_string()));
         Ok(Job {
-            value: decoded.map_err(Unfinished::Undecodable)?,
+            value: decoded.map_err(|error| Unfinished::Undecodable { error, is_rejected: self.rejects_undecodable })?,
             record: delivery.taken.record.clone(),
             delivery_count: delivery.delivery_count(),
             stops: [self.stop.clone(), run.ended.clone()],

@@ -14,7 +14,7 @@ use crate::queue::worker::job::{JobError, Verdict};
 /// The reason why a job is not acked.
 pub(super) enum Unfinished {
     Failed(JobError),
-    Undecodable(String),
+    Undecodable { error: String, is_rejected: bool },
 }
 
 /// The records to store with a job's ack, or the reason not to ack it.
@@ -55,8 +55,11 @@ pub(super) fn settle(mut delivery: Delivery, outcome: Outcome) -> Result<()> {
             Verdict::Reject => delivery.with_error(text).reject(),
             Verdict::Defer(delay) => delivery.release(delay),
         },
+        Err(Unfinished::Undecodable { error, is_rejected: true }) => {
+            delivery.with_error(error).reject_with(Reason::Undecodable)
+        }
         // Another release of the worker may know this kind of job.
-        Err(Unfinished::Undecodable(error)) => delivery.with_error(error).retry_with(None, Reason::Undecodable),
+        Err(Unfinished::Undecodable { error, .. }) => delivery.with_error(error).retry_with(None, Reason::Undecodable),
     }
 }
 
