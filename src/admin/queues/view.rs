@@ -370,54 +370,73 @@ impl<'a> QueueView<'a> {
                 }
             }
         });
-        for ranks in first.into_sorted_vec().chunks(FILTERED_AT_ONCE) {
-            let jobs = ranks.iter().filter_map(|(.., offset)| backlog.parked(*offset));
-            self.read_parked(log, jobs.map(|(job, _)| job), |this, job, record| {
-                let failure = backlog.parked(job.offset).map(|(_, failure)| failure).unwrap_or_default();
-                let (facts, cause) =
-                    (JobFacts::of_parked(job, Some(&failure)), (failure.verdict.map(Reason::as_str), failure.error()));
-                _ = this.spend(record);
-                left = left.saturating_sub(
-                    sample.offer(name, record, facts, this.status(place, job.offset, facts), cause).into(),
-                );
+        let mut ranks = first.into_vec();
+        ranks.sort_unstable();
+        let mut read = 0;
+        let budget = self.budget.0;
+        while read < ranks.len() && left > 0 && !self.is_cut_short {
+            // Jobs that are due together can be stored anywhere, so each round may read the whole log. The rounds therefore grow,
+            // as far as the budget is likely to last.
+            let affordable = self.budget.0 / ((budget - self.budget.0) / read.max(1) + 1);
+            let round = &ranks[read..ranks.len().min(read + (8 * read).min(affordable).max(FILTERED_AT_ONCE))];
+            read += round.len();
+            let mut offsets = Vec::from_iter(round.iter().map(|(.., offset)| *offset));
+            offsets.sort_unstable();
+            let jobs = offsets.into_iter().filter_map(|offset| backlog.parked(offset));
+            self.read_parked(log, jobs.map(|(job, _)| job), &mut |this, job, record| {
+                if sample.filter.accepts_record(record) {
+                    let failure = backlog.parked(job.offset).map(|(_, failure)| failure).unwrap_or_default();
+                    let facts = JobFacts::of_parked(job, Some(&failure));
+                    let cause = (failure.verdict.map(Reason::as_str), failure.error());
+                    let status = this.status(place, job.offset, facts);
+                    left = left.saturating_sub(sample.offer(name, record, facts, status, cause).into());
+                }
+                let spent = this.spend(record);
+                if round.len() > FILTERED_AT_ONCE { spent } else { ControlFlow::Continue(()) }
             })?;
-            if left == 0 || self.is_cut_short {
-                break;
-            }
         }
         Ok(())
     }
 
-    /// Visits the records of parked `jobs`, from the topic's `log` or from the job store.
+    /// Visits the records of parked `jobs`, which are sorted by offset, from the topic's `log` or from the job store.
     fn read_parked(
         &mut self,
         log: &dyn JobLog,
         jobs: impl Iterator<Item = ParkedJob>,
-        mut visit: impl FnMut(&mut Self, &ParkedJob, &RecordView<'_>),
+        visit: &mut impl FnMut(&mut Self, &ParkedJob, &RecordView<'_>) -> ControlFlow<()>,
     ) -> Result<()> {
-        let (copied, in_log): (SortedMap<_, _>, SortedMap<_, _>) =
-            jobs.map(|job| (job.offset, job)).partition(|(_, job)| job.copy().is_some());
-        log.scan(&single_ranges(in_log.keys().copied(), log), &mut |record| {
-            visit(self, &in_log[&record.offset()], record);
-            ControlFlow::Continue(())
+        let (mut copied, in_log): (Vec<_>, Vec<_>) = jobs.partition(|job| job.copy().is_some());
+        let mut jobs = in_log.iter();
+        log.scan(&single_ranges(in_log.iter().map(|job| job.offset), log), &mut |record| {
+            jobs.find(|job| job.offset == record.offset())
+                .map_or(ControlFlow::Break(()), |job| visit(self, job, record))
         })?;
         if copied.is_empty() {
             return Ok(());
         }
         let topic = TopicName::new(&self.source.internal_topic(JOB_STORE_TOPIC, &self.queue.name))?;
         let store = self.source.log(&TopicPartition { topic, partition: 0 }, true)?;
-        for job in copied.values() {
-            let Some(copy) = job.copy().filter(|copy| store.offsets().contains(&copy.position)) else { continue };
-            let mut bytes = Vec::new();
-            store.scan(std::slice::from_ref(&(copy.position..store.offsets().end)), &mut |chunk| {
-                bytes.extend_from_slice(chunk.value());
-                if is_whole(&bytes) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
-            if let Some(record) = assemble(bytes, job.offset) {
-                visit(self, job, &record.view());
+        let position = |job: &ParkedJob| job.copy().map_or(0, |copy| copy.position);
+        copied.retain(|job| store.offsets().contains(&position(job)));
+        copied.sort_unstable_by_key(position);
+        let nexts = copied.iter().skip(1).map(position).chain([store.offsets().end]);
+        let ranges =
+            copied.iter().zip(nexts).filter_map(|(job, next)| Some(position(job)..next.min(job.copy()?.end())));
+        let mut jobs = copied.iter().peekable();
+        let mut current = None;
+        store.scan(&Vec::from_iter(ranges), &mut |chunk| {
+            while let Some(job) = jobs.next_if(|job| position(job) <= chunk.offset()) {
+                current = Some((job, Vec::new()));
             }
-        }
-        Ok(())
+            let whole = current.take_if(|(_, bytes)| {
+                bytes.extend_from_slice(chunk.value());
+                is_whole(bytes)
+            });
+            match whole.and_then(|(job, bytes)| Some((job, assemble(bytes, job.offset)?))) {
+                Some((job, record)) => visit(self, job, &record.view()),
+                None => ControlFlow::Continue(()),
+            }
+        })
     }
 
     fn peek_dead(&mut self, name: &TopicPartition, place: TopicIdPartition, sample: &mut Sample<'_>) -> Result<()> {

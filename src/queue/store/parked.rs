@@ -51,6 +51,13 @@ pub(crate) struct StoredCopy {
     pub(crate) chunks: u16,
 }
 
+impl StoredCopy {
+    /// Returns the offset after the last chunk, or the maximum if there are too many chunks to count.
+    pub(crate) fn end(self) -> Offset {
+        if self.chunks == u16::MAX { Offset::MAX } else { self.position.saturating_add(self.chunks.into()) }
+    }
+}
+
 /// The stored entry of a parked job (F-51).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ParkedJob {
