@@ -4,6 +4,7 @@
 //! those records, and replaces the old file with compaction's swap protocol.
 
 use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,9 +72,7 @@ impl DeletedPrefix<'_> {
         if offsets.end == Offset::MAX || offsets.end <= start {
             return Ok(false);
         }
-        // The recovery point is a byte position in a file, so it must be durably past the segment.
-        log.flush.checkpoint_past_sealed(log)?;
-        if log.flush.recovery_segment().is_none_or(|limit| limit < offsets.end) {
+        if !is_checkpointed(log, offsets.end)? {
             return Ok(false);
         }
         let segment = match log.segments.open(log, start) {
@@ -92,7 +91,7 @@ impl DeletedPrefix<'_> {
         if log.space_left() < needed + FIRST_FRAME {
             return Ok(false);
         }
-        let replaced = self.replace(&mut memory, &segment, start, offsets.end);
+        let replaced = self.replace(&mut memory, &segment, start..offsets.end, &|_| None);
         if !matches!(replaced, Ok(true)) {
             log.remove_output(offsets.start);
         }
@@ -108,9 +107,16 @@ impl DeletedPrefix<'_> {
         self.0.compactor.erasure.lock().erased_to = 0;
     }
 
-    /// Replaces `segment`, which precedes the one at `next_base`, by a copy of its records from `start` on. Returns `false` if it is corrupt,
+    /// Replaces `segment` by a copy of its records in `offsets`, which end at the next segment. Returns `false` if it is corrupt,
     /// or has been deleted meanwhile.
-    fn replace(self, memory: &mut CompactorState, segment: &Segment, start: Offset, next_base: Offset) -> Result<bool> {
+    fn replace(
+        self,
+        memory: &mut CompactorState,
+        segment: &Segment,
+        offsets: Range<Offset>,
+        edit: &Edit<'_>,
+    ) -> Result<bool> {
+        let Range { start, end: next_base } = offsets;
         let log = self.0;
         let base = segment.base_offset();
         let end = skipped::end_before_loss(log, segment, next_base)?.max(start);
@@ -130,7 +136,9 @@ impl DeletedPrefix<'_> {
                         break false;
                     }
                     if header.end_offset() > start {
-                        output.put(&kept_part(&batch, start)).map_err(failed)?;
+                        output
+                            .put(&edit(&batch).map_or_else(|| kept_part(&batch, start), Cow::Owned))
+                            .map_err(failed)?;
                         next = header.end_offset();
                     }
                     position = after;
@@ -152,6 +160,37 @@ impl DeletedPrefix<'_> {
         // No producer snapshot is needed here: one was written before the log start offset moved.
         Ok(log.swap(memory, &[base], Arc::new(rewritten))?.is_some())
     }
+}
+
+/// Returns another batch with the same offsets, or `None` to keep this one.
+pub(crate) type Edit<'a> = dyn Fn(&BatchView<'_>) -> Option<Vec<u8>> + 'a;
+
+/// Rewrites the sealed segment with `offset` of a log that has neither replicas nor producer state. Returns `false` in the cases in
+/// which [`DeletedPrefix::erase`] does.
+///
+/// # Errors
+/// As [`Log::compact`].
+pub(crate) fn edit_segment(log: &Arc<Log>, offset: Offset, edit: &Edit<'_>) -> Result<bool> {
+    let Some(mut memory) = log.compactor.memory.try_lock() else { return Ok(false) };
+    let offsets = log.segment_around(offset);
+    if memory.is_paused || memory.failure.is_some() || !is_checkpointed(log, offsets.end)? {
+        return Ok(false);
+    }
+    let segment = log.segments.open(log, offset)?;
+    if log.space_left() < segment.position_before(&mut FrameReader::default(), offsets.end) + FIRST_FRAME {
+        return Ok(false);
+    }
+    let replaced = DeletedPrefix(log).replace(&mut memory, &segment, offsets.clone(), edit);
+    if !matches!(replaced, Ok(true)) {
+        log.remove_output(offsets.start);
+    }
+    replaced
+}
+
+/// Returns whether the recovery point is past the segments before `end`. It is a byte position in a file, which a rewrite changes.
+fn is_checkpointed(log: &Arc<Log>, end: Offset) -> Result<bool> {
+    log.flush.checkpoint_past_sealed(log)?;
+    Ok(log.flush.recovery_segment().is_some_and(|limit| limit >= end))
 }
 
 /// Returns whether `segment` has anything before `start` that a rewrite would remove.

@@ -15,8 +15,9 @@ use crate::platform::time::{Clock, Deadline};
 use crate::queue::partition::loader::{Loaded, Loader};
 use crate::queue::partition::rows::Rows;
 use crate::queue::partition::state::QueuePartition;
-use crate::queue::store::job_store::{CHUNK_BYTES, JobStore, encode_copy};
+use crate::queue::store::job_store::{CHUNK_BYTES, JobStore, SMALL_CHUNKS, encode_copy};
 use crate::queue::store::parked::StoredCopy;
+use crate::queue::store::ranges::Ranges;
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::state_store::{Collector, Table};
 use crate::queue::store::stored_state::RowId;
@@ -30,9 +31,9 @@ const UNUSED_CHUNKS_SLACK: u64 = 2048;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before a failed collection is tried again.
 const COLLECT_RETRY: Duration = Duration::from_secs(10);
-/// Erasing one copy can take moving all others. A store with more chunks in use therefore does it only once in
-/// [`LARGE_ERASE_PAUSE`].
-const LARGE_CHUNKS: u64 = 4096;
+/// The number of used chunks up to which moving all of them is the cheapest way to erase a copy.
+const TINY_CHUNKS: u64 = 32;
+/// Erasing one copy in a store that is not small takes moving all others, so it is done only once in this time.
 const LARGE_ERASE_PAUSE: Duration = Duration::from_secs(3600);
 
 /// The copies that one round writes.
@@ -211,35 +212,52 @@ impl Table {
         Ok(())
     }
 
-    /// Starts a collection that leaves no unused copy, if there is one.
+    /// Empties the unused copies, or starts a collection that leaves none.
     fn plan_erasure(&self, collector: &mut Collector, store: &JobStore, context: &BrokerContext) {
         let (now, end) = (context.clock.uptime(), store.log().end());
         let stored = end.saturating_sub(store.log().start().max(collector.start));
         let free = context.fs.free_space(&context.dir).unwrap_or(0).saturating_sub(context.min_free);
-        self.read(|state| {
+        let in_use = self.read(|state| {
             let rows = || state.rows_from("").filter(|(_, row)| row.parked.len() > 0);
             let deleted = Vec::from_iter(rows().filter(|(_, row)| context.meta.name_of(row.key.topic).is_none()));
             // While a deleted topic has files, a failed disk may have left it open whether the deletion counts.
             if !context.meta.deleted().is_empty() {
-                return;
+                return None;
             }
             let copies = deleted.iter().flat_map(|(_, row)| row.parked.iter().filter_map(|job| job.copy()));
             let used = state.chunks() - copies.map(|copy| u64::from(copy.chunks)).sum::<u64>();
-            if stored <= used || used > LARGE_CHUNKS && now < collector.erase_at {
-                return;
+            if stored <= used || collector.blanked == (end, used) || used > SMALL_CHUNKS && now < collector.erase_at {
+                return None;
             }
             collector.deleted = deleted.iter().map(|(id, _)| *id).collect();
             let kept = rows().filter(|(id, _)| !collector.deleted.contains(id)).flat_map(|(_, row)| row.parked.iter());
-            let first = kept.filter_map(|job| Some(job.copy()?.position)).min().map_or(end, |first| first.min(end));
-            // The store may overdraw the disk budget, which would then delete other topics' records or reject sends.
-            let moved = used.saturating_mul(CHUNK_BYTES as u64);
-            if end - first > used && moved <= free && context.maintenance.budget().is_below_mark(moved) {
-                collector.running = Some((end, Default::default()));
-                collector.erase_at = now.saturating_add(LARGE_ERASE_PAUSE);
-            } else if collector.running.is_none() && end - first < stored {
-                collector.running = Some((first, Default::default()));
+            let mut first = end;
+            let mut chunks = (TINY_CHUNKS..=SMALL_CHUNKS).contains(&used).then(Ranges::default);
+            for copy in kept.filter_map(|job| job.copy()) {
+                first = first.min(copy.position);
+                if let Some(chunks) = &mut chunks {
+                    chunks.insert(copy.position..copy.end());
+                }
             }
+            Some((first, used, chunks))
         });
+        let Some((first, used, chunks)) = in_use else { return };
+        let blank = |chunks| {
+            self.changelog().sync_to(self.changelog().end())?;
+            store.blank_unused(&chunks, context.clock.now())
+        };
+        // Moving the copies reports an error that persists. It is also better if it frees more than it writes.
+        let is_blanked = (used + 1..2 * used).contains(&(end - first)) && matches!(chunks.map(blank), Some(Ok(true)));
+        // The store may overdraw the disk budget, which would then delete other topics' records or reject sends.
+        let moved = used.saturating_mul(CHUNK_BYTES as u64);
+        if end - first > used && !is_blanked && moved <= free && context.maintenance.budget().is_below_mark(moved) {
+            collector.running = Some((end, Default::default()));
+            collector.erase_at = now.saturating_add(LARGE_ERASE_PAUSE);
+        } else if collector.running.is_none() && end - first < stored {
+            collector.running = Some((first, Default::default()));
+        } else if is_blanked {
+            collector.blanked = (end, used);
+        }
     }
 
     fn collect_round(&self, collector: &mut Collector, store: &JobStore, wall: Timestamp) -> Result<()> {

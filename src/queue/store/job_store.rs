@@ -18,11 +18,13 @@ use crate::common::error::{Error, Result};
 use crate::common::record::{Record, RecordView};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
+use crate::log::compaction::erasure::edit_segment;
 use crate::log::writer::EncodedBatch;
 use crate::log::{Cursor, Fetched, Log};
 use crate::platform::sync::plain::Mutex;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::StoredCopy;
+use crate::queue::store::ranges::Ranges;
 
 /// The size of every chunk of a copy but the last.
 pub(in crate::queue) const CHUNK_BYTES: usize = 1024; // F-52
@@ -30,6 +32,13 @@ pub(in crate::queue) const CHUNK_BYTES: usize = 1024; // F-52
 const BATCH_BYTES: usize = 16 << 10;
 /// The size at which a batch of a replicated store is complete. Each takes a round trip to a quorum.
 const REPLICATED_BATCH_BYTES: usize = 256 << 10;
+
+/// The number of chunks up to which a store is small. The copy of a finished job has to leave such a store within a minute.
+pub(in crate::queue) const SMALL_CHUNKS: u64 = 4096;
+/// The size from which a small standalone store rolls its segment, because [erasing](JobStore::blank_unused) a copy rewrites one.
+const SMALL_SEGMENT_BYTES: u64 = 32 << 10;
+/// The number of segments from which moving all copies is better than rolling another one to erase a copy.
+const SMALL_SEGMENTS_MAX: usize = 256;
 
 /// The most segments that a store keeps mapped.
 const MAPPED_SEGMENTS_MAX: usize = 512;
@@ -59,10 +68,15 @@ pub(crate) fn encode_at(record: &Record<'_>, offset: Offset, timestamp: Timestam
     let mut builder = BatchBuilder::new();
     let pushed = builder.push(record, timestamp);
     pushed.map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
+    Ok(take_at(builder, offset))
+}
+
+/// Returns the batch of `builder` with the base offset `offset`.
+fn take_at(mut builder: BatchBuilder, offset: Offset) -> Vec<u8> {
     let mut bytes = builder.take();
     // The base offset is the first field of a batch, and the checksum does not cover it.
     bytes[..8].copy_from_slice(&offset.to_be_bytes());
-    Ok(bytes)
+    bytes
 }
 
 /// Returns whether `bytes`, the first chunks of a copy, are all of it.
@@ -77,6 +91,20 @@ pub(crate) fn is_whole(bytes: &[u8]) -> bool {
 pub(crate) fn assemble(bytes: Vec<u8>, offset: Offset) -> Option<JobRecord> {
     BatchView::parse(&bytes).ok()?.verify().ok()?;
     JobRecord::of_single_batch(bytes).filter(|record| record.offset() == offset)
+}
+
+/// Returns a batch of the store with empty values for the chunks that are not `used`, unless it has those already (F-52).
+fn blanked(batch: &BatchView<'_>, used: &Ranges) -> Option<Vec<u8>> {
+    let chunks = batch.records().collect::<Result<Vec<_>, _>>().ok()?;
+    chunks.iter().find(|chunk| !used.contains(chunk.offset()) && !chunk.value().is_empty())?;
+    let header = batch.header();
+    let mut chunks = chunks.iter().peekable();
+    let mut builder = BatchBuilder::new();
+    for offset in header.base_offset..header.end_offset() {
+        let chunk = chunks.next_if(|chunk| chunk.offset() == offset).filter(|_| used.contains(offset));
+        builder.push(&Record::new(chunk.map_or(&[][..], |chunk| chunk.value())), header.max_timestamp).ok()?;
+    }
+    Some(take_at(builder, header.base_offset))
 }
 
 impl JobStore {
@@ -99,12 +127,18 @@ impl JobStore {
     /// Any error from the append or the fsync. [`Error::NotCoordinator`] if another node has written in between.
     pub(crate) fn append(&self, copies: &[Vec<u8>], now: Timestamp) -> Result<Vec<StoredCopy>> {
         let batch_bytes = if self.partition.is_replicated() { REPLICATED_BATCH_BYTES } else { BATCH_BYTES };
+        let added: usize = copies.iter().map(|copy| copy.len().div_ceil(CHUNK_BYTES)).sum();
+        let stored = self.log().end().saturating_sub(self.log().start());
+        let is_small = !self.partition.is_replicated() && stored + added as u64 <= SMALL_CHUNKS;
         let mut chunks = copies.iter().flat_map(|copy| copy.chunks(CHUNK_BYTES)).peekable();
         let (mut builder, mut written) = (BatchBuilder::new(), None);
         while let Some(chunk) = chunks.next() {
             builder.push(&Record::new(chunk), now).expect("a chunk fits into a batch");
             if builder.len() >= batch_bytes || chunks.peek().is_none() {
                 let count = builder.count();
+                if is_small {
+                    self.roll_small_segment(now);
+                }
                 let base = self.partition.append(EncodedBatch { bytes: builder.seal(), count, max_timestamp: now })?;
                 builder.clear();
                 let written = written.get_or_insert(base..base);
@@ -125,6 +159,45 @@ impl JobStore {
         Ok(copies.iter().map(place).collect())
     }
 
+    fn roll_small_segment(&self, now: Timestamp) {
+        let log = self.log();
+        if log.segment_of(log.end()).is_some_and(|base| log.stored_bytes_from(base) >= SMALL_SEGMENT_BYTES) {
+            // A larger segment only makes an erasure write more.
+            let _ = self.partition.roll_if_old(now, Some(Offset::MAX));
+        }
+    }
+
+    /// Empties the chunks that are not `used`, from the first used one on. Returns `false` if the caller has to move the copies
+    /// instead. The caller must be the only writer, and the state that no longer uses those chunks must be durable.
+    ///
+    /// # Errors
+    /// Any error from reading or rewriting a segment.
+    pub(in crate::queue) fn blank_unused(&self, used: &Ranges, now: Timestamp) -> Result<bool> {
+        let log = self.log();
+        let mut bases = std::iter::successors(log.segment_of(log.end()), |base| log.segment_of(base.checked_sub(1)?));
+        if self.partition.is_replicated() || bases.nth(SMALL_SEGMENTS_MAX).is_some() {
+            return Ok(false);
+        }
+        let mut next = used.first().unwrap_or(log.end());
+        while let Some(unused) = Some(used.end_of(next).unwrap_or(next)).filter(|unused| *unused < log.end()) {
+            let Some(fetched) = self.fetch(unused)? else { return Ok(false) };
+            next = fetched.end_offset();
+            if blanked(&fetched.batch()?, used).is_none() {
+                continue;
+            }
+            drop(fetched);
+            if log.segment_of(unused) == log.segment_of(log.end()) {
+                self.partition.roll_if_old(now, Some(Offset::MAX))?;
+            }
+            let edited = edit_segment(log, unused, &|batch| blanked(batch, used));
+            self.last_read.lock().clear();
+            if !edited? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Reads the copy at `position`. Returns `None` if it has been deleted, or is corrupt and the broker skips corruption.
     ///
     /// # Errors
@@ -134,7 +207,10 @@ impl JobStore {
         while !is_whole(&bytes) {
             let Some(fetched) = self.fetch(next)? else { return Ok(None) };
             for chunk in fetched.batch()?.records_from(next) {
-                bytes.extend_from_slice(chunk.map_err(|error| self.log().unreadable(&fetched, error))?.value());
+                match chunk.map_err(|error| self.log().unreadable(&fetched, error))?.value() {
+                    [] => return Ok(None),
+                    chunk => bytes.extend_from_slice(chunk),
+                }
                 if is_whole(&bytes) {
                     break;
                 }

@@ -96,6 +96,8 @@ pub(in crate::queue) struct Collector {
     pub(in crate::queue) deleted: SortedSet<RowId>,
     /// The uptime before which a large store is not collected only to erase copies.
     pub(in crate::queue) erase_at: Duration,
+    /// The store's end and its number of used chunks when the others were last emptied.
+    pub(in crate::queue) blanked: (Offset, u64),
 }
 
 /// An atomic ack that has been appended and may not be durable yet.
