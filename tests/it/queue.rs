@@ -4,6 +4,7 @@
 mod deploys;
 mod giving_up;
 mod options;
+mod outcomes;
 mod steering;
 mod supervision;
 mod waiting;

@@ -10,7 +10,8 @@ use headwater::JobAction::{Cancel, LookUp, Redrive, RunAt, RunNow};
 use headwater::JobState::{Cancelled, Dead, Finished, Ready, Running, Waiting};
 use headwater::codec::Utf8;
 use headwater::{
-    Backoff, Job, JobAction, JobFilter, JobInfo, JobKey, JobOptions, JobState, Queue, Record, StopHandle, Timestamp,
+    Backoff, Job, JobAction, JobFilter, JobInfo, JobKey, JobOptions, JobOutcome, JobState, Queue, Record, StopHandle,
+    Timestamp,
 };
 
 use super::Site;
@@ -23,6 +24,8 @@ anywhere! {
     job_is_steered_by_id_and_by_position,
     redriven_job_returns_to_its_own_queue_and_offset,
     unclear_job_key_is_a_typed_error,
+    look_up_tells_how_the_newest_job_has_ended,
+    undecodable_job_is_rejected_and_redriven_as_new_on_request,
     running_job_learns_of_its_cancellation,
     paused_queue_delivers_no_job_to_any_handle,
     peek_filters_jobs_by_id_error_and_value,
@@ -293,5 +296,39 @@ fn any_node_steers_a_queue_and_the_result_outlives_the_queues_node() -> Result<(
     let mut jobs = [take(&queue)?, take(&queue)?].each_ref().map(text);
     jobs.sort();
     assert_eq!((jobs, queue.metrics().unfinished()), (["dead", "left"].map(String::from), 3));
+    Ok(())
+}
+
+fn look_up_tells_how_the_newest_job_has_ended(site: &Site) -> Result<()> {
+    let mut producer = site.broker.topic("claims").create()?.producer()?;
+    let queue = site.broker.queue("payers").topic("claims").dead_letter("dead").build()?;
+    let reused = JobOptions::new().id("b").unique_until_finished();
+    for record in [job("a"), job("a"), Record::new("old").job(&reused)] {
+        producer.produce(record)?;
+    }
+    // This also waits until a node knows the releases of the others.
+    assert_eq!(act(&queue, at(1), LookUp)?.outcome, Some(JobOutcome::Duplicate));
+    take(&queue)?.ack()?;
+    take(&queue)?.reject()?;
+    producer.produce(Record::new("new").job(&reused))?;
+    assert_eq!(act(&queue, "b", Cancel)?.offset, 3);
+    let end = |id| act(&queue, id, Redrive).map(|job| (job.state, job.offset, job.outcome, job.reason));
+    assert_eq!(end("a")?, (Finished, 0, Some(JobOutcome::Succeeded), None));
+    assert_eq!(end("b")?, (Finished, 3, Some(JobOutcome::Cancelled), None));
+    assert_eq!(outcome(&queue, at(2), Cancel)?, (Cancelled, true));
+    assert_eq!(act(&queue, at(2), LookUp)?.outcome, Some(JobOutcome::Cancelled));
+    Ok(())
+}
+
+fn undecodable_job_is_rejected_and_redriven_as_new_on_request(site: &Site) -> Result<()> {
+    site.broker.topic("claims").create()?.producer()?.produce(Record::new(b"\xff").header("headwater.job.id", "a"))?;
+    let queue = site.broker.queue("payers").topic("claims").dead_letter("dead").build()?;
+    assert_eq!(act(&queue, "a", LookUp)?.state, Ready);
+    queue.worker(Utf8).reject_undecodable().until_empty().run(|_: Job<String>| anyhow::Ok(()))?;
+    let dead = act(&queue, "a", LookUp)?;
+    assert_eq!((dead.state, dead.deliveries, dead.reason.as_deref()), (Dead, Some(1), Some("undecodable")));
+    assert_eq!([queue.redrive_as_new(9)?, queue.redrive_as_new(9)?], [1, 0]);
+    let again = take(&queue)?;
+    assert_eq!((again.offset(), again.record().headers().count()), (1, 0));
     Ok(())
 }

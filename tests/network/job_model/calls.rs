@@ -61,6 +61,8 @@ pub(super) enum Call {
     Deploy(Release),
     /// Stops the older of two releases.
     Retire,
+    /// Replaces the handle that has default settings and takes no job.
+    OpenForLookUps,
     SetDiskFull(bool),
     Wait(i64),
     Housekeep,
@@ -102,7 +104,7 @@ impl Run {
             Call::Acknowledge(index, verdict) => self.acknowledge(index, verdict),
             Call::Steer(row, action) => self.steer(row, action),
             Call::WriteLetters => {
-                while self.machine.queue().take_batch(0, Duration::ZERO).is_ok() && self.read_letters(false) {}
+                while self.machine.queue().take_batch(0, Duration::ZERO).is_ok() && self.read_letters() {}
             }
             Call::Redrive => {
                 let dead = machine.queue().peek(JobFilter::new(JobState::Dead).limit(1000)).expect("listed");
@@ -118,8 +120,10 @@ impl Run {
             }
             Call::Retire => {
                 machine.queues.remove(0);
+                machine.queue().take_batch(0, Duration::ZERO).expect("a take applies the remaining rules");
                 table.deploy(table.rules.newer.expect("a deploy is running"), None);
             }
+            Call::OpenForLookUps => machine.open_for_look_ups(),
             Call::SetDiskFull(is_full) => {
                 machine.set_disk_full(is_full);
                 // A dead letter that has failed is tried again after a second.
@@ -153,14 +157,14 @@ impl Run {
                 return table.restart(Restart::Close);
             }
         }
-        self.read_letters(false);
+        self.read_letters();
         self.machine.check_alerts(self.table.is_disk_full);
     }
 
     /// Adds the new dead letters to the table, and returns whether there were any.
-    pub(super) fn read_letters(&mut self, is_after_crash: bool) -> bool {
+    pub(super) fn read_letters(&mut self) -> bool {
         let letters = self.machine.letters_from(self.table.letters.len());
-        letters.iter().for_each(|(origin, value)| self.table.add_letter(*origin, *value, is_after_crash));
+        letters.iter().for_each(|(origin, value)| self.table.add_letter(*origin, *value));
         !letters.is_empty()
     }
 
@@ -245,7 +249,7 @@ impl Run {
         self.trace(format_args!("  rows {:?}", Vec::from_iter(tickets.iter().map(|ticket| ticket.job))));
         self.tally.deliveries += tickets.len() as u64;
         self.table.check_order(tickets);
-        if !self.read_letters(false) && tickets.is_empty() {
+        if !self.read_letters() && tickets.is_empty() {
             self.table.check_idle();
         }
     }
@@ -254,7 +258,8 @@ impl Run {
         let Some(key) = self.table.key_of(row, self.random.one_in(2)) else { return };
         let action = if self.table.is_certain(row) { action } else { JobAction::LookUp };
         let held = self.machine.held.iter().find(|(ticket, _)| ticket.job == row && self.table.is_held(*ticket));
-        let job = self.machine.queue().job(key.clone(), action).expect("steered");
+        let job =
+            self.machine.onlooker.as_ref().unwrap_or(self.machine.queue()).job(key.clone(), action).expect("steered");
         self.trace(format_args!("  {key:?} {action:?}: {:?}", job.as_ref().map(|job| (job.state, job.was_changed))));
         assert!(held.is_none_or(|(_, job)| job.is_cancelled() == (action == JobAction::Cancel)), "the running job");
         self.table.steer(row, action, job.as_ref(), decode);
@@ -303,11 +308,11 @@ impl Run {
             _ if !is_done => {}
             Answer::Ack => self.table.finish(row, rules.syncs_acks),
             Answer::AckWithOutput => {}
-            Answer::Retry | Answer::RetryAfter(_) if is_last => self.expect_letter(row, false),
+            Answer::Retry | Answer::RetryAfter(_) if is_last => self.expect_letter(row),
             Answer::Retry => self.table.retry(row, ticket.backoff, true),
             Answer::RetryAfter(delay) => self.table.retry(row, delay, true),
             Answer::Release(delay) => self.table.release(row, delay),
-            Answer::Reject => self.expect_letter(row, rules.syncs_acks),
+            Answer::Reject => self.expect_letter(row),
             Answer::Drop => self.table.retry(row, ticket.backoff, false),
         }
     }
@@ -332,15 +337,14 @@ impl Run {
             _ if result.is_err() => {}
             Verdict::Accept => table.finish(row, true),
             Verdict::Release => table.retry(row, 0, false),
-            Verdict::Reject => self.expect_letter(row, true),
+            Verdict::Reject => self.expect_letter(row),
         }
     }
 
     /// Checks that the call that has failed a job has also written its dead letter.
-    fn expect_letter(&mut self, row: usize, is_durable: bool) {
+    fn expect_letter(&mut self, row: usize) {
         self.table.reject(row);
-        self.read_letters(false);
+        self.read_letters();
         assert!(self.table.jobs[row].fate != Fate::Unfinished, "no dead letter for {:?}", self.table.jobs[row]);
-        self.table.finish(row, is_durable);
     }
 }

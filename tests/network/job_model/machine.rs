@@ -78,6 +78,7 @@ pub(super) struct Machine {
     listener: Option<Listener>,
     /// The handles of the releases that run, oldest first.
     pub(super) queues: Vec<Queue>,
+    pub(super) onlooker: Option<Queue>,
     alerts: memory::Consumer<Alert>,
     dead: Topic,
     pub(super) topic: Topic,
@@ -106,6 +107,7 @@ impl Machine {
             members,
             listener: None,
             queues: Vec::new(),
+            onlooker: None,
             alerts,
             dead,
             topic,
@@ -130,6 +132,7 @@ impl Machine {
 
     pub(super) fn reopen_queue(&mut self, rules: Rules) {
         self.queues.clear();
+        self.onlooker = None;
         rules.releases().into_iter().for_each(|release| self.start_release(rules, release));
     }
 
@@ -138,6 +141,11 @@ impl Machine {
         let queue = queue.max_in_flight(rules.max_in_flight).backoff(Backoff::fixed(millis(release.backoff)));
         let acks = if rules.syncs_acks { Acks::Synced } else { Acks::Appended };
         self.queues.push(queue.ack_durability(acks).build().expect("the queue opens"));
+    }
+
+    pub(super) fn open_for_look_ups(&mut self) {
+        self.onlooker = None;
+        self.onlooker = Some(self.broker.queue(QUEUE).topic(TOPIC).build().expect("the queue opens"));
     }
 
     pub(super) fn queue(&self) -> &Queue {

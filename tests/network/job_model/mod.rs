@@ -10,11 +10,13 @@
 //! - `HEADWATER_JOBS_SEED`: run only this seed, and print its calls.
 
 mod calls;
+mod deaths;
 mod machine;
 mod table;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::{Acks, JobAction, Timestamp};
@@ -174,6 +176,7 @@ impl Run {
             88 => return self.restart(Restart::Close),
             89 => return self.restart(Restart::Kill),
             90 => return self.restart(Restart::PowerCut),
+            91..94 => Call::OpenForLookUps,
             101 => return self.overtake_a_long_job(),
             102 | 103 if self.table.rules.newer.is_none() => Call::Deploy(draw_release(&mut self.random)),
             102 | 103 => {
@@ -431,10 +434,15 @@ impl Run {
         let tally = Tally { crashes: self.tally.crashes + u64::from(how != Restart::Close), ..self.tally };
         let mut run =
             Self { random: Random::new(self.random.next()), table, machine, stride, prints: self.prints, tally };
-        run.read_letters(true);
+        // A crash has come between a letter and its entry. The queue must find that letter, and not write another.
+        let has_new_letter = run.machine.letter_count() > run.table.letters.len();
+        while has_new_letter && run.machine.queue().metrics().dead_waiting > 0 {
+            run.machine.queue().take_batch(0, Duration::ZERO).expect("the letters are written");
+        }
+        run.read_letters();
         let outputs = run.machine.outputs();
-        if outputs != run.table.outputs {
-            // These crashes came during recovery, before the new outputs were seen, and the table is past that moment.
+        if outputs != run.table.outputs || has_new_letter {
+            // These crashes came during recovery, before the new records were seen, and the table is past that moment.
             run.machine.crashes.lock().expect("not poisoned").states.clear();
         }
         run.table.set_outputs(outputs);

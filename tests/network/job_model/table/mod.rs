@@ -137,7 +137,6 @@ pub(super) struct Ticket {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Letter {
     job: usize,
-    is_durable: bool,
     state: LetterState,
 }
 
@@ -146,7 +145,7 @@ enum LetterState {
     Pending,
     /// A crash has interrupted its redrive. The letter is still pending unless the job is back.
     Redriving,
-    /// It may be pending, whatever has become of the job.
+    /// A crash has interrupted its cancellation.
     InDoubt,
     Redriven,
     Cancelled,
@@ -228,7 +227,7 @@ impl Table {
     /// Checks and records a delivery, which was one of `batch`.
     pub(super) fn deliver(&mut self, place: Place, value: (u64, usize), count: u32, batch: usize) -> Ticket {
         let (row, now, limit) = (self.find(place), self.now, self.rules.max_deliveries());
-        self.end_redriving(row, LetterState::InDoubt);
+        self.end_redriving(row, LetterState::Redriven);
         let job = &mut self.jobs[row];
         assert_eq!(value, job.spec.value, "the value at {place:?}");
         assert!(!job.is_finished(), "a finished job runs again from {place:?}: {job:?}");
@@ -322,7 +321,7 @@ impl Table {
     }
 
     pub(super) fn finish(&mut self, job: usize, is_durable: bool) {
-        self.end_redriving(job, LetterState::InDoubt);
+        self.end_redriving(job, LetterState::Redriven);
         if self.jobs[job].fate != (Fate::Finished { is_durable: true }) {
             self.jobs[job].fate = Fate::Finished { is_durable };
         }
@@ -333,6 +332,7 @@ impl Table {
         assert!(outputs.starts_with(&self.outputs), "the outputs are {outputs:?}, not {:?}", self.outputs);
         for row in &outputs[self.outputs.len()..] {
             assert!(!self.jobs[*row].is_finished(), "an output for {:?}", self.jobs[*row]);
+            assert!(!self.outputs.contains(row), "a second output for {:?}", self.jobs[*row]);
             self.finish(*row, true);
         }
         self.outputs = outputs;
@@ -377,15 +377,15 @@ impl Table {
         (self.jobs[job].is_rejected, self.jobs[job].locked_until) = (true, 0);
     }
 
-    /// Checks and records the next dead letter. If it was found after a crash, the job may still be in the queue.
-    pub(super) fn add_letter(&mut self, origin: Place, value: (u64, usize), is_after_crash: bool) {
+    /// Checks and records the next dead letter. Each death has one, and then the job is no longer in the queue.
+    pub(super) fn add_letter(&mut self, origin: Place, value: (u64, usize)) {
         let row = self.find(origin);
         let job = &self.jobs[row];
         assert_eq!(value, job.spec.value, "the value of the dead letter from {origin:?}");
         assert!(!job.is_finished() && !self.is_locked(job) && self.may_have_failed(job), "a dead letter for {job:?}");
-        self.jobs[row].fate = if is_after_crash { Fate::InDoubt } else { Fate::Finished { is_durable: false } };
-        self.end_redriving(row, LetterState::InDoubt);
-        self.letters.push(Letter { job: row, is_durable: !is_after_crash, state: LetterState::Pending });
+        self.jobs[row].fate = Fate::Finished { is_durable: true };
+        self.end_redriving(row, LetterState::Redriven);
+        self.letters.push(Letter { job: row, state: LetterState::Pending });
     }
 
     /// Notes that it has turned out whether an interrupted redrive has brought back `job`.
@@ -470,7 +470,7 @@ impl Table {
             }
         }
         let lost = self.letters.split_off(min(letters, self.letters.len()));
-        assert!(lost.iter().all(|letter| !letter.is_durable), "the dead letters {lost:?} are lost");
+        assert!(lost.is_empty(), "the dead letters {lost:?} are lost");
     }
 
     /// Returns the time by which every job is due that is due before `horizon`, or `None` if all those are finished.

@@ -1,0 +1,137 @@
+//! Dead jobs, outcomes and rules are stored, and outlast restarts, rewrites and handles.
+
+use anyhow::Result;
+use headwater::JobAction::{Cancel, LookUp};
+use headwater::JobOutcome::{Cancelled, Failed, Succeeded};
+use headwater::{JobFilter, JobOutcome, JobState};
+
+use super::options::{enqueue, run_all};
+use super::steering::problems;
+use super::*;
+
+fn outcome(queue: &Queue, id: &str) -> Option<JobOutcome> {
+    queue.job(id, LookUp).expect("a look-up")?.outcome
+}
+
+#[test]
+fn outcomes_outlast_a_rewrite_and_a_day_and_dead_jobs_end_with_their_letters() -> Result<()> {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let orders = small_topic(&broker, "orders");
+    let ids = ["acked", "dead", "cancelled", "busy", "last"];
+    ids.iter().for_each(|id| enqueue(&orders, id, JobOptions::new().id(*id)));
+    let queue = mailers(&broker).build()?;
+    take(&queue).ack()?;
+    take(&queue).reject()?;
+    queue.job("cancelled", Cancel)?;
+    (0..20_000).try_for_each(|_| take(&queue).release(Duration::ZERO))?;
+
+    let broker = open(&fs.kill(), &clock);
+    let queue = mailers(&broker).build()?;
+    clock.advance(24 * 60 * MINUTE);
+    take(&queue).ack()?;
+    assert_eq!([outcome(&queue, "acked"), outcome(&queue, "cancelled")], [Some(Succeeded), Some(Cancelled)]);
+    assert_eq!(queue.job("dead", LookUp)?.map(|job| job.state), Some(JobState::Dead));
+    broker.topic("dead").open()?.delete_records_before(0, 1)?;
+    broker.housekeep()?;
+    assert_eq!((outcome(&queue, "dead"), queue.redrive(9)?), (Some(Failed), 0));
+    clock.advance(120 * MINUTE);
+    take(&queue).ack()?;
+    assert_eq!(ids.map(|id| outcome(&queue, id)), [None, None, None, Some(Succeeded), Some(Succeeded)]);
+    Ok(())
+}
+
+#[test]
+fn rules_and_topics_stay_when_their_worker_has_gone() -> Result<()> {
+    let broker = open_on(&simulated_fs());
+    send(&small_topic(&broker, "orders"), &numbered(0..2));
+    small_topic(&broker, "returns");
+    let web = mailers(&broker).build()?;
+    let worker = mailers(&broker).max_deliveries(25).build()?;
+    take(&worker).reject()?;
+    (0..5).try_for_each(|_| take(&worker).retry_after(Duration::ZERO))?;
+    drop((take(&worker), worker, web));
+    let returns = broker.queue("mailers").topic("returns").dead_letter("dead").build()?;
+    assert_eq!(returns.redrive(9)?, 0, "the dead job belongs to another topic");
+    let web = broker.queue("mailers").topic("orders").build()?;
+    let state = |offset| web.job(headwater::JobKey::Position { topic: None, partition: 0, offset }, LookUp);
+    assert_eq!(state(0)?.map(|job| job.state), Some(JobState::Dead));
+    assert_eq!((web.metrics().unfinished(), web.metrics().dead_waiting), (1, 0));
+    Ok(())
+}
+
+#[test]
+fn close_tells_the_holder_of_a_job() {
+    let broker = open_on(&simulated_fs());
+    let job = take(&with_jobs(&broker, 1));
+    close(broker);
+    assert!(job.is_cancelled() && job.ack().is_err());
+}
+
+#[test]
+fn take_returns_at_most_32_mib_in_order() -> Result<()> {
+    for priority in [0, 1] {
+        let broker = Broker::in_memory()?;
+        let orders = broker.topic("orders").create()?;
+        (0..40).for_each(|_| enqueue(&orders, &"x".repeat(1_000_000), JobOptions::new().priority(priority)));
+        let queue = mailers(&broker).build()?;
+        for expected in [0..33, 33..40] {
+            let jobs = queue.take_batch(99, Duration::ZERO)?;
+            assert_eq!(Vec::from_iter(jobs.iter().map(Delivery::offset)), Vec::from_iter(expected));
+            queue.ack_all(jobs)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn ordered_queue_reports_the_job_that_holds_it_up() -> Result<()> {
+    let broker = open_on(&simulated_fs());
+    send(&small_topic(&broker, "orders"), &numbered(0..2));
+    let mut alerts = broker.alerts()?;
+    let queue = mailers(&broker).max_in_flight(1).max_deliveries(99).build()?;
+    (0..7).try_for_each(|_| take(&queue).retry_after(Duration::ZERO))?;
+    let problems = problems(&mut alerts);
+    assert!(matches!(&problems[..], [it] if it.contains("offset 0") && it.contains("failed 3 times")), "{problems:?}");
+    Ok(())
+}
+
+#[test]
+fn cancelled_copies_are_erased_without_losing_others_in_a_power_cut() -> Result<()> {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let orders = small_topic(&broker, "orders");
+    let value = |number| format!("secret-{number}-{:1500}", "");
+    (0..100).for_each(|at| enqueue(&orders, &value(at), JobOptions::new().id(at.to_string()).delay(60 * MINUTE)));
+    let queue = mailers(&broker).build()?;
+    take_none(&queue);
+    orders.delete_records_before(0, 100)?;
+    broker.housekeep()?;
+    assert_eq!(queue.peek(JobFilter::new(JobState::Waiting).value_contains("secret-7").limit(99))?.len(), 11);
+    let files_with = |number| {
+        let text = format!("secret-{number}-");
+        let has = |bytes: Vec<u8>| bytes.windows(text.len()).any(|it| it == text.as_bytes());
+        Vec::from_iter(fs.files().into_iter().filter(|file| fs.read_file(file).is_ok_and(has)))
+    };
+    let before = files_with(30);
+    let cancelled = [0, 50, 99];
+    cancelled.iter().try_for_each(|at| queue.job(at.to_string(), Cancel).map(drop))?;
+    let images = Arc::new(Mutex::new(Vec::new()));
+    let taken = Arc::clone(&images);
+    fs.on_operation(move |fs, _| {
+        let mut taken = taken.lock().expect("not poisoned");
+        let seed = taken.len() as u64;
+        taken.push(fs.crash(seed));
+    });
+    broker.housekeep()?;
+    fs.on_operation(|_, _| {});
+    assert!(cancelled.iter().all(|at| files_with(*at).is_empty()));
+    assert_eq!((before.len(), &before), (1, &files_with(30)), "the other copies stay where they are");
+    clock.advance(60 * MINUTE);
+    let expected = Vec::from_iter((0..100).filter(|at| !cancelled.contains(at)).map(value));
+    for image in std::mem::take(&mut *images.lock().expect("not poisoned")) {
+        assert!(run_all(&mailers(&open(&image, &clock)).build()?) == expected);
+    }
+    assert!(run_all(&queue) == expected);
+    Ok(())
+}
