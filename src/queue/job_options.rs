@@ -113,41 +113,7 @@ impl JobOptions {
     /// queue without a dead-letter topic, it runs without any of its options. If the ID comes from input, use
     /// [`try_id`](Self::try_id), which fails before the send.
     ///
-    /// # A recurring job
-    ///
-    /// Let each run schedule the next one, with the due time in its ID. Schedule at start-up too. The ID makes both
-    /// steps safe to repeat, so restarts and retries never fork the series, and a run that fails for good does not end
-    /// it.
-    ///
-    /// ```
-    /// use headwater::{Broker, Job, JobOptions, Record, StopHandle, Timestamp, Topic, codec::Utf8};
-    /// use std::time::SystemTime;
-    ///
-    /// /// Schedules the report for the next full period after `now`.
-    /// fn schedule(reports: &Topic, period_ms: i64, now: Timestamp) -> headwater::Result<()> {
-    ///     let due = (now.0 / period_ms + 1) * period_ms;
-    ///     let options = JobOptions::new().at(Timestamp(due)).id(format!("report-{due}"));
-    ///     reports.producer()?.produce(Record::new(&due.to_string()).job(&options)).map(drop)
-    /// }
-    ///
-    /// # fn main() -> anyhow::Result<()> {
-    /// # let (broker, stop) = (Broker::in_memory()?, StopHandle::new());
-    /// let reports = broker.topic("reports").open_or_create()?;
-    /// let queue = broker.queue("reporters").topic("reports").dead_letter("reports.dead").build()?;
-    /// let period_ms = 3_600_000;
-    /// # let period_ms = 20;
-    /// schedule(&reports, period_ms, SystemTime::now().into())?;
-    /// queue.worker(Utf8).until(&stop).run(|due: Job<String>| {
-    ///     // First, so that a failure below cannot end the series. Periods that were missed are skipped.
-    ///     schedule(&reports, period_ms, Timestamp(due.parse()?).max(SystemTime::now().into()))?;
-    ///     println!("the report for {}", *due);
-    /// #   if queue.metrics().acked == 2 { stop.stop() }
-    ///     anyhow::Ok(())
-    /// })?;
-    /// # assert_eq!(queue.metrics().unfinished(), 1);
-    /// # Ok(())
-    /// # }
-    /// ```
+    /// The manual's page on work queues uses IDs for periodic jobs.
     #[doc(alias = "unique", alias = "deduplicate")]
     pub fn id(self, id: impl AsRef<[u8]>) -> Self {
         self.set(ID, id.as_ref())

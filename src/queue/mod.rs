@@ -346,7 +346,8 @@ impl Queue {
     }
 
     /// Takes up to `max` ready jobs, blocking for up to `timeout` if none is ready. Each job is finished individually,
-    /// or use [`ack_all`](Self::ack_all) to ack many with one fsync. Returns an empty list if `max` is 0.
+    /// or use [`ack_all`](Self::ack_all) to ack many with one fsync. Returns an empty list if `max` is 0. The jobs have at most
+    /// 32 MiB in all, unless the first is larger.
     ///
     /// # Errors
     /// As [`take`](Self::take).

@@ -343,7 +343,8 @@ Permissions:
   Read on the queue's topics and its dead-letter topic. Describe on the group for `show`, and otherwise Read.
 
 JSON fields:
-  state (ready, running, waiting, dead, finished or cancelled), topic, partition, offset, deliveries, priority, due, \
+  state (ready, running, waiting, dead, finished or cancelled), outcome (succeeded, cancelled, duplicate or failed), \
+topic, partition, offset, deliveries, priority, due, \
   reason, error, id, key, value, truncated.";
 
 pub(crate) const QUEUES_PAUSE: &str = "\
@@ -371,7 +372,7 @@ pub(crate) const QUEUES_CHANGE: &str = "\
 Limits:
   The command needs --broker or a directory that is not in use. It is not retried after a lost connection or a \
   timeout, which leave the outcome unknown. While workers have the queue open, it acts only on the open topics, and \
-  `redrive` sends the dead letters of a topic that the queue no longer reads to its first topic.
+  `redrive` sends the dead letters of a deleted topic to the queue's first topic.
 
 JSON fields:
   queue, done (redriven or purged), state, jobs.";
