@@ -3,9 +3,10 @@
 //! ```text
 //! cargo bench --bench scale -- [--rounds N] [--topics] [PARTITIONS ...]
 //! cargo bench --bench scale -- --idle [--rounds N] [ROW ...]
+//! cargo bench --bench scale -- --jobs [ROW ...]
 //! ```
 //! The defaults are 3 rounds of 1,000 and 10,000 partitions in one topic. With `--topics`, each partition is a topic.
-//! `--idle` measures single operations instead, as the module `idle_state` describes.
+//! `--idle` and `--jobs` measure single operations instead, as the modules `idle_state` and `job_state` describe.
 //!
 //! # Method
 //! Each round has a new directory and two child processes, both limited to 256 open files. Linux only.
@@ -30,6 +31,9 @@ mod rounds;
 #[cfg(target_os = "linux")]
 #[path = "common/idle_state.rs"]
 mod idle_state;
+#[cfg(target_os = "linux")]
+#[path = "common/job_state.rs"]
+mod job_state;
 
 fn main() {
     #[cfg(target_os = "linux")]
@@ -72,6 +76,9 @@ mod linux {
         }
         if env::args().any(|word| word == "--idle") {
             return crate::idle_state::print();
+        }
+        if env::args().any(|word| word == "--jobs") {
+            return crate::job_state::print().expect("a call failed");
         }
         let (mut rounds, mut as_topics, mut is_bench, mut counts) = (3, false, false, Vec::new());
         let mut words = env::args().skip(1);

@@ -51,12 +51,18 @@ pub(crate) fn print() {
 }
 
 /// Returns the microseconds of CPU time for each of `count` calls, after a tenth as many to warm up.
-fn cpu_time(count: u32, mut work: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<f64> {
+pub(crate) fn cpu_time(count: u32, mut work: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<f64> {
     let now = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
     (0..count / 10).try_for_each(|_| work())?;
     let start = now()?;
     (0..count).try_for_each(|_| work())?;
     Ok((now()? - start).as_secs_f64() * 1e6 / f64::from(count))
+}
+
+/// Returns the number after `name` in a file of `/proc/self`.
+pub(crate) fn counter(file: &str, name: &str) -> anyhow::Result<f64> {
+    let text = fs::read_to_string(format!("/proc/self/{file}"))?;
+    Ok(text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()).unwrap_or_default().parse()?)
 }
 
 /// Creates the topics, and returns a producer of the first.
@@ -137,10 +143,7 @@ fn open_name(broker: &Broker, names: u32) -> anyhow::Result<f64> {
 }
 
 fn bytes_per_name(broker: &Broker, names: u32) -> anyhow::Result<f64> {
-    let written = || -> anyhow::Result<f64> {
-        let counters = fs::read_to_string("/proc/self/io")?;
-        Ok(counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap_or_default().parse()?)
-    };
+    let written = || counter("io", "wchar:");
     let mut open = name_opener(broker)?;
     let before = written()?;
     (0..names).try_for_each(|_| open())?;

@@ -299,17 +299,17 @@ impl Shared {
     /// Notes that the handles take jobs, and returns the topics whose rules have to change before they do.
     fn outdated_rules(&self) -> Vec<Topic> {
         let version = self.queue.wishes.version();
-        // Relaxed (all three): the check takes the locks of the rules, and repeating it is harmless.
+        // Relaxed: the check takes the locks of the rules, and repeating it is harmless.
         if self.checked_wishes.load(Ordering::Relaxed) == version {
             return Vec::new();
         }
-        self.wish.takes.store(true, Ordering::Relaxed);
+        self.wish.takes.store(true, Ordering::Relaxed); // Relaxed: see `Wish::takes`.
         let lines = self.partitions.active();
         let topics = lines.iter().filter(|line| line.partition().name().partition == 0).map(|line| line.topic());
         let outdated =
             Vec::from_iter(topics.filter(|it| it.check_open().is_ok() && self.queue.has_outdated_rules(it)).cloned());
         if outdated.is_empty() {
-            self.checked_wishes.store(version, Ordering::Relaxed);
+            self.checked_wishes.store(version, Ordering::Relaxed); // Relaxed: as above.
         }
         outdated
     }
