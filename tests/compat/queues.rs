@@ -88,3 +88,21 @@ fn queue_opens_with_its_waiting_jobs_ids_and_dead_letters() -> headwater::Result
     }
     Ok(())
 }
+
+/// The command line of release 0.1.3 has cancelled "retried" and "ready" in a copy of `queue-v3`.
+#[test]
+fn jobs_that_an_earlier_release_has_cancelled_stay_finished_without_an_outcome() -> headwater::Result<()> {
+    let directory = Directory::restore("queue-v3-cancelled");
+    let (_broker, _, queue) = open(&directory.path(), &Clock::manual(Timestamp(NOW.0 + 100_000_000)))?;
+    queue.set_paused(false)?;
+    // The old letter has no entry yet.
+    assert_eq!([queue.redrive(9)?, queue.redrive(9)?], [1, 0]);
+    for offset in [2, 4] {
+        let job = queue.job(headwater::JobKey::Position { topic: None, partition: 0, offset }, JobAction::LookUp)?;
+        assert_eq!(job.map(|job| (job.state, job.outcome)), Some((JobState::Finished, None)));
+    }
+    let mut ran = Vec::from_iter(queue.take_batch(99, Duration::ZERO)?.iter().map(|job| IDS[job.offset() as usize]));
+    ran.sort_unstable();
+    assert_eq!(ran, ["dead", "running", "tomorrow", "urgent"]);
+    Ok(())
+}

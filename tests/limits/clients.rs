@@ -233,6 +233,15 @@ fn shared_rows(mode: Mode) -> Vec<Row> {
             ensure!(job.state == if level == Level::Zero { JobState::Ready } else { JobState::Waiting }, "{job:?}");
             Ok(take(&queue)?.ack()?)
         })),
+        row("Queue::redrive_as_new, Queue::redrive_as_new_async", Works, Works, move |level| {
+            Site::run(mode, |site, _| {
+                let queue = queue_builder(site)?.build()?;
+                take(&queue)?.reject()?;
+                ensure!(queue.redrive_as_new(Value::at(level))? == u64::from(level != Level::Zero));
+                ensure!(block_on(queue.redrive_as_new_async(Value::at(level)))? == 0);
+                Ok(())
+            })
+        }),
         row("Queue::take, Queue::take_batch, Queue::take_batch_async, Queue::redrive, Queue::redrive_async", Works, Works, move |level| {
             Site::run(mode, |site, topic| {
                 let queue = queue_builder(site)?.build()?;
