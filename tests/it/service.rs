@@ -107,8 +107,11 @@ fn short_run_ends_with_housekeeping_only_if_that_is_overdue() -> Result<()> {
 fn housekeeping_that_two_runs_have_missed_is_done_when_the_broker_opens() -> Result<()> {
     let dir = with_expired_record()?;
     std::fs::rename(dir.path().join(marker(dir.path())?), dir.path().join("housekeeping-1000-2"))?;
-    let without_passes =
-        Broker::builder().data_dir(dir.path()).housekeeping_interval(Duration::from_secs(1 << 32)).open()?;
+    let without_passes = Broker::builder()
+        .data_dir(dir.path())
+        .housekeeping_interval(Duration::from_secs(1 << 32))
+        .offsets_retention(Duration::MAX)
+        .open()?;
     assert_eq!(without_passes.topic("t").open()?.offsets(0)?, 0..1);
     close(without_passes);
     let broker = open_for_a_short_run(dir.path())?;

@@ -106,6 +106,8 @@ fn cancelled_copies_are_erased_without_losing_others_in_a_power_cut() -> Result<
     let queue = mailers(&broker).build()?;
     take_none(&queue);
     orders.delete_records_before(0, 100)?;
+    // The shared log keeps its copies for that long.
+    clock.advance(MINUTE);
     broker.housekeep()?;
     assert_eq!(queue.peek(JobFilter::new(JobState::Waiting).value_contains("secret-7").limit(99))?.len(), 11);
     let files_with = |number| {
