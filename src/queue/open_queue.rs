@@ -21,7 +21,7 @@ use crate::broker::topic::registry::Registry;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, PartitionId, TopicIdPartition, TopicName};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::platform::counter::Counter;
 use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
@@ -161,6 +161,11 @@ impl OpenQueue {
     pub(super) fn abandon_deliveries(&self) {
         let signals = Vec::from_iter(self.partitions().iter().flat_map(|line| line.jobs.lock().abandon()));
         signals.iter().for_each(|signal| signal.stop());
+    }
+
+    /// Returns whether a handle or a share consumer has opened `topic` since the queue was opened.
+    pub(crate) fn has_consumers_in(&self, topic: TopicId) -> bool {
+        self.partition((topic, 0)).is_some_and(|first| first.jobs.lock().has_had_consumer)
     }
 
     /// Returns a partition if it is open.

@@ -40,11 +40,15 @@ impl Queue {
     /// - Any error from reading or writing the queue. After a timeout, the action may have taken effect.
     #[doc(alias = "cancel", alias = "look_up", alias = "reschedule")]
     pub fn job(&self, key: impl Into<JobKey>, action: JobAction) -> Result<Option<JobInfo>> {
+        let mut key = key.into();
+        if let (JobKey::Position { topic: topic @ None, .. }, [only]) = (&mut key, &self.settings().topics[..]) {
+            *topic = Some(only.to_string());
+        }
         let shared = match &self.backend {
             Backend::Local(shared) => shared,
-            Backend::Remote(remote) => return Ok(remote.link.steer(Steering::Job(key.into(), action))?.pop()),
+            Backend::Remote(remote) => return Ok(remote.link.steer(Steering::Job(key, action))?.pop()),
         };
-        let (key, accesses) = (key.into(), Access::of_action(action));
+        let accesses = Access::of_action(action);
         let job = shared.control(self.broker.caller(), |control| {
             let dead_letters = Vec::from_iter(control.dead_letters.iter().map(|topic| topic.name().as_str()));
             accesses.iter().try_for_each(|access| self.authorize(*access, &dead_letters))?;
@@ -94,7 +98,8 @@ impl Queue {
     /// [`redrive`](Self::redrive) did before release 0.1.3.
     ///
     /// The records get the current timestamp, and keep only the priority among their options. Other queues and groups see them
-    /// too. A crash during the call can send some twice, but loses none. A remote handle covers all topics of the queue.
+    /// too. A crash during the call can send some twice, but loses none. The job of a topic that no consumer
+    /// reads goes to the handle's first topic, or from a remote handle to its own.
     ///
     /// # Errors
     /// As [`redrive`](Self::redrive). [`Error::Unsupported`](crate::Error::Unsupported) if a remote broker is older than 0.1.4.

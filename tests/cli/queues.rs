@@ -191,7 +191,7 @@ fn closed_queue_is_redriven_and_purged_in_a_free_directory() {
 }
 
 #[test]
-fn changes_leave_out_the_topics_that_the_queue_does_not_read_now() {
+fn purge_leaves_out_a_former_topic_and_a_redrive_returns_a_job_to_it() {
     let broker = Broker::in_memory().unwrap();
     for topic in ["former", "events"] {
         broker.topic(topic).create().unwrap().producer().unwrap().produce(Record::new(topic)).unwrap();
@@ -207,7 +207,8 @@ fn changes_leave_out_the_topics_that_the_queue_does_not_read_now() {
     broker.topic("former").open().unwrap().producer().unwrap().produce(Record::new("for others")).unwrap();
     assert_eq!(remote.rows("queues purge q --state ready")[0]["jobs"], 0);
     assert_eq!(remote.rows("queues redrive q")[0]["jobs"], 1);
-    assert_eq!(queue.take(Duration::ZERO).unwrap().expect("the job is in `jobs`").record().value(), b"former");
+    assert_eq!(queue.metrics().unfinished(), 0);
+    assert_eq!(broker.queue("q").topic("former").build().unwrap().metrics().ready, 2);
 }
 
 #[test]

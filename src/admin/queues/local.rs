@@ -20,7 +20,7 @@ use crate::common::types::{TopicId, TopicName};
 use crate::queue::access::Access;
 use crate::queue::builder::QueueRegistry;
 use crate::queue::catch_up::Control;
-use crate::queue::job_info::{JobAction, JobFilter, Steering};
+use crate::queue::job_info::{JobAction, JobFilter, JobInfo, JobKey, Steering};
 use crate::queue::partition::state::Rules;
 use crate::queue::partition::state_machine::Holder;
 use crate::queue::redrive::Redrive;
@@ -232,7 +232,8 @@ impl AuthorizedCommand {
                 queue.set_paused(*is_paused).map(|()| QueueReply::Changed(0))
             }
             Command::Steer(Steering::Job(key, action)) => {
-                with_open_queue(broker, name, &topics, payer, |control| control.job(key, *action)).map(QueueReply::Job)
+                with_open_queue(broker, name, &topics, payer, |control| job_of_consumers_first(control, key, *action))
+                    .map(QueueReply::Job)
             }
             Command::Redrive(max) | Command::Steer(Steering::RedriveAsNew(max)) => {
                 let how = if self.is_steering() { Redrive::AsNew } else { Redrive::InPlace };
@@ -244,10 +245,30 @@ impl AuthorizedCommand {
                 Err(Error::InvalidConfig { setting: "state", value: "running".into(), limit })
             }
             Command::Purge(status) => {
+                let registry = broker.extension(QueueRegistry::default);
+                if let Some(queue) = registry.find(name).filter(|_| registry.has_workers(name)) {
+                    // A purge cannot be undone, so it spares the topics that the workers have read only in the past.
+                    topics.sources.retain(|(_, topic)| queue.has_consumers_in(topic.id));
+                }
                 with_open_queue(broker, name, &topics, payer, |control| control.purge(status.state()))
                     .map(QueueReply::Changed)
             }
         }
+    }
+}
+
+/// Acts on a job. A remote handle does not say which topics it has, so a key without a topic means first of all those that the
+/// queue's consumers read.
+fn job_of_consumers_first(control: &Control<'_>, key: &JobKey, action: JobAction) -> Result<Option<JobInfo>> {
+    let read =
+        Vec::from_iter(control.lines.iter().filter(|line| control.queue.has_consumers_in(line.topic().id())).cloned());
+    if read.is_empty() || read.len() == control.lines.len() || matches!(key, JobKey::Position { topic: Some(_), .. }) {
+        return control.job(key, action);
+    }
+    let narrow = Control { lines: &read, dead_letters: control.dead_letters.clone(), ..*control };
+    match narrow.job(key, action)? {
+        None if matches!(key, JobKey::Id(_)) => control.job(key, action),
+        job => Ok(job),
     }
 }
 

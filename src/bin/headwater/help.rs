@@ -371,7 +371,7 @@ Permissions:
 pub(crate) const QUEUES_CHANGE: &str = "\
 Limits:
   The command needs --broker or a directory that is not in use. It is not retried after a lost connection or a \
-  timeout, which leave the outcome unknown. While workers have the queue open, it acts only on the open topics, and \
+  timeout, which leave the outcome unknown. While workers have the queue open, `purge` acts only on the open topics. \
   `redrive` sends the dead letters of a deleted topic to the queue's first topic.
 
 JSON fields:

@@ -169,9 +169,17 @@ fn steer(session: &Session, steering: Steering) -> Result<QueueReply> {
     let may_repeat = steering.may_repeat();
     let request = NativeRequest::Steer(session.queue.clone(), steering);
     let mut is_sent = false;
-    session.connector.call("steering a job", |client| {
+    let what = "steering a job";
+    let timeout = session.connector.request_timeout();
+    let deadline = Deadline::after(timeout);
+    session.connector.call(what, |client| {
         if std::mem::replace(&mut is_sent, true) && !may_repeat {
-            return Ok(Err(session.timed_out()));
+            let way_out = "the connection to the broker was lost; the call may have taken effect, so look the job up";
+            return Ok(Err(Error::Timeout {
+                what,
+                after: timeout.saturating_sub(deadline.left().unwrap_or_default()),
+                way_out,
+            }));
         }
         ask(client, Target::Any, &request)
     })?
