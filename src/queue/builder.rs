@@ -483,7 +483,7 @@ impl QueueBuilder {
             max_in_flight,
             max_deliveries,
             dead_letters: dead,
-            takes: false.into(),
+            takers: 0.into(),
         };
         let rules = self.share_group_rules()?.unwrap_or_else(|| wish.rules());
         let (isolation, caller) = (Arc::clone(&directory.isolation), self.caller().clone());

@@ -81,7 +81,7 @@ use crate::queue::idle_taker::{IdleTaker, Wake};
 use crate::queue::partition::state::{DeliveryId, frees_id};
 use crate::queue::remote::call::{Call, Pending, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
-use crate::queue::shared::{Settings, Shared, to_be_synced};
+use crate::queue::shared::{Settings, Shared, Taker, to_be_synced};
 use crate::ring::{Waiting, wait_any};
 
 /// The interval at which a throttled call checks whether its quota has changed.
@@ -223,6 +223,7 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 pub struct Queue {
     backend: Backend,
     _local: Option<LocalHandle>,
+    taker: Arc<Taker>,
     /// Cached authorization to take jobs.
     permit: CachedAuthorization,
     /// A detached handle with the identity that has built this one. A queue does not keep its node running.
@@ -270,6 +271,7 @@ impl QueueBuilder {
             return Ok(Queue {
                 backend: Backend::Remote(Arc::new(remote)),
                 _local: None,
+                taker: Arc::default(),
                 permit,
                 broker,
                 reopener: None,
@@ -285,7 +287,14 @@ impl QueueBuilder {
             _count: Arc::clone(&shared.handles),
             _transaction_coordinator: shared.queue.context.transaction_coordinator(),
         };
-        Ok(Queue { _local: Some(local), backend: Backend::Local(shared), permit, broker, reopener })
+        Ok(Queue {
+            _local: Some(local),
+            taker: Arc::default(),
+            backend: Backend::Local(shared),
+            permit,
+            broker,
+            reopener,
+        })
     }
 
     /// Async version of [`build`](Self::build). If the future is cancelled, the queue may be opened and closed again.
@@ -372,6 +381,7 @@ impl Queue {
             }
         };
         let is_stopped = || stops.iter().any(|stop| stop.is_stopped());
+        self.taker.note_take(shared);
         let mut idle = IdleTaker::new(shared, Wake::InTurn);
         while !is_stopped() {
             self.permit.check()?;
@@ -429,6 +439,7 @@ impl Queue {
                 return Ok(jobs.into_iter().map(|job| Delivery::remote(remote, job)).collect());
             }
         };
+        self.taker.note_take(shared);
         let mut idle = IdleTaker::new(shared, wake);
         loop {
             self.permit.check()?;

@@ -101,6 +101,30 @@ pub(crate) struct Shared {
     is_prepared: Arc<OnceLock<()>>,
 }
 
+/// Gives the defaults of one handle or session a say in the queue's rules, from its first take until it is dropped.
+#[derive(Default)]
+pub(crate) struct Taker(OnceLock<Arc<Shared>>);
+
+impl Taker {
+    pub(crate) fn note_take(&self, shared: &Arc<Shared>) {
+        self.0.get_or_init(|| {
+            shared.wish.takers.fetch_add(1, Ordering::Relaxed); // Relaxed: see `Wish::takes`.
+            shared.queue.wishes.note_change();
+            Arc::clone(shared)
+        });
+    }
+}
+
+impl Drop for Taker {
+    fn drop(&mut self) {
+        // Relaxed: see `Wish::takes`.
+        if let Some(shared) = self.0.get().filter(|shared| shared.wish.takers.fetch_sub(1, Ordering::Relaxed) == 1) {
+            shared.queue.wishes.note_change();
+            shared.queue.changed.notify_all();
+        }
+    }
+}
+
 /// A delivered job, with its partition.
 pub(crate) struct Job {
     pub(crate) line: Arc<QueuePartition>,
@@ -170,6 +194,7 @@ impl Drop for Shared {
             self.timer.stop();
             self.background.0.lock().take();
             self.queue.wishes.remove(&self.wish);
+            self.queue.changed.notify_all();
         });
     }
 }
@@ -296,14 +321,13 @@ impl Shared {
         Ok(())
     }
 
-    /// Notes that the handles take jobs, and returns the topics whose rules have to change before they do.
+    /// Returns the topics whose rules have to change before a take.
     fn outdated_rules(&self) -> Vec<Topic> {
         let version = self.queue.wishes.version();
         // Relaxed: the check takes the locks of the rules, and repeating it is harmless.
         if self.checked_wishes.load(Ordering::Relaxed) == version {
             return Vec::new();
         }
-        self.wish.takes.store(true, Ordering::Relaxed); // Relaxed: see `Wish::takes`.
         let lines = self.partitions.active();
         let topics = lines.iter().filter(|line| line.partition().name().partition == 0).map(|line| line.topic());
         let outdated =
@@ -516,7 +540,7 @@ impl Shared {
     /// Returns [`has_work`](Self::has_work) for the process that has the turn `isolation`.
     pub(crate) fn has_work_for(&self, isolation: &Isolation) -> bool {
         let lines = self.partitions.active();
-        if self.queue.context.check_open().is_err() || self.has_changed_topics() {
+        if self.queue.context.check_open().is_err() || self.has_changed_topics() || !self.outdated_rules().is_empty() {
             return true;
         }
         match isolation.turn(&lines, self.clock(), self.settings.visibility_timeout) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::platform::sync::{AtomicU64, AtomicUsize, Ordering};
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::state::Rules;
 
@@ -22,13 +22,13 @@ pub(crate) struct Wish {
     pub(super) max_in_flight: Option<usize>,
     pub(super) max_deliveries: Option<u32>,
     pub(super) dead_letters: Option<Arc<DeadLetters>>,
-    /// Whether the handles have tried to take a job.
-    pub(super) takes: AtomicBool,
+    /// The number of those handles that have tried to take a job.
+    pub(super) takers: AtomicUsize,
 }
 
 impl Wish {
     fn takes(&self) -> bool {
-        self.takes.load(Ordering::Relaxed) // Relaxed: the thread that sets it combines the rules afterwards.
+        self.takers.load(Ordering::Relaxed) > 0 // Relaxed: ordered by the version, which follows each change.
     }
 
     /// Returns the rules of these handles alone.

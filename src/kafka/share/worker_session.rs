@@ -23,7 +23,7 @@ use crate::queue::open_queue::WorkerStatus;
 use crate::queue::partition::take::Budget;
 use crate::queue::redrive::Redrive;
 use crate::queue::remote::call::Settlement;
-use crate::queue::shared::Shared;
+use crate::queue::shared::{Shared, Taker};
 use crate::queue::store::failure::Reason;
 use crate::queue::store::job_store::encode_copy;
 use crate::queue::suspects::Isolation;
@@ -46,6 +46,7 @@ pub(super) struct WorkerSession {
     pub(super) settings: WorkerSettings,
     caller: Caller,
     knows_steering: bool,
+    taker: Taker,
     /// The turn of suspects in the client's process.
     isolation: Arc<Isolation>,
     /// No delivery is settled or dropped while this lock is held.
@@ -133,6 +134,7 @@ impl WorkerSession {
             settings,
             caller,
             knows_steering: knows_steering(client),
+            taker: Taker::default(),
             isolation,
             state: Mutex::new(state),
             ended: StopHandle::new(),
@@ -326,6 +328,7 @@ impl WorkerSession {
             let limit = format!("a remote handle can hold {HELD_MAX} jobs; finish or drop some");
             return Err(Error::InvalidConfig { setting: "held jobs", value: held.to_string(), limit });
         }
+        self.taker.note_take(&self.shared);
         let fitting = ((REPLY_BYTES_MAX - *bytes) / job_bytes).clamp(1, HELD_MAX - held);
         let budget =
             Budget::of_worker(usize::try_from(max).unwrap_or(usize::MAX).min(fitting), REPLY_BYTES_MAX - *bytes);
