@@ -105,6 +105,8 @@ pub(crate) struct Counters {
     pub(crate) archived: Counter,
     pub(crate) failed: Counter,
     pub(crate) cancelled: Counter,
+    /// How often the deliveries of a partition have ended with its topic.
+    pub(crate) partitions_released: Counter,
     dead_lettered: Counter,
     dead_letters_refused: Counter,
 }
@@ -141,6 +143,7 @@ impl OpenQueue {
                 archived: Counter::new(),
                 failed: Counter::new(),
                 cancelled: Counter::new(),
+                partitions_released: Counter::new(),
                 dead_lettered: Counter::new(),
                 dead_letters_refused: Counter::new(),
             }),

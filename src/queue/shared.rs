@@ -26,7 +26,7 @@ use crate::queue::active::{Lines, WorkerPartitions};
 use crate::queue::backoff::Backoff;
 use crate::queue::catch_up::Control;
 use crate::queue::metrics::QueueMetrics;
-use crate::queue::open_queue::OpenQueue;
+use crate::queue::open_queue::{Counters, OpenQueue};
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::settle::Acked;
@@ -169,6 +169,7 @@ struct Cleanup {
     topics: Mutex<Vec<TopicId>>,
     timer: Arc<Timer>,
     lines: Mutex<Lines>,
+    counters: Arc<Counters>,
 }
 
 impl TopicObserver for Cleanup {
@@ -182,8 +183,17 @@ impl TopicObserver for Cleanup {
 impl Timed for Cleanup {
     fn fire(self: Arc<Self>) -> Option<Duration> {
         let lines = self.lines.lock();
-        lines.iter().filter(|line| line.topic().check_open().is_err()).for_each(|line| line.release_records());
+        lines.iter().filter(|line| line.topic().check_open().is_err()).for_each(|line| self.release(line));
         None
+    }
+}
+
+impl Cleanup {
+    fn release(&self, line: &QueuePartition) {
+        let signals = line.jobs.lock().abandon();
+        line.release_records();
+        signals.iter().for_each(|signal| signal.stop());
+        self.counters.partitions_released.add(1);
     }
 }
 
@@ -223,6 +233,7 @@ impl Shared {
             topics: Mutex::new(topics.iter().map(Topic::id).collect()),
             timer: Arc::clone(&timer),
             lines: Mutex::new(Arc::clone(&lines)),
+            counters: Arc::clone(&queue.counters),
         });
         queue.registry.observe(Arc::<Cleanup>::downgrade(&cleanup));
         let changed = Arc::clone(&queue.changed);
@@ -311,6 +322,7 @@ impl Shared {
                 self.queue.wishes.note_change();
                 self.cleanup.topics.lock().iter_mut().filter(|id| **id == old.id()).for_each(|id| *id = topic.id());
                 let lost: u64 = replaced.iter().map(|line| line.census().stored_unfinished()).sum();
+                replaced.iter().for_each(|line| self.cleanup.release(line));
                 let name = topic.name();
                 self.queue.report_problem(format!(
                     "{name} was deleted with {lost} unfinished jobs; reading the new topic of that name"

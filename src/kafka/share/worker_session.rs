@@ -181,7 +181,9 @@ impl WorkerSession {
     /// Returns the deliveries that the client should be told are cancelled. They are repeated until it settles them, because
     /// a reply can be lost, or overtake that of the take.
     fn cancelled_numbers(&self) -> Vec<u64> {
-        let (count, mut state) = (self.shared.queue.counters.cancelled.value(), self.state.lock());
+        let counters = &self.shared.queue.counters;
+        let count = counters.cancelled.value() + counters.partitions_released.value();
+        let mut state = self.state.lock();
         let State { held, cancelled: (numbers, seen), .. } = &mut *state;
         if self.knows_steering && std::mem::replace(seen, count) != count {
             *numbers = held.iter().filter(|(_, job)| job.is_cancelled()).map(|(number, _)| *number).collect();

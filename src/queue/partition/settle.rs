@@ -273,7 +273,7 @@ impl Outcomes<'_> {
 }
 
 impl Jobs {
-    /// Notes that the running deliveries have ended with the broker, or with this node's hold on the queue. Returns their signals.
+    /// Notes that the running deliveries have ended with the broker, the topic, or this node's hold on the queue. Returns their signals.
     pub(in crate::queue) fn abandon(&mut self) -> Vec<StopHandle> {
         self.is_abandoned = true;
         self.state.taken().filter_map(|(offset, _)| self.state.cancellation(offset)).collect()

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use crate::alert::Alert;
 use crate::broker::partition::replication::Capability;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
@@ -313,7 +312,8 @@ impl<'a> Dispatch<'a> {
         }
         let holder = if let Recipient::ShareConsumer(holder) = recipient { Some(holder) } else { None };
         let taken = chosen.into_iter().map(|(offset, delivery)| {
-            let cancellation = holder.is_none().then(StopHandle::new);
+            // A worker whose delivery has timed out may still run, and must learn of a cancellation too.
+            let cancellation = holder.is_none().then(|| jobs.state.cancellation(offset).unwrap_or_default());
             let record = jobs.state.take(offset, lock.clone(), cancellation.clone());
             // A worker may keep its job for hours. A share consumer is sent the stored batch instead.
             if holder.is_none() {

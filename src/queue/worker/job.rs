@@ -105,7 +105,7 @@ impl<T> Job<T> {
     /// result is ignored. A remote worker learns of it within about a second.
     ///
     /// This also becomes `true` if the worker has lost the job, which then runs again: the broker has closed or restarted, the queue
-    /// has moved to another node, or a remote worker has not reached the broker for 15 s.
+    /// has moved to another node, or a remote worker has not reached the broker for 15 s. So it does if the topic is deleted.
     pub fn is_cancelled(&self) -> bool {
         self.cancellation.is_stopped()
     }
