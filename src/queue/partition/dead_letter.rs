@@ -188,6 +188,7 @@ impl DeadLetters {
         let row = self.row_of(end);
         let untracked_end = self.table.read(|state| state.at(row).dead.untracked.end);
         if untracked_end == Offset::MAX
+            && !self.table.has_outcomes()
             && self.registry.context().role().supports(Capability::JobOutcomes) != Some(true)
         {
             return Ok(false);
@@ -269,8 +270,8 @@ impl DeadLetters {
             let partition = topic.partition(at)?;
             let end = end_of(partition)?;
             let row = self.row_of(end);
-            // A look-up also works while the state cannot be written.
-            let mut may_add = self.track(partition, end).unwrap_or(false);
+            // A look-up must not be what locks an earlier release out. It also works while the state cannot be written.
+            let mut may_add = self.table.has_outcomes() && self.track(partition, end).unwrap_or(false);
             let (mut found, untracked) = self
                 .table
                 .read(|state| (Vec::from_iter(state.at(row).dead.with_hash(hash)), state.at(row).untracked()));

@@ -15,7 +15,7 @@ use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::commit::IDS_SYNC_DELAY;
 use crate::queue::partition::reader::{Read, Reader, wait_for_arrival};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
-use crate::queue::store::endings::JobOutcome;
+use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::job_record::JobRecord;
@@ -299,9 +299,10 @@ impl Intake<'_> {
                 jobs.parking.pause_loading(self.clock.uptime());
                 return Ok(false);
             }
+            let as_duplicate = self.ending(JobOutcome::Duplicate);
             let can_refuse = may_refuse && jobs.rules.dead_letters().is_some() && self.may_steer();
             let (end, updates) = self.table.update(self.row, |state| {
-                let updates = self.decide(state, &options, position, wall);
+                let updates = self.decide(state, &options, position, wall, as_duplicate);
                 let refuses = updates.iter().any(|update| matches!(update, StateUpdate::Failed(..)));
                 if refuses && !can_refuse { Vec::new() } else { updates }
             })?;
@@ -351,6 +352,7 @@ impl Intake<'_> {
         options: &[(&JobRecord, JobHeaders<'_>)],
         position: Offset,
         now: Timestamp,
+        as_duplicate: Option<Ending>,
     ) -> Vec<StateUpdate> {
         let (row, mut updates, mut claimed) = (state.at(self.row), Vec::new(), Vec::<Claim>::new());
         let (limit, may_steer) = (self.topic().context().queue_state_limit, self.may_steer());
@@ -367,9 +369,7 @@ impl Intake<'_> {
                 }),
             };
             if is_duplicate {
-                updates.extend(
-                    (!is_parked).then(|| StateUpdate::done(offset..offset + 1, self.ending(JobOutcome::Duplicate))),
-                );
+                updates.extend((!is_parked).then(|| StateUpdate::done(offset..offset + 1, as_duplicate)));
                 continue;
             }
             let due = options.due.map_or(sent, |due| due.max(sent));

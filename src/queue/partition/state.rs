@@ -433,7 +433,8 @@ impl QueuePartition {
 
     /// Returns `outcome` with the current time, if every node that may open the queue next can read it (F-81).
     pub(in crate::queue) fn ending(&self, outcome: JobOutcome) -> Option<Ending> {
-        let is_known = self.topic.context().role().supports(Capability::JobOutcomes) == Some(true);
+        let is_known =
+            self.topic.context().role().supports(Capability::JobOutcomes) == Some(true) || self.table.has_outcomes();
         is_known.then(|| Ending::new(outcome, self.clock.now()))
     }
 

@@ -17,6 +17,7 @@ use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
 use crate::common::error::Result;
 use crate::common::types::Offset;
+use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::state_record::{Key, StateUpdate, decode_key, encode_key};
 use crate::queue::store::stored_state::{RowId, StoredState};
 
@@ -65,7 +66,9 @@ impl AtomicAck {
         if self.sequence <= last_applied(state, &self.key.queue) {
             return Vec::new();
         }
-        vec![(state.row_id(&self.key), StateUpdate::Unparked(self.job)), self.mark(state)]
+        let ending = state.last_ending.map(|last| Ending { outcome: JobOutcome::Succeeded, ..last });
+        let ack = ending.map_or(StateUpdate::Unparked(self.job), |it| StateUpdate::Ended(self.job..self.job + 1, it));
+        vec![(state.row_id(&self.key), ack), self.mark(state)]
     }
 }
 

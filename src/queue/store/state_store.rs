@@ -439,6 +439,11 @@ impl Table {
         rows.append_all(self.changelog(), &updates)
     }
 
+    /// Returns whether the changelog has outcomes, so that every node that reads it knows them (F-81).
+    pub(crate) fn has_outcomes(&self) -> bool {
+        self.read(|state| state.last_ending.is_some())
+    }
+
     /// Drops the entries of the dead jobs whose letters were deleted. The next rewrite removes them from the changelog.
     pub(crate) fn forget_deleted_letters(&self, registry: &Registry) {
         let rows = self.read(|state| {

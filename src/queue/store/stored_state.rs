@@ -9,7 +9,7 @@ use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::queue::store::dead_jobs::DeadJobs;
-use crate::queue::store::endings::{Endings, KEPT_MINUTES, TRIM_FROM, oldest_kept};
+use crate::queue::store::endings::{Ending, Endings, KEPT_MINUTES, TRIM_FROM, oldest_kept};
 use crate::queue::store::failure::{ERRORS_BYTES_MAX, Failure, Failures};
 use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::parked::{ParkedJob, ParkedJobs};
@@ -32,6 +32,8 @@ pub(crate) struct StoredState {
     entries: usize,
     /// The number of records in the job store that parked jobs refer to.
     chunks: u64,
+    /// The ending that was applied last. If there is one, earlier releases cannot read the changelog any more.
+    pub(in crate::queue) last_ending: Option<Ending>,
 }
 
 /// What the partitions of one queue in one topic share.
@@ -201,6 +203,7 @@ impl StoredState {
                     row.unpark(offset);
                 }
                 row.endings.insert(jobs.clone(), ending);
+                self.last_ending = Some(ending);
             }
             StateUpdate::FormerId(claim) => ids.former.insert(row.key.partition, claim),
             StateUpdate::Dead(job) => row.dead.insert(job),
@@ -294,6 +297,12 @@ impl StoredState {
     pub(crate) fn rows_from<'a>(&'a self, queue: &str) -> impl Iterator<Item = (RowId, &'a Row)> + use<'a> {
         let first = Key { queue: queue.into(), topic: TopicId(0), partition: 0 };
         self.by_key.range(first..).map(|(_, id)| (*id, self.at(*id)))
+    }
+
+    /// Returns the topics that have the letters of dead jobs with entries of `queue`.
+    pub(crate) fn topics_with_letters(&self, queue: &str) -> SortedSet<TopicId> {
+        let rows = self.rows_from(queue).take_while(|(_, row)| row.key.queue == queue);
+        rows.filter(|(_, row)| row.dead.len() > 0).map(|(_, row)| row.key.topic).collect()
     }
 
     /// Returns the parked jobs of all rows in a fixed order, starting with `row` at `offset`.
