@@ -14,7 +14,6 @@ use crate::queue::partition::dead_letter::{DELIVERIES, ERROR, REASON, header, is
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::partition::steering::{JOB_ID, Obstacle, id_is_taken};
 use crate::queue::store::dead_jobs::{id_hash, position_hash};
-use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::RetryDelay;
@@ -30,6 +29,15 @@ type Place<'a> = (&'a QueuePartition, Offset, Option<Timestamp>);
 
 /// A job that has left the queue, and the time at which it was sent if that is known. It may have a dead letter.
 type Finished = (JobInfo, Option<Timestamp>);
+
+/// How a dead job comes back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Redrive {
+    /// With its ID, for this queue only, and if possible at its own offset.
+    InPlace,
+    /// As an ordinary new record, which keeps only its priority.
+    AsNew,
+}
 
 /// A job in a dead-letter topic.
 struct DeadJob {
@@ -229,7 +237,8 @@ impl CaughtUp<'_> {
         let is_superseded = |dead: &DeadJob| match &finished {
             // The letter is from an earlier topic of that name, or from before a reset.
             Some((job, _)) if JobKey::from(job) == JobKey::from(&dead.info) => {
-                job.outcome.is_some_and(|outcome| outcome != JobOutcome::Failed)
+                let line = self.find_line(&job.topic, job.partition);
+                line.is_some_and(|line| line.single_jobs().has_ended_otherwise(job.offset))
             }
             // A job that was sent again after its death may have succeeded, and must not be run once more by its ID.
             Some((_, sent)) => *sent >= Some(dead.record.timestamp()),
@@ -255,8 +264,8 @@ impl CaughtUp<'_> {
         let mut newest = None::<DeadJob>;
         for topic in &self.dead_letters {
             topic.find(id.map_or_else(|| position_hash(position), id_hash), |row, letter| {
-                let info =
-                    describe_letter(&letter.view()).filter(|job| is_meant(job) && !self.is_of_other_topic(&letter));
+                let info = describe_letter(&letter.view())
+                    .filter(|job| is_meant(job) && !self.is_of_other_topic(&letter, Redrive::InPlace));
                 let Some(info) = info else { return Ok(()) };
                 let mut job = DeadJob { info, record: job_of(&letter)?.0, letters: Vec::new() };
                 let age = |job: &DeadJob| (job.record.timestamp(), job.record.offset());
@@ -286,7 +295,7 @@ impl CaughtUp<'_> {
             JobAction::Cancel => {
                 if let Some(line) = line {
                     self.drop_duplicates(line, &dead);
-                    updates = line.single_jobs().cancelling(&record);
+                    updates = line.single_jobs().cancelling((*row, letter.offset()), &record);
                 }
                 JobInfo { state: JobState::Cancelled, ..dead }
             }
@@ -295,6 +304,7 @@ impl CaughtUp<'_> {
                     [(_, Obstacle::Id)] => return Err(id_is_taken(&dead)),
                     [(_, Obstacle::Room)] => return Err(self.state_limit_error()),
                     [(_, Obstacle::Unreadable(ref error))] => return Err(error.clone()),
+                    [(_, Obstacle::Ended)] => true,
                     ref obstacles => obstacles.is_empty(),
                 };
                 let sent = JobInfo { state: JobState::Ready, deliveries: Some(0), error: None, reason: None, ..dead };

@@ -26,7 +26,7 @@ pub(crate) mod open_queue;
 mod missed;
 pub(crate) mod catch_up;
 pub(crate) mod control;
-pub(crate) mod redrive;
+mod redrive;
 pub(crate) mod suspects;
 mod active;
 pub(crate) mod shared;

@@ -10,6 +10,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Timestamp, TopicName};
 use crate::queue::access::Access;
 use crate::queue::catch_up::{CaughtUp, Control};
+use crate::queue::control::Redrive;
 #[cfg(feature = "network")]
 use crate::queue::job_info::JobState;
 use crate::queue::job_info::{JobAction, JobKey};
@@ -30,15 +31,6 @@ use crate::queue::store::stored_state::RowId;
 /// The most dead jobs that are redriven with one fsync. Their updates fit into one batch of the changelog.
 const REDRIVE_BATCH_MAX: usize = 256;
 
-/// How a dead job comes back.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Redrive {
-    /// With its ID, for this queue only, and if possible at its own offset.
-    InPlace,
-    /// As an ordinary new record, which keeps only its priority.
-    AsNew,
-}
-
 impl Control<'_> {
     /// Blocks while the caller has used up its quota for redrives.
     pub(super) fn wait_for_quota(&self) -> Result<()> {
@@ -57,7 +49,11 @@ impl Control<'_> {
         match how {
             Redrive::InPlace => caught_up.bring_back(max),
             Redrive::AsNew => {
-                caught_up.remove_letters(max, |_, letters| caught_up.resend(letters, how).map(|()| (Vec::new(), true)))
+                for line in self.lines {
+                    while self.queue.write_dead_letters(line, None, REDRIVE_BATCH_MAX)? {}
+                }
+                caught_up
+                    .remove_letters(max, how, |_, letters| caught_up.resend(letters, how).map(|()| (Vec::new(), true)))
             }
         }
     }
@@ -78,42 +74,49 @@ impl Control<'_> {
         // The letters go last, so that no job escapes by becoming one in between.
         if state == JobState::Dead {
             let _no_redrive = self.queue.table.redriving.lock();
-            jobs += caught_up.remove_letters(u64::MAX, |_, _| Ok((Vec::new(), true)))?;
+            jobs += caught_up.remove_letters(u64::MAX, Redrive::InPlace, |_, _| Ok((Vec::new(), true)))?;
         }
         Ok(jobs)
     }
 }
 
 impl CaughtUp<'_> {
-    /// Returns whether a dead letter comes from a topic of the queue that this handle does not read.
-    pub(super) fn is_of_other_topic(&self, letter: &JobRecord) -> bool {
+    /// Returns whether a dead letter comes from a topic of the queue that this handle does not read. As in release 0.1.2, only
+    /// the topics that have consumers count for a new record.
+    pub(super) fn is_of_other_topic(&self, letter: &JobRecord, how: Redrive) -> bool {
         let topic = origin(&letter.view()).map(|(topic, ..)| topic).filter(|topic| self.find_line(topic, 0).is_none());
         let topic = topic.and_then(|topic| self.queue.context.meta.find(&TopicName::new(topic).ok()?));
-        topic.is_some_and(|topic| self.queue.table.worker_settings(self.queue.membership.group(), topic.id).is_some())
+        topic.is_some_and(|topic| match how {
+            Redrive::InPlace => self.queue.table.worker_settings(self.queue.membership.group(), topic.id).is_some(),
+            Redrive::AsNew => self.queue.has_consumers_in(topic.id),
+        })
     }
 
     fn bring_back(&self, max: u64) -> Result<u64> {
         let mut unreadable = None;
+        let mut ended = 0;
         let (mut rivals, mut is_full, limit) = (0, false, self.queue.context.queue_state_limit);
         // These may get their letters too late for the scan.
         let without_letters = Vec::from_iter(self.lines.iter().map(|line| (line, line.jobs.lock().dead())));
-        let mut count = self.remove_letters(max, |row, letters| {
+        let mut count = self.remove_letters(max, Redrive::InPlace, |row, letters| {
             let mut staying = self.send_back(row, letters)?;
-            staying.retain(|(_, obstacle)| !matches!(obstacle, Obstacle::Offset));
             for (_, obstacle) in &staying {
                 match obstacle {
                     Obstacle::Id => rivals += 1,
                     Obstacle::Room => is_full = true,
                     Obstacle::Unreadable(error) => unreadable = Some(error.clone()),
+                    Obstacle::Ended => ended += 1,
                     Obstacle::Offset => {}
                 }
             }
+            staying.retain(|(_, obstacle)| !matches!(obstacle, Obstacle::Offset | Obstacle::Ended));
             // A job takes up to two entries.
             let room =
                 |line: &QueuePartition| line.table.read(|state| limit.saturating_sub(state.entries_in_topic(line.row)));
             let goes_on = !is_full || self.firsts().any(|line| room(line) >= 2);
             Ok((staying.into_iter().map(|(index, _)| index).collect(), goes_on))
         })?;
+        count -= ended;
         for (line, offsets) in without_letters {
             let mut offsets = offsets.into_iter();
             let name = line.partition().name();
@@ -156,6 +159,7 @@ impl CaughtUp<'_> {
     fn remove_letters(
         &self,
         max: u64,
+        how: Redrive,
         mut handle: impl FnMut(RowId, &[JobRecord]) -> Result<(Vec<usize>, bool)>,
     ) -> Result<u64> {
         let (table, mut count) = (&self.queue.table, 0);
@@ -164,7 +168,7 @@ impl CaughtUp<'_> {
         for topic in &self.dead_letters {
             topic.scan(most(count), |Letters { row, mut records, end }| {
                 let before = records.len();
-                records.retain(|letter| !self.is_of_other_topic(letter));
+                records.retain(|letter| !self.is_of_other_topic(letter, how));
                 let ((staying, goes_on), mut indexes) = (handle(row, &records)?, 0..);
                 records.retain(|_| indexes.next().is_some_and(|index| !staying.contains(&index)));
                 with_gaps.extend((records.len() < before).then_some(row));
@@ -200,6 +204,11 @@ impl CaughtUp<'_> {
             if let Some(line) = self.find_line(topic, partition) {
                 let new = || (line, Loader::new(context, line.partition()), Vec::new());
                 let (_, loader, jobs) = by_line.entry(line.row).or_insert_with(new);
+                let is_own = line.single_jobs().is_own(loader, (row, letter.offset()), &record)?;
+                if is_own == Some(true) && line.single_jobs().has_ended_otherwise(record.offset()) {
+                    obstacles.push((index, Obstacle::Ended));
+                    continue;
+                }
                 let rivals = match self.pending_rivals(line, record.offset(), JobHeaders::id_of(&record.view())) {
                     Ok(rivals) => rivals,
                     Err(error) => {
@@ -217,7 +226,7 @@ impl CaughtUp<'_> {
                     continue;
                 }
                 claims.extend(claim);
-                if line.single_jobs().can_take_back(loader, &record)? {
+                if is_own != Some(false) && line.may_park() {
                     let stored = || line.table.read(|state| state.entries_in_topic(line.row));
                     let (used, needed) =
                         (entries.entry(topic).or_insert_with(stored), line.single_jobs().entries_for(&record));

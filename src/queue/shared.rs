@@ -6,6 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
+use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::TopicObserver;
 use crate::common::config::{Acks, OpenMode, Start, TopicConfig};
@@ -25,6 +26,7 @@ use crate::platform::watchdog::Watchdog;
 use crate::queue::active::{Lines, WorkerPartitions};
 use crate::queue::backoff::Backoff;
 use crate::queue::catch_up::Control;
+use crate::queue::control::Redrive;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{Counters, OpenQueue};
 use crate::queue::partition::commit::CommitPolicy;
@@ -33,7 +35,6 @@ use crate::queue::partition::settle::Acked;
 use crate::queue::partition::state::{Blocking, DeliveryId, QueuePartition, Rules, Taken};
 use crate::queue::partition::state_machine::RetryOutcome;
 use crate::queue::partition::take::{Budget, Recipient, by_priority};
-use crate::queue::redrive::Redrive;
 use crate::queue::store::failure::Reason;
 use crate::queue::suspects::{Isolation, Turn};
 use crate::queue::wishes::{DELIVERIES_DEFAULT, Wish};
@@ -799,7 +800,8 @@ impl Shared {
         sent
     }
 
-    /// Calls `steer` with the handle's partitions, and with the dead-letter topics that they or the handle use.
+    /// Calls `steer` with the handle's partitions, and with the dead-letter topics that they or the handle use. A former
+    /// one counts while it has dead jobs, if `caller` may read it.
     pub(crate) fn control<R>(&self, caller: &Caller, steer: impl FnOnce(Control<'_>) -> Result<R>) -> Result<R> {
         self.queue.context.check_open()?;
         self.follow_topics()?;
@@ -807,6 +809,16 @@ impl Shared {
         for line in lines.iter().filter(|line| line.partition().name().partition == 0) {
             let used = line.rules().dead_letters().cloned();
             dead_letters.extend(used.filter(|used| dead_letters.iter().all(|known| known.name() != used.name())));
+        }
+        for id in self.queue.table.read(|state| state.topics_with_letters(self.name())) {
+            let former = self.queue.context.meta.name_of(id).filter(|name| {
+                dead_letters.iter().all(|known| known.name() != name)
+                    && caller.may(Operation::Read, &Resource::topic(name.as_str()))
+            });
+            dead_letters.extend(
+                former
+                    .map(|name| self.queue.dead_letters(name, std::slice::from_ref(lines[0].topic()), caller.clone())),
+            );
         }
         let open = Vec::from_iter(lines.iter().filter(|line| line.topic().check_open().is_ok()).cloned());
         if open.is_empty() {

@@ -3,8 +3,8 @@
 use crate::common::error::Result;
 use crate::common::types::TopicName;
 use crate::queue::access::Access;
+use crate::queue::control::Redrive;
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, Steering};
-use crate::queue::redrive::Redrive;
 use crate::queue::{Backend, Queue};
 
 impl Queue {

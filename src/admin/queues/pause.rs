@@ -21,7 +21,8 @@ impl Queue {
         }
         // The pause also holds for the topics of other handles.
         let (broker, name) = (&self.broker.detached(), self.name());
-        let topics = QueueTopics::new(&StoredQueue::read(broker, name)?, &broker.registry().context().meta.topics());
+        let mut topics =
+            QueueTopics::new(&StoredQueue::read(broker, name)?, &broker.registry().context().meta.topics());
         topics.authorize(self.broker.caller(), name, Access::Pause)?;
         self.store_paused(is_paused)
     }

@@ -47,7 +47,7 @@ impl Queue {
         let context = broker.registry().context();
         context.check_open()?;
         let queue = StoredQueue::read(broker, name)?;
-        let topics = QueueTopics::new(&queue, &context.meta.topics());
+        let mut topics = QueueTopics::new(&queue, &context.meta.topics());
         topics.authorize(self.broker.caller(), name, access)?;
         self.wait_for_quota(access)?;
         let view = QueueView::new(broker, &queue, &topics, Some(activity(broker, name, &SortedMap::new())));

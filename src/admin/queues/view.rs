@@ -43,7 +43,7 @@ pub(super) trait JobSource {
 pub(super) struct QueueTopics {
     pub(super) sources: Vec<(TopicName, Entry)>,
     pub(super) dead_letters: Vec<(TopicName, Entry)>,
-    /// The names of the dead-letter topics, including those that were deleted.
+    /// The names of the current dead-letter topics, including those that were deleted.
     pub(super) dead_letter_names: SortedSet<TopicName>,
 }
 
@@ -53,15 +53,24 @@ impl QueueTopics {
         let sources: Vec<_> = all.iter().filter(|(_, entry)| queue.reads(entry.id)).cloned().collect();
         let names = sources.iter().filter_map(|(_, entry)| queue.worker_topics.get(&entry.id)?.clone());
         let dead_letter_names: SortedSet<_> = names.collect();
-        let dead_letters = all.iter().filter(|(name, _)| dead_letter_names.contains(name)).cloned().collect();
+        let used = queue.state.read(|state| state.topics_with_letters(&queue.name));
+        let dead_letters = all
+            .iter()
+            .filter(|(name, entry)| dead_letter_names.contains(name) || used.contains(&entry.id))
+            .cloned()
+            .collect();
         Self { sources, dead_letters, dead_letter_names }
     }
 
-    /// Checks that `caller` may do `access` with the queue `name`, which has these topics.
+    /// Checks that `caller` may do `access` with the queue `name`, which has these topics. Leaves out the former dead-letter
+    /// topics for which it may not.
     ///
     /// # Errors
     /// As [`Access::check`].
-    pub(super) fn authorize(&self, caller: &Caller, name: &str, access: Access) -> Result<()> {
+    pub(super) fn authorize(&mut self, caller: &Caller, name: &str, access: Access) -> Result<()> {
+        self.dead_letters.retain(|(topic, _)| {
+            self.dead_letter_names.contains(topic) || access.check(caller, name, &[], &[topic.as_str()]).is_ok()
+        });
         let sources = Vec::from_iter(self.sources.iter().map(|(topic, _)| topic.as_str()));
         access.check(caller, name, &sources, &Vec::from_iter(self.dead_letter_names.iter().map(TopicName::as_str)))
     }

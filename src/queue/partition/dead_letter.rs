@@ -246,12 +246,21 @@ impl DeadLetters {
     /// Any error from reading the topic, or from `visit`.
     pub(crate) fn scan(&self, mut most: usize, mut visit: impl FnMut(Letters) -> Result<usize>) -> Result<()> {
         let Some(topic) = self.existing()? else { return Ok(()) };
+        let is_compacted = topic.config().cleanup_policy.compacts();
         // A job that dies again during the scan must not be visited twice.
         let ends = (0..topic.partition_count()).map(|at| end_of(topic.partition(at)?));
         for end in ends.collect::<Result<Vec<_>>>()? {
             let row = self.row_of(end);
-            let first = self.table.read(|state| state.at(row).first_dead());
+            let mut first = self.table.read(|state| state.at(row).first_dead());
             most = self.read(topic.partition(end.partition)?, first..end.offset, most, &mut |mut records, end| {
+                // Compaction deletes letters without moving the log's start.
+                let from = std::mem::replace(&mut first, end);
+                self.table.update(row, |state| {
+                    let letters = state.at(row).dead.iter_from(from).map(|job| job.letter).take_while(|at| *at < end);
+                    let gone = letters
+                        .filter(|at| is_compacted && records.binary_search_by_key(at, JobRecord::offset).is_err());
+                    gone.map(|at| StateUpdate::NotDead(at..at + 1)).collect()
+                })?;
                 self.table.read(|state| records.retain(|letter| state.at(row).is_dead(letter.offset())));
                 visit(Letters { row, records, end })
             })?;

@@ -17,7 +17,7 @@ use crate::queue::partition::parking::DEAD_LETTER_RETRY;
 use crate::queue::partition::settle::Wait;
 use crate::queue::partition::state::{Jobs, QueuePartition};
 use crate::queue::partition::state_machine::Phase;
-use crate::queue::store::dead_jobs::{DeadJob, LetterPlace};
+use crate::queue::store::dead_jobs::{DeadJob, LetterPlace, topic_tag};
 use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::state_record::StateUpdate;
@@ -142,7 +142,8 @@ impl<'a> Deaths<'a> {
     fn replace_with_entry(&self, jobs: &mut Jobs, death: &Death<'_>, place: LetterPlace) -> Result<()> {
         let DeadLetter { from, record, .. } = &death.letter;
         let position = (from.topic.as_str(), from.partition, record.offset());
-        let entry = StateUpdate::Dead(DeadJob::new(place.offset, position, JobHeaders::id_of(&record.view())));
+        let job = DeadJob::new(place.offset, position, JobHeaders::id_of(&record.view()));
+        let entry = StateUpdate::Dead(DeadJob { topic: topic_tag(self.topic().id()), ..job });
         let row = death.topic.row_of(place);
         let entry = self.table.read(|state| state.at(row).dead.is_tracking()).then_some((row, entry));
         let end = self.finish_with(jobs, &[record.offset()], Some(JobOutcome::Failed), entry.as_slice())?;

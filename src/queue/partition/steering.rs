@@ -15,13 +15,14 @@ use crate::queue::partition::parking::rank_of;
 use crate::queue::partition::reader::{Read, Reader};
 use crate::queue::partition::state::{Jobs, QueuePartition};
 use crate::queue::partition::state_machine::Phase;
+use crate::queue::store::dead_jobs::topic_tag;
 use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
 use crate::queue::store::state_record::{StateUpdate, UPDATES_PER_RECORD};
-use crate::queue::store::stored_state::{Row, RowId};
+use crate::queue::store::stored_state::RowId;
 
 /// The setting that an error about a job's ID names.
 pub(crate) const JOB_ID: &str = "job ID";
@@ -41,6 +42,8 @@ pub(crate) struct Returning<'a> {
 pub(crate) enum Obstacle {
     /// Another job has the offset. It can be sent as a new record.
     Offset,
+    /// The job has run again after a reset, and has ended. Only its letter is left to remove.
+    Ended,
     /// Another job has its ID. It stays dead.
     Id,
     /// The queue's state is at its limit. The job stays dead.
@@ -199,14 +202,37 @@ impl SingleJobs<'_> {
         Some(claim)
     }
 
+    /// Returns whether the dead job `record` is from this topic, and not from an earlier one of its name. That is unknown if its
+    /// `letter` is from an earlier release and the topic has deleted the record.
+    ///
+    /// # Errors
+    /// Any error from reading the topic.
+    pub(crate) fn is_own(
+        &self,
+        loader: &mut Loader,
+        (row, letter): LetterId,
+        record: &JobRecord,
+    ) -> Result<Option<bool>> {
+        if record.offset() >= self.partition().log().durable_end() {
+            return Ok(Some(false));
+        }
+        match self.table.read(|state| state.at(row).dead.get(letter)).filter(|job| job.topic != 0) {
+            Some(job) => Ok(Some(job.topic == topic_tag(self.topic().id()))),
+            None => Ok(self.rows().wait_for_parked(loader, record.offset())?.map(|other| is_same_job(record, &other))),
+        }
+    }
+
+    /// Returns whether the job at `offset` has ended without dying. It can still have a letter from before a reset.
+    pub(crate) fn has_ended_otherwise(&self, offset: Offset) -> bool {
+        self.read_row(|row| row.endings.outcome(offset)).is_some_and(|outcome| outcome != JobOutcome::Failed)
+    }
+
     /// Returns the updates that free the ID of the dead job `record`, and record that it is cancelled.
-    pub(crate) fn cancelling(&self, record: &JobRecord) -> Vec<(RowId, StateUpdate)> {
+    pub(crate) fn cancelling(&self, letter: LetterId, record: &JobRecord) -> Vec<(RowId, StateUpdate)> {
         let offset = record.offset();
-        // The offset may belong to another job by now.
-        let has_failed = |row: &Row| {
-            !row.is_unfinished(offset) && row.endings.outcome(offset).is_none_or(|it| it == JobOutcome::Failed)
-        };
-        let ending = self.ending(JobOutcome::Cancelled).filter(|_| self.read_row(has_failed));
+        let is_own = self.is_own(&mut Loader::new(self.topic().context(), self.partition()), letter, record);
+        let is_dead = !self.has_ended_otherwise(offset) && !self.read_row(|row| row.is_unfinished(offset));
+        let ending = self.ending(JobOutcome::Cancelled).filter(|_| is_dead && matches!(is_own, Ok(Some(true))));
         let ended = ending.map(|ending| StateUpdate::Ended(offset..offset + 1, ending));
         let former = ending.and(self.claim_of(record)).map(StateUpdate::FormerId);
         [ended, self.freeing(record), former].into_iter().flatten().map(|update| (self.row, update)).collect()
@@ -261,19 +287,6 @@ impl SingleJobs<'_> {
     /// Returns how many entries the queue's state gains if the dead job `record` returns.
     pub(crate) fn entries_for(&self, record: &JobRecord) -> usize {
         1 + usize::from(self.claim_of(record).is_some_and(|claim| self.stored_until(&claim).is_none()))
-    }
-
-    /// Returns whether the dead job `record` can return at its own offset. It cannot if the topic has been replaced, and
-    /// another record has or will get that offset.
-    ///
-    /// # Errors
-    /// Any error from reading the topic.
-    pub(crate) fn can_take_back(&self, loader: &mut Loader, record: &JobRecord) -> Result<bool> {
-        if record.offset() >= self.partition().log().durable_end() || !self.may_park() {
-            return Ok(false);
-        }
-        let parked = self.rows().wait_for_parked(loader, record.offset())?;
-        Ok(parked.is_none_or(|other| is_same_job(record, &other)))
     }
 
     /// Parks dead jobs again without any delivery, and without an fsync. A job that is running already is left alone.

@@ -22,12 +22,14 @@ pub(crate) struct DeadJob {
     pub(crate) letter: Offset,
     /// The hashes of the job's position and ID. Without an ID, both are that of the position.
     pub(crate) hashes: [u32; 2],
+    /// The [tag](topic_tag) of the job's topic, or 0 if the entry was made from a letter, which has only the topic's name.
+    pub(crate) topic: u32,
 }
 
 impl DeadJob {
     pub(crate) fn new(letter: Offset, position: (&str, PartitionId, Offset), id: Option<&[u8]>) -> Self {
         let position = position_hash(position);
-        Self { letter, hashes: [position, id.map_or(position, id_hash)] }
+        Self { letter, hashes: [position, id.map_or(position, id_hash)], topic: 0 }
     }
 }
 
@@ -35,11 +37,16 @@ pub(crate) fn position_hash((topic, partition, offset): (&str, PartitionId, Offs
     id_hash(format!("{topic}:{partition}:{offset}").as_bytes()) // F-81
 }
 
+/// Returns a number other than 0 that tells a topic from its predecessors of the same name.
+pub(crate) fn topic_tag(topic: TopicId) -> u32 {
+    crc32fast::hash(&topic.0.to_le_bytes()).max(1) // F-81
+}
+
 pub(crate) fn id_hash(id: &[u8]) -> u32 {
     crc32fast::hash(id) // F-81
 }
 
-impl Paged for [u64; 2] {
+impl Paged for [u64; 3] {
     type Key = Self;
     type Fields = Self;
 
@@ -58,10 +65,10 @@ impl Paged for [u64; 2] {
 
 #[derive(Debug)]
 pub(crate) struct DeadJobs {
-    /// Each letter's offset with both hashes.
-    by_letter: PagedSet<[u64; 2]>,
-    /// Each hash with its letter's offset.
-    by_hash: PagedSet<[u64; 2]>,
+    /// Each letter's offset with both hashes and the topic.
+    by_letter: PagedSet<[u64; 3]>,
+    /// Each hash with its letter's offset, and a zero that takes no memory.
+    by_hash: PagedSet<[u64; 3]>,
     /// The offsets at which letters count without an entry. The range only ever shrinks.
     pub(crate) untracked: Range<Offset>,
 }
@@ -83,33 +90,41 @@ impl DeadJobs {
     }
 
     pub(crate) fn has(&self, letter: Offset) -> bool {
-        self.iter_from(letter).next().is_some_and(|job| job.letter == letter)
+        self.get(letter).is_some()
+    }
+
+    pub(crate) fn get(&self, letter: Offset) -> Option<DeadJob> {
+        self.iter_from(letter).next().filter(|job| job.letter == letter)
     }
 
     pub(crate) fn iter_from(&self, letter: Offset) -> impl Iterator<Item = DeadJob> {
-        let entries = self.by_letter.iter_from([letter, 0]);
-        entries.map(|[letter, both]| DeadJob { letter, hashes: [(both >> 32) as u32, both as u32] })
+        let entries = self.by_letter.iter_from([letter, 0, 0]);
+        entries.map(|[letter, both, topic]| DeadJob {
+            letter,
+            hashes: [(both >> 32) as u32, both as u32],
+            topic: topic as u32,
+        })
     }
 
     /// Returns the offsets of the letters whose job may have the position or ID with this `hash`.
     pub(crate) fn with_hash(&self, hash: u32) -> impl Iterator<Item = Offset> {
         let hash = u64::from(hash);
-        self.by_hash.iter_from([hash, 0]).map_while(move |[other, letter]| (other == hash).then_some(letter))
+        self.by_hash.iter_from([hash, 0, 0]).map_while(move |[other, letter, _]| (other == hash).then_some(letter))
     }
 
-    pub(super) fn insert(&mut self, DeadJob { letter, hashes }: DeadJob) {
+    pub(super) fn insert(&mut self, DeadJob { letter, hashes, topic }: DeadJob) {
         let [position, id] = hashes.map(u64::from);
-        self.by_letter.insert([letter, position << 32 | id]);
-        self.by_hash.insert([position, letter]);
-        self.by_hash.insert([id, letter]);
+        self.by_letter.insert([letter, position << 32 | id, topic.into()]);
+        self.by_hash.insert([position, letter, 0]);
+        self.by_hash.insert([id, letter, 0]);
     }
 
     pub(super) fn remove(&mut self, letters: &Range<Offset>) {
-        let gone = self.by_letter.iter_from([letters.start, 0]).take_while(|[letter, _]| *letter < letters.end);
-        for [letter, both] in Vec::from_iter(gone) {
-            self.by_letter.remove([letter, both]);
-            self.by_hash.remove([both >> 32, letter]);
-            self.by_hash.remove([both & u64::from(u32::MAX), letter]);
+        let gone = self.by_letter.iter_from([letters.start, 0, 0]).take_while(|[letter, ..]| *letter < letters.end);
+        for [letter, both, topic] in Vec::from_iter(gone) {
+            self.by_letter.remove([letter, both, topic]);
+            self.by_hash.remove([both >> 32, letter, 0]);
+            self.by_hash.remove([both & u64::from(u32::MAX), letter, 0]);
         }
     }
 }

@@ -335,7 +335,9 @@ fn encode_note(note: &StateUpdate, bytes: &mut Vec<u8>) {
         StateUpdate::Ended(jobs, Ending { outcome, minute }) => {
             put(KIND_ENDED, jobs.start, &[&jobs.end.to_le_bytes(), &[*outcome as u8], &minute.to_le_bytes()]);
         }
-        StateUpdate::Dead(job) => put(KIND_DEAD, job.letter, &[job.hashes.map(u32::to_le_bytes).as_flattened()]),
+        StateUpdate::Dead(job) => {
+            put(KIND_DEAD, job.letter, &[job.hashes.map(u32::to_le_bytes).as_flattened(), &job.topic.to_le_bytes()])
+        }
         StateUpdate::NotDead(letters) => put(KIND_NOT_DEAD, letters.start, &[&letters.end.to_le_bytes()]),
         StateUpdate::Untracked(letters) => put(KIND_UNTRACKED, letters.start, &[&letters.end.to_le_bytes()]),
     }
@@ -418,7 +420,9 @@ fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
             let outcome = *JobOutcome::ALL.get(usize::from(reader.u8()?.checked_sub(1)?))?;
             StateUpdate::Ended(jobs, Ending { outcome, minute: reader.u32()? })
         }
-        KIND_DEAD => StateUpdate::Dead(DeadJob { letter: offset, hashes: [reader.u32()?, reader.u32()?] }),
+        KIND_DEAD => {
+            StateUpdate::Dead(DeadJob { letter: offset, hashes: [reader.u32()?, reader.u32()?], topic: reader.u32()? })
+        }
         KIND_NOT_DEAD => StateUpdate::NotDead(offset..reader.u64()?),
         KIND_UNTRACKED => StateUpdate::Untracked(offset..reader.u64()?),
         _ => return None,
@@ -640,7 +644,7 @@ mod tests {
             StateUpdate::Failed(1, Failure { verdict: Some(Reason::Rejected), error: None, letter_from }),
             StateUpdate::Ended(1..2, Ending::new(JobOutcome::Duplicate, Timestamp(240_000))),
             StateUpdate::FormerId(Claim { id, offset: Some(1), until_finished: true }),
-            StateUpdate::Dead(DeadJob::new(1, ("t", 1, 2), Some(b"123456789"))),
+            StateUpdate::Dead(DeadJob { topic: 7, ..DeadJob::new(1, ("t", 1, 2), Some(b"123456789")) }),
             StateUpdate::NotDead(1..2),
             StateUpdate::Untracked(1..2),
         ];
@@ -649,7 +653,7 @@ mod tests {
             [&[1, 0xff, 0xff][..], &2_u128.to_le_bytes(), &[3, 0, 0, 0], &number(4)].concat(),
             [&number(2)[..], &[3, 4, 0, 0, 0]].concat(),
             [&number(2)[..], &[3, 0, 0, 0], &number(4), &number(5), &[1]].concat(),
-            [0x9d31_a989, 0xcbf4_3926].map(u32::to_le_bytes).concat(),
+            [0x9d31_a989, 0xcbf4_3926, 7].map(u32::to_le_bytes).concat(),
             number(2).into(),
             number(2).into(),
         ];

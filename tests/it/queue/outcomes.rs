@@ -137,3 +137,60 @@ fn cancelled_copies_are_erased_without_losing_others_in_a_power_cut() -> Result<
     assert!(run_all(&queue) == expected);
     Ok(())
 }
+
+#[test]
+fn waiting_take_goes_on_when_a_stricter_handle_closes() -> Result<()> {
+    let broker = Broker::in_memory()?;
+    let queue = with_jobs(&broker, 2);
+    let ordered = mailers(&broker).max_in_flight(1).build()?;
+    take(&ordered).retry_after(60 * MINUTE)?;
+    let mut waiter = crate::waiting::Waiter::new(queue.take_async());
+    drop(ordered);
+    assert!(waiter.is_woken());
+    wait_until("the second job", || waiter.poll().is_some());
+    Ok(())
+}
+
+#[test]
+fn handle_for_look_ups_does_not_inherit_the_say_of_an_equal_worker() -> Result<()> {
+    let broker = open_on(&simulated_fs());
+    let web = with_jobs(&broker, 2);
+    take(&mailers(&broker).build()?).ack()?;
+    take(&mailers(&broker).max_deliveries(1).build()?).retry()?;
+    assert_eq!(web.metrics().dead_lettered, 1);
+    Ok(())
+}
+
+#[test]
+fn dead_job_is_not_mistaken_for_the_one_at_its_offset_in_a_new_topic() -> Result<()> {
+    let broker = open_on(&simulated_fs());
+    let queue = with_jobs(&broker, 1);
+    let held = take(&queue);
+    for id in ["a", "b"] {
+        broker.delete_topic("orders")?;
+        enqueue(&small_topic(&broker, "orders"), id, JobOptions::new().id(id));
+        take(&queue).reject()?;
+    }
+    assert!(held.is_cancelled());
+    assert!(queue.job("a", Cancel)?.is_some_and(|job| job.was_changed));
+    assert_eq!(queue.job("b", LookUp)?.map(|job| job.state), Some(JobState::Dead));
+    assert_eq!((queue.redrive(9)?, queue.job("a", Cancel)?, run_all(&queue)), (1, None, vec!["b".into()]));
+    Ok(())
+}
+
+#[test]
+fn dead_job_outlasts_a_new_dead_letter_topic_but_not_its_success_after_a_reset() -> Result<()> {
+    let broker = open_on(&simulated_fs());
+    enqueue(&small_topic(&broker, "orders"), "a", JobOptions::new().id("a"));
+    take(&mailers(&broker).build()?).reject()?;
+    let queue = mailers(&broker).dead_letter("other").build()?;
+    assert_eq!(queue.job("a", LookUp)?.map(|job| job.state), Some(JobState::Dead));
+    assert_eq!(queue.peek(JobFilter::new(JobState::Dead))?.len(), 1);
+    drop(queue);
+    broker.group("mailers").reset(Start::Earliest, ["orders"])?;
+    let queue = mailers(&broker).build()?;
+    take(&queue).ack()?;
+    assert_eq!((queue.redrive(9)?, outcome(&queue, "a")), (0, Some(Succeeded)));
+    assert_eq!(queue.peek(JobFilter::new(JobState::Dead))?, []);
+    Ok(())
+}

@@ -104,7 +104,7 @@ pub(crate) enum Command {
         /// Redrive at most this many [default: all]
         #[arg(long, short = 'n', value_name = "N", value_parser = value_parser!(u64).range(1..), conflicts_with = "job")]
         limit: Option<u64>,
-        /// Send the jobs as new records, which other queues and groups see too
+        /// Send the jobs as new records without their IDs, which other queues and groups see too
         #[arg(long, conflicts_with = "job")]
         as_new: bool,
         #[command(flatten)]
