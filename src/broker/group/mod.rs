@@ -9,6 +9,7 @@
 //! coordinator's own node.
 
 pub(crate) mod topic_metadata;
+mod topics_cache;
 pub(crate) mod member;
 pub(crate) mod assignor;
 pub(crate) mod state_machine;
@@ -46,7 +47,7 @@ use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::restored::Restored;
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::store::{MembershipStore, not_coordinator};
-use crate::broker::group::topic_metadata::TopicsCache;
+use crate::broker::group::topics_cache::TopicsCache;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::state_store::share_groups::ShareGroupNames;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};

@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::broker::topic::metadata::{Entry, MetadataStore};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{TopicId, TopicIdPartition, TopicName, TopicPartition};
-use crate::platform::sync::plain::Mutex;
 
 /// A snapshot of all topics' names and partition counts. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -39,26 +37,5 @@ impl Topics {
     pub(crate) fn name_of(&self, (topic, partition): TopicIdPartition) -> TopicPartition {
         let gone = || TopicName::new(&topic.to_string()).expect("a hex topic ID is a valid topic name");
         TopicPartition { topic: self.0.get(&topic).map_or_else(gone, |shape| shape.name.clone()), partition }
-    }
-}
-
-/// The latest snapshot, with the revision at which it was taken. All groups share it, so that starting a group
-/// takes no time or memory for each topic.
-#[derive(Debug, Default)]
-pub(crate) struct TopicsCache(Mutex<Option<(u64, Topics)>>);
-
-impl TopicsCache {
-    /// Returns a snapshot that has every change made before this call.
-    pub(crate) fn get(&self, meta: &MetadataStore) -> Topics {
-        let mut cached = self.0.lock();
-        let revision = meta.revision();
-        if let Some((_, topics)) = cached.as_ref().filter(|(taken_at, _)| *taken_at == revision) {
-            return topics.clone();
-        }
-        let shape =
-            |(name, entry): (TopicName, Entry)| (entry.id, TopicShape { name, partitions: entry.config.partitions });
-        let topics: Topics = meta.topics().into_iter().map(shape).collect();
-        *cached = Some((revision, topics.clone()));
-        topics
     }
 }
