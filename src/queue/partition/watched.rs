@@ -64,8 +64,18 @@ impl<T: Idle> DerefMut for Guard<'_, T> {
 }
 
 impl<T: Idle> Drop for Guard<'_, T> {
+    #[inline]
     fn drop(&mut self) {
-        let Inner { state, watchers } = &mut *self.0;
+        if self.0.watchers.is_some() {
+            self.0.notify_if_changed();
+        }
+    }
+}
+
+impl<T: Idle> Inner<T> {
+    #[cold]
+    fn notify_if_changed(&mut self) {
+        let Self { state, watchers } = self;
         if let Some((_, notify)) = watchers.take_if(|(seen, _)| *seen != state.idle_position()) {
             notify.notify_all();
         }
