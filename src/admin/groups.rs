@@ -16,9 +16,11 @@ use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdmin
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::partition::offset_lookups::OffsetLookups;
 use crate::broker::topic::handle::Topic;
+use crate::broker::topic::knowledge::Freshness;
 use crate::common::config::OpenMode;
 use crate::common::config::{Assignor, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{
     LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition, check_group_name,
@@ -382,6 +384,7 @@ impl GroupHandle {
         let GroupAdminResponse::Described { live, now, is_reserved: is_taken } = found else {
             return Err(unexpected_response());
         };
+        self.broker.registry().context().knowledge.catch_up(live.is_none().then_some(ShardKey::METADATA))?;
         let GroupMembers { members, assigned } =
             GroupMembers::new(&self.broker, &self.name, live.as_ref(), is_taken, &self.topic_names(), now);
         let (mut offsets, mut uncommitted_lag) = (Vec::new(), 0);
@@ -453,6 +456,8 @@ impl GroupHandle {
         assigned: Option<Vec<TopicIdPartition>>,
         mut visit: impl FnMut(&OpenPosition<'_>, Option<Committed>) -> Result<()>,
     ) -> Result<()> {
+        let knowledge = &self.broker.registry().context().knowledge;
+        knowledge.wait_for(ShardKey::METADATA, Freshness::Stale)?;
         let (groups, names) = (self.broker.all_groups(), self.topic_names());
         let Some(offsets) = groups.read_only_offsets()? else { return Ok(()) };
         let with_uncommitted = assigned.is_some();
@@ -476,6 +481,7 @@ impl GroupHandle {
             // A partition that is being added is listed shortly before its topic has it.
             let Some(topic) = topic.as_ref().filter(|topic| place.1 < topic.partition_count()) else { continue };
             let (partition, check) = (topic.partition(place.1)?, offsets.end_check());
+            knowledge.wait_for(partition.shard(), Freshness::Unknown)?;
             // Only the coordinator checks commits in the background.
             let position = position.checked(|offset| match groups.check_coordinates() {
                 Ok(_) => check.is_beyond_end(&self.name, partition, offset),
@@ -705,6 +711,7 @@ impl GroupHandle {
     fn topic(&self, name: &TopicName) -> Result<Topic> {
         self.broker.caller().check(Operation::Read, &Resource::topic(name.as_str()))?;
         self.broker.registry().refresh_unless_open(name)?;
+        self.broker.registry().confirm_if_missing(name)?;
         self.broker.registry().topic(name, OpenMode::Open, &TopicConfig::default())
     }
 
@@ -749,6 +756,7 @@ impl Target {
     /// # Errors
     /// Returns [`Error::UnknownPartition`], [`Error::OffsetOutOfRange`] or the error of a lookup.
     fn all(broker: &Broker, start: Start, wanted: &[(Topic, PartitionId, Start)]) -> Result<Vec<Self>> {
+        wanted.iter().try_for_each(|(topic, partition, start)| topic.catch_up_for(*partition, *start))?;
         let logs = wanted.iter().map(|(topic, partition, _)| Ok(topic.partition(*partition)?.log()));
         let logs: Vec<_> = logs.collect::<Result<_>>()?;
         let (lookups, mut found) = (OffsetLookups::new(start, IsolationLevel::ReadUncommitted), SortedMap::new());

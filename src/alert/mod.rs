@@ -321,7 +321,8 @@ pub enum Alert {
         /// What has happened, and what to do.
         reason: String,
     },
-    /// One of the [`ClusterSnapshot::warnings`](crate::ClusterSnapshot::warnings) has lasted three seconds.
+    /// One of the [`ClusterSnapshot::warnings`](crate::ClusterSnapshot::warnings) has lasted three seconds, or this node has
+    /// refused a backup.
     ClusterProblem {
         /// What is wrong, and what to do.
         problem: String,

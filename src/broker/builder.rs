@@ -506,6 +506,7 @@ impl BrokerBuilder {
             alerts,
             producer_ids: ProducerIds::new(Arc::clone(&fs), dir.clone()),
             role: OnceLock::new(),
+            knowledge: Default::default(),
             transaction_coordinator: OnceLock::new(),
             parallel,
             dirs: Mutex::default(),

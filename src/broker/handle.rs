@@ -23,11 +23,13 @@ use crate::broker::state_store::config_table::ConfigTable;
 use crate::broker::state_store::quotas::{QuotaTable, Quotas};
 use crate::broker::state_store::table::{ReplicatedStore, StateStore};
 use crate::broker::topic::builder::TopicBuilder;
+use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::maintenance::HousekeepingReport;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::group::GroupConfig;
 use crate::common::config::resource::BrokerConfig;
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::TopicName;
 use crate::memory;
 use crate::platform::blocking::Threads;
@@ -288,6 +290,7 @@ impl Broker {
     /// # Errors
     /// [`Error::Timeout`] if a remote broker does not respond.
     pub fn try_topics(&self) -> Result<Vec<TopicName>> {
+        self.registry.context().knowledge.wait_for(ShardKey::METADATA, Freshness::Stale)?;
         self.registry.refresh(None).map(|()| self.describable(self.registry.names()))
     }
 

@@ -239,6 +239,8 @@ async fn run_heartbeats(
     let hold_ms = u32::try_from(hold.as_millis()).expect("the hold time is at most one second");
     let (mut heard, mut refused_since) = (Instant::now(), None);
     let mut cut_off_since = None;
+    // The time since which a call, such as a commit, has waited for a coordinator.
+    let mut waiting_since = None;
     while !mailbox.has_left() {
         let call = mailbox.next_request();
         let has_time = call.operations.is_empty();
@@ -264,7 +266,10 @@ async fn run_heartbeats(
             }
             Some(Some(answer)) => {
                 mailbox.apply_response(member, answer?);
-                (heard, refused_since) = (Instant::now(), None);
+                mailbox.set_in_doubt(false);
+                heard = Instant::now();
+                refused_since = None;
+                waiting_since = None;
                 if cut_off_since.is_some_and(|since| since.elapsed() > CUT_OFF_MAX) {
                     let (group, reason) = (mailbox.group.clone(), "the cluster's leader cannot reach this node");
                     // A consumer would handle an eviction silently, by joining again.
@@ -284,7 +289,16 @@ async fn run_heartbeats(
             None => back_off(courier).await,
         }
         let is_refused = refused_since.is_some_and(|since| since.elapsed() > REFUSAL_MAX);
-        if heard.elapsed() > MEMBER_SESSION_TIMEOUT || (is_refused && courier.coordinator() == Some(coordinator)) {
+        let patience =
+            if is_member { mailbox.spec.session_timeout } else { Duration::ZERO }.max(MEMBER_SESSION_TIMEOUT);
+        if heard.elapsed() > patience || (is_refused && courier.coordinator() == Some(coordinator)) {
+            return Err(CoordinatorError::NotCoordinator);
+        }
+        let is_in_doubt = heard.elapsed() > MEMBER_SESSION_TIMEOUT;
+        mailbox.set_in_doubt(is_in_doubt);
+        let waited =
+            (!has_time || !mailbox.has_joined()).then(|| waiting_since.get_or_insert_with(Instant::now).elapsed());
+        if is_in_doubt && waited > Some(courier.proposals().request_timeout()) {
             return Err(CoordinatorError::NotCoordinator);
         }
     }

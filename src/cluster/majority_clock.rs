@@ -6,6 +6,8 @@
 //! - CLOCK-3: such a node also [corrects](crate::time::Clock::correct) its broker's clock, so its producers stamp no time that
 //!   retention has passed. It never goes back before the last metadata entry, because the majority may have booted with an
 //!   old time.
+//! - CLOCK-4: a starting node compares its clock before it opens a topic for the application. Without a quorum it cannot, and
+//!   later refuses the records that it has stamped wrongly meanwhile. The delay of a job counts from that timestamp.
 //!
 //! The members report their clocks in each [check](crate::cluster::tasks::isr_monitor). Between checks the monotonic clock
 //! counts.
@@ -31,6 +33,8 @@ struct State {
     agreed: Option<Reading>,
     /// Whether a majority has responded to the last check, and has not agreed.
     is_disputed: bool,
+    /// The time of the first comparison, if that has changed the broker's clock.
+    first_corrected_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +70,20 @@ impl MajorityClock {
         state.is_disputed = agreed.is_none();
         state.agreed = agreed.map(Reading::of).or(state.agreed);
         agreed
+    }
+
+    /// Returns whether a majority has responded to a check.
+    pub(crate) fn is_compared(&self) -> bool {
+        self.0.lock().reached.is_some()
+    }
+
+    /// Records the broker's time before and after the first comparison.
+    pub(crate) fn record_first_correction(&self, before: Timestamp, after: Timestamp) {
+        self.0.lock().first_corrected_at = (!agree(before, after)).then(Instant::now);
+    }
+
+    pub(crate) fn first_corrected_at(&self) -> Option<Instant> {
+        self.0.lock().first_corrected_at
     }
 
     /// Returns whether this node's clock, which shows `own`, has jumped since the last check. Only the first call says so.

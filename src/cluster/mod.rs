@@ -7,6 +7,7 @@
 //! - `rpc` is the transport, `protocol` defines the messages, and `handlers` serves them.
 //! - `raft`: the Raft log, state machine and snapshots, built on openraft.
 //! - `majority_clock` compares the members' clocks, and `extra_checks` asks for fresh reports of the members.
+//! - `confirmation` tracks how old a node's knowledge of each shard is.
 //! - `balance` places the replicas, and `room` keeps them within the disks.
 //!   `queue_placement` chooses the shard of a new queue. `compat` has what only a cluster with nodes of earlier releases needs.
 //! - `node` holds the state of a running node, `tasks` its background tasks, and `task_set` their runtime.
@@ -31,6 +32,7 @@ mod room;
 mod queue_placement;
 mod majority_clock;
 mod extra_checks;
+mod confirmation;
 pub(crate) mod config;
 pub(crate) mod protocol;
 
@@ -89,6 +91,7 @@ use crate::cluster::recovery::Recovery;
 use crate::cluster::rpc::transport::{BoxFuture, Net, Sockets};
 use crate::cluster::rpc::{Caller, HandshakeError, Hello, Limits, RpcClient, Service, serve};
 use crate::cluster::task_set::TaskSet;
+use crate::cluster::tasks::confirm::NodeKnowledge;
 use crate::cluster::tasks::reassignment;
 use crate::cluster::tasks::repair;
 use crate::common::error::{Error, Result};
@@ -198,6 +201,7 @@ impl NodeBuilder {
         if node.is_recovering() {
             finish_recovery::resume(&broker, &node)?;
         }
+        NodeKnowledge::install(&node);
         Ok(broker)
     }
 }

@@ -21,8 +21,10 @@ use crate::broker::partition::close_failures::CloseFailures;
 use crate::broker::partition::replication::{
     Capability, ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication,
 };
+use crate::broker::topic::knowledge::Freshness;
 use crate::cluster::append_only::AppendOnly;
 use crate::cluster::compat::FeatureLevels;
+use crate::cluster::confirmation::{CUT_OFF_AGE, Confirmation};
 use crate::cluster::extra_checks::ExtraChecks;
 use crate::cluster::majority_clock::MajorityClock;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Request, decode};
@@ -78,7 +80,8 @@ pub(crate) struct Proposals {
     pub(crate) clock: MajorityClock,
     pub(crate) extra_checks: ExtraChecks,
     is_disk_full: AtomicBool,
-    is_cut_off: AtomicBool,
+    /// The last time at which the node's tasks were seen to run. The lock guards only this field.
+    pulse_at: Mutex<Option<Instant>>,
     /// The time by which a new node has usually joined its cluster.
     pub(crate) join_due: Deadline,
     /// The addresses of the other members that were in sync with the metadata shard at the last check. The lock guards only
@@ -126,6 +129,7 @@ pub(crate) struct ProposalQueue {
     /// The number of shards when this queue last passed on its children's proposals.
     shards_seen: AtomicUsize,
     queued: tokio::sync::Notify,
+    pub(crate) confirmation: Confirmation,
     /// True while this node is in contact with a quorum of the shard's voters.
     has_majority: AtomicBool,
     /// The last time at which `has_majority` was found to be true. The lock guards only this field.
@@ -278,17 +282,54 @@ impl Proposals {
             clock: MajorityClock::default(),
             extra_checks: ExtraChecks::new(),
             is_disk_full: AtomicBool::new(false),
-            is_cut_off: AtomicBool::new(false),
+            pulse_at: Mutex::new(None),
             join_due: Deadline::after(Duration::from_secs(10)),
             followers: Mutex::default(),
             metadata: OnceLock::new(),
         }
     }
 
-    /// Records whether this node is [cut off](NodeHooks::is_cut_off).
-    pub(crate) fn set_cut_off(&self, is_cut_off: bool) {
-        // Relaxed: the flag is refreshed periodically and publishes no other memory.
-        self.is_cut_off.store(is_cut_off, Ordering::Relaxed);
+    pub(crate) fn router(&self) -> &Router {
+        &self.routes
+    }
+
+    /// Fails with the reason why the queues are closed, if they are.
+    pub(crate) fn check_running(&self) -> Result<()> {
+        self.ended.lock().clone().map_or(Ok(()), Err)
+    }
+
+    /// Records that the node's tasks are running.
+    pub(crate) fn record_pulse(&self) {
+        *self.pulse_at.lock() = Some(Instant::now());
+    }
+
+    /// Returns for how long the node's tasks have not run.
+    pub(crate) fn stalled_for(&self) -> Duration {
+        self.pulse_at.lock().map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    /// Returns the [lease](Confirmation::lease) in the metadata shard.
+    pub(crate) fn lease(&self) -> Option<u64> {
+        self.queues.get(0)?.confirmation.lease()
+    }
+
+    /// Returns the freshness of one shard, or of all together. A shard that is read from other nodes is current.
+    pub(crate) fn freshness(&self, shard: Option<ShardKey>) -> Freshness {
+        let of = |shard: ShardId| match self.queue(shard) {
+            queue if shard != 0 && queue.is_remote() => Freshness::Current,
+            queue => queue.confirmation.freshness(),
+        };
+        let freshness = match shard {
+            _ if self.queues.is_empty() => self.join_due.left().map_or(Freshness::Unknown, |_| Freshness::CatchingUp),
+            Some(shard) => of(self.layout().shard_of(shard)),
+            None => (0..self.layout().shards).map(of).fold(Freshness::Current, Freshness::max),
+        };
+        if freshness > Freshness::Stale && self.check_running().is_err() { Freshness::Stale } else { freshness }
+    }
+
+    /// Returns a number that grows whenever a write of this node is acknowledged.
+    pub(crate) fn write_mark(&self) -> u64 {
+        self.queues.iter().map(ProposalQueue::acked_index).sum()
     }
 
     /// Records the addresses of the other members that are in sync with the metadata shard.
@@ -315,6 +356,7 @@ impl Proposals {
                 shards_seen,
                 queued,
                 has_majority,
+                confirmation: Confirmation::new(),
                 majority_at: Mutex::new(None),
                 are_all_in_sync,
                 replica_counts,
@@ -662,12 +704,15 @@ impl NodeHooks for Proposals {
     }
 
     fn is_cut_off(&self) -> bool {
-        // Relaxed: see `set_cut_off`.
-        self.is_cut_off.load(Ordering::Relaxed)
+        self.queues.get(0).is_some_and(|metadata| metadata.confirmation.is_cut_off())
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.stalled_for() > CUT_OFF_AGE
     }
 
     fn reaches_quorum(&self, shard: ShardKey) -> bool {
-        self.queue(self.layout().shard_of(shard)).has_majority()
+        self.queue_of(shard).has_majority() && !self.queue_of(shard).confirmation.is_cut_off()
     }
 
     fn knows_leader(&self, shard: ShardKey) -> bool {
@@ -709,7 +754,7 @@ impl NodeHooks for Proposals {
     fn has_majority(&self) -> bool {
         let is_electing =
             |queue: &ProposalQueue| queue.majority_at.lock().is_some_and(|at| at.elapsed() < ELECTION_TIME_MAX);
-        self.queues.iter().next().is_some_and(|metadata| {
+        self.queues.iter().next().filter(|_| !self.is_stalled()).is_some_and(|metadata| {
             metadata.has_majority() || (is_electing(metadata) && self.queues.iter().any(ProposalQueue::has_majority))
         })
     }

@@ -547,6 +547,12 @@ impl LocalMember {
         })
     }
 
+    /// Returns the session timeout with which the member has joined, unless it has left.
+    pub(crate) fn session_timeout(&self) -> Option<Duration> {
+        let state = self.group.state.lock();
+        state.coordinator.all_members().find(|(id, _)| *id == self.id).map(|(_, member)| member.spec.session_timeout)
+    }
+
     /// Sets the session timeout of a KIP-848 client, and its rebalance timeout if one is given.
     pub(crate) fn set_timeouts(&self, session: Duration, rebalance: Option<Duration>) {
         self.group.state.lock().coordinator.set_timeouts(self.id, session, rebalance);

@@ -100,6 +100,11 @@ impl MemberSession {
         }
     }
 
+    /// Returns the member's own session timeout. The reservation of a whole group has none.
+    pub(crate) fn timeout(&self) -> Option<std::time::Duration> {
+        if let Reader::Member(member) = &self.reader { member.session_timeout() } else { None }
+    }
+
     /// Removes the member from its group and persists the new membership, without waiting for it to be durable.
     pub(crate) fn leave(&self) {
         if let Reader::Member(member) = &self.reader {

@@ -140,6 +140,11 @@ impl GroupCoordinator {
         restored.into_iter().map(adopt).collect()
     }
 
+    /// Returns the session IDs of the members that [`take_restored_sessions`](Self::take_restored_sessions) can return.
+    pub(crate) fn restored_session_ids(&self) -> Vec<u64> {
+        self.loaded().map(|loaded| loaded.restored.lock().sessions.keys().copied().collect()).unwrap_or_default()
+    }
+
     /// Removes and returns the Headwater consumers that were restored after a change of coordinator, have not
     /// reconnected yet, and have a session ID that satisfies `matches`.
     pub(crate) fn take_restored_sessions(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<LocalMember>> {

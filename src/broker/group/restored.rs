@@ -12,8 +12,8 @@ use crate::broker::group::member::MemberId;
 use crate::broker::group::membership_record::StoredGroup;
 use crate::common::sorted::SortedMap;
 
-/// Session timeout between a Headwater consumer in a cluster and its coordinator. The consumer sends a heartbeat every
-/// second.
+/// The silence after which a coordinator evicts a Headwater consumer whose process is gone or unreachable. The consumer sends a
+/// heartbeat every second.
 pub(crate) const MEMBER_SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Bit position of the node name's hash in a member session ID. From high to low bits, an ID consists of that hash, 16
@@ -73,7 +73,8 @@ impl Restored {
         if !is_client_led {
             let restored = make_live().restore(ownership, has_leader, |id, owner| {
                 if owner.session_id.is_some() {
-                    return Some(MEMBER_SESSION_TIMEOUT);
+                    // The node evicts the member sooner, unless its process is paused.
+                    return Some(owner.member.spec.session_timeout.max(MEMBER_SESSION_TIMEOUT));
                 }
                 let is_consumer = || clients.consumer_members.values().any(|member| member.owner == id);
                 let session = || (owner.member.is_away || is_consumer()).then_some(owner.member.spec.session_timeout);

@@ -196,6 +196,11 @@ impl Partition {
         self.replicated.as_ref()
     }
 
+    /// Returns the key of the shard that replicates the partition. Outside a cluster, that is the metadata shard's.
+    pub(crate) fn shard(&self) -> ShardKey {
+        self.replicated.as_ref().map_or(ShardKey::METADATA, |it| it.shard)
+    }
+
     /// Records on disk that the log is open for writing, ahead of the first append. This takes one fsync, which could
     /// otherwise block a producer's `Drop`. Errors are ignored, because the first append will report them.
     pub(crate) fn expect_appends(&self) {

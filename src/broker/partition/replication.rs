@@ -87,6 +87,9 @@ pub(crate) trait NodeHooks: Replication {
     /// nodes may then have taken over its queues.
     fn is_cut_off(&self) -> bool;
 
+    /// Returns whether this node's tasks have not run for some seconds, as in a deadlock or just after a pause.
+    fn is_stalled(&self) -> bool;
+
     /// Returns whether this node is a replica of `shard` that has lately been in contact with its quorum.
     fn reaches_quorum(&self, shard: ShardKey) -> bool;
 

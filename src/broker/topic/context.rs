@@ -9,6 +9,7 @@ use crate::broker::auth::authorizer::AccessControl;
 use crate::broker::auth::quota::QuotaManager;
 use crate::broker::partition::producer_state::ids::ProducerIds;
 use crate::broker::partition::replication::Role;
+use crate::broker::topic::knowledge::Knowledge;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::broker::topic::refused::RefusedPartitions;
@@ -83,6 +84,7 @@ pub(crate) struct BrokerContext {
     pub(crate) producer_ids: ProducerIds,
     /// Unset on a standalone broker. It is set before any topic is opened.
     pub(crate) role: OnceLock<Role>,
+    pub(crate) knowledge: Knowledge,
     /// The transaction coordinator. It is set while the broker opens, and only if the `network` feature is enabled.
     pub(crate) transaction_coordinator: OnceLock<Weak<dyn TransactionCoordinator>>,
     /// Background thread that closes the broker, because the final disk I/O can take arbitrarily long.

@@ -11,9 +11,10 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::context::BrokerContext;
+use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::partitions::{FirstAppend, Partitions};
-use crate::common::config::TopicConfig;
+use crate::common::config::{Start, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::metrics::PartitionMetrics;
 use crate::common::record::Record;
@@ -190,6 +191,7 @@ impl Topic {
     /// - [`Error::Denied`] on a remote broker without the permission `DescribeConfigs`.
     /// - [`Error::Timeout`], [`Error::TopicDeleted`] or [`Error::Closed`].
     pub fn try_config(&self) -> Result<Arc<TopicConfig>> {
+        self.context().knowledge.wait_for(ShardKey::METADATA, Freshness::Unknown)?;
         let remote = self.context().role().remote();
         // The check comes first, so that a permission that is just being granted has applied to the refresh too.
         let known = remote.map_or(Ok(()), |remote| remote.check_settings_known(self.name()));
@@ -324,6 +326,7 @@ impl Topic {
     pub fn offsets(&self, partition: PartitionId) -> Result<std::ops::Range<Offset>> {
         self.caller.check(Operation::Describe, &self.resource())?;
         self.check_not_deleted()?;
+        self.catch_up_for(partition, Start::Latest)?;
         let log = self.partition(partition)?.log();
         let lost = skipped::at_start(log);
         log.offsets().map(|offsets| offsets.start.max(lost.end)..offsets.end)
@@ -386,8 +389,22 @@ impl Topic {
     pub fn delete_records_before(&self, partition: PartitionId, offset: Offset) -> Result<Offset> {
         self.caller.check(Operation::Delete, &self.resource())?;
         self.check_open()?;
+        self.catch_up_for(partition, Start::Offset(offset))?;
         let partition = self.partition(partition)?;
         partition.delete_before(offset).inspect(|_| self.context().maintenance.note_log_start(partition))
+    }
+
+    /// Blocks until a node knows enough of `partition` to resolve or to refuse the position `start`.
+    ///
+    /// # Errors
+    /// [`Error::UnknownPartition`] or [`Error::Timeout`].
+    pub(crate) fn catch_up_for(&self, partition: PartitionId, start: Start) -> Result<()> {
+        let (partition, knowledge) = (self.partition(partition)?, &self.context().knowledge);
+        match start {
+            Start::Offset(offset) if offset > partition.log().end() => knowledge.catch_up([partition.shard()]),
+            Start::Earliest | Start::Offset(_) => Ok(()),
+            Start::Latest | Start::Timestamp(_) => knowledge.wait_for(partition.shard(), Freshness::Stale),
+        }
     }
 
     /// Returns the current number of partitions.

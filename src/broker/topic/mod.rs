@@ -1,5 +1,6 @@
 //! Topics: their stored metadata, the registry of open topics, background maintenance and the public handle.
 
+pub(crate) mod knowledge;
 mod meta_format;
 pub(crate) mod leader_epoch;
 pub(crate) mod metadata;

@@ -12,6 +12,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
+use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::metadata::{Deletion, Entry, MetadataWriteError};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
@@ -180,12 +181,26 @@ impl Registry {
         (!topics.open.contains_key(name) || topics.claimed.contains_key(name)) && self.context.meta.find(name).is_some()
     }
 
-    /// Updates the topic `only`, or the whole list, if it is the copy of a remote broker's.
+    /// Updates the topic `only`, or the whole list, if it is the copy of a remote broker's. A node waits while it is
+    /// catching up, but serves the topics that it has if it finds no quorum.
     ///
     /// # Errors
     /// The errors of [`refresh_topics`](crate::broker::partition::replication::RemoteHooks::refresh_topics).
     pub(crate) fn refresh(&self, only: Option<&TopicName>) -> Result<()> {
+        self.context.knowledge.wait_for(ShardKey::METADATA, Freshness::Unknown)?;
         self.context.role().remote().map_or(Ok(()), |remote| remote.refresh_topics(only))
+    }
+
+    /// Makes a node that lacks the topic `name` ask its quorum. Call it before reporting an unknown topic.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] without a quorum.
+    pub(crate) fn confirm_if_missing(&self, name: &TopicName) -> Result<()> {
+        if self.context.meta.find(name).is_some() {
+            Ok(())
+        } else {
+            self.context.knowledge.catch_up([ShardKey::METADATA])
+        }
     }
 
     /// Updates a topic like [`refresh`](Self::refresh), unless it is open. A remote broker follows the open topics anyway.
@@ -194,7 +209,7 @@ impl Registry {
     /// The errors of [`refresh`](Self::refresh).
     pub(crate) fn refresh_unless_open(&self, name: &TopicName) -> Result<()> {
         let is_open = self.topics.lock().open.contains_key(name);
-        if is_open { Ok(()) } else { self.refresh(Some(name)) }
+        if is_open && self.context.role().is_remote() { Ok(()) } else { self.refresh(Some(name)) }
     }
 
     /// Returns the names of the open topics.
@@ -282,6 +297,9 @@ impl Registry {
         let resource = Resource::topic(name.as_str());
         if want != OpenMode::Create {
             caller.check(Operation::Describe, &resource)?;
+        }
+        if want == OpenMode::Open {
+            self.confirm_if_missing(name)?;
         }
         let is_made =
             want == OpenMode::Create || want == OpenMode::OpenOrCreate && self.context.meta.find(name).is_none();
@@ -490,6 +508,7 @@ impl Registry {
     /// directory settles the outcome.
     pub(crate) fn delete(&self, name: &TopicName) -> Result<()> {
         self.refresh(Some(name))?;
+        self.confirm_if_missing(name)?;
         match (self.context.role().replication(), self.context.meta.find(name)) {
             (Some(replication), Some(Entry { id, .. })) => {
                 replication.change(ShardKey::METADATA, ControlCommand::Delete { name: name.clone(), id }).map(drop)

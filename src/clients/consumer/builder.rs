@@ -354,6 +354,9 @@ impl ConsumerBuilder {
 
     /// Sets how long the group reserves the partitions of a [static member](Self::group_instance_id) that has left.
     /// Default: 45 s. Has no effect without a group.
+    ///
+    /// On a node of a cluster, any member also keeps its partitions for this long while there is no quorum, or while its process is
+    /// paused. If its process is gone or unreachable, it loses them after 6 s.
     #[doc(alias = "session.timeout.ms")]
     pub fn session_timeout(self, timeout: Duration) -> Self {
         self.with_group(|group| group.session_timeout = timeout)

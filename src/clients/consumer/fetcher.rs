@@ -9,6 +9,7 @@ use crate::broker::auth::quota::{Meter, QuotaManager, QuotaType};
 use crate::broker::partition::Partition;
 use crate::broker::partition::offset_lookups::{OffsetLookups, Position};
 use crate::broker::topic::handle::Topic;
+use crate::broker::topic::knowledge::{Freshness, Knowledge};
 use crate::clients::consumer::commit::PartitionOffset;
 use crate::clients::reader::active::ActivePartitions;
 use crate::clients::reader::runs::{MAPPED_MAX, READ_AHEAD_MAX, Run, RunBuffer};
@@ -59,6 +60,8 @@ pub(crate) struct Fetcher {
     /// The demand of the partitions on a remote broker, from the first one on.
     demand: Option<Arc<Demand>>,
     rewound: Vec<(Arc<Partition>, Range<Offset>)>,
+    /// Whether nothing is read, because the group may have given the partitions to another member.
+    pub(super) is_suspended: bool,
 }
 
 /// An assigned partition and the consumer's read state in it.
@@ -162,6 +165,7 @@ impl Fetcher {
             touched: Vec::new(),
             demand: None,
             rewound: Vec::new(),
+            is_suspended: false,
         }
     }
 
@@ -316,6 +320,9 @@ impl Fetcher {
 
     /// Returns whether a fetch may find records or report that a topic is closed.
     pub(crate) fn is_ready(&self) -> bool {
+        if self.is_suspended {
+            return false;
+        }
         let has_next = |assigned: &Assigned| match assigned.partition.log() {
             _ if let Some(has_news) = assigned.reader.can_unblock() => has_news,
             log if log.remote().is_some() => assigned.reader.rest().is_some() || assigned.reader.cursor.has_received(),
@@ -385,6 +392,9 @@ impl Fetcher {
     /// Fetches like [`fetch`](Self::fetch), with other limits.
     pub(crate) fn fetch_up_to(&mut self, limits: Limits) -> Result<bool> {
         self.release_fetched();
+        if self.is_suspended {
+            return Ok(false);
+        }
         self.fetched.limits = limits;
         self.activate_changed();
         let first = self.next_partition;
@@ -527,7 +537,9 @@ impl Fetcher {
     }
 
     pub(crate) fn seek(&mut self, partition: &TopicPartition, offset: Offset) -> Result<()> {
-        let offset = self.find_mut(partition)?.partition.log().check_offset(offset)?;
+        let assigned = self.find_mut(partition)?;
+        assigned.topic.catch_up_for(partition.partition, Start::Offset(offset))?;
+        let offset = assigned.partition.log().check_offset(offset)?;
         self.move_to(partition, (offset, None)).map(drop)
     }
 
@@ -550,6 +562,7 @@ impl Fetcher {
     /// Resolves `start` to a position in an assigned partition's log.
     pub(crate) fn resolve(&self, partition: &TopicPartition, start: Start) -> Result<Position> {
         let Assigned { topic, partition, .. } = self.find(partition).ok_or_else(|| not_assigned(partition))?;
+        topic.catch_up_for(partition.name().partition, start)?;
         let (role, log) = (topic.context().role(), partition.log());
         if !role.is_remote() || matches!(start, Start::Offset(_)) {
             return Ok((log.check_offset(self.offset_of(partition, start)?)?, None));
@@ -640,7 +653,7 @@ impl Fetcher {
     /// Returns whether [`prepare_commit`](Self::prepare_commit) would ask another host about `offset`.
     pub(crate) fn must_look_up(&self, partition: &TopicPartition, offset: Offset) -> bool {
         let log = self.find(partition).map(|assigned| assigned.partition.log());
-        log.is_some_and(|log| log.remote().is_some() && !(log.start()..=log.end()).contains(&offset))
+        log.is_some_and(|log| offset > log.end() || log.remote().is_some() && offset < log.start())
     }
 
     /// Validates `offset` for a commit. It must be in the log and must not exceed the partition's position.
@@ -653,6 +666,7 @@ impl Fetcher {
         if offset > position {
             return Err(Error::CommitAhead { partition: partition.clone(), offset, position });
         }
+        assigned.topic.catch_up_for(partition.partition, Start::Offset(offset))?;
         let log = assigned.partition.log();
         let is_deleted = offset < log.start();
         let offset = if is_deleted { assigned.partition.transactions().skip_released(offset) } else { offset };
@@ -710,7 +724,22 @@ impl Fetcher {
 
     fn lag_of(&self, assigned: &Assigned) -> u64 {
         let is_unknown = assigned.partition.log().remote().is_some_and(|remote| remote.is_end_unknown());
-        self.known_lag(assigned).max(is_unknown.into())
+        let is_behind =
+            assigned.topic.context().knowledge.freshness([assigned.partition.shard()]) != Freshness::Current;
+        self.known_lag(assigned).max((is_unknown || is_behind).into())
+    }
+
+    /// Returns whether a node may have yet to receive records of the partitions that are not paused, or to learn whether they
+    /// are still the consumer's.
+    pub(crate) fn is_catching_up(&self, knowledge: &Knowledge) -> bool {
+        if !self.is_suspended && knowledge.is_current() {
+            return false;
+        }
+        match knowledge.freshness(self.assigned.iter().filter(|it| !it.is_paused).map(|it| it.partition.shard())) {
+            Freshness::Current => self.is_suspended,
+            Freshness::Stale => false,
+            Freshness::Unknown | Freshness::CatchingUp => true,
+        }
     }
 
     fn known_lag(&self, assigned: &Assigned) -> u64 {

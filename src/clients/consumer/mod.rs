@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use crate::alert::Alert;
 use crate::broker::partition::offset_lookups::OffsetLookups;
+use crate::broker::topic::knowledge::{FRESHNESS_CHECK, Freshness};
 use crate::common::sorted::{CompactSort, SortedSet};
 
 pub use batch::{Batch, ConsumerRecord, Records};
@@ -269,6 +270,7 @@ impl Consumer {
     /// With [`Broker::connect`](crate::Broker::connect), `None` also means that the consumer has reached the last known
     /// end of its partitions. The call waits beyond `timeout` for records that are still on their way, and while it
     /// rejoins its group. If the broker does not respond, that wait ends with an error after the request timeout.
+    /// A node of a cluster waits likewise while it catches up.
     ///
     /// # Errors
     /// - [`Error::Damaged`] if the log is corrupt at the position. The position does not move; [`seek`](Self::seek) to
@@ -286,12 +288,13 @@ impl Consumer {
     ///   coordinator can end.
     pub fn poll(&mut self, timeout: Duration) -> Result<Option<Batch<'_>>> {
         let deadline = Deadline::after(timeout);
+        let mut patience = None;
         loop {
             self.update_until_stable()?;
             if self.fetch()? {
                 break;
             }
-            if !self.wait(deadline) && !self.wait_for_remote() {
+            if !self.wait(deadline) && !self.wait_for_remote() && !self.wait_for_node(&mut patience)? {
                 return Ok(None);
             }
         }
@@ -308,6 +311,7 @@ impl Consumer {
     /// Returns the same errors as [`poll`](Self::poll).
     pub fn poll_event(&mut self, timeout: Duration) -> Result<Option<Event<'_>>> {
         let deadline = Deadline::after(timeout);
+        let mut patience = None;
         loop {
             if let Some(change) = self.next_change()? {
                 return Ok(Some(change));
@@ -315,7 +319,7 @@ impl Consumer {
             if self.fetch()? {
                 break;
             }
-            if !self.wait(deadline) && !self.wait_for_remote() {
+            if !self.wait(deadline) && !self.wait_for_remote() && !self.wait_for_node(&mut patience)? {
                 return Ok(None);
             }
         }
@@ -474,6 +478,7 @@ impl Consumer {
         let Some(joined) = &mut self.joined else { return Ok(()) };
         let seen = joined.member().version();
         joined.is_joining = joined.member().join_deadline().is_some();
+        self.fetcher.is_suspended = matches!(&**joined.member(), Membership::Remote(it) if it.is_in_doubt());
         let Heartbeat { generation, assigned, revoke } = match joined.member().sync() {
             Ok(heartbeat) => heartbeat,
             Err(Error::Evicted { may_rejoin: true, .. }) => return self.rejoin(),
@@ -610,6 +615,23 @@ impl Consumer {
         }
         let expects_more = || self.fetcher.expects_more() || self.is_looking_up();
         expects_more() && self.wait_or(Deadline::never(), true, &[], || !expects_more())
+    }
+
+    /// Waits for a moment if this node is catching up or the consumer is rejoining its group, so that neither looks like the end of
+    /// the records. Returns whether to look again. The first wait sets `patience`, the deadline of all.
+    fn wait_for_node(&self, patience: &mut Option<Deadline>) -> Result<bool> {
+        let of_topic = || self.subscription.topics().next().map(Topic::context);
+        let context = self.registry.as_deref().map(Registry::context).or_else(of_topic);
+        let Some(knowledge) = context.map(|it| &it.knowledge).filter(|it| it.is_of_node()) else { return Ok(false) };
+        let is_joining =
+            self.joined.as_ref().is_some_and(|it| it.is_joining) && knowledge.freshness([]) != Freshness::Stale;
+        if !is_joining && !self.fetcher.is_catching_up(knowledge) {
+            // The last records may have arrived since the last look.
+            return Ok(self.wait(Deadline::after(Duration::ZERO)));
+        }
+        patience.get_or_insert_with(|| knowledge.deadline()).left().ok_or_else(|| knowledge.timeout_error())?;
+        self.wait(Deadline::after(FRESHNESS_CHECK));
+        Ok(true)
     }
 
     /// Blocks like [`wait`](Self::wait), but also until `is_done` returns `true`, which the notifiers `others` signal. New

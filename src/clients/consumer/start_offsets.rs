@@ -118,6 +118,9 @@ impl StartOffsets {
         looked_up: Option<Offset>,
         resume_points: &OnceCell<Result<ResumePoints>>,
     ) -> Result<Offset> {
+        if self.joined.as_ref().is_none_or(|joined| joined.member().committed(place).is_none()) {
+            topic.catch_up_for(place.1, self.start)?;
+        }
         let partition = topic.partition(place.1)?;
         let log = partition.log();
         let wanted = match self.start {

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use crate::alert::Alert;
 use crate::broker::partition::producer_state::snapshot::without_markers;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::client::SnapshotPage;
@@ -12,6 +13,7 @@ use crate::cluster::protocol::node::{Fault, encode};
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::snapshot::ShardSnapshot;
+use crate::platform::sync::plain::Mutex;
 
 /// The size of a page, which is half the limit of an RPC.
 const PAGE_BYTES: usize = 4 << 20;
@@ -41,6 +43,25 @@ pub(super) async fn current_snapshot(node: &Node, shard: ShardId, from: u64) -> 
     let rest = usize::try_from(from).ok().and_then(|from| whole.get(from..)).unwrap_or_default();
     let bytes = Bytes::copy_from_slice(&rest[..rest.len().min(PAGE_BYTES)]);
     Ok(SnapshotPage { checksum: crc32fast::hash(&whole), is_last: bytes.len() == rest.len(), bytes })
+}
+
+/// The time of the last alert about a refused backup. The lock guards only this field.
+#[derive(Default)]
+struct LastRefusal(Mutex<Option<Instant>>);
+
+/// Returns the refusal for a backup tool that is too old, and raises an alert at most once a minute. That tool shows only a
+/// timeout, and usually runs unattended.
+pub(super) fn refuse_old_tool(node: &Node) -> Fault {
+    const REASON: &str = "the cluster has queues that need a backup tool of 0.1.3 or later";
+    let last = node.broker().extension(LastRefusal::default);
+    let mut last = last.0.lock();
+    if last.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
+        *last = Some(Instant::now());
+        drop(last);
+        let problem = format!("a backup was refused, because {REASON}; upgrade the tool");
+        node.registry().context().alerts.raise(Alert::ClusterProblem { problem });
+    }
+    Fault::Refused(REASON.into())
 }
 
 /// Removes the recent transaction markers, which a backup does not need and the tool of 0.1.2 cannot read.

@@ -13,8 +13,9 @@ use crate::batch::validate;
 use crate::broker::partition::Partition;
 use crate::broker::partition::atomic_batch::check_partition_batches;
 use crate::broker::partition::producer_state::state::ProducerEntry;
+use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::metadata::Entry;
-use crate::cluster::handlers::backup::current_snapshot;
+use crate::cluster::handlers::backup::{current_snapshot, refuse_old_tool};
 use crate::cluster::node::{Node, redirect};
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, FetchResponse, ITEMS_MAX, TopicListVersion};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, attempt_timeout, encode};
@@ -101,9 +102,7 @@ impl Node {
             ClientRequest::CurrentSnapshot { .. }
                 if (is_backup || !is_member) && self.registry().ids().iter().any(|id| id.is_spread()) =>
             {
-                encode(&Err::<(), _>(Fault::Refused(
-                    "the cluster has queues that need a backup tool of 0.1.3 or later".into(),
-                )))
+                encode(&Err::<(), _>(refuse_old_tool(self)))
             }
             ClientRequest::CurrentSnapshot { shard, from } | ClientRequest::SnapshotForQueues { shard, from } => {
                 encode(&current_snapshot(self, shard, from).await)
@@ -233,7 +232,7 @@ impl Node {
             Ordering::Equal => shard_of(self, &partition).is_some_and(|shard| self.has_quorum(shard)),
             Ordering::Greater => self.is_current(&partition).await,
         };
-        if !may_say_so {
+        if !may_say_so || self.is_catching_up(&partition) {
             return FetchResponse::Elsewhere;
         }
         let read = || -> Result<FetchResponse> {
@@ -257,6 +256,11 @@ impl Node {
         }
     }
 
+    /// Returns whether a reader should ask another node, because this one would report an outdated log end.
+    fn is_catching_up(&self, partition: &Partition) -> bool {
+        self.proposals().freshness(Some(partition.shard())) == Freshness::CatchingUp
+    }
+
     /// Returns the local Raft replica of the partition's shard.
     fn raft_of(&self, partition: &Partition) -> Option<&Raft> {
         self.rafts().get(shard_of(self, partition)? as usize)
@@ -276,7 +280,10 @@ impl Node {
         is_member: bool,
         answer: impl FnOnce(&Arc<Log>) -> Result<T>,
     ) -> Result<FetchResult<T>, Fault> {
-        let (_, log) = self.served(at, is_member)?;
+        let (partition, log) = self.served(at, is_member)?;
+        if self.is_catching_up(&partition) {
+            return Err(Fault::NotReady);
+        }
         let answer = answer(&log).map_err(refused)?;
         Ok(FetchResult { log: log.start()..log.end(), answer })
     }

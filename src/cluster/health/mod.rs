@@ -27,6 +27,9 @@ use crate::platform::sync::plain::Mutex;
 /// The interval between two looks at the cluster. The limits in `changes` count these rounds.
 const ROUND: Duration = Duration::from_millis(500);
 
+/// How long the tasks of a node may stand still before it asks for a restart.
+const STALL_MAX: Duration = Duration::from_secs(10);
+
 /// Watches a node's view of its cluster.
 pub(crate) struct HealthMonitor {
     node: Arc<Node>,
@@ -96,7 +99,10 @@ impl ClusterObserver for HealthMonitor {
 
     fn restart_reason(&self) -> Option<String> {
         // A node that has left or was misconfigured would only fail again.
-        let failure = self.node.failure().filter(|error| matches!(error, Error::Io { .. } | Error::Fenced { .. }));
-        failure.map(|error| error.to_string())
+        if let Some(failure) = self.node.failure() {
+            return matches!(failure, Error::Io { .. } | Error::Fenced { .. }).then(|| failure.to_string());
+        }
+        let stalled = self.node.proposals().stalled_for();
+        (stalled > STALL_MAX).then(|| format!("the node's tasks have not run for {} s; restart it", stalled.as_secs()))
     }
 }

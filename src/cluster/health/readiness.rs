@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::alert::Numbers;
+use crate::broker::topic::knowledge::Freshness;
 use crate::cluster::health::warnings::{second_cluster, unreachable};
 use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
@@ -81,7 +82,8 @@ fn behind(node: &Node, id: NodeId, is_starting: bool) -> Option<String> {
         let (info, is_in_sync) = (node.shard_info(*shard), node.in_sync(*shard).contains(&id));
         let votes = info.voters.contains(&id) && info.is_settled && node.has_quorum(*shard);
         let is_assigned = node.shard(0).state.voters_for(*shard).contains(&id);
-        is_assigned && if is_starting { !votes || !is_in_sync } else { votes && !is_in_sync }
+        let is_current = node.proposals().queue(*shard).confirmation.freshness() == Freshness::Current;
+        is_assigned && if is_starting { !votes || !is_in_sync || !is_current } else { votes && !is_in_sync }
     };
     let shards = Vec::from_iter(node.shard_ids().filter(is_behind));
     (!shards.is_empty()).then(|| format!("this node is not yet an in-sync voter of {}", Numbers("shard", &shards)))

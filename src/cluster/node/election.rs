@@ -22,6 +22,7 @@ use rand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::confirmation::LEASE_AGE_MAX;
 use crate::cluster::node::{LEASE, Node, STATUS_TIMEOUT};
 use crate::cluster::protocol::node::{Fault, PreVoteResponse, Replica, Request};
 use crate::cluster::raft::runtime::SeededRng;
@@ -31,7 +32,7 @@ use crate::common::sorted::SortedSet;
 
 /// The shortest silence of a leader after which a follower campaigns. It exceeds the lease, so that the leases of the
 /// other voters have usually ended too.
-const LEADER_TIMEOUT: Duration = LEASE.saturating_add(Duration::from_millis(250));
+const LEADER_TIMEOUT: Duration = LEASE_AGE_MAX;
 /// The shortest time that an election gets to produce a leader before the next one starts.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The shortest pause after a pre-vote has failed.

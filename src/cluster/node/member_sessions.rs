@@ -29,6 +29,8 @@ use crate::platform::sync::plain::Mutex;
 pub(crate) struct MemberSessions {
     /// The open sessions of consumer group members, keyed by the session ID that each member generated.
     sessions: Mutex<SortedMap<u64, SessionEntry>>,
+    /// The time at which each member of the previous coordinator was first missed.
+    restored_at: Mutex<SortedMap<u64, Instant>>,
     /// The last session ID generated for a consumer of this process.
     last_id: OnceLock<Mutex<u64>>,
 }
@@ -44,7 +46,7 @@ impl MemberSessions {
     /// Returns a new ID for a local consumer's session with the group coordinator. The ID combines a hash of the node
     /// name `node`, a random part that is chosen once, and a counter.
     pub(crate) fn new_id(&self, node: &str, random: impl FnOnce() -> u64) -> u64 {
-        let first = || u64::from(crc32fast::hash(node.as_bytes())) << NODE_SHIFT | random() >> (64 - NODE_SHIFT);
+        let first = || prefix_of(node) | random() >> (64 - NODE_SHIFT);
         let mut last = self.last_id.get_or_init(|| Mutex::new(first())).lock();
         let counter = (1 << PROCESS_SHIFT) - 1;
         *last = (*last & !counter) | (last.wrapping_add(1) & counter);
@@ -187,9 +189,33 @@ impl MemberSessions {
         }
     }
 
-    /// Expires sessions that have stopped sending heartbeats, and evicts members that have stopped polling.
-    pub(crate) fn expire(&self) {
-        self.close_matching(|_, taken| taken.session.is_some() && taken.called.elapsed() >= MEMBER_SESSION_TIMEOUT);
+    /// Returns the IDs of the sessions that have been silent for `time`, including those of the previous coordinator.
+    pub(crate) fn silent_for(&self, groups: &GroupCoordinator, time: Duration) -> Vec<u64> {
+        let ids = groups.restored_session_ids();
+        let mut times = Vec::from_iter(self.sessions.lock().iter().map(|(id, entry)| (*id, entry.called)));
+        let mut restored = self.restored_at.lock();
+        *restored = ids.into_iter().map(|id| (id, restored.get(&id).copied().unwrap_or_else(Instant::now))).collect();
+        times.extend(restored.clone());
+        times.into_iter().filter(|(_, at)| at.elapsed() >= time).map(|(id, _)| id).collect()
+    }
+
+    /// Restarts the timeouts of all members. A reader that has reserved a whole group opens a new session instead.
+    pub(crate) fn forgive_silence(&self) {
+        let is_member = |entry: &&mut SessionEntry| entry.session.as_ref().is_some_and(|it| it.group().is_some());
+        self.sessions.lock().values_mut().filter(is_member).for_each(|entry| entry.called = Instant::now());
+        self.restored_at.lock().clear();
+    }
+
+    /// Expires sessions that have stopped sending heartbeats, and evicts members that have stopped polling. A member whose
+    /// process `is_paused` gets its own session timeout.
+    pub(crate) fn expire(&self, groups: &GroupCoordinator, is_paused: impl Fn(u64) -> bool) {
+        for id in self.silent_for(groups, MEMBER_SESSION_TIMEOUT) {
+            let session = self.sessions.lock().get(&id).and_then(|entry| entry.session.clone());
+            let own = session.filter(|_| is_paused(id)).and_then(|session| session.timeout());
+            let limit = own.unwrap_or_default().max(MEMBER_SESSION_TIMEOUT);
+            self.close_matching(|its, entry| its == id && entry.session.is_some() && entry.called.elapsed() >= limit);
+            dismiss_restored(groups, |its| its == id && !is_paused(id));
+        }
         let there: Vec<_> = self.sessions.lock().values().filter_map(|taken| taken.session.clone()).collect();
         there.iter().for_each(|session| session.tick());
     }
@@ -210,6 +236,15 @@ impl SessionEntry {
     fn is_stale(&self) -> bool {
         self.session.as_ref().is_some_and(|session| session.is_stale())
     }
+}
+
+fn prefix_of(node: &str) -> u64 {
+    u64::from(crc32fast::hash(node.as_bytes())) << NODE_SHIFT
+}
+
+/// Returns whether the node with this name has issued the ID `session`.
+pub(crate) fn is_of_node(session: u64, node: &str) -> bool {
+    (session ^ prefix_of(node)) >> NODE_SHIFT == 0
 }
 
 fn dismiss_restored(groups: &GroupCoordinator, matches: impl Fn(u64) -> bool) {

@@ -72,8 +72,8 @@ impl Node {
             };
             match proposed {
                 Some(Ok((entry, decided))) => {
-                    if shard == 0 && self.has_quorum(0) {
-                        self.proposals().set_cut_off(false);
+                    if let Some(at) = self.quorum_contact(shard) {
+                        self.proposals().queue(shard).confirmation.record(at);
                     }
                     self.learn_committed(shard, entry).await;
                     return Ok((entry, decided));
@@ -181,20 +181,26 @@ impl Node {
     /// Waits until this node has applied everything that the metadata shard had committed at the time of the call (a
     /// Raft read index). Returns `false` on failure or timeout.
     pub(crate) async fn sync_metadata(&self) -> bool {
-        let Some(leader) = self.rafts()[0].metrics().borrow().current_leader else { return false };
+        self.sync_shard(0).await
+    }
+
+    /// Does [`sync_metadata`](Self::sync_metadata) for any shard of which this node has a replica.
+    pub(crate) async fn sync_shard(&self, shard: ShardId) -> bool {
+        let leader = self.rafts().get(shard as usize).and_then(|raft| raft.metrics().borrow().current_leader);
+        let Some(leader) = leader else { return false };
         let last = match self.is(leader) {
-            true => self.read_index(0).await.ok(),
-            false => match self.address_of(0, leader) {
+            true => self.read_index(shard).await.ok(),
+            false => match self.address_of(shard, leader) {
                 Some(address) => {
                     let last: Option<Result<u64, Fault>> =
-                        self.ask(&address, Lane::Control, &Request::ReadIndex(0), ATTEMPT_TIMEOUT).await;
+                        self.ask(&address, Lane::Control, &Request::ReadIndex(shard), ATTEMPT_TIMEOUT).await;
                     last.and_then(Result::ok)
                 }
                 None => None,
             },
         };
         let Some(last) = last else { return false };
-        timeout(ATTEMPT_TIMEOUT, self.shard(0).state.applied().until(last)).await.is_ok() && self.is_complete(0)
+        timeout(ATTEMPT_TIMEOUT, self.shard(shard).state.applied().until(last)).await.is_ok() && self.is_complete(shard)
     }
 
     /// Returns the shard's Raft read index, after confirming with a quorum that this node is still the leader.

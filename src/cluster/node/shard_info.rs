@@ -112,26 +112,31 @@ impl Node {
     /// Records that the local replica has just received a message from a leader with a quorum.
     pub(crate) fn record_leader_contact(&self, shard: ShardId) {
         *self.shard(shard).led_at.lock() = Some(Instant::now());
-        if shard == 0 {
-            self.proposals().set_cut_off(false);
-        }
+        self.proposals().queue(shard).confirmation.record(Instant::now());
     }
 
     /// Returns whether this node is in contact with the shard's quorum. A follower must have heard from the leader
     /// recently, and a leader must have heard from a majority of the voters. openraft's state is not enough to decide
     /// this, because a learner remembers its last leader forever.
     pub(crate) fn has_quorum(&self, shard: ShardId) -> bool {
-        let Some(raft) = self.rafts().get(shard as usize) else { return false };
-        let (metrics, Shard { led_at, answered_at, .. }) = (raft.metrics(), self.shard(shard));
-        let (metrics, is_recent) = (metrics.borrow(), |at: &Instant| at.elapsed() < ATTEMPT_TIMEOUT);
+        self.quorum_contact(shard).is_some_and(|at| at.elapsed() < ATTEMPT_TIMEOUT)
+    }
+
+    /// Returns the last time at which this node heard from the shard's leader, or as the leader from a majority.
+    pub(crate) fn quorum_contact(&self, shard: ShardId) -> Option<Instant> {
+        let metrics = self.rafts().get(shard as usize)?.metrics();
+        let (metrics, Shard { led_at, answered_at, .. }) = (metrics.borrow(), self.shard(shard));
         if metrics.state != ServerState::Leader {
-            return metrics.current_leader.is_some() && led_at.lock().as_ref().is_some_and(is_recent);
+            return metrics.current_leader.and(*led_at.lock());
         }
         // Do not use openraft's own quorum timer, which misses heartbeats while entries are in flight.
-        let answered_at = answered_at.lock();
-        let is_there = |id: &&NodeId| **id == metrics.id || answered_at.get(id).is_some_and(is_recent);
-        let quorums = metrics.membership_config.membership().get_joint_config();
-        quorums.iter().all(|voters| voters.iter().filter(is_there).count() > voters.len() / 2)
+        let (answered_at, now) = (answered_at.lock(), Instant::now());
+        let heard_at = |id: &NodeId| if *id == metrics.id { Some(now) } else { answered_at.get(id).copied() };
+        let quorums = metrics.membership_config.membership().get_joint_config().iter().map(|voters| {
+            let times = || voters.iter().filter_map(heard_at);
+            times().filter(|at| times().filter(|other| other >= at).count() > voters.len() / 2).max()
+        });
+        quorums.min().flatten()
     }
 
     /// Returns whether this node believes that it is the leader of `shard`.

@@ -86,6 +86,11 @@ impl RpcClient {
         self.0.state.lock().detours = detours;
     }
 
+    /// Returns whether `address` accepts a connection within `timeout`, which it also does for a paused process.
+    pub(crate) async fn is_listening(&self, address: &str, timeout: Duration) -> bool {
+        matches!(tokio::time::timeout(timeout, self.0.net.connect(address)).await, Ok(Ok(_)))
+    }
+
     pub(crate) fn detours(&self) -> SortedMap<String, Detour> {
         self.0.state.lock().detours.clone()
     }

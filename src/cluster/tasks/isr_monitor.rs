@@ -163,8 +163,12 @@ async fn ask_all(node: &Arc<Node>) -> Responses {
     let clock = &node.registry().context().clock;
     let own = clock.own_time();
     let times = responses.values().map(|it| it.report.as_ref().map_or(own, |report| Timestamp(report.now)));
+    let (is_first, before) = (!node.proposals().clock.is_compared(), clock.now());
     if let Some(agreed) = node.proposals().clock.record(own, times.collect(), members.len()) {
         clock.correct(corrected_time(own, agreed, node.shard(0).state.places().clock().now()));
+        if is_first {
+            node.proposals().clock.record_first_correction(before, clock.now());
+        }
     }
     let mut liveness = node.liveness();
     liveness.node_reports.extend(responses.iter().filter_map(|(id, it)| Some((*id, it.report.clone()?))));

@@ -7,6 +7,8 @@
 //! - `discovery`: finds members that have moved to another address.
 //! - `reclaim`: frees space on a full disk.
 //! - `session_guard`: ends the group sessions of a node that has left or cannot keep up.
+//! - `session_expiry`: ends the silent sessions on the group coordinator.
+//! - `confirm`: tracks whether the node's replicas are current.
 //! - `isr_monitor`: tracks the in-sync replicas.
 //! - `access_refresh`: keeps the cached ACLs, quotas and users current.
 //! - `txn_timeout`: aborts timed-out transactions.
@@ -21,6 +23,8 @@ mod shared_seed;
 pub(crate) mod discovery;
 pub(crate) mod reclaim;
 pub(crate) mod session_guard;
+mod session_expiry;
+pub(crate) mod confirm;
 pub(crate) mod isr_monitor;
 pub(crate) mod bootstrap;
 pub(crate) mod access_refresh;
@@ -56,10 +60,6 @@ const ROUND: Duration = Duration::from_millis(250);
 /// The number of maintenance loop iterations (250 ms each) without a Raft election after which each shard's leadership
 /// moves to its preferred leader. A node without a quorum for as long asks whether it has been removed.
 const STABLE_ROUNDS: u32 = 8;
-/// How long a node has known of no quorum in the metadata shard when it counts as cut off. An election takes less.
-const CUT_OFF_AFTER: Duration = Duration::from_millis(1500);
-/// The same for a node that has had none since its start.
-const CUT_OFF_AFTER_START: Duration = Duration::from_secs(10);
 /// The number of entries before a snapshot that stay in the Raft log, so that a follower with a small lag needs no snapshot.
 const ENTRIES_KEPT: u64 = 200;
 
@@ -84,6 +84,8 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     tasks.spawn(reconcile(Arc::clone(node), identity.node));
     tasks.spawn(discovery::run(Arc::clone(node), identity.node));
     tasks.spawn(reclaim::run(Arc::clone(node)));
+    tasks.spawn(confirm::run(Arc::clone(node)));
+    tasks.spawn(session_expiry::run(Arc::clone(node)));
     tasks.spawn(isr_monitor::run(Arc::clone(node)));
     tasks.spawn(fetch_wanted_metadata(Arc::clone(node)));
     tasks.spawn(access_refresh::apply_updates(Arc::clone(node)));
@@ -123,20 +125,18 @@ async fn run_shards(node: &Arc<Node>, id: NodeId) -> Result<Infallible> {
     }
 }
 
-/// Runs a node's periodic maintenance: expires consumer group sessions, purges the Raft log and moves shard leaders.
+/// Runs a node's periodic maintenance: purges the Raft log and moves shard leaders.
 ///
 /// # Errors
 /// [`Error::NotAMember`] once this node has been removed. The error of a replica that could not apply a Raft entry: the
 /// node must stop, because it may not skip an entry that the other nodes have applied (invariant SM-3).
 async fn maintenance_loop(node: &Node) -> Result<Infallible> {
     let (mut terms, mut calm, mut lonely) = (Vec::new(), 0, 0);
-    let mut cut_off_at = Instant::now() + CUT_OFF_AFTER_START;
     loop {
         if let Some(ended) = node.failure().or_else(|| node.replica_failure()) {
             return Err(ended);
         }
         blocking(|| node.groups().unload_if_term_changed());
-        blocking(|| node.sessions().expire());
         // By now the proposal of such a topic has failed, or this node lags so far that it holds up no send.
         for name in node.registry().prepared_before(node.config().request_timeout.saturating_mul(2)) {
             blocking(|| node.registry().discard_prepared(&name));
@@ -145,12 +145,6 @@ async fn maintenance_loop(node: &Node) -> Result<Infallible> {
         for shard in node.shard_ids() {
             node.proposals().queue(shard).set_majority(node.has_quorum(shard));
         }
-        // A replica that waits for disk space hears no leader either, so only the probes show whether its links work.
-        let reaches_majority = || 2 * (node.peer_table.conditions().len() + 1) > node.members().len();
-        if node.has_quorum(0) || node.is_short_of_space() && reaches_majority() {
-            cut_off_at = Instant::now() + CUT_OFF_AFTER;
-        }
-        node.proposals().set_cut_off(Instant::now() > cut_off_at);
         if node.shard(0).state.down().is_some() {
             node.proposals().levels.set_level_committed();
         }
@@ -317,6 +311,25 @@ fn request_leader_epoch(item: &mut Item) {
     }
 }
 
+/// Fails the users' records that were sent before this node found out that it has started with a wrong clock (CLOCK-4).
+async fn reject_misdated(node: &Node, asked: &mut Vec<Proposal>) {
+    let clock = &node.proposals().clock;
+    let has_records = |asked: &Proposal| DiskSpace(node).has_user_records(&asked.item);
+    if !clock.is_compared() && asked.iter().any(has_records) {
+        let late = asked[0].since + node.proposals().request_timeout();
+        while node.shard_ids().all(|shard| !node.has_quorum(shard)) && Instant::now() < late {
+            sleep(ROUND / 10).await;
+        }
+        node.entry_time().await;
+    }
+    let Some(corrected_at) = clock.first_corrected_at() else { return };
+    for rejected in asked.extract_if(.., |asked| asked.since < corrected_at && has_records(asked)) {
+        let way_out = "the clock was wrong, so the records were not stored; send them again";
+        let after = rejected.since.elapsed();
+        rejected.complete(Err(Error::Timeout { what: "checking this node's clock", after, way_out }));
+    }
+}
+
 /// Sends the proposals queued for `shard` to its leader, one command at a time.
 async fn propose(node: Arc<Node>, shard: ShardId) {
     let Some(Identity { node: id, incarnation, .. }) = node.identity() else { return };
@@ -330,6 +343,10 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
             if asked.is_empty() {
                 continue;
             }
+        }
+        reject_misdated(&node, &mut asked).await;
+        if asked.is_empty() {
+            continue;
         }
         if node.liveness().has_batch_epochs {
             asked.iter_mut().for_each(|asked| request_leader_epoch(&mut asked.item));

@@ -31,6 +31,7 @@ use crate::broker::group::GroupCoordinator;
 use crate::broker::group::offsets::ClientKind;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
+use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::CompactSort;
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
@@ -103,7 +104,9 @@ impl RequestContext {
     /// # Errors
     /// [`Error::InvalidName`] (also for internal topics), [`Error::UnknownTopic`], or the error from opening the topic.
     pub(crate) fn topic(&self, name: &str) -> Result<Topic> {
-        self.broker().topic(name).open()
+        // A client retries by itself, so a node that is catching up does not wait.
+        let topic = self.registry().topic(&TopicName::new_for_users(name)?, OpenMode::Open, &TopicConfig::default())?;
+        Ok(topic.for_caller(self.broker().caller()))
     }
 
     /// Opens the topic with this ID.

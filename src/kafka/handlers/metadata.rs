@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::ClientKind;
+use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::metadata::Entry;
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
@@ -313,11 +314,14 @@ fn find(session: &RequestContext, name: &str, may_create: bool, wanted: Range<i3
         let entry = meta.find(&valid).ok_or_else(|| Error::UnknownTopic { topic: name.into() })?;
         Ok((valid, entry))
     });
+    let is_behind = || session.registry().context().knowledge.freshness([]) > Freshness::Stale;
     match entry {
         Ok((name, entry)) => found(session, &name, &entry, wanted),
         Err(Error::Denied { .. }) => refused(error_code::TOPIC_AUTHORIZATION_FAILED),
         // The topic may have been created since this node last heard of the others.
-        Err(Error::UnknownTopic { .. }) if session.is_cut_off() => refused(error_code::LEADER_NOT_AVAILABLE),
+        Err(Error::UnknownTopic { .. }) if session.is_cut_off() || is_behind() => {
+            refused(error_code::LEADER_NOT_AVAILABLE)
+        }
         Err(error) => refused(error_code::code(&error)),
     }
 }

@@ -530,6 +530,10 @@ impl NodeHooks for FeatureLevel {
         true
     }
 
+    fn is_stalled(&self) -> bool {
+        false
+    }
+
     fn is_cut_off(&self) -> bool {
         false
     }

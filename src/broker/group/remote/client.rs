@@ -117,6 +117,8 @@ struct State {
     has_reported: bool,
     /// Whether the member has been assigned partitions that it may not read.
     has_denied_partitions: bool,
+    /// Whether the coordinator has been silent for so long that it may have evicted the member.
+    is_in_doubt: bool,
 }
 
 #[derive(Debug)]
@@ -184,6 +186,7 @@ impl RemoteMember {
             problem: None,
             has_reported: false,
             has_denied_partitions: false,
+            is_in_doubt: false,
         };
         let (version, news, calls) = (AtomicU64::new(0), Notify::new(), Notify::new());
         let mailbox = Mailbox {
@@ -224,6 +227,10 @@ impl RemoteMember {
     /// Returns whether the member has been assigned partitions that it may not read.
     pub(crate) fn has_denied_partitions(&self) -> bool {
         self.0.state.lock().has_denied_partitions
+    }
+
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.0.state.lock().is_in_doubt
     }
 
     /// Tells the transport that the consumer starts at the end of partitions that have no committed offset.
@@ -572,6 +579,13 @@ impl Mailbox {
 
     pub(crate) fn set_has_denied_partitions(&self, has_denied: bool) {
         self.state.lock().has_denied_partitions = has_denied;
+    }
+
+    /// Stops or resumes the consumer's reading, and keeps the membership.
+    pub(crate) fn set_in_doubt(&self, is_in_doubt: bool) {
+        if std::mem::replace(&mut self.state.lock().is_in_doubt, is_in_doubt) != is_in_doubt {
+            self.notify_consumer();
+        }
     }
 
     fn notify_consumer(&self) {
