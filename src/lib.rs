@@ -538,6 +538,8 @@ pub(crate) mod outbound;
 pub(crate) mod net;
 #[cfg(feature = "client")]
 pub(crate) mod wire;
+#[cfg(feature = "client")]
+pub(crate) mod worker_session;
 #[cfg(feature = "network")]
 pub(crate) mod kafka;
 #[cfg(feature = "network")]

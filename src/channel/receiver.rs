@@ -107,7 +107,7 @@ impl<T> Receiver<T> {
     pub fn lag(&self) -> Result<u64> {
         match &self.flavor {
             Flavor::Memory(reader) => Ok(reader.len()),
-            Flavor::Durable(receiver) => Ok(receiver.source.queue()?.try_metrics()?.unfinished()),
+            Flavor::Durable(receiver) => Ok(receiver.source.queue.try_metrics()?.unfinished()),
         }
     }
 }

@@ -17,7 +17,8 @@ use crate::ring::Notify;
 /// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits. Level 2 adds
 /// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks. Level 3
 /// adds splits, zones and staged batches. Level 4 adds the steering of jobs, the committed facts about members,
-/// queue state outside the metadata shard, and `retention.from.append`. Level 5 adds the deletion of producer names.
+/// queue state outside the metadata shard, and `retention.from.append`. Level 5 adds the deletion of producer names,
+/// the outcomes of jobs, and acks that follow a queue to its next node.
 pub(crate) const FEATURE_LEVEL: u32 = 5;
 /// The feature level from which nodes report their versions and clocks.
 pub(crate) const REPORT_LEVEL: u32 = 4;
@@ -126,6 +127,8 @@ impl FeatureLevels {
     pub(crate) fn supports(&self, capability: Capability) -> Option<bool> {
         match capability {
             Capability::StoredMembers | Capability::ForwardedTransactions => Some(!self.has_older_member()),
+            // Relaxed: see `set_level_committed`.
+            Capability::ParkedJobs if self.is_level_committed.load(Ordering::Relaxed) => Some(true),
             Capability::ParkedJobs | Capability::ClientRecords | Capability::GroupLeaders => {
                 self.feature_level().map(|level| level >= 2)
             }
@@ -133,7 +136,7 @@ impl FeatureLevels {
             // A silent member may be older, and one ack would lock it out of the queue.
             // Acquire: pairs with the store in `set_feature_levels_known`.
             Capability::JobOutcomes if !self.knows_feature_levels.load(Ordering::Acquire) => None,
-            Capability::JobOutcomes => self.feature_level().map(|level| level >= 5),
+            Capability::JobOutcomes | Capability::ForwardedQueues => self.feature_level().map(|level| level >= 5),
             // A silent member may be older, and its replicas would differ. Only an admin call asks, so it may wait.
             Capability::DeletedNames => Some(self.wait_for_feature_levels() && self.feature_level() >= Some(5)),
             // Relaxed: see `set_level_committed`.

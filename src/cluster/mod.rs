@@ -13,7 +13,7 @@
 //! - `node` holds the state of a running node, `tasks` its background tasks, and `task_set` their runtime.
 //! - `proposals` queues writes for the shard leaders. `router` caches the leaders and routes reads to other nodes.
 //! - `group_forwarder` forwards consumer group RPCs to the coordinator, and `queue_forwarder` the operations of share
-//!   consumers to the node that has their queue open.
+//!   consumers to the node that has their queue open. `queue_links` does that for this node's own handles.
 //! - `health`: the metrics and alerts about the cluster.
 //! - `kafka_view`: the cluster metadata reported to Kafka clients.
 //! - `conversion`: turns the directory of a standalone broker into the first node of a cluster.
@@ -47,6 +47,7 @@ pub(crate) mod queue_forwarder;
 pub(crate) mod handlers;
 pub(crate) mod tasks;
 pub(crate) mod group_forwarder;
+mod queue_links;
 pub(crate) mod task_set;
 pub(crate) mod kafka_view;
 pub(crate) mod finish_recovery;
@@ -86,6 +87,7 @@ use crate::cluster::node::Node;
 use crate::cluster::node::producer_ids::ClusterProducerIds;
 use crate::cluster::node::replica_admin::ReplicaAdmin;
 use crate::cluster::queue_forwarder::{QueueHosts, administer, request_handover};
+use crate::cluster::queue_links::QueueLinks;
 use crate::cluster::raft::NodeId;
 use crate::cluster::recovery::Recovery;
 use crate::cluster::rpc::transport::{BoxFuture, Net, Sockets};
@@ -101,6 +103,7 @@ use crate::kafka::share::service::{QueueTransport, ShareService};
 use crate::net::runtime::OwnedRuntime;
 use crate::platform::runtime_thread::assert_may_block;
 use crate::platform::time::Deadline;
+use crate::queue::builder::QueueRegistry;
 use crate::ring::Notify;
 
 /// How long a closing broker waits for the threads of its node.
@@ -384,6 +387,7 @@ pub(crate) struct RunningNode {
     /// The RPC server and all background tasks of the node.
     tasks: TaskSet,
     queue_hosts: Arc<QueueHosts>,
+    queue_links: OnceLock<Arc<QueueLinks>>,
     /// A strong reference that keeps alive the cluster-wide table of named producers' IDs. The broker holds only a weak
     /// reference.
     _producers: Arc<ClusterProducerIds>,
@@ -434,13 +438,15 @@ impl RunningNode {
                 running.fail(error).await;
             });
         }
-        Ok(Self { node, tasks: crew, queue_hosts: Arc::default(), _producers: producers })
+        Ok(Self { node, tasks: crew, queue_hosts: Arc::default(), queue_links: OnceLock::new(), _producers: producers })
     }
 
     /// Attaches the node to the broker: the node stops when the broker closes, and the broker sends its consumer group
     /// and share group RPCs through the node.
     pub(crate) fn attach(self, broker: &Broker) {
         backup::install(broker, &self.node);
+        let links = self.queue_links.get_or_init(|| Arc::new(QueueLinks::new(&self.node, &self.queue_hosts)));
+        broker.extension(QueueRegistry::default).forwarder.get_or_init(|| Arc::clone(links) as _);
         let transport: Weak<Self> = Arc::downgrade(&broker.service(|| self));
         ShareService::of(broker).transport.get_or_init(|| transport.clone() as _);
         broker.cluster_hooks().set_group_transport(transport);
@@ -506,7 +512,6 @@ impl QueueTransport for RunningNode {
 impl BrokerService for RunningNode {
     fn end(&self) {
         self.node.proposals().close_failures().begin();
-        self.tasks.leave_groups();
     }
 
     fn settle(&self) {
@@ -526,6 +531,12 @@ impl RunningNode {
     /// Waits up to `timeout` for this node's pending writes to be committed, then stops the node's background tasks and
     /// closes its Raft log.
     fn stop(&self, timeout: Duration) {
+        if let Some(queues) = self.queue_links.get() {
+            self.node.broker().extension(QueueRegistry::default).retire();
+            queues.links.close();
+        }
+        // This lets other nodes open the queues, so it comes after their running jobs are released.
+        self.tasks.leave_groups();
         let has_ended = self.tasks.end(self.node.router(), END_WAIT, |runtime| {
             // Block only if the node owns its runtime. Otherwise this thread may be needed to complete the proposals.
             if let Some(runtime) = runtime {

@@ -21,6 +21,7 @@ use crate::common::sorted::SortedMap;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
 use crate::kafka::share::service::ShareService;
 use crate::kafka::share::task::TaskContext;
+use crate::net::task::first;
 use crate::platform::sync::plain::Mutex;
 use crate::queue::control::too_old_to_steer;
 use crate::queue::store::state_store::shard_elsewhere;
@@ -55,7 +56,7 @@ impl QueueHosts {
         let (group, request) = (request.group.clone(), Request::Queue(request));
         let known = self.0.lock().get(&group).cloned();
         if let Some(address) = known {
-            match ask(node, &address, lane, &request, BULK_TIMEOUT).await {
+            match ask_while_open(node, &address, lane, &request).await {
                 QueueResponse::NotOpen => _ = self.0.lock().remove(&group),
                 response => return response,
             }
@@ -68,7 +69,7 @@ impl QueueHosts {
             }
             hosts.insert(group, address.clone());
         }
-        ask(node, &address, lane, &request, BULK_TIMEOUT).await
+        ask_while_open(node, &address, lane, &request).await
     }
 
     /// Sends `request` to the leader of the shard with its queue's state, unless this node has a replica of that. Each job
@@ -81,7 +82,26 @@ impl QueueHosts {
     }
 }
 
-async fn locate(node: &Arc<Node>, group: &str) -> Option<String> {
+/// Sends `request` to the node at `address`. A worker's request can be repeated, so it does not wait for a node that has fallen
+/// silent, whose queue may be open on another by now.
+async fn ask_while_open(node: &Node, address: &str, lane: Lane, request: &Request) -> QueueResponse {
+    let until_silent = async {
+        let Request::Queue(QueueRequest { group, operation: QueueOperation::Worker { .. } }) = request else {
+            return std::future::pending().await;
+        };
+        loop {
+            sleep(ATTEMPT_TIMEOUT).await;
+            let locate = Request::Queue(QueueRequest { group: group.clone(), operation: QueueOperation::Locate });
+            if node.router().call(address, Lane::Control, &locate, ATTEMPT_TIMEOUT).await.is_err() {
+                return QueueResponse::NotOpen;
+            }
+        }
+    };
+    first(ask(node, address, lane, request, BULK_TIMEOUT), until_silent).await
+}
+
+/// Returns the address of the other node that has the queue `group` open.
+pub(crate) async fn locate(node: &Arc<Node>, group: &str) -> Option<String> {
     let mut responses = ask_others(node, group, &QueueOperation::Locate);
     while let Some(response) = responses.join_next().await {
         if let Ok((address, QueueResponse::Done)) = response {
@@ -131,11 +151,16 @@ pub(crate) async fn administer(
 /// Asks all nodes to close the queue of the share group `group`. Returns `false` if there is no such share group, or a
 /// node keeps the queue open for its in-process workers.
 pub(crate) async fn request_handover(node: &Arc<Node>, group: &str) -> bool {
-    let others = ask_others(node, group, &QueueOperation::HandOver);
-    let own = node.serve_queue(&QueueRequest { group: group.into(), operation: QueueOperation::HandOver }).await;
-    let all: Vec<_> = others.join_all().await.into_iter().map(|(_, response)| response).chain([own]).collect();
-    all.iter().any(|response| matches!(response, QueueResponse::Done))
-        && !all.iter().any(|response| matches!(response, QueueResponse::HasWorkers))
+    let mut others = ask_others(node, group, &QueueOperation::HandOver);
+    let mut response =
+        node.serve_queue(&QueueRequest { group: group.into(), operation: QueueOperation::HandOver }).await;
+    let mut is_closing = false;
+    while !matches!(response, QueueResponse::HasWorkers) {
+        is_closing |= matches!(response, QueueResponse::Done);
+        let Some(Ok((_, next))) = others.join_next().await else { return is_closing };
+        response = next;
+    }
+    false
 }
 
 fn ask_others(node: &Arc<Node>, group: &str, operation: &QueueOperation) -> JoinSet<(String, QueueResponse)> {

@@ -228,7 +228,7 @@ pub enum Error {
     },
     /// The group cannot be shared: a queue is using it, or a queue was opened on a group that has consumers.
     #[error(
-        "group {group:?} is already in use, and a queue needs exclusive use of its group, as do Kafka clients with a custom protocol or assignor; close the other reader or choose another name"
+        "group {group:?} is already in use, and a queue needs exclusive use of its group, as do Kafka clients with a custom protocol or assignor; close the other reader, or retry if it has just stopped"
     )]
     GroupInUse {
         /// The name of the consumer group that is already in use.

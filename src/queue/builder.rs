@@ -1,13 +1,13 @@
 //! The queue builder, and the registry of a broker's open queues.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::extensions::BrokerService;
-use crate::broker::group::restored::MEMBER_SESSION_TIMEOUT;
+use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::common::config::OpenMode;
 use crate::common::config::{Acks, TopicConfig};
@@ -19,19 +19,15 @@ use crate::platform::time::Deadline;
 use crate::queue::access::Access;
 use crate::queue::backoff::Backoff;
 use crate::queue::metrics::QueueMetrics;
-use crate::queue::open_queue::{Gauge, OpenQueue};
+use crate::queue::open_queue::{Gauge, LAST_WRITES_WAIT, OpenQueue};
 use crate::queue::partition::state::Rules;
-use crate::queue::remote::call::QueueConnector;
-use crate::queue::remote::handle::RemoteQueue;
+use crate::queue::remote::call::QueueForwarder;
 use crate::queue::shared::{Settings, Shared};
 use crate::queue::store::state_store::Table;
 use crate::queue::suspects::Isolation;
 use crate::queue::wishes::Wish;
 use crate::ring::Notify;
 
-/// How long workers wait for a node that keeps their queue open for share consumers. If that node has died, its
-/// reservation ends after one session timeout.
-const HANDOVER_TIMEOUT: Duration = MEMBER_SESSION_TIMEOUT.saturating_mul(3);
 /// The delay between two attempts to reserve the name of a queue that is being closed.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Upper limit for `max_in_flight`.
@@ -67,7 +63,8 @@ pub(crate) const VISIBILITY_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 #[must_use = "a builder does nothing until `build`"]
 pub struct QueueBuilder {
     pub(super) broker: Broker,
-    name: String,
+    pub(super) name: String,
+    pub(super) may_forward: bool,
     topics: Vec<String>,
     dead_letter: Option<String>,
     max_deliveries: Option<u32>,
@@ -87,6 +84,10 @@ pub(crate) struct QueueRegistry {
     /// for a queue to open. No other lock is taken while this one is held.
     queues: Mutex<SortedMap<String, Entry>>,
     isolation: Arc<Isolation>,
+    /// Set only on a node of a cluster.
+    pub(crate) forwarder: OnceLock<Arc<dyn QueueForwarder>>,
+    /// Set once that node stops.
+    is_retired: OnceLock<()>,
 }
 
 #[derive(Clone)]
@@ -105,33 +106,18 @@ impl Entry {
 }
 
 /// The service that takes back the running deliveries of all queues when the broker is closed, so that they do not count.
-struct ReleaseOnClose {
-    queues: Weak<QueueRegistry>,
-    /// The queues whose releases have yet to reach the other nodes.
-    released: Mutex<Vec<Arc<Table>>>,
-}
+struct ReleaseOnClose(Weak<QueueRegistry>);
 
 impl BrokerService for ReleaseOnClose {
     fn end(&self) {
-        let Some(registry) = self.queues.upgrade() else { return };
-        let queues = Vec::from_iter(registry.queues.lock().values().map(|entry| entry.queue.clone()));
-        // A queue outlives a broker that is only dropped.
-        for queue in queues.iter().filter_map(Weak::upgrade).filter(|queue| queue.context.check_open().is_err()) {
-            if queue.partitions().iter().filter(|line| line.outcomes().release_taken()).count() > 0 {
-                self.released.lock().push(Arc::clone(&queue.table));
-            }
+        let Some(registry) = self.0.upgrade() else { return };
+        // A standalone queue outlives a broker that is only dropped.
+        for queue in registry.open_queues().filter(|queue| queue.context.check_open().is_err()) {
+            queue.partitions().iter().for_each(|line| line.outcomes().release_taken());
         }
     }
 
-    fn settle(&self) {
-        let tables = std::mem::take(&mut *self.released.lock());
-        // Without a quorum the deliveries count, as after a crash.
-        tables.iter().for_each(|table| drop(table.changelog().sync_to(table.changelog().end())));
-    }
-
-    fn wait_ended(&self) {
-        self.released.lock().clear();
-    }
+    fn wait_ended(&self) {}
 }
 
 impl QueueRegistry {
@@ -153,7 +139,24 @@ impl QueueRegistry {
     /// are its own.
     pub(crate) fn release_on_close(broker: &Broker) {
         let queues = Arc::downgrade(&broker.extension(Self::default));
-        broker.service(|| ReleaseOnClose { queues, released: Mutex::default() });
+        broker.service(|| ReleaseOnClose(queues));
+    }
+
+    /// [Gives up](OpenQueue::give_up) all queues of a node that stops, and opens no more. Blocks briefly.
+    pub(crate) fn retire(&self) {
+        self.is_retired.get_or_init(|| ());
+        let deadline = Deadline::after(LAST_WRITES_WAIT);
+        self.open_queues().for_each(|queue| queue.give_up_within(deadline.left().unwrap_or_default()));
+    }
+
+    /// Fails if the broker is closed, or its node has stopped.
+    pub(super) fn check_open(&self, context: &BrokerContext) -> Result<()> {
+        self.is_retired.get().map_or_else(|| context.check_open(), |()| Err(Error::Closed { what: "the broker" }))
+    }
+
+    fn open_queues(&self) -> impl Iterator<Item = Arc<OpenQueue>> {
+        let queues = Vec::from_iter(self.queues.lock().values().map(|entry| entry.queue.clone()));
+        queues.into_iter().filter_map(|queue| queue.upgrade())
     }
 
     fn entry(&self, name: &str) -> Option<Entry> {
@@ -215,9 +218,17 @@ impl QueueRegistry {
         while self.entry(name).is_some_and(|entry| entry.queue.strong_count() == 0 && entry.gauge.is_open()) {
             pause();
         }
+        // The idle handles of a lost queue would keep its name reserved.
+        if let Some(lost) = self.entry(name).and_then(|entry| entry.queue.upgrade()) {
+            lost.give_up();
+        }
+        let context = broker.registry().context();
+        self.check_open(context)?;
+        let lease = context.knowledge.lease();
         // Reserve the group before opening the state store, which another node may still be writing.
         let membership = broker.all_groups().take_any_name(name)?;
         let queue = Arc::new(OpenQueue::new(broker, membership, Self::table(opened, broker, name)?));
+        queue.table.changelog().set_lease(lease);
         Self::release_on_close(broker);
         let mut queues = self.queues.lock();
         queues.retain(|_, entry| entry.gauge.is_open());
@@ -264,6 +275,7 @@ impl QueueBuilder {
         Self {
             broker,
             name: name.into(),
+            may_forward: true,
             topics: Vec::new(),
             dead_letter: None,
             max_deliveries: None,
@@ -352,42 +364,22 @@ impl QueueBuilder {
         self
     }
 
-    /// Opens the queue in another process, or returns `None` if the broker has queues of its own.
-    pub(super) fn open_remote(&self) -> Result<Option<RemoteQueue>> {
-        let Some(connector) = self.broker.role().service::<dyn QueueConnector>()? else {
-            return Ok(None);
-        };
-        let (settings, context) = (self.settings()?, self.broker.registry().context());
-        check_group_name(&self.name)?;
-        context.check_open()?;
-        let link = connector.open(context, &self.name, &settings)?;
-        Ok(Some(RemoteQueue::new(self.name.clone(), settings, Arc::clone(context), link, self.caller().clone())))
+    /// Makes [`build`](Self::build) fail with [`Error::GroupInUse`] while the application on another node of the cluster has the
+    /// queue open, as it did before release 0.1.4. A program can use that to run its workers on one node at a time.
+    pub fn without_forwarding(mut self) -> Self {
+        self.may_forward = false;
+        self
     }
 
-    /// Returns the queue if it is already open in this broker, and otherwise opens it.
-    pub(crate) fn find_or_open(self) -> Result<Arc<Shared>> {
+    /// Returns the queue if it is already open in this broker, and otherwise opens it here.
+    pub(crate) fn find_or_open(&self) -> Result<Arc<Shared>> {
         let settings = self.settings()?;
         self.broker.registry().context().check_acks(self.ack_acks)?;
         self.broker.registry().context().check_open()?;
-        let deadline = Deadline::after(HANDOVER_TIMEOUT);
-        loop {
-            match self.attach(&settings) {
-                Err(Error::GroupInUse { .. })
-                    if deadline.left().is_some() && self.broker.all_groups().request_handover(&self.name) =>
-                {
-                    pause();
-                }
-                attached => return attached,
-            }
+        for topic in settings.topics.iter().filter(|_| !self.broker.role().is_remote()) {
+            self.broker.registry().refresh(Some(topic))?;
+            self.broker.registry().confirm_if_missing(topic)?;
         }
-    }
-
-    /// Opens the queue for a handle in another process. Unlike [`find_or_open`](Self::find_or_open), this asks no other
-    /// node to hand the queue over, because that node can serve the handle too.
-    pub(crate) fn open_for_session(self) -> Result<Arc<Shared>> {
-        let settings = self.settings()?;
-        self.broker.registry().context().check_acks(self.ack_acks)?;
-        self.broker.registry().context().check_open()?;
         self.attach(&settings)
     }
 
@@ -403,7 +395,7 @@ impl QueueBuilder {
     }
 
     /// Validates the builder's values and returns them as settings.
-    fn settings(&self) -> Result<Settings> {
+    pub(super) fn settings(&self) -> Result<Settings> {
         let refuse = |setting, value: &dyn std::fmt::Debug, limit: &str| {
             Err(Error::InvalidConfig { setting, value: format!("{value:?}"), limit: limit.into() })
         };

@@ -99,6 +99,7 @@ impl Control<'_> {
             if action == JobAction::Redrive {
                 self.wait_for_quota()?;
             }
+            self.queue.catch_up(self.lines)?;
             let _no_redrive = self.queue.table.redriving.lock();
             // A redrive may have brought the job back meanwhile, or a producer may have sent it again.
             caught_up = self.catch_up(Some(key));

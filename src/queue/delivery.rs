@@ -10,8 +10,10 @@ use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
-use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
+use crate::common::types::{Offset, PartitionId, TopicIdPartition, TopicName, TopicPartition};
 use crate::platform::blocking::Threads;
+use crate::platform::sync::{AtomicBool, Ordering};
+use crate::platform::time::Deadline;
 use crate::queue::partition::state::{QueuePartition, Taken, frees_id};
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
@@ -55,6 +57,22 @@ pub struct Delivery {
     pub(super) taken: Taken,
     error: Option<String>,
     pub(super) is_settled: bool,
+    /// Set on a node, unless a typed worker has the job.
+    pub(super) detour: Option<Box<Detour>>,
+}
+
+/// Takes an ack to the present owner of a queue that has moved.
+pub(super) trait AckRoute: Send + Sync {
+    /// Acks the job at `offset`, and returns `false` if it has died or was cancelled. Blocks.
+    fn ack_moved(&self, place: TopicIdPartition, offset: Offset, deadline: Deadline) -> Result<bool>;
+}
+
+/// What an ack needs if the queue moves while the job runs.
+pub(super) struct Detour {
+    route: Arc<dyn AckRoute>,
+    place: TopicIdPartition,
+    /// Whether the application has been told to stop. Its ack then does not say that the job is done.
+    was_told: AtomicBool,
 }
 
 /// The queue that has made a delivery.
@@ -89,7 +107,13 @@ impl RemoteOrigin {
 
 impl Delivery {
     pub(crate) fn new(shared: &Arc<Shared>, Job { line, taken }: Job) -> Self {
-        Self { origin: Origin::Local { shared: Arc::clone(shared), line }, taken, error: None, is_settled: false }
+        Self {
+            origin: Origin::Local { shared: Arc::clone(shared), line },
+            taken,
+            error: None,
+            is_settled: false,
+            detour: None,
+        }
     }
 
     pub(super) fn remote(queue: &Arc<RemoteQueue>, job: RemoteJob) -> Self {
@@ -98,7 +122,7 @@ impl Delivery {
         let is_last = queue.settings.delivery_limit().is_some_and(|max| delivery >= max);
         let origin = RemoteOrigin { queue: Arc::clone(queue), key, partition, offset: record.offset() };
         let taken = Taken { record, delivery, since: Duration::ZERO, is_last, cancellation };
-        Self { origin: Origin::Remote(Box::new(origin)), taken, error: None, is_settled: false }
+        Self { origin: Origin::Remote(Box::new(origin)), taken, error: None, is_settled: false, detour: None }
     }
 
     pub(super) fn context(&self) -> &Arc<BrokerContext> {
@@ -166,7 +190,44 @@ impl Delivery {
     /// it then fails with [`Error::DeliveryExpired`]. A remote handle learns of it within about a second.
     /// A job that is [lost](crate::Job::is_cancelled) counts too, but not one that has only timed out.
     pub fn is_cancelled(&self) -> bool {
-        self.taken.cancellation.as_ref().is_some_and(StopHandle::is_stopped)
+        let is_cancelled = self.taken.cancellation.as_ref().is_some_and(StopHandle::is_stopped);
+        if let Some(detour) = self.detour.as_ref().filter(|_| is_cancelled) {
+            // Relaxed: the ack owns the delivery, and so comes after this borrow.
+            detour.was_told.store(true, Ordering::Relaxed);
+        }
+        is_cancelled
+    }
+
+    pub(super) fn set_route(&mut self, route: Arc<dyn AckRoute>) {
+        let topic = match &self.origin {
+            Origin::Local { line, .. } => Some(line.topic().id()),
+            Origin::Remote(remote) => self.context().meta.find(&remote.partition.topic).map(|entry| entry.id),
+        };
+        self.detour = topic.map(|topic| {
+            Box::new(Detour { route, place: (topic, self.partition()), was_told: AtomicBool::new(false) })
+        });
+    }
+
+    /// Returns the time until which an ack that starts now may follow a moving queue.
+    pub(super) fn ack_deadline(&self) -> Option<Deadline> {
+        self.detour.as_ref().map(|_| self.context().knowledge.deadline())
+    }
+
+    /// Repeats an ack that has failed with `error` on the queue's next owner, if the queue has moved. Blocks.
+    pub(super) fn ack_if_moved(&mut self, error: Error, deadline: Option<Deadline>) -> Result<()> {
+        let is_lost = || match &self.origin {
+            Origin::Local { shared, .. } => shared.queue.is_lost(),
+            Origin::Remote(remote) => remote.queue.link.is_lost(),
+        };
+        // Relaxed: see `is_cancelled`.
+        let detour = self.detour.as_ref().filter(|it| !it.was_told.load(Ordering::Relaxed) && is_lost());
+        let Some((detour, deadline)) = detour.zip(deadline) else { return Err(error) };
+        if detour.route.ack_moved(detour.place, self.offset(), deadline)? {
+            self.is_settled = true;
+            return Ok(());
+        }
+        let (queue, partition) = (self.queue_name().into(), self.topic_partition().clone());
+        Err(Error::DeliveryExpired { queue, partition, offset: self.offset() })
     }
 
     /// Drops the duplicates that were sent while this job ran, if its ack is going to free its ID. Blocks.
@@ -199,7 +260,7 @@ impl Delivery {
         );
     }
 
-    fn queue_name(&self) -> &str {
+    pub(super) fn queue_name(&self) -> &str {
         match &self.origin {
             Origin::Local { shared, .. } => shared.name(),
             Origin::Remote(remote) => &remote.queue.name,
@@ -216,6 +277,11 @@ impl Delivery {
     /// [`Error::StorageFull`] or another write error if the ack cannot be written;
     /// the job is redelivered. If only the fsync fails, the job may or may not be redelivered.
     pub fn ack(mut self) -> Result<()> {
+        let deadline = self.ack_deadline();
+        self.ack_at_origin().or_else(|error| self.ack_if_moved(error, deadline))
+    }
+
+    fn ack_at_origin(&mut self) -> Result<()> {
         match &self.origin {
             Origin::Local { shared, line } => {
                 self.drop_duplicates();
@@ -232,11 +298,21 @@ impl Delivery {
     /// # Errors
     /// As [`ack`](Self::ack).
     pub async fn ack_async(mut self) -> Result<()> {
-        match &self.origin {
-            // The pool goes on with the ack if this future is cancelled.
-            Origin::Local { shared, .. } if self.has_duplicates_to_drop() => {
-                shared.threads().if_task_has_waker().await.unblock(move || self.ack()).await
+        // The pool goes on with the ack if this future is cancelled.
+        if self.has_duplicates_to_drop() {
+            return self.threads().if_task_has_waker().await.unblock(move || self.ack()).await;
+        }
+        let deadline = self.ack_deadline();
+        match self.ack_at_origin_async().await {
+            Err(error) if deadline.is_some() => {
+                Threads::ALLOWED.unblock(move || self.ack_if_moved(error, deadline)).await
             }
+            acked => acked,
+        }
+    }
+
+    async fn ack_at_origin_async(&mut self) -> Result<()> {
+        match &self.origin {
             Origin::Local { shared, line } => {
                 let end = shared.ack(line, self.taken.id())?;
                 self.is_settled = true;

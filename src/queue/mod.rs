@@ -10,7 +10,7 @@
 //! - The whole queue: `open_queue` (shared by all consumers), `control` (steers single jobs), `suspects`, `shared`
 //!   (in-process handles) and `wishes` (combines their settings).
 //! - `access` has the permissions and the quota of every operation.
-//! - `remote` is a queue in another process.
+//! - `remote` is a queue in another process. In a cluster, a `route` follows the queue's `ownership`.
 //! - Public types: `job_options`, `job_info`, `delivery`, `builder`, `worker`.
 
 pub(crate) mod store;
@@ -30,14 +30,16 @@ mod redrive;
 pub(crate) mod suspects;
 mod active;
 pub(crate) mod shared;
+mod ownership;
 pub(crate) mod idle_taker;
 pub(crate) mod remote;
 pub(crate) mod delivery;
 mod atomic;
 pub(crate) mod builder;
 mod eraser;
+pub(crate) mod route;
+pub(crate) mod ack_all;
 mod steering;
-pub(crate) mod reopen;
 pub(crate) mod worker;
 #[cfg(feature = "stream")]
 pub(crate) mod stream;
@@ -48,12 +50,14 @@ mod tests;
 
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::common::sorted::SortedMap;
-
+use crate::alert::Alert;
+use crate::queue::builder::QueueRegistry;
+use crate::queue::open_queue::WorkerStatus;
+use crate::queue::route::{OwnerSearch, Route, pause};
 pub use backoff::Backoff;
 pub use builder::QueueBuilder;
 pub use delivery::Delivery;
@@ -69,20 +73,20 @@ use crate::broker::Broker;
 use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::keyed::stop::StopHandle;
-use crate::common::error::{Error, Result};
-use crate::common::types::Offset;
+#[cfg(doc)]
+use crate::common::error::Error;
+use crate::common::error::Result;
+use crate::common::types::check_group_name;
 use crate::log::isolation::TransactionCoordinator;
 use crate::log::until_durable::until_all_durable;
 use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
 use crate::queue::access::Access;
-use crate::queue::delivery::Origin;
 use crate::queue::idle_taker::{IdleTaker, Wake};
-use crate::queue::partition::state::{DeliveryId, frees_id};
-use crate::queue::remote::call::{Call, Pending, Settlement};
+use crate::queue::remote::call::{QueueConnector, QueueLink, RemoteJob};
 use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Settings, Shared, Taker, to_be_synced};
-use crate::ring::{Waiting, wait_any};
+use crate::ring::Waiting;
 
 /// The interval at which a throttled call checks whether its quota has changed.
 const THROTTLE_CHECK: Duration = Duration::from_secs(1);
@@ -228,8 +232,6 @@ pub struct Queue {
     permit: CachedAuthorization,
     /// A detached handle with the identity that has built this one. A queue does not keep its node running.
     pub(crate) broker: Broker,
-    /// In a cluster, the builder with which a worker opens the queue again after this node has lost it.
-    reopener: Option<Arc<QueueBuilder>>,
 }
 
 /// What a handle in the broker's process holds, and the session of a remote handle does not.
@@ -247,6 +249,8 @@ struct LocalHandle {
 enum Backend {
     Local(Arc<Shared>),
     Remote(Arc<RemoteQueue>),
+    /// One of the two, depending on which node of the cluster has the queue open.
+    Routed(Arc<Route>),
 }
 
 impl Broker {
@@ -261,40 +265,47 @@ impl QueueBuilder {
     ///
     /// # Errors
     /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] for an invalid setting or name; [`Error::UnknownTopic`].
-    /// - [`Error::GroupInUse`] if a consumer group with the queue's name has members, or workers on another node of the
-    ///   cluster have the queue open.
+    /// - [`Error::GroupInUse`] if a consumer group with the queue's name has members.
+    /// - [`Error::Timeout`] or `GroupInUse` on a node that has reached no quorum or no owner within its request timeout.
     /// - [`Error::Denied`], [`Error::Closed`], and any error from opening a topic or the queue's changelog.
     pub fn build(self) -> Result<Queue> {
-        let permit = self.caller().permit(self.needs(Access::Work))?;
-        let broker = self.broker.detached().for_caller(self.caller().clone());
-        if let Some(remote) = self.open_remote()? {
-            return Ok(Queue {
-                backend: Backend::Remote(Arc::new(remote)),
-                _local: None,
-                taker: Arc::default(),
-                permit,
-                broker,
-                reopener: None,
-            });
+        self.caller().permit(self.needs(Access::Work))?;
+        let (settings, context) = (self.settings()?, self.broker.registry().context());
+        if let Some(connector) = self.broker.role().service::<dyn QueueConnector>()? {
+            check_group_name(&self.name)?;
+            context.check_open()?;
+            return self.build_linked(connector.open(context, &self.name, &settings)?);
         }
-        let reopener = self.broker.registry().context().role().is_clustered().then(|| {
-            let mut builder = self.clone();
-            builder.broker = broker.clone();
-            Arc::new(builder)
-        });
+        let Some(forwarder) = self.broker.extension(QueueRegistry::default).forwarder.get().cloned() else {
+            return self.build_local();
+        };
+        let mut builder = self.clone();
+        builder.broker = self.detached_broker();
+        self.handle(Backend::Routed(Route::open(OwnerSearch { builder, settings, forwarder })?), None)
+    }
+
+    fn build_local(&self) -> Result<Queue> {
         let shared = self.find_or_open()?;
         let local = LocalHandle {
             _count: Arc::clone(&shared.handles),
             _transaction_coordinator: shared.queue.context.transaction_coordinator(),
         };
-        Ok(Queue {
-            _local: Some(local),
-            taker: Arc::default(),
-            backend: Backend::Local(shared),
-            permit,
-            broker,
-            reopener,
-        })
+        self.handle(Backend::Local(shared), Some(local))
+    }
+
+    fn build_linked(&self, link: Arc<dyn QueueLink>) -> Result<Queue> {
+        let context = Arc::clone(self.broker.registry().context());
+        let remote = RemoteQueue::new(self.name.clone(), self.settings()?, context, link, self.caller().clone());
+        self.handle(Backend::Remote(Arc::new(remote)), None)
+    }
+
+    fn handle(&self, backend: Backend, local: Option<LocalHandle>) -> Result<Queue> {
+        let permit = self.caller().permit(self.needs(Access::Work))?;
+        Ok(Queue { backend, _local: local, taker: Arc::default(), permit, broker: self.detached_broker() })
+    }
+
+    fn detached_broker(&self) -> Broker {
+        self.broker.detached().for_caller(self.caller().clone())
     }
 
     /// Async version of [`build`](Self::build). If the future is cancelled, the queue may be opened and closed again.
@@ -312,6 +323,7 @@ impl Queue {
         match &self.backend {
             Backend::Local(shared) => shared.name(),
             Backend::Remote(remote) => &remote.name,
+            Backend::Routed(route) => &route.search.builder.name,
         }
     }
 
@@ -320,6 +332,7 @@ impl Queue {
         match &self.backend {
             Backend::Local(shared) => Some(Arc::clone(shared)),
             Backend::Remote(_) => None,
+            Backend::Routed(route) => route.last().local(),
         }
     }
 
@@ -327,13 +340,29 @@ impl Queue {
         match &self.backend {
             Backend::Local(shared) => &shared.settings,
             Backend::Remote(remote) => &remote.settings,
+            Backend::Routed(route) => &route.search.settings,
         }
     }
 
     fn context(&self) -> &BrokerContext {
+        self.broker.registry().context()
+    }
+
+    /// Lists a typed worker for as long as it lives.
+    fn add_worker(&self, worker: Weak<WorkerStatus>) {
         match &self.backend {
-            Backend::Local(shared) => &shared.queue.context,
-            Backend::Remote(remote) => &remote.context,
+            Backend::Local(shared) => shared.queue.add_worker(worker),
+            Backend::Remote(remote) => remote.link.add_worker(worker),
+            Backend::Routed(route) => route.add_worker(worker),
+        }
+    }
+
+    /// Waits for `time`, or until a local queue changes.
+    async fn pause_async(&self, time: Duration) {
+        match &self.backend {
+            Backend::Local(shared) => shared.pause(time).await,
+            Backend::Remote(remote) => remote.pause(time).await,
+            Backend::Routed(route) => route.pause_async(time).await,
         }
     }
 
@@ -374,11 +403,8 @@ impl Queue {
     ) -> Result<Vec<Delivery>> {
         let shared = match &self.backend {
             Backend::Local(shared) => shared,
-            Backend::Remote(remote) => {
-                self.permit.check()?;
-                let jobs = remote.take_until(max, lock, deadline, stops)?;
-                return Ok(jobs.into_iter().map(|job| Delivery::remote(remote, job)).collect());
-            }
+            Backend::Remote(remote) => return self.take_remotely(remote, max, lock, deadline, stops),
+            Backend::Routed(route) => return route.take_until(max, lock, deadline, stops),
         };
         let is_stopped = || stops.iter().any(|stop| stop.is_stopped());
         self.taker.note_take(shared);
@@ -392,9 +418,7 @@ impl Queue {
             }
             if !throttle.is_zero() {
                 idle.step_aside();
-                let notifiers = Vec::from_iter(stops.iter().map(|stop| stop.notifier()));
-                let until = deadline.earlier(Deadline::after(throttle.min(THROTTLE_CHECK)));
-                wait_any(&notifiers, until, || is_stopped().then_some(()));
+                pause(throttle.min(THROTTLE_CHECK).min(deadline.left().unwrap_or_default()), stops);
                 continue;
             }
             let tick = shared.next_tick();
@@ -407,6 +431,40 @@ impl Queue {
             idle.wait(&mut waiting, deadline.earlier(until_tick), has_news);
         }
         Ok(Vec::new())
+    }
+
+    fn take_remotely(
+        &self,
+        remote: &Arc<RemoteQueue>,
+        max: usize,
+        lock: Duration,
+        deadline: Deadline,
+        stops: &[&StopHandle],
+    ) -> Result<Vec<Delivery>> {
+        loop {
+            self.permit.check()?;
+            let throttle = self.throttle_time(Access::Work)?;
+            match deadline.left().filter(|_| !stops.iter().any(|stop| stop.is_stopped())) {
+                _ if throttle.is_zero() => {
+                    return self.hand_out_remote(remote, remote.take_until(max, lock, deadline, stops)?);
+                }
+                Some(left) => pause(throttle.min(THROTTLE_CHECK).min(left), stops),
+                None => return Ok(Vec::new()),
+            }
+        }
+    }
+
+    /// Makes `jobs` deliveries. The permissions and quotas of a node's handle apply here, and not on the queue's node.
+    fn hand_out_remote(&self, remote: &Arc<RemoteQueue>, jobs: Vec<RemoteJob>) -> Result<Vec<Delivery>> {
+        if let Err(denied) = self.permit.check() {
+            remote.link.give_back(jobs);
+            return Err(denied);
+        }
+        let deliver = |job: RemoteJob| {
+            Access::Work.charge(self.context(), self.broker.caller(), &job.partition.topic, job.record.size());
+            Delivery::remote(remote, job)
+        };
+        Ok(jobs.into_iter().map(deliver).collect())
     }
 
     /// Async version of [`take`](Self::take), without a timeout. It works with any runtime.
@@ -431,13 +489,24 @@ impl Queue {
 
     /// Takes up to `max` jobs for the time `lock`, and waits for at least one.
     pub(crate) async fn take_locked_async(&self, max: usize, lock: Duration, wake: Wake) -> Result<Vec<Delivery>> {
+        match &self.backend {
+            // The box keeps this future small for other handles.
+            Backend::Routed(route) => Box::pin(route.take_async(max, lock, wake)).await,
+            _ => self.take_directly_async(max, lock, wake).await,
+        }
+    }
+
+    async fn take_directly_async(&self, max: usize, lock: Duration, wake: Wake) -> Result<Vec<Delivery>> {
         let shared = match &self.backend {
             Backend::Local(shared) => shared,
-            Backend::Remote(remote) => {
+            Backend::Remote(remote) => loop {
                 self.permit.check()?;
-                let jobs = remote.take_async(max, lock).await?;
-                return Ok(jobs.into_iter().map(|job| Delivery::remote(remote, job)).collect());
-            }
+                match self.throttle_time(Access::Work)? {
+                    Duration::ZERO => return self.hand_out_remote(remote, remote.take_async(max, lock).await?),
+                    throttle => remote.pause(throttle.min(THROTTLE_CHECK)).await,
+                }
+            },
+            Backend::Routed(_) => unreachable!("a route holds a direct handle"),
         };
         self.taker.note_take(shared);
         let mut idle = IdleTaker::new(shared, wake);
@@ -497,73 +566,6 @@ impl Queue {
         until_all_durable(&to_be_synced(&shared.partitions.active())).await
     }
 
-    /// Acks several jobs, and blocks once until all acks are as durable as the queue's
-    /// [`ack_durability`](QueueBuilder::ack_durability) requires.
-    ///
-    /// # Errors
-    /// [`Error::DeliveryExpired`] for the first job that has timed out and gone to another worker; the other jobs are still acked. Write errors as
-    /// for [`Delivery::ack`]; jobs whose ack was not written are redelivered. [`Error::InvalidConfig`] if any job
-    /// belongs to another queue; then no job is acked.
-    pub fn ack_all(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
-        let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
-        match &self.backend {
-            Backend::Local(shared) => {
-                shared.wait_for(append_acks(shared, jobs, |_, error| _ = problem.get_or_insert(error)))?;
-            }
-            Backend::Remote(remote) => {
-                let answers = start_acks(remote, &mut jobs);
-                for (job, answer) in jobs.iter().zip(answers) {
-                    let Origin::Remote(origin) = &job.origin else { continue };
-                    problem = problem.or(origin.outcome(answer.wait()).err());
-                }
-            }
-        }
-        problem.map_or(Ok(()), Err)
-    }
-
-    /// Async version of [`ack_all`](Self::ack_all). If the future is cancelled, the acks may or may not be recorded.
-    ///
-    /// # Errors
-    /// As [`ack_all`](Self::ack_all).
-    pub async fn ack_all_async(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
-        let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
-        match &self.backend {
-            // The pool goes on with the acks if this future is cancelled.
-            Backend::Local(shared) if jobs.iter().any(Delivery::has_duplicates_to_drop) => {
-                let queue = self.clone();
-                return shared.threads().if_task_has_waker().await.unblock(move || queue.ack_all(jobs)).await;
-            }
-            Backend::Local(shared) => {
-                let end = append_acks(shared, jobs, |_, error| _ = problem.get_or_insert(error));
-                shared.wait_for_async(end).await?;
-            }
-            Backend::Remote(remote) => {
-                let answers = start_acks(remote, &mut jobs);
-                for (job, answer) in jobs.iter().zip(answers) {
-                    let Origin::Remote(origin) = &job.origin else { continue };
-                    let answer = answer.until_answered().await;
-                    problem = problem.or(origin.outcome(answer).err());
-                }
-            }
-        }
-        problem.map_or(Ok(()), Err)
-    }
-
-    /// Collects `jobs`, and checks that they all come from this queue.
-    fn own_jobs(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<Vec<Delivery>> {
-        let is_own = |job: &Delivery| match (&self.backend, &job.origin) {
-            (Backend::Local(own), Origin::Local { shared, .. }) => Arc::ptr_eq(&own.queue, &shared.queue),
-            (Backend::Remote(own), Origin::Remote(origin)) => Arc::ptr_eq(own, &origin.queue),
-            _ => false,
-        };
-        let jobs = Vec::from_iter(jobs);
-        if jobs.iter().all(is_own) {
-            return Ok(jobs);
-        }
-        let limit = format!("every job must come from this queue, {:?}", self.name());
-        Err(Error::InvalidConfig { setting: "jobs", value: "a job from another queue".into(), limit })
-    }
-
     /// Returns the queue's current metrics. Takes time proportional to the number of jobs in its windows, and to the
     /// number of records that were sent since the last take. In a cluster, a job that was just sent may not count yet.
     ///
@@ -571,9 +573,21 @@ impl Queue {
     /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and returns the previous metrics, with at least one ready or
     /// unfinished job. [`try_metrics`](Self::try_metrics) returns the error instead.
     pub fn metrics(&self) -> QueueMetrics {
+        self.try_metrics().unwrap_or_else(|error| {
+            if !error.is_closed() {
+                let problem = format!("its metrics are out of date: {error}");
+                self.context().alerts.raise(Alert::QueueProblem { queue: self.name().into(), problem });
+            }
+            let previous = self.previous_metrics();
+            QueueMetrics { ready: previous.ready + u64::from(previous.unfinished() == 0), ..previous }
+        })
+    }
+
+    fn previous_metrics(&self) -> QueueMetrics {
         match &self.backend {
             Backend::Local(shared) => shared.metrics(),
-            Backend::Remote(remote) => remote.metrics(),
+            Backend::Remote(remote) => *remote.metrics.lock(),
+            Backend::Routed(route) => route.last().previous_metrics(),
         }
     }
 
@@ -586,6 +600,7 @@ impl Queue {
         match &self.backend {
             Backend::Local(shared) => Ok(shared.metrics()),
             Backend::Remote(remote) => remote.try_metrics(),
+            Backend::Routed(route) => route.call(true, Self::try_metrics),
         }
     }
 
@@ -596,49 +611,6 @@ impl Queue {
     pub async fn try_metrics_async(&self) -> Result<QueueMetrics> {
         self.context().fs.threads().unblock_with(self, Self::try_metrics).await
     }
-}
-
-/// Writes the acks of `jobs`, which come from `shared`, to the queue's internal state topic without an fsync. Returns the
-/// offset up to which the caller must fsync that topic. `fail` gets the index and the error of each job that is not acked.
-pub(crate) fn append_acks(shared: &Shared, jobs: Vec<Delivery>, mut fail: impl FnMut(usize, Error)) -> Offset {
-    // One scan serves all jobs of a topic.
-    let freeing = jobs.iter().filter(|job| frees_id(&job.taken.record));
-    SortedMap::from_iter(freeing.map(|job| (&job.topic_partition().topic, job)))
-        .into_values()
-        .for_each(Delivery::drop_duplicates);
-    let mut by_line = SortedMap::new();
-    for (index, job) in jobs.into_iter().enumerate() {
-        let Origin::Local { line, .. } = &job.origin else { continue };
-        by_line.entry(line.row).or_insert_with(|| (Arc::clone(line), Vec::new())).1.push((index, job));
-    }
-    let mut noted_to = 0;
-    for (line, jobs) in by_line.into_values() {
-        let answers: Vec<DeliveryId> = jobs.iter().map(|(_, job)| job.taken.id()).collect();
-        match shared.ack_partition(&line, &answers) {
-            Ok((end, expired)) => {
-                noted_to = end.max(noted_to);
-                // The expired deliveries are in the order of `answers`.
-                let mut expired = expired.into_iter().peekable();
-                for (index, mut job) in jobs {
-                    job.set_settled();
-                    if expired.next_if_eq(&job.taken.id()).is_some() {
-                        fail(index, line.expired(job.offset()));
-                    }
-                }
-            }
-            Err(error) => jobs.into_iter().for_each(|(index, _)| fail(index, error.clone())),
-        }
-    }
-    noted_to
-}
-
-/// Sends the acks of `jobs`, which come from `remote`, and returns their pending answers.
-fn start_acks(remote: &RemoteQueue, jobs: &mut [Delivery]) -> Vec<Arc<Pending>> {
-    jobs.iter_mut().for_each(Delivery::set_settled);
-    remote.start_all(jobs.iter().filter_map(|job| match &job.origin {
-        Origin::Remote(origin) => Some(Call::Settle(origin.key, Settlement::Ack)),
-        Origin::Local { .. } => None,
-    }))
 }
 
 impl fmt::Debug for Queue {

@@ -17,6 +17,7 @@ use crate::broker::group::offsets::Commit;
 use crate::broker::state_store::changelog::REPAIR_WAIT;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
+use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
@@ -26,7 +27,7 @@ use crate::platform::counter::Counter;
 use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering};
-use crate::platform::time::{Clock, ClockObserver};
+use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::queue::backlog::Backlog;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
@@ -39,6 +40,9 @@ use crate::queue::store::state_store::{Table, WorkerSettings};
 use crate::queue::store::stored_state::RowId;
 use crate::queue::wishes::Wishes;
 use crate::ring::Notify;
+
+/// How long a node waits for its last writes before it lets another open the queue.
+pub(super) const LAST_WRITES_WAIT: Duration = Duration::from_secs(3);
 
 /// The open partitions of a queue. No other lock is taken while this one is held.
 type Partitions = Mutex<SortedMap<TopicIdPartition, Arc<QueuePartition>>>;
@@ -66,6 +70,8 @@ pub(crate) struct OpenQueue {
     is_store_failing: AtomicBool,
     /// Whether an alert has said that the queue may not create or enlarge its dead-letter topic.
     is_denial_reported: AtomicBool,
+    /// Whether this node has begun to [give the queue up](Self::give_up).
+    pub(super) is_given_up: AtomicBool,
 }
 
 /// A typed worker that is running.
@@ -137,6 +143,7 @@ impl OpenQueue {
             workers: Arc::default(),
             is_store_failing: AtomicBool::new(false),
             is_denial_reported: AtomicBool::new(false),
+            is_given_up: AtomicBool::new(false),
             counters: Arc::new(Counters {
                 delivered: Counter::new(),
                 acked: Counter::new(),
@@ -154,16 +161,22 @@ impl OpenQueue {
     pub(crate) fn is_lost(&self) -> bool {
         // A queue that has lost its reservation commits no offsets, which would block retention even if no other node
         // takes it over. It gives up its store, so that it can be opened again while its old handles exist.
-        if let Err(error @ (Error::Evicted { .. } | Error::Timeout { .. })) = self.membership.check() {
+        if let Err(error @ (Error::Evicted { .. } | Error::Timeout { .. } | Error::GroupInUse { .. })) =
+            self.membership.check()
+        {
             self.table.changelog().give_up(error);
         }
-        self.table.changelog().is_lost()
+        // Relaxed: see `give_up_within`.
+        self.is_given_up.load(Ordering::Relaxed) || self.table.changelog().is_lost()
     }
 
-    /// Tells the workers of a [lost](Self::is_lost) queue that their jobs will run elsewhere.
-    pub(super) fn abandon_deliveries(&self) {
-        let signals = Vec::from_iter(self.partitions().iter().flat_map(|line| line.jobs.lock().abandon()));
-        signals.iter().for_each(|signal| signal.stop());
+    /// Blocks until this node has the records that were sent to `lines` before the call, except in shards without a quorum.
+    pub(super) fn catch_up(&self, lines: &[Arc<QueuePartition>]) -> Result<()> {
+        let knowledge = &self.context.knowledge;
+        let shards = lines.iter().map(|line| line.partition().shard());
+        knowledge.catch_up(
+            shards.filter(|shard| matches!(knowledge.freshness([*shard]), Freshness::Current | Freshness::CatchingUp)),
+        )
     }
 
     /// Returns whether a handle or a share consumer has opened `topic` since the queue was opened.
@@ -552,13 +565,11 @@ impl OpenQueue {
         self.context.alerts.raise(Alert::QueueProblem { queue: self.membership.group().into(), problem });
     }
 
-    /// Lists a typed worker for as long as the result lives.
-    pub(crate) fn add_worker(&self, name: String, concurrency: usize) -> Arc<WorkerStatus> {
-        let status = Arc::new(WorkerStatus::new(name, concurrency));
+    /// Lists a typed worker for as long as it lives.
+    pub(crate) fn add_worker(&self, worker: Weak<WorkerStatus>) {
         let mut workers = self.workers.lock();
         workers.retain(|worker| worker.strong_count() > 0);
-        workers.push(Arc::downgrade(&status));
-        status
+        workers.push(worker);
     }
 
     /// Lists the workers `new` in place of `old`, for as long as they live.
@@ -605,6 +616,7 @@ impl Drop for OpenQueue {
                 line.jobs.lock().is_closed = true;
                 line.committer().commit(&self.membership, CommitPolicy::Now);
             }
+            self.table.changelog().wait_for_writes(Deadline::after(LAST_WRITES_WAIT));
         });
     }
 }

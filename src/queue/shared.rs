@@ -151,7 +151,7 @@ impl Timed for Background {
         let queue = self.0.lock();
         let queue = queue.as_ref().filter(|queue| queue.context.check_open().is_ok())?;
         if queue.is_lost() {
-            queue.abandon_deliveries();
+            queue.give_up();
             return None;
         }
         let lines = queue.partitions();

@@ -5,6 +5,7 @@ use crate::common::types::TopicName;
 use crate::queue::access::Access;
 use crate::queue::control::Redrive;
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, Steering};
+use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::{Backend, Queue};
 
 impl Queue {
@@ -46,7 +47,13 @@ impl Queue {
         }
         let shared = match &self.backend {
             Backend::Local(shared) => shared,
-            Backend::Remote(remote) => return Ok(remote.link.steer(Steering::Job(key, action))?.pop()),
+            Backend::Remote(remote) => {
+                return Ok(self.steer_through(remote, Steering::Job(key, action), Access::of_action(action)[0])?.pop());
+            }
+            Backend::Routed(route) => {
+                let may_repeat = Steering::Job(key.clone(), action).may_repeat();
+                return route.call(may_repeat, |queue| queue.job(key.clone(), action));
+            }
         };
         let accesses = Access::of_action(action);
         let job = shared.control(self.broker.caller(), |control| {
@@ -122,6 +129,7 @@ impl Queue {
             Backend::Local(shared) => shared.redrive(max, how, self.broker.caller()),
             Backend::Remote(remote) if how == Redrive::AsNew => remote.link.redrive_as_new(max),
             Backend::Remote(remote) => remote.redrive(max),
+            Backend::Routed(route) => route.call(false, |queue| queue.bring_back(max, how)),
         }
     }
 
@@ -134,8 +142,22 @@ impl Queue {
     }
 
     /// Runs `steering` on the broker in another process, or returns `None` if the queue is open in this one.
-    pub(crate) fn steer_remotely(&self, steering: impl FnOnce() -> Steering) -> Option<Result<Vec<JobInfo>>> {
-        if let Backend::Remote(remote) = &self.backend { Some(remote.link.steer(steering())) } else { None }
+    pub(crate) fn steer_remotely(
+        &self,
+        access: Access,
+        steering: impl FnOnce() -> Steering,
+    ) -> Option<Result<Vec<JobInfo>>> {
+        if let Backend::Remote(remote) = &self.backend {
+            Some(self.steer_through(remote, steering(), access))
+        } else {
+            None
+        }
+    }
+
+    /// Runs `steering` in another process. The quota of a node's handle applies here.
+    fn steer_through(&self, remote: &RemoteQueue, steering: Steering, access: Access) -> Result<Vec<JobInfo>> {
+        self.wait_for_quota(access)?;
+        remote.link.steer(steering).inspect(|jobs| self.charge(access, jobs))
     }
 
     fn authorize(&self, access: Access, dead_letters: &[&str]) -> Result<()> {

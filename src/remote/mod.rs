@@ -36,10 +36,4 @@ mod access;
 mod open;
 pub(crate) mod builder;
 
-use crate::common::error::{Error, Result};
-
-/// Starts a thread of a remote broker. Nothing waits for it, so it must end by itself once the connector is closed.
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
-    let started = std::thread::Builder::new().name(name.into()).spawn(work);
-    started.map(drop).map_err(|error| Error::io("start the thread", name, error))
-}
+use crate::worker_session::transport::spawn;

@@ -122,6 +122,7 @@ impl ListenerState {
     pub(crate) fn shut(&self) {
         // The socket is stopped first: once the accept loop has seen the signal, it may be in the middle of dropping it.
         self.socket.lock().upgrade().iter().for_each(|socket| socket.stop());
+        self.settings.is_shut.get_or_init(|| ());
         self.is_shut.send_replace(true);
     }
 

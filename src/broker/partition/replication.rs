@@ -146,6 +146,8 @@ pub(crate) enum Capability {
     DeletedNames,
     /// Reading the outcomes of jobs and the entries of dead ones (F-81), and redriving jobs as new records.
     JobOutcomes,
+    /// The calls of a worker session that only the handles of nodes make.
+    ForwardedQueues,
 }
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.

@@ -48,6 +48,8 @@ struct State {
     held: VecDeque<(Offset, Payload)>,
     /// The error that made this node stop being the changelog's writer. All further appends fail with this error.
     lost: Option<Error>,
+    /// The last lease of this node that the writer has seen, and the offset whose commit proves that it still was the writer.
+    proof: (Option<u64>, Offset),
 }
 
 /// The records of one Raft proposal, which are committed atomically.
@@ -106,7 +108,14 @@ impl WriterFence {
             }
             None => partition.append(gap)? + u64::from(GAP),
         };
-        let state = State { end, committed: end, in_flight: VecDeque::new(), held: VecDeque::new(), lost: None };
+        let state = State {
+            end,
+            committed: end,
+            in_flight: VecDeque::new(),
+            held: VecDeque::new(),
+            lost: None,
+            proof: (None, end),
+        };
         Ok(Self { partition: Arc::clone(partition), state: Mutex::new(state) })
     }
 
@@ -147,6 +156,35 @@ impl WriterFence {
     /// this needs no Raft entry, and `false` proves nothing. Blocks.
     pub(crate) fn is_confirmed_by_leader(&self) -> bool {
         leader_end(&self.partition).is_some_and(|end| self.is_writer_at(end))
+    }
+
+    /// Records that this node held `lease` before it took over.
+    pub(crate) fn set_lease(&self, lease: Option<u64>) {
+        self.state.lock().proof.0 = lease;
+    }
+
+    /// Returns whether an append has been committed since this node got its `lease`. Another node may have taken over before that,
+    /// which a node without a replica would not see. The first call with a new lease appends a batch without records. Never waits.
+    pub(crate) fn is_confirmed_in(&self, lease: u64) -> bool {
+        self.settled(|state| {
+            if state.lost.is_none() && state.proof.0 < Some(lease) {
+                state.end += 1;
+                state.proof = (Some(lease), state.end);
+                state
+                    .held
+                    .push_back((state.end, Payload::Batch { bytes: filler(1).to_vec(), max_timestamp: Timestamp(0) }));
+                self.submit_held(state);
+            }
+            state.committed >= state.proof.1
+        })
+    }
+
+    /// Blocks until all batches are committed, one has failed, or `deadline` passes.
+    pub(crate) fn wait_for_all(&self, deadline: Deadline) {
+        let end = self.end();
+        while let Ok(Some(batch)) = self.waited_for(end)
+            && batch.done().wait(deadline, || batch.is_known().then_some(())).is_some()
+        {}
     }
 
     /// Returns whether this node still writes the changelog, given that its committed records end at `end`.

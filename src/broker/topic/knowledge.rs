@@ -84,7 +84,7 @@ impl Knowledge {
         Deadline::after(self.request_timeout())
     }
 
-    fn request_timeout(&self) -> Duration {
+    pub(crate) fn request_timeout(&self) -> Duration {
         self.0.get().map_or(Duration::ZERO, |source| source.request_timeout())
     }
 

@@ -18,6 +18,8 @@ pub(crate) struct ListenerSettings {
     pub(crate) limits: Limits,
     /// The handler of an HTTP listener, or `None` for a Kafka listener.
     pub(crate) pages: Option<Arc<dyn HttpHandler>>,
+    /// Set once the listener closes its connections.
+    pub(crate) is_shut: std::sync::OnceLock<()>,
 }
 
 /// Returns Kafka's name for a security protocol.
@@ -31,6 +33,10 @@ pub(crate) fn protocol_name(has_sasl: bool, is_encrypted: bool) -> &'static str 
 }
 
 impl super::RequestContext {
+    pub(crate) fn listener_settings(&self) -> Arc<ListenerSettings> {
+        Arc::clone(&self.port)
+    }
+
     /// Returns Kafka's name for the listener's security protocol.
     pub(crate) fn security_protocol(&self) -> &'static str {
         protocol_name(self.port.sasl.is_some(), self.port.is_encrypted)

@@ -135,9 +135,10 @@ impl QueueHost {
         self.hosted.lock().get(group).map(|hosted| Arc::clone(&hosted.queue))
     }
 
-    /// Returns whether the application in this process has the queue open. Remote workers can follow it to any node.
+    /// Returns whether the application on this node or another uses the queue here. Remote workers can follow it to any node.
     fn has_own_workers(&self, registry: &QueueRegistry, group: &str) -> bool {
-        registry.has_workers(group) && (registry.has_handles(group) || !self.workers.serves(group))
+        registry.has_workers(group)
+            && (registry.has_handles(group) || !self.workers.serves(group) || self.workers.serves_node(group))
     }
 
     pub(super) fn is_paused(&self, group: &str) -> bool {

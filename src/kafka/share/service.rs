@@ -13,6 +13,7 @@ use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::ConnectionState;
+use crate::kafka::context::settings::ListenerSettings;
 use crate::kafka::share::host::QueueHost;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
 use crate::kafka::share::sessions::Sessions;
@@ -60,6 +61,7 @@ pub(crate) struct ShareService {
 /// The connection with which a worker session ends.
 struct WorkerConnection {
     connection: Weak<ConnectionState>,
+    listener: Arc<ListenerSettings>,
     /// The request that ends the session.
     end: QueueRequest,
     /// The time after which the session has timed out, or has moved to another node's connection.
@@ -123,6 +125,10 @@ impl ShareService {
         let with = |operation| WorkerRequest { queue: group.clone(), settings: settings.clone(), operation };
         let beating =
             if let WorkerOperation::Heartbeat { session, .. } = request.operation { Some(session) } else { None };
+        if broker.role().node().is_some_and(|node| node.is_stalled()) {
+            beating.inspect(|id| drop(self.workers.lock().remove(id)));
+            return WorkerReply::Unavailable("the node's tasks are not running".into());
+        }
         let request = wrap(request);
         let (mut response, mut is_forwarded) = (self.host.serve(broker, session, &request).await, false);
         if matches!(response, QueueResponse::NotOpen)
@@ -164,8 +170,13 @@ impl ShareService {
         if let Some(id) = alive {
             let end = wrap(with(WorkerOperation::End { session: id, is_orderly: false }));
             let (connection, expires) = (session.connection(), Deadline::after(SESSION_TIMEOUT));
-            self.workers.lock().insert(id, WorkerConnection { connection, end, expires });
+            self.workers
+                .lock()
+                .insert(id, WorkerConnection { connection, listener: session.listener_settings(), end, expires });
             self.start_timer();
+        } else if let Some(id) = beating {
+            // The client now closes this connection, and may keep its session through another node.
+            self.workers.lock().remove(&id);
         }
         reply
     }
@@ -176,7 +187,9 @@ impl ShareService {
         let gone =
             Vec::from_iter(self.workers.lock().extract_if(.., |_, it| is_closed(it) || it.expires.left().is_none()));
         for (id, worker) in gone {
-            if is_closed(&worker) && !self.host.workers.end(id, false) {
+            // If this node has closed the connection, the jobs are not at fault, and the client can go on through another.
+            let is_shut = worker.listener.is_shut.get().is_some();
+            if is_closed(&worker) && !self.host.workers.end(id, is_shut) && !is_shut {
                 // If the request is lost, the session times out.
                 drop(self.send(&worker.end));
             }

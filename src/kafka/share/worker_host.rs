@@ -36,6 +36,11 @@ impl WorkerHost {
         self.sessions.lock().values().any(|session| session.shared.name() == queue)
     }
 
+    /// Returns whether `queue` has a session of the application on another node.
+    pub(super) fn serves_node(&self, queue: &str) -> bool {
+        self.sessions.lock().values().any(|session| session.is_of_node && session.shared.name() == queue)
+    }
+
     /// Runs a request that `principal` may make. An `Open` opens the queue on this node.
     pub(super) async fn serve(
         &self,
@@ -114,7 +119,7 @@ impl WorkerHost {
             let limit = format!("a node serves at most {SESSIONS_MAX}; clone handles instead of building new ones");
             return Err(Error::InvalidConfig { setting: "remote queue handles", value: count.to_string(), limit });
         }
-        let shared = request.settings.builder(broker, &request.queue).open_for_session()?;
+        let shared = request.settings.builder(broker, &request.queue).find_or_open()?;
         let session =
             Arc::new(WorkerSession::new(shared, principal, broker.caller().clone(), client, request.settings.clone()));
         let fs = &broker.registry().context().fs;
@@ -144,7 +149,7 @@ impl WorkerHost {
             let queue = &session.shared.queue;
             if queue.is_lost() {
                 // The application's handles would keep the queue's name reserved.
-                queue.membership.release();
+                queue.give_up();
             }
             let is_evicted = || !session.shared.has_handles() && queue.membership.check().is_err();
             if queue.is_lost() || queue.context.check_open().is_err() || is_evicted() {

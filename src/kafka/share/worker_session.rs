@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
 use crate::broker::partition::replication::Capability;
+use crate::broker::topic::knowledge::{FRESHNESS_CHECK, Freshness};
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
@@ -16,7 +17,7 @@ use crate::kafka::share::task::TaskContext;
 use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::queue::append_acks;
+use crate::queue::ack_all::append_acks;
 use crate::queue::control::Redrive;
 use crate::queue::delivery::Delivery;
 use crate::queue::metrics::QueueMetrics;
@@ -30,7 +31,7 @@ use crate::queue::suspects::Isolation;
 use crate::ring::{Waiting, arm_all};
 use crate::wire::native::queue::{
     CALLS_MAX, CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT,
-    WorkerAnswer, WorkerCall, WorkerReply, WorkerSettings, knows_steering,
+    WorkerAnswer, WorkerCall, WorkerReply, WorkerSettings, is_node, knows_steering,
 };
 
 /// The size of the jobs in one reply, so that it fits into an RPC frame. A larger job comes alone.
@@ -46,6 +47,7 @@ pub(super) struct WorkerSession {
     pub(super) settings: WorkerSettings,
     caller: Caller,
     knows_steering: bool,
+    pub(super) is_of_node: bool,
     taker: Taker,
     /// The turn of suspects in the client's process.
     isolation: Arc<Isolation>,
@@ -83,8 +85,18 @@ impl State {
 #[derive(Default)]
 struct Lane {
     sequence: u64,
-    /// The answers to that request, from its end until the client has received them.
-    answers: Option<Vec<WorkerAnswer>>,
+    /// The effect of that request, until the client has received its answers.
+    applied: Option<Applied>,
+}
+
+/// The effect of a request's calls, which may not be durable yet. If the request is cancelled with its connection, its next copy
+/// continues from here.
+#[derive(Clone)]
+struct Applied {
+    answers: Vec<WorkerAnswer>,
+    /// The indexes of the acks that have been written, and the offset up to which those need an fsync.
+    acks: Vec<usize>,
+    end: Offset,
 }
 
 /// A waker that only records that it was woken.
@@ -134,6 +146,7 @@ impl WorkerSession {
             settings,
             caller,
             knows_steering: knows_steering(client),
+            is_of_node: is_node(client),
             taker: Taker::default(),
             isolation,
             state: Mutex::new(state),
@@ -168,7 +181,10 @@ impl WorkerSession {
             self.shared.queue.replace_workers(&state.workers, &workers);
             state.workers = workers;
             let delivered = state.lanes.iter_mut().zip(received).filter(|(lane, seen)| lane.sequence <= **seen);
-            delivered.for_each(|(lane, _)| lane.answers = None);
+            delivered.for_each(|(lane, _)| lane.applied = None);
+            if state.held.is_empty() && self.shared.queue.context.role().node().is_some_and(|node| node.is_cut_off()) {
+                return WorkerReply::Unavailable("the node that has the queue open reaches no quorum".into());
+            }
         }
         let has_work = waits && self.until_work(task).await;
         match self.cancelled_numbers() {
@@ -230,19 +246,16 @@ impl WorkerSession {
         sequence: u64,
         calls: &[WorkerCall],
     ) -> WorkerReply {
-        match self.state.lock().lanes.get_mut(lane) {
-            Some(lane) if lane.sequence < sequence => *lane = Lane { sequence, answers: None },
-            Some(Lane { sequence: last, answers: Some(answers) }) if *last == sequence => {
-                return WorkerReply::Answers(answers.clone());
-            }
-            Some(_) => return WorkerReply::Unavailable("an earlier copy of the request is still running".into()),
-            None => {
-                let limit = format!("a session has {LANES} lanes");
-                let error = Error::InvalidConfig { setting: "lane", value: lane.to_string(), limit };
-                return WorkerReply::Failed(CallError::from(error));
-            }
+        if lane >= LANES {
+            let limit = format!("a session has {LANES} lanes");
+            let error = Error::InvalidConfig { setting: "lane", value: lane.to_string(), limit };
+            return WorkerReply::Failed(CallError::from(error));
         }
-        let (mut answers, acks, end) = task.block_on_work(|| self.apply(calls)).await;
+        let Some(Applied { mut answers, acks, end }) =
+            task.block_on_work(|| self.apply_once(lane, sequence, calls)).await
+        else {
+            return WorkerReply::Unavailable("an earlier copy of the request is still running".into());
+        };
         if !acks.is_empty()
             && let Err(error) = self.shared.wait_for_async(end).await
         {
@@ -253,17 +266,33 @@ impl WorkerSession {
         }
         if self.shared.queue.is_lost() {
             // The jobs may have been finished elsewhere, and the errors are those of this node, not of the queue.
-            let is_kept = |answer: &WorkerAnswer| !matches!(answer, WorkerAnswer::Jobs(_) | WorkerAnswer::Failed(_));
+            let is_kept = |answer: &WorkerAnswer| {
+                !matches!(answer, WorkerAnswer::Jobs(_) | WorkerAnswer::Failed(_) | WorkerAnswer::Expired)
+            };
             if !answers.iter().all(is_kept) {
                 self.state.lock().expires = Deadline::after(Duration::ZERO);
                 return WorkerReply::Lost { is_certain: false };
             }
         }
-        let lane = &mut self.state.lock().lanes[lane];
-        if lane.sequence == sequence {
-            lane.answers = Some(answers.clone());
+        if answers.iter().all(|answer| matches!(answer, WorkerAnswer::Postponed)) {
+            // The client asks again at once.
+            task.completes(FRESHNESS_CHECK, std::future::pending()).await;
         }
         WorkerReply::Answers(answers)
+    }
+
+    /// Runs `calls`, or returns the effect of their earlier copy. Returns `None` while that is running. Blocks.
+    fn apply_once(&self, lane: usize, sequence: u64, calls: &[WorkerCall]) -> Option<Applied> {
+        match &mut self.state.lock().lanes[lane] {
+            lane if lane.sequence < sequence => *lane = Lane { sequence, applied: None },
+            lane => return lane.applied.clone().filter(|_| lane.sequence == sequence),
+        }
+        let applied = self.apply(calls);
+        let lane = &mut self.state.lock().lanes[lane];
+        if lane.sequence == sequence {
+            lane.applied = Some(applied.clone());
+        }
+        Some(applied)
     }
 
     /// Waits in a cluster until a quorum has confirmed that this node has the queue open, or the queue is lost.
@@ -283,9 +312,7 @@ impl WorkerSession {
         }
     }
 
-    /// Runs `calls`, and returns their answers, the indexes of the acks that have been written, and the offset up to
-    /// which those need an fsync. Blocks.
-    fn apply(&self, calls: &[WorkerCall]) -> (Vec<WorkerAnswer>, Vec<usize>, Offset) {
+    fn apply(&self, calls: &[WorkerCall]) -> Applied {
         let (mut answers, mut acked, mut acks, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
         for call in calls {
             let answer = match call {
@@ -303,17 +330,28 @@ impl WorkerSession {
                 WorkerCall::Redrive(max) => {
                     self.shared.redrive(*max, Redrive::InPlace, &self.caller).map(WorkerAnswer::Redriven)
                 }
+                WorkerCall::Metrics if self.is_catching_up() => Ok(WorkerAnswer::Postponed),
                 WorkerCall::Metrics => Ok(self.metrics()),
+                WorkerCall::CatchUp => self.shared.catch_up().map(|()| WorkerAnswer::Done),
+                WorkerCall::AckMoved(place, offset) => {
+                    let is_acked = self.shared.ack_moved(*place, *offset);
+                    is_acked.map(|is_acked| if is_acked { WorkerAnswer::Done } else { WorkerAnswer::Expired })
+                }
                 WorkerCall::Refused(error) => Ok(WorkerAnswer::Failed(error.clone())),
             };
             answers.push(answer.unwrap_or_else(failure));
         }
-        let end = append_acks(&self.shared, acked, |index, error| answers[acks[index]] = failure(error));
+        let end = append_acks(&self.shared, &mut acked, |index, error| answers[acks[index]] = failure(error));
+        drop(acked);
         acks.retain(|index| matches!(answers[*index], WorkerAnswer::Done));
         if calls.iter().any(|call| matches!(call, WorkerCall::Settle(..))) {
             self.isolation.note_delivery_end();
         }
-        (answers, acks, end)
+        Applied { answers, acks, end }
+    }
+
+    fn is_catching_up(&self) -> bool {
+        self.shared.freshness() == Freshness::CatchingUp
     }
 
     fn remove(&self, number: u64) -> Option<Delivery> {
@@ -334,6 +372,7 @@ impl WorkerSession {
         let fitting = ((REPLY_BYTES_MAX - *bytes) / job_bytes).clamp(1, HELD_MAX - held);
         let budget =
             Budget::of_worker(usize::try_from(max).unwrap_or(usize::MAX).min(fitting), REPLY_BYTES_MAX - *bytes);
+        let was_behind = self.is_catching_up();
         let taken = self.shared.take_for(&self.isolation, budget, lock)?;
         let (mut jobs, mut problem, was_empty) = (Vec::new(), None, taken.is_empty());
         for job in taken.into_iter().map(|job| Delivery::new(&self.shared, job)) {
@@ -367,7 +406,7 @@ impl WorkerSession {
         }
         match problem {
             Some(error) if jobs.is_empty() => Err(error),
-            _ if jobs.is_empty() && !was_empty => Ok(WorkerAnswer::Postponed),
+            _ if jobs.is_empty() && (!was_empty || was_behind || self.is_catching_up()) => Ok(WorkerAnswer::Postponed),
             _ => Ok(WorkerAnswer::Jobs(jobs)),
         }
     }

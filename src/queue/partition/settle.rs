@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::state::{DeliveryId, Jobs, LONG_RUN, LONG_RUN_BYTES, QueuePartition};
@@ -68,14 +68,18 @@ impl Outcomes<'_> {
         let (mut jobs, now) = self.lock_and_tick();
         self.check_not_abandoned(&jobs)?;
         let was_full = jobs.room() == 0;
-        let (accepted, expired): (Vec<DeliveryId>, Vec<DeliveryId>) =
+        let (accepted, mut expired): (Vec<DeliveryId>, Vec<DeliveryId>) =
             answers.iter().partition(|answer| self.accepts_ack(&mut jobs, answer, now));
         let mut offsets = Vec::from_iter(accepted.iter().map(|answer| answer.offset));
         // Two deliveries of one job can both be late.
         offsets.sort_unstable();
         offsets.dedup();
+        let mut end = self.finish(&mut jobs, &offsets, Some(JobOutcome::Succeeded))?;
+        if expired.extract_if(.., |answer| jobs.forestalled.remove(&answer.offset)).count() > 0 {
+            end = self.table.changelog().end();
+        }
         Ok(Acked {
-            end: self.finish(&mut jobs, &offsets, Some(JobOutcome::Succeeded))?,
+            end,
             expired,
             has_made_room: was_full && jobs.deliverable() > 0,
             wants_commit: self.committer().to_be_committed(&mut jobs, CommitPolicy::AfterEnoughProgress).is_some(),
@@ -151,23 +155,28 @@ impl Outcomes<'_> {
         Ok(is_held)
     }
 
-    /// Fails if the workers were told of the broker's close. A handler may then return `Ok` without having done its job. A lost
-    /// queue needs no such check, because it can store nothing.
+    /// Fails if the workers were told that the broker has closed or the queue has moved. A handler may then return `Ok` without
+    /// having done its job.
     pub(in crate::queue) fn check_not_abandoned(&self, jobs: &Jobs) -> Result<()> {
-        if jobs.is_abandoned { self.topic().context().check_open() } else { Ok(()) }
+        if !jobs.is_abandoned {
+            return Ok(());
+        }
+        self.topic().context().check_open()?;
+        // The jobs of a deleted topic have only expired.
+        if self.topic().check_open().is_ok() { Err(Error::NotCoordinator { what: self.queue.clone() }) } else { Ok(()) }
     }
 
-    /// Takes back all running deliveries without counting them, because the broker is closing. Returns whether there
-    /// were any.
-    pub(crate) fn release_taken(&self) -> bool {
+    /// Takes back all running deliveries without counting them, because the broker is closing.
+    pub(crate) fn release_taken(&self) {
         let (mut jobs, now) = self.lock_and_tick();
         let signals = jobs.abandon();
         let taken = Vec::from_iter(jobs.state.taken().map(|(offset, _)| offset));
         // If this cannot be stored, the deliveries count, as after a crash.
-        let is_stored = !taken.is_empty() && self.give_back(&mut jobs, &taken, None, now).is_ok();
+        if !taken.is_empty() {
+            let _ = self.give_back(&mut jobs, &taken, None, now);
+        }
         drop(jobs);
         signals.iter().for_each(StopHandle::stop);
-        is_stored
     }
 
     fn give_back(&self, jobs: &mut Jobs, offsets: &[Offset], delay: Option<Duration>, now: Duration) -> Result<()> {

@@ -15,6 +15,7 @@ use crate::broker::partition::replication::Capability;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
@@ -112,6 +113,8 @@ pub(in crate::queue) struct Jobs {
     pub(in crate::queue) is_paused: bool,
     /// Whether the workers were told that their deliveries have ended.
     pub(super) is_abandoned: bool,
+    /// The jobs that the ack of an earlier owner's delivery has finished while a worker held them. Its ack succeeds too.
+    pub(in crate::queue) forestalled: SortedSet<Offset>,
     /// Whether a handle or a share consumer has opened the partition, and not only a command.
     pub(in crate::queue) has_had_consumer: bool,
     /// The jobs that were cancelled while share consumers held them. An answer for one must not void those for others.
@@ -246,6 +249,7 @@ impl QueuePartition {
                 scanned_at: Timestamp(i64::MIN),
                 is_closed: false,
                 is_abandoned: false,
+                forestalled: SortedSet::new(),
                 has_had_consumer: false,
                 is_paused,
                 cancelled: Vec::new(),

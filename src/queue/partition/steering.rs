@@ -102,6 +102,34 @@ impl SingleJobs<'_> {
         Ok(self.describe(&jobs, &record, now).map(|job| JobInfo { was_changed: true, ..job }))
     }
 
+    /// Finishes the job at `offset` as a success, without an fsync, unless it has ended or died. Returns whether it did.
+    ///
+    /// # Errors
+    /// As [`apply`](Self::apply).
+    pub(crate) fn ack_moved(&self, offset: Offset) -> Result<bool> {
+        let mut loader = self.loader.lock();
+        let Some(record) = self.read(&mut loader, offset)? else { return Ok(false) };
+        let (mut jobs, now) = self.lock_and_tick();
+        self.outcomes().check_not_abandoned(&jobs)?;
+        let Some(job) = self.describe(&jobs, &record, now).filter(|job| job.state != JobState::Dead) else {
+            return Ok(false);
+        };
+        let member = jobs.state.holder(offset);
+        self.finish(&mut jobs, &[offset], Some(JobOutcome::Succeeded))?;
+        match member {
+            Some(member) => jobs.cancelled.extend([(member, offset)]),
+            None => jobs.forestalled.extend((job.state == JobState::Running).then_some(offset)),
+        }
+        Ok(true)
+    }
+
+    /// Returns whether the job at `offset` is finished, and is not known to have died or to have been cancelled.
+    pub(crate) fn may_have_succeeded(&self, offset: Offset) -> bool {
+        self.read_row(|row| {
+            !row.is_unfinished(offset) && row.endings.outcome(offset).is_none_or(|it| it == JobOutcome::Succeeded)
+        })
+    }
+
     /// Reads the record of the job at `offset`, unless the job is known to be finished.
     fn read(&self, loader: &mut Loader, offset: Offset) -> Result<Option<JobRecord>> {
         let jobs = self.jobs.lock();

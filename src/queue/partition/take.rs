@@ -19,7 +19,7 @@ use crate::queue::partition::watched::Guard;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
 
 /// The interval at which a waiting worker checks whether its node is still cut off.
-const CUT_OFF_CHECK: Duration = Duration::from_millis(250);
+const CUT_OFF_CHECK: Duration = Duration::from_millis(50);
 
 /// Who gets a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -126,13 +126,13 @@ impl<'a> Dispatch<'a> {
         self.jobs.lock().next_tick(now, &self.clock).into_iter().chain(recheck).min()
     }
 
-    /// Returns whether this node has lost contact with its cluster, where another node may have opened the queue.
+    /// Returns whether this node is or was out of contact with its cluster, and another node may have opened the queue.
     fn is_cut_off(&self) -> bool {
-        self.topic().context().role().node().is_some_and(|node| node.is_cut_off())
+        !self.table.changelog().is_confirmed(&self.topic().context().knowledge)
     }
 
     fn may_deliver(&self, jobs: &Jobs) -> bool {
-        !jobs.is_paused && !self.is_cut_off()
+        !jobs.is_paused && !jobs.is_abandoned && !self.is_cut_off()
     }
 
     /// Returns the earliest time at which a job may have to be dead-lettered, even if no worker acts.

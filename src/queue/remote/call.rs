@@ -6,11 +6,12 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::broker::Broker;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::Result;
-use crate::common::types::TopicPartition;
+use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::job_info::{JobInfo, Steering};
@@ -27,6 +28,24 @@ pub(crate) trait QueueConnector: Send + Sync {
     /// # Errors
     /// As [`QueueBuilder::build`](crate::QueueBuilder::build).
     fn open(&self, context: &Arc<BrokerContext>, name: &str, settings: &Settings) -> Result<Arc<dyn QueueLink>>;
+}
+
+/// Reaches the queues that are open on other nodes of this broker's cluster. It must not hold a `Broker` either.
+pub(crate) trait QueueForwarder: Send + Sync {
+    /// Returns `false` if a member runs a release without worker sessions.
+    fn is_supported(&self) -> bool;
+
+    /// Returns whether another node promptly says that it has the queue open. Blocks.
+    fn is_open_elsewhere(&self, name: &str) -> bool;
+
+    /// Makes one attempt to open a session with that node, as the caller of `broker`. Blocks.
+    ///
+    /// # Errors
+    /// That node's refusal, or [`Error::Timeout`](crate::Error::Timeout) if none has the queue open.
+    fn open(&self, broker: &Broker, name: &str, settings: &Settings) -> Result<Arc<dyn QueueLink>>;
+
+    /// Returns a number that grows whenever a write of this node is acknowledged.
+    fn write_mark(&self) -> u64;
 }
 
 /// The connection of one handle and its clones to their queue.
@@ -52,6 +71,11 @@ pub(crate) trait QueueLink: Send + Sync {
 
     /// Returns whether the broker gives a job up after some deliveries, although the queue has no dead-letter topic.
     fn gives_jobs_up(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the link has lost its broker and does not reconnect. All its calls then fail at once.
+    fn is_lost(&self) -> bool {
         false
     }
 
@@ -93,6 +117,10 @@ pub(crate) enum Call {
     Redrive(u64),
     /// Answer: `Metrics`.
     Metrics,
+    /// Waits until the queue's node has the jobs that were sent before. Answer: `Done`.
+    CatchUp,
+    /// Acks a job that an earlier link has delivered. Answer: `Done` or `Expired`.
+    AckMoved(TopicIdPartition, Offset),
 }
 
 /// A method of [`Delivery`](crate::Delivery) with its arguments. It is encoded with postcard, so variants may only be

@@ -16,7 +16,6 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
 use crate::queue::metrics::QueueMetrics;
-use crate::queue::open_queue::WorkerStatus;
 use crate::queue::remote::call::{Answer, Call, Pending, QueueLink, RemoteJob};
 use crate::queue::shared::Settings;
 use crate::ring::wait_any;
@@ -35,7 +34,7 @@ pub(crate) struct RemoteQueue {
     /// The takes whose callers have gone. Lock order: before the link's state and a `Pending`.
     abandoned: Mutex<Vec<StartedTake>>,
     /// The last metrics that the broker has sent.
-    metrics: Mutex<QueueMetrics>,
+    pub(in crate::queue) metrics: Mutex<QueueMetrics>,
     timer: Timer,
     /// Keeps the broker connected.
     caller: Caller,
@@ -223,35 +222,21 @@ impl RemoteQueue {
         }
     }
 
-    /// Returns the broker's metrics. If that fails, raises an alert and returns the previous ones, with at least one
-    /// unfinished job.
-    pub(in crate::queue) fn metrics(&self) -> QueueMetrics {
-        self.try_metrics().unwrap_or_else(|error| {
-            if !error.is_closed() {
-                self.report_problem(format!("its metrics are out of date: {error}"));
-            }
-            let previous = *self.metrics.lock();
-            QueueMetrics { ready: previous.ready + u64::from(previous.unfinished() == 0), ..previous }
-        })
-    }
-
     /// Raises [`Alert::QueueProblem`].
     pub(in crate::queue) fn report_problem(&self, problem: String) {
         self.context.alerts.raise(Alert::QueueProblem { queue: self.name.clone(), problem });
     }
 
-    /// Lists a typed worker for as long as the result lives.
-    pub(in crate::queue) fn add_worker(&self, name: String, concurrency: usize) -> Arc<WorkerStatus> {
-        let status = Arc::new(WorkerStatus::new(name, concurrency));
-        self.link.add_worker(Arc::downgrade(&status));
-        status
-    }
-
     /// Waits asynchronously for `time`.
     pub(in crate::queue) async fn pause(&self, time: Duration) {
-        let alarm = Arc::new(Alarm(StopHandle::new()));
-        if self.timer.after(time, &alarm) {
-            alarm.0.notifier().until(|| alarm.0.is_stopped().then_some(())).await;
-        }
+        pause_on(&self.timer, time).await;
+    }
+}
+
+/// Waits asynchronously until `timer` has counted `time`.
+pub(in crate::queue) async fn pause_on(timer: &Timer, time: Duration) {
+    let alarm = Arc::new(Alarm(StopHandle::new()));
+    if timer.after(time, &alarm) {
+        alarm.0.stopped().await;
     }
 }

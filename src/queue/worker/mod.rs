@@ -283,7 +283,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
                 let settled = settle(delivery, outcome);
                 // A job that has failed waits by itself. One that could not be acked would be repeated in vain.
                 let must_pause = is_done && !matches!(settled, Ok(()) | Err(Error::DeliveryExpired { .. }));
-                run.note_settlement(&running.0, settled);
+                run.note_settlement(settled);
                 drop(running);
                 if must_pause {
                     run.pause();
@@ -315,7 +315,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
         O: Into<AtomicBatch>,
         E: Into<JobError>,
     {
-        let (run, this) = (&Arc::new(self.start(FUTURES_MAX)?), &self);
+        let (run, this) = (&self.start(FUTURES_MAX)?, &self);
         let start = |(delivery, running): (Delivery, Running)| {
             let started = this.decode(run, &delivery).map(|job| catch_unwind(AssertUnwindSafe(|| handler(job))));
             let mut held = Held::new(delivery);
@@ -329,7 +329,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
                     Ok(Err(panic)) => outcome(held.delivery(), Err(panic)),
                     Err(unfinished) => Err(unfinished),
                 };
-                run.note_settlement(&running.0, settle_async(held.take(), outcome).await);
+                run.note_settlement(settle_async(held.take(), outcome).await);
                 drop(running);
             }
         };

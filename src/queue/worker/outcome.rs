@@ -2,14 +2,23 @@
 
 use std::any::Any;
 use std::thread;
+use std::time::Duration;
 
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::clients::producer::atomic::AtomicBatch;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::queue::delivery::Delivery;
-use crate::queue::reopen::{PAUSE, may_pass};
 use crate::queue::store::failure::Reason;
 use crate::queue::worker::job::{JobError, Verdict};
+
+/// The pause after a call has failed for a reason that may pass, such as a full disk.
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns whether the cause of `error` can go away while a worker runs. An upgrade of the other nodes ends
+/// [`Error::Unsupported`].
+pub(super) fn may_pass(error: &Error) -> bool {
+    error.is_full() || error.is_retriable() || matches!(error, Error::Unsupported { .. })
+}
 
 /// The reason why a job is not acked.
 pub(super) enum Unfinished {

@@ -1,4 +1,4 @@
-//! The state of a running worker: the queue that it serves now, and its response to errors.
+//! The state of a running worker: its queue, and its response to errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::Timer;
+use crate::queue::Queue;
 use crate::queue::access::is_about_dead_letters;
 use crate::queue::delivery::Delivery;
 use crate::queue::open_queue::WorkerStatus;
-use crate::queue::reopen::{PAUSE, Reopening, may_pass};
 use crate::queue::worker::alarm::Alarm;
-use crate::queue::{Backend, Queue};
+use crate::queue::worker::outcome::{PAUSE, may_pass};
 use crate::ring::wait_any;
 
 /// How long a worker waits for a deleted topic to be created again.
@@ -24,10 +24,9 @@ const TOPIC_WAIT: Duration = Duration::from_secs(10);
 
 /// The state that the threads or futures of a running worker share.
 pub(super) struct Run {
-    /// No other lock is taken while this one is held.
-    served: Mutex<Arc<Served>>,
-    /// Held while the queue is reopened.
-    reopening: Mutex<Reopening>,
+    pub(super) queue: Queue,
+    /// The worker's entry in the queue's list of workers.
+    pub(super) status: Arc<WorkerStatus>,
     /// The caller's stop signal, which may also stop other workers.
     pub(super) stop: StopHandle,
     pub(super) stops_when_empty: bool,
@@ -67,57 +66,24 @@ impl Drop for Held {
     }
 }
 
-/// An open queue, and the worker's entry in its list of workers.
-pub(super) struct Served {
-    pub(super) queue: Queue,
-    status: Arc<WorkerStatus>,
-}
-
-impl Served {
-    fn new(queue: Queue, name: &str, concurrency: usize) -> Arc<Self> {
-        let status = match &queue.backend {
-            Backend::Local(shared) => shared.queue.add_worker(name.into(), concurrency),
-            Backend::Remote(remote) => remote.add_worker(name.into(), concurrency),
-        };
-        Arc::new(Self { queue, status })
-    }
-
-    fn is_closed(&self) -> bool {
-        self.queue.context().check_open().is_err()
-    }
-
-    fn report_problem(&self, problem: String) {
-        self.queue.context().alerts.raise(Alert::QueueProblem { queue: self.queue.name().into(), problem });
-    }
-
-    /// Returns whether the worker has no job of this queue.
-    pub(super) fn is_idle(&self) -> bool {
-        self.status.is_idle()
-    }
-
-    pub(super) fn begin_job(self: &Arc<Self>) -> Running {
-        // Relaxed: a statistic.
-        self.status.running.fetch_add(1, Ordering::Relaxed);
-        Running(Arc::clone(self))
-    }
-}
-
 /// Counts a job as running until it is dropped.
-pub(super) struct Running(pub(super) Arc<Served>);
+pub(super) struct Running(Arc<WorkerStatus>);
 
 impl Drop for Running {
     fn drop(&mut self) {
         // Release: pairs with the Acquire in `WorkerStatus::is_idle`.
-        self.0.status.running.fetch_sub(1, Ordering::Release);
+        self.0.running.fetch_sub(1, Ordering::Release);
     }
 }
 
 impl Run {
     pub(super) fn new(queue: Queue, name: &str, concurrency: usize, stop: StopHandle, stops_when_empty: bool) -> Self {
         let clock = queue.context().clock.clone();
+        let status = Arc::new(WorkerStatus::new(name.into(), concurrency));
+        queue.add_worker(Arc::downgrade(&status));
         Self {
-            served: Mutex::new(Served::new(queue, name, concurrency)),
-            reopening: Mutex::default(),
+            queue,
+            status,
             stop,
             stops_when_empty,
             ended: StopHandle::new(),
@@ -148,7 +114,7 @@ impl Run {
 
     /// Reports the job of `delivery` if the result is not dropped within `limit`.
     pub(super) fn report_at(&self, limit: Duration, delivery: &Delivery) -> Alarm<'_> {
-        let (alerts, queue) = (Arc::clone(&delivery.context().alerts), self.served().queue.name().to_owned());
+        let (alerts, queue) = (Arc::clone(&delivery.context().alerts), self.queue.name().to_owned());
         let (topic, partition, offset) = (delivery.topic().clone(), delivery.partition(), delivery.offset());
         self.alarm(limit, move || {
             let problem = format!(
@@ -159,21 +125,27 @@ impl Run {
         })
     }
 
-    pub(super) fn served(&self) -> Arc<Served> {
-        Arc::clone(&self.served.lock())
+    fn report_problem(&self, problem: String) {
+        self.queue.context().alerts.raise(Alert::QueueProblem { queue: self.queue.name().into(), problem });
     }
 
-    /// Handles the error of a take from `served`.
-    pub(super) fn note_failed_take(&self, served: &Served, error: Error) {
-        self.note_error(served, error, &self.is_take_failing, "a worker cannot take jobs, and keeps trying");
+    pub(super) fn begin_job(&self) -> Running {
+        // Relaxed: a statistic.
+        self.status.running.fetch_add(1, Ordering::Relaxed);
+        Running(Arc::clone(&self.status))
     }
 
-    /// Handles the result of settling a job of `served`. A failure has an alert of its own, because the worker does not
+    /// Handles the error of a take.
+    pub(super) fn note_failed_take(&self, error: Error) {
+        self.note_error(error, &self.is_take_failing, "a worker cannot take jobs, and keeps trying");
+    }
+
+    /// Handles the result of settling a job. A failure has an alert of its own, because the worker does not
     /// repeat the settlement, and still returns `Ok` when it stops.
-    pub(super) fn note_settlement(&self, served: &Served, result: Result<()>) {
+    pub(super) fn note_settlement(&self, result: Result<()>) {
         if let Err(error) = result {
             let problem = "a worker cannot settle a job, which may therefore run again";
-            return self.note_error(served, error, &self.is_settlement_failing, problem);
+            return self.note_error(error, &self.is_settlement_failing, problem);
         }
         for is_failing in [&self.is_take_failing, &self.is_settlement_failing] {
             // Relaxed: the flags only limit the alerts to one of each kind per outage.
@@ -182,20 +154,20 @@ impl Run {
     }
 
     /// Ends the worker if `error` is final. If it may pass, reports `problem` unless `is_reported` is set.
-    fn note_error(&self, served: &Served, error: Error, is_reported: &AtomicBool, problem: &str) {
+    fn note_error(&self, error: Error, is_reported: &AtomicBool, problem: &str) {
         match error {
-            _ if served.is_closed() => self.ended.stop(),
-            // `reopen` reports the loss.
-            _ if served.queue.is_lost() => {}
+            _ if self.queue.context().check_open().is_err() => self.ended.stop(),
+            // The queue has moved, which its handle reports.
+            Error::NotCoordinator { .. } => {}
             // A worker's lock has no timeout, so it has ended with the connection to the broker, which reports that.
             Error::DeliveryExpired { .. } => {}
-            Error::TopicDeleted { .. } if self.awaits_topic(served, &error) => {}
+            Error::TopicDeleted { .. } if self.awaits_topic(&error) => {}
             // The job stays in the queue, which has raised an alert.
             Error::Denied { operation, .. } if is_about_dead_letters(operation) => {}
             _ if may_pass(&error) => {
                 // Relaxed: the flag only limits the alerts.
                 if !is_reported.swap(true, Ordering::Relaxed) {
-                    served.report_problem(format!("{problem}: {error}"));
+                    self.report_problem(format!("{problem}: {error}"));
                 }
             }
             _ => self.fail(error),
@@ -203,32 +175,16 @@ impl Run {
     }
 
     /// Returns whether to keep waiting for the topic that `error` names to be created again.
-    fn awaits_topic(&self, served: &Served, error: &Error) -> bool {
+    fn awaits_topic(&self, error: &Error) -> bool {
         let mut missing = self.missing_topic.lock();
         let known = missing.filter(|(_, is_back_at)| is_back_at.left().is_some()).map(|(until, _)| until);
         let (until, _) =
             *missing.insert((known.unwrap_or_else(|| Deadline::after(TOPIC_WAIT)), Deadline::after(TOPIC_WAIT)));
         drop(missing);
         if known.is_none() {
-            served.report_problem(format!("a worker waits {TOPIC_WAIT:?} for a new topic: {error}"));
+            self.report_problem(format!("a worker waits {TOPIC_WAIT:?} for a new topic: {error}"));
         }
         until.left().is_some()
-    }
-
-    /// Opens the queue again if it is lost, and returns whether the worker can go on. Blocks, unless another thread is
-    /// already trying.
-    pub(super) fn reopen(&self) -> bool {
-        let Some(mut reopening) = self.reopening.try_lock() else { return false };
-        let served = self.served();
-        let attempt = reopening.attempt(&served.queue);
-        let can_go_on = attempt.is_ok();
-        match attempt {
-            Ok(Some(queue)) => *self.served.lock() = Served::new(queue, &served.status.name, served.status.concurrency),
-            Err(_) if served.is_closed() => self.ended.stop(),
-            Err(error) if !may_pass(&error) => self.fail(error),
-            Ok(None) | Err(_) => {}
-        }
-        can_go_on
     }
 
     /// Ends the worker with `error`, unless it already has one.

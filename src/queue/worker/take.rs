@@ -1,17 +1,13 @@
 //! How a worker takes its next jobs, on a thread or as a future.
 
-use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
-
-use futures_util::future::{Either, select};
 
 use crate::common::error::Result;
 use crate::platform::time::Deadline;
 use crate::queue::delivery::{Delivery, WHILE_HELD};
 use crate::queue::idle_taker::Wake;
-use crate::queue::reopen::PAUSE;
-use crate::queue::worker::run::{Run, Running, Served};
+use crate::queue::worker::outcome::PAUSE;
+use crate::queue::worker::run::{Run, Running};
 use crate::queue::{Backend, Queue};
 
 /// The most jobs that a worker takes in one call, which stores their delivery counts with one append.
@@ -19,53 +15,39 @@ const TAKE_MAX: usize = 256;
 /// The interval at which a worker that stops at an empty queue checks whether its other jobs have ended.
 const EMPTY_CHECK: Duration = Duration::from_millis(10);
 
-/// Blocks for the next jobs. Returns none after an error or an attempt to reopen the queue, and `None` once the worker has
-/// ended.
+/// Blocks for the next jobs. Returns none after an error, and `None` once the worker has ended.
 pub(super) fn take(run: &Run, free_slots: usize) -> Option<Vec<(Delivery, Running)>> {
     if run.is_over() {
         return None;
     }
-    let served = run.served();
-    let jobs = if served.queue.is_lost() {
-        run.reopen().then(Vec::new)
-    } else {
-        let is_last = run.stops_when_empty && served.is_idle();
-        let deadline = match () {
-            () if run.stops_when_empty => Deadline::after(if is_last { Duration::ZERO } else { EMPTY_CHECK }),
-            () if served.queue.can_be_lost() => Deadline::after(PAUSE),
-            () => Deadline::never(),
-        };
-        let size = take_size(&served.queue, free_slots);
-        begin(run, &served, served.queue.take_until(size, WHILE_HELD, deadline, &[&run.stop, &run.ended]), is_last)
+    let is_last = run.stops_when_empty && run.status.is_idle();
+    let deadline = match run.stops_when_empty {
+        true => Deadline::after(if is_last { Duration::ZERO } else { EMPTY_CHECK }),
+        false => Deadline::never(),
     };
+    let size = take_size(&run.queue, free_slots);
+    let jobs = begin(run, run.queue.take_until(size, WHILE_HELD, deadline, &[&run.stop, &run.ended]), is_last);
     if jobs.is_none() {
         run.pause();
     }
     Some(jobs.unwrap_or_default())
 }
 
-/// Waits for the next jobs, unless this `is_last` chance for the queue to have any. Returns none after an error, or an
-/// attempt to reopen the queue. Cancel-safe.
-pub(super) async fn take_async(run: &Arc<Run>, free_slots: usize, is_last: bool) -> Vec<(Delivery, Running)> {
-    let served = run.served();
-    let (threads, size) = (served.queue.context().fs.threads(), take_size(&served.queue, free_slots));
-    let jobs = if served.queue.is_lost() {
-        threads.unblock_with(run, |run| run.reopen()).await.then(Vec::new)
-    } else if is_last {
+/// Waits for the next jobs, unless this `is_last` chance for the queue to have any. Returns none after an error.
+/// Cancel-safe.
+pub(super) async fn take_async(run: &Run, free_slots: usize, is_last: bool) -> Vec<(Delivery, Running)> {
+    let (threads, size) = (run.queue.context().fs.threads(), take_size(&run.queue, free_slots));
+    let taken = if is_last {
         let take = move |queue: &Queue| {
             queue.take_until(size, WHILE_HELD, Deadline::after(Duration::ZERO), &[]).map(Unstarted)
         };
-        let taken = threads.unblock_with(&served.queue, take).await;
-        begin(run, &served, taken.map(|mut jobs| std::mem::take(&mut jobs.0)), true)
+        threads.unblock_with(&run.queue, take).await.map(|mut jobs| std::mem::take(&mut jobs.0))
     } else {
-        let taken = pin!(served.queue.take_locked_async(size, WHILE_HELD, Wake::InTurn));
-        match select(taken, pin!(served.queue.until_lost())).await {
-            Either::Left((taken, _)) => begin(run, &served, taken, false),
-            Either::Right(_) => Some(Vec::new()),
-        }
+        run.queue.take_locked_async(size, WHILE_HELD, Wake::InTurn).await
     };
+    let jobs = begin(run, taken, is_last);
     if jobs.is_none() && !run.ended.is_stopped() {
-        served.queue.pause_async().await;
+        run.queue.pause_async(PAUSE).await;
     }
     jobs.unwrap_or_default()
 }
@@ -81,21 +63,19 @@ impl Drop for Unstarted {
 
 /// Counts the jobs of a take as running, and ends the worker if its last take has found none. Returns `None` if the
 /// worker should pause.
-fn begin(
-    run: &Run,
-    served: &Arc<Served>,
-    taken: Result<Vec<Delivery>>,
-    is_last: bool,
-) -> Option<Vec<(Delivery, Running)>> {
-    let jobs = taken.map_err(|error| run.note_failed_take(served, error)).ok()?;
-    // The jobs of a lost queue may have been finished elsewhere.
-    if served.queue.is_lost() {
-        return Some(Vec::new());
-    }
+fn begin(run: &Run, taken: Result<Vec<Delivery>>, is_last: bool) -> Option<Vec<(Delivery, Running)>> {
+    let jobs = taken.map_err(|error| run.note_failed_take(error)).ok()?;
     if is_last && jobs.is_empty() {
+        // A node that is cut off delivers no jobs, so it cannot tell that there are none.
+        run.queue.context().knowledge.lease()?;
         run.ended.stop();
     }
-    Some(jobs.into_iter().map(|job| (job, served.begin_job())).collect())
+    let begin = |mut job: Delivery| {
+        // A handler that has lost its job may return `Ok` without having done it.
+        job.detour = None;
+        (job, run.begin_job())
+    };
+    Some(jobs.into_iter().map(begin).collect())
 }
 
 /// Returns how many jobs a worker takes at once.
@@ -106,5 +86,6 @@ fn take_size(queue: &Queue, free_slots: usize) -> usize {
         // A take serves one partition first, so each gets its share of the slots.
         Backend::Local(shared) => free_slots.div_ceil(shared.lines().len()).min(TAKE_MAX),
         Backend::Remote(_) => free_slots.min(TAKE_MAX),
+        Backend::Routed(route) => take_size(&route.last(), free_slots),
     }
 }

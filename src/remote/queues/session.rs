@@ -1,163 +1,114 @@
-//! The state that the threads of one worker session share.
+//! Carries a [worker session](crate::worker_session) to a listener.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
 
+use crate::admin::queues::messages::QueueReply;
 use crate::alert::Alert;
 use crate::broker::topic::context::BrokerContext;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
-use crate::common::sorted::SortedMap;
-use crate::common::types::TopicName;
-use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::time::Deadline;
-use crate::queue::open_queue::WorkerStatus;
-use crate::queue::remote::call::{Call, DeliveryKey, Pending, Settlement};
-use crate::remote::connector::Connector;
-use crate::remote::queues::channel::CLOSED;
+use crate::queue::job_info::Steering;
+use crate::queue::shared::Settings;
+use crate::remote::client::Client;
+use crate::remote::client::error::ClientError;
+use crate::remote::connector::{Connector, Target, ask};
 use crate::wire::native::NativeRequest;
-use crate::wire::native::queue::{LANES, SessionId, WorkerOperation, WorkerRequest, WorkerSettings};
+use crate::wire::native::queue::{WorkerReply, WorkerRequest};
+use crate::worker_session::link::SessionLink;
+use crate::worker_session::transport::{CLOSED, Channel, Failure, RETRY_DELAY, Transport};
 
-/// The kinds of calls. Each kind has lanes of its own, so a take is not queued behind an ack.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
-    /// Calls that usually need no fsync, except for a take in a cluster. They have one lane, so they keep their order.
-    Quick,
-    /// Acks. They have one lane, so those that arrive during an fsync share the next one.
-    Ack,
-    /// Calls that need fsyncs of their own. They have the remaining lanes, and a request has one of them.
-    Slow,
-}
-
-impl Kind {
-    pub(super) fn of(call: &Call) -> Self {
-        match call {
-            Call::Settle(_, Settlement::Ack) => Self::Ack,
-            Call::Settle(_, Settlement::AckWith(_) | Settlement::Reject { .. }) | Call::Redrive(_) => Self::Slow,
-            _ => Self::Quick,
+/// Opens a session. Blocks.
+///
+/// # Errors
+/// The broker's refusal, or [`Error::Timeout`].
+pub(super) fn open(
+    connector: &Connector,
+    context: &Arc<BrokerContext>,
+    client: u64,
+    queue: &str,
+    settings: &Settings,
+) -> Result<SessionLink> {
+    let (request_timeout, attempt_timeout) = (connector.request_timeout(), connector.attempt_timeout());
+    let deadline = Deadline::after(request_timeout);
+    let for_channels = connector.clone();
+    let channel = Box::new(move |timeout| -> Channel {
+        let mut connection = Connection { connector: for_channels.clone(), client: None, timeout };
+        Box::new(move |request| connection.send(request))
+    });
+    let transport = Transport { channel, client, request_timeout, attempt_timeout, reconnects: true };
+    let (for_steering, own, name) = (connector.clone(), Arc::clone(context), queue.to_owned());
+    let steer = Box::new(move |steering| own.check_open().and_then(|()| steer(&for_steering, &name, steering)));
+    SessionLink::open(transport, steer, context, queue, settings, |cause| {
+        if deadline.left().is_none() {
+            let problem = format!("this process cannot open the queue: {cause}");
+            context.alerts.raise(Alert::QueueProblem { queue: queue.into(), problem });
+            return false;
         }
-    }
+        let _ = connector.pause(RETRY_DELAY);
+        true
+    })
+}
 
-    pub(super) fn lanes(self) -> std::ops::Range<usize> {
-        match self {
-            Self::Quick => 0..1,
-            Self::Ack => 1..2,
-            Self::Slow => 2..LANES,
+/// A connection that is opened on demand, and moves to another node after a failure.
+struct Connection {
+    connector: Connector,
+    client: Option<Client>,
+    /// How long the client waits for a response.
+    timeout: Duration,
+}
+
+impl Connection {
+    fn send(&mut self, request: &WorkerRequest) -> Result<WorkerReply, Failure> {
+        let connector = &self.connector;
+        if connector.is_closed() {
+            return Err(Failure::Final(CLOSED));
         }
+        let client = match &mut self.client {
+            Some(client) => client,
+            none => none.insert(connector.try_client(self.timeout).map_err(|error| failure(connector, error, false))?),
+        };
+        let cause = match client.native(None, &NativeRequest::Queue(request.clone())) {
+            Ok(Ok(WorkerReply::Unavailable(cause))) => cause,
+            Ok(Ok(WorkerReply::Failed(error))) => return Err(Failure::Final(error.into_error())),
+            Ok(Ok(reply)) => return Ok(reply),
+            Ok(Err(error)) if error.is_retriable() || error.is_closed() => error.to_string(),
+            Ok(Err(error)) => return Err(Failure::Final(error)),
+            Err(error) => {
+                self.client = None;
+                return Err(failure(connector, error, true));
+            }
+        };
+        connector.redirect(client);
+        Err(Failure::Passing { cause, may_have_arrived: true })
     }
 }
 
-/// A call that has no answer yet.
-pub(super) struct Submitted {
-    pub(super) call: Call,
-    pub(super) pending: Arc<Pending>,
-    pub(super) deadline: Deadline,
-}
-
-/// The calls of one kind.
-#[derive(Default)]
-pub(super) struct Backlog {
-    pub(super) calls: VecDeque<Submitted>,
-    /// The number of lanes that have a thread, and how many of those are sending.
-    pub(super) threads: usize,
-    pub(super) busy: usize,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(super) enum Stage {
-    #[default]
-    Open,
-    /// No further call is accepted.
-    Draining,
-    /// The calls are answered, and the quick lane ends the session.
-    Ending,
-    Closed,
-}
-
-#[derive(Default)]
-pub(super) struct State {
-    pub(super) stage: Stage,
-    /// The session, or `None` from its loss until the next one is open.
-    pub(super) id: Option<SessionId>,
-    /// The error with which the broker keeps refusing to open a session.
-    pub(super) refusal: Option<Error>,
-    /// Whether the last heartbeat has failed.
-    pub(super) is_failing: bool,
-    /// The backlog of each [`Kind`].
-    pub(super) backlogs: [Backlog; 3],
-    /// The signals of the deliveries that have not been settled, which are used when their jobs are cancelled or lost.
-    pub(super) cancellations: SortedMap<DeliveryKey, StopHandle>,
-    pub(super) watches: Vec<Arc<Pending>>,
-    pub(super) workers: Vec<Weak<WorkerStatus>>,
-    /// Whether a worker was added since the last heartbeat.
-    pub(super) has_new_worker: bool,
-    /// The last sequence number in each lane whose answers have arrived.
-    pub(super) received: [u64; LANES],
-}
-
-pub(super) struct Session {
-    pub(super) connector: Connector,
-    pub(super) context: Arc<BrokerContext>,
-    /// The random number that identifies the remote broker handle to which the session belongs.
-    pub(super) client: u64,
-    pub(super) queue: String,
-    pub(super) topics: Vec<TopicName>,
-    pub(super) settings: WorkerSettings,
-    /// No call is answered and no other lock is taken while this one is held.
-    pub(super) state: Mutex<State>,
-    /// Wakes the threads of each [`Kind`] for their calls.
-    pub(super) submitted: [Condvar; 3],
-    /// Wakes the threads that wait for any other change of the state.
-    pub(super) changed: Condvar,
-}
-
-impl Session {
-    pub(super) fn request(&self, operation: WorkerOperation) -> NativeRequest {
-        NativeRequest::Queue(WorkerRequest { queue: self.queue.clone(), settings: self.settings.clone(), operation })
+fn failure(connector: &Connector, error: ClientError, may_have_arrived: bool) -> Failure {
+    if error.may_pass() {
+        Failure::Passing { cause: error.to_string(), may_have_arrived }
+    } else {
+        Failure::Final(connector.error(error))
     }
+}
 
-    /// Waits until `is_done` or `deadline`, and returns the locked state.
-    pub(super) fn wait(&self, deadline: Deadline, is_done: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock();
-        while let Some(left) = deadline.left().filter(|_| !is_done(&state)) {
-            self.changed.wait_for(&mut state, left);
+/// Runs `steering` on the broker. Blocks.
+fn steer(connector: &Connector, queue: &str, steering: Steering) -> Result<QueueReply> {
+    let may_repeat = steering.may_repeat();
+    let request = NativeRequest::Steer(queue.into(), steering);
+    let mut is_sent = false;
+    let what = "steering a job";
+    let timeout = connector.request_timeout();
+    let deadline = Deadline::after(timeout);
+    connector.call(what, |client| {
+        if std::mem::replace(&mut is_sent, true) && !may_repeat {
+            let way_out = "the connection to the broker was lost; the call may have taken effect, so look the job up";
+            return Ok(Err(Error::Timeout {
+                what,
+                after: timeout.saturating_sub(deadline.left().unwrap_or_default()),
+                way_out,
+            }));
         }
-        state
-    }
-
-    /// Returns the session's ID, and waits for one if the last session was lost.
-    ///
-    /// # Errors
-    /// [`Error::Timeout`], [`Error::Closed`], or the broker's refusal.
-    pub(super) fn wait_open(&self, deadline: Deadline) -> Result<SessionId> {
-        let state = self.wait(deadline, |it| it.id.is_some() || it.refusal.is_some() || it.stage > Stage::Open);
-        state.id.ok_or_else(|| match &state.refusal {
-            _ if state.stage > Stage::Open => CLOSED,
-            Some(refusal) => refusal.clone(),
-            None => self.timed_out(),
-        })
-    }
-
-    pub(super) fn timed_out(&self) -> Error {
-        let way_out = "the broker that has the queue open does not respond, and `Alert::QueueProblem` gives the cause; \
-                       the call may have taken effect, and any job that is not finished is delivered again";
-        Error::Timeout { what: "a call to a remote queue", after: self.connector.request_timeout(), way_out }
-    }
-
-    /// Gives up the session `id`, if it is the current one. The broker delivers its jobs again, so their handlers are told.
-    pub(super) fn give_up(&self, id: SessionId, cause: &str) {
-        let mut state = self.state.lock();
-        let is_news = state.id.take_if(|current| *current == id).is_some() && state.stage == Stage::Open;
-        let lost = Vec::from_iter(state.cancellations.extract_if(.., |key, _| key.session == id));
-        drop(state);
-        lost.iter().for_each(|(_, signal)| signal.stop());
-        self.changed.notify_all();
-        if is_news {
-            self.report(format!("the jobs that this process holds will be delivered again, because {cause}"));
-        }
-    }
-
-    pub(super) fn report(&self, problem: String) {
-        self.context.alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
-    }
+        ask(client, Target::Any, &request)
+    })?
 }

@@ -27,10 +27,10 @@ use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
 use crate::remote::client::share::{Acknowledge, AcquiredRecord, RecordLock, ShareMember, is_denied_topic};
 use crate::remote::connector::Connector;
-use crate::remote::queues::channel::{CLOSE_WAIT, CLOSED, RETRY_DELAY, THREAD};
 use crate::remote::spawn;
 use crate::ring::Notify;
 use crate::wire::protocol::error_code;
+use crate::worker_session::transport::{CLOSE_WAIT, CLOSED, RETRY_DELAY, THREAD};
 
 /// How long a fetch waits for jobs. A member's requests go one by one, so an ack can wait this long too.
 const FETCH_WAIT: Duration = Duration::from_millis(50);

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::broker::Broker;
 use crate::common::config::Acks;
 use crate::common::error::Error;
-use crate::common::types::PartitionId;
+use crate::common::types::{Offset, PartitionId, TopicIdPartition};
 use crate::queue::backoff::Backoff;
 use crate::queue::builder::QueueBuilder;
 use crate::queue::metrics::QueueMetrics;
@@ -44,7 +44,19 @@ const STEERING_MARK: u64 = 0x4857_0003 << 32;
 
 /// Returns the number of a client of this release, given a random one.
 pub(crate) fn client_number(random: u64) -> u64 {
-    STEERING_MARK | (random >> 32)
+    STEERING_MARK | (random >> 33)
+}
+
+/// The bits that are all set in the number of a node, and in no other client's of this release.
+const NODE_MARK: u64 = 0xfff << 20;
+
+/// Returns the number under which a node opens the sessions of its handles, given a random one.
+pub(crate) fn node_number(random: u64) -> u64 {
+    client_number(random) | NODE_MARK
+}
+
+pub(crate) fn is_node(client: u64) -> bool {
+    knows_steering(client) && client & NODE_MARK == NODE_MARK
 }
 
 pub(crate) fn knows_steering(client: u64) -> bool {
@@ -125,6 +137,10 @@ pub(crate) enum WorkerCall {
     Metrics,
     /// Stands for a call that the client may not make. Its answer is the error.
     Refused(CallError),
+    /// Waits for the jobs that were sent before the call. Only nodes send this and the next call, from feature level 5.
+    CatchUp,
+    /// Acks the job at an offset, which an earlier session has delivered.
+    AckMoved(TopicIdPartition, Offset),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -134,7 +150,7 @@ pub(crate) enum WorkerAnswer {
     Jobs(Vec<DeliveredJob>),
     Redriven(u64),
     Metrics(Box<MetricValues>),
-    /// The take was not run, because the reply is full.
+    /// The take was not run, because the reply is full or the node is catching up.
     Postponed,
     Failed(CallError),
     /// As `Metrics`, with the figures that [`MetricValues`] lacks.

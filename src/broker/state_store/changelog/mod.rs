@@ -40,6 +40,7 @@ use crate::broker::state_store::prepared_gaps;
 use crate::broker::state_store::writer_fence;
 use crate::broker::state_store::writer_fence::{Gate, WriterFence};
 use crate::broker::topic::handle::Topic;
+use crate::broker::topic::knowledge::Knowledge;
 use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
 use crate::common::config::{OpenMode, Start, TopicConfig, Visibility};
@@ -588,6 +589,22 @@ impl Changelog {
             Role::Writer(claim) => claim.confirm(),
             Role::Follower(_) => Err(Error::NotCoordinator { what: self.partition.name().topic.to_string() }),
         }
+    }
+
+    /// Returns whether this node has a lease, and was [confirmed](WriterFence::is_confirmed_in) as the writer in it.
+    pub(crate) fn is_confirmed(&self, knowledge: &Knowledge) -> bool {
+        self.fence().is_none_or(|fence| knowledge.lease().is_some_and(|lease| fence.is_confirmed_in(lease)))
+    }
+
+    /// Calls [`WriterFence::set_lease`].
+    pub(crate) fn set_lease(&self, lease: Option<u64>) {
+        self.fence().inspect(|fence| fence.set_lease(lease));
+    }
+
+    /// Blocks until a replicated changelog has no write on its way, or until `deadline`.
+    pub(crate) fn wait_for_writes(&self, deadline: Deadline) {
+        self.flush_deferred();
+        self.fence().inspect(|fence| fence.wait_for_all(deadline));
     }
 
     /// Calls [`WriterFence::is_confirmed_by_leader`].

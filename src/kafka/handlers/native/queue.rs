@@ -93,6 +93,9 @@ fn authorize(
             WorkerCall::Redrive(_) => may_take.clone().and_then(|()| may_redrive()),
             WorkerCall::Settle(_, Settlement::AckWith(batches)) => admit_output(session, batches),
             WorkerCall::Settle(..) | WorkerCall::Refused(_) => Ok(()),
+            WorkerCall::CatchUp | WorkerCall::AckMoved(..) => {
+                Err(Error::Unsupported { what: "only a node of the cluster may make this call".into() })
+            }
         };
         if let Err(error) = allowed {
             *call = WorkerCall::Refused(CallError::from(error));

@@ -9,8 +9,8 @@ use crate::common::error::Error;
 use crate::platform::time::Deadline;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::remote::call::{Answer, DeliveryKey};
-use crate::remote::queues::channel::{Channel, Failure, RETRY_DELAY};
-use crate::remote::queues::session::{Session, Stage, State};
+use crate::worker_session::transport::{Channel, Failure, RETRY_DELAY};
+use crate::worker_session::state::{Session, Stage, State};
 use crate::wire::native::queue::{
     HEARTBEAT_INTERVAL, RunningWorker, SESSION_TIMEOUT, SessionId, WORKERS_MAX, WorkerOperation, WorkerReply,
 };
@@ -22,13 +22,13 @@ const REFUSAL_GRACE: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Returns a channel that gives up on a node early enough to keep the session alive through another.
-pub(super) fn channel_for_heartbeats() -> Channel {
-    Channel::new(SESSION_TIMEOUT * 2 / 3)
+pub(super) fn channel_for_heartbeats(session: &Session) -> Channel {
+    (session.transport.channel)(SESSION_TIMEOUT * 2 / 3)
 }
 
 /// Asks the broker for a new session, once.
 pub(super) fn open(session: &Session, channel: &mut Channel) -> Result<SessionId, Failure> {
-    match channel.send(&session.connector, &session.request(WorkerOperation::Open { client: session.client }))? {
+    match channel(&session.request(WorkerOperation::Open { client: session.transport.client }))? {
         WorkerReply::Opened(id) => Ok(id),
         _ => Err(Failure::Passing { cause: "the broker is closing".into(), may_have_arrived: true }),
     }
@@ -50,9 +50,17 @@ pub(super) fn run(session: &Session, mut channel: Channel, id: SessionId) {
             drop(session.wait(Deadline::never(), |it| it.stage == Stage::Closed));
             return;
         }
+        if id.is_none() && !session.transport.reconnects {
+            end_watches(session);
+            if let Some(id) = own {
+                // If this fails, the session times out.
+                let _ = channel(&session.request(WorkerOperation::End { session: id, is_orderly: false }));
+            }
+            return;
+        }
         if id.is_none() && own.take().is_some() {
             // A lane has given up the session, so end it on the broker too.
-            channel = channel_for_heartbeats();
+            channel = channel_for_heartbeats(session);
         }
         let result = match id {
             Some(id) => beat(session, &mut channel, id).map(|is_alive| own = is_alive.then_some(id)),
@@ -105,7 +113,7 @@ fn beat(session: &Session, channel: &mut Channel, id: SessionId) -> Result<bool,
     let (waits, received) = (!state.watches.is_empty() && !state.is_failing, state.received);
     drop(state);
     let request = session.request(WorkerOperation::Heartbeat { session: id, waits, workers, received });
-    let mut reply = channel.send(&session.connector, &request)?;
+    let mut reply = channel(&request)?;
     if let WorkerReply::Cancelled { has_work, numbers } = reply {
         let signal = |number| session.state.lock().cancellations.remove(&DeliveryKey { session: id, number });
         numbers.into_iter().filter_map(signal).for_each(|signal| signal.stop());

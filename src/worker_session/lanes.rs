@@ -7,8 +7,8 @@ use crate::platform::time::Deadline;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, RemoteJob};
 use crate::queue::store::job_record::JobRecord;
-use crate::remote::queues::channel::{CLOSED, Channel, Failure, RETRY_DELAY};
-use crate::remote::queues::session::{Kind, Session, Stage, Submitted};
+use crate::worker_session::transport::{CLOSED, Channel, Failure, RETRY_DELAY};
+use crate::worker_session::state::{Kind, Session, Stage, Submitted};
 use crate::wire::native::queue::{
     CALLS_MAX, DeliveredJob, SessionId, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply,
 };
@@ -34,7 +34,7 @@ enum Outcome {
 
 /// Sends the calls of `kind` in the lane `index`, until the link closes.
 pub(super) fn run(session: &Session, kind: Kind, index: usize) {
-    let mut lane = Lane { session, index, sequence: 0, channel: Channel::new(session.connector.attempt_timeout()) };
+    let mut lane = Lane { session, index, sequence: 0, channel: (session.transport.channel)(session.transport.attempt_timeout) };
     let calls_max = match kind {
         Kind::Quick => QUICK_CALLS_MAX,
         Kind::Ack => CALLS_MAX,
@@ -64,7 +64,7 @@ pub(super) fn run(session: &Session, kind: Kind, index: usize) {
         if let Some(id) = id {
             // If this fails, the session ends with the connection of its heartbeats.
             let end = session.request(WorkerOperation::End { session: id, is_orderly: true });
-            let _ = lane.channel.send(&session.connector, &end);
+            let _ = (lane.channel)(&end);
         }
         session.state.lock().stage = Stage::Closed;
         session.changed.notify_all();
@@ -97,6 +97,7 @@ impl Lane<'_> {
                     for (submitted, answer) in answered {
                         match self.convert(id, answer) {
                             Some(answer) => submitted.pending.complete(answer),
+                            None if deadline.left().is_none() => submitted.pending.complete(Err(session.timed_out())),
                             None => calls.push(submitted),
                         }
                     }
@@ -109,8 +110,7 @@ impl Lane<'_> {
                         let error = Error::Timeout {
                             what: "a call to a remote queue",
                             after: session
-                                .connector
-                                .request_timeout()
+                                .transport.request_timeout
                                 .saturating_sub(deadline.left().unwrap_or_default()),
                             way_out: "its session with the broker has ended; the call may have taken effect, and any job \
                                       that is not finished is delivered again",
@@ -138,6 +138,8 @@ impl Lane<'_> {
             Call::Settle(key, settlement) => WorkerCall::Settle(key.number, settlement.clone()),
             Call::Redrive(max) => WorkerCall::Redrive(*max),
             Call::Metrics => WorkerCall::Metrics,
+            Call::CatchUp => WorkerCall::CatchUp,
+            Call::AckMoved(place, offset) => WorkerCall::AckMoved(*place, *offset),
             Call::Watch => unreachable!("the heartbeats serve watches"),
         };
         self.sequence += 1;
@@ -145,7 +147,7 @@ impl Lane<'_> {
         let request = session.request(WorkerOperation::Calls { session: id, lane, sequence, calls: calls.collect() });
         let mut is_first_arrival = true;
         loop {
-            match self.channel.send(&session.connector, &request) {
+            match (self.channel)(&request) {
                 Ok(WorkerReply::Answers(answers)) if answers.len() == count => return Ok(Outcome::Answers(answers)),
                 Ok(WorkerReply::Lost { is_certain }) => {
                     return Ok(Outcome::Lost { is_certain: is_certain && is_first_arrival });

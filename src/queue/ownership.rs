@@ -1,0 +1,78 @@
+//! What the node that has a queue open does because the queue can move: it checks that it is still the owner, hands its running
+//! jobs back, and accepts the acks of the previous owner's deliveries.
+
+use std::time::Duration;
+
+use crate::broker::topic::knowledge::Freshness;
+use crate::common::config::Start;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, TopicIdPartition};
+use crate::platform::sync::Ordering;
+use crate::platform::time::Deadline;
+use crate::queue::open_queue::{LAST_WRITES_WAIT, OpenQueue};
+use crate::queue::partition::commit::CommitPolicy;
+use crate::queue::shared::Shared;
+
+impl OpenQueue {
+    /// Ends this node's hold on the queue, although handles may remain. The running deliveries do not count, unless the queue
+    /// was already lost. Blocks briefly.
+    pub(crate) fn give_up(&self) {
+        self.give_up_within(LAST_WRITES_WAIT);
+    }
+
+    pub(super) fn give_up_within(&self, time: Duration) {
+        // Relaxed: the partitions' locks, taken next, publish the flag to whoever finds a job abandoned.
+        self.is_given_up.store(true, Ordering::Relaxed);
+        for line in self.partitions() {
+            line.outcomes().release_taken();
+        }
+        // The next owner fences every write that is still on its way.
+        self.table.changelog().wait_for_writes(Deadline::after(time));
+        self.table.changelog().give_up(Error::NotCoordinator { what: self.membership.group().into() });
+        self.membership.release();
+        self.changed.notify_all();
+    }
+}
+
+impl Shared {
+    /// Returns how current this node's view of the handles' jobs is.
+    pub(crate) fn freshness(&self) -> Freshness {
+        let knowledge = &self.queue.context.knowledge;
+        if !self.queue.table.changelog().is_confirmed(knowledge) && knowledge.freshness([]) == Freshness::Current {
+            return Freshness::CatchingUp;
+        }
+        if knowledge.is_current() {
+            return Freshness::Current;
+        }
+        knowledge.freshness(self.lines().iter().map(|line| line.partition().shard()))
+    }
+
+    /// Blocks until this node has the jobs that were sent before the call, in the partitions that have a quorum.
+    pub(crate) fn catch_up(&self) -> Result<()> {
+        self.follow_topics()?;
+        self.queue.catch_up(&self.lines())
+    }
+
+    /// Acks a job that an earlier owner or session has delivered, whoever holds it now. Returns `false` if it has died or was
+    /// cancelled. Blocks until the ack is durable.
+    pub(crate) fn ack_moved(&self, place: TopicIdPartition, offset: Offset) -> Result<bool> {
+        self.follow_topics()?;
+        let lines = self.lines();
+        let Some(line) = lines.iter().find(|line| line.partition().log().partition_key() == place) else {
+            return Ok(false);
+        };
+        line.topic().catch_up_for(place.1, Start::Offset(offset.saturating_add(1)))?;
+        if offset >= line.intake().catch_up()? {
+            return Ok(false);
+        }
+        self.queue.drop_duplicates(line);
+        if line.single_jobs().ack_moved(offset)? {
+            self.queue.counters.acked.add(1);
+            self.queue.changed.notify_all();
+            line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
+            self.schedule_commit(line);
+        }
+        self.wait_for(self.queue.table.changelog().end())?;
+        Ok(line.single_jobs().may_have_succeeded(offset))
+    }
+}

@@ -1,0 +1,165 @@
+//! The state that the threads of one worker session share.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+
+use crate::alert::{Alert, Alerts};
+use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
+use crate::common::types::TopicName;
+use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
+use crate::platform::time::Deadline;
+use crate::queue::open_queue::WorkerStatus;
+use crate::queue::remote::call::{Call, DeliveryKey, Pending, Settlement};
+use crate::wire::native::queue::{LANES, SessionId, WorkerOperation, WorkerRequest, WorkerSettings};
+use crate::worker_session::transport::{CLOSED, Transport};
+
+/// The kinds of calls. Each kind has lanes of its own, so a take is not queued behind an ack.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Kind {
+    /// Calls that usually need no fsync, except for a take in a cluster. They have one lane, so they keep their order.
+    Quick,
+    /// Acks. They have one lane, so those that arrive during an fsync share the next one.
+    Ack,
+    /// Calls that need fsyncs of their own. They have the remaining lanes, and a request has one of them.
+    Slow,
+}
+
+impl Kind {
+    pub(super) fn of(call: &Call) -> Self {
+        match call {
+            Call::Settle(_, Settlement::Ack) => Self::Ack,
+            Call::Settle(_, Settlement::AckWith(_) | Settlement::Reject { .. }) | Call::Redrive(_) => Self::Slow,
+            Call::CatchUp | Call::AckMoved(..) => Self::Slow,
+            _ => Self::Quick,
+        }
+    }
+
+    pub(super) fn lanes(self) -> std::ops::Range<usize> {
+        match self {
+            Self::Quick => 0..1,
+            Self::Ack => 1..2,
+            Self::Slow => 2..LANES,
+        }
+    }
+}
+
+/// A call that has no answer yet.
+pub(super) struct Submitted {
+    pub(super) call: Call,
+    pub(super) pending: Arc<Pending>,
+    pub(super) deadline: Deadline,
+}
+
+/// The calls of one kind.
+#[derive(Default)]
+pub(super) struct Backlog {
+    pub(super) calls: VecDeque<Submitted>,
+    /// The number of lanes that have a thread, and how many of those are sending.
+    pub(super) threads: usize,
+    pub(super) busy: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) enum Stage {
+    #[default]
+    Open,
+    /// No further call is accepted.
+    Draining,
+    /// The calls are answered, and the quick lane ends the session.
+    Ending,
+    Closed,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) stage: Stage,
+    /// The session, or `None` from its loss until the next one is open.
+    pub(super) id: Option<SessionId>,
+    /// The error with which the broker keeps refusing to open a session.
+    pub(super) refusal: Option<Error>,
+    /// Whether the last heartbeat has failed.
+    pub(super) is_failing: bool,
+    /// The backlog of each [`Kind`].
+    pub(super) backlogs: [Backlog; 3],
+    /// The signals of the deliveries that have not been settled, which are used when their jobs are cancelled or lost.
+    pub(super) cancellations: SortedMap<DeliveryKey, StopHandle>,
+    pub(super) watches: Vec<Arc<Pending>>,
+    pub(super) workers: Vec<Weak<WorkerStatus>>,
+    /// Whether a worker was added since the last heartbeat.
+    pub(super) has_new_worker: bool,
+    /// The last sequence number in each lane whose answers have arrived.
+    pub(super) received: [u64; LANES],
+}
+
+pub(super) struct Session {
+    pub(super) transport: Transport,
+    pub(super) alerts: Arc<Alerts>,
+    pub(super) queue: String,
+    pub(super) topics: Vec<TopicName>,
+    pub(super) settings: WorkerSettings,
+    /// No call is answered and no other lock is taken while this one is held.
+    pub(super) state: Mutex<State>,
+    /// Wakes the threads of each [`Kind`] for their calls.
+    pub(super) submitted: [Condvar; 3],
+    /// Wakes the threads that wait for any other change of the state.
+    pub(super) changed: Condvar,
+}
+
+impl Session {
+    pub(super) fn request(&self, operation: WorkerOperation) -> WorkerRequest {
+        WorkerRequest { queue: self.queue.clone(), settings: self.settings.clone(), operation }
+    }
+
+    /// Returns whether the session has ended, and is not going to be replaced.
+    pub(super) fn is_lost(&self, state: &State) -> bool {
+        state.id.is_none() && !self.transport.reconnects
+    }
+
+    /// Waits until `is_done` or `deadline`, and returns the locked state.
+    pub(super) fn wait(&self, deadline: Deadline, is_done: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock();
+        while let Some(left) = deadline.left().filter(|_| !is_done(&state)) {
+            self.changed.wait_for(&mut state, left);
+        }
+        state
+    }
+
+    /// Returns the session's ID, and waits for one if the last session was lost.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`], [`Error::Closed`], or the broker's refusal.
+    pub(super) fn wait_open(&self, deadline: Deadline) -> Result<SessionId> {
+        let state = self
+            .wait(deadline, |it| it.id.is_some() || it.refusal.is_some() || it.stage > Stage::Open || self.is_lost(it));
+        state.id.ok_or_else(|| match &state.refusal {
+            _ if state.stage > Stage::Open => CLOSED,
+            Some(refusal) => refusal.clone(),
+            None => self.timed_out(),
+        })
+    }
+
+    pub(super) fn timed_out(&self) -> Error {
+        let way_out = "the broker that has the queue open does not respond, and `Alert::QueueProblem` gives the cause; \
+                       the call may have taken effect, and any job that is not finished is delivered again";
+        Error::Timeout { what: "a call to a remote queue", after: self.transport.request_timeout, way_out }
+    }
+
+    /// Gives up the session `id`, if it is the current one. The broker delivers its jobs again, so their handlers are told.
+    pub(super) fn give_up(&self, id: SessionId, cause: &str) {
+        let mut state = self.state.lock();
+        let is_news = state.id.take_if(|current| *current == id).is_some() && state.stage == Stage::Open;
+        let lost = Vec::from_iter(state.cancellations.extract_if(.., |key, _| key.session == id));
+        drop(state);
+        lost.iter().for_each(|(_, signal)| signal.stop());
+        self.changed.notify_all();
+        if is_news {
+            self.report(format!("the jobs that this process holds will be delivered again, because {cause}"));
+        }
+    }
+
+    pub(super) fn report(&self, problem: String) {
+        self.alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
+    }
+}
