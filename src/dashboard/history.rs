@@ -86,6 +86,7 @@ impl History {
         self.topics.retain(|name, _| open.contains(name));
         let mut sum = Rates::default();
         for (name, flow) in flows {
+            let is_internal = name.is_internal();
             let series = self.topics.entry(name);
             let is_known = matches!(series, std::collections::hash_map::Entry::Occupied(_));
             let series = series.or_default();
@@ -93,7 +94,8 @@ impl History {
             let rates = elapsed.filter(|_| is_known).map_or_else(Rates::default, |elapsed| series.rates(flow, elapsed));
             series.flow = flow;
             series.push(rates);
-            sum.records_in += rates.records_in;
+            // Like the total of records, this leaves out internal topics, where each new writer skips many offsets.
+            sum.records_in += if is_internal { 0.0 } else { rates.records_in };
             sum.bytes_in += rates.bytes_in;
             sum.bytes_out += rates.bytes_out;
         }

@@ -357,10 +357,11 @@ impl Broker {
     /// the coordinator, so that a sum over the nodes counts each once.
     #[cfg(feature = "dashboard")]
     pub(crate) fn snapshot_with_all_groups(&self) -> Result<MetricsSnapshot> {
+        use crate::admin::queues::local::lacks_quorum;
         use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 
         let mut snapshot = self.snapshot()?;
-        if !self.role().node().is_some_and(|node| node.term().is_none() && node.has_majority()) {
+        if !self.role().node().is_some_and(|node| node.term().is_none() && node.has_majority()) || lacks_quorum(self) {
             return Ok(snapshot);
         }
         let GroupAdminResponse::Listed(listed) = self.send_group_admin(GroupAdminRequest::List)? else {

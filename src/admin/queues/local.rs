@@ -13,8 +13,10 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::table::Table as _;
+use crate::broker::topic::knowledge::Freshness;
 use crate::common::config::{OnThrottle, Start};
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
 use crate::queue::access::Access;
@@ -33,6 +35,7 @@ use crate::queue::store::state_store::{QUEUE_TOPIC, worker_settings};
 pub(crate) fn list(broker: &Broker) -> Result<Vec<String>> {
     let (groups, registry) = (broker.all_groups(), broker.registry());
     registry.context().check_open()?;
+    registry.refresh(None)?;
     let mut names: SortedSet<String> =
         groups.share_groups.store()?.table().entries().into_iter().map(|it| it.0).collect();
     let committed = groups.read_only_offsets()?.map(|offsets| commits_of_queues(&offsets));
@@ -54,8 +57,18 @@ pub(crate) fn list(broker: &Broker) -> Result<Vec<String>> {
     Ok(names.into_iter().collect())
 }
 
+/// Returns whether `broker` is a node that would wait in vain for its coordinator. Blocks during an election.
+pub(crate) fn lacks_quorum(broker: &Broker) -> bool {
+    // A node that is still catching up after the wait has a quorum.
+    let _ = broker.registry().context().knowledge.wait_for(ShardKey::METADATA, Freshness::Unknown);
+    broker.role().node().is_some_and(|node| node.is_cut_off())
+}
+
 /// Returns whether a queue is open on some node, or the coordinator cannot say.
 pub(crate) fn may_be_open(broker: &Broker, queue: &str) -> bool {
+    if lacks_quorum(broker) {
+        return true;
+    }
     let described = broker.send_group_admin(GroupAdminRequest::Describe(queue.into()));
     !matches!(described, Ok(GroupAdminResponse::Described { is_reserved: false, .. }))
 }
@@ -144,6 +157,7 @@ impl AuthorizedCommand {
         // A user without access to the group must not learn whether it exists.
         accesses.iter().try_for_each(|access| access.check(caller, name, &[], &[]))?;
         context.check_open()?;
+        broker.registry().refresh(None)?;
         if matches!(command, Command::Steer(Steering::RedriveAsNew(_)))
             && context.role().supports(Capability::JobOutcomes) == Some(false)
         {
@@ -216,7 +230,9 @@ impl AuthorizedCommand {
                 let mut description = view().describe();
                 let open = broker.extension(QueueRegistry::default).find(name);
                 description.oldest_age = open.and_then(|open| open.gauge().read()?.oldest_age);
-                if is_elsewhere {
+                if lacks_quorum(broker) {
+                    description.warnings.push("this node reaches no quorum, so the figures may be outdated".into());
+                } else if is_elsewhere {
                     let warning = "the node that has the queue open does not respond, or runs an earlier release";
                     description.warnings.push(warning.into());
                 }

@@ -50,7 +50,7 @@ export function table(caption, columns, rows, empty) {
   const head = ({ head, is, sort }) =>
     h("th", { scope: "col", class: is, "aria-sort": sort === true ? (is?.includes("name") ? "ascending" : "descending") : null },
       typeof sort === "string" ? h("a", { href: sort }, head) : head);
-  const cell = (row) => ({ cell, is }, at) => h(at ? "td" : "th", { class: is, scope: at ? null : "row" }, cell(row));
+  const cell = (row) => ({ cell, head, is }, at) => h(at ? "td" : "th", { class: is, "data-head": head, scope: at ? null : "row" }, cell(row));
   return h("div", { class: "scroll", tabindex: "0", role: "region", "aria-label": caption },
     h("table", {},
       h("caption", { class: "unseen" }, caption),

@@ -13,8 +13,12 @@ const warning = (words) => h("span", { class: "bad" }, words);
 
 export const overview = {
   title: () => "Overview",
-  asks: () => ["overview", "topics?sort=in&limit=5", "groups?sort=lag&limit=5"],
-  show: (_path, _question, [all, busiest, slowest]) => [
+  // A node without a quorum cannot list the groups, but knows which nodes are down.
+  load: (_path, _question, ask) => {
+    const part = (query) => ask(query).catch((error) => ({ error: error.message }));
+    return Promise.all([ask("overview"), ask("topics?sort=in&limit=5"), part("groups?sort=lag&limit=5"), part("queues?limit=50")]);
+  },
+  show: (_path, _question, [all, busiest, slowest, stored]) => [
     h("h1", { tabindex: "-1" }, "Overview"),
     notices(all),
     failedPipelines(all.pipelines.filter(({ state }) => state === "failed")),
@@ -22,7 +26,7 @@ export const overview = {
       ["Topics", brief(all.topics), plural(all.partitions, "partition")],
       ["Records", brief(all.size.records), all.closed ? `excluding ${plural(all.closed, "topic")} not opened yet` : null],
       ["Size on disk", bytes(all.size.bytes), all.disk.free_bytes === null ? null : `${bytes(all.disk.free_bytes)} free`],
-      ["Groups", brief(all.groups), all.groups_behind ? `${count(all.groups_behind)} with lag` : "no lag"],
+      slowest.error ? ["Groups", "unknown"] : ["Groups", brief(all.groups), all.groups_behind ? `${count(all.groups_behind)} with lag` : "no lag"],
     ),
     h("div", { class: "graphs" },
       graph("Records in", all.rates.records_in, all.looks, rate(all.rates.records_in_now), rate),
@@ -31,9 +35,11 @@ export const overview = {
     all.cluster && clusterMap(all.cluster),
     all.pipelines.length > 0 && section("Pipelines", pipelineTable(all.pipelines)),
     section("Busiest topics", topicTable(busiest, null, "There are no topics yet.")),
-    section("Groups with the highest lag", groupTable(slowest, null, "There are no consumer groups yet.")),
+    section("Groups with the highest lag", slowest.error ? warnings([slowest.error]) : groupTable(slowest, null, "There are no consumer groups yet.")),
     all.alerts.length > 0 && section("Alerts", happened(all.alerts)),
-    all.queues.length > 0 && section("Queues", queueTable(all.queues)),
+    stored.error
+      ? section("Queues", warnings([stored.error]))
+      : stored.matching > 0 && section("Queues", queueTable(stored.queues, ""), rest(stored.matching, stored.queues)),
     all.memory_topics.length > 0 && section("Memory topics", memoryTable(all.memory_topics)),
     all.ports.length > 0 && section("Kafka listeners", portTable(all.ports)),
     all.client_count > 0 && section("Connected clients", clientTable(all.clients), rest(all.client_count, all.clients)),
@@ -93,16 +99,15 @@ function pipelineLag({ name, kind, lag }) {
   return kind === "sink" ? link(to(["group", `__pipeline.${name}`]), count(lag)) : count(lag);
 }
 
-const queueTable = (queues) =>
+const queueTable = (queues, empty) => [
+  warnings(queues.flatMap((it) => it.warnings.map((words) => `${it.name}: ${words}`))),
   table("Queues", [
-    { head: "Queue", is: "name", cell: ({ queue }) => queueLink(queue) },
-    { head: "Ready", is: "number", cell: ({ metrics }) => count(metrics.ready) },
-    { head: "Running", is: "number", cell: ({ metrics }) => count(metrics.in_flight) },
-    { head: "Waiting", is: "number", cell: ({ metrics }) => count(metrics.delayed) },
-    { head: "Acked", is: "number minor", cell: ({ metrics }) => count(metrics.acked) },
-    { head: "Dead letters written", is: "number minor", cell: ({ metrics }) => count(metrics.dead_lettered) },
-    { head: "Oldest job", is: "number", cell: ({ metrics }) => age(metrics.oldest_age) },
-  ], queues, "");
+    { head: "Queue", is: "name", cell: ({ name }) => queueLink(name) },
+    ...jobColumns("ready", "running", "waiting", "dead"),
+    { head: "Workers", is: "number minor", cell: ({ worker_count }) => known(worker_count) },
+    { head: "Topics", is: "minor", cell: (it) => topicLinks(it.topics) },
+  ], queues, empty),
+];
 
 const memoryTable = (topics) =>
   table("Memory topics", [
@@ -432,13 +437,7 @@ export const queues = {
   show: (path, question, [found]) => [
     h("h1", { tabindex: "-1" }, "Queues"),
     filter("Name contains", question),
-    warnings(found.queues.flatMap((it) => it.warnings.map((words) => `${it.name}: ${words}`))),
-    table("Queues", [
-      { head: "Queue", is: "name", cell: ({ name }) => queueLink(name) },
-      ...jobColumns("ready", "running", "waiting", "dead"),
-      { head: "Workers", is: "number minor", cell: ({ worker_count }) => known(worker_count) },
-      { head: "Topics", is: "minor", cell: (it) => topicLinks(it.topics) },
-    ], found.queues, question.filter ? "No queue matches this filter." : "There are no queues yet."),
+    queueTable(found.queues, question.filter ? "No queue matches this filter." : "There are no queues yet."),
     pager(path, question, found.matching, found.queues.length),
   ],
 };

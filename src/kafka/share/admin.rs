@@ -42,7 +42,10 @@ impl AuthorizedCommand {
             && broker.extension(QueueRegistry::default).find(queue).is_none()
             && local::may_be_open(broker, queue);
         let principal = sender.principal().map(ToString::to_string).unwrap_or_default();
-        match transport.filter(|_| is_elsewhere).and_then(|it| it.administer(queue, self, principal)) {
+        match transport
+            .filter(|_| is_elsewhere && !local::lacks_quorum(broker))
+            .and_then(|it| it.administer(queue, self, principal))
+        {
             Some(reply) => reply,
             None => self.run(sender, queue, &service.host.members(queue), is_elsewhere),
         }
