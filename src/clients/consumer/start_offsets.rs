@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::platform::time::Deadline;
 use crate::alert::Alert;
 use crate::broker::group::membership::Membership;
 use crate::broker::group::resume::ResumePoints;
@@ -17,6 +18,9 @@ use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
 use crate::log::sync_many::sync_all;
+
+/// How long a consumer waits for its coordinator to store the start offsets. A rebalance can hold them up, and may need this thread.
+const STORE_WAIT: Duration = Duration::from_secs(3);
 
 /// Where a consumer starts in one partition.
 pub(super) enum Resolved {
@@ -54,11 +58,16 @@ impl StartOffsets {
         if self.start == Start::Latest
             && resume_points.get().is_some()
             && let Some(joined) = &self.joined
-            && let Membership::Local(member) = &**joined.member()
         {
-            // The start offsets must survive a power cut, but a full disk must not stop a consumer.
-            let changelog = member.offsets().changelog();
-            let _ = changelog.sync_to(changelog.end());
+            match &**joined.member() {
+                // The start offsets must survive a power cut, but a full disk must not stop a consumer.
+                Membership::Local(member) => {
+                    let changelog = member.offsets().changelog();
+                    let _ = changelog.sync_to(changelog.end());
+                }
+                // The coordinator dates the group's start when it hears of it. Records that are sent next must be newer.
+                Membership::Remote(member) => member.wait_applied(Deadline::after(STORE_WAIT)),
+            }
         }
         starts
     }

@@ -241,6 +241,14 @@ impl RemoteMember {
         }
     }
 
+    /// Blocks until the coordinator has applied the queued operations, the membership ends, or `deadline` passes.
+    pub(crate) fn wait_applied(&self, deadline: Deadline) {
+        self.0.changed.wait_without_spinning(deadline, || {
+            let state = self.0.state.lock();
+            (state.operations.is_empty() || matches!(state.status, MemberStatus::Ended(_))).then_some(())
+        });
+    }
+
     /// Leaves the group, as dropping the member does.
     pub(crate) fn leave(&self) {
         self.0.leave();
