@@ -124,7 +124,7 @@ impl<T> ChannelBuilder<T> {
     pub fn open_sender(self) -> Result<Sender<T>> {
         let topic = self.topic()?;
         match self.register_queue(&topic) {
-            // A receiver on another node has registered it, this principal may only send, or the broker has no queues.
+            // A receiver on an older node has registered it, this principal may only send, or the broker has no queues.
             Ok(()) | Err(Error::GroupInUse { .. } | Error::Denied { .. } | Error::Unsupported { .. }) => {
                 self.sender(&topic)
             }

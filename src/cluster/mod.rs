@@ -123,8 +123,8 @@ impl BrokerBuilder {
     /// - A node never votes or acknowledges from its page cache. In return, it can rejoin as the same member after a
     ///   power loss.
     /// - A node that is neither the leader nor the sender sees a record up to 2 ms after the other nodes.
-    /// - A consumer that cannot reach the coordinator may be evicted a few seconds before it notices. It cannot commit
-    ///   during that time.
+    /// - A consumer that cannot reach the coordinator stops reading after 6 s, when it may have been evicted. It cannot
+    ///   commit during that time, and reports its partitions as lost after its session timeout.
     /// - Each replica compacts independently. Replicas agree on the latest value of each key, but not on how many older
     ///   values remain.
     /// - Creating a topic with many partitions does not delay sends, because the nodes create its files before it is

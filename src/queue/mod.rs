@@ -176,16 +176,23 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// # In a cluster
 ///
-/// A queue can be open on one node at a time, which also serves its remote workers. Any node or client can send jobs.
-/// If that node does not store a partition, a priority applies once the node has fetched the job, so a few other jobs
+/// Every node can build the queue and use all its methods. The first one becomes the queue's *owner*, and the handles of the
+/// others forward to it, each through a [session](#workers-on-other-hosts) on the cluster port. When the owner stops, another
+/// node with a handle takes over. Calls wait for that within the node's request timeout, even a `take` with a shorter one.
+///
+/// The jobs that were running are then delivered again. After an orderly stop, their deliveries do not count. A plain
+/// [`ack`](Delivery::ack) still finishes such a job, unless [`is_cancelled`](Delivery::is_cancelled) has reported its loss.
+/// Other settlements fail with [`Error::DeliveryExpired`] or a retriable error, and a typed worker runs the job again.
+///
+/// If the owner does not store a partition, a priority applies once the node has fetched the job, so a few other jobs
 /// may run first.
 ///
 /// Set job options only once every node runs a release that knows them. An older node ignores them, and a newer one
 /// stops the partition with an error until then. `job` and `set_paused` fail with [`Error::Unsupported`] until every node
 /// has 0.1.3.
 ///
-/// Until a node notices that it is cut off from its cluster, its in-process workers and share consumers may get jobs
-/// that were acked on another node, and cannot ack them. The workers of `Broker::connect` get none.
+/// The owner delivers jobs only while a quorum has confirmed it within the last 1.25 s. After a longer silence or a pause of its
+/// process, it first checks that no other node has taken over.
 ///
 /// # Workers on other hosts
 ///
@@ -202,7 +209,7 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// | A job keeps crashing its worker | After a second crash, the interrupted jobs run one by one, and that `Broker::connect` gets no other job of the queue, for at most one visibility timeout. Other queues and processes do not wait, so a job that crashes the broker also interrupts theirs |
 /// | The broker restarts, or the queue moves to another node | The handle raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) and opens a new session. Jobs that were running are delivered again, and settling them fails with [`Error::DeliveryExpired`] |
 /// | The broker does not respond | The handle raises that alert. Calls fail with [`Error::Timeout`] after the request timeout, even a `take` with a shorter one. An ack that has timed out may have taken effect. A worker keeps trying |
-/// | An application opens the queue on another node | The queue moves there, unless the application on the current node has it open too |
+/// | An application opens the queue on another node | The queue moves there, unless the application on any node already uses it |
 ///
 /// One take returns about 4 MiB at most, and `ack_all` accepts only the jobs of one handle and its clones. A handle has two
 /// to seven threads, each with a connection, and a node serves 10,000 handles, so clone a handle instead of building another.

@@ -83,7 +83,10 @@ impl From<Error> for Miss {
 }
 
 fn may_be_moving(error: &Error) -> bool {
-    matches!(error, Error::GroupInUse { .. } | Error::Evicted { .. } | Error::NotCoordinator { .. } | Error::Timeout { .. })
+    matches!(
+        error,
+        Error::GroupInUse { .. } | Error::Evicted { .. } | Error::NotCoordinator { .. } | Error::Timeout { .. }
+    )
 }
 
 impl OwnerSearch {
@@ -94,7 +97,8 @@ impl OwnerSearch {
     /// Makes one attempt to open the queue here, or else to reach its owner. Blocks.
     fn attempt(&self) -> Result<Queue, Miss> {
         let QueueBuilder { broker, name, .. } = &self.builder;
-        let (registry, in_use) = (broker.extension(QueueRegistry::default), || Error::GroupInUse { group: name.clone() });
+        let (registry, in_use) =
+            (broker.extension(QueueRegistry::default), || Error::GroupInUse { group: name.clone() });
         registry.check_open(self.context())?;
         // The group is free for a moment after each change of coordinator, which must not cost the owner its queue.
         let has_owner = registry.open_table(name).is_none()
@@ -182,7 +186,9 @@ impl Route {
         let queue = Arc::new(self.search.attempt().inspect_err(|miss| match miss {
             Miss::NotYet(Error::GroupInUse { .. }) | Miss::Refused(_) => {}
             Miss::NotYet(error) if outage.reported_kind.replace(error.kind()) == Some(error.kind()) => {}
-            Miss::NotYet(error) => self.report(format!("this node cannot open the queue again, and keeps trying: {error}")),
+            Miss::NotYet(error) => {
+                self.report(format!("this node cannot open the queue again, and keeps trying: {error}"))
+            }
         })?);
         *outage = Outage::default();
         let workers = self.workers.lock();
@@ -197,7 +203,11 @@ impl Route {
 
     fn timed_out(&self) -> Error {
         let way_out = "try again, and check that a majority of the cluster's nodes is running and reachable";
-        Error::Timeout { what: "waiting for the queue's node", after: self.search.context().knowledge.request_timeout(), way_out }
+        Error::Timeout {
+            what: "waiting for the queue's node",
+            after: self.search.context().knowledge.request_timeout(),
+            way_out,
+        }
     }
 
     pub(super) fn add_worker(&self, worker: Weak<WorkerStatus>) {
@@ -220,7 +230,9 @@ impl Route {
                 Ok(queue) => match call(&queue) {
                     // With this error, the call has found no owner.
                     Err(Error::GroupInUse { .. }) => pause(RETRY_DELAY, &[]),
-                    Err(error) if may_repeat && may_be_moving(&error) && deadline.left().is_some() => pause(RETRY_DELAY, &[]),
+                    Err(error) if may_repeat && may_be_moving(&error) && deadline.left().is_some() => {
+                        pause(RETRY_DELAY, &[])
+                    }
                     result => return result,
                 },
                 Err(Miss::NotYet(_)) => pause(RETRY_DELAY, &[]),
@@ -234,12 +246,12 @@ impl Route {
     fn show_own_writes(&self, queue: &Queue) -> Result<bool> {
         let Backend::Remote(remote) = &queue.backend else { return Ok(false) };
         let mark = self.search.forwarder.write_mark();
-        // Relaxed (both): an outdated value only repeats the request.
+        // Relaxed: an outdated value only repeats the request.
         if mark <= self.shown_writes.load(Ordering::Relaxed) || !self.is_upgraded() {
             return Ok(false);
         }
         remote.start(Call::CatchUp).wait()?;
-        self.shown_writes.fetch_max(mark, Ordering::Relaxed);
+        self.shown_writes.fetch_max(mark, Ordering::Relaxed); // Relaxed: as above.
         Ok(true)
     }
 

@@ -9,11 +9,11 @@ use crate::common::error::Error;
 use crate::platform::time::Deadline;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::remote::call::{Answer, DeliveryKey};
-use crate::worker_session::transport::{Channel, Failure, RETRY_DELAY};
-use crate::worker_session::state::{Session, Stage, State};
 use crate::wire::native::queue::{
     HEARTBEAT_INTERVAL, RunningWorker, SESSION_TIMEOUT, SessionId, WORKERS_MAX, WorkerOperation, WorkerReply,
 };
+use crate::worker_session::state::{Session, Stage, State};
+use crate::worker_session::transport::{Channel, Failure, RETRY_DELAY};
 
 /// How long the broker has to refuse a new session before calls fail with that error. A node that has just started may
 /// not know a topic or an ACL yet, and the sessions of a previous process may not have ended.

@@ -7,11 +7,11 @@ use crate::platform::time::Deadline;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, RemoteJob};
 use crate::queue::store::job_record::JobRecord;
-use crate::worker_session::transport::{CLOSED, Channel, Failure, RETRY_DELAY};
-use crate::worker_session::state::{Kind, Session, Stage, Submitted};
 use crate::wire::native::queue::{
     CALLS_MAX, DeliveredJob, SessionId, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply,
 };
+use crate::worker_session::state::{Kind, Session, Stage, Submitted};
+use crate::worker_session::transport::{CLOSED, Channel, Failure, RETRY_DELAY};
 
 /// The most quick calls in a request. Each may have the text of an error, and all must fit into an RPC frame.
 const QUICK_CALLS_MAX: usize = CALLS_MAX / 2;
@@ -34,7 +34,8 @@ enum Outcome {
 
 /// Sends the calls of `kind` in the lane `index`, until the link closes.
 pub(super) fn run(session: &Session, kind: Kind, index: usize) {
-    let mut lane = Lane { session, index, sequence: 0, channel: (session.transport.channel)(session.transport.attempt_timeout) };
+    let mut lane =
+        Lane { session, index, sequence: 0, channel: (session.transport.channel)(session.transport.attempt_timeout) };
     let calls_max = match kind {
         Kind::Quick => QUICK_CALLS_MAX,
         Kind::Ack => CALLS_MAX,
@@ -110,7 +111,8 @@ impl Lane<'_> {
                         let error = Error::Timeout {
                             what: "a call to a remote queue",
                             after: session
-                                .transport.request_timeout
+                                .transport
+                                .request_timeout
                                 .saturating_sub(deadline.left().unwrap_or_default()),
                             way_out: "its session with the broker has ended; the call may have taken effect, and any job \
                                       that is not finished is delivered again",

@@ -10,10 +10,10 @@ use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::remote::call::{Call, Pending, QueueLink, RemoteJob, Settlement};
 use crate::queue::shared::Settings;
-use crate::worker_session::transport::{CLOSE_WAIT, CLOSED, Failure, THREAD, Transport, spawn};
-use crate::worker_session::state::{Kind, Session, Stage, State, Submitted};
-use crate::worker_session::{heartbeats, lanes};
 use crate::wire::native::queue::WorkerSettings;
+use crate::worker_session::state::{Kind, Session, Stage, State, Submitted};
+use crate::worker_session::transport::{CLOSE_WAIT, CLOSED, Failure, THREAD, Transport, spawn};
+use crate::worker_session::{heartbeats, lanes};
 
 /// Runs a steering call on the broker, and blocks. It uses a request of its own, because in the session, a broker that does not
 /// know it would cost the handle its jobs.
@@ -155,7 +155,8 @@ impl QueueLink for SessionLink {
     }
 
     fn close(&self) {
-        let (session, deadline) = (&self.session, Deadline::after(CLOSE_WAIT.min(self.session.transport.request_timeout)));
+        let (session, deadline) =
+            (&self.session, Deadline::after(CLOSE_WAIT.min(self.session.transport.request_timeout)));
         self.set_stage(Stage::Draining);
         heartbeats::end_watches(session);
         let running = std::mem::take(&mut session.state.lock().cancellations);

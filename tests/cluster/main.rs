@@ -19,6 +19,7 @@ mod simulation;
 
 mod acks;
 mod atomic;
+mod copies;
 mod full_disk;
 mod golden;
 mod groups;

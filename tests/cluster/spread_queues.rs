@@ -1,6 +1,7 @@
 //! Queues whose state is outside the metadata shard: atomic acks, backups, and a model of their jobs while shards split.
 //!
-//! `HEADWATER_SPLIT_SEEDS` sets the number of the model's seeds (default: 1 at quick size, 10 at full size).
+//! `HEADWATER_SPLIT_SEEDS` sets the number of the model's seeds (default: 1 at quick size, 10 at full size), and
+//! `HEADWATER_SEED` the first.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -294,7 +295,13 @@ fn run_model(seed: u64) {
             nodes.push(open(nodes.len()));
         }
         let (model, host) = &mut models[random.index(4)];
-        match random.below(20) {
+        match random.below(22) {
+            // Another node works through the owner. A queue in use stays where it is.
+            20.. if model.queue.is_some() => {
+                let owner = model.queue.take();
+                model.work(&nodes[random.index(nodes.len())], &mut random);
+                model.queue = owner;
+            }
             0 => {
                 let next = random.index(nodes.len());
                 if nodes[next].topic(&model.name).open().is_ok() {
@@ -326,7 +333,8 @@ fn run_model(seed: u64) {
 
 #[test]
 fn queues_agree_with_a_table_of_jobs_while_shards_split_and_move() {
-    for seed in 0..setting("HEADWATER_SPLIT_SEEDS").unwrap_or(sized(1, 10)) {
+    let first = setting("HEADWATER_SEED").unwrap_or(0);
+    for seed in first..first + setting("HEADWATER_SPLIT_SEEDS").unwrap_or(sized(1, 10)) {
         println!("seed {seed}");
         run_model(seed);
     }

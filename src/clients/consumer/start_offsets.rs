@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::platform::time::Deadline;
 use crate::alert::Alert;
 use crate::broker::group::membership::Membership;
 use crate::broker::group::resume::ResumePoints;
@@ -18,6 +17,7 @@ use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
 use crate::log::sync_many::sync_all;
+use crate::platform::time::Deadline;
 
 /// How long a consumer waits for its coordinator to store the start offsets. A rebalance can hold them up, and may need this thread.
 const STORE_WAIT: Duration = Duration::from_secs(3);

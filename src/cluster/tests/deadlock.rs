@@ -96,3 +96,27 @@ fn many_blocked_callers_leave_runtime_thread_free() {
     };
     assert!(ends(move || node.router().wait_blocking(asking)).expect("it runs"));
 }
+
+#[test]
+fn node_whose_tasks_stand_still_is_neither_ready_nor_live() {
+    let (broker, node, _) = open();
+    let (observer, released) = (broker.cluster_observer().expect("a node"), Arc::new(OnceLock::new()));
+    let until = |is_healthy: bool| {
+        let (broker, observer) = (broker.clone(), Arc::clone(&observer));
+        let probes =
+            move || [broker.readiness_problems().expect("open").is_empty(), observer.restart_reason().is_none()];
+        ends(move || {
+            while probes() != [is_healthy; 2] {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        });
+    };
+    until(true);
+    for _ in 0..node.runtime.metrics().num_workers() {
+        let released = Arc::clone(&released);
+        node.runtime.spawn(async move { *released.wait() });
+    }
+    until(false);
+    released.set(()).expect("set once");
+    until(true);
+}

@@ -2,8 +2,8 @@
 
 pub(crate) mod job;
 mod alarm;
-mod run;
 mod outcome;
+mod run;
 mod take;
 mod threads;
 pub(crate) mod handle;
@@ -179,7 +179,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
     /// 10 s for a new one of that name.
     ///
     /// In a cluster, a node can lose the queue, for example after a time without a quorum. The worker then raises that
-    /// alert and opens the queue again, as soon as there is a quorum and no other node has workers for it. The jobs that
+    /// alert and continues as soon as there is a quorum, with the queue on this node or another. The jobs that
     /// were running are delivered again. Your own handles still refer to the lost queue; build a new one for `take` or
     /// `metrics`.
     ///

@@ -267,6 +267,7 @@ impl Consumer {
                 Call::Watch => self.watches.push(pending),
                 Call::Redrive(_) => pending.complete(Err(unsupported("`redrive`"))),
                 Call::Metrics => pending.complete(Err(unsupported("`metrics`"))),
+                Call::CatchUp | Call::AckMoved(..) => pending.complete(Err(unsupported("a call between nodes"))),
                 Call::Settle(key, settlement) => match self.acknowledgement(key.number, &settlement) {
                     Ok(Some((lock, kind))) => settled.push((lock, kind, key.number, pending)),
                     Ok(None) => pending.complete(Ok(Answer::Expired)),

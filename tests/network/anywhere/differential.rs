@@ -1,4 +1,4 @@
-//! One seeded program, whose results must be the same on an embedded broker, a remote one, a cluster and Apache Kafka.
+//! One seeded program, whose results must be the same on an embedded broker, a remote one, a cluster, its nodes and Apache Kafka.
 //!
 //! `HEADWATER_SEEDS` sets the number of seeds, and `HEADWATER_SEED` the first. Only a standalone broker can be restored while
 //! its clients run, so the seeds with restores are compared between the first two sites.
@@ -26,7 +26,26 @@ enum Kind {
     Embedded,
     Single,
     Cluster,
+    /// The application's own node, which leads no shard.
+    Follower,
+    /// The application's own node, which misses records and restarts before the program goes on.
+    Restarted,
     Kafka,
+}
+
+impl Kind {
+    fn has_nodes(self) -> bool {
+        matches!(self, Self::Cluster | Self::Follower | Self::Restarted)
+    }
+
+    /// Returns the server whose own handle is under test, unless that is a remote one.
+    fn own_server(self) -> Option<usize> {
+        match self {
+            Self::Embedded => Some(0),
+            Self::Follower | Self::Restarted => Some(2),
+            Self::Single | Self::Cluster | Self::Kafka => None,
+        }
+    }
 }
 
 /// The servers of one site, which can be restarted, and the handle under test.
@@ -44,7 +63,7 @@ struct Stage {
 
 impl Stage {
     fn new(kind: Kind) -> Result<Self> {
-        let (count, kafka) = (if kind == Kind::Cluster { 3 } else { 1 }, (kind == Kind::Kafka).then(Site::kafka));
+        let (count, kafka) = (if kind.has_nodes() { 3 } else { 1 }, (kind == Kind::Kafka).then(Site::kafka));
         let own = || addresses(count).iter().map(|address| address.parse().expect("an address")).collect();
         let listeners = kafka.as_ref().map_or_else(own, |site| site.addresses.clone());
         let (broker, servers) = (kafka.as_ref().map(|site| site.broker.clone()), BTreeMap::new());
@@ -69,14 +88,15 @@ impl Stage {
     fn start(&mut self, node: usize, prepare: impl FnOnce(&Broker) -> Result<()>) -> Result<()> {
         let builder = Broker::builder().data_dir(self.dir(node, self.generation));
         let server = match self.kind {
-            Kind::Cluster => {
+            kind if kind.has_nodes() => {
                 let config = ClusterConfig::new(format!("n{node}"), &self.peers[node]).seeds(&self.peers);
+                let config = if kind == Kind::Follower { config.shards(1) } else { config };
                 builder.cluster(config.bootstrap_expect(3).insecure()).open()?
             }
             _ => builder.open()?,
         };
         prepare(&server)?;
-        if self.kind == Kind::Embedded {
+        if self.kind.own_server() == Some(node) {
             self.broker = Some(server.clone());
         }
         self.servers.insert(node, (server.listen(self.listeners[node].to_string())?, server));
@@ -146,9 +166,16 @@ impl Program<'_> {
             let handles = program.create(at)?;
             program.handles.push(handles);
         }
-        for _ in 0..STEPS {
+        if program.stage.kind == Kind::Follower {
+            let cluster = program.stage.broker().cluster()?;
+            wait_until("other nodes to lead", || {
+                cluster.status().shards.iter().all(|it| it.leader != cluster.status().node)
+            });
+        }
+        for step in 0..STEPS {
             let at = program.random.index(2);
             match program.random.below(60) {
+                0..18 if step % 3 == 0 && program.stage.kind == Kind::Restarted => program.send_in_absence(at)?,
                 0..18 => program.send(at)?,
                 18..26 => program.read(at),
                 26..33 => program.seek(at),
@@ -296,7 +323,7 @@ impl Program<'_> {
 
     /// Opens an embedded broker's handles again, with the readers at `positions`. Remote handles outlive their server.
     fn reopen(&mut self, positions: Vec<Vec<(headwater::TopicPartition, u64)>>) -> Result<()> {
-        for (at, positions) in positions.iter().enumerate().filter(|_| self.stage.kind == Kind::Embedded) {
+        for (at, positions) in positions.iter().enumerate().filter(|_| self.stage.kind.own_server().is_some()) {
             let mut handles = self.open(self.stage.broker().topic(&self.name(at)).open()?)?;
             positions.iter().try_for_each(|(partition, offset)| handles.reader.seek(partition, *offset))?;
             self.handles[at] = handles;
@@ -315,6 +342,17 @@ impl Program<'_> {
             self.stage.start(node, |_| Ok(()))?;
         }
         self.note("restart", ());
+        self.reopen(positions)
+    }
+
+    /// Sends through another node while the program's own is down.
+    fn send_in_absence(&mut self, at: usize) -> Result<()> {
+        let positions = self.positions();
+        self.stage.stop(2);
+        self.stage.broker = Some(self.stage.servers[&0].1.clone());
+        self.reopen(positions.clone())?;
+        self.send(at)?;
+        self.stage.start(2, |_| Ok(()))?;
         self.reopen(positions)
     }
 
@@ -379,7 +417,7 @@ fn compare(kinds: &[Kind], has_restores: bool) -> Result<()> {
 
 #[test]
 fn program_has_the_same_results_embedded_remote_and_in_a_cluster() -> Result<()> {
-    compare(&[Kind::Embedded, Kind::Single, Kind::Cluster], false)
+    compare(&[Kind::Embedded, Kind::Single, Kind::Cluster, Kind::Follower, Kind::Restarted], false)
 }
 
 #[test]

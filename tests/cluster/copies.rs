@@ -1,0 +1,159 @@
+//! An application with a node in each of its copies: every call works on every node, also while nodes come and go.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use headwater::time::Clock;
+use headwater::{Broker, Delivery, JobAction, JobOptions, JobState, Queue, Record, Start, Timestamp, TopicPartition};
+
+use crate::placement::{Machines, TIMEOUT};
+use crate::until;
+
+fn mailers(node: &Broker) -> headwater::Result<Queue> {
+    node.queue("mailers").topic("mails").dead_letter("dead").max_deliveries(1).build()
+}
+
+fn send(node: &Broker, count: usize) -> Result<()> {
+    node.topic("mails").open_or_create()?.producer()?.send_batch(&vec![Record::new("ann"); count])?;
+    Ok(())
+}
+
+fn take(queue: &Queue) -> Result<Delivery> {
+    queue.take(Duration::ZERO)?.context("the queue seems to be empty")
+}
+
+#[test]
+fn every_node_takes_and_steers_the_job_that_it_has_just_sent() -> Result<()> {
+    let nodes = Machines::new().open_all(3);
+    nodes[0].topic("mails").create()?;
+    let queues = nodes.iter().map(mailers).collect::<Result<Vec<_>, _>>()?;
+    for (node, queue) in nodes.iter().zip(&queues).cycle().take(30) {
+        send(node, 1)?;
+        take(queue)?.ack()?;
+        let sent = node.topic("mails").open()?.producer()?.produce(Record::new("bob"))?;
+        assert_eq!(queue.try_metrics()?.unfinished(), 1);
+        assert_eq!(queue.job(sent, JobAction::Cancel)?.map(|job| job.state), Some(JobState::Cancelled));
+    }
+    Ok(())
+}
+
+#[test]
+fn orderly_stop_of_any_node_costs_no_delivery() -> Result<()> {
+    for (stopped, closes) in [(0, true), (0, false), (1, true), (1, false)] {
+        let mut nodes = Machines::new().open_all(3);
+        send(&nodes[0], 1)?;
+        let queues = nodes.iter().map(mailers).collect::<Result<Vec<_>, _>>()?;
+        let running = take(&queues[1])?;
+        // This stores the delivery count.
+        queues[0].set_paused(true).and_then(|()| queues[0].set_paused(false))?;
+        let node = nodes.remove(stopped);
+        if closes {
+            node.close(TIMEOUT)?
+        } else {
+            drop(node)
+        }
+        assert_eq!(queues[2].take(TIMEOUT)?.context("the job has died")?.delivery_count(), 1);
+        until("the worker to learn of its loss", || running.is_cancelled());
+    }
+    Ok(())
+}
+
+#[test]
+fn ack_follows_the_queue_unless_its_worker_was_told_to_stop() -> Result<()> {
+    let mut nodes = Machines::new().open_all(3);
+    send(&nodes[0], 4)?;
+    let queues = nodes.iter().map(mailers).collect::<Result<Vec<_>, _>>()?;
+    let [first, second, third, told] = [(); 4].map(|()| take(&queues[1]).expect("a job"));
+    nodes.remove(0).close(TIMEOUT)?;
+    let repeated = take(&queues[2])?;
+    assert_eq!(repeated.offset(), first.offset());
+    first.ack()?;
+    repeated.ack()?;
+    queues[1].ack_all([second, third])?;
+    assert!(told.is_cancelled());
+    assert_eq!(told.ack().map_err(|error| error.kind()), Err("delivery_expired"));
+    assert_eq!((queues[1].try_metrics()?.unfinished(), take(&queues[1])?.offset()), (1, 3));
+    Ok(())
+}
+
+#[test]
+fn restarted_node_denies_nothing_that_was_committed_in_its_absence() -> Result<()> {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(3);
+    send(&nodes[2], 100)?;
+    for round in 0..5 {
+        nodes.remove(2).close(TIMEOUT)?;
+        let (name, end) = (format!("new-{round}"), 200 + 100 * round);
+        send(&nodes[0], 100)?;
+        nodes[0].topic(&name).create()?;
+        nodes[0].group(&name).reset(Start::Latest, ["mails"])?;
+        nodes.push(machines.open(2));
+        let mails = || nodes[2].topic("mails").open();
+        match round {
+            0 => drop(nodes[2].topic(&name).open()?),
+            1 => assert_eq!(mails()?.offsets(0)?, 0..end),
+            2 => assert_eq!(nodes[2].group(&name).offsets()?.first().map(|it| it.offset), Some(end)),
+            3 => {
+                let partition = TopicPartition { topic: mails()?.name().clone(), partition: 0 };
+                mails()?.consumer(Start::Earliest).build()?.seek(&partition, end)?;
+            }
+            _ => {
+                let (mut reader, mut count) = (mails()?.consumer(Start::Earliest).build()?, 0);
+                while let Some(batch) = reader.poll(Duration::ZERO)? {
+                    count += batch.len() as u64;
+                }
+                assert_eq!(count, end);
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn node_that_starts_alone_reports_timeouts_instead_of_absences() -> Result<()> {
+    let machines = Machines::new();
+    send(&machines.open_all(3)[0], 1)?;
+    let node = machines.open_as(0, machines.cluster(0).request_timeout(Duration::from_secs(1)));
+    until("the node to serve what it has", || node.topic("mails").open().is_ok());
+    let mails = node.topic("mails").open()?;
+    let mut reader = mails.consumer(Start::Earliest).build()?;
+    let end = std::iter::repeat_with(|| reader.poll(Duration::ZERO).map(|it| it.is_some()))
+        .find(|it| !matches!(it, Ok(true)));
+    let results = [node.topic("other").open().map(drop), mails.offsets(0).map(drop), end.expect("an end").map(drop)];
+    assert_eq!(results.map(|result| result.map_err(|error| error.kind())), [Err("timeout"); 3]);
+    assert!(reader.lag() > 0);
+    Ok(())
+}
+
+#[test]
+fn node_that_starts_with_an_old_clock_does_not_make_a_delayed_job_due() -> Result<()> {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(3);
+    nodes[2].topic("mails").create()?;
+    nodes.remove(2).close(TIMEOUT)?;
+    let old = Clock::manual(Timestamp::from(std::time::SystemTime::now() - 3 * DAY));
+    let node = machines.builder(2).clock(old).cluster(machines.cluster(2)).open()?;
+    let sent =
+        node.topic("mails").open()?.producer()?.produce(Record::new("ann").job(&JobOptions::new().delay(DAY)))?;
+    assert_eq!(mailers(&nodes[0])?.job(sent, JobAction::LookUp)?.map(|job| job.state), Some(JobState::Waiting));
+    Ok(())
+}
+
+#[test]
+fn commit_outlasts_ten_seconds_without_a_quorum() -> Result<()> {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(3);
+    send(&nodes[0], 1)?;
+    let mut billing = nodes[0].consumer("billing", Start::Earliest).topics(["mails"]).build()?;
+    let batch = billing.poll(TIMEOUT)?.context("a record")?;
+    nodes.truncate(1);
+    let others = std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_secs(10)); // the length of the outage
+        [1, 2].map(|at| machines.open(at))
+    });
+    batch.commit()?;
+    let others = others.join().expect("no panic");
+    until("the commit", || others[0].group("billing").offsets().is_ok_and(|it| it.iter().any(|it| it.offset == 1)));
+    Ok(())
+}
