@@ -12,6 +12,7 @@ use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdmin
 use crate::broker::group::remote::client::{Mailbox, coordinator_timeout};
 use crate::broker::group::remote::member_messages::{CoordinatorError, HeartbeatResponse, JoinKind};
 use crate::broker::group::restored::MEMBER_SESSION_TIMEOUT;
+use crate::cluster::compat::SPLIT_LEVEL;
 use crate::cluster::node::Node;
 use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Request, decode, encode};
@@ -27,6 +28,7 @@ const HOLD_MAX: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long a group member retries when the node that should be its coordinator answers `NotCoordinator`. After this
 /// time the member assumes that the node runs an older release, which cannot resume sessions, and gives up its session.
+/// That is ruled out from [`SPLIT_LEVEL`] on, where the answer means that an election is due.
 const REFUSAL_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for a new coordinator to load the committed offsets.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
@@ -288,7 +290,8 @@ async fn run_heartbeats(
             Some(_) => return Err(CoordinatorError::NotCoordinator),
             None => back_off(courier).await,
         }
-        let is_refused = refused_since.is_some_and(|since| since.elapsed() > REFUSAL_MAX);
+        let may_be_old = courier.proposals().levels.feature_level() < Some(SPLIT_LEVEL);
+        let is_refused = may_be_old && refused_since.is_some_and(|since| since.elapsed() > REFUSAL_MAX);
         let patience =
             if is_member { mailbox.spec.session_timeout } else { Duration::ZERO }.max(MEMBER_SESSION_TIMEOUT);
         if heard.elapsed() > patience || (is_refused && courier.coordinator() == Some(coordinator)) {
