@@ -416,6 +416,7 @@ impl StoredState {
             CopyCursor::Endings(at, from) => {
                 let mut runs = self.rows[at].endings.iter_from(from);
                 let copied = runs.by_ref().take(ENTRIES_AT_ONCE);
+                let copied = copied.filter(|_| !seeded_bug!("queue_forgets_sparse_acks"));
                 updates.insert(RowId(at), copied.map(|(jobs, ending)| StateUpdate::Ended(jobs, ending)).collect());
                 Some(runs.next().map_or(CopyCursor::Dead(at, 0), |(jobs, _)| CopyCursor::Endings(at, jobs.start)))
             }
