@@ -524,7 +524,7 @@ pub enum Error {
         topic: String,
     },
     /// The operation timed out.
-    #[error("{what} did not complete within {after:?}; {way_out}")]
+    #[error("{what} {}; {way_out}", lateness(*after))]
     Timeout {
         /// The operation that timed out.
         what: &'static str,
@@ -643,6 +643,10 @@ impl fmt::Display for Corruption {
 
 fn describe_lock_holder(holder: Option<u32>) -> String {
     holder.map(|pid| format!(" (process {pid})")).unwrap_or_default()
+}
+
+fn lateness(after: Duration) -> String {
+    if after.is_zero() { "cannot complete now".into() } else { format!("did not complete within {after:?}") }
 }
 
 impl Error {

@@ -156,7 +156,7 @@ fn shared_rows(mode: Mode) -> Vec<Row> {
         })),
         row("ProducerBuilder::linger", Works, Works, move |v| producer(mode, |p| p.linger(v))),
         row("ProducerBuilder::batch_bytes", Fails("batch.size"), Works, move |v| producer(mode, |p| p.batch_bytes(v))),
-        row("Producer::flush_timeout, Producer::close, TypedProducer::close, SendFuture::wait_timeout", MayFail("within 0ns"), Works, move |v| {
+        row("Producer::flush_timeout, Producer::close, TypedProducer::close, SendFuture::wait_timeout", MayFail("cannot complete now"), Works, move |v| {
             Site::run(mode, |_, topic| {
                 let mut producer = topic.producer()?;
                 drop(producer.produce_nowait(Record::new("v"))?.wait_timeout(v));

@@ -10,6 +10,8 @@ const groupLink = (name) => link(to(["group", name]), name);
 const warning = (words) => h("span", { class: "bad" }, words);
 
 // ── Everything ──
+// Each new writer of an internal topic skips many offsets, so those do not give its number of records.
+const recordCount = (topic, offsets) => (topic.startsWith("__") && offsets > 0 ? "unknown" : count(offsets));
 
 export const overview = {
   title: () => "Overview",
@@ -191,7 +193,7 @@ function topicTable({ topics, looks }, question, empty) {
   return table("Topics", [
     { head: "Topic", is: "name", sort: sort("name"), cell: (topic) => [topicLink(topic.name), topic.fenced > 0 && warning(` ${plural(topic.fenced, "partition")} failed`)] },
     { head: "Partitions", is: "number minor", sort: sort("partitions"), cell: ({ partitions }) => count(partitions) },
-    { head: "Records", is: "number", sort: sort("records"), cell: size(({ records }) => count(records)) },
+    { head: "Records", is: "number", sort: sort("records"), cell: (it) => size(({ records }) => recordCount(it.name, records))(it) },
     { head: "Size", is: "number", sort: sort("bytes"), cell: size((all) => bytes(all.bytes)) },
     { head: "In", is: "number flow minor", sort: sort("in"), cell: ({ name, rates }) => flow(`Bytes into ${name}`, rates.bytes_in, looks, rates.bytes_in_now) },
     { head: "Out", is: "number flow minor", sort: sort("out"), cell: ({ name, rates }) => flow(`Bytes out of ${name}`, rates.bytes_out, looks, rates.bytes_out_now) },
@@ -209,7 +211,7 @@ export const topic = {
     crumbs(link("#/topics", "Topics")),
     h("h1", { tabindex: "-1" }, it.name),
     figures(
-      ["Records", count(it.size.records)],
+      ["Records", recordCount(it.name, it.size.records)],
       ["Size on disk", bytes(it.size.bytes)],
       ["Partitions", count(it.partition_count || it.settings.partitions)],
       ["Retention", retention(it.settings)],
