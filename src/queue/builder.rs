@@ -154,6 +154,12 @@ impl QueueRegistry {
         self.is_retired.get().map_or_else(|| context.check_open(), |()| Err(Error::Closed { what: "the broker" }))
     }
 
+    /// Returns whether `broker` opens no more queues.
+    #[cfg(feature = "network")]
+    pub(crate) fn is_stopping(broker: &Broker) -> bool {
+        broker.extension(Self::default).check_open(broker.registry().context()).is_err()
+    }
+
     fn open_queues(&self) -> impl Iterator<Item = Arc<OpenQueue>> {
         let queues = Vec::from_iter(self.queues.lock().values().map(|entry| entry.queue.clone()));
         queues.into_iter().filter_map(|queue| queue.upgrade())

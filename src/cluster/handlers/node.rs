@@ -8,7 +8,7 @@ use tokio::sync::RwLockReadGuard;
 use tokio::time::timeout;
 
 use crate::batch::header::deletion_fillers;
-use crate::broker::group::remote::member_messages::CoordinatorError;
+use crate::broker::group::remote::member_messages::{CoordinatorError, JoinKind};
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::metadata::Entry;
@@ -37,6 +37,7 @@ use crate::common::sorted::CompactSort;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::Cursor;
 use crate::log::writer::EncodedBatch;
+use crate::queue::builder::QueueRegistry;
 use crate::wire::native::queue::CallError;
 
 /// How long an incoming AppendEntries request waits for the local replica to apply its backlog of committed entries.
@@ -133,6 +134,10 @@ impl Node {
             Request::CommitMetadata(item) => {
                 let decided = self.commit_item(item).await;
                 encode(&decided.map_err(|error| Fault::Refused(error.to_string())))
+            }
+            // A reservation ends with its coordinator. The new owner of a queue could lose it again with jobs running.
+            Request::OpenSession { arrival: JoinKind::Exclusive, .. } if QueueRegistry::is_stopping(self.broker()) => {
+                encode(&Err::<u64, _>(CoordinatorError::NotCoordinator))
             }
             Request::OpenSession { session_id: session, group, spec, arrival } => {
                 encode(&self.run_blocking(|| self.sessions().open(self.groups(), session, &group, spec, arrival)).await)
