@@ -502,6 +502,7 @@ impl GroupHandle {
         if let Some(remote) = self.remote(Operation::Describe)? {
             return remote.offsets(&self.name);
         }
+        self.broker.registry().context().knowledge.catch_up_if_connected([ShardKey::METADATA])?;
         let mut found = Vec::new();
         self.visit_positions(None, |at, committed| {
             found.extend(committed.map(|committed| GroupOffset::new(at, committed)).transpose()?);

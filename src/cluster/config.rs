@@ -40,6 +40,7 @@ pub struct ClusterConfig {
     pub(crate) rebuild_after: Option<Duration>,
     /// The longest time a request waits for a quorum.
     pub(crate) request_timeout: Duration,
+    pub(crate) allows_stale_reads: bool,
     pub(crate) log_segment_bytes: u64,
     /// The size from which a batch is written only to its partition. Only simulations change it.
     pub(crate) staged_bytes_min: usize,
@@ -86,6 +87,7 @@ impl ClusterConfig {
             rebuild_after: Some(Duration::from_secs(900)),
             catch_up_rate: None,
             request_timeout: Duration::from_secs(30),
+            allows_stale_reads: false,
             log_segment_bytes: SEGMENT_BYTES_DEFAULT,
             staged_bytes_min: STAGED_BYTES_MIN,
             rules_max_age: Duration::from_secs(30),
@@ -210,11 +212,19 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets how long a send or an administrative change waits for a quorum before it times out. Minimum: 1 ms.
+    /// Sets how long a call waits for a quorum, or for this node to catch up, before it times out. Minimum: 1 ms.
     /// Default: 30 seconds.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout.min(TIMEOUT_MAX);
+        self
+    }
+
+    /// Lets this node answer from what it has while it is catching up or has no quorum. By default, calls wait instead.
+    ///
+    /// Such a node can report a committed topic or offset as unknown, and a reader can find the end of the records too early.
+    pub fn allow_stale_reads(mut self) -> Self {
+        self.allows_stale_reads = true;
         self
     }
 

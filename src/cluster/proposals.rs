@@ -21,7 +21,7 @@ use crate::broker::partition::close_failures::CloseFailures;
 use crate::broker::partition::replication::{
     Capability, ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication,
 };
-use crate::broker::topic::knowledge::Freshness;
+use crate::broker::topic::knowledge::{self, Freshness};
 use crate::cluster::append_only::AppendOnly;
 use crate::cluster::compat::FeatureLevels;
 use crate::cluster::confirmation::{CUT_OFF_AGE, Confirmation};
@@ -38,6 +38,7 @@ use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
+use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::platform::time::Deadline;
@@ -130,6 +131,8 @@ pub(crate) struct ProposalQueue {
     shards_seen: AtomicUsize,
     queued: tokio::sync::Notify,
     pub(crate) confirmation: Confirmation,
+    /// When the router has last known a leader, which it also does on a node without a replica.
+    route: Confirmation,
     /// True while this node is in contact with a quorum of the shard's voters.
     has_majority: AtomicBool,
     /// The last time at which `has_majority` was found to be true. The lock guards only this field.
@@ -327,6 +330,11 @@ impl Proposals {
         if freshness > Freshness::Stale && self.check_running().is_err() { Freshness::Stale } else { freshness }
     }
 
+    /// Records whether the router knows the leader of `shard`.
+    pub(crate) fn note_route(&self, shard: ShardId) {
+        self.routes.leader_address(shard).inspect(|_| self.queue(shard).route.record(Instant::now()));
+    }
+
     /// Returns a number that grows whenever a write of this node is acknowledged.
     pub(crate) fn write_mark(&self) -> u64 {
         self.queues.iter().map(ProposalQueue::acked_index).sum()
@@ -357,6 +365,7 @@ impl Proposals {
                 queued,
                 has_majority,
                 confirmation: Confirmation::new(),
+                route: Confirmation::new(),
                 majority_at: Mutex::new(None),
                 are_all_in_sync,
                 replica_counts,
@@ -715,8 +724,17 @@ impl NodeHooks for Proposals {
         self.queue_of(shard).has_majority() && !self.queue_of(shard).confirmation.is_cut_off()
     }
 
-    fn knows_leader(&self, shard: ShardKey) -> bool {
-        self.routes.leader_address(self.layout().shard_of(shard)).is_some()
+    fn finds_leader(&self, shard: ShardKey) -> bool {
+        let deadline = Deadline::after(self.request_timeout());
+        while self.routes.leader_address(self.layout().shard_of(shard)).is_none() {
+            let is_expected = !self.queue_of(shard).route.is_cut_off();
+            if !is_expected || runtime_thread::is_marked() || deadline.left().is_none() || self.check_running().is_err()
+            {
+                return false;
+            }
+            knowledge::pause();
+        }
+        true
     }
 
     fn deletion_time(&self, own: Timestamp) -> Option<Timestamp> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::admin::queues::messages::QueueRequest as AdminRequest;
+use crate::admin::queues::local::AuthorizedCommand;
 use crate::broker::Broker;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::cluster::compat::SPLIT_LEVEL;
@@ -89,7 +89,10 @@ impl QueueForwarder for QueueLinks {
             reconnects: false,
         };
         let (own, queue) = (broker.clone(), name.to_owned());
-        let steer = Box::new(move |steering| AdminRequest::Steer(queue.clone(), steering).run(&own));
+        let topics = settings.topics.clone();
+        let steer = Box::new(move |steering| {
+            AuthorizedCommand::of_handle(&own, &queue, steering, &topics)?.route(&own, &queue)
+        });
         let link = SessionLink::open(transport, steer, broker.registry().context(), name, settings, |_| false)?;
         let link: Arc<dyn QueueLink> = Arc::new(link);
         self.links.add(&link);

@@ -1,7 +1,7 @@
 //! A job that a worker holds: its record, and the methods to ack, retry or reject it.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::broker::topic::context::BrokerContext;
@@ -10,9 +10,9 @@ use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, PartitionId, TopicIdPartition, TopicName, TopicPartition};
 use crate::platform::blocking::Threads;
-use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::queue::partition::state::{QueuePartition, Taken, frees_id};
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
@@ -57,7 +57,7 @@ pub struct Delivery {
     pub(super) taken: Taken,
     error: Option<String>,
     pub(super) is_settled: bool,
-    /// Set on a node, unless a typed worker has the job.
+    /// Set on a node.
     pub(super) detour: Option<Box<Detour>>,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Detour {
     route: Arc<dyn AckRoute>,
     place: TopicIdPartition,
     /// Whether the application has been told to stop. Its ack then does not say that the job is done.
-    was_told: AtomicBool,
+    pub(super) was_told: Arc<OnceLock<()>>,
 }
 
 /// The queue that has made a delivery.
@@ -101,7 +101,16 @@ impl RemoteOrigin {
     }
 
     pub(super) fn settle(&self, settlement: Settlement) -> Result<()> {
-        self.outcome(self.start(settlement).wait())
+        let (has_output, has_letter) =
+            (matches!(settlement, Settlement::AckWith(_)), matches!(settlement, Settlement::Reject { .. }));
+        self.outcome(self.start(settlement).wait())?;
+        if has_output {
+            // The topics of atomic batches are all in this shard.
+            self.queue.context.knowledge.see_forwarded_write([ShardKey::METADATA]);
+        } else if has_letter {
+            self.queue.see_writes_to(self.queue.settings.dead_letter.as_slice());
+        }
+        Ok(())
     }
 }
 
@@ -192,8 +201,7 @@ impl Delivery {
     pub fn is_cancelled(&self) -> bool {
         let is_cancelled = self.taken.cancellation.as_ref().is_some_and(StopHandle::is_stopped);
         if let Some(detour) = self.detour.as_ref().filter(|_| is_cancelled) {
-            // Relaxed: the ack owns the delivery, and so comes after this borrow.
-            detour.was_told.store(true, Ordering::Relaxed);
+            detour.was_told.get_or_init(|| ());
         }
         is_cancelled
     }
@@ -203,9 +211,8 @@ impl Delivery {
             Origin::Local { line, .. } => Some(line.topic().id()),
             Origin::Remote(remote) => self.context().meta.find(&remote.partition.topic).map(|entry| entry.id),
         };
-        self.detour = topic.map(|topic| {
-            Box::new(Detour { route, place: (topic, self.partition()), was_told: AtomicBool::new(false) })
-        });
+        self.detour =
+            topic.map(|topic| Box::new(Detour { route, place: (topic, self.partition()), was_told: Arc::default() }));
     }
 
     /// Returns the time until which an ack that starts now may follow a moving queue.
@@ -219,8 +226,7 @@ impl Delivery {
             Origin::Local { shared, .. } => shared.queue.is_lost(),
             Origin::Remote(remote) => remote.queue.link.is_lost(),
         };
-        // Relaxed: see `is_cancelled`.
-        let detour = self.detour.as_ref().filter(|it| !it.was_told.load(Ordering::Relaxed) && is_lost());
+        let detour = self.detour.as_ref().filter(|it| it.was_told.get().is_none() && is_lost());
         let Some((detour, deadline)) = detour.zip(deadline) else { return Err(error) };
         if detour.route.ack_moved(detour.place, self.offset(), deadline)? {
             self.is_settled = true;

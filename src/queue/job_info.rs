@@ -255,10 +255,10 @@ pub enum Steering {
     /// Lists jobs.
     Peek(JobFilter),
     /// Sends up to this many dead jobs as new records.
-    RedriveAsNew(u64),
+    /// The text names the topics whose jobs are meant, separated by commas. If it is empty, all are.
+    RedriveAsNew(u64, String),
 }
 
-#[cfg(feature = "client")]
 #[cfg_attr(not(feature = "kafka"), allow(unreachable_pub, reason = "only the Kafka client exports the type"))]
 impl Steering {
     /// Returns whether the call may be sent again. A repeated change could hit a later job with the same ID, or one that has

@@ -180,9 +180,10 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// others forward to it, each through a [session](#workers-on-other-hosts) on the cluster port. When the owner stops, another
 /// node with a handle takes over. Calls wait for that within the node's request timeout, even a `take` with a shorter one.
 ///
-/// The jobs that were running are then delivered again. After an orderly stop, their deliveries do not count. A plain
-/// [`ack`](Delivery::ack) still finishes such a job, unless [`is_cancelled`](Delivery::is_cancelled) has reported its loss.
-/// Other settlements fail with [`Error::DeliveryExpired`] or a retriable error, and a typed worker runs the job again.
+/// The jobs that were running are then delivered again, and the two runs can overlap. After an orderly stop, their
+/// deliveries do not count. A plain [`ack`](Delivery::ack) or a handler's `Ok(())` still finishes such a job, unless
+/// [`is_cancelled`](Delivery::is_cancelled) has reported its loss.
+/// Other settlements fail with [`Error::DeliveryExpired`] or a retriable error.
 ///
 /// If the owner does not store a partition, a priority applies once the node has fetched the job, so a few other jobs
 /// may run first.
@@ -576,11 +577,11 @@ impl Queue {
     /// Returns the queue's current metrics. Takes time proportional to the number of jobs in its windows, and to the
     /// number of records that were sent since the last take. In a cluster, a job that was just sent may not count yet.
     ///
-    /// A remote handle asks its broker, and blocks. If that fails, it raises
+    /// A remote handle asks its broker, and a node the queue's owner, which blocks. If that fails or there is no quorum, it raises
     /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and returns the previous metrics, with at least one ready or
     /// unfinished job. [`try_metrics`](Self::try_metrics) returns the error instead.
     pub fn metrics(&self) -> QueueMetrics {
-        self.try_metrics().unwrap_or_else(|error| {
+        self.context().knowledge.check_connected().and_then(|()| self.try_metrics()).unwrap_or_else(|error| {
             if !error.is_closed() {
                 let problem = format!("its metrics are out of date: {error}");
                 self.context().alerts.raise(Alert::QueueProblem { queue: self.name().into(), problem });

@@ -17,7 +17,6 @@ use crate::broker::group::offsets::Commit;
 use crate::broker::state_store::changelog::REPAIR_WAIT;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
-use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
@@ -111,8 +110,8 @@ pub(crate) struct Counters {
     pub(crate) archived: Counter,
     pub(crate) failed: Counter,
     pub(crate) cancelled: Counter,
-    /// How often the deliveries of a partition have ended with its topic.
-    pub(crate) partitions_released: Counter,
+    /// Grows whenever running deliveries are signalled for another reason than a cancellation.
+    pub(crate) revocations: Counter,
     dead_lettered: Counter,
     dead_letters_refused: Counter,
 }
@@ -150,7 +149,7 @@ impl OpenQueue {
                 archived: Counter::new(),
                 failed: Counter::new(),
                 cancelled: Counter::new(),
-                partitions_released: Counter::new(),
+                revocations: Counter::new(),
                 dead_lettered: Counter::new(),
                 dead_letters_refused: Counter::new(),
             }),
@@ -172,11 +171,7 @@ impl OpenQueue {
 
     /// Blocks until this node has the records that were sent to `lines` before the call, except in shards without a quorum.
     pub(super) fn catch_up(&self, lines: &[Arc<QueuePartition>]) -> Result<()> {
-        let knowledge = &self.context.knowledge;
-        let shards = lines.iter().map(|line| line.partition().shard());
-        knowledge.catch_up(
-            shards.filter(|shard| matches!(knowledge.freshness([*shard]), Freshness::Current | Freshness::CatchingUp)),
-        )
+        self.context.knowledge.catch_up_if_connected(lines.iter().map(|line| line.partition().shard()))
     }
 
     /// Returns whether a handle or a share consumer has opened `topic` since the queue was opened.

@@ -68,6 +68,7 @@ impl Shared {
         self.queue.drop_duplicates(line);
         if line.single_jobs().ack_moved(offset)? {
             self.queue.counters.acked.add(1);
+            self.queue.counters.revocations.add(1);
             self.queue.changed.notify_all();
             line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
             self.schedule_commit(line);

@@ -39,6 +39,8 @@ use crate::ring::wait_any;
 const LOSS_CHECK: Duration = Duration::from_secs(1);
 /// The pause between two attempts to find or become the owner.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a take waits for a move that has begun just before its own timeout.
+const MOVE_GRACE: Duration = Duration::from_secs(10);
 
 pub(crate) struct Route {
     pub(super) search: OwnerSearch,
@@ -120,9 +122,7 @@ impl OwnerSearch {
             Ok(link) => {
                 let queue = self.builder.build_linked(link)?;
                 // Steering is authorized on this node, which has to know the queue's topics.
-                if self.context().knowledge.freshness([]) != Freshness::Stale {
-                    self.context().knowledge.catch_up([ShardKey::METADATA])?;
-                }
+                self.context().knowledge.catch_up_if_connected([ShardKey::METADATA])?;
                 Ok(queue)
             }
             Err(Error::Timeout { .. }) => match broker.all_groups().ask(GroupAdminRequest::Describe(name.clone()))? {
@@ -183,7 +183,8 @@ impl Route {
             // The jobs that still run would keep the queue's name reserved.
             shared.queue.give_up();
         }
-        let queue = Arc::new(self.search.attempt().inspect_err(|miss| match miss {
+        let connected = self.search.context().knowledge.check_connected().map_err(Miss::from);
+        let queue = Arc::new(connected.and_then(|()| self.search.attempt()).inspect_err(|miss| match miss {
             Miss::NotYet(Error::GroupInUse { .. }) | Miss::Refused(_) => {}
             Miss::NotYet(error) if outage.reported_kind.replace(error.kind()) == Some(error.kind()) => {}
             Miss::NotYet(error) => {
@@ -245,7 +246,7 @@ impl Route {
     /// Blocks until another node that owns the queue has the records that this one has sent. Returns whether it had to ask.
     fn show_own_writes(&self, queue: &Queue) -> Result<bool> {
         let Backend::Remote(remote) = &queue.backend else { return Ok(false) };
-        let mark = self.search.forwarder.write_mark();
+        let mark = self.search.forwarder.write_mark() + self.search.context().knowledge.forwarded_writes();
         // Relaxed: an outdated value only repeats the request.
         if mark <= self.shown_writes.load(Ordering::Relaxed) || !self.is_upgraded() {
             return Ok(false);
@@ -269,7 +270,8 @@ impl Route {
         deadline: Deadline,
         stops: &[&StopHandle],
     ) -> Result<Vec<Delivery>> {
-        let (mut patience, mut was_current) = (None, false);
+        let knowledge = &self.search.context().knowledge;
+        let (limit, mut grace, mut was_current) = (knowledge.deadline(), None, false);
         while !stops.iter().any(|stop| stop.is_stopped()) {
             let delay = match self.direct() {
                 Ok(queue) => {
@@ -286,7 +288,8 @@ impl Route {
                         Err(error) => return Err(error),
                         Ok((jobs, ..)) if !jobs.is_empty() || max == 0 => return Ok(self.hand_out(jobs)),
                         Ok((_, false, _)) => continue,
-                        Ok(_) if queue.freshness() > Freshness::Stale => FRESHNESS_CHECK,
+                        // An owner without a lease delivers no jobs, so it cannot tell that there are none.
+                        Ok(_) if queue.freshness() > Freshness::Stale || knowledge.lease().is_none() => FRESHNESS_CHECK,
                         Ok((_, _, false)) => break,
                         // The take may have come just before the records.
                         Ok(_) => {
@@ -299,8 +302,10 @@ impl Route {
                 Err(Miss::Refused(error)) => return Err(error),
             };
             was_current = false;
-            let patience = patience.get_or_insert_with(|| self.search.context().knowledge.deadline());
-            deadline.max(*patience).left().ok_or_else(|| self.timed_out())?;
+            if deadline.left().is_none() {
+                let grace = grace.get_or_insert_with(|| knowledge.deadline().earlier(Deadline::after(MOVE_GRACE)));
+                limit.max(*grace).left().ok_or_else(|| self.timed_out())?;
+            }
             pause(delay, stops);
         }
         Ok(Vec::new())

@@ -194,7 +194,7 @@ impl Cleanup {
         let signals = line.jobs.lock().abandon();
         line.release_records();
         signals.iter().for_each(|signal| signal.stop());
-        self.counters.partitions_released.add(1);
+        self.counters.revocations.add(1);
     }
 }
 

@@ -127,7 +127,9 @@ impl Queue {
         self.authorize(Access::Redrive, self.settings().dead_letter.as_ref().map(TopicName::as_str).as_slice())?;
         match &self.backend {
             Backend::Local(shared) => shared.redrive(max, how, self.broker.caller()),
-            Backend::Remote(remote) if how == Redrive::AsNew => remote.link.redrive_as_new(max),
+            Backend::Remote(remote) if how == Redrive::AsNew => {
+                remote.link.redrive_as_new(max).inspect(|_| remote.see_writes_to(&self.settings().topics))
+            }
             Backend::Remote(remote) => remote.redrive(max),
             Backend::Routed(route) => route.call(false, |queue| queue.bring_back(max, how)),
         }

@@ -28,6 +28,7 @@ pub(super) fn channel_for_heartbeats(session: &Session) -> Channel {
 
 /// Asks the broker for a new session, once.
 pub(super) fn open(session: &Session, channel: &mut Channel) -> Result<SessionId, Failure> {
+    session.state.lock().expires = Some(Deadline::after(SESSION_TIMEOUT));
     match channel(&session.request(WorkerOperation::Open { client: session.transport.client }))? {
         WorkerReply::Opened(id) => Ok(id),
         _ => Err(Failure::Passing { cause: "the broker is closing".into(), may_have_arrived: true }),
@@ -37,7 +38,6 @@ pub(super) fn open(session: &Session, channel: &mut Channel) -> Result<SessionId
 /// Runs until the link closes. `channel` has opened the session `id`.
 pub(super) fn run(session: &Session, mut channel: Channel, id: SessionId) {
     let (mut own, mut delay, mut refused_until) = (Some(id), RETRY_DELAY, None);
-    let mut expires = Deadline::after(SESSION_TIMEOUT);
     loop {
         let is_due = |it: &State| {
             it.stage > Stage::Open || it.id.is_none() || it.is_failing || it.has_new_worker || !it.watches.is_empty()
@@ -69,7 +69,6 @@ pub(super) fn run(session: &Session, mut channel: Channel, id: SessionId) {
         let (cause, refusal): (String, Option<Error>) = match result {
             Ok(()) => {
                 (delay, refused_until) = (RETRY_DELAY, None);
-                expires = Deadline::after(SESSION_TIMEOUT);
                 let mut state = session.state.lock();
                 (state.is_failing, state.refusal) = (false, None);
                 drop(state);
@@ -81,7 +80,7 @@ pub(super) fn run(session: &Session, mut channel: Channel, id: SessionId) {
         };
         if let (Some(id), Some(_)) = (id, &refusal) {
             session.give_up(id, &format!("the broker has refused a heartbeat: {cause}"));
-        } else if let Some(id) = id.filter(|_| expires.left().is_none()) {
+        } else if let Some(id) = id.filter(|_| session.state.lock().has_expired()) {
             session.give_up(id, &format!("its session has timed out: {cause}"));
         }
         refused_until = refusal.as_ref().map(|_| refused_until.unwrap_or_else(|| Deadline::after(REFUSAL_GRACE)));
@@ -113,6 +112,7 @@ fn beat(session: &Session, channel: &mut Channel, id: SessionId) -> Result<bool,
     let (waits, received) = (!state.watches.is_empty() && !state.is_failing, state.received);
     drop(state);
     let request = session.request(WorkerOperation::Heartbeat { session: id, waits, workers, received });
+    let expires = Deadline::after(SESSION_TIMEOUT);
     let mut reply = channel(&request)?;
     if let WorkerReply::Cancelled { has_work, numbers } = reply {
         let signal = |number| session.state.lock().cancellations.remove(&DeliveryKey { session: id, number });
@@ -120,7 +120,9 @@ fn beat(session: &Session, channel: &mut Channel, id: SessionId) -> Result<bool,
         reply = WorkerReply::Alive { has_work };
     }
     let is_alive = matches!(reply, WorkerReply::Alive { .. });
-    if !is_alive {
+    if is_alive {
+        session.state.lock().expires = Some(expires);
+    } else {
         session
             .give_up(id, "its session has ended: the broker has restarted, the queue has moved, or a connection broke");
     }

@@ -169,6 +169,11 @@ impl Lane<'_> {
         }
     }
 
+    fn is_current(&self, id: SessionId) -> bool {
+        let state = self.session.state.lock();
+        state.id == Some(id) && !state.has_expired()
+    }
+
     /// Converts an answer of the session `id`, or returns `None` if the call has to be sent again.
     fn convert(&self, id: SessionId, answer: WorkerAnswer) -> Option<Result<Answer>> {
         let job = |DeliveredJob { number, topic, partition, delivery, batch }| {
@@ -186,6 +191,11 @@ impl Lane<'_> {
         Some(match answer {
             WorkerAnswer::Done => Ok(Answer::Done),
             WorkerAnswer::Expired => Ok(Answer::Expired),
+            // The answer may have waited in a socket while this process was paused, and others have run the jobs.
+            WorkerAnswer::Jobs(jobs) if !jobs.is_empty() && !self.is_current(id) => {
+                self.session.give_up(id, "its session has timed out");
+                return None;
+            }
             WorkerAnswer::Jobs(jobs) => {
                 jobs.into_iter().map(job).collect::<Option<_>>().map(Answer::Jobs).ok_or_else(|| {
                     self.session.give_up(id, "the broker has sent a job that cannot be decoded");

@@ -133,7 +133,8 @@ impl QueueLink for SessionLink {
     }
 
     fn redrive_as_new(&self, max: u64) -> Result<u64> {
-        match (self.steer)(Steering::RedriveAsNew(max))? {
+        let topics = Vec::from_iter(self.session.topics.iter().map(|topic| topic.as_str())).join(",");
+        match (self.steer)(Steering::RedriveAsNew(max, topics))? {
             QueueReply::Changed(count) => Ok(count),
             _ => Err(Error::Unsupported { what: "the broker has not said how many jobs it has redriven".into() }),
         }

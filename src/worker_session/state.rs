@@ -77,6 +77,8 @@ pub(super) struct State {
     pub(super) stage: Stage,
     /// The session, or `None` from its loss until the next one is open.
     pub(super) id: Option<SessionId>,
+    /// The time from which the broker may have ended the session, counted from the sending of its last heartbeat.
+    pub(super) expires: Option<Deadline>,
     /// The error with which the broker keeps refusing to open a session.
     pub(super) refusal: Option<Error>,
     /// Whether the last heartbeat has failed.
@@ -91,6 +93,12 @@ pub(super) struct State {
     pub(super) has_new_worker: bool,
     /// The last sequence number in each lane whose answers have arrived.
     pub(super) received: [u64; LANES],
+}
+
+impl State {
+    pub(super) fn has_expired(&self) -> bool {
+        self.expires.is_some_and(|expires| expires.left().is_none())
+    }
 }
 
 pub(super) struct Session {

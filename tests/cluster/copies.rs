@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use headwater::time::Clock;
-use headwater::{Broker, Delivery, JobAction, JobOptions, JobState, Queue, Record, Start, Timestamp, TopicPartition};
+use headwater::{
+    AtomicBatch, Broker, Delivery, JobAction, JobOptions, JobState, Queue, Record, Start, Timestamp, TopicPartition,
+};
 
 use crate::placement::{Machines, TIMEOUT};
 use crate::until;
@@ -68,6 +70,7 @@ fn ack_follows_the_queue_unless_its_worker_was_told_to_stop() -> Result<()> {
     let repeated = take(&queues[2])?;
     assert_eq!(repeated.offset(), first.offset());
     first.ack()?;
+    until("the second worker to learn of it", || repeated.is_cancelled());
     repeated.ack()?;
     queues[1].ack_all([second, third])?;
     assert!(told.is_cancelled());
@@ -155,5 +158,66 @@ fn commit_outlasts_ten_seconds_without_a_quorum() -> Result<()> {
     batch.commit()?;
     let others = others.join().expect("no panic");
     until("the commit", || others[0].group("billing").offsets().is_ok_and(|it| it.iter().any(|it| it.offset == 1)));
+    Ok(())
+}
+
+#[test]
+fn node_with_an_empty_disk_uses_the_queue_at_once() -> Result<()> {
+    let mut machines = Machines::new();
+    let mut nodes = machines.open_all(3);
+    send(&nodes[1], 1)?;
+    let _queue = mailers(&nodes[1])?;
+    let mut billing = nodes[1].consumer("billing", Start::Earliest).topics(["mails"]).build()?;
+    let batch = billing.poll(TIMEOUT)?.context("a record")?;
+    drop(nodes.remove(2));
+    machines.disks.swap(2, 3);
+    let new = machines.open(2);
+    batch.commit()?;
+    assert_eq!(take(&mailers(&new)?)?.offset(), 0);
+    Ok(())
+}
+
+#[test]
+fn owner_without_a_quorum_does_not_call_its_queue_empty() -> Result<()> {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(3);
+    drop(nodes.remove(0));
+    let node = machines.open_as(0, machines.cluster(0).request_timeout(Duration::from_secs(5)));
+    until("the node to catch up", || send(&node, 5).is_ok());
+    let queue = mailers(&node)?;
+    drop(nodes);
+    std::thread::sleep(Duration::from_secs(2)); // longer than the lease
+    assert_eq!(queue.take(Duration::ZERO).map(drop).map_err(|error| error.kind()), Err("timeout"));
+    assert!(queue.metrics().unfinished() > 0);
+    Ok(())
+}
+
+#[test]
+fn forwarded_handle_steers_only_the_jobs_of_its_topics() -> Result<()> {
+    let nodes = Machines::new().open_all(3);
+    nodes[0].topic("mails").create()?;
+    nodes[0].topic("faxes").create()?.producer()?.produce(Record::new("ann").job(&JobOptions::new().id("7")))?;
+    let faxes = nodes[0].queue("mailers").topic("faxes").dead_letter("dead").max_deliveries(1).build()?;
+    let mails = mailers(&nodes[1])?;
+    assert_eq!(mails.job("7", JobAction::Cancel)?.map(|job| job.state), None);
+    take(&faxes)?.reject()?;
+    assert_eq!((mails.redrive_as_new(9)?, faxes.redrive_as_new(9)?), (0, 1));
+    Ok(())
+}
+
+#[test]
+fn node_sees_what_the_owner_has_written_for_it() -> Result<()> {
+    let nodes = Machines::new().open_all(3);
+    send(&nodes[0], 60)?;
+    nodes[0].topic("receipts").atomic_batches().create()?;
+    let queues = nodes.iter().map(mailers).collect::<Result<Vec<_>, _>>()?;
+    for (end, (node, queue)) in (1..=30).zip(nodes.iter().zip(&queues).cycle()) {
+        let (receipts, mut batch) = (node.topic("receipts").open()?, AtomicBatch::new());
+        batch.produce(&mut receipts.producer()?, Record::new("sent"))?;
+        take(queue)?.ack_with(batch)?;
+        assert_eq!(receipts.offsets(0)?.end, end);
+        take(queue)?.reject()?;
+        assert_eq!(node.topic("dead").open()?.offsets(0)?.end, end);
+    }
     Ok(())
 }

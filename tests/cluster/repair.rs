@@ -138,7 +138,7 @@ fn until_repaired(alerts: &mut memory::Consumer<Alert>) {
 }
 
 fn with_short_timeout(cluster: ClusterConfig) -> ClusterConfig {
-    cluster.request_timeout(Duration::from_millis(50))
+    cluster.allow_stale_reads().request_timeout(Duration::from_millis(50))
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn log_with_corrupt_last_segment_keeps_earlier_segments() {
     let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     (0..3).for_each(|at| three.close(at));
     three.disks[2].corrupt(three.find(2, &value(RECORDS - 1)).0, |bytes| bytes[20] ^= 1).expect("exists");
-    three.open(2, |cluster| cluster);
+    three.open(2, ClusterConfig::allow_stale_reads);
     assert_eq!(three.orders(2).offsets(0).expect("exists"), 0..60);
     three.open(1, |cluster| cluster);
     assert_eq!(read(&mut three.reader(2), RECORDS), Vec::from_iter(0..RECORDS));

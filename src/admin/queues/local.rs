@@ -105,7 +105,7 @@ impl Command {
             Self::Lag | Self::Workers => Access::Count,
             Self::Describe => Access::Describe,
             Self::Peek(status, _) => Access::of_peek(status.state()),
-            Self::Redrive(_) | Self::Steer(Steering::RedriveAsNew(_)) => Access::Redrive,
+            Self::Redrive(_) | Self::Steer(Steering::RedriveAsNew(..)) => Access::Redrive,
             Self::Purge(JobStatus::Dead) => Access::PurgeDead,
             Self::Purge(_) => Access::Purge,
             Self::Steer(Steering::Job(_, action)) => return Access::of_action(*action).to_vec(),
@@ -120,7 +120,7 @@ impl Command {
             self,
             Self::Redrive(_)
                 | Self::Purge(_)
-                | Self::Steer(Steering::Job(..) | Steering::SetPaused(_) | Steering::RedriveAsNew(_))
+                | Self::Steer(Steering::Job(..) | Steering::SetPaused(_) | Steering::RedriveAsNew(..))
         )
     }
 }
@@ -140,7 +140,13 @@ impl AuthorizedCommand {
     /// [`Error::Denied`], [`Error::NoQuota`], [`Error::UnknownGroup`], [`Error::Closed`], or any error from reading the
     /// queue's state.
     pub(crate) fn new(broker: &Broker, name: &str, command: Command) -> Result<Self> {
-        Self::authorize(broker, name, command, false)
+        Self::authorize(broker, name, command, &[], false)
+    }
+
+    /// Authorizes the call of a handle that has these `topics`, like [`new`](Self::new).
+    #[cfg(feature = "network")]
+    pub(crate) fn of_handle(broker: &Broker, name: &str, steering: Steering, topics: &[TopicName]) -> Result<Self> {
+        Self::authorize(broker, name, Command::Steer(steering), topics, false)
     }
 
     /// Authorizes `command` like [`new`](Self::new), for a sender that has no Kafka connection to throttle afterwards.
@@ -149,22 +155,32 @@ impl AuthorizedCommand {
     /// [`Error::Throttled`] while the sender has used up its quota for the command, and those of [`new`](Self::new).
     #[cfg(feature = "dashboard")]
     pub(crate) fn within_quota(broker: &Broker, name: &str, command: Command) -> Result<Self> {
-        Self::authorize(broker, name, command, true)
+        Self::authorize(broker, name, command, &[], true)
     }
 
-    fn authorize(broker: &Broker, name: &str, command: Command, refuses_throttled: bool) -> Result<Self> {
+    fn authorize(
+        broker: &Broker,
+        name: &str,
+        command: Command,
+        own_topics: &[TopicName],
+        refuses_throttled: bool,
+    ) -> Result<Self> {
         let (caller, context, accesses) = (broker.caller(), broker.registry().context(), command.accesses());
         // A user without access to the group must not learn whether it exists.
         accesses.iter().try_for_each(|access| access.check(caller, name, &[], &[]))?;
         context.check_open()?;
         broker.registry().refresh(None)?;
-        if matches!(command, Command::Steer(Steering::RedriveAsNew(_)))
+        if matches!(command, Command::Steer(Steering::RedriveAsNew(..)))
             && context.role().supports(Capability::JobOutcomes) == Some(false)
         {
             let what = "a node of the cluster is too old to redrive jobs as new records; upgrade every node first";
             return Err(Error::Unsupported { what: what.into() });
         }
-        let queue = StoredQueue::read(broker, name)?;
+        let mut queue = StoredQueue::read(broker, name)?;
+        if !queue.is_queue() && context.knowledge.is_of_node() {
+            context.knowledge.catch_up_if_connected([ShardKey::METADATA])?;
+            queue = StoredQueue::read(broker, name)?;
+        }
         let is_share_group = broker.all_groups().share_groups.contains(name)?;
         if !queue.is_queue() && !is_share_group {
             return Err(Error::UnknownGroup { group: name.into() });
@@ -174,6 +190,13 @@ impl AuthorizedCommand {
             // The name may now belong to a consumer group, whose topics and offsets a change must leave alone.
             topics.sources.retain(|(_, entry)| queue.has_jobs_in(entry.id));
         }
+        topics.sources.retain(|(topic, _)| match &command {
+            Command::Steer(Steering::RedriveAsNew(_, only)) if !only.is_empty() => {
+                only.split(',').any(|it| it == topic.as_str())
+            }
+            Command::Steer(Steering::Job(..)) if !own_topics.is_empty() => own_topics.contains(topic),
+            _ => true,
+        });
         accesses.iter().try_for_each(|access| topics.authorize(caller, name, *access))?;
         for access in &accesses {
             let mut meters = topics.sources.iter().filter_map(|(topic, _)| access.meter(context, caller, topic));
@@ -251,7 +274,7 @@ impl AuthorizedCommand {
                 with_open_queue(broker, name, &topics, payer, |control| job_of_consumers_first(control, key, *action))
                     .map(QueueReply::Job)
             }
-            Command::Redrive(max) | Command::Steer(Steering::RedriveAsNew(max)) => {
+            Command::Redrive(max) | Command::Steer(Steering::RedriveAsNew(max, _)) => {
                 let how = if self.is_steering() { Redrive::AsNew } else { Redrive::InPlace };
                 with_open_queue(broker, name, &topics, payer, |control| control.redrive(*max, how))
                     .map(QueueReply::Changed)

@@ -93,8 +93,8 @@ pub(crate) trait NodeHooks: Replication {
     /// Returns whether this node is a replica of `shard` that has lately been in contact with its quorum.
     fn reaches_quorum(&self, shard: ShardKey) -> bool;
 
-    /// Returns whether this node knows a leader of the Raft group of `shard`.
-    fn knows_leader(&self, shard: ShardKey) -> bool;
+    /// Returns whether this node knows a leader of the Raft group of `shard`. Blocks during an election and just after a start.
+    fn finds_leader(&self, shard: ShardKey) -> bool;
 
     /// Returns the time that the clocks of a majority of the members have reached, which is `own` if this node's clock
     /// agrees. Returns `None` until they have reported. Blocks for a moment after this node's clock has jumped.

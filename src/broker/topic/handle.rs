@@ -399,7 +399,9 @@ impl Topic {
     /// # Errors
     /// [`Error::UnknownPartition`] or [`Error::Timeout`].
     pub(crate) fn catch_up_for(&self, partition: PartitionId, start: Start) -> Result<()> {
-        let (partition, knowledge) = (self.partition(partition)?, &self.context().knowledge);
+        let knowledge = &self.context().knowledge;
+        knowledge.catch_up_if_connected((partition >= self.partition_count()).then_some(ShardKey::METADATA))?;
+        let partition = self.partition(partition)?;
         match start {
             Start::Offset(offset) if offset > partition.log().end() => knowledge.catch_up([partition.shard()]),
             Start::Earliest | Start::Offset(_) => Ok(()),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
 use crate::platform::runtime_thread;
+use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
@@ -29,6 +30,20 @@ pub(crate) enum Freshness {
     CatchingUp,
 }
 
+impl Freshness {
+    /// Returns whether the node has stopped expecting a quorum.
+    pub(crate) fn is_cut_off(self) -> bool {
+        matches!(self, Self::Stale | Self::Unknown)
+    }
+}
+
+/// What catching up does with a shard that [is cut off](Freshness::is_cut_off).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum IfCutOff {
+    Wait,
+    Skip,
+}
+
 /// The node behind a broker's [`Knowledge`].
 pub(crate) trait KnowledgeSource: Send + Sync + fmt::Debug {
     /// Returns the freshness of one shard, or of all together.
@@ -38,37 +53,43 @@ pub(crate) trait KnowledgeSource: Send + Sync + fmt::Debug {
     fn lease(&self) -> Option<u64>;
 
     /// See [`Knowledge::catch_up`].
-    fn catch_up(&self, shards: Vec<ShardKey>) -> Result<()>;
+    fn catch_up(&self, shards: Vec<ShardKey>, if_cut_off: IfCutOff) -> Result<()>;
+
+    /// Returns the reason why the node has stopped, or else a timeout.
+    fn timeout_error(&self) -> Error;
 
     fn request_timeout(&self) -> Duration;
 }
 
 /// A broker's access to the freshness of its data. A simulated node has no source, because its calls cannot block.
 #[derive(Debug, Default)]
-pub(crate) struct Knowledge(OnceLock<Arc<dyn KnowledgeSource>>);
+pub(crate) struct Knowledge {
+    source: OnceLock<Arc<dyn KnowledgeSource>>,
+    forwarded_writes: Mutex<u64>,
+}
 
 impl Knowledge {
     pub(crate) fn set_source(&self, source: Arc<dyn KnowledgeSource>) {
-        assert!(self.0.set(source).is_ok(), "the source of knowledge was set twice");
+        assert!(self.source.set(source).is_ok(), "the source of knowledge was set twice");
     }
 
     pub(crate) fn is_of_node(&self) -> bool {
-        self.0.get().is_some()
+        self.source.get().is_some()
     }
 
     /// Returns the source, unless this thread runs tasks on which a wait would depend.
     fn source_to_wait_for(&self) -> Option<&dyn KnowledgeSource> {
-        self.0.get().filter(|_| !runtime_thread::is_marked()).map(|source| &**source)
+        self.source.get().filter(|_| !runtime_thread::is_marked()).map(|source| &**source)
     }
 
     /// Returns whether all of this node's replicas are current.
     pub(crate) fn is_current(&self) -> bool {
-        self.0.get().is_none_or(|source| source.freshness(None) == Freshness::Current)
+        self.source.get().is_none_or(|source| source.freshness(None) == Freshness::Current)
     }
 
     /// Returns the freshness of `shards` and of the metadata shard together.
     pub(crate) fn freshness(&self, shards: impl IntoIterator<Item = ShardKey>) -> Freshness {
-        let Some(source) = self.0.get() else { return Freshness::Current };
+        let Some(source) = self.source.get() else { return Freshness::Current };
         let of = |shard| source.freshness(Some(shard));
         shards.into_iter().map(of).fold(of(ShardKey::METADATA), Freshness::max)
     }
@@ -76,7 +97,7 @@ impl Knowledge {
     /// Returns a number if the metadata shard's quorum has confirmed this node so recently that no election can have taken place
     /// without it. The number changes after each lapse, during which other nodes may have taken over from this one.
     pub(crate) fn lease(&self) -> Option<u64> {
-        self.0.get().map_or(Some(0), |source| source.lease())
+        self.source.get().map_or(Some(0), |source| source.lease())
     }
 
     /// Returns the time at which a call that starts to wait now gives up.
@@ -85,12 +106,17 @@ impl Knowledge {
     }
 
     pub(crate) fn request_timeout(&self) -> Duration {
-        self.0.get().map_or(Duration::ZERO, |source| source.request_timeout())
+        self.source.get().map_or(Duration::ZERO, |source| source.request_timeout())
     }
 
     /// Returns the error of a call whose [`deadline`](Self::deadline) has passed.
     pub(crate) fn timeout_error(&self) -> Error {
-        catch_up_timeout(self.request_timeout())
+        self.source.get().map_or_else(|| catch_up_timeout(Duration::ZERO), |source| source.timeout_error())
+    }
+
+    /// Fails at once if a request to the cluster would wait in vain.
+    pub(crate) fn check_connected(&self) -> Result<()> {
+        if self.lease().is_none() && self.freshness([]).is_cut_off() { Err(self.timeout_error()) } else { Ok(()) }
     }
 
     /// Blocks until the freshness of `shard` is no worse than `accepted`.
@@ -101,7 +127,7 @@ impl Knowledge {
         let mut deadline = None;
         while self.source_to_wait_for().is_some() && self.freshness([shard]) > accepted {
             deadline.get_or_insert_with(|| self.deadline()).left().ok_or_else(|| self.timeout_error())?;
-            Notify::new().wait_without_spinning(Deadline::after(FRESHNESS_CHECK), || None::<()>);
+            pause();
         }
         Ok(())
     }
@@ -112,8 +138,30 @@ impl Knowledge {
     /// # Errors
     /// [`Error::Timeout`], or the reason why the node has stopped.
     pub(crate) fn catch_up(&self, shards: impl IntoIterator<Item = ShardKey>) -> Result<()> {
-        self.source_to_wait_for().map_or(Ok(()), |source| source.catch_up(shards.into_iter().collect()))
+        self.source_to_wait_for().map_or(Ok(()), |source| source.catch_up(shards.into_iter().collect(), IfCutOff::Wait))
     }
+
+    /// Does [`catch_up`](Self::catch_up), except in the shards that turn out to have no quorum.
+    pub(crate) fn catch_up_if_connected(&self, shards: impl IntoIterator<Item = ShardKey>) -> Result<()> {
+        self.source_to_wait_for().map_or(Ok(()), |source| source.catch_up(shards.into_iter().collect(), IfCutOff::Skip))
+    }
+
+    /// Blocks until this node has what another one has just written to `shards` on its behalf, as it would after its own write.
+    pub(crate) fn see_forwarded_write(&self, shards: impl IntoIterator<Item = ShardKey>) {
+        *self.forwarded_writes.lock() += 1;
+        // The write has succeeded in any case.
+        let _ = self.catch_up_if_connected(shards);
+    }
+
+    /// Counts the calls of [`see_forwarded_write`](Self::see_forwarded_write).
+    pub(crate) fn forwarded_writes(&self) -> u64 {
+        *self.forwarded_writes.lock()
+    }
+}
+
+/// Blocks until it is worth looking at a node's state again.
+pub(crate) fn pause() {
+    Notify::new().wait_without_spinning(Deadline::after(FRESHNESS_CHECK), || None::<()>);
 }
 
 pub(crate) fn catch_up_timeout(after: Duration) -> Error {

@@ -187,7 +187,9 @@ impl Registry {
     /// # Errors
     /// The errors of [`refresh_topics`](crate::broker::partition::replication::RemoteHooks::refresh_topics).
     pub(crate) fn refresh(&self, only: Option<&TopicName>) -> Result<()> {
-        self.context.knowledge.wait_for(ShardKey::METADATA, Freshness::Unknown)?;
+        let knowledge = &self.context.knowledge;
+        let is_missing = knowledge.is_of_node() && only.is_some_and(|name| self.context.meta.find(name).is_none());
+        knowledge.wait_for(ShardKey::METADATA, if is_missing { Freshness::Stale } else { Freshness::Unknown })?;
         self.context.role().remote().map_or(Ok(()), |remote| remote.refresh_topics(only))
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::broker::topic::knowledge::{Freshness, KnowledgeSource, catch_up_timeout};
+use crate::broker::topic::knowledge::{Freshness, IfCutOff, KnowledgeSource, catch_up_timeout};
 use crate::cluster::node::Node;
 use crate::cluster::proposals::Proposals;
 use crate::cluster::raft::ShardId;
@@ -35,6 +35,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             if let Some(at) = node.quorum_contact(shard) {
                 queue.confirmation.record(at);
             }
+            node.proposals().note_route(shard);
             if let Some(period) = queue.confirmation.tick(round, is_short_of_space)
                 && !queue.is_remote()
                 && busy.insert(shard)
@@ -69,9 +70,13 @@ async fn is_synced(node: &Node, shard: ShardId) -> bool {
 }
 
 /// Waits until the replicas of the shards with these `keys` have all that was committed before the call.
-async fn catch_up(node: &Node, keys: &[ShardKey]) -> Result<()> {
+async fn catch_up(node: &Node, mut keys: Vec<ShardKey>, if_cut_off: IfCutOff) -> Result<()> {
     let mut synced = SortedSet::new();
     loop {
+        keys.retain(|key| is_awaited(node.proposals(), *key, if_cut_off));
+        if keys.is_empty() {
+            return Ok(());
+        }
         node.proposals().check_running()?;
         if !node.rafts().is_empty() {
             let mut shards = keys.iter().map(|key| node.proposals().layout().shard_of(*key));
@@ -88,36 +93,57 @@ async fn catch_up(node: &Node, keys: &[ShardKey]) -> Result<()> {
     }
 }
 
+fn is_awaited(proposals: &Proposals, key: ShardKey, if_cut_off: IfCutOff) -> bool {
+    if_cut_off == IfCutOff::Wait || !proposals.freshness(Some(key)).is_cut_off()
+}
+
 /// A broker's view of its node. The node holds the broker.
 #[derive(Debug)]
 pub(crate) struct NodeKnowledge {
     proposals: Arc<Proposals>,
     node: Weak<Node>,
+    allows_stale_reads: bool,
 }
 
 impl NodeKnowledge {
     pub(crate) fn install(node: &Arc<Node>) {
-        let source = Self { proposals: Arc::clone(node.proposals()), node: Arc::downgrade(node) };
+        let source = Self {
+            proposals: Arc::clone(node.proposals()),
+            node: Arc::downgrade(node),
+            allows_stale_reads: node.config().allows_stale_reads,
+        };
         node.registry().context().knowledge.set_source(Arc::new(source));
     }
 }
 
 impl KnowledgeSource for NodeKnowledge {
     fn freshness(&self, shard: Option<ShardKey>) -> Freshness {
-        self.proposals.freshness(shard)
+        let freshness = self.proposals.freshness(shard);
+        if self.allows_stale_reads { freshness.min(Freshness::Stale) } else { freshness }
     }
 
     fn lease(&self) -> Option<u64> {
         self.proposals.lease()
     }
 
-    fn catch_up(&self, shards: Vec<ShardKey>) -> Result<()> {
+    fn catch_up(&self, mut shards: Vec<ShardKey>, if_cut_off: IfCutOff) -> Result<()> {
+        let if_cut_off = if self.allows_stale_reads { IfCutOff::Skip } else { if_cut_off };
+        shards.retain(|key| if_cut_off == IfCutOff::Wait || !self.freshness(Some(*key)).is_cut_off());
+        if shards.is_empty() {
+            return Ok(());
+        }
         let (node, limit) = (self.node.clone(), self.request_timeout());
         self.proposals.check_running()?;
         self.proposals.router().wait_blocking(async move {
             let node = node.upgrade().ok_or(Error::Closed { what: "the broker" })?;
-            timeout(limit, catch_up(&node, &shards)).await.unwrap_or_else(|_| Err(catch_up_timeout(limit)))
+            timeout(limit, catch_up(&node, shards, if_cut_off))
+                .await
+                .map_err(|_| node.proposals().explain_timeout(catch_up_timeout))?
         })
+    }
+
+    fn timeout_error(&self) -> Error {
+        self.proposals.check_running().err().unwrap_or_else(|| self.proposals.explain_timeout(catch_up_timeout))
     }
 
     fn request_timeout(&self) -> Duration {

@@ -82,7 +82,11 @@ impl WorkerHost {
                 while Arc::strong_count(&session) > 1 && deadline.left().is_some() {
                     task.completes(END_POLL, pending()).await;
                 }
-                task.block_on_work(|| drop(session)).await;
+                task.block_on_work(|| {
+                    drop(session);
+                    broker.all_groups().wait_for_leaving(&request.queue);
+                })
+                .await;
                 return WorkerReply::Ended;
             }
             WorkerOperation::Open { .. } => unreachable!("handled above"),

@@ -198,7 +198,7 @@ impl WorkerSession {
     /// a reply can be lost, or overtake that of the take.
     fn cancelled_numbers(&self) -> Vec<u64> {
         let counters = &self.shared.queue.counters;
-        let count = counters.cancelled.value() + counters.partitions_released.value();
+        let count = counters.cancelled.value() + counters.revocations.value();
         let mut state = self.state.lock();
         let State { held, cancelled: (numbers, seen), .. } = &mut *state;
         if self.knows_steering && std::mem::replace(seen, count) != count {

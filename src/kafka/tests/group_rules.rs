@@ -544,7 +544,7 @@ impl NodeHooks for FeatureLevel {
 
     fn admit_since(&self, _: ShardKey, _: TopicIdPartition, _: (i64, i16), _: Offset) {}
 
-    fn knows_leader(&self, _: ShardKey) -> bool {
+    fn finds_leader(&self, _: ShardKey) -> bool {
         true
     }
 

@@ -57,6 +57,9 @@ part! {
     SingleJobs, single_jobs
 }
 
+/// The most [forestalled](Jobs::forestalled) jobs in a partition. A worker that never acks leaves its entry behind.
+const FORESTALLED_MAX: usize = 10_000;
+
 impl SingleJobs<'_> {
     /// Applies `action` to the unfinished job at `offset`, without an fsync, and describes the result. Returns `None` if
     /// there is no such job. `rivals` are the claims to its ID that are not stored yet.
@@ -114,12 +117,17 @@ impl SingleJobs<'_> {
         let Some(job) = self.describe(&jobs, &record, now).filter(|job| job.state != JobState::Dead) else {
             return Ok(false);
         };
-        let member = jobs.state.holder(offset);
+        let (signal, member) = (jobs.state.cancellation(offset), jobs.state.holder(offset));
         self.finish(&mut jobs, &[offset], Some(JobOutcome::Succeeded))?;
         match member {
             Some(member) => jobs.cancelled.extend([(member, offset)]),
             None => jobs.forestalled.extend((job.state == JobState::Running).then_some(offset)),
         }
+        if jobs.forestalled.len() > FORESTALLED_MAX {
+            jobs.forestalled.pop_first();
+        }
+        drop((jobs, loader));
+        signal.inspect(|signal| signal.stop());
         Ok(true)
     }
 

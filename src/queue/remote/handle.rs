@@ -12,6 +12,8 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::ShardKey;
+use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
@@ -220,6 +222,14 @@ impl RemoteQueue {
             }
             _ => Err(Error::Unsupported { what: "the broker has not sent the queue's metrics".into() }),
         }
+    }
+
+    /// Blocks until a node has the records that the queue's owner has just written to `topics` for this handle.
+    pub(in crate::queue) fn see_writes_to(&self, topics: &[TopicName]) {
+        let entries = topics.iter().filter_map(|name| Some((name, self.context.meta.find(name)?)));
+        self.context.knowledge.see_forwarded_write(entries.flat_map(|(name, entry)| {
+            (0..entry.config.partitions).map(move |partition| ShardKey::of(name.as_str(), (entry.id, partition)))
+        }));
     }
 
     /// Raises [`Alert::QueueProblem`].

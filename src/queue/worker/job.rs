@@ -4,6 +4,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::iter::successors;
 use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
@@ -42,13 +43,22 @@ pub struct Job<T> {
     /// The signals that stop the worker.
     pub(super) stops: [StopHandle; 2],
     pub(super) cancellation: StopHandle,
+    /// On a node, set once the handler has seen the cancellation. Its `Ok` then does not say that the job is done.
+    pub(super) was_told: Option<Arc<OnceLock<()>>>,
 }
 
 impl<T> Job<T> {
     /// Creates a job for a test. It is on its first delivery, and has an empty record at offset 0.
     pub fn new(value: T) -> Self {
         let record = own_record(&Record::new(b"")).expect("an empty record is valid");
-        Self { value, record, delivery_count: 1, stops: Default::default(), cancellation: StopHandle::new() }
+        Self {
+            value,
+            record,
+            delivery_count: 1,
+            stops: Default::default(),
+            cancellation: StopHandle::new(),
+            was_told: None,
+        }
     }
 
     /// Sets the job's [record](Self::record), which also gives its [ID](Self::id). The value stays as it is.
@@ -107,13 +117,22 @@ impl<T> Job<T> {
     /// This also becomes `true` if the worker has lost the job, which then runs again: the broker has closed or restarted, the queue
     /// has moved to another node, or a remote worker has not reached the broker for 15 s. So it does if the topic is deleted.
     pub fn is_cancelled(&self) -> bool {
-        self.cancellation.is_stopped()
+        let is_cancelled = self.cancellation.is_stopped();
+        if let Some(was_told) = self.was_told.as_ref().filter(|_| is_cancelled) {
+            was_told.get_or_init(|| ());
+        }
+        is_cancelled
     }
 
     /// Returns a future that completes when the job is [cancelled](Self::is_cancelled). It does not borrow the job.
     pub fn cancelled(&self) -> impl Future<Output = ()> + Send + use<T> {
-        let cancellation = self.cancellation.clone();
-        async move { cancellation.stopped().await }
+        let (cancellation, was_told) = (self.cancellation.clone(), self.was_told.clone());
+        async move {
+            cancellation.stopped().await;
+            if let Some(was_told) = was_told {
+                was_told.get_or_init(|| ());
+            }
+        }
     }
 }
 

@@ -180,8 +180,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
     ///
     /// In a cluster, a node can lose the queue, for example after a time without a quorum. The worker then raises that
     /// alert and continues as soon as there is a quorum, with the queue on this node or another. The jobs that
-    /// were running are delivered again. Your own handles still refer to the lost queue; build a new one for `take` or
-    /// `metrics`.
+    /// were running are delivered again.
     ///
     /// # Results and follow-up jobs
     ///
@@ -407,6 +406,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
             delivery_count: delivery.delivery_count(),
             stops: [self.stop.clone(), run.ended.clone()],
             cancellation: delivery.taken.cancellation.clone().unwrap_or_default(),
+            was_told: delivery.detour.as_ref().map(|detour| Arc::clone(&detour.was_told)),
         })
     }
 }

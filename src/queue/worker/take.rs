@@ -66,16 +66,9 @@ impl Drop for Unstarted {
 fn begin(run: &Run, taken: Result<Vec<Delivery>>, is_last: bool) -> Option<Vec<(Delivery, Running)>> {
     let jobs = taken.map_err(|error| run.note_failed_take(error)).ok()?;
     if is_last && jobs.is_empty() {
-        // A node that is cut off delivers no jobs, so it cannot tell that there are none.
-        run.queue.context().knowledge.lease()?;
         run.ended.stop();
     }
-    let begin = |mut job: Delivery| {
-        // A handler that has lost its job may return `Ok` without having done it.
-        job.detour = None;
-        (job, run.begin_job())
-    };
-    Some(jobs.into_iter().map(begin).collect())
+    Some(jobs.into_iter().map(|job| (job, run.begin_job())).collect())
 }
 
 /// Returns how many jobs a worker takes at once.

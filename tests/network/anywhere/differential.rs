@@ -283,6 +283,8 @@ impl Program<'_> {
         let mut producer = TransactionalProducer::new(&self.stage.listeners, &name, TEST_TIMEOUT);
         assert_eq!(producer.add(&name), 0);
         (0..count).for_each(|_| assert_eq!(producer.send(&name, self.random.next() as u32), 0));
+        // The records have gone to the leader, which may be another node.
+        wait_until("the records", || topic.offsets(0).is_ok_and(|log| log.end >= before + count));
         let mut late = topic.consumer(Start::Latest).isolation_level(self.isolation).build()?;
         assert_eq!(producer.end(self.random.one_in(2)), 0);
         wait_until("the marker", || topic.offsets(0).is_ok_and(|log| log.end > before + count));

@@ -258,7 +258,7 @@ fn redrive(store: &mut Opened, queue: &str, limit: Option<u64>, as_new: bool) ->
     loop {
         let chunk = (wanted - sent).min(REDRIVE_CHUNK);
         let reply = match as_new {
-            true => steer(store, queue, Steering::RedriveAsNew(chunk)),
+            true => steer(store, queue, Steering::RedriveAsNew(chunk, String::new())),
             false => run(store, queue, QueueCommand::Redrive(chunk)),
         };
         let jobs = changed_jobs(reply).map_err(|failure| match sent {
