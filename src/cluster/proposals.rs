@@ -58,6 +58,8 @@ const PREPARED_PARTITIONS_MIN: u32 = 32;
 
 /// How long a change of a topic waits for the other nodes to apply it.
 const FOLLOWER_WAIT: Duration = Duration::from_secs(1);
+/// How long a node without a replica may take to hear of a shard's next leader, including the election.
+const LEADER_WAIT: Duration = Duration::from_secs(15);
 
 /// The time within which a shard that has a quorum replaces its leader (P12).
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
@@ -131,8 +133,8 @@ pub(crate) struct ProposalQueue {
     shards_seen: AtomicUsize,
     queued: tokio::sync::Notify,
     pub(crate) confirmation: Confirmation,
-    /// When the router has last known a leader, which it also does on a node without a replica.
-    route: Confirmation,
+    /// The time until which calls wait for the router to learn the shard's leader.
+    leader_due: Mutex<Deadline>,
     /// True while this node is in contact with a quorum of the shard's voters.
     has_majority: AtomicBool,
     /// The last time at which `has_majority` was found to be true. The lock guards only this field.
@@ -332,7 +334,9 @@ impl Proposals {
 
     /// Records whether the router knows the leader of `shard`.
     pub(crate) fn note_route(&self, shard: ShardId) {
-        self.routes.leader_address(shard).inspect(|_| self.queue(shard).route.record(Instant::now()));
+        if self.routes.leader_address(shard).is_some() {
+            *self.queue(shard).leader_due.lock() = Deadline::after(LEADER_WAIT);
+        }
     }
 
     /// Returns a number that grows whenever a write of this node is acknowledged.
@@ -365,7 +369,7 @@ impl Proposals {
                 queued,
                 has_majority,
                 confirmation: Confirmation::new(),
-                route: Confirmation::new(),
+                leader_due: Mutex::new(Deadline::after(LEADER_WAIT)),
                 majority_at: Mutex::new(None),
                 are_all_in_sync,
                 replica_counts,
@@ -727,7 +731,8 @@ impl NodeHooks for Proposals {
     fn finds_leader(&self, shard: ShardKey) -> bool {
         let deadline = Deadline::after(self.request_timeout());
         while self.routes.leader_address(self.layout().shard_of(shard)).is_none() {
-            let is_expected = !self.queue_of(shard).route.is_cut_off();
+            let is_expected = self.queue_of(shard).leader_due.lock().left().is_some()
+                && !self.freshness(Some(ShardKey::METADATA)).is_cut_off();
             if !is_expected || runtime_thread::is_marked() || deadline.left().is_none() || self.check_running().is_err()
             {
                 return false;

@@ -7,7 +7,7 @@ use crate::broker::Broker;
 use crate::broker::state_store::changelog::{Changelog, Replay};
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
@@ -17,6 +17,8 @@ use crate::queue::store::stored_state::StoredState;
 
 /// How long a node keeps an unused copy of the state of a queue. It outlasts the usual interval between two scrapes.
 const COPY_IDLE_MAX: Duration = Duration::from_secs(300);
+/// How often a replay from another node starts again, because the owner has compacted the state meanwhile.
+const REPLAY_RETRIES: usize = 3;
 
 /// Read access to the stored state of a queue, and possibly of others.
 #[derive(Clone)]
@@ -45,6 +47,12 @@ impl StateHandle {
         let copies = broker.extension(Copies::default);
         let task: Weak<Copies> = Arc::downgrade(&copies);
         broker.registry().context().maintenance.add_task(task);
+        for _ in 0..REPLAY_RETRIES {
+            match copies.current(broker.registry(), queue) {
+                Err(Error::Timeout { after: Duration::ZERO, .. }) => {}
+                copy => return copy.map(Self::Copy),
+            }
+        }
         copies.current(broker.registry(), queue).map(Self::Copy)
     }
 
