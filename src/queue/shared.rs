@@ -633,8 +633,8 @@ impl Shared {
         line: &QueuePartition,
         answers: &[DeliveryId],
     ) -> Result<(Offset, Vec<DeliveryId>)> {
-        let Acked { end, expired, has_made_room, wants_commit } = line.outcomes().ack(answers)?;
-        self.queue.counters.acked.add((answers.len() - expired.len()) as u64);
+        let Acked { end, finished, expired, has_made_room, wants_commit } = line.outcomes().ack(answers)?;
+        self.queue.counters.acked.add(finished as u64);
         if wants_commit {
             line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
         }

@@ -73,6 +73,7 @@ fn ack_follows_the_queue_unless_its_worker_was_told_to_stop() -> Result<()> {
     until("the second worker to learn of it", || repeated.is_cancelled());
     repeated.ack()?;
     queues[1].ack_all([second, third])?;
+    assert_eq!(queues[1].try_metrics()?.acked, 3);
     assert!(told.is_cancelled());
     assert_eq!(told.ack().map_err(|error| error.kind()), Err("delivery_expired"));
     assert_eq!((queues[1].try_metrics()?.unfinished(), take(&queues[1])?.offset()), (1, 3));

@@ -17,6 +17,8 @@ use crate::queue::store::state_record::{Attempts, StateUpdate};
 pub(crate) struct Acked {
     /// The offset up to which the queue's internal state topic must be fsynced to make the acks durable.
     pub(crate) end: Offset,
+    /// The number of jobs that the acks have finished.
+    pub(crate) finished: usize,
     /// The deliveries that had timed out and could no longer be acked.
     pub(crate) expired: Vec<DeliveryId>,
     /// Whether the acks brought the partition's number of unfinished jobs back below `max_in_flight`.
@@ -80,6 +82,7 @@ impl Outcomes<'_> {
         }
         Ok(Acked {
             end,
+            finished: offsets.len(),
             expired,
             has_made_room: was_full && jobs.deliverable() > 0,
             wants_commit: self.committer().to_be_committed(&mut jobs, CommitPolicy::AfterEnoughProgress).is_some(),
