@@ -12,7 +12,7 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::inspect::Directory;
 use headwater::{Broker, ClusterConfig, ClusterStatus, Error, NotReadyReason, Record, Start};
 
-use crate::placement::{Machines, status, until_spread};
+use crate::placement::{Machines, TIMEOUT, status, until_spread};
 use crate::{addresses, open, read_numbers, send_numbers, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -414,7 +414,6 @@ fn node_with_full_disk_gives_up_its_queue() {
     machines.disks[2].set_capacity(0);
     send_numbers(&nodes[0].topic("orders").open().expect("exists"), 0..1);
     until_queue_opens(&nodes[0]);
-    drop(queue);
-    let error = nodes[2].queue("workers").topic("orders").build().expect_err("the disk is full");
-    assert!(error.is_retriable() && error.to_string().contains("disk space"), "{error}");
+    let _owner = nodes[0].queue("workers").topic("orders").build().expect("opened");
+    queue.take(TIMEOUT).expect("it forwards to the new owner").expect("a job").ack().expect("acked");
 }

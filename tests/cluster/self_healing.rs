@@ -183,8 +183,10 @@ fn node_that_is_cut_off_delivers_no_job_until_it_is_back() {
     // It must stop by itself, and not only when its writes time out.
     until("the deliveries to stop", || {
         std::thread::sleep(Duration::from_millis(20));
-        queue.take(Duration::ZERO).expect("a take").map(|job| held.push(job)).is_none()
+        let job = queue.take(Duration::ZERO).inspect_err(|error| assert_eq!(error.kind(), "timeout"));
+        job.map(|job| held.push(job.expect("the queue is not empty"))).is_err()
     });
+    assert!(held.len() < 500, "it has delivered jobs for ten seconds");
     assert!(queue.metrics().ready > 0);
     links.heal();
     drop((held, queue));
