@@ -39,9 +39,10 @@ use crate::wire::protocol::wire::Message;
 const BUFFER_KEPT: Duration = Duration::from_secs(1);
 /// Largest factor by which a reused read buffer may exceed the size that the request needs.
 const KEPT_TIMES: usize = 16;
-/// Minimum rate at which a client must send a large request, in bytes per second. The request's read deadline is
-/// extended by one second each time this many bytes arrive.
+/// The rate in bytes per second at which a request must arrive while others wait for its memory.
 const RATE_MIN: usize = 64 << 10;
+/// The interval at which a slow connection checks whether others wait for its memory.
+const CONTENTION_CHECK: Duration = Duration::from_secs(1);
 /// Maximum request size before the client has authenticated.
 const UNAUTHENTICATED_FRAME_MAX: usize = 64 << 10;
 
@@ -262,9 +263,10 @@ impl ReadBuffer<'_> {
             }
             let since = *begun.get_or_insert_with(Instant::now);
             let more = Duration::from_secs((self.connection.pending() / RATE_MIN) as u64);
-            let late = since + self.listener.limits.frame_timeout + more;
+            let late =
+                until_late(self.listener, since + self.listener.limits.frame_timeout + more, self.memory.is_some());
             let reading = stream.read_buf(self.connection.room());
-            let read = unless(shutdown_signal(&mut self.shut), unless(sleep_until(late), reading)).await;
+            let read = unless(shutdown_signal(&mut self.shut), unless(late, reading)).await;
             match read {
                 None | Some(Some(Ok(0))) => return Ok(false),
                 Some(read) => read.ok_or(CloseReason::Late)??,
@@ -347,6 +349,18 @@ impl ReadBuffer<'_> {
         self.connection.shrink();
         self.memory = None;
         memory.wait_for(wanted).await
+    }
+}
+
+/// Completes when a client that sends nothing more has to be cut off. After the time `due`, that is once it has been silent for the
+/// frame timeout, or `holds_memory` for which others wait.
+async fn until_late(listener: &ListenerState, due: Instant, holds_memory: bool) {
+    let silent_at = Instant::now() + listener.limits.frame_timeout;
+    if Instant::now() < due {
+        sleep_until(due).await;
+    }
+    while Instant::now() < silent_at && !(holds_memory && listener.memory.is_contended()) {
+        sleep_until(silent_at.min(Instant::now() + CONTENTION_CHECK)).await;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::server::connection::CloseReason;
@@ -31,6 +31,8 @@ pub(super) struct MemoryPool {
     /// small if it needs at most a quarter of this part.
     short: Arc<Semaphore>,
     short_max: u32,
+    /// Has a receiver for each connection that waits for memory.
+    waiters: watch::Sender<()>,
     /// Separate budget for HTTP responses, so that Kafka traffic cannot delay them or make them fail.
     pub(super) http: Arc<Semaphore>,
 }
@@ -44,8 +46,14 @@ impl MemoryPool {
             general: room(bytes - share),
             short: room(share),
             short_max: u32::try_from(share >> 12).unwrap_or(u32::MAX),
+            waiters: watch::Sender::new(()),
             http: room(HTTP_RESPONSE_BYTES),
         }
+    }
+
+    /// Returns whether a connection is waiting for memory.
+    pub(super) fn is_contended(&self) -> bool {
+        self.waiters.receiver_count() > 0
     }
 
     /// Reserves `kib` KiB without waiting. Returns `None` if that much is not free.
@@ -58,6 +66,7 @@ impl MemoryPool {
         if let Some(taken) = self.take(kib) {
             return Ok(Some(taken));
         }
+        let _waiting = self.waiters.subscribe();
         let line = if kib <= self.short_max { &self.short } else { &self.general };
         let taken = timeout(RESERVE_TIMEOUT, Arc::clone(line).acquire_many_owned(kib)).await;
         taken.map(Result::ok).map_err(|_| CloseReason::Late)

@@ -653,8 +653,11 @@ impl ListenerBuilder {
         self
     }
 
-    /// Sets how long a request may take to arrive after its first byte; each 64 KiB adds one second. A new connection
-    /// must also start its first request within this time. Minimum: 1 ms. Default: 30 seconds.
+    /// Sets how long a client may be silent within a request. A new connection must also start its first request within this
+    /// time. Minimum: 1 ms. Default: 30 seconds.
+    ///
+    /// While others wait for [request memory](crate::BrokerBuilder::request_memory), a request above 64 KiB must arrive whole within
+    /// this time, plus one second for each 64 KiB.
     pub fn frame_timeout(mut self, timeout: Duration) -> Self {
         self.limits.frame_timeout = timeout;
         self

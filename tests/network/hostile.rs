@@ -242,3 +242,28 @@ fn response_larger_than_memory_limit_closes_the_connection() {
     modest.send(METADATA, 4, 1, &metadata_v4(&wide[..1], false));
     assert_eq!(modest.receive().0, 1);
 }
+
+#[test]
+fn slow_request_is_cut_off_only_while_others_wait_for_its_memory() {
+    let broker = Broker::builder().in_memory().request_memory(16 << 20).open().unwrap();
+    let port = broker.port().frame_timeout(Duration::from_secs(2)).listen("127.0.0.1:0").unwrap();
+    let long = frame(API_VERSIONS, 0, 1, &vec![0; 10 << 20]);
+    let trickle = |client: &mut Client, bytes: &[u8]| {
+        bytes.chunks(10).try_for_each(|piece| {
+            thread::sleep(Duration::from_millis(100)); // the rate of the link
+            client.0.write_all(piece)
+        })
+    };
+    let mut slow = Client::connect(port.addr());
+    trickle(&mut slow, &long[..400]).unwrap();
+    slow.0.write_all(&long[400..]).unwrap();
+    assert_eq!(slow.receive().0, 1);
+
+    trickle(&mut slow, &long[..100]).unwrap();
+    thread::scope(|scope| {
+        scope.spawn(|| trickle(&mut slow, &long[100..3000]).expect_err("it has kept the memory"));
+        let mut other = Client::connect(port.addr());
+        other.0.write_all(&long).unwrap();
+        assert_eq!(other.receive().0, 1);
+    });
+}
