@@ -23,7 +23,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::offset_lookups::Position;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
-use crate::common::sorted::{Entry, SortedMap};
+use crate::common::sorted::{Entry, SortedMap, SortedSet};
 use crate::common::types::Offset;
 use crate::log::isolation::IsolationLevel;
 use crate::log::prefetch_budget::PrefetchBudget;
@@ -413,26 +413,37 @@ impl State {
         if index > 0 && self.threads.get(&(address.clone(), 0)) == Some(&false) {
             return None;
         }
+        // Any request for a partition brings the news that its log has grown, whatever position it names.
+        let watched = self
+            .feeds
+            .values()
+            .filter(|feed| index > 0 && feed.requested[0].is_some() && feed.leader.as_ref() == Some(address));
+        let watched = SortedSet::from_iter(watched.map(|feed| &feed.target.place));
         let (mut candidates, mut is_urgent) = (Vec::new(), false);
         for (id, feed) in self.feeds.iter().filter(|(_, feed)| feed.leader.as_ref() == Some(address)) {
             let buffer = &feed.target.buffer;
             let Some(position) = buffer.wanted() else { continue };
             // A poll waits for the first response, and a feed that lags gets its records at once.
             let is_eager = !buffer.has_response() || buffer.is_behind();
-            let is_covered = feed.requested[1 - index] == Some(position) && (index > 0 || is_eager);
+            let is_covered = if is_eager {
+                feed.requested[1 - index] == Some(position)
+            } else {
+                watched.contains(&&feed.target.place)
+            };
             if !is_covered {
                 is_urgent |= is_eager;
                 candidates.push((feed.served, Wanted { id: *id, target: Arc::clone(&feed.target), position }));
             }
         }
+        drop(watched);
         // A request has one position per partition: that of the reader that has waited longest.
         candidates.sort_by_key(|(served, _)| *served);
         let (mut chosen, mut wanted) = (SortedMap::new(), Vec::new());
         for (_, candidate) in candidates {
             let rank = chosen.len();
-            match *chosen.entry(candidate.target.place.clone()).or_insert((rank, candidate.position)) {
-                (rank, position) if position == candidate.position => wanted.push((rank, candidate)),
-                _ => is_urgent = true,
+            let (rank, position) = *chosen.entry(candidate.target.place.clone()).or_insert((rank, candidate.position));
+            if position == candidate.position {
+                wanted.push((rank, candidate));
             }
         }
         wanted.sort_by_key(|(rank, _)| *rank);
