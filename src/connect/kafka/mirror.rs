@@ -2,7 +2,7 @@
 //!
 //! A remote log can change below the source's position: an unclean election or a power loss truncates it, and a topic
 //! can be created again. Offsets alone do not show that once the log has grown back. The source therefore compares topic
-//! IDs, and after each interruption it reads its last record again and compares a checksum.
+//! IDs, and on each new connection it reads its last record again and compares a checksum.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -68,6 +68,8 @@ struct Reader {
     place: TopicPartition,
     /// Whether the remote log is known to continue the mirrored records.
     is_verified: bool,
+    /// The [connection](Fetched::link) of the last response.
+    link: Option<u64>,
     /// The end of the committed records in the last response.
     end: Option<Offset>,
     /// The end of all acknowledged records, including those in or after an open transaction.
@@ -204,6 +206,7 @@ impl Mirror {
                 self.readers.push(earlier.remove(&place).unwrap_or(Reader {
                     place,
                     is_verified: false,
+                    link: None,
                     end: None,
                     high_watermark: None,
                     failure: None,
@@ -268,10 +271,14 @@ impl Mirror {
                 Ok(fetched) => {
                     (reader.end, reader.failure) = (fetched.stable_end.or(reader.end), None);
                     reader.high_watermark = fetched.high_watermark.or(reader.high_watermark);
-                    if reader.is_verified {
-                        self.fetched.push_back((index, fetched));
-                    } else {
+                    let is_new_link = reader.link.replace(fetched.link) != Some(fetched.link);
+                    if !reader.is_verified {
                         outcome = self.verify(options, out, index, fetched);
+                    } else if is_new_link && self.state.of(&reader.place).0.last.is_some() {
+                        // Another request has met the broken connection, and has replaced it.
+                        reader.is_verified = false;
+                    } else {
+                        self.fetched.push_back((index, fetched));
                     }
                 }
                 Err(error) if error.code() == Some(error_code::OFFSET_OUT_OF_RANGE) => {

@@ -20,6 +20,8 @@ const SIZES: Sizes = Sizes { partition: 1 << 20, total: 16 << 20 };
 /// The batches that a broker has returned for one partition.
 pub(crate) struct Fetched {
     place: TopicPartition,
+    /// The number of the connection. Between two responses on one connection, the broker cannot have been replaced.
+    pub(crate) link: u64,
     /// The offset up to which a consumer of committed records could read when the broker responded, if it has told.
     pub(crate) stable_end: Option<Offset>,
     /// The end of the acknowledged records, if the broker has told. An open transaction keeps `stable_end` below it.
@@ -65,8 +67,7 @@ impl Client {
             tickets.push(self.submit(*leader, &request, fetch_message::version(has_ids)));
         }
         for (ticket, (indexes, positions)) in tickets.into_iter().zip(by_leader.values()) {
-            let answer = ticket.and_then(|ticket| self.collect(ticket));
-            match answer.and_then(|answer| read_response(&answer, positions)) {
+            match ticket.and_then(|ticket| read_response(ticket.link, &self.collect(ticket)?, positions)) {
                 Ok(fetched) => results.extend(indexes.iter().copied().zip(fetched)),
                 Err(error) => results.extend(indexes.iter().map(|index| (*index, Err(error.duplicate())))),
             }
@@ -77,6 +78,7 @@ impl Client {
 
 /// Returns the result for each of `positions`.
 fn read_response(
+    link: u64,
     answer: &RawResponse,
     positions: &[FetchPosition<'_>],
 ) -> Result<Vec<Result<Fetched, ClientError>>, ClientError> {
@@ -87,7 +89,7 @@ fn read_response(
         let high_watermark = data.and_then(|data| data.high_watermark.try_into().ok());
         let stable_end = data.and_then(|data| data.last_stable_offset.try_into().ok()).or(high_watermark);
         let (batches, aborted) = data.map(|data| (data.records.clone(), AbortedBatches::of(data))).unwrap_or_default();
-        Ok(Fetched { place, stable_end, high_watermark, batches, aborted })
+        Ok(Fetched { place, link, stable_end, high_watermark, batches, aborted })
     };
     Ok(positions.iter().map(fetched).collect())
 }
