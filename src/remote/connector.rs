@@ -18,7 +18,7 @@ use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::remote::client::error::{ClientError, Mismatch};
 use crate::remote::client::sasl::Credentials;
-use crate::remote::client::{Client, Dial, ExpectedCluster, Retry, RetryEnd};
+use crate::remote::client::{Client, Dial, KnownCluster, Retry, RetryEnd};
 use crate::ring::Notify;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::intern::TextPool;
@@ -99,7 +99,7 @@ struct Inner {
     /// Whether the node that got the newest connection has the Native API. An upgrade or a replacement of the broker
     /// breaks the connections, so the next one renews this.
     is_headwater: AtomicBool,
-    cluster: ExpectedCluster,
+    cluster: Arc<KnownCluster>,
     closing: Arc<Closing>,
     health: Arc<NodeHealth>,
     /// The addresses at which a new client looks for a broker, the most promising first. No other lock is taken while
@@ -134,7 +134,7 @@ impl Connector {
         let this = Self(Arc::new(Inner {
             settings: settings.clone(),
             is_headwater: AtomicBool::new(false),
-            cluster: ExpectedCluster::default(),
+            cluster: Arc::default(),
             closing: Arc::new(Closing { is_closed: AtomicBool::new(false), closed: Notify::new() }),
             health: NodeHealth::new(&settings.security),
             pool: Mutex::default(),

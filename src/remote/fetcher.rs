@@ -298,6 +298,14 @@ impl Fetcher {
                     }
                     // The response had no room left for this partition, which says nothing about its end.
                     Some(Ok(fetched)) if fetched.batches.is_empty() && fetched.log.end > *offset => Progress::Skipped,
+                    // A deposed leader has no new records, and reports no error.
+                    Some(Ok(fetched)) if fetched.batches.is_empty() && client.is_led_elsewhere(&target.place.name) => {
+                        Progress::Failed(ClientError::refused(
+                            error_code::NOT_LEADER_OR_FOLLOWER,
+                            None,
+                            target.place.name.to_string(),
+                        ))
+                    }
                     Some(Ok(fetched)) => {
                         target.fill(*offset, fetched);
                         Progress::Served

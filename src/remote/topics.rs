@@ -257,7 +257,11 @@ impl TopicMirror {
             let Ok(mut client) = connected else { continue };
             let mut seen = None;
             while let Ok(has_changed) = self.wait_for_change(&mut client, &mut seen) {
-                let waiting = self.topics_without_leaders();
+                let mut waiting = SortedSet::from_iter(self.topics_without_leaders());
+                if !self.connector.is_headwater() && client.addresses().len() > 1 {
+                    client.seek_second_opinion();
+                    waiting.extend(self.registry().map(|registry| registry.open_names()).unwrap_or_default());
+                }
                 if self
                     .refresh_leaders(&mut client, &Vec::from_iter(&waiting))
                     .is_err_and(|error| error.code().is_none())

@@ -31,9 +31,6 @@ use crate::wire::protocol::error_code;
 
 /// The interval at which the source looks for new topics and partitions.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval at which another broker is asked for the leaders. A leader that has
-/// lost its controller has no new records, and reports no error.
-const SECOND_OPINION_INTERVAL: Duration = Duration::from_secs(20);
 /// The pause after a partition's first failed fetch. It doubles up to [`DISCOVERY_INTERVAL`].
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The number of failed fetches in a row, about three seconds of them, that make a partition a problem.
@@ -58,7 +55,6 @@ pub(super) struct Mirror {
     /// Whether the last poll had no problem to report.
     is_clean: bool,
     next_discovery: Deadline,
-    next_second_opinion: Deadline,
     /// The number of fetches in a row in which all partitions have failed.
     retry: Retry,
 }
@@ -124,7 +120,6 @@ impl Mirror {
             has_seen_circle: false,
             is_clean: false,
             next_discovery: Deadline::after(Duration::ZERO),
-            next_second_opinion: Deadline::after(SECOND_OPINION_INTERVAL),
             retry: quick_retries(),
         })
     }
@@ -192,12 +187,10 @@ impl Mirror {
     fn discover(&mut self, options: &Options, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
         let is_lasting =
             |reader: &Reader| reader.is_due() && reader.failure.as_ref().is_some_and(|(_, count, _)| *count > 1);
-        if self.next_second_opinion.left().is_none()
-            || self.retry.failures() == 0 && self.readers.iter().any(is_lasting)
-        {
+        if self.retry.failures() == 0 && self.readers.iter().any(is_lasting) {
             self.remote.client.look_elsewhere();
-            self.next_second_opinion = Deadline::after(SECOND_OPINION_INTERVAL);
         }
+        self.remote.client.seek_second_opinion();
         self.topics.discover((options, &mut self.remote), &mut self.state, out)?;
         let mut earlier = SortedMap::from_iter(self.readers.drain(..).map(|reader| (reader.place.clone(), reader)));
         for topic in self.topics.mirrored.keys() {

@@ -20,9 +20,6 @@ use crate::remote::client::error::ClientError;
 
 /// The interval at which the settings of the remote topics are read again.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(30);
-/// How many other brokers are asked if one has older metadata than the source has seen. If all have, the cluster was
-/// restored.
-const STALE_ATTEMPTS: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct Options {
@@ -87,8 +84,6 @@ pub(super) struct Mirrored {
     pub(super) record_bytes_max: usize,
     /// The remote topic's ID and partition count.
     shape: (TopicId, PartitionId),
-    /// The sum of its leader epochs.
-    epochs: i64,
     settings_due: Deadline,
 }
 
@@ -173,9 +168,8 @@ impl MirrorTopics {
                 // A limit below the default is the operator's choice.
                 let record_bytes_max =
                     if limit < TopicConfig::default().max_message_bytes { usize::MAX } else { limit as usize };
-                let epochs = self.mirrored.get(&name).filter(|it| it.shape.0 == id).map_or(0, |it| it.epochs);
                 let settings_due = Deadline::after(SETTINGS_INTERVAL);
-                Ok(Mirrored { local, hop, record_bytes_max, shape: (id, count), epochs, settings_due })
+                Ok(Mirrored { local, hop, record_bytes_max, shape: (id, count), settings_due })
             });
             let outcome = mirrored.map(|mirrored| _ = self.mirrored.insert(name.clone(), mirrored));
             self.note(&name, outcome.map_err(Trouble::Topic))?;
@@ -191,32 +185,16 @@ impl MirrorTopics {
         context: &Context,
     ) -> Result<(SortedSet<TopicName>, bool), ConnectorError> {
         let mut names = options.topics.iter().map(|name| topic_name(name)).collect::<Result<SortedSet<_>, _>>()?;
-        let mut is_cached = false;
-        for attempt in 0..=STALE_ATTEMPTS {
-            remote.client.forget_leaders();
-            // One request serves all topics. If it fails, the requests for the single topics find the cause.
-            let healthy = Vec::from_iter(
-                names
-                    .iter()
-                    .chain(self.mirrored.keys())
-                    .filter(|it| !self.troubles.contains_key(*it))
-                    .collect::<SortedSet<_>>(),
-            );
-            is_cached = remote.client.refresh_metadata(Some(&healthy)).is_ok();
-            let mut is_stale = false;
-            for (name, known) in self.mirrored.iter_mut().filter(|_| is_cached) {
-                let epochs =
-                    remote.client.topic_metadata(name).ok().filter(|it| it.id == known.shape.0).map(|it| it.epochs);
-                match epochs {
-                    Some(epochs) if epochs < known.epochs && attempt < STALE_ATTEMPTS => is_stale = true,
-                    epochs => known.epochs = epochs.unwrap_or(0),
-                }
-            }
-            if !is_stale {
-                break;
-            }
-            remote.client.look_elsewhere();
-        }
+        remote.client.forget_leaders();
+        // One request serves all topics. If it fails, the requests for the single topics find the cause.
+        let healthy = Vec::from_iter(
+            names
+                .iter()
+                .chain(self.mirrored.keys())
+                .filter(|it| !self.troubles.contains_key(*it))
+                .collect::<SortedSet<_>>(),
+        );
+        let is_cached = remote.client.refresh_metadata(Some(&healthy)).is_ok();
         if !options.patterns.is_empty() {
             let local = context.ownership.broker().topics().iter().map(ToString::to_string).collect();
             let all = remote.retry(|client| client.topics())?;

@@ -11,6 +11,7 @@ pub(crate) mod sasl;
 pub(crate) mod tls;
 pub(crate) mod fetch_message;
 mod isolation;
+mod leader_epochs;
 pub(crate) mod topics;
 mod topic_settings;
 mod groups;
@@ -39,6 +40,7 @@ use std::time::Duration;
 
 use crate::common::sorted::{Entry, SortedMap, SortedSet};
 use crate::net::security::random::random;
+use crate::platform::time::Deadline;
 use crate::remote::client::sasl::Credentials;
 
 #[cfg(feature = "kafka")]
@@ -67,6 +69,7 @@ pub use topics::Replicas;
 use crate::common::types::TopicName;
 use crate::log::isolation::IsolationLevel;
 use crate::remote::client::connection::{BrokerConnection, RawResponse};
+use crate::remote::client::leader_epochs::LeaderEpochs;
 use crate::remote::client::producer::Producer;
 use crate::remote::client::topics::CachedTopic;
 use crate::wire::protocol::messages::queue_admin::CLI_CLIENT_ID;
@@ -80,13 +83,20 @@ pub type Dial = Box<dyn Fn(&str, Duration) -> io::Result<Box<dyn Stream>> + Send
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The timeout for probing whether a broker is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which another broker is asked for the leaders.
+const SECOND_OPINION_INTERVAL: Duration = Duration::from_secs(10);
 /// The `client.id` that the client sends by default.
 pub const CLIENT_ID: &str = CLI_CLIENT_ID;
 /// The most requests in flight on a connection. A broker remembers this many batches of a producer to detect duplicates.
 pub(crate) const IN_FLIGHT_MAX: usize = 5;
 
-/// The cluster ID that every broker must have, from the time at which it is set. Several clients can share it.
-pub(crate) type ExpectedCluster = Arc<OnceLock<String>>;
+/// What the clients of one cluster know together.
+#[derive(Debug, Default)]
+pub(crate) struct KnownCluster {
+    /// The cluster ID that every broker must have, from the time at which it is set.
+    id: OnceLock<String>,
+    leaders: LeaderEpochs,
+}
 
 /// A request whose response has not been collected.
 #[derive(Debug)]
@@ -113,10 +123,11 @@ pub struct Client {
     nodes: SortedMap<i32, String>,
     controller: Option<i32>,
     cluster_id: String,
-    expected_cluster: ExpectedCluster,
+    known: Arc<KnownCluster>,
     /// The open connections by address, each with a number that no other connection of this client has.
     links: SortedMap<String, (u64, BrokerConnection)>,
     links_opened: u64,
+    next_second_opinion: Deadline,
     topics: SortedMap<TopicName, CachedTopic>,
     /// The coordinators whose last request has succeeded, by group.
     coordinators: SortedMap<String, i32>,
@@ -153,20 +164,13 @@ impl Client {
         dial: Dial,
         login: Option<Login>,
     ) -> Result<Self, ClientError> {
-        Self::connect_to(
-            ExpectedCluster::default(),
-            client_id,
-            timeout,
-            addresses,
-            dial,
-            login.map(Credentials::Password),
-        )
+        Self::connect_to(Arc::default(), client_id, timeout, addresses, dial, login.map(Credentials::Password))
     }
 
     /// Connects like [`connect_as`](Self::connect_as). The client checks the cluster ID once on each connection, before
     /// any other request, because an address can pass to a broker of another cluster.
     pub(crate) fn connect_to(
-        expected_cluster: ExpectedCluster,
+        known: Arc<KnownCluster>,
         client_id: &str,
         timeout: Duration,
         addresses: Vec<String>,
@@ -183,9 +187,10 @@ impl Client {
             nodes: SortedMap::new(),
             controller: None,
             cluster_id: String::new(),
-            expected_cluster,
+            known,
             links: SortedMap::new(),
             links_opened: 0,
+            next_second_opinion: Deadline::after(SECOND_OPINION_INTERVAL),
             topics: SortedMap::new(),
             coordinators: SortedMap::new(),
             sent: random().map_or(0, u32::from_ne_bytes),
@@ -198,11 +203,11 @@ impl Client {
         Ok(client)
     }
 
-    /// Makes the cluster of `node`, or of the bootstrap node, the [expected one](ExpectedCluster), if it has an ID.
+    /// Makes the cluster of `node`, or of the bootstrap node, the [expected one](KnownCluster::id), if it has an ID.
     pub(crate) fn expect_cluster_of(&mut self, node: Option<i32>) -> Result<(), ClientError> {
         let id = self.with_link(node, |link| link.cluster_id().map(str::to_owned))?;
         if !id.is_empty() {
-            self.expected_cluster.get_or_init(|| id);
+            self.known.id.get_or_init(|| id);
         }
         Ok(())
     }
@@ -252,6 +257,14 @@ impl Client {
         known.rotate_left(current + 1);
         // If no node is reachable, the next request reports that.
         let _ = self.find(&known);
+        self.next_second_opinion = Deadline::after(SECOND_OPINION_INTERVAL);
+    }
+
+    /// Makes another node the bootstrap node from time to time, so that one with old metadata is found out.
+    pub(crate) fn seek_second_opinion(&mut self) {
+        if self.next_second_opinion.left().is_none() {
+            self.look_elsewhere();
+        }
     }
 
     fn find(&mut self, addresses: &[String]) -> Result<(), ClientError> {
@@ -314,7 +327,7 @@ impl Client {
         };
         self.wait_while_throttled(&link);
         link.authenticate(self.login.as_ref())?;
-        self.expected_cluster.get().map_or(Ok(()), |expected| link.check_cluster(expected))?;
+        self.known.id.get().map_or(Ok(()), |expected| link.check_cluster(expected))?;
         let result = exchange(&mut link);
         // After these errors, the next request reconnects.
         if !matches!(result, Err(ClientError::Io { .. } | ClientError::Mismatch { .. })) {

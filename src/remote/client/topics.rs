@@ -6,6 +6,7 @@ use super::Client;
 use super::connection::RawResponse;
 use super::error::ClientError;
 use super::fetch_message::wire_value;
+use super::leader_epochs::Claim;
 use crate::common::config::Start;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
@@ -50,9 +51,6 @@ pub(crate) struct CachedTopic {
     pub(crate) id: TopicId,
     /// The leader's node ID for each partition.
     pub(crate) leaders: Vec<i32>,
-    /// The sum of the partitions' leader epochs. A broker that tells a lower one than another has stale metadata.
-    #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only for the mirror"))]
-    pub(crate) epochs: i64,
     /// The replicas of each partition.
     pub(super) replicas: Vec<Replicas>,
     /// The topic's `max.message.bytes` when it was last looked up, or 0.
@@ -335,13 +333,35 @@ impl Client {
         self.request_metadata(topics, false)
     }
 
+    /// Returns whether a broker has named another leader of `partition` than the bootstrap node.
+    pub(crate) fn is_led_elsewhere(&self, partition: &TopicPartition) -> bool {
+        self.known.leaders.is_elsewhere(partition, &self.seed)
+    }
+
+    /// Replaces the leaders in `response` for which another broker has told a higher epoch.
+    fn correct_leaders(&mut self, response: &mut MetadataResponse<'_>) {
+        for topic in &mut response.topics {
+            let Ok(name) = TopicName::new(topic.name.as_deref().unwrap_or_default()) else { continue };
+            let topic_id = TopicId(u128::from_be_bytes(topic.topic_id));
+            for told in topic.partitions.iter_mut().filter(|it| it.leader_id >= 0 && it.leader_epoch >= 0) {
+                let leader = (told.leader_id, self.address_of(Some(told.leader_id)).to_owned());
+                let claim = Claim { topic_id, epoch: told.leader_epoch, leader, source: self.seed.clone() };
+                let partition = TopicPartition { topic: name.clone(), partition: told.partition_index.cast_unsigned() };
+                let (node, address) = self.known.leaders.merge(partition, claim);
+                if std::mem::replace(&mut told.leader_id, node) != node {
+                    self.nodes.insert(node, address);
+                }
+            }
+        }
+    }
+
     fn request_metadata(&mut self, topics: Option<&[&TopicName]>, creates: bool) -> Result<(), ClientError> {
         let topic =
             |name: &&TopicName| MetadataRequestTopic { name: Some(name.to_string().into()), ..Default::default() };
         let topics = topics.map(|topics| topics.iter().map(topic).collect());
         let request = MetadataRequest { topics, allow_auto_topic_creation: creates, ..Default::default() };
         let answer = self.request(None, &request, 12)?;
-        let response: MetadataResponse<'_> = answer.read()?;
+        let mut response: MetadataResponse<'_> = answer.read()?;
         // A Kafka broker that is starting lists no brokers, and claims that no topic exists.
         if response.brokers.is_empty() && !response.topics.is_empty() {
             let reason = Some("the broker has no metadata yet");
@@ -351,6 +371,10 @@ impl Client {
             response.brokers.iter().map(|broker| (broker.node_id, format_address(&broker.host, broker.port))).collect();
         self.controller = Some(response.controller_id);
         self.cluster_id = response.cluster_id.as_deref().unwrap_or_default().into();
+        // A Headwater node that is cut off names no leaders.
+        if !self.is_headwater()? {
+            self.correct_leaders(&mut response);
+        }
         for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
             let name = topic.name.as_deref().unwrap_or_default();
             ClientError::check(topic.error_code, None, || format!("topic {name}"))?;
@@ -368,8 +392,7 @@ impl Client {
             let leaders = replicas.iter().map(|replicas| replicas.leader.unwrap_or(-1)).collect();
             let id = TopicId(u128::from_be_bytes(topic.topic_id));
             let expires = Deadline::after(METADATA_AGE_MAX);
-            let epochs = topic.partitions.iter().map(|partition| i64::from(partition.leader_epoch.max(0))).sum();
-            self.topics.insert(name, CachedTopic { id, leaders, epochs, replicas, batch_bytes: 0, expires });
+            self.topics.insert(name, CachedTopic { id, leaders, replicas, batch_bytes: 0, expires });
         }
         Ok(())
     }
