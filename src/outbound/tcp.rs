@@ -48,7 +48,7 @@ pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
 ///
 /// # Errors
 /// The error of the name's resolution, or of the last address.
-pub fn connect(addresses: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+pub(crate) fn connect(addresses: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
     let timeout = timeout.max(Duration::from_millis(1));
     let mut result = Err(io::Error::new(ErrorKind::NotFound, "the host name does not resolve to any address"));
     for address in addresses.to_socket_addrs()? {
@@ -59,6 +59,26 @@ pub fn connect(addresses: impl ToSocketAddrs, timeout: Duration) -> io::Result<T
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
     Ok(stream)
+}
+
+/// Connects to the first of `addresses` that answers within `timeout`.
+///
+/// On Linux, the kernel then takes only a few bytes more than it has sent. A slow link thus shows as
+/// writes that make progress, and not as a response that is overdue.
+///
+/// # Errors
+/// The error of the name's resolution, or of the last address.
+#[cfg(feature = "client")]
+pub fn connect_to_broker(addresses: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+    connect(addresses, timeout).inspect(limit_unsent_bytes)
+}
+
+/// Does the second part of [`connect_to_broker`].
+#[cfg(feature = "client")]
+pub(crate) fn limit_unsent_bytes(_stream: &TcpStream) {
+    // Some sandboxes lack this option.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(_stream).set_tcp_notsent_lowat(32 << 10);
 }
 
 /// Joins a host and a port for [`resolve`]. An IPv6 address with a zone gets no brackets, because the resolver would see them.

@@ -69,6 +69,7 @@ impl Settings {
                 ClientError::Refused { what, .. },
             ) => denied(what),
             (Some(UNSUPPORTED_VERSION), _) => Error::Unsupported { what: text },
+            (_, error) if error.is_too_large() => Error::InvalidRecord { what: text },
             (_, error) if error.may_pass() => timed_out("a request to the broker", self.request_timeout, &error),
             (code, _) => Error::Rejected { code: code.unwrap_or(UNKNOWN_SERVER_ERROR), what: text },
         }

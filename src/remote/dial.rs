@@ -46,7 +46,7 @@ impl Security {
         timeout: Duration,
         is_closed: impl Fn() -> bool + Send + Sync + 'static,
     ) -> io::Result<Box<dyn Stream>> {
-        let tcp = tcp::connect(&*tcp::resolve(address)?, timeout.min(CONNECT_TIMEOUT))?;
+        let tcp = tcp::connect_to_broker(&*tcp::resolve(address)?, timeout.min(CONNECT_TIMEOUT))?;
         let is_local = tcp.peer_addr()?.ip().to_canonical().is_loopback();
         let stream = Connection::new(connection::Stream::Plain(tcp), timeout, is_closed);
         #[cfg(feature = "client-tls")]

@@ -96,21 +96,22 @@ impl PartitionQueue {
         self.batches.ready().filter(|_| self.leader.is_some()).map(|queued| &queued.batch)
     }
 
-    /// Takes the [ready](Self::ready) batch for a request. The caller [prepares](Batch::prepare) it.
-    pub(super) fn take(&mut self) -> Option<Queued<Batch>> {
-        self.resize_first();
+    /// Takes the [ready](Self::ready) batch for a request. The caller [prepares](Batch::prepare) it. It is split if it exceeds
+    /// `bytes_max`, and is not merged beyond the `room` in the request.
+    pub(super) fn take(&mut self, bytes_max: usize, room: usize) -> Option<Queued<Batch>> {
+        self.resize_first(bytes_max, room);
         let batch = self.batches.take()?;
         self.is_busy = !self.batches.waiting().is_empty() || self.batches.in_flight() > 1;
         Some(batch)
     }
 
     /// Splits the first batch if it is too large, and merges it with the next ones if they are small.
-    fn resize_first(&mut self) {
-        let limit = if self.size_limit.1.left().is_some() { self.size_limit.0 } else { usize::MAX };
+    fn resize_first(&mut self, bytes_max: usize, room: usize) {
+        let limit = if self.size_limit.1.left().is_some() { self.size_limit.0.min(bytes_max) } else { bytes_max };
         while self.batches.waiting().front().is_some_and(|it| it.is_new() && it.weight > limit && it.can_divide()) {
             self.batches.regroup(1, |mut batches| batches.remove(0).divide());
         }
-        let mut room = limit.min(self.batch_bytes_max).min(MERGED_BYTES_MAX);
+        let mut room = room.min(limit).min(self.batch_bytes_max).min(MERGED_BYTES_MAX);
         let fits = |batch: &&Queued<Batch>| {
             let left = room.checked_sub(batch.weight).filter(|_| batch.may_merge && batch.is_new());
             left.inspect(|left| room = *left).is_some()

@@ -6,7 +6,6 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::io;
 use std::sync::Arc;
 
 use super::batch::Batch;
@@ -25,13 +24,12 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::remote::client::error::ClientError;
+use crate::remote::client::request_size::{RequestSize, Sent, share_of};
 use crate::remote::client::transaction::ProducerId;
 use crate::remote::client::{Client, IN_FLIGHT_MAX, Ticket};
 use crate::ring::Notify;
 use crate::wire::protocol::error_code;
 
-/// The size beyond which a request takes no further batches.
-const REQUEST_BYTES: usize = 1 << 20;
 /// The size of the unacknowledged batches from which a send waits (backpressure), like Kafka's `buffer.memory`.
 const BUFFER_BYTES: usize = 32 << 20;
 
@@ -317,7 +315,14 @@ impl Sender {
     /// Runs the thread of the leader at `address`, until it is idle or the sender is closed.
     fn send_to(&self, address: &str) {
         IS_SENDING.set(true);
-        let mut link = Link { sender: self, address, client: None, in_flight: VecDeque::new(), turn: None };
+        let mut link = Link {
+            sender: self,
+            address,
+            client: None,
+            in_flight: VecDeque::new(),
+            turn: None,
+            size: RequestSize::default(),
+        };
         loop {
             if link.in_flight.is_empty() {
                 let has_work = || self.state.lock().has_work_for(address).then_some(());
@@ -363,8 +368,9 @@ struct Link<'a> {
     sender: &'a Sender,
     address: &'a str,
     client: Option<Client>,
-    /// The requests, oldest first. Only the newest can lack a ticket, if writing it has failed.
-    in_flight: VecDeque<(Option<Ticket>, Outgoing)>,
+    /// The requests, oldest first. One that is too large to be written waits for its turn too.
+    in_flight: VecDeque<(Result<Ticket, ClientError>, Sent, Outgoing)>,
+    size: RequestSize,
     /// The partition with which the next request starts, so that each gets its turn.
     turn: Option<TopicIdPartition>,
 }
@@ -377,30 +383,45 @@ impl Link<'_> {
             Some(client) => client,
             None => connector.try_client_at(self.address, connector.attempt_timeout())?,
         };
-        let outgoing = if self.in_flight.len() < IN_FLIGHT_MAX { self.take_ready() } else { Outgoing::default() };
+        let bytes_max = self.size.shared_max(client.request_limit(None)?);
+        let outgoing =
+            if self.in_flight.len() < IN_FLIGHT_MAX { self.take_ready(bytes_max) } else { Outgoing::default() };
         if let Some((_, first)) = outgoing.batches.first() {
-            let expected = first.expected;
-            let (ticket, outgoing) = self.in_flight.push_back_mut((None, outgoing));
-            match expected {
-                None => *ticket = Some(outgoing.submit(&mut client)?),
-                Some(expected) => {
-                    let verdict = outgoing.append_at(&mut client, expected)?;
-                    let (_, outgoing) = self.in_flight.pop_back().expect("it was just added");
-                    self.settle(outgoing, vec![verdict]);
-                }
+            let sent = Sent::now(outgoing.batches.iter().map(|(_, batch)| batch.weight).sum());
+            match first.expected.map(|expected| outgoing.append_at(&mut client, expected)) {
+                None => self.add_request(outgoing.submit(&mut client), sent, outgoing)?,
+                Some(Ok(verdict)) => self.settle(outgoing, vec![verdict]),
+                Some(Err(error)) => self.add_request(Err(error), sent, outgoing)?,
             }
-        } else if let Some((ticket, outgoing)) = self.in_flight.front_mut() {
-            let unsent = || ClientError::io(self.address, io::ErrorKind::NotConnected.into());
-            let verdicts = outgoing.verdicts(connector, &client.collect(ticket.take().ok_or_else(unsent)?)?)?;
-            let (_, outgoing) = self.in_flight.pop_front().expect("it was just read");
+        } else if let Some((ticket, sent, outgoing)) = self.in_flight.front() {
+            let verdicts = match ticket {
+                Ok(ticket) => outgoing.verdicts(connector, &client.collect(ticket.clone())?)?,
+                Err(error) => {
+                    outgoing.batches.iter().map(|_| Verdict::TooLarge(connector.error(error.duplicate()))).collect()
+                }
+            };
+            self.size.note_response(*sent);
+            let (.., outgoing) = self.in_flight.pop_front().expect("it was just read");
             self.settle(outgoing, verdicts);
         }
         self.client = Some(client);
         Ok(())
     }
 
+    /// Puts a request in line for its response, and returns its error if that concerns the whole connection.
+    fn add_request(
+        &mut self,
+        ticket: Result<Ticket, ClientError>,
+        sent: Sent,
+        outgoing: Outgoing,
+    ) -> Result<(), ClientError> {
+        let failure = ticket.as_ref().err().filter(|error| !error.is_too_large()).map(ClientError::duplicate);
+        self.in_flight.push_back((ticket, sent, outgoing));
+        failure.map_or(Ok(()), Err)
+    }
+
     /// Takes the batches of the next request. A batch with an expected offset gets a request of its own.
-    fn take_ready(&mut self) -> Outgoing {
+    fn take_ready(&mut self, bytes_max: usize) -> Outgoing {
         let (mut batches, mut bytes, mut is_durable) = (Vec::new(), 0, !self.sender.connector().is_headwater());
         let mut state = self.sender.state.lock();
         let turn = self.turn.take().unwrap_or((TopicId(0), 0));
@@ -408,15 +429,16 @@ impl Link<'_> {
         let keys: Vec<_> = keys.filter(|key| state.ready_for(self.address, key).is_some()).copied().collect();
         for key in keys {
             let Some(batch) = state.ready_for(self.address, &key) else { continue };
-            let (len, is_conditional) = (batch.weight, batch.expected.is_some());
-            if bytes > 0 && (bytes + len > REQUEST_BYTES || is_conditional) {
+            let (len, is_conditional) =
+                (share_of(&state.queues[&key].place.name.topic, batch.weight), batch.expected.is_some());
+            if bytes > 0 && (bytes + len > bytes_max || is_conditional) {
                 self.turn = Some(key);
                 break;
             }
             is_durable |= state.durable.contains(&key.0);
             let queue = state.queues.get_mut(&key).expect("an active queue exists");
-            let Some(batch) = queue.take() else { continue };
-            bytes += if is_conditional { REQUEST_BYTES } else { batch.weight };
+            let Some(batch) = queue.take(self.size.batch_max(), bytes_max.saturating_sub(bytes)) else { continue };
+            bytes += if is_conditional { bytes_max } else { share_of(&queue.place.name.topic, batch.weight) };
             batches.push((queue.place.clone(), batch));
         }
         drop(state);
@@ -464,7 +486,8 @@ impl Link<'_> {
             true => Verdict::Refused(self.sender.connector().error(error.duplicate())),
             false => Verdict::Failed(error.duplicate()),
         };
-        for (_, mut outgoing) in std::mem::take(&mut self.in_flight) {
+        for (_, sent, mut outgoing) in std::mem::take(&mut self.in_flight) {
+            self.size.note_failure(sent, error);
             outgoing.batches.iter_mut().for_each(|(_, batch)| batch.is_in_doubt = true);
             let verdicts = outgoing.batches.iter().map(|_| verdict()).collect();
             self.settle(outgoing, verdicts);

@@ -10,6 +10,7 @@ use crate::connect::runtime::error::ConnectorError;
 use crate::net::security::sasl::SaslMechanism;
 use crate::outbound::config::Verify;
 use crate::outbound::connection::{STOP_TIMEOUT, Stream};
+use crate::outbound::tcp::limit_unsent_bytes;
 use crate::remote::client::Dial;
 
 /// The longest wait for a TCP connection or a step of the TLS handshake. A stop cannot interrupt it.
@@ -26,7 +27,7 @@ pub(super) fn dial(config: &KafkaConfig, context: Option<Context>) -> Result<Dia
         let (host, port) = host_and_port(address).ok_or_else(|| io::Error::other("the address is invalid"))?;
         let is_stopping = context.as_ref().is_some_and(Context::is_stopping);
         let limit = timeout.min(if is_stopping { STOP_TIMEOUT } else { CONNECT_TIMEOUT });
-        let tcp = connect(host, port, limit).map_err(io::Error::other)?;
+        let tcp = connect(host, port, limit).inspect(limit_unsent_bytes).map_err(io::Error::other)?;
         let stream = match &tls {
             Some(tls) => secure(tls, host, tcp).map_err(io::Error::other)?,
             None if sends_password && !tcp.peer_addr()?.ip().to_canonical().is_loopback() => {

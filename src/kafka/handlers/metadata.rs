@@ -75,8 +75,9 @@ pub(crate) async fn api_versions(
         min_version_level: level,
         ..Default::default()
     });
-    let own = [QUEUE_ADMIN, NATIVE].into_iter().filter(|_| session.client_id() == CLI_CLIENT_ID);
-    let own = own.map(|api_key| ApiVersion { api_key, ..Default::default() });
+    let own = [QUEUE_ADMIN, NATIVE].map(|api_key| ApiVersion { api_key, ..Default::default() });
+    let limit = ApiVersion::of_request_limit(session.limits().request_bytes);
+    let own = own.into_iter().chain([limit]).filter(|_| session.client_id() == CLI_CLIENT_ID);
     Some(ApiVersionsResponse {
         api_keys: api_keys().into_iter().chain(own).collect(),
         supported_features: supported.collect(),

@@ -11,7 +11,7 @@ use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::wire::protocol::error_code;
-use crate::wire::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
+use crate::wire::protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use crate::wire::protocol::messages::header::{read_response, request_frame};
 use crate::wire::protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use crate::wire::protocol::messages::queue_admin::CLI_CLIENT_ID;
@@ -44,6 +44,8 @@ pub(super) struct BrokerConnection {
     spare: Vec<u8>,
     /// The version range that the broker supports for each API key.
     versions: SortedMap<i16, RangeInclusive<i16>>,
+    /// The largest size of a request, if the broker has told.
+    pub(super) request_limit: usize,
     pub(super) access: Access,
     /// The cluster ID that the broker has reported on this connection, if it was asked.
     cluster_id: Option<String>,
@@ -80,6 +82,7 @@ impl BrokerConnection {
             arrived: SortedMap::new(),
             spare: Vec::new(),
             versions: SortedMap::new(),
+            request_limit: usize::MAX,
             access: Access::Untried,
             cluster_id: None,
             throttle: Arc::default(),
@@ -89,6 +92,7 @@ impl BrokerConnection {
         let response: ApiVersionsResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, None, || format!("requesting API versions from {address}"))?;
         link.versions = response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version)).collect();
+        link.request_limit = response.api_keys.iter().find_map(ApiVersion::request_limit).unwrap_or(usize::MAX);
         link.client_id = client_id.into();
         Ok(link)
     }
@@ -160,6 +164,14 @@ impl BrokerConnection {
     pub(super) fn write<'a, Q: Message<'a>>(&mut self, request: &Q, version: i16) -> Result<i32, ClientError> {
         self.last = self.last.wrapping_add(1);
         let frame = request_frame(self.last, Some(&self.client_id), request, version);
+        let (size, limit) = (frame.len() - size_of::<i32>(), self.request_limit);
+        if size > limit {
+            let reason = format!(
+                "socket.request.max.bytes is {limit}; send less at once, or raise that setting of the listener"
+            );
+            let what = format!("a request of {size} bytes is too large for {}", self.address);
+            return Err(ClientError::refused(error_code::MESSAGE_TOO_LARGE, Some(&reason), what));
+        }
         let sent = frame.iter().try_for_each(|piece| self.stream.write_all(piece)).and_then(|()| self.stream.flush());
         sent.map_err(|e| ClientError::io(&self.address, e))?;
         self.awaited.push_back((self.last, version));

@@ -135,6 +135,11 @@ impl ClientError {
         self.code() == Some(error_code::UNSUPPORTED_VERSION)
     }
 
+    /// Returns whether a batch or a request was refused for its size.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.code() == Some(error_code::MESSAGE_TOO_LARGE)
+    }
+
     /// Returns whether Kafka's own clients would send the request again.
     pub(crate) fn is_retriable(&self) -> bool {
         match self {

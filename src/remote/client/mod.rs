@@ -18,6 +18,7 @@ mod groups;
 pub(crate) mod group_offsets;
 pub(crate) mod transaction;
 mod transaction_admin;
+pub(crate) mod request_size;
 pub(crate) mod send_queue;
 mod record_queue;
 pub(crate) mod producer;
@@ -49,7 +50,7 @@ pub use crate::admin::queues::messages::{
     JobCounts, JobStatus, PartitionProgress, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest,
     WorkerDescription,
 };
-pub use crate::outbound::tcp::{connect as connect_tcp, resolve as resolve_address};
+pub use crate::outbound::tcp::{connect_to_broker as connect_tcp, resolve as resolve_address};
 pub use crate::queue::job_info::Steering;
 pub use crate::wire::protocol::transactions::TransactionDescription;
 pub use cluster::{ClusterListing, ClusterNode};
@@ -99,7 +100,7 @@ pub(crate) struct KnownCluster {
 }
 
 /// A request whose response has not been collected.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Ticket {
     address: String,
     /// The number of the connection that the request was sent on.
@@ -115,6 +116,7 @@ pub struct Client {
     client_id: String,
     /// How long the client waits for a response.
     timeout: Duration,
+    extra_time: Duration,
     /// The bootstrap addresses. A standalone broker is always reached at its bootstrap address, whatever it advertises.
     seeds: Vec<String>,
     /// The address of the broker that gets the requests that any node can serve, such as Metadata.
@@ -182,6 +184,7 @@ impl Client {
             login,
             client_id: client_id.into(),
             timeout,
+            extra_time: Duration::ZERO,
             seeds: addresses,
             seed: String::new(),
             nodes: SortedMap::new(),
@@ -322,7 +325,7 @@ impl Client {
             Some(open) => open,
             None => {
                 self.links_opened += 1;
-                (self.links_opened, self.open_link(&address, self.timeout)?)
+                (self.links_opened, self.open_link(&address, self.timeout + self.extra_time)?)
             }
         };
         self.wait_while_throttled(&link);
@@ -334,6 +337,21 @@ impl Client {
             self.links.insert(address, (number, link));
         }
         result
+    }
+
+    /// Returns the size of the largest request that `node` or the bootstrap node accepts, as far as it tells.
+    pub(crate) fn request_limit(&mut self, node: Option<i32>) -> Result<usize, ClientError> {
+        match self.links.get(self.address_of(node)) {
+            Some((_, link)) => Ok(link.request_limit),
+            None => self.with_link(node, |link| Ok(link.request_limit)),
+        }
+    }
+
+    /// Makes the client wait `time` longer for each response. A change closes its connections.
+    fn set_extra_time(&mut self, time: Duration) {
+        if std::mem::replace(&mut self.extra_time, time) != time {
+            self.links.clear();
+        }
     }
 
     /// Returns the newest version of a request, up to `highest`, that `node` or the bootstrap node supports.

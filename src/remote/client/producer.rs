@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use super::connection::RawResponse;
 use super::error::ClientError;
 use super::record_queue::{BATCH_BYTES, Batch, RecordQueue};
+use super::request_size::{RequestSize, Sent, share_of};
 use super::send_queue::Queued;
 use super::transaction::{ProducerId, Transactions};
 use super::{Client, Ticket};
@@ -21,8 +22,6 @@ use crate::wire::protocol::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
 };
 
-/// The size beyond which a request takes no further batches. It is below the 1 MiB of Kafka's `max.request.size`.
-const REQUEST_BYTES: usize = BATCH_BYTES;
 /// The largest batch for a topic whose `max.message.bytes` is unknown. A broker with Kafka's default
 /// `socket.request.max.bytes` closes the connection without an error code if a request exceeds 100 MiB.
 pub(crate) const BATCH_BYTES_MAX: usize = 98 << 20;
@@ -68,7 +67,8 @@ pub(crate) struct Producer<T> {
     queues: Vec<RecordQueue<T>>,
     queue_ids: SortedMap<TopicPartition, QueueId>,
     /// The requests in flight, oldest first. One that could not be written waits for its turn too.
-    in_flight: VecDeque<(Result<Ticket, ClientError>, Batches<T>)>,
+    in_flight: VecDeque<(Result<Ticket, ClientError>, Sent, Batches<T>)>,
+    size: RequestSize,
     /// The records that the broker will never accept. Nothing more is sent until the caller has removed them.
     pub(crate) rejected: VecDeque<(T, ClientError)>,
     /// The topic of the last batch that the broker has refused for a reason other than its records.
@@ -88,6 +88,7 @@ impl<T: Copy> Producer<T> {
             queues: Vec::new(),
             queue_ids: SortedMap::new(),
             in_flight: VecDeque::new(),
+            size: RequestSize::default(),
             rejected: VecDeque::new(),
             refused_topic: None,
             lockstep: None,
@@ -153,14 +154,19 @@ impl<T: Copy> Producer<T> {
                     return outcome;
                 }
             }
-            let Some((ticket, batches)) = self.in_flight.pop_front() else { return outcome };
-            outcome = outcome.and(self.receive(ticket.and_then(|ticket| client.collect(ticket)), batches, stored));
+            let Some((ticket, sent, batches)) = self.in_flight.pop_front() else { return outcome };
+            let answer = ticket.and_then(|ticket| client.collect(ticket));
+            match &answer {
+                Ok(_) => self.size.note_response(sent),
+                Err(error) => self.size.note_failure(sent, error),
+            }
+            outcome = outcome.and(self.receive(answer, batches, stored));
         }
     }
 
     /// Gives up the requests in flight, because their client is dropped. Their batches will be sent again.
     pub(crate) fn disconnect(&mut self) {
-        while let Some((_, batches)) = self.in_flight.pop_front() {
+        while let Some((.., batches)) = self.in_flight.pop_front() {
             self.lose(batches);
         }
     }
@@ -198,16 +204,22 @@ impl<T: Copy> Producer<T> {
             if by_leader.is_empty() || !self.rejected.is_empty() || self.must_await_response() {
                 return Ok(());
             }
+            // Only a pipeline retries for ever. Other callers have promised to give up in time.
+            if self.lockstep.is_some() && self.in_flight.is_empty() {
+                let largest = self.queues.iter().filter_map(RecordQueue::ready).map(|batch| batch.bytes.len()).max();
+                client.set_extra_time(self.size.extra_time(largest.unwrap_or(0)));
+            }
             if let Some(transactions) = &mut self.transactions {
                 transactions.add(client, by_leader.values().flatten().map(|index| &self.queues[*index].place))?;
             }
             for (leader, mut queues) in by_leader {
                 queues.sort_by_key(|index| &self.queues[*index].place);
+                let bytes_max = self.size.shared_max(client.request_limit(Some(leader))?);
                 let (mut request, mut bytes) = (Vec::new(), 0);
                 for index in queues {
                     let Some(batch) = self.queues[index].ready() else { continue };
-                    let len = batch.bytes.len();
-                    if bytes > 0 && bytes + len > REQUEST_BYTES {
+                    let len = share_of(&self.queues[index].place.topic, batch.bytes.len());
+                    if bytes > 0 && bytes + len > bytes_max {
                         self.submit(client, leader, std::mem::take(&mut request))?;
                         bytes = 0;
                     }
@@ -239,7 +251,7 @@ impl<T: Copy> Producer<T> {
                 format!("records for {} may be missing", queue.place),
             ));
         }
-        queue.split_if_too_large();
+        queue.split_if_too_large(self.size.batch_max());
         let (topic, size) = (&queue.place.topic, queue.ready().map_or(0, |batch| batch.bytes.len()));
         if size > BATCH_BYTES && size > client.topic_metadata(topic)?.batch_bytes {
             let limit = client.setting(topic, "max.message.bytes")?.and_then(|bytes| bytes.parse().ok());
@@ -303,9 +315,11 @@ impl<T: Copy> Producer<T> {
             topic_data: topics.collect(),
             ..Default::default()
         };
+        let sent = Sent::now(batches.iter().map(|(_, batch)| batch.bytes.len()).sum());
         let ticket = client.submit(leader, &request, 9);
-        let outcome = ticket.as_ref().map(drop).map_err(ClientError::duplicate);
-        self.in_flight.push_back((ticket, batches));
+        let outcome =
+            ticket.as_ref().err().filter(|error| !error.is_too_large()).map_or(Ok(()), |error| Err(error.duplicate()));
+        self.in_flight.push_back((ticket, sent, batches));
         outcome
     }
 
@@ -325,6 +339,13 @@ impl<T: Copy> Producer<T> {
         mut batches: Batches<T>,
         stored: OnStored<'_, T>,
     ) -> Result<(), ClientError> {
+        if let Some(error) = answer.as_ref().err().filter(|error| error.is_too_large()) {
+            let (error_code, error_message) = (error_code::MESSAGE_TOO_LARGE, Some(error.to_string().into()));
+            let result = PartitionProduceResponse { error_code, error_message, ..Default::default() };
+            return batches
+                .into_iter()
+                .try_for_each(|(index, batch)| self.apply(index, batch, &result, INVALID_RECORD_FROM, stored));
+        }
         let answer = answer.inspect_err(|_| self.lose(std::mem::take(&mut batches)))?;
         let response: ProduceResponse<'_> = answer.read().inspect_err(|_| self.lose(std::mem::take(&mut batches)))?;
         let is_throttled = response.throttle_time_ms > 0;

@@ -160,10 +160,11 @@ impl<T: Copy> RecordQueue<T> {
         self.batches.ready().filter(|_| !self.is_held)
     }
 
-    /// Splits the [ready](Self::ready) batch if the broker has refused one of its size since it was encoded.
-    pub(super) fn split_if_too_large(&mut self) {
-        if self.ready().is_some_and(|it| it.is_new() && it.plain_len > self.open.batch_bytes && it.tags.len() > 1) {
-            self.batches.regroup(1, |batches| self.open.rebuild(&batches[0], |_| true));
+    /// Splits the [ready](Self::ready) batch if it exceeds `bytes`, or the broker has refused one of its size since it was encoded.
+    pub(super) fn split_if_too_large(&mut self, bytes: usize) {
+        let bytes = bytes.min(self.open.batch_bytes);
+        if self.ready().is_some_and(|it| it.is_new() && it.plain_len > bytes && it.tags.len() > 1) {
+            self.batches.regroup(1, |batches| Encoder::new(self.open.codec, bytes).rebuild(&batches[0], |_| true));
         }
     }
 

@@ -46,3 +46,20 @@ messages! {
         min_version_level: i16,
     }
 }
+
+/// The key of an entry that is no API. Headwater lists it to its own clients, with the largest size of a request in place of the
+/// two versions. A broker closes the connection at a larger request, so the client could not tell that from an outage.
+const REQUEST_LIMIT: i16 = 0x4859;
+
+impl ApiVersion<'_> {
+    /// Returns the entry that tells the limit `bytes`.
+    pub(crate) fn of_request_limit(bytes: usize) -> Self {
+        Self { api_key: REQUEST_LIMIT, min_version: (bytes >> 16) as i16, max_version: bytes as i16, ..Self::default() }
+    }
+
+    /// Returns the limit, if this is its entry.
+    pub(crate) fn request_limit(&self) -> Option<usize> {
+        let [high, low] = [self.min_version, self.max_version].map(|half| usize::from(half.cast_unsigned()));
+        (self.api_key == REQUEST_LIMIT).then_some(high << 16 | low)
+    }
+}
