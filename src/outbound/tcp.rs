@@ -40,7 +40,18 @@ impl Lookup {
 /// # Errors
 /// The resolver's error, or [`ErrorKind::TimedOut`] after 12 s.
 pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if is_url(address) {
+        return Err(io::Error::new(ErrorKind::InvalidInput, NO_URL));
+    }
     Lookup::start(address).wait(LOOKUP_TIMEOUT)
+}
+
+/// The reason for refusing an address that [is a URL](is_url).
+pub(crate) const NO_URL: &str = "use HOST:PORT, such as localhost:9092, without a scheme, a user or a path";
+
+/// Returns whether `address` has parts of a URL. The resolver would look for a host of that name.
+pub(crate) fn is_url(address: &str) -> bool {
+    address.contains(['/', '@'])
 }
 
 /// Connects to the first of `addresses` that answers within `timeout`, which also becomes the socket's read and write

@@ -17,6 +17,7 @@ use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::tls::Tls;
 #[cfg(feature = "client-tls")]
 use crate::outbound::config::TlsConfig;
+use crate::outbound::tcp::{NO_URL, is_url};
 use crate::platform::blocking::Threads;
 use crate::platform::time::{Deadline, usable_timeout};
 use crate::remote::client::error::{ClientError, Mismatch};
@@ -315,6 +316,10 @@ impl ClusterClientBuilder {
         let Some(first) = self.seeds.first() else {
             return Err(refusal("seeds", "none", "give the address of at least one broker"));
         };
+        if self.seeds.iter().any(|seed| is_url(seed)) {
+            // A URL may have a password.
+            return Err(refusal("seeds", "a URL", NO_URL));
+        }
         let Some(_encryption) = &self.encryption else {
             let limit = "no security is configured for the connection; call `tls`, or `insecure` on a trusted network";
             return Err(refusal("cluster", first, limit));
