@@ -9,6 +9,7 @@ use super::topics::TopicMirror;
 use super::{access, groups, log_ends};
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
+use crate::broker::topic::builder::ReplicatedTopics;
 use crate::common::error::Result;
 use crate::platform::time::Deadline;
 
@@ -25,6 +26,7 @@ pub(crate) fn open(connector: Connector) -> Result<Broker> {
     let remote = RemoteBroker::install(&broker, &mirror)?;
     mirror.load()?;
     parts.push(queues::install(&broker, &remote, &connector));
+    remote.offer::<dyn ReplicatedTopics>(Arc::clone(&mirror) as _);
     access::install(&remote, &connector);
     parts.push(groups::install(&broker, &remote, &connector, &mirror));
     // The sender comes last, because the other parts may still send while they stop.

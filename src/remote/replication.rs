@@ -111,7 +111,7 @@ impl Replication for RemoteBroker {
 
     fn change(&self, _: ShardKey, change: ControlCommand) -> Result<bool> {
         match change {
-            ControlCommand::Create { name, id, config } => self.mirror.create(&name, id.0, &config)?,
+            ControlCommand::Create { name, id, config } => self.mirror.create(&name, id.0, &config, None)?,
             ControlCommand::Alter { name, id, before, after } => self.mirror.alter(&name, id, &before, &after)?,
             ControlCommand::Delete { name, id } => self.mirror.delete(&name, id)?,
             ControlCommand::Trim { place, before } => self.mirror.delete_records(place, before)?,

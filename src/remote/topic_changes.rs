@@ -6,6 +6,7 @@ use super::connector::{Target, ask};
 use super::leaders::Place;
 use super::topics::{Scope, TopicMirror};
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::topic::builder::ReplicatedTopics;
 use crate::broker::topic::metadata::Entry;
 use crate::common::config::TopicConfig;
 use crate::common::config::topic_settings::{AGE_FROM_APPEND, DELETION_SETTINGS, PARTITIONS, SETTINGS};
@@ -23,9 +24,21 @@ const HEADWATER_SETTINGS: [&str; 5] =
     ["retention.records", "retention.consumed", AGE_FROM_APPEND, "disk.priority", "atomic.batches"];
 const LOOKUP_PAUSE: Duration = Duration::from_millis(20);
 
+impl ReplicatedTopics for TopicMirror {
+    fn create_with_replicas(&self, name: &TopicName, config: &TopicConfig, replicas: i16) -> Result<()> {
+        self.create(name, 0, config, Some(replicas))
+    }
+}
+
 impl TopicMirror {
-    /// Creates a topic. `token` is a random number.
-    pub(super) fn create(&self, name: &TopicName, token: u128, config: &TopicConfig) -> Result<()> {
+    /// Creates a topic. Headwater gets the random number `token`, and other brokers get `replicas`.
+    pub(super) fn create(
+        &self,
+        name: &TopicName,
+        token: u128,
+        config: &TopicConfig,
+        replicas: Option<i16>,
+    ) -> Result<()> {
         const WHAT: &str = "creating the topic";
         let created = if self.connector.is_headwater() {
             let request = TopicRequest::Create { name: name.to_string(), token, config: StoredConfig::of(config) };
@@ -33,7 +46,7 @@ impl TopicMirror {
         } else {
             let settings = self.kafka_settings(config.overrides())?;
             self.request(WHAT, Operation::Create, name, |client| {
-                client.create_topic(name.as_str(), Some(config.partitions), &settings)
+                client.request_creation(name.as_str(), (Some(config.partitions), replicas), &settings, false)
             })
         };
         if matches!(created, Ok(()) | Err(Error::TopicExists { .. })) {
@@ -163,9 +176,9 @@ impl TopicMirror {
                 Error::UnknownTopic { topic }
             }
             Some(error_code::TOPIC_AUTHORIZATION_FAILED) => self.connector.denied(operation, &Resource::topic(topic)),
-            Some(error_code::INVALID_CONFIG | error_code::INVALID_PARTITIONS) => {
-                Error::InvalidConfig { setting: "topic", value: topic, limit: error.to_string() }
-            }
+            Some(
+                error_code::INVALID_CONFIG | error_code::INVALID_PARTITIONS | error_code::INVALID_REPLICATION_FACTOR,
+            ) => Error::InvalidConfig { setting: "topic", value: topic, limit: error.to_string() },
             _ => return Err(error),
         }))
     }

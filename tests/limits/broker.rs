@@ -116,6 +116,7 @@ fn topic_settings() {
         row("TopicBuilder::max_message_bytes, TopicConfig::max_message_bytes", Fails("max.message.bytes"), Fails("max.message.bytes"), |v| {
             topic(|t| t.max_message_bytes(v))
         }),
+        row("TopicBuilder::replication_factor", Fails("replication.factor"), Fails("replication.factor"), |v| topic(|t| t.replication_factor(v))),
         row("TopicBuilder::flush_messages, TopicConfig::flush_messages", Fails("flush.messages"), Works, |v| topic(|t| t.flush_messages(v))),
         row("TopicBuilder::flush_interval, TopicConfig::flush_interval", Fails("flush.ms"), Works, |v: Duration| topic(|t| t.flush_interval(v))),
         row("TopicBuilder::segment_age, TopicConfig::segment_age", Fails("segment.ms"), Works, |v| topic(|t| t.segment_age(v))),

@@ -42,6 +42,25 @@ pub struct TopicBuilder {
     chosen: Vec<CopySetting>,
     /// The names of those that a Kafka broker must be told, even if they have Headwater's default.
     names: Vec<&'static str>,
+    replicas: Option<u32>,
+}
+
+/// Creates topics on a broker that has a replication factor for each.
+pub(crate) trait ReplicatedTopics: Send + Sync {
+    /// Blocks until the topic is in the local list.
+    fn create_with_replicas(&self, name: &TopicName, config: &TopicConfig, replicas: i16) -> Result<()>;
+}
+
+/// Converts a replication factor for the Kafka protocol.
+///
+/// # Errors
+/// [`Error::InvalidConfig`].
+pub(crate) fn checked_replicas(replicas: u32) -> Result<i16> {
+    i16::try_from(replicas).ok().filter(|replicas| *replicas > 0).ok_or_else(|| Error::InvalidConfig {
+        setting: "replication.factor",
+        value: replicas.to_string(),
+        limit: format!("it must be from 1 to {}", i16::MAX),
+    })
 }
 
 /// A function that copies one setting from the first configuration to the second.
@@ -60,12 +79,23 @@ impl TopicBuilder {
             config: TopicConfig::default(),
             chosen: Vec::new(),
             names: Vec::new(),
+            replicas: None,
         }
     }
 
     fn choosing(mut self, names: &[&'static str], setting: CopySetting) -> Self {
         self.names.extend(names);
         self.chosen.push(setting);
+        self
+    }
+
+    /// Sets the number of replicas with which Apache Kafka creates the topic. Default: that broker's
+    /// `default.replication.factor`, which is 1 unless its operator has changed it.
+    ///
+    /// This changes no existing topic. It has no effect on Headwater, where a cluster has one replication factor for all topics.
+    #[doc(alias = "replication.factor")]
+    pub fn replication_factor(mut self, replicas: u32) -> Self {
+        self.replicas = Some(replicas);
         self
     }
 
@@ -279,10 +309,21 @@ impl TopicBuilder {
 
     fn get(&self, want: OpenMode) -> Result<Topic> {
         let name = TopicName::new_for_users(&self.name)?;
+        let replicas = self.replicas.map(checked_replicas).transpose()?;
         self.registry.refresh(Some(&name))?;
-        if self.registry.is_of_other_broker() {
-            return self.registry.topic_for(&self.caller, &name, want, &self.config.with_explicit(&self.names));
+        if !self.registry.is_of_other_broker() {
+            return self.registry.topic_for(&self.caller, &name, want, &self.config);
         }
-        self.registry.topic_for(&self.caller, &name, want, &self.config)
+        let (config, context) = (self.config.with_explicit(&self.names), self.registry.context());
+        if let Some(replicas) = replicas.filter(|_| want != OpenMode::Open && context.meta.find(&name).is_none())
+            && let Some(topics) = context.role().service::<dyn ReplicatedTopics>()?
+        {
+            config.check()?;
+            return match topics.create_with_replicas(&name, &config, replicas) {
+                Err(error) if want == OpenMode::Create || !matches!(error, Error::TopicExists { .. }) => Err(error),
+                _ => self.registry.topic_for(&self.caller, &name, OpenMode::Open, &config),
+            };
+        }
+        self.registry.topic_for(&self.caller, &name, want, &config)
     }
 }

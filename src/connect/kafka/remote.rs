@@ -111,12 +111,16 @@ impl Remote {
         &mut self,
         topic: &TopicName,
         partitions: PartitionId,
+        replicas: Option<i16>,
         settings: &[(String, String)],
     ) -> Result<PartitionId, ConnectorError> {
-        match self.retry(|client| client.create_topic(topic.as_str(), Some(partitions), settings)) {
+        match self
+            .retry(|client| client.request_creation(topic.as_str(), (Some(partitions), replicas), settings, false))
+        {
             Ok(()) => {}
             Err(error) if error.code() == Some(error_code::TOPIC_ALREADY_EXISTS) => {}
-            Err(error) if error.is_retriable() => return Err(error.into()),
+            // An automatic creation would give the topic another number of replicas.
+            Err(error) if error.is_retriable() || replicas.is_some() => return Err(error.into()),
             Err(error) => self.retry(|client| client.auto_create_topic(topic)).map_err(|_| {
                 ConnectorError::retry(format!(
                     "the remote topic {topic} does not exist ({error}); create it, or allow this user to create it"

@@ -8,6 +8,7 @@ use std::fmt::{self, Write};
 use std::time::Duration;
 
 use crate::batch;
+use crate::broker::topic::builder::checked_replicas;
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::{KeyPartitioner, Partitioner};
 use crate::common::config::Start;
@@ -100,6 +101,7 @@ struct Options {
     groups: Vec<String>,
     partitions_by_key: bool,
     creates_topics: bool,
+    replicas: Option<u32>,
     is_exactly_once: bool,
     offsets_topic: String,
     transactional_id_prefix: String,
@@ -154,6 +156,7 @@ impl KafkaSink {
             groups: Vec::new(),
             partitions_by_key: false,
             creates_topics: true,
+            replicas: None,
             is_exactly_once: false,
             offsets_topic: "headwater-offsets".into(),
             transactional_id_prefix: "headwater.".into(),
@@ -231,6 +234,13 @@ impl KafkaSink {
         self
     }
 
+    /// Sets the number of replicas of the remote topics that the sink creates. Default: that of the remote broker.
+    #[must_use]
+    pub fn replication_factor(mut self, replicas: u32) -> Self {
+        self.options.replicas = Some(replicas);
+        self
+    }
+
     /// Sends in transactions that also store the pipeline's offsets in the remote cluster. Consumers with
     /// `isolation.level=read_committed` then get each record once, also after a crash.
     ///
@@ -267,6 +277,7 @@ impl KafkaSink {
         let options = &self.options;
         options.config.validate()?;
         options.remote_name("topic")?;
+        options.replicas()?;
         topic_name(&options.offsets_topic)?;
         if options.transactional_id_prefix.len() > ID_LEN_MAX {
             return Err(ConnectorError::fatal(format!("the transactional ID prefix has more than {ID_LEN_MAX} bytes")));
@@ -369,6 +380,10 @@ impl KafkaSink {
 }
 
 impl Options {
+    fn replicas(&self) -> Result<Option<i16>, ConnectorError> {
+        self.replicas.map(checked_replicas).transpose().map_err(ConnectorError::fatal)
+    }
+
     fn remote_name(&self, local: &str) -> Result<TopicName, ConnectorError> {
         topic_name(&format!("{}{}", self.topic_prefix, self.topic.as_deref().unwrap_or(local)))
     }
@@ -383,7 +398,7 @@ impl Options {
     ) -> Result<PartitionId, ConnectorError> {
         match remote.describe(topic)? {
             Some((_, partitions)) => Ok(partitions),
-            None if self.creates_topics => remote.create(topic, partitions, settings),
+            None if self.creates_topics => remote.create(topic, partitions, self.replicas()?, settings),
             None => Err(missing(topic)),
         }
     }

@@ -92,6 +92,7 @@ pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
     let sink = section.flag(sink, "origin_header", KafkaSink::origin_header);
     let sink = section.flag(sink, "partition_by_key", KafkaSink::partition_by_key);
     let sink = section.apply(sink, "create_topics", KafkaSink::create_topics);
+    let sink = section.apply(sink, "replication_factor", KafkaSink::replication_factor);
     let sink = section.apply(sink, "via_header", KafkaSink::via_header);
     let sink = section.apply(sink, "copy_topic_settings", KafkaSink::copy_topic_settings);
     let sink = section.apply(sink, "groups", |sink, groups: Vec<String>| sink.groups(groups));
