@@ -34,6 +34,7 @@ mod via;
 mod groups;
 mod group_rounds;
 mod settings;
+mod expiry;
 mod transaction_size;
 mod sink;
 mod mirror_state;

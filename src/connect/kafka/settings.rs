@@ -1,16 +1,18 @@
 //! The topic settings that pass from an original to its copy.
 
 use crate::common::config::TopicConfig;
+use crate::common::config::topic_settings::AGE_FROM_APPEND;
 use crate::common::sorted::SortedMap;
 
 /// The settings without which a copy would refuse records or keep other ones.
 const ESSENTIAL: [&str; 2] = ["cleanup.policy", MESSAGE_BYTES];
 /// The others. Those about timestamps would change or refuse old records, and those about replicas belong to a cluster.
-const OPTIONAL: [&str; 9] = [
+const OPTIONAL: [&str; 10] = [
     "segment.bytes",
     "segment.ms",
     "retention.ms",
     "retention.bytes",
+    AGE_FROM_APPEND,
     "delete.retention.ms",
     "min.compaction.lag.ms",
     "max.compaction.lag.ms",

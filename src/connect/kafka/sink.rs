@@ -12,10 +12,12 @@ use crate::broker::topic::builder::checked_replicas;
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::{KeyPartitioner, Partitioner};
 use crate::common::config::Start;
+use crate::common::config::topic_settings::AGE_FROM_APPEND;
 use crate::common::record::{Header, Record};
 use crate::common::sorted::{Entry, SortedMap};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
+use crate::connect::kafka::expiry::{AgeLimit, Expiries};
 use crate::connect::kafka::group_rounds::{Direction, GroupCarrier};
 use crate::connect::kafka::remote::{Remote, check_distinct, not_open, quick_retries};
 use crate::connect::kafka::remote_offsets::RemoteOffsets;
@@ -69,6 +71,8 @@ pub enum Compression {
 /// While one remote topic is missing or refuses all records, the sink reports that and goes on with the others. It waits
 /// when the broker throttles it, and makes its transactions smaller if they take too long.
 ///
+/// Records that are older than the remote topic's retention raise an alert, and the status names that topic for an hour.
+///
 /// The sink splits a batch that is too large. A record that the remote topic refuses for its size, its timestamp or its
 /// missing key is a [bad record](crate::connect::OnBadRecord).
 ///
@@ -84,6 +88,7 @@ pub struct KafkaSink {
     options: Options,
     outbox: Outbox,
     transaction_size: TransactionSize,
+    expiries: Expiries,
     /// The local topic that has caused the last error.
     failed_topic: Option<TopicId>,
     session: Option<Session>,
@@ -140,6 +145,7 @@ struct Route {
     hop: Option<Hop>,
     queues: Vec<QueueId>,
     keeps_partitions: bool,
+    age_limit: AgeLimit,
 }
 
 impl KafkaSink {
@@ -162,7 +168,14 @@ impl KafkaSink {
             transactional_id_prefix: "headwater.".into(),
         };
         let outbox = Outbox::new(Compression::None, None);
-        Self { options, outbox, transaction_size: TransactionSize::default(), failed_topic: None, session: None }
+        Self {
+            options,
+            outbox,
+            transaction_size: TransactionSize::default(),
+            expiries: Expiries::default(),
+            failed_topic: None,
+            session: None,
+        }
     }
 
     /// Forwards all topics to the one remote topic `name`.
@@ -421,6 +434,9 @@ impl Options {
         let mut settings = to_copy(own.into_iter().map(|(name, value)| (name, value, true)), self.copies_settings);
         // A topic that collects several others takes the broker's default, because not all may have keys.
         settings.retain(|name, _| self.topic.is_none() || name != "cleanup.policy");
+        if settings.contains_key(AGE_FROM_APPEND) && !session.remote.retry(|client| client.is_headwater())? {
+            settings.remove(AGE_FROM_APPEND);
+        }
         let count =
             self.find_or_create(&mut session.remote, &topic, local.partition_count(), &Vec::from_iter(settings))?;
         let id = session.remote.retry(|client| Ok(client.topic_metadata(&topic)?.id))?;
@@ -428,7 +444,8 @@ impl Options {
         let hop = self.has_via_header.then(|| Hop::new(&session.context, local.id(), id)).transpose()?;
         let queues = (0..count).map(|partition| outbox.producer.queue(&topic, partition)).collect();
         let keeps_partitions = !self.partitions_by_key && count >= local.partition_count();
-        Ok(entry.insert(Route { topic, hop, queues, keeps_partitions }))
+        let age_limit = AgeLimit::of(&mut session.remote, &topic)?;
+        Ok(entry.insert(Route { topic, hop, queues, keeps_partitions, age_limit }))
     }
 }
 
@@ -587,6 +604,10 @@ impl Sink for KafkaSink {
                     return Err(error);
                 }
             };
+            // A negative timestamp means that the record has none.
+            if let Some(oldest) = records.iter().map(SinkRecord::timestamp).filter(|time| time.0 >= 0).min() {
+                self.expiries.check(&context, &route.topic, route.age_limit, oldest);
+            }
             let before = self.outbox.circling;
             self.outbox.take(records, route, self.options.has_origin_header);
             if self.outbox.circling > before {
@@ -610,6 +631,7 @@ impl Sink for KafkaSink {
         if session.routes_expire.left().is_none() {
             (session.routes, session.routes_expire) = (SortedMap::new(), Deadline::after(ROUTE_AGE_MAX));
         }
+        self.expiries.show(&session.context);
         self.carry_groups()
     }
 
@@ -618,6 +640,7 @@ impl Sink for KafkaSink {
     }
 
     fn idle(&mut self, _: Start) -> Result<(), ConnectorError> {
+        self.expiries.show(&self.session.as_ref().ok_or_else(not_open)?.context);
         self.carry_groups()
     }
 
