@@ -187,6 +187,9 @@ fn pipeline_settings() {
             let listener = target.listen("127.0.0.1:0")?;
             sink(KafkaSink::new(KafkaConfig::new([listener.addr()]).timeout(v)))
         }),
+        row("KafkaSink::replication_factor", Fails("replication.factor"), Fails("replication.factor"), |v| {
+            Ok(KafkaSink::new(KafkaConfig::new(["127.0.0.1:1"])).replication_factor(v).validate()?)
+        }),
         row("PostgresSource::timeout", Fails("timeout"), Fails("timeout"), |v| {
             Ok(PostgresSource::new(PostgresConfig::new("postgres://ann@127.0.0.1/shop")).tables(["t"]).timeout(v).validate()?)
         }),

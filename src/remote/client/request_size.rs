@@ -48,7 +48,7 @@ impl RequestSize {
     /// Returns the time that a batch of `bytes` may need in addition to the timeout. A batch that the broker may have stored has
     /// to be sent again whole.
     pub(crate) fn extra_time(&self, bytes: usize) -> Duration {
-        Duration::from_secs(if bytes > self.batch_max() { (bytes / RATE_MIN) as u64 } else { 0 })
+        Duration::from_secs(if bytes > self.batch_max() { (bytes.next_power_of_two() / RATE_MIN) as u64 } else { 0 })
     }
 
     pub(crate) fn note_response(&mut self, sent: Sent) {

@@ -335,7 +335,7 @@ impl Client {
 
     /// Returns whether a broker has named another leader of `partition` than the bootstrap node.
     pub(crate) fn is_led_elsewhere(&self, partition: &TopicPartition) -> bool {
-        self.known.leaders.is_elsewhere(partition, &self.seed)
+        self.nodes.len() > 1 && self.known.leaders.is_elsewhere(partition, &self.seed)
     }
 
     /// Replaces the leaders in `response` for which another broker has told a higher epoch.

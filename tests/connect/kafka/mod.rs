@@ -2,6 +2,7 @@
 
 mod errors;
 mod librdkafka;
+mod links;
 mod migration;
 mod security;
 mod sink;

@@ -568,3 +568,20 @@ fn undecodable_batch_is_not_blamed_on_a_file() -> Result<()> {
     assert!(error.contains("offsets 0..1 of t-0 cannot be decoded") && !error.contains("file"), "{error}");
     Ok(())
 }
+
+#[test]
+fn replication_factor_reaches_the_broker() -> Result<()> {
+    let (kafka, _proxy, _listener, _server) = behind_proxy(Broker::in_memory()?)?;
+    let create =
+        |replicas| kafka.topic("t").replication_factor(replicas).create().map(drop).map_err(|error| error.kind());
+    assert_eq!([3, 1, 1].map(create), [Err("invalid_config"), Ok(()), Err("topic_exists")]);
+    Ok(())
+}
+
+#[test]
+fn url_is_refused_with_the_right_form_and_without_its_password() {
+    for url in ["kafka://127.0.0.1:1", "SASL_SSL://ann:hunter2@127.0.0.1:1", "127.0.0.1:1/orders"] {
+        let error = Broker::connect([url]).insecure().open().expect_err("it is no address").to_string();
+        assert!(error.contains("HOST:PORT") && !error.contains("hunter2"), "{error}");
+    }
+}
