@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::batch::Compression;
 use crate::batch::rewrite::Compressor;
 use crate::broker::Broker;
 #[cfg(feature = "network")]
@@ -22,10 +23,11 @@ use crate::platform::blocking::Threads;
 use crate::platform::time::{Deadline, usable_timeout};
 use crate::remote::client::error::{ClientError, Mismatch};
 use crate::remote::client::retry::backoff;
+use crate::remote::client::retry::timed_out;
 use crate::remote::client::sasl::{Credentials, Login};
 #[cfg(feature = "client-tls")]
 use crate::remote::client::tls::ClientTls;
-use crate::remote::connector::{Connector, Settings, timed_out};
+use crate::remote::connector::{Connector, Settings};
 use crate::remote::dial::{API_VERSIONS_FRAME, Security, greet};
 use crate::remote::open::open;
 use crate::ring::Notify;
@@ -359,7 +361,8 @@ impl ClusterClientBuilder {
         let (seeds, client_id, request_timeout) = (self.seeds.clone(), self.client_id.clone(), self.request_timeout);
         let (read_ahead, read_ahead_total) = (self.read_ahead as usize, self.read_ahead_total);
         let compressor = Compressor::of(&TopicConfig { compression: self.compression, ..TopicConfig::default() });
-        Ok(Settings { seeds, security, client_id, request_timeout, read_ahead, read_ahead_total, compressor })
+        let codec = compressor.map_or(Compression::None, |compressor| compressor.codec);
+        Ok(Settings { seeds, security, client_id, request_timeout, read_ahead, read_ahead_total, codec })
     }
 
     #[cfg(not(feature = "network"))]

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::dial::Security;
 use super::health::NodeHealth;
-use crate::batch::rewrite::Compressor;
+use crate::batch::Compression;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::CompactSort;
@@ -17,11 +17,11 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::remote::client::error::{ClientError, Mismatch};
+use crate::remote::client::retry::timed_out;
 use crate::remote::client::sasl::Credentials;
 use crate::remote::client::{Client, Dial, KnownCluster, Retry, RetryEnd};
 use crate::ring::Notify;
 use crate::wire::native::NativeRequest;
-use crate::wire::native::intern::TextPool;
 use crate::wire::protocol::error_code;
 
 /// The shortest wait for one response, unless the whole request has less time.
@@ -42,7 +42,7 @@ pub(crate) struct Settings {
     pub(crate) read_ahead: usize,
     /// The number of bytes that are prefetched for all readers together.
     pub(crate) read_ahead_total: u64,
-    pub(crate) compressor: Option<Compressor>,
+    pub(crate) codec: Compression,
 }
 
 impl Settings {
@@ -377,14 +377,6 @@ impl Connector {
             resource: resource.to_string(),
         }
     }
-}
-
-/// Returns the error for an operation whose retries have failed for the time `after`, the last one with `cause`.
-pub(crate) fn timed_out(what: &'static str, after: Duration, cause: &dyn fmt::Display) -> Error {
-    // Causes name addresses and partitions, so they can fill a pool. The errors of a broker must not share it.
-    static CAUSES: TextPool = TextPool::new();
-    let way_out = CAUSES.intern(&format!("the last attempt failed: {cause}"));
-    Error::Timeout { what, after, way_out: way_out.unwrap_or("check that the broker is running and can be reached") }
 }
 
 /// Sends a Native request once. An answer from a node that is not the coordinator becomes an error that may pass.

@@ -11,12 +11,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::client::fetch_message::Sizes;
+use super::client::fetch::{Fetch, Outcome};
+use super::client::fetch_session::FetchSession;
+use super::client::fetched::Fetched;
 use super::client::retry::backoff;
 use super::connector::Connector;
-use super::fetch::{Fetched, Outcome, fetch};
-use super::fetch_session::FetchSession;
-use super::leaders::{IDLE_MAX, Place, Route};
+use super::leaders::{IDLE_MAX, Route};
 use super::offsets;
 use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
@@ -32,6 +32,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
+use crate::remote::client::place::Place;
 use crate::ring::{Notify, wait_any};
 use crate::wire::protocol::error_code;
 
@@ -272,7 +273,10 @@ impl Fetcher {
         let versions = Vec::from_iter(readers.iter().map(|readers| readers[0].target.buffer.proxy().version()));
         let (partition, total) = (self.connector().settings().read_ahead, self.budget.room());
         let total = total.clamp(RESPONSE_BYTES.0, RESPONSE_BYTES.1.max(partition as u64)) as usize;
-        let outcomes = fetch(client, session, None, &from, Sizes { partition, total }, wait)?;
+        // The reader's own filter needs the batches and markers of open and aborted transactions.
+        let level = IsolationLevel::ReadUncommitted;
+        let fetch = Fetch { node: None, wanted: from, partition_bytes: partition, total_bytes: total, wait, level };
+        let outcomes = fetch.run(client, session)?;
         let has_records = |outcome: &Outcome| matches!(outcome, Some(Ok(fetched)) if !fetched.batches.is_empty());
         let (is_empty, mut progress) = (!outcomes.iter().any(has_records), Vec::new());
         for ((readers, outcome), version) in readers.into_iter().zip(outcomes).zip(versions) {

@@ -2,36 +2,17 @@
 
 use std::time::Duration;
 
-use super::listing::substitute_id;
 use super::topics::{Scope, TopicMirror};
 use crate::broker::auth::resource::Operation;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{TopicId, TopicPartition};
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
+use crate::remote::client::place::Place;
 use crate::wire::protocol::error_code;
 
 /// The time without work after which a thread for one leader ends and closes its connection.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
-
-/// A partition of one incarnation of a topic.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Place {
-    pub(super) topic_id: TopicId,
-    pub(super) name: TopicPartition,
-}
-
-impl Place {
-    /// Returns whether the broker knows the topic by its ID.
-    pub(super) fn has_id(&self) -> bool {
-        self.topic_id != substitute_id(&self.name.topic)
-    }
-
-    pub(super) fn deleted(&self) -> Error {
-        Error::TopicDeleted { topic: self.name.topic.to_string() }
-    }
-}
 
 /// The result of looking for a partition's leader.
 pub(super) enum Route {

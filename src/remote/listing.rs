@@ -1,9 +1,6 @@
 //! Asks a remote broker for its topics and their settings.
 
-use std::hash::Hasher;
 use std::sync::Arc;
-
-use siphasher::sip128::{Hasher128, SipHasher13};
 
 use super::connector::{Target, ask};
 use crate::broker::topic::metadata::Entry;
@@ -14,7 +11,8 @@ use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
-use crate::remote::client::producer::BATCH_BYTES_MAX;
+use crate::remote::client::place::substitute_id;
+use crate::remote::client::send::blocking::BATCH_BYTES_MAX;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::topics::{TopicList, TopicRequest};
 use crate::wire::protocol::error_code;
@@ -29,13 +27,6 @@ pub(super) struct Listing {
     /// The partitions without a leader, for each topic whose leaders the broker has told.
     pub(super) leaderless: Vec<(TopicId, Vec<PartitionId>)>,
     pub(super) is_standalone: bool,
-}
-
-/// Returns the ID that stands for a topic of a broker without topic IDs.
-pub(super) fn substitute_id(name: &TopicName) -> TopicId {
-    let mut hasher = SipHasher13::new();
-    hasher.write(name.as_str().as_bytes());
-    TopicId(hasher.finish128().as_u128())
 }
 
 /// Asks a Headwater broker for the topics `names` and, with `all`, for the others too.

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::leaders::{Place, Route};
+use super::leaders::Route;
 use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::offset_lookups::{Lookup, OffsetLookups, Position};
@@ -15,7 +15,8 @@ use crate::common::types::{Offset, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
 use crate::remote::client::error::ClientError;
-use crate::remote::client::fetch_message::wire_value;
+use crate::remote::client::fetch::wire_value;
+use crate::remote::client::place::Place;
 use crate::remote::client::{Client, Retry, RetryEnd};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::offsets::{

@@ -1,18 +1,13 @@
 //! One partition of a remote broker, as its local proxy log sees it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::client::fetch_message::Sizes;
 use super::connector::{Target, ask};
-use super::fetch::fetch;
-use super::fetch_session::FetchSession;
 use super::fetcher::Fetcher;
-use super::leaders::Place;
 use super::offsets;
 use super::sender::Sender;
 use super::topics::TopicMirror;
-use crate::batch::{BatchView, compression};
+use crate::batch::{BatchView, Compression, compression};
 use crate::broker::auth::resource::Operation;
 use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::broker::partition::replication::ReplicaFetcher;
@@ -23,12 +18,13 @@ use crate::log::isolation::IsolationLevel;
 use crate::log::prefetch_budget::PrefetchBudget;
 use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
 use crate::remote::client::error::ClientError;
+use crate::remote::client::place::Place;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::producers::ProducerRequest;
 use crate::wire::protocol::error_code;
 
 /// The size of a fetch that looks for one record.
-const PEEK_BYTES: Sizes = Sizes { partition: 16 << 10, total: 16 << 10 };
+const PEEK_BYTES: usize = 16 << 10;
 
 #[derive(Debug)]
 pub(super) struct RemotePartition {
@@ -78,8 +74,7 @@ impl RemoteFetcher for RemotePartition {
         while answer.is_none() && next < log.end {
             let fetched =
                 self.mirror.ask_leader(&self.place, "reading a timestamp", Operation::Read, |client, leader| {
-                    let (session, wanted) = (&mut FetchSession::default(), [(&self.place, (next, None))]);
-                    fetch(client, session, Some(leader), &wanted, PEEK_BYTES, Duration::ZERO)?.remove(0).transpose()
+                    client.peek(leader, (&self.place, next), PEEK_BYTES, IsolationLevel::ReadUncommitted)
                 })?;
             let Some(fetched) = fetched.filter(|fetched| fetched.next > next) else { break };
             (answer, next) = (fetched.batches.iter().find_map(|batch| first_time(batch, from)), fetched.next);
@@ -106,7 +101,7 @@ impl ReplicaFetcher for RemotePartition {
     }
 
     fn compresses(&self) -> bool {
-        self.mirror.connector.settings().compressor.is_some()
+        self.mirror.connector.settings().codec != Compression::None
     }
 
     fn has_leader(&self) -> bool {

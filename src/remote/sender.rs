@@ -5,15 +5,13 @@
 //! its leader again, gets producer IDs, and ends the retries at the request timeout.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::batch::Batch;
-use super::connector::{Connector, timed_out};
-use super::leaders::{IDLE_MAX, Place, Route};
-use super::partition_queue::{Finished, PartitionQueue, Verdict};
-use super::produce::{Outgoing, full_disk, new_producer_id};
+use super::connector::Connector;
+use super::leaders::{IDLE_MAX, Route};
 use super::topics::{Scope, TopicMirror};
+use super::verdicts::{append_at, full_disk, new_producer_id, verdict};
+use crate::batch::Compression;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::append_request::AppendRequest;
 use crate::broker::partition::close_failures::CloseFailures;
@@ -24,9 +22,14 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::remote::client::error::ClientError;
-use crate::remote::client::request_size::{RequestSize, Sent, share_of};
+use crate::remote::client::place::Place;
+use crate::remote::client::retry::timed_out;
+use crate::remote::client::send::batch::Batch;
+use crate::remote::client::send::partition_queue::{Finished, PartitionQueue, Verdict};
+use crate::remote::client::send::request::Outgoing;
+use crate::remote::client::send::window::RequestWindow;
 use crate::remote::client::transaction::ProducerId;
-use crate::remote::client::{Client, IN_FLIGHT_MAX, Ticket};
+use crate::remote::client::{Client, IN_FLIGHT_MAX};
 use crate::ring::Notify;
 use crate::wire::protocol::error_code;
 
@@ -127,17 +130,19 @@ impl Sender {
 
     /// Queues a batch. Does not block.
     pub(super) fn submit(self: &Arc<Self>, key: TopicIdPartition, expected: Option<Offset>, request: AppendRequest) {
-        let deadline = Deadline::after(self.connector().request_timeout());
-        let (len, mut batch) = (request.bytes.len(), Batch::new(request, expected, deadline));
+        let timeout = self.connector().request_timeout();
+        let (len, mut batch) = (request.bytes.len(), Batch::new(request, expected, Deadline::after(timeout)));
         let Some(topic) = self.mirror.name_of(key.0) else {
             return batch.finish(Err(Error::TopicDeleted { topic: key.0.to_string() }));
         };
         // The producer lets a large record through if it may fit once it is compressed.
-        if let Some(compressor) = self.connector().settings().compressor.filter(|_| batch.count == 1)
+        let codec = self.connector().settings().codec;
+        if codec != Compression::None
+            && batch.count == 1
             && let Some(limit) =
                 self.mirror.find(&topic).map(|it| it.config.max_message_bytes as usize).filter(|limit| len > *limit)
         {
-            batch.prepare(None, Some(compressor));
+            batch.encode(codec);
             let size = batch.bytes().len();
             if size > limit {
                 return batch.finish(Err(Error::RecordTooLarge { topic: topic.to_string(), size, limit }));
@@ -158,7 +163,7 @@ impl Sender {
         }
         let place = || Place { topic_id: key.0, name: TopicPartition { topic, partition: key.1 } };
         state.records += u64::from(batch.count);
-        state.queues.entry(key).or_insert_with(|| PartitionQueue::new(place())).batches.push(batch);
+        state.queues.entry(key).or_insert_with(|| PartitionQueue::new(place(), timeout)).batches.push(batch);
         state.active.insert(key);
         state.bytes += len;
         self.note_size(state.bytes);
@@ -223,7 +228,6 @@ impl Sender {
     /// Runs the routing thread.
     fn route(self: Arc<Self>) {
         IS_SENDING.set(true);
-        let timeout = self.connector().request_timeout();
         while let Some(places) = self.wait_for_unrouted() {
             let routes = self.mirror.find_leaders(&places);
             let lacks_producer = |place: &Place| self.state.lock().queues[&key_of(place)].batches.producer.is_none();
@@ -239,7 +243,7 @@ impl Sender {
                     let queue = state.queues.get_mut(&key_of(place)).expect("only this thread removes queues");
                     queue.batch_bytes_max = limit.unwrap_or(queue.batch_bytes_max);
                     match self.assign(queue, route, producer.as_ref(), &mut state.leaders) {
-                        Ok(()) => queue.expire(timeout, finished),
+                        Ok(()) => queue.expire(finished),
                         Err(error) => queue.fail_waiting(&error, finished),
                     }
                 }
@@ -315,16 +319,9 @@ impl Sender {
     /// Runs the thread of the leader at `address`, until it is idle or the sender is closed.
     fn send_to(&self, address: &str) {
         IS_SENDING.set(true);
-        let mut link = Link {
-            sender: self,
-            address,
-            client: None,
-            in_flight: VecDeque::new(),
-            turn: None,
-            size: RequestSize::default(),
-        };
+        let mut link = Link { sender: self, address, client: None, turn: None, window: RequestWindow::new() };
         loop {
-            if link.in_flight.is_empty() {
+            if link.window.in_flight() == 0 {
                 let has_work = || self.state.lock().has_work_for(address).then_some(());
                 self.work.wait_without_spinning(Deadline::after(IDLE_MAX), has_work);
                 let mut state = self.state.lock();
@@ -368,9 +365,7 @@ struct Link<'a> {
     sender: &'a Sender,
     address: &'a str,
     client: Option<Client>,
-    /// The requests, oldest first. One that is too large to be written waits for its turn too.
-    in_flight: VecDeque<(Result<Ticket, ClientError>, Sent, Outgoing)>,
-    size: RequestSize,
+    window: RequestWindow,
     /// The partition with which the next request starts, so that each gets its turn.
     turn: Option<TopicIdPartition>,
 }
@@ -383,70 +378,40 @@ impl Link<'_> {
             Some(client) => client,
             None => connector.try_client_at(self.address, connector.attempt_timeout())?,
         };
-        let bytes_max = self.size.shared_max(client.request_limit(None)?);
-        let outgoing =
-            if self.in_flight.len() < IN_FLIGHT_MAX { self.take_ready(bytes_max) } else { Outgoing::default() };
+        let mut outgoing = self.window.new_request(&mut client, None)?;
+        if self.window.in_flight() < IN_FLIGHT_MAX && !self.window.must_wait() {
+            self.fill(&mut outgoing);
+            outgoing.prepare(connector.settings().codec, false);
+        }
         if let Some((_, first)) = outgoing.batches.first() {
-            let sent = Sent::now(outgoing.batches.iter().map(|(_, batch)| batch.weight).sum());
-            match first.expected.map(|expected| outgoing.append_at(&mut client, expected)) {
-                None => self.add_request(outgoing.submit(&mut client), sent, outgoing)?,
+            match first.expected.map(|expected| append_at(&mut client, &outgoing, expected)) {
+                None => self.window.send(&mut client, None, None, outgoing)?,
                 Some(Ok(verdict)) => self.settle(outgoing, vec![verdict]),
-                Some(Err(error)) => self.add_request(Err(error), sent, outgoing)?,
+                Some(Err(error)) => self.window.add_failed(outgoing, error)?,
             }
-        } else if let Some((ticket, sent, outgoing)) = self.in_flight.front() {
-            let verdicts = match ticket {
-                Ok(ticket) => outgoing.verdicts(connector, &client.collect(ticket.clone())?)?,
-                Err(error) => {
-                    outgoing.batches.iter().map(|_| Verdict::TooLarge(connector.error(error.duplicate()))).collect()
-                }
-            };
-            self.size.note_response(*sent);
-            let (.., outgoing) = self.in_flight.pop_front().expect("it was just read");
+        } else if let Some((outgoing, results)) = self.window.receive(&mut client)? {
+            let batches = outgoing.batches.iter().zip(results);
+            let verdicts = batches.map(|((place, batch), result)| verdict(connector, place, batch, result)).collect();
             self.settle(outgoing, verdicts);
         }
         self.client = Some(client);
         Ok(())
     }
 
-    /// Puts a request in line for its response, and returns its error if that concerns the whole connection.
-    fn add_request(
-        &mut self,
-        ticket: Result<Ticket, ClientError>,
-        sent: Sent,
-        outgoing: Outgoing,
-    ) -> Result<(), ClientError> {
-        let failure = ticket.as_ref().err().filter(|error| !error.is_too_large()).map(ClientError::duplicate);
-        self.in_flight.push_back((ticket, sent, outgoing));
-        failure.map_or(Ok(()), Err)
-    }
-
-    /// Takes the batches of the next request. A batch with an expected offset gets a request of its own.
-    fn take_ready(&mut self, bytes_max: usize) -> Outgoing {
-        let (mut batches, mut bytes, mut is_durable) = (Vec::new(), 0, !self.sender.connector().is_headwater());
+    /// Takes the batches of the next request.
+    fn fill(&mut self, outgoing: &mut Outgoing) {
+        outgoing.is_durable = !self.sender.connector().is_headwater();
         let mut state = self.sender.state.lock();
         let turn = self.turn.take().unwrap_or((TopicId(0), 0));
         let keys = state.active.range(turn..).chain(state.active.range(..turn));
         let keys: Vec<_> = keys.filter(|key| state.ready_for(self.address, key).is_some()).copied().collect();
         for key in keys {
-            let Some(batch) = state.ready_for(self.address, &key) else { continue };
-            let (len, is_conditional) =
-                (share_of(&state.queues[&key].place.name.topic, batch.weight), batch.expected.is_some());
-            if bytes > 0 && (bytes + len > bytes_max || is_conditional) {
+            if !outgoing.take_from(state.queues.get_mut(&key).expect("an active queue exists")) {
                 self.turn = Some(key);
                 break;
             }
-            is_durable |= state.durable.contains(&key.0);
-            let queue = state.queues.get_mut(&key).expect("an active queue exists");
-            let Some(batch) = queue.take(self.size.batch_max(), bytes_max.saturating_sub(bytes)) else { continue };
-            bytes += if is_conditional { bytes_max } else { share_of(&queue.place.name.topic, batch.weight) };
-            batches.push((queue.place.clone(), batch));
+            outgoing.is_durable |= state.durable.contains(&key.0);
         }
-        drop(state);
-        for (_, queued) in &mut batches {
-            queued.batch.prepare(queued.sequence, self.sender.connector().settings().compressor);
-        }
-        batches.sort_by_key(|(place, _)| key_of(place));
-        Outgoing { batches, is_durable }
     }
 
     /// Returns the error that a local broker has for a batch of `size` bytes, if the topic's current limit explains the refusal.
@@ -459,7 +424,6 @@ impl Link<'_> {
     }
 
     fn settle(&self, outgoing: Outgoing, mut verdicts: Vec<Verdict>) {
-        let timeout = self.sender.connector().request_timeout();
         for ((place, batch), verdict) in outgoing.batches.iter().zip(&mut verdicts) {
             match verdict {
                 Verdict::Stored(base) => {
@@ -474,7 +438,7 @@ impl Link<'_> {
         self.sender.update(|state, finished| {
             for ((place, batch), verdict) in outgoing.batches.into_iter().zip(verdicts) {
                 let queue = state.queues.get_mut(&key_of(&place)).expect("a queue with a batch in flight exists");
-                queue.settle(batch, verdict, timeout, finished);
+                queue.settle(batch, verdict, finished);
             }
         });
     }
@@ -486,9 +450,7 @@ impl Link<'_> {
             true => Verdict::Refused(self.sender.connector().error(error.duplicate())),
             false => Verdict::Failed(error.duplicate()),
         };
-        for (_, sent, mut outgoing) in std::mem::take(&mut self.in_flight) {
-            self.size.note_failure(sent, error);
-            outgoing.batches.iter_mut().for_each(|(_, batch)| batch.is_in_doubt = true);
+        while let Some(outgoing) = self.window.abandon_oldest(error) {
             let verdicts = outgoing.batches.iter().map(|_| verdict()).collect();
             self.settle(outgoing, verdicts);
         }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::connector::{Target, ask};
-use super::leaders::Place;
 use super::topics::{Scope, TopicMirror};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::builder::ReplicatedTopics;
@@ -15,6 +14,7 @@ use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPa
 use crate::platform::time::Deadline;
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
+use crate::remote::client::place::Place;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::topics::{StoredConfig, TopicRequest};
 use crate::wire::protocol::error_code;

@@ -14,13 +14,14 @@ use crate::common::config::Start;
 use crate::common::error::Error;
 use crate::common::record::RecordView;
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
+use crate::common::types::{Offset, TopicName, TopicPartition};
 use crate::connect::kafka::remote::Remote;
 use crate::connect::kafka::via::Hop;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::reader::read_range;
 use crate::remote::client::error::ClientError;
-use crate::remote::client::fetch::VisitError;
+use crate::remote::client::fetched::VisitError;
+use crate::remote::client::place::Place;
 use crate::wire::protocol::error_code;
 
 /// The number of offsets in one read of a local log.
@@ -113,7 +114,12 @@ impl Side for Remote {
         visit: &mut dyn FnMut(RecordView<'_>),
     ) -> Outcome<Offset> {
         let mut next = range.start;
-        for fetched in self.client.fetch_partitions(&[(partition.clone(), TopicId(0), next)], Duration::ZERO) {
+        for fetched in self
+            .client
+            .fetch_partitions(&[(Place::named(partition.clone()), next)], Duration::ZERO)
+            .into_iter()
+            .flatten()
+        {
             let mut fetched = fetched?;
             let mut visit = |record: RecordView<'_>, _| {
                 range.contains(&record.offset()).then(|| visit(record));

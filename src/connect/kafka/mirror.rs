@@ -26,7 +26,8 @@ use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
 use crate::remote::client::Retry;
 use crate::remote::client::error::ClientError;
-use crate::remote::client::fetch::{Fetched, VisitError};
+use crate::remote::client::fetched::{Fetched, VisitError};
+use crate::remote::client::place::Place;
 use crate::wire::protocol::error_code;
 
 /// The interval at which the source looks for new topics and partitions.
@@ -247,7 +248,8 @@ impl Mirror {
             let PartitionState { next, last, .. } = *self.state.of(&reader.place).0;
             reader.is_verified |= last.is_none();
             let offset = last.filter(|_| !reader.is_verified).map_or(next, |(offset, _)| offset);
-            from.push((reader.place.clone(), TopicId(self.state.topics[reader.place.topic.as_str()].id), offset));
+            let topic_id = TopicId(self.state.topics[reader.place.topic.as_str()].id);
+            from.push((Place { topic_id, name: reader.place.clone() }, offset));
             indexes.push(index);
         }
         if from.is_empty() {
@@ -257,13 +259,14 @@ impl Mirror {
         // A leader without records must not delay the others.
         let wait = if std::mem::take(&mut self.is_busy) { Duration::ZERO } else { wait };
         for (index, result) in indexes.into_iter().zip(self.remote.client.fetch_partitions(&from, wait)) {
+            let Some(result) = result else { continue };
             let reader = &mut self.readers[index];
             let (topic, mut outcome) = (reader.place.topic.clone(), Ok(()));
             match result {
                 _ if !self.topics.mirrored.contains_key(&topic) => {}
                 Ok(fetched) => {
                     (reader.end, reader.failure) = (fetched.stable_end.or(reader.end), None);
-                    reader.high_watermark = fetched.high_watermark.or(reader.high_watermark);
+                    reader.high_watermark = fetched.stable_end.map(|_| fetched.log.end).or(reader.high_watermark);
                     let is_new_link = reader.link.replace(fetched.link) != Some(fetched.link);
                     if !reader.is_verified {
                         outcome = self.verify(options, out, index, fetched);
@@ -300,12 +303,8 @@ impl Mirror {
             differs |= record.offset() == offset && fingerprint(&record) != expected;
             Ok(())
         });
-        let has_batch = match visited {
-            Ok(has_batch) => has_batch,
-            // The batch is a later one, and is rejected when its turn comes.
-            Err(VisitError::Unreadable(error)) if error.code() == Some(error_code::INVALID_RECORD) => true,
-            Err(VisitError::Unreadable(error) | VisitError::Visitor(error)) => return Err(error.into()),
-        };
+        // An unreadable batch is a later one, and is rejected when its turn comes.
+        let has_batch = visited.unwrap_or(true);
         if differs {
             let place = &reader.place;
             options.accept(
@@ -418,14 +417,14 @@ impl Mirror {
                 Ok(has_batch) => Ok(has_batch),
                 Err(VisitError::Visitor(error)) => Err(error),
                 Err(VisitError::Unreadable(error)) => {
-                    let batch = (error.code() == Some(error_code::INVALID_RECORD)).then(|| fetched.skip_batch());
-                    let Some((last_offset, bytes)) = batch.flatten() else {
-                        self.topics.note(&place.topic, Err(error.into()))?;
-                        continue;
-                    };
+                    let batch = fetched.skip_batch();
+                    let last_offset = batch.offsets.end - 1;
                     let reason = format!("{error}; the bad record is the whole batch, up to offset {last_offset}");
-                    let rejected =
-                        out.reject(SourcePosition { stream, at: last_offset.into() }, Record::new(&bytes), reason);
+                    let rejected = out.reject(
+                        SourcePosition { stream, at: last_offset.into() },
+                        Record::new(&batch.bytes[..]),
+                        reason,
+                    );
                     rejected.map(|()| state.next = state.next.max(last_offset + 1)).map(|()| true)
                 }
             };

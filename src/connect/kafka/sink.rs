@@ -33,7 +33,7 @@ use crate::connect::runtime::sink::{Sink, SinkRecord, Uncommitted};
 use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
 use crate::remote::client::error::ClientError;
-use crate::remote::client::producer::{Producer, QueueId, Until};
+use crate::remote::client::send::blocking::{Producer, QueueId, Until};
 use crate::remote::client::transaction::Transactions;
 use crate::wire::protocol::error_code;
 
@@ -112,12 +112,10 @@ struct Options {
     transactional_id_prefix: String,
 }
 
-/// A record's local partition, as an index into [`Outbox::taken`], and its offset.
-type Tag = (usize, Offset);
-
 /// The records that the sink has taken, as far as they may be repeated.
 struct Outbox {
-    producer: Producer<Tag>,
+    /// A record's tag is its local partition, as an index into `taken`, and its offset.
+    producer: Producer,
     /// For each local partition, the offset before which all records are acknowledged, rejected or in the producer.
     taken: Vec<SinkOffset>,
     indexes: SortedMap<TopicIdPartition, usize>,
@@ -479,7 +477,8 @@ impl Outbox {
             Compression::Lz4 => batch::Compression::Lz4,
             Compression::Zstd => batch::Compression::Zstd,
         };
-        let producer = Producer::new(codec, transactions).paced();
+        let mut producer = Producer::new(codec, transactions);
+        producer.is_patient = true;
         Self { producer, taken: Vec::new(), indexes: SortedMap::new(), committed: SortedMap::new(), circling: 0 }
     }
 

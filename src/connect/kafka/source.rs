@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::common::config::Start;
 use crate::common::sorted::{CompactSort, SortedMap};
-use crate::common::types::{TopicId, TopicName, TopicPartition};
+use crate::common::types::{TopicName, TopicPartition};
 use crate::connect::kafka::config::{KafkaConfig, topic_name};
 use crate::connect::kafka::mirror::Mirror;
 use crate::connect::kafka::mirror_topics::{Options, missing};
@@ -15,6 +15,7 @@ use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::Checkpoint;
 use crate::connect::runtime::source::Source;
+use crate::remote::client::place::Place;
 
 /// A source that mirrors topics of a Kafka cluster, exactly once and partition for partition.
 ///
@@ -188,8 +189,8 @@ impl Source for KafkaSource {
             remote.describe(&topic)?.ok_or_else(|| missing(name))?;
             // Only a fetch needs the privilege Read.
             let end = remote.client.offsets(&topic, Start::Latest)?.first().copied().unwrap_or(0);
-            let from = [(TopicPartition { topic, partition: 0 }, TopicId(0), end)];
-            remote.client.fetch_partitions(&from, Duration::ZERO).into_iter().try_for_each(|it| it.map(drop))?;
+            let from = [(Place::named(TopicPartition { topic, partition: 0 }), end)];
+            remote.client.fetch_partitions(&from, Duration::ZERO).remove(0).transpose()?;
         }
         Ok(())
     }

@@ -140,6 +140,11 @@ impl ClientError {
         self.code() == Some(error_code::MESSAGE_TOO_LARGE)
     }
 
+    /// Returns whether the connection was silent for too long.
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut)
+    }
+
     /// Returns whether Kafka's own clients would send the request again.
     pub(crate) fn is_retriable(&self) -> bool {
         match self {

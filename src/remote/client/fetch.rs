@@ -1,146 +1,213 @@
-//! Fetch requests to several leaders at once, and the decoding of the batches that they return.
+//! The engine that fetches batches: Fetch requests within a session, for one leader or for several at once.
 
 use std::time::Duration;
 
-use super::Client;
-use super::connection::RawResponse;
 use super::error::ClientError;
-use super::fetch_message::{self, FetchPosition, Returned, Sizes, first_batch, lacks_checksum};
-use super::isolation::AbortedBatches;
-use crate::batch::{BatchError, BatchView, Compression, compression};
-use crate::common::record::RecordView;
+use super::fetch_session::{Changes, FetchSession, Wanted};
+use super::fetched::Fetched;
+use super::place::Place;
+use super::{Client, Ticket};
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, TopicId, TopicPartition};
-use crate::wire::protocol::error_code;
-use crate::wire::protocol::messages::fetch::FetchResponse;
-use crate::wire::protocol::wire::Records;
+use crate::common::types::{Offset, TopicPartition};
+use crate::log::isolation::IsolationLevel;
+use crate::log::isolation::index::LAG_SCAN_BYTES;
+use crate::wire::protocol::error_code::{
+    FETCH_SESSION_ID_NOT_FOUND, FETCH_SESSION_TOPIC_ID_ERROR, INVALID_FETCH_SESSION_EPOCH,
+};
+use crate::wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic};
 
-const SIZES: Sizes = Sizes { partition: 1 << 20, total: 16 << 20 };
+/// The first version of Fetch that names topics by ID. A broker that gets IDs refuses a topic that has been created again.
+const TOPIC_IDS_FROM: i16 = 13;
+const SESSION_ERRORS: [i16; 3] =
+    [FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH, FETCH_SESSION_TOPIC_ID_ERROR];
 
-/// The batches that a broker has returned for one partition.
-pub(crate) struct Fetched {
-    place: TopicPartition,
-    /// The number of the connection. Between two responses on one connection, the broker cannot have been replaced.
-    pub(crate) link: u64,
-    /// The offset up to which a consumer of committed records could read when the broker responded, if it has told.
-    pub(crate) stable_end: Option<Offset>,
-    /// The end of the acknowledged records, if the broker has told. An open transaction keeps `stable_end` below it.
-    pub(crate) high_watermark: Option<Offset>,
-    /// The batches that have not been visited.
-    batches: Records,
-    aborted: AbortedBatches,
+/// The result for one partition. It is `None` if the broker has left the partition out, because it throttles the client.
+pub(crate) type Outcome = Option<Result<Fetched, ClientError>>;
+
+/// A request for different partitions of one leader, which fills its response in their order.
+pub(crate) struct Fetch<'a> {
+    /// The leader, or `None` if that is the bootstrap node.
+    pub(crate) node: Option<i32>,
+    pub(crate) wanted: Vec<Wanted<'a>>,
+    /// The size limits for each partition and for all. A broker exceeds both for a first batch that is larger.
+    pub(crate) partition_bytes: usize,
+    pub(crate) total_bytes: usize,
+    /// How long the leader waits if it has no records.
+    pub(crate) wait: Duration,
+    pub(crate) level: IsolationLevel,
 }
 
-/// The reason why [`Fetched::visit_batch`] has not finished a batch.
-pub(crate) enum VisitError<E> {
-    /// The batch cannot be decoded. The code is `CORRUPT_MESSAGE` if its checksum is wrong, `INVALID_RECORD` if its
-    /// records are at fault, and `UNSUPPORTED_FOR_MESSAGE_FORMAT` if not even its header can be read.
-    Unreadable(ClientError),
-    /// The error of the caller's function.
-    Visitor(E),
+/// Returns the isolation level's code in Fetch and ListOffsets requests.
+pub(crate) fn wire_value(level: IsolationLevel) -> i8 {
+    i8::from(level == IsolationLevel::ReadCommitted)
+}
+
+impl Fetch<'_> {
+    /// Sends the request, and returns an outcome for each partition.
+    pub(crate) fn run(&self, client: &mut Client, session: &mut FetchSession) -> Result<Vec<Outcome>, ClientError> {
+        let ticket = self.submit(client, session)?;
+        self.finish(client, session, ticket)
+    }
+
+    fn submit(&self, client: &mut Client, session: &mut FetchSession) -> Result<Ticket, ClientError> {
+        let has_ids = self.wanted.iter().all(|(place, _)| place.has_id());
+        let Changes { id, epoch, changed, forgotten } = session.change_to(&self.wanted, has_ids);
+        let partition = |(place, (offset, epoch)): &Wanted<'_>| FetchPartition {
+            partition: place.name.partition.cast_signed(),
+            fetch_offset: offset.cast_signed(),
+            last_fetched_epoch: epoch.filter(|_| !seeded_bug!("remote_fetch_without_epoch")).unwrap_or(-1),
+            partition_max_bytes: self.partition_bytes.try_into().unwrap_or(i32::MAX),
+            ..Default::default()
+        };
+        let topics = changed.chunk_by(|one, next| one.0.has_topic_of(next.0)).map(|wanted| FetchTopic {
+            topic: wanted[0].0.name.topic.as_str().into(),
+            topic_id: wanted[0].0.topic_id.0.to_be_bytes(),
+            partitions: wanted.iter().map(partition).collect(),
+            ..Default::default()
+        });
+        let forgotten = forgotten.chunk_by(Place::has_topic_of).map(|places| ForgottenTopic {
+            topic: places[0].name.topic.as_str().into(),
+            topic_id: places[0].topic_id.0.to_be_bytes(),
+            partitions: places.iter().map(|place| place.name.partition.cast_signed()).collect(),
+            ..Default::default()
+        });
+        let request = FetchRequest {
+            max_wait_ms: self.wait.as_millis().try_into().unwrap_or(i32::MAX).min(client.broker_timeout_ms() / 2),
+            min_bytes: 1,
+            max_bytes: self.total_bytes.try_into().unwrap_or(i32::MAX),
+            isolation_level: wire_value(self.level),
+            session_id: id,
+            session_epoch: epoch,
+            topics: topics.collect(),
+            forgotten_topics_data: forgotten.collect(),
+            ..Default::default()
+        };
+        let version = if has_ids { TOPIC_IDS_FROM } else { TOPIC_IDS_FROM - 1 };
+        client.submit(self.node, &request, version).inspect_err(|_| session.restart())
+    }
+
+    /// Waits for the response, and sends the request once more if the broker has lost the session.
+    fn finish(
+        &self,
+        client: &mut Client,
+        session: &mut FetchSession,
+        ticket: Ticket,
+    ) -> Result<Vec<Outcome>, ClientError> {
+        match self.collect(client, session, ticket).inspect_err(|_| session.restart()) {
+            Err(error) if error.code().is_some_and(|code| SESSION_ERRORS.contains(&code)) => {
+                let ticket = self.submit(client, session)?;
+                self.collect(client, session, ticket).inspect_err(|_| session.restart())
+            }
+            outcomes => outcomes,
+        }
+    }
+
+    fn collect(
+        &self,
+        client: &mut Client,
+        session: &mut FetchSession,
+        ticket: Ticket,
+    ) -> Result<Vec<Outcome>, ClientError> {
+        let link = ticket.link;
+        let answer = client.collect(ticket)?;
+        let response: FetchResponse<'_> = answer.read()?;
+        ClientError::check(response.error_code, None, || "reading".into())?;
+        let has_ids = answer.version >= TOPIC_IDS_FROM;
+        let mut returned = SortedMap::new();
+        for topic in &response.responses {
+            let key = if has_ids { &topic.topic_id } else { topic.topic.as_bytes() };
+            returned.extend(topic.partitions.iter().map(|data| ((key, data.partition_index.cast_unsigned()), data)));
+        }
+        let is_throttled = response.throttle_time_ms > 0 && returned.is_empty();
+        let outcome = |(place, (offset, _)): &Wanted<'_>| {
+            let id = place.topic_id.0.to_be_bytes();
+            let key = if has_ids { &id } else { place.name.topic.as_str().as_bytes() };
+            let Some(data) = returned.get(&(key, place.name.partition)) else {
+                // A session leaves out the partitions in which nothing has changed.
+                let bounds = session.bounds(place).filter(|_| !is_throttled)?;
+                return Some(Ok(Fetched::empty(&place.name, link, *offset, bounds)));
+            };
+            let fetched = Fetched::new(&place.name, link, *offset, data);
+            session.set_bounds(place, fetched.as_ref().ok().map(|fetched| (fetched.log.clone(), fetched.stable_end)));
+            Some(fetched)
+        };
+        let outcomes: Vec<_> = self.wanted.iter().map(outcome).collect();
+        session.advance(response.session_id);
+        if !is_throttled && outcomes.iter().any(Option::is_none) {
+            // The broker has left out a partition of which it has never told this session.
+            session.restart();
+        }
+        drop(returned);
+        drop(response);
+        client.recycle(self.node, answer);
+        Ok(outcomes)
+    }
 }
 
 impl Client {
-    /// Fetches the partitions `from` at their offsets, and returns a result for each, in the same order. Each leader waits
-    /// up to `wait` if it has no records. It fills its response in the order of `from`.
-    ///
-    /// A broker that knows topic IDs refuses a partition whose topic does not have the given ID, unless that is zero.
-    pub(crate) fn fetch_partitions(
-        &mut self,
-        from: &[(TopicPartition, TopicId, Offset)],
-        wait: Duration,
-    ) -> Vec<Result<Fetched, ClientError>> {
-        let mut by_leader: SortedMap<i32, (Vec<usize>, Vec<FetchPosition<'_>>)> = SortedMap::new();
-        for (index, (name, topic_id, offset)) in from.iter().enumerate() {
-            let (indexes, positions) = match self.leader(name) {
-                Ok(leader) => by_leader.entry(leader).or_default(),
-                Err(error) => return from.iter().map(|_| Err(error.duplicate())).collect(),
-            };
-            indexes.push(index);
-            positions.push(FetchPosition { name, topic_id: *topic_id, offset: *offset, epoch: None });
-        }
-        let (mut tickets, mut results) = (Vec::new(), SortedMap::new());
-        for (leader, (_, positions)) in &by_leader {
-            let mut request = fetch_message::request(positions, SIZES, wait, self.isolation_level);
-            request.max_wait_ms = request.max_wait_ms.min(self.broker_timeout_ms());
-            let has_ids = positions.iter().all(|at| at.topic_id != TopicId(0));
-            tickets.push(self.submit(*leader, &request, fetch_message::version(has_ids)));
-        }
-        for (ticket, (indexes, positions)) in tickets.into_iter().zip(by_leader.values()) {
-            match ticket.and_then(|ticket| read_response(ticket.link, &self.collect(ticket)?, positions)) {
-                Ok(fetched) => results.extend(indexes.iter().copied().zip(fetched)),
-                Err(error) => results.extend(indexes.iter().map(|index| (*index, Err(error.duplicate())))),
+    /// Sets the isolation level of later fetches and offset lookups.
+    pub fn set_isolation_level(&mut self, level: IsolationLevel) {
+        self.isolation_level = level;
+    }
+
+    /// Fetches the partitions `from` at their offsets, from all their leaders at once, and returns the outcomes in the same
+    /// order. Each leader waits up to `wait` if it has no records.
+    pub(crate) fn fetch_partitions(&mut self, from: &[(Place, Offset)], wait: Duration) -> Vec<Outcome> {
+        let mut by_leader: SortedMap<i32, Vec<usize>> = SortedMap::new();
+        for (index, (place, _)) in from.iter().enumerate() {
+            match self.leader(&place.name) {
+                Ok(leader) => by_leader.entry(leader).or_default().push(index),
+                Err(error) => return from.iter().map(|_| Some(Err(error.duplicate()))).collect(),
             }
         }
-        results.into_values().collect()
+        let mut submitted = Vec::new();
+        for (leader, indexes) in &by_leader {
+            let wanted = indexes.iter().map(|index| (&from[*index].0, (from[*index].1, None))).collect();
+            let level = self.isolation_level;
+            let fetch =
+                Fetch { node: Some(*leader), wanted, partition_bytes: 1 << 20, total_bytes: 16 << 20, wait, level };
+            let mut session = self.sessions.remove(leader).unwrap_or_default();
+            submitted.push((fetch.submit(self, &mut session), fetch, session));
+        }
+        let mut all = Vec::from_iter(from.iter().map(|_| None));
+        for ((ticket, fetch, mut session), (leader, indexes)) in submitted.into_iter().zip(by_leader) {
+            match ticket.and_then(|ticket| fetch.finish(self, &mut session, ticket)) {
+                Ok(outcomes) => indexes.into_iter().zip(outcomes).for_each(|(index, outcome)| all[index] = outcome),
+                Err(error) => indexes.into_iter().for_each(|index| all[index] = Some(Err(error.duplicate()))),
+            }
+            self.sessions.insert(leader, session);
+        }
+        all
     }
-}
 
-/// Returns the result for each of `positions`.
-fn read_response(
-    link: u64,
-    answer: &RawResponse,
-    positions: &[FetchPosition<'_>],
-) -> Result<Vec<Result<Fetched, ClientError>>, ClientError> {
-    let response: FetchResponse<'_> = answer.read()?;
-    let returned = Returned::new(answer, &response)?;
-    let fetched = |at: &FetchPosition<'_>| {
-        let (place, data) = (at.name.clone(), returned.get(at.name, at.topic_id).transpose()?);
-        let high_watermark = data.and_then(|data| data.high_watermark.try_into().ok());
-        let stable_end = data.and_then(|data| data.last_stable_offset.try_into().ok()).or(high_watermark);
-        let (batches, aborted) = data.map(|data| (data.records.clone(), AbortedBatches::of(data))).unwrap_or_default();
-        Ok(Fetched { place, link, stable_end, high_watermark, batches, aborted })
-    };
-    Ok(positions.iter().map(fetched).collect())
-}
+    /// Fetches about `bytes` of one partition from its `leader`, without a session and without waiting for records.
+    pub(crate) fn peek(
+        &mut self,
+        leader: i32,
+        (place, offset): (&Place, Offset),
+        bytes: usize,
+        level: IsolationLevel,
+    ) -> Result<Option<Fetched>, ClientError> {
+        let wanted = vec![(place, (offset, None))];
+        let fetch = Fetch {
+            node: Some(leader),
+            wanted,
+            partition_bytes: bytes,
+            total_bytes: bytes,
+            wait: Duration::ZERO,
+            level,
+        };
+        fetch.run(self, &mut FetchSession::default())?.remove(0).transpose()
+    }
 
-impl Fetched {
-    /// Calls `see` for the records of the next batch from offset `position` on, unless their transaction was aborted, and
-    /// advances `position` past them. The flag marks the batch's last record. Returns `false` if there was no further batch.
+    /// Counts the transaction markers and aborted records in the first 16 MiB of a partition from `offset` on.
     ///
     /// # Errors
-    /// [`VisitError`]. `position` is then just after the last record that `see` accepted.
-    pub(crate) fn visit_batch<E>(
-        &mut self,
-        position: &mut Offset,
-        see: &mut dyn FnMut(RecordView<'_>, bool) -> Result<(), E>,
-    ) -> Result<bool, VisitError<E>> {
-        let (place, from) = (&self.place, *position);
-        let refuse = |code, error: BatchError| {
-            let what = format!("cannot read {place} from offset {from}");
-            VisitError::Unreadable(ClientError::refused(code, Some(&error.to_string()), what))
-        };
-        let unsupported = |error| refuse(error_code::UNSUPPORTED_FOR_MESSAGE_FORMAT, error);
-        let unreadable = |error| refuse(error_code::INVALID_RECORD, error);
-        // The decoder puts all batches of a partition into one piece.
-        let bytes = self.batches.iter().next().unwrap_or_default();
-        let Some(batch) = first_batch(bytes).map_err(unsupported)? else { return Ok(false) };
-        if !lacks_checksum(&batch) {
-            batch.verify().map_err(|error| refuse(error_code::CORRUPT_MESSAGE, error))?;
-        }
-        if !self.aborted.contains(&batch) {
-            let inflated = match batch.header().compression() {
-                Compression::None => None,
-                _ => Some(compression::inflate(&batch).map_err(unreadable)?),
-            };
-            let plain = inflated.as_deref().map_or(Ok(batch), BatchView::parse).map_err(unreadable)?;
-            let mut records = plain.records_from(*position);
-            while let Some(record) = records.next() {
-                let record = record.map_err(unreadable)?;
-                see(record, records.rest().is_empty()).map_err(VisitError::Visitor)?;
-                *position = record.offset() + 1;
-            }
-        }
-        *position = batch.header().end_offset().max(*position);
-        self.batches.advance(batch.bytes().len());
-        Ok(true)
-    }
-
-    /// Removes the next batch without decoding its records, and returns its last offset and its bytes.
-    pub(crate) fn skip_batch(&mut self) -> Option<(Offset, Vec<u8>)> {
-        let batch = BatchView::parse(self.batches.iter().next()?).ok()?;
-        let skipped = (batch.header().last_offset(), batch.bytes().to_vec());
-        self.batches.advance(skipped.1.len());
-        Some(skipped)
+    /// [`ClientError`].
+    pub fn count_unreadable(&mut self, place: &TopicPartition, offset: Offset) -> Result<u64, ClientError> {
+        let leader = self.leader(place)?;
+        let fetched =
+            self.peek(leader, (&Place::named(place.clone()), offset), LAG_SCAN_BYTES, IsolationLevel::ReadCommitted)?;
+        Ok(fetched.map_or(0, |fetched| fetched.count_unreadable(offset)))
     }
 }

@@ -4,13 +4,15 @@
 //! a function that connects and adds TLS if needed. The client has no stability guarantee.
 
 pub(crate) mod error;
+pub(crate) mod place;
 pub(crate) mod retry;
 pub(crate) mod connection;
 pub(crate) mod sasl;
 #[cfg(feature = "client-tls")]
 pub(crate) mod tls;
-pub(crate) mod fetch_message;
-mod isolation;
+pub(crate) mod fetch_session;
+pub(crate) mod fetched;
+pub(crate) mod fetch;
 mod leader_epochs;
 pub(crate) mod topics;
 mod topic_settings;
@@ -18,11 +20,7 @@ mod groups;
 pub(crate) mod group_offsets;
 pub(crate) mod transaction;
 mod transaction_admin;
-pub(crate) mod request_size;
-pub(crate) mod send_queue;
-mod record_queue;
-pub(crate) mod producer;
-pub(crate) mod fetch;
+pub(crate) mod send;
 mod records;
 mod assignor;
 mod classic_member;
@@ -70,8 +68,9 @@ pub use topics::Replicas;
 use crate::common::types::TopicName;
 use crate::log::isolation::IsolationLevel;
 use crate::remote::client::connection::{BrokerConnection, RawResponse};
+use crate::remote::client::fetch_session::FetchSession;
 use crate::remote::client::leader_epochs::LeaderEpochs;
-use crate::remote::client::producer::Producer;
+use crate::remote::client::send::blocking::Producer;
 use crate::remote::client::topics::CachedTopic;
 use crate::wire::protocol::messages::queue_admin::CLI_CLIENT_ID;
 use crate::wire::protocol::wire::Message;
@@ -136,8 +135,10 @@ pub struct Client {
     /// The number of record lists that this client has assigned to partitions. Records without a key go to this count
     /// modulo the partition count, so successive sends rotate through the partitions. It starts at a random number.
     sent: u32,
-    /// The producer behind [`send`](Self::send). A record's tag is its index in the caller's list.
-    producer: Option<Producer<usize>>,
+    /// The producer behind [`send`](Self::send). A record's tag has its index in the caller's list.
+    producer: Option<Producer>,
+    /// The sessions of [`fetch_partitions`](Self::fetch_partitions), by leader.
+    sessions: SortedMap<i32, FetchSession>,
     /// Whether the broker is known to be a node of a cluster.
     is_cluster: bool,
     isolation_level: IsolationLevel,
@@ -198,6 +199,7 @@ impl Client {
             coordinators: SortedMap::new(),
             sent: random().map_or(0, u32::from_ne_bytes),
             producer: None,
+            sessions: SortedMap::new(),
             is_cluster: false,
             isolation_level: IsolationLevel::default(),
             pause: None,
@@ -400,15 +402,15 @@ impl Client {
     /// [`IN_FLIGHT_MAX`] requests in flight, this first waits for the oldest response.
     pub(crate) fn submit<'a, Q: Message<'a>>(
         &mut self,
-        node: i32,
+        node: Option<i32>,
         request: &Q,
         highest: i16,
     ) -> Result<Ticket, ClientError> {
-        let correlation_id = self.with_link(Some(node), |link| {
+        let correlation_id = self.with_link(node, |link| {
             link.read_awaited(IN_FLIGHT_MAX - 1)?;
             link.write(request, link.version::<Q>(highest)?)
         })?;
-        let address = self.address_of(Some(node)).to_owned();
+        let address = self.address_of(node).to_owned();
         Ok(Ticket { link: self.links[&address].0, address, correlation_id })
     }
 

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use super::Client;
 use super::error::ClientError;
-use super::fetch::VisitError;
-use super::producer::{Producer, Until};
+use super::fetched::VisitError;
+use super::place::Place;
+use super::send::blocking::{Producer, Until};
 use crate::batch::Compression;
 use crate::clients::producer::{KeyPartitioner, Partitioner, RecordMetadata};
 use crate::common::config::Acks;
 use crate::common::record::{Record, RecordView};
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
+use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 use crate::platform::time::Clock;
-use crate::wire::protocol::error_code;
 
 /// The next offset to fetch in each partition.
 pub type Positions = BTreeMap<TopicPartition, Offset>;
@@ -73,7 +73,7 @@ impl Client {
         sent
     }
 
-    fn send_with(&mut self, producer: &mut Producer<usize>, sending: &mut Sending<'_>) -> Result<(), ClientError> {
+    fn send_with(&mut self, producer: &mut Producer, sending: &mut Sending<'_>) -> Result<(), ClientError> {
         let Sending { topic, acks, records, .. } = *sending;
         if acks == Acks::Replicated {
             self.check_cluster()?;
@@ -91,14 +91,14 @@ impl Client {
                 let chosen = record.partition.or_else(|| KeyPartitioner.partition(topic, record, partitions));
                 let queue = queues.entry(chosen.unwrap_or(sticky));
                 let queue = queue.or_insert_with_key(|partition| producer.queue(topic, *partition));
-                producer.push(*queue, record, now, index);
+                producer.push(*queue, record, now, (index, 0));
             }
             sending.is_queued = true;
         }
         producer.is_idempotence_optional = true;
-        producer.acks = if acks == Acks::Appended { 1 } else { -1 };
-        producer.send(self, Until::Acknowledged, &mut |partition, base_offset, indexes| {
-            for (offset, index) in (base_offset..).zip(indexes) {
+        producer.is_durable = acks != Acks::Appended;
+        producer.send(self, Until::Acknowledged, &mut |partition, base_offset, tags| {
+            for (offset, (index, _)) in (base_offset..).zip(tags) {
                 sending.sent[*index] = Some(RecordMetadata { partition, offset });
             }
         })?;
@@ -116,12 +116,11 @@ impl Client {
         wait: Duration,
         see: &mut dyn FnMut(&TopicPartition, RecordView<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let wanted: Vec<_> = positions.iter().map(|(place, offset)| (place.clone(), TopicId(0), *offset)).collect();
+        let wanted: Vec<_> = positions.iter().map(|(place, offset)| (Place::named(place.clone()), *offset)).collect();
         for ((place, position), fetched) in positions.iter_mut().zip(self.fetch_partitions(&wanted, wait)) {
-            let mut fetched = fetched?;
+            let Some(mut fetched) = fetched.transpose()? else { continue };
             let explain = |error| match error {
                 VisitError::Visitor(error) => error,
-                VisitError::Unreadable(error) if error.code() == Some(error_code::CORRUPT_MESSAGE) => error.into(),
                 VisitError::Unreadable(error) => {
                     ClientError::Strange { address: self.seed.clone(), what: error.to_string() }.into()
                 }

@@ -1,8 +1,11 @@
 //! The pauses between the attempts of a request, and the point at which a caller gives up.
 
+use std::fmt;
 use std::time::Duration;
 
+use crate::common::error::Error;
 use crate::platform::time::Deadline;
+use crate::wire::native::intern::TextPool;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
@@ -79,4 +82,12 @@ impl Retry {
         }
         deadline.left().map(drop).ok_or(RetryEnd::Exhausted)
     }
+}
+
+/// Returns the error for an operation whose retries have failed for the time `after`, the last one with `cause`.
+pub(crate) fn timed_out(what: &'static str, after: Duration, cause: &dyn fmt::Display) -> Error {
+    // Causes name addresses and partitions, so they can fill a pool. The errors of a broker must not share it.
+    static CAUSES: TextPool = TextPool::new();
+    let way_out = CAUSES.intern(&format!("the last attempt failed: {cause}"));
+    Error::Timeout { what, after, way_out: way_out.unwrap_or("check that the broker is running and can be reached") }
 }

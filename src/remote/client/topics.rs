@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Client;
 use super::connection::RawResponse;
 use super::error::ClientError;
-use super::fetch_message::wire_value;
+use super::fetch::wire_value;
 use super::leader_epochs::Claim;
 use crate::common::config::Start;
 use crate::common::sorted::SortedMap;

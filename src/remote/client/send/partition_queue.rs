@@ -1,19 +1,21 @@
-//! What a remote broker's producers have for one partition: its [`SendQueue`], its leader, and the time left for retries.
+//! What the producers have for one partition: its [`SendQueue`], its leader, and the time left for retries.
 //!
 //! Small batches are merged, and large ones split. When the queue goes on with a new producer ID, the batches that the broker may
 //! have stored under the old one fail, because sending them again could store them twice.
+//!
+//! Tagged batches are delivered at least once instead. Only the records that the broker will never accept fail.
 
 use std::time::Duration;
 
 use super::batch::Batch;
-use super::client::retry::backoff;
-use super::connector::timed_out;
-use super::leaders::Place;
+use super::send_queue::{Queued, SendQueue};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::common::types::Offset;
 use crate::platform::time::Deadline;
 use crate::remote::client::error::ClientError;
-use crate::remote::client::send_queue::{Queued, SendQueue};
+use crate::remote::client::place::Place;
+use crate::remote::client::retry::{backoff, timed_out};
 
 /// The size up to which waiting batches are merged. Copying larger ones would cost more than their requests.
 const MERGED_BYTES_MAX: usize = 128 << 10;
@@ -22,29 +24,37 @@ const SIZE_LIMIT_FOR: Duration = Duration::from_secs(60);
 const SEND_IN_DOUBT: &str = "the send, whose records may still be stored,";
 
 /// The outcome of one attempt to send a batch.
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     Stored(Offset),
     /// The broker will never accept the batch.
     Refused(Error),
+    /// The broker will never accept some of the records. It may have named their indexes.
+    Invalid(Error, SortedSet<u32>),
     /// The broker finds the batch too large.
     TooLarge(Error),
     /// The broker has lost the producer's state, or has missed an earlier batch.
     OutOfSequence(ClientError),
     /// The attempt has failed, and may have stored the batch.
     Failed(ClientError),
+    /// The batch stays as it is, and the caller decides when to try again.
+    Postponed,
 }
 
 /// Batches that have ended, with their results.
-pub(super) type Finished = Vec<(Batch, Result<Offset>)>;
+pub(crate) type Finished = Vec<(Batch, Result<Offset>)>;
 
 #[derive(Debug)]
-pub(super) struct PartitionQueue {
-    pub(super) place: Place,
+pub(crate) struct PartitionQueue {
+    pub(crate) place: Place,
     /// The address of the leader. It is `None` while the leader has to be looked up.
-    pub(super) leader: Option<String>,
-    pub(super) batches: SendQueue<Batch>,
+    pub(crate) leader: Option<String>,
+    pub(crate) batches: SendQueue<Batch>,
     /// The topic's `max.message.bytes` when the leader was looked up. No merged batch is larger.
-    pub(super) batch_bytes_max: usize,
+    pub(crate) batch_bytes_max: usize,
+    /// How long the batches wait without progress before they [expire](Self::expire).
+    timeout: Duration,
+    /// Whether a tagged batch has failed since the queue was last empty. More failures are likely, so nothing is pipelined.
+    is_recovering: bool,
     /// The error of a batch that the broker has refused while others were still in flight.
     refusal: Option<Error>,
     /// No batch times out before this, so a slow or throttled broker that makes progress causes no timeouts.
@@ -54,18 +64,20 @@ pub(super) struct PartitionQueue {
     /// The size above which batches are split, and the time until which that applies.
     size_limit: (usize, Deadline),
     failures: u32,
-    pub(super) retry_at: Deadline,
+    pub(crate) retry_at: Deadline,
     cause: Option<ClientError>,
 }
 
 impl PartitionQueue {
-    pub(super) fn new(place: Place) -> Self {
+    pub(crate) fn new(place: Place, timeout: Duration) -> Self {
         let now = Deadline::after(Duration::ZERO);
         Self {
             place,
             leader: None,
             batches: SendQueue::new(),
             batch_bytes_max: usize::MAX,
+            timeout,
+            is_recovering: false,
             refusal: None,
             patience: now,
             is_busy: false,
@@ -77,28 +89,28 @@ impl PartitionQueue {
     }
 
     /// Returns whether an attempt has failed since the last acknowledgement.
-    pub(super) fn is_failing(&self) -> bool {
+    pub(crate) fn is_failing(&self) -> bool {
         self.failures > 0
     }
 
     /// Returns the reason why the last attempt has failed, unless an acknowledgement has followed.
-    pub(super) fn cause(&self) -> Option<&ClientError> {
+    pub(crate) fn cause(&self) -> Option<&ClientError> {
         self.cause.as_ref().filter(|_| self.is_failing())
     }
 
     /// Returns whether the queue waits for a leader or a producer ID.
-    pub(super) fn needs_route(&self) -> bool {
+    pub(crate) fn needs_route(&self) -> bool {
         self.leader.is_none() && self.batches.in_flight() == 0 && !self.batches.is_empty()
     }
 
     /// Returns the batch that may be sent to the leader now.
-    pub(super) fn ready(&self) -> Option<&Batch> {
+    pub(crate) fn ready(&self) -> Option<&Batch> {
         self.batches.ready().filter(|_| self.leader.is_some()).map(|queued| &queued.batch)
     }
 
-    /// Takes the [ready](Self::ready) batch for a request. The caller [prepares](Batch::prepare) it. It is split if it exceeds
+    /// Takes the [ready](Self::ready) batch for a request. It is split if it exceeds
     /// `bytes_max`, and is not merged beyond the `room` in the request.
-    pub(super) fn take(&mut self, bytes_max: usize, room: usize) -> Option<Queued<Batch>> {
+    pub(crate) fn take(&mut self, bytes_max: usize, room: usize) -> Option<Queued<Batch>> {
         self.resize_first(bytes_max, room);
         let batch = self.batches.take()?;
         self.is_busy = !self.batches.waiting().is_empty() || self.batches.in_flight() > 1;
@@ -123,15 +135,16 @@ impl PartitionQueue {
     }
 
     /// Applies the outcome for the oldest batch in flight.
-    pub(super) fn settle(
-        &mut self,
-        mut batch: Queued<Batch>,
-        verdict: Verdict,
-        timeout: Duration,
-        finished: &mut Finished,
-    ) {
+    pub(crate) fn settle(&mut self, mut batch: Queued<Batch>, verdict: Verdict, finished: &mut Finished) {
         batch.is_in_doubt |= matches!(verdict, Verdict::Failed(_));
+        let timeout = self.timeout;
+        let is_tagged = !batch.tags().is_empty();
+        self.is_recovering |= is_tagged && !matches!(verdict, Verdict::Stored(_));
         match verdict {
+            // If the failed batch is stored twice, this one must follow it again.
+            Verdict::Stored(_) if is_tagged && self.batches.has_failed() => {
+                self.batches.retry(Queued { is_in_doubt: true, ..batch });
+            }
             Verdict::Stored(base) => {
                 (self.patience, self.failures) = (Deadline::after(timeout), 0);
                 finished.push((self.batches.acknowledge(batch), Ok(base)));
@@ -139,14 +152,21 @@ impl PartitionQueue {
             // The batch followed one that has failed, so its own verdict comes with the next attempt.
             _ if self.batches.has_failed() => self.batches.retry(batch),
             // A broker checks the size before it looks for a duplicate, so a batch in doubt must keep its numbers.
-            Verdict::TooLarge(error) if batch.can_divide() && !batch.is_in_doubt => {
+            Verdict::TooLarge(error) if batch.can_divide() && (is_tagged || !batch.is_in_doubt) => {
                 self.size_limit = (batch.weight / 2, Deadline::after(SIZE_LIMIT_FOR));
                 self.batches.replace(batch, Batch::divide);
                 // The next lookup brings the topic's current limit.
                 (self.leader, self.refusal) = (None, Some(error));
             }
+            Verdict::Invalid(_, blamed) if is_tagged && blamed.is_empty() && batch.can_divide() => {
+                self.batches.replace(batch, Batch::divide);
+            }
+            Verdict::Invalid(error, blamed) if is_tagged && batch.can_divide() => {
+                finished.extend(batch.select(|index| blamed.contains(&index)).map(|cause| (cause, Err(error))));
+                self.batches.replace(batch, |batch| Vec::from_iter(batch.select(|index| !blamed.contains(&index))));
+            }
             // One sender's record must not fail those of the others.
-            Verdict::Refused(error @ Error::InvalidRecord { .. }) if batch.is_merged() && !batch.is_in_doubt => {
+            Verdict::Invalid(error, _) if batch.is_merged() && !batch.is_in_doubt => {
                 self.batches.replace(batch, |merged| {
                     let mut batches = merged.divide();
                     batches.iter_mut().for_each(|batch| batch.may_merge = false);
@@ -154,11 +174,12 @@ impl PartitionQueue {
                 });
                 self.refusal = Some(error);
             }
-            Verdict::Refused(error) | Verdict::TooLarge(error) => {
+            Verdict::Refused(error) | Verdict::TooLarge(error) | Verdict::Invalid(error, _) => {
                 let error = if batch.is_in_doubt { for_sends_in_doubt(error, timeout) } else { error };
                 batch.abandon_rest(&error);
-                // Only the conflict of a conditional send proves that nothing was appended.
-                batch.is_in_doubt |= !matches!(error, Error::UnexpectedOffset { .. });
+                // Only the conflict of a conditional send proves that nothing was appended. A tagged batch is refused
+                // only for its records, and a transaction could not go on with a new producer ID.
+                batch.is_in_doubt |= !is_tagged && !matches!(error, Error::UnexpectedOffset { .. });
                 self.refusal = Some(error.clone());
                 self.batches.replace(batch, |batch| {
                     finished.push((batch, Err(error)));
@@ -167,6 +188,8 @@ impl PartitionQueue {
             }
             Verdict::OutOfSequence(cause) => {
                 self.refusal = Some(timed_out(SEND_IN_DOUBT, timeout, &cause));
+                // A tagged batch is sent again whether or not the broker has it.
+                batch.is_in_doubt &= !is_tagged;
                 self.batches.renumber(batch);
                 self.fail_over(cause);
             }
@@ -174,17 +197,23 @@ impl PartitionQueue {
                 self.batches.retry(batch);
                 self.fail_over(cause);
             }
+            Verdict::Postponed => self.batches.retry(batch),
+        }
+        self.is_recovering &= !self.batches.is_empty();
+        if self.is_recovering {
+            self.batches.stop_pipelining();
         }
         if let Some(error) = self.refusal.take_if(|_| self.batches.in_flight() == 0 && !self.batches.is_probing())
             && self.batches.needs_new_producer()
+            && !is_tagged
         {
             self.renew_producer(&for_sends_in_doubt(error, timeout), finished);
         }
     }
 
     /// Notes that the leader cannot be reached or found, so that it is looked up again after a pause.
-    pub(super) fn fail_over(&mut self, cause: ClientError) {
-        self.failures += 1;
+    pub(crate) fn fail_over(&mut self, cause: ClientError) {
+        self.failures = self.failures.saturating_add(1);
         (self.leader, self.cause, self.retry_at) = (None, Some(cause), Deadline::after(backoff(self.failures)));
         self.batches.stop_pipelining();
     }
@@ -200,17 +229,17 @@ impl PartitionQueue {
         });
     }
 
-    /// Fails the batches that have waited for `timeout` without progress. No batch may be in flight.
-    pub(super) fn expire(&mut self, timeout: Duration, finished: &mut Finished) {
+    /// Fails the batches that have waited too long without progress. No batch may be in flight.
+    pub(crate) fn expire(&mut self, finished: &mut Finished) {
         let is_late = |batch: &Batch| batch.deadline.left().is_none() && self.patience.left().is_none();
         let late = self.batches.waiting().iter().take_while(|batch| is_late(batch)).count();
         let Some(cause) = self.cause().filter(|_| late > 0) else { return };
         let what = if self.batches.is_in_doubt() { SEND_IN_DOUBT } else { "the send" };
-        self.fail_first(late, &timed_out(what, timeout, cause), finished);
+        self.fail_first(late, &timed_out(what, self.timeout, cause), finished);
     }
 
     /// Fails the batches that are not in flight.
-    pub(super) fn fail_waiting(&mut self, error: &Error, finished: &mut Finished) {
+    pub(crate) fn fail_waiting(&mut self, error: &Error, finished: &mut Finished) {
         self.fail_first(self.batches.waiting().len(), error, finished);
     }
 

@@ -1,8 +1,5 @@
 //! The unacknowledged batches of one partition, and the rules that keep them in order and free of duplicates.
 //!
-//! This state machine does no I/O. It serves remote producers, the Kafka sink and the CLI, which split batches, run transactions
-//! and give up in their own ways.
-//!
 //! - A batch gets its sequence numbers when it is first sent, and keeps them, so the broker recognises it in a retry.
 //! - After a failure nothing is sent until every request in flight has ended. The failed batches then go first, in order.
 //! - A broker accepts any sequence number from a producer that it does not know. If it refused a producer's first batch,
@@ -16,11 +13,13 @@ use std::collections::VecDeque;
 use std::ops::Deref;
 use std::time::Duration;
 
-use super::IN_FLIGHT_MAX;
-use super::transaction::ProducerId;
-use crate::batch::header::{BASE_SEQUENCE_AT, PRODUCER_EPOCH_AT, PRODUCER_ID_AT, put_field, reseal};
+use crate::batch::header::{
+    ATTRIBUTES_AT, BASE_SEQUENCE_AT, PRODUCER_EPOCH_AT, PRODUCER_ID_AT, TRANSACTIONAL_BIT, put_field, reseal,
+};
 use crate::broker::partition::producer_state::state::sequence_after;
 use crate::platform::time::Deadline;
+use crate::remote::client::IN_FLIGHT_MAX;
+use crate::remote::client::transaction::ProducerId;
 
 /// How long after an acknowledgement the broker is assumed to know the producer.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
@@ -46,10 +45,13 @@ pub(crate) struct Sequence {
 
 impl Sequence {
     /// What a batch without idempotence has in its header.
-    pub(crate) const NONE: Self = Self { producer: ProducerId::NONE, first: -1 };
+    pub(super) const NONE: Self = Self { producer: ProducerId::NONE, first: -1 };
 
     /// Writes the numbers into an encoded batch, and renews its checksum.
-    pub(crate) fn write_to(self, batch: &mut [u8]) {
+    pub(crate) fn write_to(self, batch: &mut [u8], is_transactional: bool) {
+        if is_transactional {
+            batch[ATTRIBUTES_AT + 1] |= TRANSACTIONAL_BIT as u8; // the low byte
+        }
         put_field(batch, PRODUCER_ID_AT, self.producer.id.to_be_bytes());
         put_field(batch, PRODUCER_EPOCH_AT, self.producer.epoch.to_be_bytes());
         put_field(batch, BASE_SEQUENCE_AT, self.first.to_be_bytes());

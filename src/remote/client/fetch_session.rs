@@ -2,28 +2,31 @@
 
 use std::ops::Range;
 
-use super::leaders::Place;
 use crate::broker::partition::offset_lookups::Position;
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
+use crate::remote::client::place::Place;
 use crate::wire::protocol::fetch_session::{FINAL_EPOCH, next_epoch};
 
 /// The number of partitions from which a session is worth one of the broker's slots.
 const PARTITIONS_MIN: usize = 16;
 
 /// A partition with the position from which to fetch it.
-pub(super) type Wanted<'a> = (&'a Place, Position);
+pub(crate) type Wanted<'a> = (&'a Place, Position);
+
+/// The range of a partition's log, and the end of its committed records.
+pub(super) type Bounds = (Range<Offset>, Option<Offset>);
 
 /// What a broker remembers of the Fetch requests on one connection. The size limit of a partition must not change.
 #[derive(Default)]
-pub(super) struct FetchSession {
+pub(crate) struct FetchSession {
     /// The session ID, or 0 without a session.
     id: i32,
     /// The epoch of the next request. It is 0 if that must be a full request.
     epoch: i32,
     has_ids: bool,
     /// Each partition's position, and the range of its log if the broker has reported one.
-    partitions: SortedMap<Place, (Position, Option<Range<Offset>>)>,
+    partitions: SortedMap<Place, (Position, Option<Bounds>)>,
 }
 
 /// The session's part of one request.
@@ -72,14 +75,14 @@ impl FetchSession {
     }
 
     /// Records the range of a partition's log from a response, or `None` after an error.
-    pub(super) fn set_log(&mut self, place: &Place, log: Option<Range<Offset>>) {
+    pub(super) fn set_bounds(&mut self, place: &Place, log: Option<Bounds>) {
         if let Some((_, known)) = self.partitions.get_mut(place) {
             *known = log;
         }
     }
 
     /// Returns the range of a partition's log as the broker has last reported it.
-    pub(super) fn log(&self, place: &Place) -> Option<Range<Offset>> {
+    pub(super) fn bounds(&self, place: &Place) -> Option<Bounds> {
         self.partitions.get(place)?.1.clone()
     }
 }

@@ -6,33 +6,40 @@
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use crate::batch::header::has_producer;
-use crate::batch::rewrite::Compressor;
-use crate::batch::{BatchBuilder, BatchView};
+use super::send_queue::Sequenced;
+use crate::batch::compression::{Levels, codecs, deflate_at};
+use crate::batch::header::{BatchHeader, has_producer};
+use crate::batch::{BatchBuilder, BatchView, Compression};
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::Offset;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::remote::client::send_queue::{Sequence, Sequenced};
+
+/// The most bytes that tagged records are batched up to, before compression. Kafka 2.1 accepts 1,000,012 by default.
+pub(super) const BATCH_BYTES: usize = 1_000_000;
+const OWN: &str = "a producer's own batch is valid";
+
+/// The numbers by which the caller of a blocking producer recognises a record.
+pub(crate) type Tag = (usize, Offset);
 
 /// An encoded batch that has no result yet.
 #[derive(Debug)]
-pub(super) struct Batch {
-    /// The records, uncompressed. It is empty until a merged batch is [prepared](Self::prepare).
+pub(crate) struct Batch {
+    /// The records, uncompressed. It is empty until a merged batch is [encoded](Self::encode).
     plain: Vec<u8>,
     compressed: Option<Vec<u8>>,
-    pub(super) count: u32,
+    pub(crate) count: u32,
     /// The batch's share of the bytes that the producers have submitted.
-    pub(super) weight: usize,
+    pub(crate) weight: usize,
     origin: Origin,
     /// The offset at which the batch must start.
-    pub(super) expected: Option<Offset>,
+    pub(crate) expected: Option<Offset>,
     /// Whether the batch came with the ID and sequence of a named producer.
-    pub(super) is_named: bool,
-    pub(super) may_merge: bool,
-    pub(super) deadline: Deadline,
+    pub(crate) is_named: bool,
+    pub(crate) may_merge: bool,
+    pub(crate) deadline: Deadline,
 }
 
 /// Where the records of a batch come from.
@@ -42,6 +49,8 @@ enum Origin {
     Merged(Vec<Batch>),
     /// A part of a producer's batch, from the record with this index on.
     Piece(Arc<Whole>, u32),
+    /// A blocking producer, which gets the batch back with its result.
+    Tagged(Vec<Tag>),
 }
 
 /// A producer's batch that has been split.
@@ -58,7 +67,7 @@ struct Whole {
 type PieceResults = Vec<(Range<u32>, Result<Offset>)>;
 
 impl Batch {
-    pub(super) fn new(request: AppendRequest, expected: Option<Offset>, deadline: Deadline) -> Self {
+    pub(crate) fn new(request: AppendRequest, expected: Option<Offset>, deadline: Deadline) -> Self {
         let AppendRequest { bytes, count, completion, .. } = request;
         let is_named = has_producer(&bytes);
         let batch = Self::of(bytes, count, Origin::Producer(completion), deadline);
@@ -71,32 +80,63 @@ impl Batch {
         Self { plain, compressed, count, weight, origin, expected, is_named, may_merge, deadline }
     }
 
+    /// Returns a batch that never times out, with a tag for each record.
+    pub(super) fn tagged(plain: Vec<u8>, tags: Vec<Tag>) -> Self {
+        Self::of(plain, tags.len() as u32, Origin::Tagged(tags), Deadline::never())
+    }
+
+    pub(super) fn tags(&self) -> &[Tag] {
+        if let Origin::Tagged(tags) = &self.origin { tags } else { &[] }
+    }
+
+    /// Returns a batch with those tagged records whose index is wanted, if there are any.
+    pub(super) fn select(&self, is_wanted: impl Fn(u32) -> bool) -> Option<Self> {
+        let tags = Vec::from_iter((0..).zip(self.tags()).filter(|(index, _)| is_wanted(*index)).map(|(_, tag)| *tag));
+        let mut builder = BatchBuilder::new();
+        copy_records(&self.plain, is_wanted, &mut builder);
+        (!tags.is_empty()).then(|| Self::tagged(builder.take(), tags))
+    }
+
+    pub(super) fn lacks_key(&self) -> bool {
+        BatchView::parse(&self.plain).expect(OWN).records().any(|record| record.is_ok_and(|it| it.key.is_none()))
+    }
+
+    /// Returns whether the batch must be sent as it was submitted.
+    fn is_verbatim(&self) -> bool {
+        self.is_named || self.expected.is_some()
+    }
+
     /// Returns one batch with the records of `batches`, of which there is at least one.
-    pub(super) fn merged(batches: Vec<Self>) -> Self {
+    pub(crate) fn merged(batches: Vec<Self>) -> Self {
         let (count, weight) = (batches.iter().map(|it| it.count).sum(), batches.iter().map(|it| it.weight).sum());
         let deadline = batches[0].deadline;
         Self { weight, ..Self::of(Vec::new(), count, Origin::Merged(batches), deadline) }
     }
 
-    pub(super) fn is_merged(&self) -> bool {
+    pub(crate) fn is_merged(&self) -> bool {
         matches!(self.origin, Origin::Merged(_))
     }
 
-    pub(super) fn can_divide(&self) -> bool {
-        self.count > 1 && !self.goes_alone()
+    pub(crate) fn can_divide(&self) -> bool {
+        self.count > 1 && !self.is_verbatim()
     }
 
     /// Returns the batches that were merged into this one, or else its two halves.
-    pub(super) fn divide(self) -> Vec<Self> {
+    pub(crate) fn divide(self) -> Vec<Self> {
         let Self { plain, count, weight, origin, deadline, .. } = self;
         let halves = [0..count / 2, count / 2..count];
         let encode = |records: Range<u32>| {
             let mut builder = BatchBuilder::new();
-            copy_records(&plain, records.clone(), &mut builder);
+            copy_records(&plain, |index| records.contains(&index), &mut builder);
             (builder.take(), records)
         };
         let (halves, whole, first) = match origin {
             Origin::Merged(batches) => return batches,
+            Origin::Tagged(mut tags) => {
+                let [(left, _), (right, records)] = halves.map(encode);
+                let right = Self::tagged(right, tags.split_off(records.start as usize));
+                return vec![Self::tagged(left, tags), right];
+            }
             Origin::Piece(whole, first) => (halves.map(encode), whole, first),
             Origin::Producer(completion) => {
                 let (halves, failure) = (halves.map(encode), OnceLock::new());
@@ -115,7 +155,7 @@ impl Batch {
 
     /// Notes that the broker has refused this batch. If it is a piece of a `send_batch`, the later pieces must fail too, or
     /// the caller's retry would reorder the records.
-    pub(super) fn abandon_rest(&self, error: &Error) {
+    pub(crate) fn abandon_rest(&self, error: &Error) {
         if let Origin::Piece(whole, _) = &self.origin
             && !whole.completion.is_buffered()
         {
@@ -124,35 +164,45 @@ impl Batch {
     }
 
     /// Returns the error with which an earlier piece has [abandoned](Self::abandon_rest) this one.
-    pub(super) fn abandoned(&self) -> Option<Error> {
+    pub(crate) fn abandoned(&self) -> Option<Error> {
         if let Origin::Piece(whole, _) = &self.origin { whole.failure.get().cloned() } else { None }
     }
 
-    /// Encodes and compresses the batch if that is still to do, and writes the producer and the sequence into its header.
-    pub(super) fn prepare(&mut self, sequence: Option<Sequence>, compressor: Option<Compressor>) {
+    /// Encodes and compresses the batch if that is still to do.
+    pub(crate) fn encode(&mut self, codec: Compression) {
         if let Origin::Merged(batches) = &self.origin
             && self.plain.is_empty()
         {
             let mut builder = BatchBuilder::new();
-            batches.iter().for_each(|batch| copy_records(&batch.plain, 0..batch.count, &mut builder));
+            batches.iter().for_each(|batch| copy_records(&batch.plain, |_| true, &mut builder));
             self.plain = builder.take();
         }
-        if let Some(compressor) = compressor.filter(|_| self.compressed.is_none() && !self.goes_alone()) {
-            self.compressed = compressor.compress_within(&self.plain, self.plain.len());
+        let is_plain = BatchHeader::parse(self.bytes()).is_ok_and(|header| header.compression() == Compression::None);
+        if codec == Compression::None || !is_plain || self.is_verbatim() {
+            return;
         }
-        if let Some(sequence) = sequence {
-            sequence.write_to(self.compressed.as_mut().unwrap_or(&mut self.plain));
-        }
+        // The zstd encoder is young, so its output is verified. A huge batch must be within the decoder's limits.
+        let compressed = if codec == Compression::Zstd || self.plain.len() > BATCH_BYTES {
+            deflate_at(&self.plain, codec, Levels::DEFAULT).ok()
+        } else {
+            codecs::deflate_at(&self.plain, codec, Levels::DEFAULT).ok()
+        };
+        self.compressed = compressed.filter(|compressed| compressed.len() < self.plain.len());
     }
 
-    /// Returns the bytes to send, once the batch is [prepared](Self::prepare).
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub(super) fn bytes_mut(&mut self) -> &mut [u8] {
+        self.compressed.as_mut().unwrap_or(&mut self.plain)
+    }
+
+    /// Returns the bytes to send, once the batch is [encoded](Self::encode).
+    pub(crate) fn bytes(&self) -> &[u8] {
         self.compressed.as_ref().unwrap_or(&self.plain)
     }
 
     /// Tells the senders the batch's base offset, or why it failed. This wakes tasks, so no lock may be held.
-    pub(super) fn finish(self, result: Result<Offset>) {
+    pub(crate) fn finish(self, result: Result<Offset>) {
         match self.origin {
+            Origin::Tagged(_) => {}
             Origin::Producer(completion) => {
                 match result {
                     Ok(base) => {
@@ -190,9 +240,9 @@ impl Sequenced for Batch {
         self.count
     }
 
-    /// Such a batch is sent as it was submitted.
+    /// The size of a huge tagged record is checked when its turn has come.
     fn goes_alone(&self) -> bool {
-        self.is_named || self.expected.is_some()
+        self.is_verbatim() || self.weight > BATCH_BYTES && !self.tags().is_empty()
     }
 
     fn has_producer(&self) -> bool {
@@ -200,11 +250,10 @@ impl Sequenced for Batch {
     }
 }
 
-/// Adds the records with the indexes `wanted` of the uncompressed `batch` to `builder`.
-fn copy_records(batch: &[u8], wanted: Range<u32>, builder: &mut BatchBuilder) {
-    const OWN: &str = "a producer's own batch is valid";
+/// Adds those records of the uncompressed `batch` to `builder` whose index is wanted.
+fn copy_records(batch: &[u8], is_wanted: impl Fn(u32) -> bool, builder: &mut BatchBuilder) {
     let batch = BatchView::parse(batch).expect(OWN);
-    for view in batch.records().skip(wanted.start as usize).take(wanted.len()) {
+    for (_, view) in (0..).zip(batch.records()).filter(|(index, _)| is_wanted(*index)) {
         let view = view.expect(OWN);
         let (key, value, headers) = (view.key, view.value, view.headers().collect());
         builder.push(&Record { key, value, headers, timestamp: None, partition: None }, view.timestamp).expect(OWN);

@@ -1,10 +1,7 @@
 //! The size of Produce requests, which falls after a timeout so that the next ones can succeed on a slow link.
 
-use std::io::ErrorKind;
 use std::time::Duration;
 
-use super::error::ClientError;
-use crate::common::types::TopicName;
 use crate::platform::time::Deadline;
 
 /// The size beyond which a request takes no further batches. It is below the 1 MiB of Kafka's `max.request.size`.
@@ -57,16 +54,9 @@ impl RequestSize {
         }
     }
 
-    pub(crate) fn note_failure(&mut self, sent: Sent, error: &ClientError) {
-        if sent.bytes > BYTES_MIN
-            && matches!(error, ClientError::Io { source, .. } if source.kind() == ErrorKind::TimedOut)
-        {
+    pub(crate) fn note_timeout(&mut self, sent: Sent) {
+        if sent.bytes > BYTES_MIN {
             self.0 = Some(BYTES_MIN);
         }
     }
-}
-
-/// Returns the share of a request that a batch of `bytes` for `topic` takes.
-pub(crate) fn share_of(topic: &TopicName, bytes: usize) -> usize {
-    topic.as_str().len() + bytes
 }
