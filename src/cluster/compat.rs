@@ -136,7 +136,9 @@ impl FeatureLevels {
             // A silent member may be older, and one ack would lock it out of the queue.
             // Acquire: pairs with the store in `set_feature_levels_known`.
             Capability::JobOutcomes if !self.knows_feature_levels.load(Ordering::Acquire) => None,
-            Capability::JobOutcomes | Capability::ForwardedQueues => self.feature_level().map(|level| level >= 5),
+            Capability::JobOutcomes | Capability::ForwardedQueues | Capability::PartitionCounts => {
+                self.feature_level().map(|level| level >= 5)
+            }
             // A silent member may be older, and its replicas would differ. Only an admin call asks, so it may wait.
             Capability::DeletedNames => Some(self.wait_for_feature_levels() && self.feature_level() >= Some(5)),
             // Relaxed: see `set_level_committed`.

@@ -1,4 +1,4 @@
-//! Encoding and decoding of the records in the committed-offsets changelog (format rules F-16, F-43 and F-67).
+//! Encoding and decoding of the records in the committed-offsets changelog (format rules F-16, F-43, F-67 and F-82).
 
 use std::sync::Arc;
 
@@ -10,6 +10,8 @@ const COMMIT_KEY: u16 = 1; // F-16
 const ALIVE_KEY: u16 = 2; // F-16
 const KAFKA_GROUP_KEY: u16 = 3; // F-67
 const KAFKA_GROUP_VALUE: u16 = 1; // F-67
+const PARTITION_COUNT_KEY: u16 = 4; // F-82
+const PARTITION_COUNT_VALUE: u16 = 1; // F-82
 const COMMIT_VALUE_BARE: u16 = 1; // F-16: written by format version 1, and still readable
 const COMMIT_VALUE: u16 = 2; // F-16
 const ALIVE_VALUE: u16 = 1; // F-16
@@ -19,6 +21,9 @@ const NO_EPOCH: LeaderEpoch = -1; // F-16
 const RESUME_TAG: char = '\0'; // F-16
 const NEGATIVE_TAG: char = '\u{1}'; // F-43
 const PENDING_TAG: char = '\u{2}'; // F-43
+
+/// Stands for the partition in the resume point of a whole topic. Its offset is the topic's partition count when the group started.
+pub(crate) const WHOLE_TOPIC: PartitionId = PartitionId::MAX;
 
 /// Key of a committed offset. It sorts by partition first, so all groups' commits for one partition are adjacent.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -73,7 +78,7 @@ pub(crate) enum Entry {
     Alive { group: Arc<str>, until: Option<Timestamp> },
     /// The offset at which a group continues in a partition without a commit. `None` deletes the record.
     ///
-    /// It is encoded like the `Alive` variant, so that older releases preserve it without interpreting it.
+    /// Unless it is for a [whole topic](WHOLE_TOPIC), it is encoded like the `Alive` variant, so that older releases preserve it without interpreting it.
     Resume { key: Key, resume: Option<Resume> },
     /// A negative commit, which applies only if the key has no `Commit`. `None` deletes it.
     ///
@@ -95,6 +100,10 @@ impl Entry {
                 Change { key: commit_key(key), value: committed.as_ref().map(commit_value) }
             }
             Self::Alive { group, until } => Change { key: alive_key(group), value: until.map(alive_value) },
+            Self::Resume { key: Key { topic, partition: WHOLE_TOPIC, group }, resume } => Change {
+                key: [&PARTITION_COUNT_KEY.to_le_bytes()[..], &topic.0.to_le_bytes(), group.as_bytes()].concat(),
+                value: resume.map(|it| [&PARTITION_COUNT_VALUE.to_le_bytes()[..], &it.offset.to_le_bytes()].concat()),
+            },
             Self::Resume { key, resume } => {
                 let name = format!("{RESUME_TAG}{}", key_text(key));
                 let number =
@@ -153,7 +162,16 @@ impl Entry {
                 let value = value.map(|value| after_version(value, KAFKA_GROUP_VALUE, short())).transpose()?;
                 Ok(Self::KafkaGroup { group: group.into(), is_set: value.is_some() })
             }
-            found => Err(RecordDecodeError::Version { found, supported: KAFKA_GROUP_KEY }),
+            PARTITION_COUNT_KEY => {
+                let malformed = || RecordDecodeError::Malformed("the record is not a group's partition count");
+                let topic = TopicId(key.u128().ok_or_else(malformed)?);
+                let key = Key::new(topic, WHOLE_TOPIC, key.rest_text().ok_or_else(malformed)?);
+                let count =
+                    |value| after_version(value, PARTITION_COUNT_VALUE, malformed())?.u64().ok_or_else(malformed);
+                let resume = value.map(count).transpose()?.map(|offset| Resume { offset, is_expired: false });
+                Ok(Self::Resume { key, resume })
+            }
+            found => Err(RecordDecodeError::Version { found, supported: PARTITION_COUNT_KEY }),
         }
     }
 }
@@ -393,11 +411,20 @@ mod tests {
     }
 
     #[test]
+    fn partition_count_has_the_documented_bytes() {
+        let (key, value) = ([&[4, 0, 5][..], &[0; 15], b"g"].concat(), [1, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
+        let resume = Some(Resume { offset: 3, is_expired: false });
+        let entry = Entry::Resume { key: Key::new(TopicId(5), WHOLE_TOPIC, "g"), resume };
+        assert_eq!(Entry::decode(&key, Some(&value), Timestamp(0)), Ok(entry.clone()));
+        assert_eq!(entry.encode(), Change { key, value: Some(value.into()) });
+    }
+
+    #[test]
     fn newer_version_is_distinguished_from_corruption() {
         let key = Entry::Commit { key: Key::new(TopicId(5), 6, "g"), committed: None }.encode().key;
         let alive = Entry::Alive { group: "g".into(), until: None }.encode().key;
         for (key, value, found, supported) in
-            [(&key, &[3_u8, 0][..], 3, 2), (&alive, &[2, 0], 2, 1), (&vec![4, 0, 1], &[1, 0], 4, 3)]
+            [(&key, &[3_u8, 0][..], 3, 2), (&alive, &[2, 0], 2, 1), (&vec![5, 0, 1], &[1, 0], 5, 4)]
         {
             assert_eq!(
                 Entry::decode(key, Some(value), Timestamp(0)),

@@ -22,7 +22,7 @@ use crate::alert::{Alert, Alerts};
 use crate::broker::atomic::write::Outputs;
 use crate::broker::group::end_check::EndCheck;
 use crate::broker::group::group_map::GroupMap;
-use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, is_reserved_name};
+use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, WHOLE_TOPIC, is_reserved_name};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints, START_METADATA};
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::Capability;
@@ -287,7 +287,8 @@ impl Offsets {
     /// were kept from expired commits are not included.
     pub(crate) fn starts_of(&self, group: &str) -> Vec<(TopicIdPartition, Offset)> {
         let table = self.store.table.lock();
-        let starts = table.resumes.of_group(group).filter(|(_, resume)| !resume.is_expired);
+        let starts =
+            table.resumes.of_group(group).filter(|(key, resume)| !resume.is_expired && key.partition != WHOLE_TOPIC);
         starts.map(|(key, resume)| ((key.topic, key.partition), resume.offset)).collect()
     }
 
@@ -304,8 +305,14 @@ impl Offsets {
         is_latest: bool,
     ) {
         let (key, resume) = (Key::new(topic, partition, group), Resume { offset, is_expired: false });
+        let count = is_latest.then(|| self.partition_count_to_record(topic)).flatten();
         let mut table = self.store.table.lock();
         let mut entries = Vec::new();
+        let whole = Key { partition: WHOLE_TOPIC, ..key.clone() };
+        if let Some(count) = count.filter(|_| !table.resumes.contains_key(&whole)) {
+            entries
+                .push(Entry::Resume { key: whole, resume: Some(Resume { offset: count.into(), is_expired: false }) });
+        }
         if is_latest && table.lacks_first_start(group) {
             entries.push(Entry::Alive { group: group.into(), until: Some(self.clock.now()) });
         }
@@ -314,6 +321,13 @@ impl Offsets {
             entries.push(Entry::Resume { key, resume: Some(resume) });
         }
         let _ = self.apply(&mut table, entries);
+    }
+
+    /// Returns the partition count of `topic`, if every node can read its record.
+    fn partition_count_to_record(&self, topic: TopicId) -> Option<PartitionId> {
+        let context =
+            self.context.upgrade().filter(|it| it.role().supports(Capability::PartitionCounts) == Some(true))?;
+        Some(context.meta.find(&context.meta.name_of(topic)?)?.config.partitions)
     }
 
     /// Records that `group` is in use. No [pass](Self::expire) may see that if the process is short-lived.
@@ -585,7 +599,7 @@ impl Offsets {
     /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove_group(&self, group: &str) -> Result<Removed> {
         let mut table = self.store.table.lock();
-        let starts = table.first_start(group).map_or(0, |_| table.resumes.of_group(group).count());
+        let starts = table.first_start(group).map_or(0, |_| table.resumed_partitions(group));
         self.remove_resumes(&mut table, |key| &*key.group == group)?;
         self.cancel_pending(&mut table, |key| &*key.group == group)?;
         let all = table.commits.keys_of(group);
@@ -716,7 +730,7 @@ impl Offsets {
                 break;
             }
             let keys = table.resumes.keys_of(group);
-            evicted.extend(since.map(|_| (group.to_string(), keys.len())));
+            evicted.extend(since.map(|_| (group.to_string(), table.resumed_partitions(group))));
             self.apply(table, keys.into_iter().map(|key| Entry::Resume { key, resume: None }).collect())?;
         }
         let is_empty = |group: &&Arc<str>| !table.commits.has_group(group) && !table.resumes.has_group(group);
@@ -867,6 +881,10 @@ impl Table {
             || self.commits.has_group(group)
             || self.has_expired(group)
             || is_reserved_name(group))
+    }
+
+    fn resumed_partitions(&self, group: &str) -> usize {
+        self.resumes.of_group(group).filter(|(key, _)| key.partition != WHOLE_TOPIC).count()
     }
 
     fn has_expired(&self, group: &str) -> bool {

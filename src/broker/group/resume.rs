@@ -5,10 +5,10 @@
 //! partition was added while it was inactive. Resume points are not visible to Kafka clients or in group descriptions.
 
 use crate::broker::group::group_map::GroupMap;
-use crate::broker::group::offset_record::{Committed, Resume};
+use crate::broker::group::offset_record::{Committed, Resume, WHOLE_TOPIC};
 use crate::common::config::Start;
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
 
 /// Maximum number of resume points (positions in partitions without a commit) of all groups together, about 10 MB.
 /// Without a limit, groups that are used only once would leave their resume points behind forever.
@@ -40,19 +40,14 @@ impl ResumePoints {
     /// if the group has never committed.
     pub(crate) fn new(group: &str, commits: &GroupMap<Committed>, resumes: &GroupMap<Resume>) -> Self {
         let resumes: Vec<_> = resumes.of_group(group).collect();
-        let mut oldest_commits: SortedMap<TopicId, Timestamp> = SortedMap::new();
+        let mut points = Self::default();
         let is_progress = |commit: &Committed| commit.negative.is_none() && commit.metadata != START_METADATA;
         for (key, committed) in commits.of_group(group).filter(|(_, it)| is_progress(it)) {
-            let oldest = oldest_commits.entry(key.topic).or_insert(committed.committed_at);
-            *oldest = committed.committed_at.min(*oldest);
+            points.note_commit_time(key.topic, committed.committed_at);
         }
-        if oldest_commits.is_empty() && !resumes.iter().any(|(_, resume)| resume.is_expired) {
+        if points.topics.is_empty() && !resumes.iter().any(|(_, resume)| resume.is_expired) {
             return Self::default();
         }
-        // If the group has commits, start at the time of the oldest. The log start could replay an old partition whose
-        // member was merely slow to start.
-        let topics = oldest_commits.into_iter().map(|(topic, since)| (topic, Start::Timestamp(since))).collect();
-        let mut points = Self { offsets: SortedMap::new(), topics, are_starts: false };
         for (key, resume) in resumes {
             points.offsets.insert((key.topic, key.partition), resume.offset);
             if resume.is_expired {
@@ -73,10 +68,24 @@ impl ResumePoints {
     }
 
     /// Makes the group start at the beginning of those `partitions` in which it has no position, because they are new to it.
-    #[cfg(feature = "client")]
+    #[cfg(feature = "network")]
     pub(crate) fn with_added(mut self, partitions: impl IntoIterator<Item = TopicIdPartition>) -> Self {
         partitions.into_iter().for_each(|place| _ = self.offsets.entry(place).or_insert(0));
         self
+    }
+
+    /// Notes that the group knew `topic` when that had `count` partitions.
+    pub(crate) fn note_partition_count(&mut self, topic: TopicId, count: PartitionId) {
+        let lowest = self.offsets.entry((topic, WHOLE_TOPIC)).or_insert(count.into());
+        *lowest = Offset::from(count).min(*lowest);
+    }
+
+    /// Notes a commit in `topic`. Where nothing else is known, the group starts at the time of the oldest. The log start could
+    /// replay an old partition whose member was merely slow to start.
+    pub(crate) fn note_commit_time(&mut self, topic: TopicId, time: Timestamp) {
+        if !matches!(self.topics.get(&topic), Some(Start::Timestamp(older)) if *older < time) {
+            self.topics.insert(topic, Start::Timestamp(time));
+        }
     }
 
     /// Removes the positions in the topics for which `is_kept` returns `false`.
@@ -95,6 +104,11 @@ impl ResumePoints {
 
     /// Returns the position at which the group resumes in a partition, or `None` if it has no history in that topic.
     pub(crate) fn of(&self, place: TopicIdPartition) -> Option<Start> {
-        self.offsets.get(&place).copied().map(Start::Offset).or(self.topics.get(&place.0).copied())
+        let is_added = self.offsets.get(&(place.0, WHOLE_TOPIC)).is_some_and(|count| Offset::from(place.1) >= *count);
+        match self.offsets.get(&place) {
+            Some(offset) => Some(Start::Offset(*offset)),
+            None if is_added => Some(Start::Earliest),
+            None => self.topics.get(&place.0).copied(),
+        }
     }
 }

@@ -148,6 +148,8 @@ pub(crate) enum Capability {
     JobOutcomes,
     /// The calls of a worker session that only the handles of nodes make.
     ForwardedQueues,
+    /// Reading the partition count at a group's start (F-82).
+    PartitionCounts,
 }
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.

@@ -46,6 +46,13 @@ pub(super) struct StartOffsets {
 impl StartOffsets {
     /// Returns the start of each partition in `granted`. The list ends with the first error.
     pub(super) fn resolve(self) -> Vec<Result<Resolved>> {
+        if self.start == Start::Latest
+            && self.subscription.may_open_topics()
+            && let Some(joined) = &self.joined
+            && let Membership::Remote(member) = &**joined.member()
+        {
+            member.expect_new_topics();
+        }
         self.sync_latest_starts();
         self.look_up();
         let (mut starts, resume_points) = (Vec::new(), OnceCell::new());

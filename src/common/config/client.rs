@@ -79,6 +79,20 @@ pub enum Acks {
 /// The position at which a consumer starts in a partition for which it has no offset yet. There is no default, because
 /// either end of the log is the wrong choice for some applications.
 ///
+/// # Topics and partitions that are new to a group
+///
+/// `Latest` skips only what existed when the group subscribed to it. **A partition that is created under the group's subscription
+/// is read from its beginning,** by whichever member gets it. A group starts when it first gets a partition. The rule is the same
+/// in process, in a cluster and on Apache Kafka, where commit metadata carries what the group knew.
+///
+/// | The partition | With `Latest`, the group starts at |
+/// |---|---|
+/// | It was added to one of the group's topics | Its beginning |
+/// | Its topic is new, and matches the group's pattern | Its beginning. A member that has joined since goes by the first record, which must be newer than the group's oldest commit |
+/// | Its topic was deleted and created again while the group had members | Its beginning. On Kafka, members that return together count as such a group |
+/// | Its topic was deleted while the group had no member, which ends the subscription to that name | Its end |
+/// | Its topic is named by a member for the first time | Its end |
+///
 /// # When a group returns after a long absence
 ///
 /// A group or queue either fails, or reports what it skips. [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped) is
@@ -90,14 +104,13 @@ pub enum Acks {
 /// | The group's offsets expired | The broker raises [`Alert::OffsetsExpired`](crate::Alert::OffsetsExpired). With `Latest`, the group resumes at the expired offsets. With another `Start`, it starts there, and skipped records are reported |
 /// | The log was restored or lost records, and ends before the committed offset | Housekeeping raises [`Alert::CommitBeyondEnd`](crate::Alert::CommitBeyondEnd) once the topic is open. Polls fail until the log has grown to that offset, and then skip the records before it, so reset the group |
 /// | The topic was deleted and created again | The broker raises [`Alert::OffsetsDeleted`](crate::Alert::OffsetsDeleted). The group begins at its `Start` |
-/// | Records arrived in a partition without a commit, and the group has commits in other partitions | With `Latest`, the group resumes where it first started in that partition. In a newly added partition, it starts at the time of its oldest commit, so it misses records with earlier timestamps |
-/// | A topic was created that matches the group's pattern | With `Latest`, the group reads each partition whose first record is newer than its oldest commit |
+/// | Records arrived in a partition without a commit, and the group has commits in other partitions | With `Latest`, the group resumes where it first started in that partition. If it has begun with another `Start`, another client or a release before 0.1.4, it starts at the time of its oldest commit, so it misses records with earlier timestamps |
 /// | Retention deleted jobs of a queue | The queue continues with the oldest remaining job, and counts the others in [`QueueMetrics::skipped`](crate::QueueMetrics::skipped) |
 ///
 /// With `Latest`, a group that has never committed continues where it first started, and the time of that start stands for
 /// its oldest commit. A deleted group counts as new.
 /// The broker remembers the start offsets and the expired offsets of up to
-/// 100,000 partitions across all groups. Kafka clients and the clients of a cluster port do not use them, and start at
+/// 100,000 partitions and topics across all groups. Kafka clients and the clients of a cluster port do not use them, and start at
 /// their `auto.offset.reset` or `Start`.
 ///
 /// A Kafka client also applies its `auto.offset.reset` to a deleted offset. The broker reports a skip if it has

@@ -14,6 +14,7 @@ use crate::remote::client::error::UNKNOWN_TOPIC_ERRORS;
 use crate::remote::client::group_offsets::CommittedOffset;
 use crate::remote::client::{Client, ClientError};
 use crate::remote::connector::Connector;
+use crate::remote::groups::commit_note::CommitNote;
 use crate::remote::topics::{Scope, TopicMirror};
 use crate::wire::protocol::error_code;
 
@@ -81,7 +82,7 @@ impl GroupAdmin {
             let log: Range<Offset> = logs.remove(&partition)?;
             let at = PartitionProgress::at_leader(&partition, Some(offset), log.clone(), counted.remove(&partition));
             let lag = lag.filter(|_| !at.is_beyond_end).unwrap_or(at.lag);
-            let metadata = if super::partition_count_in(&metadata).is_some() { String::new() } else { metadata };
+            let metadata = if CommitNote::parse(&metadata).is_some() { String::new() } else { metadata };
             Some(GroupOffset { partition, offset, leader_epoch, metadata, committed_at: Timestamp(0), log, lag })
         };
         let offsets = committed.into_iter().filter_map(offset).collect();

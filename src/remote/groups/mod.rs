@@ -1,5 +1,6 @@
 //! Consumer groups over the Kafka protocol: a session thread for each member, and group administration.
 
+mod commit_note;
 mod session;
 mod admin;
 
@@ -12,29 +13,19 @@ use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdmin
 use crate::broker::group::remote::client::{GroupTransport, Mailbox};
 use crate::broker::group::remote::mailboxes::Mailboxes;
 use crate::broker::group::resume::ResumePoints;
+use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedSet;
 use crate::platform::time::Deadline;
-use crate::remote::client::group_offsets::CommittedOffset;
+use crate::remote::client::{Client, ClientError};
 use crate::remote::connector::{Connector, Target};
 use crate::remote::groups::admin::GroupAdmin;
+use crate::remote::groups::commit_note::{CommitNote, fingerprint};
 use crate::remote::groups::session::SessionContext;
 use crate::remote::replication::RemoteBroker;
 use crate::remote::topics::TopicMirror;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::groups::GroupRequest;
-
-/// The start of a commit's metadata on a broker other than Headwater. The topic's partition count at the first commit follows. It
-/// tells a returning group with `Start::Latest` which partitions were added later, and have to be read from their
-/// beginning.
-const PARTITIONS_METADATA: &str = "headwater: partitions=";
-/// The same for a commit that only stores where a consumer has started.
-const START_PARTITIONS_METADATA: &str = "headwater: start offset, partitions=";
-
-/// Returns the partition count in a commit's `metadata`.
-fn partition_count_in(metadata: &str) -> Option<u32> {
-    metadata.strip_prefix(PARTITIONS_METADATA).or(metadata.strip_prefix(START_PARTITIONS_METADATA))?.parse().ok()
-}
 
 /// The transport that connects a remote broker's consumers to their coordinators.
 struct KafkaGroups {
@@ -62,6 +53,41 @@ pub(super) fn install(
     groups
 }
 
+/// Works out from its commits where a group on Kafka starts in the partitions that have none.
+fn points_from_notes(client: &mut Client, registry: &Registry, group: &str) -> Result<ResumePoints, ClientError> {
+    let meta = &registry.context().meta;
+    let commits = client.fetch_offsets(group, None)?;
+    let notes =
+        Vec::from_iter(commits.iter().filter_map(|it| Some((&it.partition.topic, CommitNote::parse(&it.metadata)?))));
+    let has_progress = notes.iter().any(|(_, note)| !note.is_start);
+    let mut points = ResumePoints::default();
+    for (name, note) in &notes {
+        let Some(topic) = meta.find(name) else { continue };
+        points.note_partition_count(topic.id, note.partitions);
+        if let Some(time) = note.time.filter(|_| !has_progress || !note.is_start) {
+            points.note_commit_time(topic.id, time);
+        }
+    }
+    let known = SortedSet::from_iter(notes.iter().flat_map(|(_, note)| note.neighbours.iter().copied()));
+    let mut replaced = meta.topics();
+    replaced.retain(|(name, topic)| {
+        let (name, id) = fingerprint(name, topic.id);
+        known.range((name, 0)..=(name, u32::MAX)).any(|earlier| earlier.1 != id)
+    });
+    if !replaced.is_empty() && has_other_members(client, group)? {
+        replaced.iter().for_each(|(_, topic)| points.note_partition_count(topic.id, 0));
+    }
+    Ok(points)
+}
+
+/// Returns `true` also if the broker does not tell, so that no records are skipped.
+fn has_other_members(client: &mut Client, group: &str) -> Result<bool, ClientError> {
+    match client.members(group) {
+        Err(error) if !error.may_pass() => Ok(true),
+        members => Ok(members?.len() > 1),
+    }
+}
+
 impl GroupTransport for KafkaGroups {
     fn start_session(&self, mailbox: Arc<Mailbox>) {
         self.mailboxes.add(&mailbox);
@@ -75,21 +101,16 @@ impl GroupTransport for KafkaGroups {
 
     fn resume_points(&self, group: &str) -> Option<Result<ResumePoints>> {
         const WHAT: &str = "looking up the group's position";
-        let (connector, mirror) = (&self.context.connector, &self.context.mirror);
+        let connector = &self.context.connector;
         if connector.is_headwater() {
             let request = NativeRequest::Group(GroupRequest::ResumePoints { group: group.into() });
             return Some(connector.native(WHAT, Target::Coordinator, &request));
         }
-        let added = |commit: &CommittedOffset| {
-            let (known, topic) = (partition_count_in(&commit.metadata)?, mirror.find(&commit.partition.topic)?);
-            (known < topic.config.partitions).then_some((topic.id, known, topic.config.partitions))
-        };
-        Some(connector.call(WHAT, |client| {
-            let commits = client.fetch_offsets(group, None)?;
-            let added = SortedSet::from_iter(commits.iter().filter_map(added));
-            let places = added.into_iter().flat_map(|(id, from, to)| (from..to).map(move |at| (id, at)));
-            Ok(ResumePoints::default().with_added(places))
-        }))
+        Some(
+            self.context
+                .registry()
+                .and_then(|registry| connector.call(WHAT, |client| points_from_notes(client, &registry, group))),
+        )
     }
 
     fn wait_for_leaving(&self, group: &str) {

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::{PARTITIONS_METADATA, START_PARTITIONS_METADATA, partition_count_in};
+use super::commit_note::{CommitNote, fingerprint};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::offsets::Commit;
@@ -82,7 +82,7 @@ impl SessionContext {
         }
     }
 
-    fn registry(&self) -> Result<Arc<Registry>> {
+    pub(super) fn registry(&self) -> Result<Arc<Registry>> {
         self.registry.upgrade().ok_or(Error::Closed { what: "the broker" })
     }
 
@@ -157,8 +157,8 @@ struct Session<'a> {
     target: Option<Vec<TopicPartition>>,
     /// The partitions that the consumer has been given and has not released.
     owned: SortedMap<TopicIdPartition, TopicPartition>,
-    /// The [partition count](PARTITIONS_METADATA) for the commits in those partitions, on a broker other than Headwater.
-    partition_counts: SortedMap<TopicIdPartition, u32>,
+    /// The notes for the commits in those partitions, on a broker other than Headwater.
+    notes: SortedMap<TopicIdPartition, CommitNote>,
     /// The owned partitions that the consumer has been told to release, each with its deadline.
     revoking: SortedMap<TopicIdPartition, Deadline>,
     /// The assigned topics that the member may not describe, each with the time of the next attempt.
@@ -208,7 +208,7 @@ impl<'a> Session<'a> {
             topics: SortedMap::new(),
             target: None,
             owned: SortedMap::new(),
-            partition_counts: SortedMap::new(),
+            notes: SortedMap::new(),
             revoking: SortedMap::new(),
             denied: SortedMap::new(),
             responses: 0,
@@ -366,6 +366,7 @@ impl<'a> Session<'a> {
         }
         let committed = self.fetch_offsets(&mut new)?;
         let committed = SortedMap::from_iter(committed.iter().map(|it| (&it.partition, it)));
+        let subscribed = self.topics.iter().map(|(id, name)| fingerprint(name, *id)).collect();
         for (place, name) in &new {
             let epochs = Arc::new(EpochHistory::default());
             committed.get(&name).inspect(|committed| epochs.restart(committed.offset, committed.leader_epoch));
@@ -373,9 +374,11 @@ impl<'a> Session<'a> {
             if let Some(topic) =
                 self.context.mirror.find(&name.topic).filter(|_| !self.context.connector.is_headwater())
             {
-                // A higher count would hide an added partition from a member that has not started to read it yet.
-                let kept = committed.get(&name).and_then(|it| partition_count_in(&it.metadata));
-                self.partition_counts.insert(*place, kept.unwrap_or(topic.config.partitions));
+                let kept = committed.get(&name).and_then(|it| CommitNote::parse(&it.metadata));
+                let mut note =
+                    kept.unwrap_or(CommitNote { partitions: topic.config.partitions, ..CommitNote::default() });
+                note.add_neighbours(&subscribed, fingerprint(&name.topic, place.0).0);
+                self.notes.insert(*place, note);
             }
         }
         let granted = new.iter().map(|(place, name)| Granted {
@@ -443,7 +446,7 @@ impl<'a> Session<'a> {
                 }
                 MemberOp::Release(places) => {
                     places.iter().for_each(|place| _ = (self.owned.remove(place), self.revoking.remove(place)));
-                    self.partition_counts.retain(|place, _| self.owned.contains_key(place));
+                    self.notes.retain(|place, _| self.owned.contains_key(place));
                     self.expect_rebalance();
                     None
                 }
@@ -500,13 +503,12 @@ impl<'a> Session<'a> {
     /// Commits the offsets of the partitions that the member owns. The outer error ends the membership, and the inner
     /// one fails only this commit.
     fn commit(&mut self, commits: &[Commit], epochs: &[Option<LeaderEpoch>], metadata: &str) -> Result<Result<()>> {
+        let registry = self.context.registry.upgrade().filter(|_| self.mailbox.expects_new_topics());
+        let time = registry.map(|registry| registry.context().clock.now());
         let named = |(at, &Commit { topic, partition, offset }): (usize, &Commit)| {
             let leader_epoch = epochs.get(at).copied().flatten();
-            let metadata = match (self.partition_counts.get(&(topic, partition)), metadata) {
-                (Some(count), "") => format!("{PARTITIONS_METADATA}{count}"),
-                (Some(count), START_METADATA) => format!("{START_PARTITIONS_METADATA}{count}"),
-                _ => metadata.into(),
-            };
+            let note = self.notes.get(&(topic, partition));
+            let metadata = note.map_or_else(|| metadata.into(), |note| note.text(metadata == START_METADATA, time));
             let partition = self.owned.get(&(topic, partition))?.clone();
             let topic_id = Some(topic).filter(|id| *id != substitute_id(&partition.topic));
             Some(CommittedOffset { partition, topic_id, offset, leader_epoch, metadata })

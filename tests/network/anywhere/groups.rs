@@ -18,6 +18,7 @@ anywhere! {
     latest_does_not_return_to_an_uncommitted_earliest,
     running_latest_group_reads_partitions_that_go_to_a_new_member,
     latest_group_reads_a_partition_that_was_added_in_its_absence,
+    latest_group_starts_by_one_rule,
     member_that_stops_polling_is_evicted_and_fenced,
     static_member_replaces_its_predecessor,
     returning_static_member_follows_new_partitions,
@@ -388,4 +389,61 @@ fn groups_work_on_old_and_new_brokers() -> Result<()> {
         assert!(refused.to_string().contains("needs a Headwater broker"), "{refused}");
     }
     Ok(())
+}
+
+fn latest_group_starts_by_one_rule(site: &Site) -> Result<()> {
+    check_start_rule(|| site.connect())
+}
+
+/// Checks the rows of the table on `Start`. Each member has a handle of its own.
+pub(super) fn check_start_rule(connect: impl Fn() -> Broker) -> Result<()> {
+    let broker = connect();
+    let create = |name: &str| broker.topic(name).partitions(2).retention(headwater::Retention::forever()).create();
+    let send_old = |topic: &Topic, partition, number| -> Result<()> {
+        topic.producer()?.produce(Record::new(&[number]).partition(partition).timestamp(headwater::Timestamp(1)))?;
+        Ok(())
+    };
+    let join = |names: &[&str]| {
+        connect().consumer("billing", Start::Latest).topics(names.iter().copied()).topics_matching("shop.*").build()
+    };
+    // Returns what a lone member reads before it is at the end of all its partitions.
+    let visit = |names: &[&str], partitions| -> Result<(Vec<u8>, Consumer)> {
+        let (mut member, mut numbers) = (join(names)?, Vec::new());
+        until("the ends", || {
+            numbers.extend(read_to_end(&mut member)?);
+            Ok(member.positions().len() == partitions && member.lag() == 0)
+        })?;
+        member.commit_offsets(member.positions())?;
+        numbers.sort_unstable();
+        Ok((numbers, member))
+    };
+    let leave = |member: Consumer| {
+        drop(member);
+        until("the member to leave", || Ok(broker.group("billing").describe()?.members.is_empty()))
+    };
+    let orders = create("orders")?;
+    send(&create("refunds")?, 0..2)?;
+    let (numbers, member) = visit(&["orders", "refunds"], 4)?;
+    assert!(numbers.is_empty(), "{numbers:?}");
+    leave(member)?;
+
+    orders.alter(|config| config.partitions = 3)?;
+    send_old(&orders, 2, 2)?;
+    send(&create("shop.eu")?, 3..5)?;
+    send(&create("audit")?, 5..7)?;
+    broker.delete_topic("refunds")?;
+    send(&create("refunds")?, 7..9)?;
+    let names = ["orders", "refunds", "audit"];
+    let (numbers, mut first) = visit(&names, 9)?;
+    assert_eq!(numbers, [2, 3, 4]);
+
+    broker.delete_topic("orders")?;
+    let orders = create("orders")?;
+    (0..2).try_for_each(|partition| send_old(&orders, partition, 9 + partition as u8))?;
+    let (mut second, mut numbers) = (join(&names)?, std::collections::BTreeSet::new());
+    until("the records of the recreated topic", || {
+        // The first member reports the deletion.
+        numbers.extend(poll(&mut second)?.into_iter().chain(poll(&mut first).unwrap_or_default()));
+        Ok(numbers.iter().eq(&[9, 10]))
+    })
 }

@@ -585,3 +585,9 @@ fn url_is_refused_with_the_right_form_and_without_its_password() {
         assert!(error.contains("HOST:PORT") && !error.contains("hunter2"), "{error}");
     }
 }
+
+#[test]
+fn start_rule_holds_with_commit_metadata_alone() -> Result<()> {
+    let (_, proxy, _listener, _server) = behind_proxy(Broker::in_memory()?)?;
+    super::groups::check_start_rule(|| proxy.connect().expect("connected"))
+}

@@ -111,6 +111,7 @@ struct State {
     join_deadline: Deadline,
     /// Whether the consumer has started at the end of a partition, where a later owner would find another offset.
     starts_at_latest: bool,
+    expects_new_topics: bool,
     /// An error for the next poll that does not end the membership.
     problem: Option<Error>,
     /// Whether the last poll has returned such an error.
@@ -183,6 +184,7 @@ impl RemoteMember {
             has_left: false,
             join_deadline: Deadline::never(),
             starts_at_latest: false,
+            expects_new_topics: false,
             problem: None,
             has_reported: false,
             has_denied_partitions: false,
@@ -231,6 +233,11 @@ impl RemoteMember {
 
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.0.state.lock().is_in_doubt
+    }
+
+    /// Tells the transport that the group must be able to recognise the topics that are created later.
+    pub(crate) fn expect_new_topics(&self) {
+        self.0.state.lock().expects_new_topics = true;
     }
 
     /// Tells the transport that the consumer starts at the end of partitions that have no committed offset.
@@ -482,6 +489,10 @@ impl Mailbox {
         state.join_deadline = state.join_deadline.earlier(deadline);
         drop(state);
         self.notify_consumer();
+    }
+
+    pub(crate) fn expects_new_topics(&self) -> bool {
+        self.state.lock().expects_new_topics
     }
 
     /// Returns whether the start offsets that the consumer reports depend on the time at which it has started.
