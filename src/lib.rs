@@ -507,38 +507,51 @@
 // The library reaches files, clocks and sockets only through the abstractions that clippy.toml names. Tests, benches and
 // examples may use `std` directly.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
-// The core contains the parts that serve Kafka clients and cluster nodes even without the feature `network`, so that it
-// needs few feature gates. The build with that feature still reports code that is really dead.
-#![cfg_attr(not(feature = "network"), allow(dead_code))]
 
 // The layers, from the bottom up. A module imports only from those declared before it; tests/tidy.rs checks this.
+//
+// Some layers contain the parts that serve Kafka clients and cluster nodes even without the feature `network`, so that they
+// need few feature gates. The build with that feature still reports code that is really dead.
 #[macro_use]
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod common;
 #[macro_use]
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod platform;
 // Used by the CLI. Not a stable API.
 #[cfg(feature = "files")]
 #[doc(hidden)]
 pub mod input;
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod batch;
 pub(crate) mod ring;
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod storage;
 pub mod memory;
 pub(crate) mod alert;
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod log;
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod broker;
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod clients;
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod queue;
 pub mod channel;
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod admin;
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod monitoring;
 #[cfg(any(feature = "client", feature = "postgres", feature = "http"))]
 pub(crate) mod outbound;
 #[cfg(feature = "client")]
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod net;
 #[cfg(feature = "client")]
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod wire;
 #[cfg(feature = "client")]
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod worker_session;
 #[cfg(feature = "network")]
 pub(crate) mod kafka;

@@ -203,7 +203,7 @@ impl Broker {
         self.registry().context().check_not_cluster_client()?;
         self.all_groups().wait_for_leaving(request.group());
         match self.handle_group_admin(&request) {
-            Err(Error::NotCoordinator { .. }) if self.role().is_clustered() => self.all_groups().ask(request),
+            Err(Error::NotCoordinator { .. }) if !self.role().is_standalone() => self.all_groups().ask(request),
             found => found,
         }
     }

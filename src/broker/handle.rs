@@ -434,7 +434,7 @@ impl Broker {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let context = self.registry.context();
         context.check_open()?;
-        if self.role().remote().is_some_and(|remote| remote.has_login()) {
+        if self.role().properties().has_login {
             let what = "cannot back up a broker through its listener; run the backup on the host that has the data, or \
                         use `ClusterBackup` for a cluster";
             return Err(Error::Unsupported { what: what.into() });

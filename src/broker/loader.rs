@@ -106,7 +106,7 @@ impl Loader for BrokerLoader {
     fn load(&self) -> Result<bool> {
         let context = self.registry.context();
         // A node cannot open partitions until it has joined the cluster and has a quorum.
-        if self.is_node && !context.role().node().is_some_and(|node| node.has_majority()) {
+        if self.is_node && !context.role().has_majority() {
             return Ok(false);
         }
         if self.is_ended() {

@@ -104,7 +104,7 @@ impl Broker {
             registry.context().limiter.wakeup().notify_all();
             let services = Arc::clone(&self.services);
             let close = move || {
-                if registry.context().role().is_clustered() {
+                if !registry.context().role().is_standalone() {
                     registry.submit_pending_batches();
                     services.services().iter().for_each(|service| service.settle());
                 }

@@ -114,7 +114,7 @@ struct Partition {
 /// Fails on a node that cannot ask the group coordinator, because its list would look as if the groups had no members.
 fn check_current(broker: &Broker) -> Result<()> {
     let way_out = "this node cannot reach a quorum of its cluster; open the page of another node";
-    match broker.role().node().is_some_and(|node| !node.has_majority()) {
+    match broker.role().lacks_majority() {
         true => Err(Error::Timeout { what: "asking the group coordinator", after: Duration::ZERO, way_out }),
         false => Ok(()),
     }

@@ -361,7 +361,7 @@ impl Broker {
         use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 
         let mut snapshot = self.snapshot()?;
-        if !self.role().node().is_some_and(|node| node.term().is_none() && node.has_majority()) || lacks_quorum(self) {
+        if self.role().term().is_some() || !self.role().has_majority() || lacks_quorum(self) {
             return Ok(snapshot);
         }
         let GroupAdminResponse::Listed(listed) = self.send_group_admin(GroupAdminRequest::List)? else {
@@ -454,15 +454,15 @@ impl Broker {
         let wanted_bytes = context.maintenance.budget().last_rejected();
         let is_full = wanted_bytes > 0 && !disk.has_room(wanted_bytes);
         let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
-        let is_alone = context.role().node().is_some_and(|node| !node.has_majority());
+        let is_alone = context.role().lacks_majority();
         let alone = is_alone.then_some(NotReadyReason::NoMajority);
         // A replica that waits for disk space hears no leader either.
-        let is_node_full = context.role().node().is_some_and(|node| node.is_disk_full());
+        let is_node_full = context.role().is_full_node();
         let reason = self
             .cluster_observer()
             .and_then(|node| if is_alone && !is_node_full { node.refusal() } else { node.unreadiness() });
         let behind = reason.map(|reason| NotReadyReason::OutOfSync { reason });
-        let outage = context.role().remote().and_then(|remote| remote.outage());
+        let outage = context.role().outage();
         let unreachable = outage.map(|error| NotReadyReason::Unreachable { error });
         let is_locked = context.lock.lock().is_some();
         let is_lost = is_locked

@@ -129,7 +129,7 @@ impl QueueRegistry {
     fn table(opened: &mut Option<Arc<Table>>, broker: &Broker, queue: &str) -> Result<Arc<Table>> {
         let open = || Table::open(broker.registry(), queue).map(Arc::new);
         match opened {
-            _ if broker.role().is_clustered() => open(),
+            _ if !broker.role().is_standalone() => open(),
             Some(table) => Ok(Arc::clone(table)),
             None => Ok(Arc::clone(opened.insert(open()?))),
         }

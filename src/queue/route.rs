@@ -112,7 +112,7 @@ impl OwnerSearch {
                 built => return Ok(built?),
             }
         }
-        if !broker.role().node().is_some_and(|node| node.is_disk_full()) && broker.all_groups().request_handover(name) {
+        if !broker.role().is_full_node() && broker.all_groups().request_handover(name) {
             return Err(Miss::NotYet(in_use()));
         }
         if !self.builder.may_forward || !self.forwarder.is_supported() {

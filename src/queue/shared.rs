@@ -464,7 +464,7 @@ impl Shared {
         if problem.is_some() || jobs.iter().any(|job| job.taken.is_last) {
             self.set_timer();
         }
-        if !jobs.is_empty() && self.queue.context.role().is_clustered() {
+        if !jobs.is_empty() && !self.queue.context.role().is_standalone() {
             self.set_timer_at(self.clock().uptime().saturating_add(LOSS_CHECK));
         }
         let compaction = (self.queue.table.needs_compaction() && self.queue.table.is_large()).then_some(Duration::ZERO);
@@ -846,7 +846,7 @@ fn next_timer(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Option<Durati
     let failure = lines.iter().filter_map(|line| line.dispatch().next_dead_letter()).min();
     let dead_letter = failure.and_then(|at| at.max(queue.context.clock.uptime()).checked_add(TIMER_DELAY));
     let may_lose_jobs =
-        queue.context.role().is_clustered() && lines.iter().any(|line| line.jobs.lock().state.timer_count() > 0);
+        !queue.context.role().is_standalone() && lines.iter().any(|line| line.jobs.lock().state.timer_count() > 0);
     let loss_check = may_lose_jobs.then(|| queue.context.clock.uptime().saturating_add(LOSS_CHECK));
     dead_letter.into_iter().chain(loss_check).chain(queue.next_maintenance(lines)).min()
 }

@@ -17,7 +17,9 @@ use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::offset_lookups::{Lookup, OffsetLookups};
 use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
-use crate::broker::partition::replication::{ControlCommand, RemoteHooks, Replica, ReplicaPoint, Replication, Role};
+use crate::broker::partition::replication::{
+    ControlCommand, RemoteHooks, Replica, ReplicaPoint, Replication, Role, RoleProperties,
+};
 use crate::broker::topic::context::BrokerContext;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
@@ -140,16 +142,22 @@ impl Replication for RemoteBroker {
 }
 
 impl RemoteHooks for RemoteBroker {
+    fn properties(&self) -> RoleProperties {
+        RoleProperties {
+            has_own_defaults: !self.connector().is_headwater(),
+            looks_up_in_background: true,
+            has_replicas: !self.mirror.is_standalone(),
+            has_login: true,
+            batch_bytes: Some(BATCH_BYTES),
+        }
+    }
+
     fn refresh_topics(&self, only: Option<&TopicName>) -> Result<()> {
         self.mirror.refresh(only.map_or(Scope::All, Scope::One))
     }
 
     fn follow_all_topics(&self) -> Result<()> {
         self.mirror.follow_all()
-    }
-
-    fn has_own_defaults(&self) -> bool {
-        !self.connector().is_headwater()
     }
 
     fn check_settings_known(&self, topic: &TopicName) -> Result<()> {
@@ -161,10 +169,6 @@ impl RemoteHooks for RemoteBroker {
         }
     }
 
-    fn looks_up_in_background(&self) -> bool {
-        true
-    }
-
     fn look_up_offsets(&self, lookups: &Arc<OffsetLookups>, wanted: Vec<Lookup>) {
         super::offsets::start(&self.mirror, lookups, wanted);
     }
@@ -173,18 +177,10 @@ impl RemoteHooks for RemoteBroker {
         self.mirror.outage.lock().clone()
     }
 
-    fn has_replicas(&self) -> bool {
-        !self.mirror.is_standalone()
-    }
-
     fn expect_acks(&self, topic: TopicId, acks: Acks) {
         if acks != Acks::Appended {
             self.sender.require_durability(topic);
         }
-    }
-
-    fn batch_bytes(&self) -> Option<u32> {
-        Some(BATCH_BYTES)
     }
 
     fn accepts_atomic_batches(&self, topic: TopicId) -> Result<bool> {
@@ -211,10 +207,6 @@ impl RemoteHooks for RemoteBroker {
 
     fn delete_producer_name(&self, topic: TopicId, name: &str) -> Result<bool> {
         self.ask_for_name(ProducerRequest::DeleteName { topic, name: name.into() })
-    }
-
-    fn has_login(&self) -> bool {
-        true
     }
 
     fn services(&self) -> Result<&Extensions> {

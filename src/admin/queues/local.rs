@@ -61,7 +61,7 @@ pub(crate) fn list(broker: &Broker) -> Result<Vec<String>> {
 pub(crate) fn lacks_quorum(broker: &Broker) -> bool {
     // A node that is still catching up after the wait has a quorum.
     let _ = broker.registry().context().knowledge.wait_for(ShardKey::METADATA, Freshness::Unknown);
-    broker.role().node().is_some_and(|node| node.is_cut_off())
+    broker.role().is_cut_off()
 }
 
 /// Returns whether a queue is open on some node, or the coordinator cannot say.

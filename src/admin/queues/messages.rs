@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::admin::queues::group_lag::Position;
 use crate::admin::queues::job_log::{JobLog, Visit, offsets_in};
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, PartitionId, Timestamp, TopicPartition};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
 use crate::queue::job_info::{JobInfo, JobState, Steering};
 use crate::queue::job_options::ID;
 use crate::queue::partition::dead_letter::origin_in;
@@ -104,6 +104,14 @@ mod with_outcome {
 }
 
 impl QueueReply {
+    /// Returns the lag that the broker has counted in each partition, if this answers [`QueueRequest::GroupLag`].
+    pub fn counted_lags(self) -> impl Iterator<Item = (TopicPartition, PartitionProgress)> {
+        let all = if let Self::Progress(all) = self { all } else { Vec::new() };
+        all.into_iter().filter_map(|it| {
+            Some((TopicPartition { topic: TopicName::new(&it.topic).ok()?, partition: it.partition }, it))
+        })
+    }
+
     /// Returns the jobs that this reply describes. A dead letter is described as the job that it was.
     pub(crate) fn into_jobs(self) -> Vec<JobInfo> {
         match self {

@@ -567,7 +567,7 @@ impl MaintenanceTask for OffsetExpiry {
         }
         // Other commits are synced too, or a power failure could leave a group before the log start, as if it had missed
         // records. A failure must not stop retention, which may be what frees the disk.
-        if !self.registry.context().role().is_clustered() {
+        if self.registry.context().role().is_standalone() {
             let _ = self.offsets.changelog().sync_to(self.offsets.changelog().end());
         }
         passed

@@ -152,7 +152,7 @@ impl Offsets {
     /// The errors of [`Changelog::open`].
     pub(crate) fn open(registry: &Registry) -> Result<Self> {
         let offsets = Self::read(registry, Access::Write)?;
-        if !registry.context().role().is_clustered() {
+        if registry.context().role().is_standalone() {
             let mut table = offsets.store.table.lock();
             table.unchecked = table.commits.iter().map(|(key, committed)| (key.clone(), committed.offset)).collect();
         }

@@ -52,7 +52,7 @@ impl GroupCoordinator {
     /// opens the directory of a stopped broker would always find members, and could never reset or delete the group.
     pub(crate) fn evict_unreachable_clients(&self, group: &str) -> Result<()> {
         let Some(caretaker) = self.loaded_state.lock().clone() else { return Ok(()) };
-        if self.registry.context().role().is_clustered() || self.state.lock().has_kafka_listener {
+        if !self.registry.context().role().is_standalone() || self.state.lock().has_kafka_listener {
             caretaker.expire_restored();
             return Ok(());
         }

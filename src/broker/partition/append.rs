@@ -69,9 +69,7 @@ impl Append {
     /// use its sequence number again, and its next batch would be dropped as a duplicate.
     #[inline(always)]
     pub(crate) fn wait_for_ack(self, partition: &Partition) -> Result<Offset> {
-        self.wait_or(partition, || {
-            partition.replicated().and_then(|it| it.role.node()).is_some_and(|node| node.is_disk_full())
-        })
+        self.wait_or(partition, || partition.replicated().is_some_and(|it| it.role.is_full_node()))
     }
 
     #[inline(always)]

@@ -371,8 +371,7 @@ impl Partition {
     /// Returns whether this node runs retention for the partition. Two nodes do: the leader of the partition's Raft
     /// group, and the group coordinator, which knows the committed offsets.
     pub(crate) fn decides_on_retention(&self) -> bool {
-        self.is_coordinated_here()
-            || self.replicated.as_ref().is_some_and(|it| it.role.node().is_some_and(|node| node.leads(it.shard)))
+        self.is_coordinated_here() || self.replicated.as_ref().is_some_and(|it| it.is_leader())
     }
 
     /// Returns the time against which to measure the age of records when this broker's clock shows `own`, or `None` if none

@@ -154,6 +154,8 @@ pub(crate) enum Capability {
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.
 pub(crate) trait RemoteHooks: Replication {
+    fn properties(&self) -> RoleProperties;
+
     /// Blocks until the topic `only`, or the whole topic list, shows every change that preceded the call.
     ///
     /// # Errors
@@ -166,18 +168,11 @@ pub(crate) trait RemoteHooks: Replication {
     /// The errors of [`refresh_topics`](Self::refresh_topics).
     fn follow_all_topics(&self) -> Result<()>;
 
-    /// Returns whether the other broker's default settings may differ from Headwater's.
-    fn has_own_defaults(&self) -> bool;
-
     /// Checks that the other broker tells this client the settings of `topic`. They are assumed otherwise.
     ///
     /// # Errors
     /// The errors of [`refresh_topics`](Self::refresh_topics).
     fn check_settings_known(&self, topic: &TopicName) -> Result<()>;
-
-    /// Returns whether [`look_up_offsets`](Self::look_up_offsets) returns without waiting. A consumer then looks up all its
-    /// partitions when it starts.
-    fn looks_up_in_background(&self) -> bool;
 
     /// Starts the lookups `wanted`, which have [begun](OffsetLookups::begin). Each ends within the request timeout.
     fn look_up_offsets(&self, lookups: &Arc<OffsetLookups>, wanted: Vec<Lookup>);
@@ -185,14 +180,8 @@ pub(crate) trait RemoteHooks: Replication {
     /// Returns the reason why no node could be reached at the last attempt. Does not block.
     fn outage(&self) -> Option<String>;
 
-    /// Returns whether records are replicated. They are not on a standalone broker.
-    fn has_replicas(&self) -> bool;
-
     /// Notes that a producer of `topic` waits for `acks`.
     fn expect_acks(&self, topic: TopicId, acks: Acks);
-
-    /// Returns the default size of a producer's batches, if it differs from that of a local broker.
-    fn batch_bytes(&self) -> Option<u32>;
 
     /// Returns whether an atomic batch may have records for `topic`.
     ///
@@ -224,9 +213,6 @@ pub(crate) trait RemoteHooks: Replication {
     /// The errors of [`open_producer_name`](Self::open_producer_name).
     fn delete_producer_name(&self, topic: TopicId, name: &str) -> Result<bool>;
 
-    /// Returns whether the other broker checks permissions, by the login of the connection.
-    fn has_login(&self) -> bool;
-
     /// Returns the implementations of the groups, queues, ACLs, quotas and users. The layers above this one define their
     /// traits, and get them through [`Role::service`].
     ///
@@ -234,6 +220,25 @@ pub(crate) trait RemoteHooks: Replication {
     /// [`Error::Unsupported`](crate::Error::Unsupported) if the connection offers none of them.
     fn services(&self) -> Result<&Extensions>;
 }
+
+/// The ways in which a broker differs from a standalone one, which has the defaults.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RoleProperties {
+    /// Whether the default settings of topics may differ from Headwater's.
+    pub(crate) has_own_defaults: bool,
+    /// Whether [`RemoteHooks::look_up_offsets`] returns without waiting. A consumer then looks up all its partitions when it starts.
+    pub(crate) looks_up_in_background: bool,
+    /// Whether records are replicated.
+    pub(crate) has_replicas: bool,
+    /// Whether another broker checks permissions, by the login of the connection.
+    pub(crate) has_login: bool,
+    /// The default size of a producer's batches, if it differs.
+    pub(crate) batch_bytes: Option<u32>,
+}
+
+/// A remote broker's implementation of the trait `T`, or `None` if this broker has the data. The error is that of
+/// [`RemoteHooks::services`], which a handle reports when it is used.
+pub(crate) type Service<T> = Result<Option<Arc<T>>>;
 
 /// Where a broker's data is, with the interface through which the broker reaches it.
 #[derive(Clone, Debug)]
@@ -251,11 +256,6 @@ pub(crate) enum Role {
 impl Role {
     pub(crate) fn is_standalone(&self) -> bool {
         matches!(self, Self::Standalone)
-    }
-
-    /// Returns whether writes go through Raft or to another broker.
-    pub(crate) fn is_clustered(&self) -> bool {
-        !self.is_standalone()
     }
 
     pub(crate) fn is_remote(&self) -> bool {
@@ -276,6 +276,46 @@ impl Role {
             Self::Remote(remote) => Some(&**remote),
             _ => None,
         }
+    }
+
+    pub(crate) fn properties(&self) -> RoleProperties {
+        let local = RoleProperties { has_replicas: !self.is_standalone(), ..RoleProperties::default() };
+        self.remote().map_or(local, RemoteHooks::properties)
+    }
+
+    /// Returns whether this is a node that can reach a quorum.
+    pub(crate) fn has_majority(&self) -> bool {
+        self.node().is_some_and(NodeHooks::has_majority)
+    }
+
+    /// Returns whether this is a node that cannot reach a quorum.
+    pub(crate) fn lacks_majority(&self) -> bool {
+        self.node().is_some_and(|node| !node.has_majority())
+    }
+
+    /// Returns whether this is a node that [is cut off](NodeHooks::is_cut_off).
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.node().is_some_and(NodeHooks::is_cut_off)
+    }
+
+    /// Returns whether this is a node with a [full disk](NodeHooks::is_disk_full).
+    pub(crate) fn is_full_node(&self) -> bool {
+        self.node().is_some_and(NodeHooks::is_disk_full)
+    }
+
+    /// Returns whether this is a node that [is stalled](NodeHooks::is_stalled).
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.node().is_some_and(NodeHooks::is_stalled)
+    }
+
+    /// Returns [`RemoteHooks::outage`] on a remote broker.
+    pub(crate) fn outage(&self) -> Option<String> {
+        self.remote()?.outage()
+    }
+
+    /// Calls [`RemoteHooks::refresh_topics`] on a remote broker, and returns its errors.
+    pub(crate) fn refresh_topics(&self, only: Option<&TopicName>) -> Result<()> {
+        self.remote().map_or(Ok(()), |remote| remote.refresh_topics(only))
     }
 
     /// Returns the interface for writes, unless the broker applies them itself.
@@ -310,11 +350,7 @@ impl Role {
         }
     }
 
-    /// Returns a remote broker's implementation of the trait `T`, or `None` if this broker has the data.
-    ///
-    /// # Errors
-    /// The errors of [`RemoteHooks::services`].
-    pub(crate) fn service<T: ?Sized + Send + Sync + 'static>(&self) -> Result<Option<Arc<T>>> {
+    pub(crate) fn service<T: ?Sized + Send + Sync + 'static>(&self) -> Service<T> {
         let Some(remote) = self.remote() else { return Ok(None) };
         let service = remote.services()?.get::<Arc<T>>().expect("a connection has all services or none");
         Ok(Some(Arc::clone(&service)))
@@ -347,6 +383,31 @@ impl Replicated {
     /// Returns the replica counts of the partition's Raft group, or zeros if this broker does not know them.
     pub(crate) fn replica_counts(&self) -> ReplicaCounts {
         self.role.node().map(|node| node.replica_counts(self.shard)).unwrap_or_default()
+    }
+
+    /// Returns whether this is a node that believes that it leads the partition.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.role.node().is_some_and(|node| node.leads(self.shard))
+    }
+
+    /// Returns whether this is a node that has found all replicas [in sync](NodeHooks::are_all_in_sync).
+    pub(crate) fn are_all_in_sync(&self) -> bool {
+        self.role.node().is_some_and(|node| node.are_all_in_sync(self.shard))
+    }
+
+    /// Returns whether this is a node that [finds no leader](NodeHooks::finds_leader) of the partition. This may block.
+    pub(crate) fn lacks_leader(&self) -> bool {
+        self.role.node().is_some_and(|node| !node.finds_leader(self.shard))
+    }
+
+    /// Returns whether this is a node that has lost [contact with the quorum](NodeHooks::reaches_quorum) of the partition.
+    pub(crate) fn lacks_quorum(&self) -> bool {
+        self.role.node().is_some_and(|node| !node.reaches_quorum(self.shard))
+    }
+
+    /// Returns [`NodeHooks::committed_end`] on a node.
+    pub(crate) fn committed_end(&self) -> Option<Offset> {
+        self.role.node()?.committed_end(self.shard, self.place)
     }
 
     /// Proposes a batch for this partition without blocking; see [`Replication::submit`].

@@ -107,7 +107,7 @@ impl<T: Table> StateStore<T> {
     /// - [`Error::Timeout`] if the cluster has no quorum. The change may still be committed.
     pub(crate) fn change(&self, mut decide: impl FnMut(&T) -> Result<Vec<T::Entry>>) -> Result<()> {
         self.registry.context().check_not_cluster_client()?;
-        if self.registry.context().role().is_clustered() {
+        if !self.registry.context().role().is_standalone() {
             return self.change_replicated(decide);
         }
         let (changelog, end) = {

@@ -374,7 +374,7 @@ pub(crate) fn current_ends(partitions: &[&Arc<Partition>]) -> Result<Vec<Offset>
 
 /// Asks the partition's leader for the offset after its committed records, which needs no Raft entry. Blocks.
 pub(crate) fn leader_end(partition: &Partition) -> Option<Offset> {
-    partition.replicated().and_then(|it| it.role.node()?.committed_end(it.shard, it.place))
+    partition.replicated().and_then(|it| it.committed_end())
 }
 
 /// Asks a quorum for the offset after the records that were committed to each partition before the call.

@@ -172,7 +172,7 @@ impl BrokerContext {
     /// # Errors
     /// [`Error::NoCluster`].
     pub(crate) fn check_acks(&self, acks: Acks) -> Result<()> {
-        let has_replicas = self.role().remote().map_or(self.role().is_clustered(), |remote| remote.has_replicas());
+        let has_replicas = self.role().properties().has_replicas;
         if acks != Acks::Replicated || has_replicas {
             return Ok(());
         }
@@ -187,7 +187,7 @@ impl BrokerContext {
     /// # Errors
     /// [`Error::Io`].
     pub(crate) fn is_node(&self) -> Result<bool> {
-        Ok(self.role().is_clustered() || is_node_dir(&*self.fs, &self.dir)?)
+        Ok(!self.role().is_standalone() || is_node_dir(&*self.fs, &self.dir)?)
     }
 
     /// Returns the transaction coordinator, or `None` if the `network` feature is disabled or the coordinator has been

@@ -122,7 +122,7 @@ impl Topic {
         appends: impl IntoIterator<Item = (PartitionId, FirstAppend)>,
     ) -> Vec<(PartitionId, FirstAppend)> {
         let Inner { partitions, context, .. } = &*self.inner;
-        if context.role().is_clustered() || !context.fs.allows_threads() {
+        if !context.role().is_standalone() || !context.fs.allows_threads() {
             return Vec::new();
         }
         appends.into_iter().filter(|(partition, append)| partitions.is_unprepared(*partition, *append)).collect()
@@ -237,7 +237,7 @@ impl Topic {
     fn alter_with(&self, change: &mut dyn FnMut(&mut TopicConfig)) -> Result<()> {
         let Inner { name, id, context, .. } = &*self.inner;
         // Only a difference is sent to a remote broker, so it must be one from the current settings.
-        context.role().remote().map_or(Ok(()), |remote| remote.refresh_topics(Some(name)))?;
+        context.role().refresh_topics(Some(name))?;
         loop {
             // `change` is user code, so no lock is held while it runs.
             let before = self.config();

@@ -221,11 +221,11 @@ impl Partitions {
             settings: Arc::clone(&self.settings),
             clock: context.clock.clone(),
             // A replica that skipped corrupt data would diverge and could replicate the gap to other nodes.
-            on_damage: if role.is_clustered() { OnCorruption::Refuse } else { context.on_damage },
+            on_damage: if role.is_standalone() { context.on_damage } else { OnCorruption::Refuse },
             // Commits, acks and copies of jobs can free space, and an entry that waits for space holds up its whole shard.
             min_free: match self.name.as_str() {
                 // Copies must leave room for the acks.
-                name if name.starts_with(JOB_STORE_TOPIC) && !role.is_clustered() => context.min_free / 4 * 3,
+                name if name.starts_with(JOB_STORE_TOPIC) && role.is_standalone() => context.min_free / 4 * 3,
                 _ if self.name.is_internal() => context.min_free / 2,
                 _ => context.min_free,
             },
@@ -233,7 +233,7 @@ impl Partitions {
             alerts: Arc::clone(&context.alerts),
             workers: context.workers.clone(),
             is_new,
-            is_replica: role.is_clustered(),
+            is_replica: !role.is_standalone(),
             leader_epoch: context.meta.leader_epoch(),
             remote: None,
             dir,

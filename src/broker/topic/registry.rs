@@ -190,7 +190,7 @@ impl Registry {
         let knowledge = &self.context.knowledge;
         let is_missing = knowledge.is_of_node() && only.is_some_and(|name| self.context.meta.find(name).is_none());
         knowledge.wait_for(ShardKey::METADATA, if is_missing { Freshness::Stale } else { Freshness::Unknown })?;
-        self.context.role().remote().map_or(Ok(()), |remote| remote.refresh_topics(only))
+        self.context.role().refresh_topics(only)
     }
 
     /// Makes a node that lacks the topic `name` ask its quorum. Call it before reporting an unknown topic.
@@ -494,7 +494,7 @@ impl Registry {
 
     /// Returns whether the topics are those of a remote broker that is not Headwater.
     pub(crate) fn is_of_other_broker(&self) -> bool {
-        self.context.role().remote().is_some_and(|remote| remote.has_own_defaults())
+        self.context.role().properties().has_own_defaults
     }
 
     /// Returns the limits and defaults for topic creation.

@@ -198,8 +198,9 @@ impl Consumer {
             registry.as_deref().map(Registry::context).or(subscription.topics().next().map(Topic::context)).cloned();
         let remote = context.as_ref().and_then(|context| context.role().remote());
         remote.filter(|_| subscription.has_rules()).map_or(Ok(()), |remote| remote.follow_all_topics())?;
-        let lookups =
-            remote.filter(|it| it.looks_up_in_background()).map(|_| OffsetLookups::new(start, isolation_level));
+        let lookups = remote
+            .filter(|it| it.properties().looks_up_in_background)
+            .map(|_| OffsetLookups::new(start, isolation_level));
         if let Some(registry) = &registry {
             registry.context().check_open()?;
             subscription.refresh(registry)?;

@@ -110,7 +110,7 @@ impl Topic {
             topic: self.clone(),
             acks: Acks::default(),
             linger: Duration::from_millis(5),
-            batch_bytes: self.context().role().remote().and_then(|remote| remote.batch_bytes()).unwrap_or(64 << 10),
+            batch_bytes: self.context().role().properties().batch_bytes.unwrap_or(64 << 10),
             partitioner: None,
             on_throttle: OnThrottle::default(),
             verifies_duplicates: false,

@@ -141,7 +141,7 @@ impl Producer {
             }
             return batches.finish_from(0).and(started);
         }
-        if self.topic.context().role().is_clustered() {
+        if !self.topic.context().role().is_standalone() {
             let send = move |producer: &mut Self, records: &[Record<'_>], sent: &mut [_]| {
                 producer.append_and_wait(records, &routes, sent)
             };

@@ -10,7 +10,7 @@ use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::offset_lookups::{Lookup, OffsetLookups};
 use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
-use crate::broker::partition::replication::{ControlCommand, RemoteHooks, Replica, Replication};
+use crate::broker::partition::replication::{ControlCommand, RemoteHooks, Replica, Replication, RoleProperties};
 use crate::broker::topic::context::needs_the_data;
 use crate::cluster::group_forwarder::CoordinatorClient;
 use crate::cluster::proposals::Proposals;
@@ -91,6 +91,10 @@ impl Replication for ClusterConnection {
 }
 
 impl RemoteHooks for ClusterConnection {
+    fn properties(&self) -> RoleProperties {
+        RoleProperties { has_replicas: true, ..RoleProperties::default() }
+    }
+
     /// Does nothing, because a task follows the whole list.
     fn refresh_topics(&self, _: Option<&TopicName>) -> Result<()> {
         Ok(())
@@ -100,16 +104,8 @@ impl RemoteHooks for ClusterConnection {
         Ok(())
     }
 
-    fn has_own_defaults(&self) -> bool {
-        false
-    }
-
     fn check_settings_known(&self, _: &TopicName) -> Result<()> {
         Ok(())
-    }
-
-    fn looks_up_in_background(&self) -> bool {
-        false
     }
 
     /// Asks for one partition after another, on this thread. After an error, the remaining ones fail with it.
@@ -127,16 +123,8 @@ impl RemoteHooks for ClusterConnection {
         None
     }
 
-    fn has_replicas(&self) -> bool {
-        true
-    }
-
     /// Does nothing, because a batch that Raft has committed meets every level.
     fn expect_acks(&self, _: TopicId, _: Acks) {}
-
-    fn batch_bytes(&self) -> Option<u32> {
-        None
-    }
 
     fn accepts_atomic_batches(&self, topic: TopicId) -> Result<bool> {
         Ok(topic.is_in_first_shard())
@@ -156,10 +144,6 @@ impl RemoteHooks for ClusterConnection {
 
     fn delete_producer_name(&self, _: TopicId, _: &str) -> Result<bool> {
         Err(no_named_producers())
-    }
-
-    fn has_login(&self) -> bool {
-        false
     }
 
     fn services(&self) -> Result<&Extensions> {

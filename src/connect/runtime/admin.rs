@@ -88,7 +88,7 @@ pub(in crate::connect) fn prepare_change(broker: &Broker, name: &str) -> Result<
 /// # Errors
 /// Those of `attempt`.
 pub(in crate::connect) fn take<T>(mut attempt: impl FnMut() -> Result<T>, broker: &Broker) -> Result<T> {
-    let is_clustered = broker.registry().context().role().is_clustered();
+    let is_clustered = !broker.registry().context().role().is_standalone();
     let deadline = Deadline::after(if is_clustered { RELEASE_WAIT } else { Duration::ZERO });
     loop {
         match attempt() {

@@ -140,7 +140,7 @@ impl ClientGroups {
     }
 
     fn is_node(&self) -> bool {
-        self.registry.context().role().is_clustered()
+        !self.registry.context().role().is_standalone()
     }
 
     fn new(broker: &Broker) -> Self {

@@ -422,7 +422,7 @@ impl Open {
             stable_end: 0,
             aborted: SortedSet::new(),
             transactional: SortedSet::new(),
-            is_replicated: session.registry().context().role().is_clustered(),
+            is_replicated: !session.registry().context().role().is_standalone(),
             error: None,
         })
     }

@@ -234,7 +234,7 @@ async fn store(
 fn transactions(session: &RequestContext) -> Result<Option<Arc<TransactionCoordinator>>> {
     match Transactions::if_any(session.broker()) {
         // In a cluster, another node may have an intact copy.
-        Err(error @ Error::Damaged(_)) if session.registry().context().role().is_clustered() => Err(error),
+        Err(error @ Error::Damaged(_)) if !session.registry().context().role().is_standalone() => Err(error),
         Err(Error::Damaged(_) | Error::UnsupportedVersion { .. }) => Ok(None),
         loaded => loaded,
     }

@@ -125,7 +125,7 @@ impl ShareService {
         let with = |operation| WorkerRequest { queue: group.clone(), settings: settings.clone(), operation };
         let beating =
             if let WorkerOperation::Heartbeat { session, .. } = request.operation { Some(session) } else { None };
-        if broker.role().node().is_some_and(|node| node.is_stalled()) {
+        if broker.role().is_stalled() {
             beating.inspect(|id| drop(self.workers.lock().remove(id)));
             return WorkerReply::Unavailable("the node's tasks are not running".into());
         }

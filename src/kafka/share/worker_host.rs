@@ -97,7 +97,7 @@ impl WorkerHost {
 
     /// Opens the queue and starts a session. Blocks.
     fn open(&self, broker: &Broker, principal: &str, client: u64, request: &WorkerRequest) -> WorkerReply {
-        let is_clustered = broker.registry().context().role().is_clustered();
+        let is_clustered = !broker.registry().context().role().is_standalone();
         match self.try_open(broker, principal, client, request) {
             Ok(id) => WorkerReply::Opened(id),
             Err(Error::GroupInUse { .. }) if is_clustered && may_be_open(&broker.detached(), &request.queue) => {

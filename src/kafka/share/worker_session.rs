@@ -182,7 +182,7 @@ impl WorkerSession {
             state.workers = workers;
             let delivered = state.lanes.iter_mut().zip(received).filter(|(lane, seen)| lane.sequence <= **seen);
             delivered.for_each(|(lane, _)| lane.applied = None);
-            if state.held.is_empty() && self.shared.queue.context.role().node().is_some_and(|node| node.is_cut_off()) {
+            if state.held.is_empty() && self.shared.queue.context.role().is_cut_off() {
                 return WorkerReply::Unavailable("the node that has the queue open reaches no quorum".into());
             }
         }
@@ -303,7 +303,7 @@ impl WorkerSession {
     async fn confirm_deliveries(&self, task: &impl TaskContext) {
         let queue = &self.shared.queue;
         let changelog = queue.table.changelog();
-        let is_confirmed = !queue.context.role().is_clustered()
+        let is_confirmed = queue.context.role().is_standalone()
             || changelog.has_deferred() && task.block_on_work(|| changelog.is_confirmed_by_leader()).await;
         if !is_confirmed {
             changelog.flush_deferred();

@@ -257,7 +257,7 @@ impl Transactions {
 
 /// Returns whether the broker is a cluster node.
 fn is_cluster_node(registry: &Registry) -> bool {
-    registry.context().role().is_clustered()
+    !registry.context().role().is_standalone()
 }
 
 /// Returns the Raft term in which this node became coordinator: 0 on a standalone broker, `None` if another node

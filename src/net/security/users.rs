@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::partition::replication::Service;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
 use crate::broker::state_store::table::{StateStore, Table};
 use crate::common::byte_reader::ByteReader;
@@ -29,7 +30,7 @@ impl Broker {
     /// Returns a handle to manage the users that can log in to this broker's listeners: see [`Sasl`](crate::Sasl).
     /// Needs the feature `client` or `network`.
     pub fn users(&self) -> Users {
-        Users { broker: self.clone() }
+        Users { broker: self.clone(), remote: self.role().service() }
     }
 }
 
@@ -52,9 +53,16 @@ impl Broker {
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Users {
     broker: Broker,
+    remote: Service<dyn RemoteUsers>,
+}
+
+impl std::fmt::Debug for Users {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Users").field("broker", &self.broker).finish_non_exhaustive()
+    }
 }
 
 /// A SASL user, as returned by [`Users::list`].
@@ -97,7 +105,7 @@ impl Users {
             return refuse("password", "nothing".into(), "must not be empty");
         }
         self.broker.caller().check_alter_user(name)?;
-        if let Some(remote) = self.broker.role().service::<dyn RemoteUsers>()? {
+        if let Some(remote) = self.remote.clone()? {
             return remote.add(name, password);
         }
         let credential = |hash| Ok(Credential::new(hash, password, random::<SALT_LEN>()?.to_vec(), ITERATIONS_MIN));
@@ -111,7 +119,7 @@ impl Users {
     /// As [`add`](Self::add).
     pub fn remove(&self, name: &str) -> Result<bool> {
         self.broker.caller().check_alter_user(name)?;
-        if let Some(remote) = self.broker.role().service::<dyn RemoteUsers>()? {
+        if let Some(remote) = self.remote.clone()? {
             return remote.remove(name);
         }
         alter(&self.broker, name, &ScramHash::ALL, Vec::new())
@@ -124,7 +132,7 @@ impl Users {
     /// stored users. [`Error::Unsupported`] in a client of a cluster port.
     pub fn list(&self) -> Result<Vec<User>> {
         self.broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
-        if let Some(remote) = self.broker.role().service::<dyn RemoteUsers>()? {
+        if let Some(remote) = self.remote.clone()? {
             return remote.list();
         }
         let user = |(name, credentials): (String, Vec<Credential>)| User {

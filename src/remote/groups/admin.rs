@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::admin::groups::{GroupDescription, GroupListing, GroupOffset, RemoteGroups};
-use crate::admin::queues::messages::{PartitionProgress, QueueReply, QueueRequest};
+use crate::admin::queues::messages::{PartitionProgress, QueueRequest};
 use crate::broker::group::remote::mailboxes::Mailboxes;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
@@ -77,7 +77,7 @@ impl GroupAdmin {
             let highest = offsets.iter().map(|(it, _)| it.partition.partition).max().unwrap_or(0);
             logs.extend(self.committed_logs(client, &offsets[0].0.partition.topic, highest)?);
         }
-        let mut counted = self.counted_lags(client, group)?;
+        let mut counted = self.ask_for_lags(client, group)?;
         let offset = |(CommittedOffset { partition, offset, leader_epoch, metadata, .. }, lag): (_, Option<u64>)| {
             let log: Range<Offset> = logs.remove(&partition)?;
             let at = PartitionProgress::at_leader(&partition, Some(offset), log.clone(), counted.remove(&partition));
@@ -113,16 +113,13 @@ impl GroupAdmin {
     }
 
     /// Asks a Headwater broker for the lag, which offsets alone do not show. Other brokers count none.
-    fn counted_lags(
+    fn ask_for_lags(
         &self,
         client: &mut Client,
         group: &str,
     ) -> Result<SortedMap<TopicPartition, PartitionProgress>, ClientError> {
-        let named = |it: PartitionProgress| {
-            Some((TopicPartition { topic: TopicName::new(&it.topic).ok()?, partition: it.partition }, it))
-        };
         match self.connector.is_headwater().then(|| client.queue_admin(&QueueRequest::GroupLag(group.into()))) {
-            Some(Ok(QueueReply::Progress(all))) => Ok(all.into_iter().filter_map(named).collect()),
+            Some(Ok(reply)) => Ok(reply.counted_lags().collect()),
             Some(Err(error)) if error.may_pass() => Err(error),
             _ => Ok(SortedMap::new()),
         }

@@ -349,18 +349,6 @@ fn warn_if_beyond_end(Progress { group, topic, partition, is_beyond_end, .. }: &
     }
 }
 
-/// Returns the lag that the broker counts in each partition. There is none unless the broker is Headwater.
-fn counted_lags(store: &mut dyn Backend, group: &str) -> Result<BTreeMap<TopicPartition, PartitionProgress>, Failure> {
-    let all = match store.queue_admin(&QueueRequest::GroupLag(group.into())) {
-        Ok(QueueReply::Progress(all)) => all,
-        Ok(_) | Err(Failure::Error { kind: "unsupported", .. }) => Vec::new(),
-        Err(failure) => return Err(failure),
-    };
-    let named =
-        |it: PartitionProgress| Ok((TopicPartition { topic: parse_topic(&it.topic)?, partition: it.partition }, it));
-    all.into_iter().map(named).collect()
-}
-
 /// Describes the groups that the user may describe, and warns of the others.
 fn describe_all(store: &mut dyn Backend) -> Result<Vec<Progress>, Failure> {
     let mut progress = Vec::new();
@@ -411,7 +399,10 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
             found => ranges.extend(found?.map(|(log, partition)| (place(partition), log))),
         }
     }
-    let mut counted = counted_lags(store, group)?;
+    let mut counted = match store.queue_admin(&QueueRequest::GroupLag(group.into())) {
+        Err(Failure::Error { kind: "unsupported", .. }) => BTreeMap::new(),
+        reply => reply?.counted_lags().collect(),
+    };
     let unfinished = BTreeMap::from_iter(shared.iter().flatten().filter_map(|it| Some((&it.partition, it.lag?))));
     let mut rows = Vec::new();
     for (place, log) in ranges {

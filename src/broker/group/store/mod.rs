@@ -72,7 +72,7 @@ impl MembershipStore {
     pub(crate) fn open(registry: &Arc<Registry>) -> Result<Self> {
         let (store, is_closed) = Default::default();
         let store = Self { registry: Arc::clone(registry), store, is_closed };
-        if registry.context().role().is_clustered() || Changelog::exists(registry, MEMBERS_TOPIC) {
+        if !registry.context().role().is_standalone() || Changelog::exists(registry, MEMBERS_TOPIC) {
             store.open_topic()?;
         }
         Ok(store)

@@ -10,7 +10,7 @@ use crate::broker::auth::acl_index::AclIndex;
 use crate::broker::auth::authorizer::AccessControl;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::partition::replication::Role;
+use crate::broker::partition::replication::{Role, Service};
 use crate::broker::state_store::acls::record::Entry;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::table::{StateStore, Table};
@@ -22,7 +22,7 @@ use crate::platform::blocking::Threads;
 pub struct Acls {
     store: Arc<StateStore<AclTable>>,
     caller: Caller,
-    role: Role,
+    remote: Service<dyn RemoteAcls>,
 }
 
 /// The ACLs of a broker on another host.
@@ -42,7 +42,7 @@ impl Acls {
     }
 
     pub(crate) fn new(state_store: &Arc<StateStore<AclTable>>, caller: &Caller, role: &Role) -> Self {
-        Self { store: Arc::clone(state_store), caller: caller.clone(), role: role.clone() }
+        Self { store: Arc::clone(state_store), caller: caller.clone(), remote: role.service() }
     }
 
     /// Returns all ACLs, ordered by resource.
@@ -57,7 +57,7 @@ impl Acls {
     }
 
     fn all(&self) -> Result<Vec<Acl>> {
-        match self.role.service::<dyn RemoteAcls>()? {
+        match self.remote.clone()? {
             Some(remote) => remote.list(),
             None => Ok(self.store.table_to_list()?.0.with_rules(|rules| rules.iter().cloned().collect())),
         }
@@ -79,7 +79,7 @@ impl Acls {
         self.check_may_change()?;
         let acls: Vec<Acl> = acls.into_iter().collect();
         acls.iter().try_for_each(Acl::check)?;
-        if let Some(remote) = self.role.service::<dyn RemoteAcls>()? {
+        if let Some(remote) = self.remote.clone()? {
             return remote.add(&acls);
         }
         self.store.change(|_| Ok(acls.iter().cloned().map(Entry::Added).collect()))
@@ -98,7 +98,7 @@ impl Acls {
         // `which` is user code, so run it on a copy with no lock held.
         let mut meant = self.all()?;
         meant.retain(|acl| which(acl));
-        if let Some(remote) = self.role.service::<dyn RemoteAcls>()? {
+        if let Some(remote) = self.remote.clone()? {
             return remote.remove(&meant).map(|()| meant);
         }
         let mut gone = Vec::new();

@@ -696,7 +696,7 @@ const FETCH_WAIT: Duration = Duration::from_secs(30);
 /// [`Error::Timeout`] if no replica responds, at once if their shard has no leader.
 pub(crate) fn look_up_offsets(partition: &Partition) -> Result<()> {
     let Some(replicated) = partition.replicated().filter(|_| partition.log().remote().is_some()) else { return Ok(()) };
-    if replicated.role.node().is_some_and(|node| !node.finds_leader(replicated.shard)) {
+    if replicated.lacks_leader() {
         return Err(remote_replay_failed(Duration::ZERO));
     }
     partition.log().offset_of(Start::Earliest, Visibility::APPENDED).map(drop)

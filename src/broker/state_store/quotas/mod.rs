@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::quota::{Quota, QuotaEntity, QuotaManager};
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::partition::replication::Role;
+use crate::broker::partition::replication::{Role, Service};
 use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::quotas::record::Entry;
 use crate::broker::state_store::table::{StateStore, Table};
@@ -21,7 +21,7 @@ use crate::platform::blocking::Threads;
 pub struct Quotas {
     store: Arc<StateStore<QuotaTable>>,
     caller: Caller,
-    role: Role,
+    remote: Service<dyn RemoteQuotas>,
 }
 
 /// The quotas of a broker on another host.
@@ -40,7 +40,7 @@ impl Quotas {
     }
 
     pub(crate) fn new(state_store: &Arc<StateStore<QuotaTable>>, caller: &Caller, role: &Role) -> Self {
-        Self { store: Arc::clone(state_store), caller: caller.clone(), role: role.clone() }
+        Self { store: Arc::clone(state_store), caller: caller.clone(), remote: role.service() }
     }
 
     /// Returns all configured quotas.
@@ -51,7 +51,7 @@ impl Quotas {
     #[doc(alias = "describeClientQuotas")]
     pub fn list(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
         self.caller.check(Operation::DescribeConfigs, &Resource::CLUSTER)?;
-        if let Some(remote) = self.role.service::<dyn RemoteQuotas>()? {
+        if let Some(remote) = self.remote.clone()? {
             return remote.list();
         }
         let all = |quotas: &SortedMap<QuotaEntity, Quota>| quotas.clone().into_iter().collect();
@@ -73,7 +73,7 @@ impl Quotas {
     /// - [`Error::Timeout`] if the cluster has no quorum. The quota may still take effect.
     #[doc(alias = "alterClientQuotas")]
     pub fn set(&self, entity: QuotaEntity, quota: Quota) -> Result<()> {
-        if let Some(remote) = self.role.service::<dyn RemoteQuotas>()? {
+        if let Some(remote) = self.remote.clone()? {
             self.caller.check(Operation::AlterConfigs, &Resource::CLUSTER)?;
             return check(&entity, &quota).and_then(|()| remote.set(&entity, quota));
         }

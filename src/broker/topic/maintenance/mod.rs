@@ -556,10 +556,8 @@ impl Maintenance {
                 continue;
             }
             let trusted = partition.deletion_time(now);
-            let keeps_tombstones = trusted.is_none()
-                || partition
-                    .replicated()
-                    .is_some_and(|its| !its.role.node().is_some_and(|node| node.are_all_in_sync(its.shard)));
+            let keeps_tombstones =
+                trusted.is_none() || partition.replicated().is_some_and(|its| !its.are_all_in_sync());
             let mut policy = Compaction { keeps_tombstones, ..Compaction::of(&config, self.compaction_memory) };
             if !self.budget.is_below_mark(0) {
                 policy.min_dirty_percent = policy.min_dirty_percent.min(URGENT_DIRTY_PERCENT);

@@ -53,7 +53,7 @@ impl Topic {
                 what: format!("{name} belongs to a pipeline, which would store records twice"),
             });
         }
-        if role.node().is_some_and(|node| node.supports(Capability::DeletedNames) != Some(true)) {
+        if role.supports(Capability::DeletedNames) != Some(true) {
             let what = "a producer name can be deleted once every node has reported that it runs 0.1.4 or later";
             return Err(Error::Unsupported { what: what.into() });
         }

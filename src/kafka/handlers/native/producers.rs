@@ -229,7 +229,7 @@ fn commit_atomic(session: &RequestContext, request: &AtomicCommit) -> Result<()>
     let offsets = session.groups().offsets()?;
     let evicted = || Error::Evicted { group: group.clone(), reason: UNKNOWN, may_rejoin: true };
     let clients = ClientGroups::of(session).find(group).ok_or_else(evicted)?;
-    if !session.registry().context().role().is_clustered() {
+    if session.registry().context().role().is_standalone() {
         // The commit must not survive a crash that loses its input, because other records would reuse those offsets.
         let ends = Vec::from_iter(inputs.iter().map(|(input, offset)| (input.log(), input.log().end().min(*offset))));
         sync_all(&ends).into_iter().collect::<Result<()>>()?;

@@ -115,8 +115,7 @@ impl ProposedBatch {
         const PATIENCE_WITHOUT_IDEMPOTENCE: Duration = Duration::from_secs(10);
         let may_give_up = self.latch.is_some() || waited >= PATIENCE_WITHOUT_IDEMPOTENCE;
         let replicated = self.batch.partition.replicated().filter(|_| may_give_up);
-        replicated
-            .is_some_and(|it| it.role.node().is_some_and(|node| !node.reaches_quorum(it.shard) && !node.is_disk_full()))
+        replicated.is_some_and(|it| it.lacks_quorum() && !it.role.is_full_node())
     }
 
     /// Returns the latch that fails the producer's later batches if this one fails.
