@@ -7,19 +7,22 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use headwater::fault::ErrorCode;
-use headwater::{Record, Retention};
+use headwater::{Consumer, Record, Retention};
 
+use super::two_nodes::TwoNodes;
 use super::*;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Carrier {
-    Handle,
+    Producer,
+    Consumer,
     Mirror,
     Sink,
     ExactlyOnceSink,
 }
 
-const CARRIERS: [Carrier; 4] = [Carrier::Handle, Carrier::Mirror, Carrier::Sink, Carrier::ExactlyOnceSink];
+const CARRIERS: [Carrier; 5] =
+    [Carrier::Producer, Carrier::Consumer, Carrier::Mirror, Carrier::Sink, Carrier::ExactlyOnceSink];
 const COUNT: u64 = 300;
 
 fn kilobyte(number: u64) -> OwnedRecord {
@@ -35,19 +38,93 @@ fn hub_with_limit(request_bytes: usize) -> Hub {
     Hub { port: broker.port().max_request_bytes(request_bytes).listen("127.0.0.1:0").expect("a listener"), broker }
 }
 
-/// Carries records to or from `hub` through `address`, and checks that each arrives once and in order.
-fn carry(carrier: Carrier, hub: &Hub, address: SocketAddr) {
-    let (local, records) = (broker_with(1), || (0..COUNT).map(kilobyte));
-    let config = KafkaConfig::new([address]).timeout(Duration::from_secs(2));
-    let (from, to) = if carrier == Carrier::Mirror { (&hub.broker, &local) } else { (&local, &hub.broker) };
-    send(from, 0, records());
-    match carrier {
-        Carrier::Handle => send(&connect(address), 0, records()),
-        Carrier::Mirror => finish(&mirror(&local, KafkaSource::new(config, ["t"]))),
-        Carrier::Sink => finish(&forward(&local, KafkaSink::new(config))),
-        Carrier::ExactlyOnceSink => finish(&forward(&local, KafkaSink::new(config).exactly_once())),
+impl Carrier {
+    fn reads(self) -> bool {
+        matches!(self, Self::Consumer | Self::Mirror)
     }
-    assert_same(&stored(to, "t", 0), &Vec::from_iter(records().map(|it| line(&it))));
+}
+
+/// A running carrier between a local broker and a hub.
+struct Transfer {
+    carrier: Carrier,
+    local: Broker,
+    end: End,
+}
+
+enum End {
+    Producer(Broker),
+    Consumer(Box<Consumer>),
+    Pipeline(Pipeline),
+}
+
+impl Transfer {
+    fn start(carrier: Carrier, address: SocketAddr) -> Self {
+        let (local, config) = (broker_with(1), KafkaConfig::new([address]).timeout(Duration::from_secs(2)));
+        let end = match carrier {
+            Carrier::Producer => End::Producer(connect(address)),
+            Carrier::Consumer => {
+                End::Consumer(connect(address).reader(Start::Earliest).topics(["t"]).build().expect("a reader").into())
+            }
+            Carrier::Mirror => End::Pipeline(mirror(&local, KafkaSource::new(config, ["t"]))),
+            Carrier::Sink => End::Pipeline(forward(&local, KafkaSink::new(config))),
+            Carrier::ExactlyOnceSink => End::Pipeline(forward(&local, KafkaSink::new(config).exactly_once())),
+        };
+        Self { carrier, local, end }
+    }
+
+    /// Carries the records `numbers` to or from `hub`, and checks that the destination then has exactly the `expected` ones.
+    fn carry(&mut self, hub: &Hub, numbers: Range<u64>, expected: impl Iterator<Item = u64>) {
+        let (from, to) = if self.carrier.reads() { (&hub.broker, &self.local) } else { (&self.local, &hub.broker) };
+        send(if let End::Producer(remote) = &self.end { remote } else { from }, 0, numbers.map(kilobyte));
+        let expected = Vec::from_iter(expected.map(|number| line(&kilobyte(number))));
+        until("the last record", || {
+            if let End::Consumer(consumer) = &mut self.end
+                && let Some(batch) = consumer.poll(Duration::from_millis(50)).expect("polled")
+            {
+                send(to, 0, batch.iter().map(|record| record.to_owned_record()));
+            }
+            stored(to, "t", 0).last() == expected.last()
+        });
+        if let End::Pipeline(pipeline) = &self.end {
+            catch_up(pipeline);
+        }
+        assert_same(&stored(to, "t", 0), &expected);
+    }
+}
+
+fn carry(carrier: Carrier, hub: &Hub, address: SocketAddr) {
+    Transfer::start(carrier, address).carry(hub, 0..COUNT, 0..COUNT);
+}
+
+/// A carrier and a durable hub that looks like a Kafka cluster.
+struct Scene {
+    transfer: Transfer,
+    nodes: TwoNodes,
+    hub: Hub,
+    root: tempfile::TempDir,
+}
+
+impl Scene {
+    /// Carries ten records, and copies the hub's directory `hub` to `backup`.
+    fn after_ten_records(carrier: Carrier) -> Self {
+        let root = tempfile::tempdir().expect("a directory");
+        let hub = durable_hub(&root.path().join("hub"));
+        hub.broker.topic("t").create().expect("a topic");
+        let nodes = TwoNodes::start(hub.port.addr());
+        let mut transfer = Transfer::start(carrier, nodes.addresses[0]);
+        transfer.carry(&hub, 0..10, 0..10);
+        hub.broker.backup(root.path().join("backup")).expect("a backup");
+        Self { transfer, nodes, hub, root }
+    }
+
+    fn open(&self, name: &str) -> Hub {
+        durable_hub(&self.root.path().join(name))
+    }
+}
+
+fn durable_hub(path: &std::path::Path) -> Hub {
+    let broker = Broker::open(path).expect("a broker");
+    Hub { port: broker.listen("127.0.0.1:0").expect("a listener"), broker }
 }
 
 /// Runs `test` for all carriers at once, each on a thread with its name.
@@ -97,10 +174,63 @@ fn every_carrier_outlasts_failed_requests() {
     for fault in faults {
         with_each_carrier(|carrier| {
             let hub = hub_with_limit(100 << 20);
-            hub.inject(fault(if carrier == Carrier::Mirror { Api::Fetch } else { Api::Produce }).times(2));
+            hub.inject(fault(if carrier.reads() { Api::Fetch } else { Api::Produce }).times(2));
             carry(carrier, &hub, hub.port.addr());
         });
     }
+}
+
+#[test]
+fn every_carrier_outlasts_a_restart() {
+    with_each_carrier(|carrier| {
+        let mut scene = Scene::after_ten_records(carrier);
+        scene.hub.broker.clone().close(LONG).unwrap();
+        scene.hub = scene.open("hub");
+        scene.nodes.switch_to(scene.hub.port.addr());
+        scene.transfer.carry(&scene.hub, 10..20, 0..20);
+    });
+}
+
+/// The restored log has grown past the readers' position when they reach it.
+#[test]
+fn after_a_restore_readers_report_it_and_writers_go_on() {
+    with_each_carrier(|carrier| {
+        let mut scene = Scene::after_ten_records(carrier);
+        scene.transfer.carry(&scene.hub, 10..20, 0..20);
+        scene.hub.broker.clone().close(LONG).unwrap();
+        scene.hub = scene.open("backup");
+        send(&scene.hub.broker, 0, (100..120).map(kilobyte));
+        scene.nodes.switch_to(scene.hub.port.addr());
+        match &mut scene.transfer.end {
+            End::Consumer(consumer) => assert_has(&consumer.poll(LONG).unwrap_err().to_string(), &["t-0", "10"]),
+            End::Pipeline(mirror) if carrier.reads() => assert_has(&crate::support::failure(mirror), &["truncated"]),
+            _ => scene.transfer.carry(&scene.hub, 20..30, (0..10).chain(100..120).chain(20..30)),
+        }
+    });
+}
+
+#[test]
+fn every_carrier_leaves_a_deposed_leader() {
+    with_each_carrier(|carrier| {
+        let mut scene = Scene::after_ten_records(carrier);
+        let stale = scene.open("backup");
+        stale.inject(Fault::error(Api::Produce, ErrorCode::REQUEST_TIMED_OUT).always());
+        scene.nodes.depose(stale.port.addr());
+        // A fetch that was already waiting may bring the first of these.
+        scene.transfer.carry(&scene.hub, 10..20, 0..20);
+        scene.transfer.carry(&scene.hub, 20..30, 0..30);
+    });
+}
+
+#[test]
+fn every_idle_carrier_sends_few_requests() {
+    with_each_carrier(|carrier| {
+        let scene = Scene::after_ten_records(carrier);
+        let (before, since) = (scene.hub.port.metrics().requests, Instant::now());
+        thread::sleep(Duration::from_secs(2)); // the time in which the requests are counted
+        let requests = scene.hub.port.metrics().requests - before;
+        assert!(requests <= 40 + 10 * since.elapsed().as_secs(), "{requests} requests");
+    });
 }
 
 #[test]

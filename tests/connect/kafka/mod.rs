@@ -7,6 +7,7 @@ mod migration;
 mod security;
 mod sink;
 mod source;
+mod two_nodes;
 
 use std::ops::Range;
 

@@ -50,6 +50,8 @@ mod admin;
 mod async_forms;
 mod basic;
 mod channels;
+#[cfg(feature = "kafka")]
+mod connectors;
 #[cfg(feature = "cli")]
 mod consume_command;
 mod differential;
