@@ -133,9 +133,13 @@ impl FeatureLevels {
                 self.feature_level().map(|level| level >= 2)
             }
             Capability::SteeredJobs | Capability::TableStates => self.feature_level().map(|level| level >= 4),
-            // A silent member may be older, and one ack would lock it out of the queue.
+            // A silent member may be older, and one such record would lock it out of the queue or the groups.
             // Acquire: pairs with the store in `set_feature_levels_known`.
-            Capability::JobOutcomes if !self.knows_feature_levels.load(Ordering::Acquire) => None,
+            Capability::JobOutcomes | Capability::PartitionCounts
+                if !self.knows_feature_levels.load(Ordering::Acquire) =>
+            {
+                None
+            }
             Capability::JobOutcomes | Capability::ForwardedQueues | Capability::PartitionCounts => {
                 self.feature_level().map(|level| level >= 5)
             }

@@ -410,6 +410,7 @@ mod tests {
         assert_eq!((committed.leader_epoch, &*committed.metadata), (None, ""));
     }
 
+    /// F-82
     #[test]
     fn partition_count_has_the_documented_bytes() {
         let (key, value) = ([&[4, 0, 5][..], &[0; 15], b"g"].concat(), [1, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
