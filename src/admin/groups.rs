@@ -217,12 +217,14 @@ impl Broker {
         let groups = self.all_groups();
         groups.check_coordinates()?;
         Ok(match request {
-            GroupAdminRequest::List => GroupAdminResponse::Listed(self.list_groups()?),
-            GroupAdminRequest::Describe(group) => GroupAdminResponse::Described {
-                live: groups.live(group).map(|live| live.describe()).filter(|live| !live.members.is_empty()),
-                now: self.registry().context().clock.uptime(),
-                is_reserved: groups.reserved_groups().contains(group),
-            },
+            GroupAdminRequest::List => GroupAdminResponse::Listed(groups.with_members(|| self.list_groups())?),
+            GroupAdminRequest::Describe(group) => groups.with_members(|| {
+                Ok(GroupAdminResponse::Described {
+                    live: groups.live(group).map(|live| live.describe()).filter(|live| !live.members.is_empty()),
+                    now: self.registry().context().clock.uptime(),
+                    is_reserved: groups.reserved_groups().contains(group),
+                })
+            })?,
             GroupAdminRequest::DeleteOffsets { group, places } => {
                 GroupAdminResponse::OffsetsDeleted(match places.is_none() && groups.share_groups.is_known(group) {
                     true => self.delete_share_group(group)?,

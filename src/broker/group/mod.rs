@@ -198,6 +198,23 @@ impl GroupCoordinator {
         self.cached_state().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
 
+    /// Checks that the groups are still those that were loaded with `offsets`. Only then does a missing member prove anything.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`].
+    pub(crate) fn check_still_loaded(&self, offsets: &Arc<Offsets>) -> Result<()> {
+        if Arc::ptr_eq(&self.cached_offsets()?, offsets) { Ok(()) } else { Err(not_coordinator()) }
+    }
+
+    /// Calls `read` while the stored members are loaded.
+    ///
+    /// # Errors
+    /// The errors of [`offsets`](Self::offsets), of `read` and of [`check_still_loaded`](Self::check_still_loaded).
+    pub(crate) fn with_members<T>(&self, read: impl FnOnce() -> Result<T>) -> Result<T> {
+        let Some(offsets) = self.offsets_if_any()? else { return read() };
+        read().and_then(|found| self.check_still_loaded(&offsets).map(|()| found))
+    }
+
     /// Returns the Raft term in which this node became the coordinator, 0 on a standalone broker, or `None` if this
     /// node is not the coordinator.
     fn term(&self) -> Option<u64> {

@@ -124,8 +124,21 @@ impl MemberSessions {
         if call.last_response > 0 {
             return Err(CoordinatorError::NotCoordinator);
         }
-        groups.offsets().map_err(|_| CoordinatorError::NotCoordinator)?;
+        let offsets = groups.offsets().map_err(|_| CoordinatorError::NotCoordinator)?;
         self.drop_stale();
+        // The term can end while the members are loaded. The next coordinator then has this one.
+        self.resume_restored(groups, number, call).or_else(|refusal| {
+            groups.check_still_loaded(&offsets)?;
+            Err(refusal)
+        })
+    }
+
+    fn resume_restored(
+        &self,
+        groups: &GroupCoordinator,
+        number: u64,
+        call: &HeartbeatRequest,
+    ) -> Result<(), CoordinatorError> {
         let mut taken = self.sessions.lock();
         let Entry::Vacant(free) = taken.entry(number) else { return Ok(()) };
         let evicted = || CoordinatorError::Evicted { reason: MOVED.into(), may_rejoin: true };
