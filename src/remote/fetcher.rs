@@ -24,7 +24,7 @@ use crate::broker::partition::offset_lookups::Position;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{Entry, SortedMap, SortedSet};
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicName};
 use crate::log::isolation::IsolationLevel;
 use crate::log::prefetch_budget::PrefetchBudget;
 use crate::log::proxy::PrefetchBuffer;
@@ -38,6 +38,8 @@ use crate::wire::protocol::error_code;
 
 /// How long the broker may hold a request of a leader's first and second thread.
 const WAITS: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(20)];
+/// How long another broker may take to confirm a leader.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The size limit of a response while the budget is used up, and while it has room.
 const RESPONSE_BYTES: (u64, u64) = (1 << 20, 8 << 20);
 
@@ -277,6 +279,8 @@ impl Fetcher {
         let level = IsolationLevel::ReadUncommitted;
         let fetch = Fetch { node: None, wanted: from, partition_bytes: partition, total_bytes: total, wait, level };
         let outcomes = fetch.run(client, session)?;
+        let doubted = fetch.wanted.iter().zip(&outcomes).filter(|(_, outcome)| lacks_position(outcome));
+        self.confirm_leaders(client, doubted.map(|((place, _), _)| &place.name.topic).collect());
         let has_records = |outcome: &Outcome| matches!(outcome, Some(Ok(fetched)) if !fetched.batches.is_empty());
         let (is_empty, mut progress) = (!outcomes.iter().any(has_records), Vec::new());
         for ((readers, outcome), version) in readers.into_iter().zip(outcomes).zip(versions) {
@@ -289,6 +293,10 @@ impl Fetcher {
             for Wanted { id, target, position: (offset, epoch) } in readers {
                 let result = match &outcome {
                     None => Progress::Skipped,
+                    // A deposed leader has no new records, and may report no error or a wrong one.
+                    _ if !has_records(&outcome) && client.is_led_elsewhere(&target.place.name) => Progress::Failed(
+                        ClientError::refused(error_code::NOT_LEADER_OR_FOLLOWER, None, target.place.name.to_string()),
+                    ),
                     Some(Ok(Fetched { divergence: Some(divergence), .. })) => {
                         target.buffer.diverge(*divergence);
                         Progress::Diverged
@@ -302,14 +310,6 @@ impl Fetcher {
                     }
                     // The response had no room left for this partition, which says nothing about its end.
                     Some(Ok(fetched)) if fetched.batches.is_empty() && fetched.log.end > *offset => Progress::Skipped,
-                    // A deposed leader has no new records, and reports no error.
-                    Some(Ok(fetched)) if fetched.batches.is_empty() && client.is_led_elsewhere(&target.place.name) => {
-                        Progress::Failed(ClientError::refused(
-                            error_code::NOT_LEADER_OR_FOLLOWER,
-                            None,
-                            target.place.name.to_string(),
-                        ))
-                    }
                     Some(Ok(fetched)) => {
                         target.fill(*offset, fetched);
                         Progress::Served
@@ -323,6 +323,21 @@ impl Fetcher {
             }
         }
         Ok(progress)
+    }
+
+    /// Asks two other Kafka brokers who leads `topics`, before a reader believes that the log lacks its position.
+    fn confirm_leaders(&self, client: &Client, topics: SortedSet<&TopicName>) {
+        if topics.is_empty() || self.connector().is_headwater() {
+            return;
+        }
+        let topics = Vec::from_iter(topics);
+        for address in client.addresses().iter().skip(1).take(2) {
+            // A broker that does not answer has no other opinion.
+            let _ = self
+                .connector()
+                .try_client_at(address, CONFIRM_TIMEOUT)
+                .and_then(|mut other| other.refresh_metadata(Some(&topics)));
+        }
     }
 
     fn classify(&self, place: &Place, error: ClientError) -> Progress {
@@ -377,6 +392,14 @@ impl Fetcher {
         drop(state);
         failed.into_iter().for_each(|(target, error)| target.buffer.fail(error));
         self.changed.notify_all();
+    }
+}
+
+fn lacks_position(outcome: &Outcome) -> bool {
+    match outcome {
+        Some(Ok(fetched)) => fetched.divergence.is_some(),
+        Some(Err(error)) => error.code() == Some(error_code::OFFSET_OUT_OF_RANGE),
+        None => false,
     }
 }
 

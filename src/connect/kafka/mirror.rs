@@ -368,7 +368,12 @@ impl Mirror {
             // Only records that are mirrored already were deleted.
             state.last = None;
         } else {
-            reader.fail(error);
+            // The next attempt must use this client, which now knows the leader.
+            reader.fail(ClientError::refused(
+                error_code::OFFSET_NOT_AVAILABLE,
+                Some("the log has that offset, so the leader may have changed"),
+                error.to_string(),
+            ));
             return Ok(());
         }
         out.commit(self.state.encode()).map_err(Trouble::Session)

@@ -193,7 +193,7 @@ fn every_carrier_outlasts_a_restart() {
 
 /// The restored log has grown past the readers' position when they reach it.
 #[test]
-fn after_a_restore_readers_report_it_and_writers_go_on() {
+fn no_carrier_skips_records_after_a_restore() {
     with_each_carrier(|carrier| {
         let mut scene = Scene::after_ten_records(carrier);
         scene.transfer.carry(&scene.hub, 10..20, 0..20);
@@ -201,8 +201,8 @@ fn after_a_restore_readers_report_it_and_writers_go_on() {
         scene.hub = scene.open("backup");
         send(&scene.hub.broker, 0, (100..120).map(kilobyte));
         scene.nodes.switch_to(scene.hub.port.addr());
-        match &mut scene.transfer.end {
-            End::Consumer(consumer) => assert_has(&consumer.poll(LONG).unwrap_err().to_string(), &["t-0", "10"]),
+        match &scene.transfer.end {
+            End::Consumer(_) => scene.transfer.carry(&scene.hub, 20..30, (0..20).chain(100..120).chain(20..30)),
             End::Pipeline(mirror) if carrier.reads() => assert_has(&crate::support::failure(mirror), &["truncated"]),
             _ => scene.transfer.carry(&scene.hub, 20..30, (0..10).chain(100..120).chain(20..30)),
         }
@@ -216,7 +216,7 @@ fn every_carrier_leaves_a_deposed_leader() {
         let stale = scene.open("backup");
         stale.inject(Fault::error(Api::Produce, ErrorCode::REQUEST_TIMED_OUT).always());
         scene.nodes.depose(stale.port.addr());
-        // A fetch that was already waiting may bring the first of these.
+        // A fetch that was already waiting may bring these, and its reader is then ahead of the deposed leader.
         scene.transfer.carry(&scene.hub, 10..20, 0..20);
         scene.transfer.carry(&scene.hub, 20..30, 0..30);
     });
