@@ -129,6 +129,7 @@ pub struct Client {
     links: SortedMap<String, (u64, BrokerConnection)>,
     links_opened: u64,
     next_second_opinion: Deadline,
+    second_opinions: usize,
     topics: SortedMap<TopicName, CachedTopic>,
     /// The coordinators whose last request has succeeded, by group.
     coordinators: SortedMap<String, i32>,
@@ -194,6 +195,7 @@ impl Client {
             known,
             links: SortedMap::new(),
             links_opened: 0,
+            second_opinions: 0,
             next_second_opinion: Deadline::after(SECOND_OPINION_INTERVAL),
             topics: SortedMap::new(),
             coordinators: SortedMap::new(),
@@ -262,14 +264,21 @@ impl Client {
         known.rotate_left(current + 1);
         // If no node is reachable, the next request reports that.
         let _ = self.find(&known);
-        self.next_second_opinion = Deadline::after(SECOND_OPINION_INTERVAL);
     }
 
-    /// Makes another node the bootstrap node from time to time, so that one with old metadata is found out.
+    /// Asks another Kafka broker for the cached leaders from time to time. It becomes the bootstrap node if it knows a newer one.
     pub(crate) fn seek_second_opinion(&mut self) {
-        if self.next_second_opinion.left().is_none() {
-            self.look_elsewhere();
+        let others = self.addresses().split_off(1);
+        if others.is_empty() || self.next_second_opinion.left().is_some() || self.is_headwater().unwrap_or(true) {
+            return;
         }
+        self.second_opinions += 1;
+        let address = &others[self.second_opinions % others.len()];
+        if self.probe(address).and_then(|()| self.knows_newer_leader(address)).unwrap_or(false) {
+            self.seed.clone_from(address);
+            self.forget_leaders();
+        }
+        self.next_second_opinion = Deadline::after(SECOND_OPINION_INTERVAL);
     }
 
     fn find(&mut self, addresses: &[String]) -> Result<(), ClientError> {

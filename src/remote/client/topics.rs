@@ -338,14 +338,42 @@ impl Client {
         self.nodes.len() > 1 && self.known.leaders.is_elsewhere(partition, &self.seed)
     }
 
-    /// Replaces the leaders in `response` for which another broker has told a higher epoch.
-    fn correct_leaders(&mut self, response: &mut MetadataResponse<'_>) {
+    /// Returns whether the broker at `address` names a leader that has replaced a cached one.
+    pub(super) fn knows_newer_leader(&mut self, address: &str) -> Result<bool, ClientError> {
+        let cached = SortedMap::from_iter(
+            self.topics.iter().map(|(name, it)| ((name.to_string(), it.id.0.to_be_bytes()), it.leaders.clone())),
+        );
+        let topics = cached
+            .keys()
+            .map(|(name, _)| MetadataRequestTopic { name: Some(name.as_str().into()), ..Default::default() });
+        let request =
+            MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() };
+        let answer = self.request_at(address, &request, 12)?;
+        let mut response: MetadataResponse<'_> = answer.read()?;
+        for broker in &response.brokers {
+            self.nodes.entry(broker.node_id).or_insert_with(|| format_address(&broker.host, broker.port));
+        }
+        let leaders_of = |name: Option<&str>, id| cached.get(&(name.unwrap_or_default().to_owned(), id));
+        // The epochs of another topic of the same name prove nothing.
+        response.topics.retain(|topic| leaders_of(topic.name.as_deref(), topic.topic_id).is_some());
+        self.correct_leaders(&mut response, address);
+        Ok(response.topics.iter().any(|topic| {
+            let leaders = leaders_of(topic.name.as_deref(), topic.topic_id);
+            topic.partitions.iter().filter(|told| told.leader_id >= 0).any(|told| {
+                let known = leaders.and_then(|leaders| leaders.get(told.partition_index as usize));
+                known.is_some_and(|known| *known >= 0 && *known != told.leader_id)
+            })
+        }))
+    }
+
+    /// Replaces the leaders in the `response` of `source` for which another broker has told a higher epoch.
+    fn correct_leaders(&mut self, response: &mut MetadataResponse<'_>, source: &str) {
         for topic in &mut response.topics {
             let Ok(name) = TopicName::new(topic.name.as_deref().unwrap_or_default()) else { continue };
             let topic_id = TopicId(u128::from_be_bytes(topic.topic_id));
             for told in topic.partitions.iter_mut().filter(|it| it.leader_id >= 0 && it.leader_epoch >= 0) {
                 let leader = (told.leader_id, self.address_of(Some(told.leader_id)).to_owned());
-                let claim = Claim { topic_id, epoch: told.leader_epoch, leader, source: self.seed.clone() };
+                let claim = Claim { topic_id, epoch: told.leader_epoch, leader, source: source.into() };
                 let partition = TopicPartition { topic: name.clone(), partition: told.partition_index.cast_unsigned() };
                 let (node, address) = self.known.leaders.merge(partition, claim);
                 if std::mem::replace(&mut told.leader_id, node) != node {
@@ -373,7 +401,7 @@ impl Client {
         self.cluster_id = response.cluster_id.as_deref().unwrap_or_default().into();
         // A Headwater node that is cut off names no leaders.
         if !self.is_headwater()? {
-            self.correct_leaders(&mut response);
+            self.correct_leaders(&mut response, &self.seed.clone());
         }
         for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
             let name = topic.name.as_deref().unwrap_or_default();
