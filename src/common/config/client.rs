@@ -89,9 +89,12 @@ pub enum Acks {
 /// |---|---|
 /// | It was added to one of the group's topics | Its beginning |
 /// | Its topic is new, and matches the group's pattern | Its beginning. A member that has joined since goes by the first record, which must be newer than the group's oldest commit |
-/// | Its topic was deleted and created again while the group had members | Its beginning. On Kafka, members that return together count as such a group |
-/// | Its topic was deleted while the group had no member, which ends the subscription to that name | Its end |
+/// | Its topic was deleted and created again, and the group has gone on reading others | Its beginning. On Kafka, members that return together count as such a group |
+/// | Its topic was deleted, and the group has been without members since | Its end, with [`Alert::OffsetsDeleted`](crate::Alert::OffsetsDeleted) |
 /// | Its topic is named by a member for the first time | Its end |
+///
+/// A consumer whose only topic is deleted fails with [`Error::TopicDeleted`](crate::Error::TopicDeleted). Kafka then keeps no trace
+/// of the group's position, so the next member starts a new group there, without an alert.
 ///
 /// # When a group returns after a long absence
 ///

@@ -2,7 +2,7 @@
 
 use super::Client;
 use super::error::{ClientError, MEMBERSHIP_ERRORS, UNKNOWN_TOPIC_ERRORS};
-use crate::common::sorted::CompactSort;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{LeaderEpoch, Offset, TopicId, TopicName, TopicPartition};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::group_offsets::{
@@ -15,6 +15,9 @@ use crate::wire::protocol::messages::share_groups::{
     AlterShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
     DescribeShareGroupOffsetsResponse,
 };
+
+/// The start of the metadata by which a group on Kafka recognises new partitions. A reset keeps it.
+const NOTE_PREFIX: &str = "headwater: ";
 
 /// A share group's position in one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -217,7 +220,16 @@ impl Client {
         places: &[(TopicPartition, Offset)],
         metadata: &str,
     ) -> Result<(), ClientError> {
-        self.commit_as(group, ("", -1), &CommittedOffset::all(places, metadata)).map_err(|error| match error {
+        let mut offsets = CommittedOffset::all(places, metadata);
+        if metadata.is_empty() && !self.is_headwater()? {
+            let earlier = self
+                .fetch_offsets(group, None)
+                .or_else(|error| if error.may_pass() { Err(error) } else { Ok(Vec::new()) })?;
+            let notes = earlier.into_iter().filter(|it| it.metadata.starts_with(NOTE_PREFIX));
+            let mut notes = SortedMap::from_iter(notes.map(|it| (it.partition, it.metadata)));
+            offsets.iter_mut().for_each(|it| it.metadata = notes.remove(&it.partition).unwrap_or_default());
+        }
+        self.commit_as(group, ("", -1), &offsets).map_err(|error| match error {
             // The coordinator refuses a commit from outside with one of these codes while the group has members.
             ClientError::Refused { code, .. } if MEMBERSHIP_ERRORS.contains(&code.0) => {
                 ClientError::refused(error_code::NON_EMPTY_GROUP, None, format!("group {group}"))

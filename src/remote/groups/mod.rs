@@ -7,6 +7,7 @@ mod admin;
 use std::sync::{Arc, Weak};
 
 use crate::admin::groups::RemoteGroups;
+use crate::alert::Alert;
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
@@ -54,7 +55,12 @@ pub(super) fn install(
 }
 
 /// Works out from its commits where a group on Kafka starts in the partitions that have none.
-fn points_from_notes(client: &mut Client, registry: &Registry, group: &str) -> Result<ResumePoints, ClientError> {
+fn points_from_notes(
+    client: &mut Client,
+    registry: &Registry,
+    group: &str,
+    was_running: bool,
+) -> Result<ResumePoints, ClientError> {
     let meta = &registry.context().meta;
     let commits = client.fetch_offsets(group, None)?;
     let notes =
@@ -74,18 +80,12 @@ fn points_from_notes(client: &mut Client, registry: &Registry, group: &str) -> R
         let (name, id) = fingerprint(name, topic.id);
         known.range((name, 0)..=(name, u32::MAX)).any(|earlier| earlier.1 != id)
     });
-    if !replaced.is_empty() && has_other_members(client, group)? {
+    if was_running {
         replaced.iter().for_each(|(_, topic)| points.note_partition_count(topic.id, 0));
+    } else if replaced.iter().any(|(name, _)| commits.iter().all(|it| it.partition.topic != *name)) {
+        registry.context().alerts.raise_for_group(Alert::OffsetsDeleted { group: group.into() });
     }
     Ok(points)
-}
-
-/// Returns `true` also if the broker does not tell, so that no records are skipped.
-fn has_other_members(client: &mut Client, group: &str) -> Result<bool, ClientError> {
-    match client.members(group) {
-        Err(error) if !error.may_pass() => Ok(true),
-        members => Ok(members?.len() > 1),
-    }
 }
 
 impl GroupTransport for KafkaGroups {
@@ -106,11 +106,9 @@ impl GroupTransport for KafkaGroups {
             let request = NativeRequest::Group(GroupRequest::ResumePoints { group: group.into() });
             return Some(connector.native(WHAT, Target::Coordinator, &request));
         }
-        Some(
-            self.context
-                .registry()
-                .and_then(|registry| connector.call(WHAT, |client| points_from_notes(client, &registry, group))),
-        )
+        Some(self.context.registry().and_then(|registry| {
+            connector.call(WHAT, |client| points_from_notes(client, &registry, group, self.context.was_running(group)))
+        }))
     }
 
     fn wait_for_leaving(&self, group: &str) {

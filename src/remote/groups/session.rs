@@ -14,7 +14,7 @@ use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::client::Mailbox;
 use crate::broker::group::remote::kafka_member::{Beat, MemberSettings};
-use crate::broker::group::remote::member_messages::{Granted, HeartbeatResponse, MemberOp};
+use crate::broker::group::remote::member_messages::{Granted, HeartbeatResponse, JoinKind, MemberOp};
 use crate::broker::group::resume::{LATEST_MARK, START_METADATA};
 use crate::broker::group::state_machine::{HELD_ON, REFUSED, REPLACED, STALLED, UNKNOWN};
 use crate::broker::partition::atomic_batch::PartitionBatch;
@@ -68,6 +68,8 @@ pub(super) struct SessionContext {
     /// The groups that a member has left after a refusal, each with the time of the next join. The refusal is likely to recur,
     /// and each join rebalances the other members.
     refused: Mutex<SortedMap<String, Deadline>>,
+    /// The groups on Kafka that had other members when this broker last joined them with several topics.
+    running: Mutex<SortedSet<String>>,
 }
 
 impl SessionContext {
@@ -79,11 +81,27 @@ impl SessionContext {
             registry: Arc::downgrade(registry),
             abandoned: Mutex::default(),
             refused: Mutex::default(),
+            running: Mutex::default(),
         }
     }
 
     pub(super) fn registry(&self) -> Result<Arc<Registry>> {
         self.registry.upgrade().ok_or(Error::Closed { what: "the broker" })
+    }
+
+    pub(super) fn was_running(&self, group: &str) -> bool {
+        self.running.lock().contains(group)
+    }
+
+    /// Notes whether the group of a joining member has others. If the broker does not tell, it has, so that nothing is skipped.
+    fn note_running(&self, client: &mut Client, mailbox: &Mailbox) {
+        let is_needed = !self.connector.is_headwater() && mailbox.spec.topics.len() > 1;
+        let is_rejoin = mailbox.join_kind == JoinKind::Rejoin;
+        if is_needed && (is_rejoin || !client.members(&mailbox.group).is_ok_and(|members| members.is_empty())) {
+            self.running.lock().insert(mailbox.group.clone());
+        } else {
+            self.running.lock().remove(&mailbox.group);
+        }
     }
 
     fn deadline(&self) -> Deadline {
@@ -190,6 +208,7 @@ impl<'a> Session<'a> {
         while let Some((_, member)) = next_abandoned() {
             context.leave(&mut client, group, member, deadline)?;
         }
+        context.note_running(&mut client, mailbox);
         let JoinSpec { instance, assignor, session_timeout, rebalance_timeout, topics, .. } = mailbox.spec.clone();
         let settings = MemberSettings {
             instance,
@@ -377,6 +396,10 @@ impl<'a> Session<'a> {
                 let kept = committed.get(&name).and_then(|it| CommitNote::parse(&it.metadata));
                 let mut note =
                     kept.unwrap_or(CommitNote { partitions: topic.config.partitions, ..CommitNote::default() });
+                if self.owned.is_empty() && !self.context.was_running(&self.mailbox.group) {
+                    // The group returns, and starts anew in the topics that were replaced meanwhile.
+                    note.neighbours.clear();
+                }
                 note.add_neighbours(&subscribed, fingerprint(&name.topic, place.0).0);
                 self.notes.insert(*place, note);
             }

@@ -426,6 +426,7 @@ pub(super) fn check_start_rule(connect: impl Fn() -> Broker) -> Result<()> {
     let (numbers, member) = visit(&["orders", "refunds"], 4)?;
     assert!(numbers.is_empty(), "{numbers:?}");
     leave(member)?;
+    broker.group("billing").reset(Start::Latest, ["orders"])?;
 
     orders.alter(|config| config.partitions = 3)?;
     send_old(&orders, 2, 2)?;
