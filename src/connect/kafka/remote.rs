@@ -1,5 +1,6 @@
 //! A connector's client of the remote cluster: quick retries, and errors that say what to do.
 
+use crate::common::config::topic_settings::AGE_FROM_APPEND;
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::connect::kafka::config::KafkaConfig;
 use crate::connect::kafka::socket::dial;
@@ -114,18 +115,31 @@ impl Remote {
         replicas: Option<i16>,
         settings: &[(String, String)],
     ) -> Result<PartitionId, ConnectorError> {
+        let is_own = |(name, _): &(String, String)| name == AGE_FROM_APPEND;
         match self
             .retry(|client| client.request_creation(topic.as_str(), (Some(partitions), replicas), settings, false))
         {
             Ok(()) => {}
             Err(error) if error.code() == Some(error_code::TOPIC_ALREADY_EXISTS) => {}
+            // Kafka and earlier releases lack this setting.
+            Err(error) if error.code() == Some(error_code::INVALID_CONFIG) && settings.iter().any(is_own) => {
+                let others = Vec::from_iter(settings.iter().filter(|setting| !is_own(setting)).cloned());
+                return self.create(topic, partitions, replicas, &others);
+            }
             // An automatic creation would give the topic another number of replicas.
             Err(error) if error.is_retriable() || replicas.is_some() => return Err(error.into()),
-            Err(error) => self.retry(|client| client.auto_create_topic(topic)).map_err(|_| {
-                ConnectorError::retry(format!(
-                    "the remote topic {topic} does not exist ({error}); create it, or allow this user to create it"
-                ))
-            })?,
+            Err(error) => {
+                self.retry(|client| client.auto_create_topic(topic)).map_err(|_| {
+                    ConnectorError::retry(format!(
+                        "the remote topic {topic} does not exist ({error}); create it, or allow this user to create it"
+                    ))
+                })?;
+                if let Some(context) = &self.context {
+                    context.control.warn([format!(
+                        "the remote topic {topic} has its broker's default partitions and settings: {error}"
+                    )]);
+                }
+            }
         }
         // The new topic takes a moment to reach every node's metadata.
         match self.retry(|client| client.partitions(topic))? {

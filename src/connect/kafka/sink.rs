@@ -12,7 +12,6 @@ use crate::broker::topic::builder::checked_replicas;
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::{KeyPartitioner, Partitioner};
 use crate::common::config::Start;
-use crate::common::config::topic_settings::AGE_FROM_APPEND;
 use crate::common::record::{Header, Record};
 use crate::common::sorted::{Entry, SortedMap};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
@@ -432,9 +431,6 @@ impl Options {
         let mut settings = to_copy(own.into_iter().map(|(name, value)| (name, value, true)), self.copies_settings);
         // A topic that collects several others takes the broker's default, because not all may have keys.
         settings.retain(|name, _| self.topic.is_none() || name != "cleanup.policy");
-        if settings.contains_key(AGE_FROM_APPEND) && !session.remote.retry(|client| client.is_headwater())? {
-            settings.remove(AGE_FROM_APPEND);
-        }
         let count =
             self.find_or_create(&mut session.remote, &topic, local.partition_count(), &Vec::from_iter(settings))?;
         let id = session.remote.retry(|client| Ok(client.topic_metadata(&topic)?.id))?;
