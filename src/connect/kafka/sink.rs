@@ -260,6 +260,7 @@ impl KafkaSink {
     #[must_use]
     pub fn exactly_once(mut self) -> Self {
         self.options.is_exactly_once = true;
+        self.transaction_size = TransactionSize::small();
         self
     }
 
@@ -315,7 +316,8 @@ impl KafkaSink {
         let topic = topic_name(&options.offsets_topic)?;
         options.find_or_create(remote, &topic, 1, &[])?;
         let transactions = remote.retry(|client| Transactions::init(client, &name, 2 * options.config.timeout))?;
-        self.outbox = Outbox::new(options.compression, Some(transactions));
+        let earlier = std::mem::replace(&mut self.outbox, Outbox::new(options.compression, Some(transactions)));
+        self.outbox.producer.keep_request_size_of(earlier.producer);
         let stored = session.offsets.insert(RemoteOffsets::read(remote, &name, topic, context.ownership.committed())?);
         let mut offsets = Vec::new();
         for (topic, topic_id) in context.ownership.state().topics {

@@ -1,7 +1,7 @@
 //! The size of an exactly-once sink's transactions.
 //!
 //! The remote broker aborts a transaction that takes too long, as a large one does under a quota or on a slow link. The
-//! sink would then repeat it for ever. So a failed or slow transaction is followed by a smaller one.
+//! sink would then repeat it for ever. So the first transaction is small, and a failed or slow one is followed by a smaller one.
 
 use std::time::Duration;
 
@@ -13,9 +13,15 @@ pub(super) struct TransactionSize {
     limit: Option<usize>,
     /// The number of records in the open transaction, and its age.
     open: Option<(usize, Stopwatch)>,
+    has_failed: bool,
 }
 
 impl TransactionSize {
+    /// Starts with a transaction that takes about 16 s at 64 kbit/s, if its records have 1 kB.
+    pub(super) fn small() -> Self {
+        Self { limit: Some(128), ..Self::default() }
+    }
+
     /// Returns how many more records the open transaction takes.
     pub(super) fn room(&self) -> usize {
         self.limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.open.map_or(0, |(records, _)| records)))
@@ -32,7 +38,9 @@ impl TransactionSize {
         if age > timeout / 2 {
             self.limit = Some((records / 2).max(1));
         } else if age < timeout / 8 && self.limit <= Some(records) {
-            self.limit = self.limit.and_then(|limit| limit.checked_mul(2));
+            // After a failure, a quick transaction may only have used the burst of a quota.
+            let factor = if self.has_failed { 2.0 } else { (timeout / 4).div_duration_f64(age).min(16.0) };
+            self.limit = self.limit.and_then(|limit| limit.checked_mul(factor as usize));
         }
     }
 
@@ -40,6 +48,7 @@ impl TransactionSize {
     pub(super) fn failed(&mut self, is_size_in_doubt: bool) {
         if let Some((records, _)) = self.open.take().filter(|_| is_size_in_doubt) {
             self.limit = Some((records / 4).max(1));
+            self.has_failed = true;
         }
     }
 }

@@ -122,6 +122,12 @@ impl Producer {
         }
     }
 
+    /// Takes over what an `earlier` producer has learned about the link.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn keep_request_size_of(&mut self, earlier: Self) {
+        self.window.size = earlier.window.size;
+    }
+
     /// Sets whether the batches for `topic` are kept back. No request may be in flight when that begins.
     #[cfg(feature = "kafka")]
     pub(crate) fn hold(&mut self, topic: &TopicName, is_held: bool) {
