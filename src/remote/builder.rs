@@ -458,13 +458,13 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
 }
 
 fn is_cluster_port(settings: &Settings, seed: &str, timeout: Duration) -> bool {
-    let answer = settings.security.dial(seed, timeout, || false).and_then(|mut it| greet(&mut it, CLUSTER_GREETING));
+    let answer = settings.security.dial(seed, timeout).and_then(|mut it| greet(&mut it, CLUSTER_GREETING));
     answer.is_ok_and(|magic| CLUSTER_GREETING.starts_with(&magic))
 }
 
 /// Returns whether a server is behind `seed`: a broker or a cluster port without TLS answers, and one with TLS sends an alert.
 /// A port forwarder whose broker is starting closes the connection without a byte.
 fn has_server(seed: &str, timeout: Duration) -> bool {
-    let dial = || Security::default().dial(seed, timeout, || false);
+    let dial = || Security::default().dial(seed, timeout);
     [API_VERSIONS_FRAME, CLUSTER_GREETING].iter().any(|it| dial().and_then(|mut stream| greet(&mut stream, it)).is_ok())
 }

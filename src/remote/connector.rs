@@ -404,8 +404,11 @@ impl Inner {
             if closing.is_closed() {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
-            let (closing, health, node) = (Arc::clone(&closing), Arc::clone(&health), address.to_owned());
-            dialer.dial(address, timeout, move || closing.is_closed() || health.is_hung(&node))
+            let watched = || (Arc::clone(&closing), Arc::clone(&health), address.to_owned());
+            let (closing, health, node) = watched();
+            let is_alive = Box::new(move || !closing.is_closed() && !health.fails_probes(&node));
+            let (closing, health, node) = watched();
+            dialer.dial_watched(address, timeout, move || closing.is_closed() || health.is_hung(&node), is_alive)
         });
         let mut client =
             Client::connect_to(Arc::clone(&self.cluster), client_id, timeout, addresses, dial, security.login.clone())?;

@@ -3,6 +3,7 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use super::slow_upload::{IsAlive, UploadAware};
 use crate::outbound::connection::{self, Connection};
 use crate::outbound::tcp;
 use crate::remote::client::connection::Stream;
@@ -35,20 +36,28 @@ pub(crate) struct Security {
 }
 
 impl Security {
+    /// Connects like [`dial_watched`](Self::dial_watched), with no other limit than `timeout`.
+    pub(crate) fn dial(&self, address: &str, timeout: Duration) -> io::Result<Box<dyn Stream>> {
+        self.dial_watched(address, timeout, || false, Box::new(|| false))
+    }
+
     /// Connects to `address`. A read or write ends after `timeout`, or after two silent seconds once `is_closed` returns true.
+    /// A slow upload gets more time while the broker `is_alive`.
     ///
     /// # Errors
     /// The error of the connection or the TLS handshake. A [`Mismatch`] if the password or token would be readable on the
     /// network.
-    pub(crate) fn dial(
+    pub(super) fn dial_watched(
         &self,
         address: &str,
         timeout: Duration,
         is_closed: impl Fn() -> bool + Send + Sync + 'static,
+        is_alive: IsAlive,
     ) -> io::Result<Box<dyn Stream>> {
         let tcp = tcp::connect_to_broker(&*tcp::resolve(address)?, timeout.min(CONNECT_TIMEOUT))?;
         let is_local = tcp.peer_addr()?.ip().to_canonical().is_loopback();
         let stream = Connection::new(connection::Stream::Plain(tcp), timeout, is_closed);
+        let stream = UploadAware::new(stream, timeout, is_alive);
         #[cfg(feature = "client-tls")]
         if let Some(tls) = &self.tls {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);

@@ -65,12 +65,15 @@ impl NodeHealth {
         self.state.lock().has_alternatives = true;
     }
 
-    /// Returns whether a silent connection to `address` should be given up, and starts a probe if one is due.
+    /// Returns whether a silent connection to `address` should be given up.
     pub(super) fn is_hung(self: &Arc<Self>, address: &str) -> bool {
+        let has_alternatives = self.state.lock().has_alternatives;
+        has_alternatives && self.fails_probes(address)
+    }
+
+    /// Returns whether the last probe of `address` has failed, and starts one if it is due.
+    pub(super) fn fails_probes(self: &Arc<Self>, address: &str) -> bool {
         let mut state = self.state.lock();
-        if !state.has_alternatives {
-            return false;
-        }
         state.probes.retain(|_, probe| probe.next_at.left().is_some() || probe.avoided_until.left().is_some());
         let new = || Probe { next_at: Deadline::after(Duration::ZERO), ..Probe::ended(false) };
         let probe = state.probes.entry(address.into()).or_insert_with(new);
@@ -91,7 +94,7 @@ impl NodeHealth {
     }
 
     fn probe(&self, address: String) {
-        let answer = self.security.dial(&address, PROBE_TIMEOUT, || false);
+        let answer = self.security.dial(&address, PROBE_TIMEOUT);
         let answer = answer.and_then(|mut stream| greet(&mut stream, API_VERSIONS_FRAME));
         self.state.lock().probes.insert(
             address,

@@ -12,6 +12,7 @@
     allow(dead_code, unreachable_pub, unused_imports, reason = "only the feature `kafka` exports the client")
 )]
 pub mod client;
+mod slow_upload;
 pub(crate) mod dial;
 mod health;
 pub(crate) mod connector;

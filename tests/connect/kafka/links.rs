@@ -294,3 +294,13 @@ fn sink_does_not_settle_for_fewer_replicas() {
     until_retrying(&forward(&gateway, hub.sink().replication_factor(3)), "cannot create topic t");
     assert!(hub.broker.topics().is_empty());
 }
+
+/// The link needs three seconds for the batch, which it takes at once.
+#[test]
+fn send_outlasts_its_timeout_while_a_slow_link_drains() {
+    let hub = hub_with_limit(100 << 20);
+    let builder = Broker::connect([slow_link(hub.port.addr()).to_string()]).insecure();
+    let remote = builder.request_timeout(Duration::from_millis(2500)).open().unwrap();
+    send(&remote, 0, [OwnedRecord { value: Some(vec![b'x'; 300_000]), ..numbered(0) }]);
+    assert_eq!(stored(&hub.broker, "t", 0).len(), 1);
+}
