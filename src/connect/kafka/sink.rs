@@ -68,7 +68,8 @@ pub enum Compression {
 /// the remote broker may forget their producer at any moment.
 ///
 /// While one remote topic is missing or refuses all records, the sink reports that and goes on with the others. It waits
-/// when the broker throttles it, and makes its transactions smaller if they take too long.
+/// when the broker throttles it, and makes its transactions smaller if they take too long. A single large record gets up
+/// to 15 minutes.
 ///
 /// Records that are older than the remote topic's retention raise an alert, and the status names that topic for an hour.
 ///
@@ -315,7 +316,14 @@ impl KafkaSink {
         let name = format!("{}{}.{instance}", options.transactional_id_prefix, context.pipeline());
         let topic = topic_name(&options.offsets_topic)?;
         options.find_or_create(remote, &topic, 1, &[])?;
-        let transactions = remote.retry(|client| Transactions::init(client, &name, 2 * options.config.timeout))?;
+        let mut init = |timeout| remote.retry(|client| Transactions::init(client, &name, timeout));
+        let (usual, needed) = (2 * options.config.timeout, self.transaction_size.timeout_needed);
+        let transactions = match init(usual.max(needed)) {
+            Err(error) if needed > usual && error.code() == Some(error_code::INVALID_TRANSACTION_TIMEOUT) => {
+                init(usual)?
+            }
+            transactions => transactions?,
+        };
         let earlier = std::mem::replace(&mut self.outbox, Outbox::new(options.compression, Some(transactions)));
         self.outbox.producer.keep_request_size_of(earlier.producer);
         let stored = session.offsets.insert(RemoteOffsets::read(remote, &name, topic, context.ownership.committed())?);

@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use crate::platform::time::Stopwatch;
 
+/// Kafka's default `transaction.max.timeout.ms`.
+const TIMEOUT_MAX: Duration = Duration::from_secs(900);
+
 #[derive(Default)]
 pub(super) struct TransactionSize {
     /// The most records in a transaction, if there has been a reason for a limit.
@@ -14,6 +17,8 @@ pub(super) struct TransactionSize {
     /// The number of records in the open transaction, and its age.
     open: Option<(usize, Stopwatch)>,
     has_failed: bool,
+    /// The timeout that a transaction needs which can hardly be made smaller, as far as a failure has shown one.
+    pub(super) timeout_needed: Duration,
 }
 
 impl TransactionSize {
@@ -46,9 +51,13 @@ impl TransactionSize {
 
     /// Notes that the open transaction has failed. With `is_size_in_doubt`, a smaller one might have succeeded.
     pub(super) fn failed(&mut self, is_size_in_doubt: bool) {
-        if let Some((records, _)) = self.open.take().filter(|_| is_size_in_doubt) {
+        if let Some((records, age)) = self.open.take().filter(|_| is_size_in_doubt) {
             self.limit = Some((records / 4).max(1));
             self.has_failed = true;
+            if records <= 4 {
+                self.timeout_needed =
+                    (2 * Duration::from_nanos(age.elapsed_ns())).clamp(self.timeout_needed, TIMEOUT_MAX);
+            }
         }
     }
 }

@@ -142,6 +142,13 @@ fn result_of(place: &Place, batch: &Batch, result: &PartitionProduceResponse<'_>
             let reason = "CORRUPT_MESSAGE, with which this broker refuses a record without a key for a compacted topic";
             Err(Refusal::new(place, INVALID_RECORD, Some(reason)))
         }
+        MESSAGE_TOO_LARGE if batch.count == 1 && result.error_message.is_none() => {
+            let size = batch.bytes().len();
+            let reason = format!(
+                "a record is larger than max.message.bytes of its topic (MESSAGE_TOO_LARGE); it has {size} bytes"
+            );
+            Err(Refusal::new(place, MESSAGE_TOO_LARGE, Some(&reason)))
+        }
         code => {
             let indexes = result.record_errors.iter().map(|record| record.batch_index.cast_unsigned());
             let blamed = indexes.filter(|index| *index < batch.count).collect();
