@@ -23,6 +23,8 @@ pub(super) struct RemoteOffsets {
     name: String,
     anchor: TopicPartition,
     pub(super) offsets: SortedMap<TopicIdPartition, Offset>,
+    /// The remote offsets that are lower than the local ones, although they are committed first.
+    pub(super) behind: SortedMap<TopicIdPartition, Offset>,
 }
 
 impl RemoteOffsets {
@@ -37,7 +39,12 @@ impl RemoteOffsets {
         topic: TopicName,
         local: SortedMap<TopicIdPartition, Offset>,
     ) -> Result<Self, ConnectorError> {
-        let mut this = Self { name: name.into(), anchor: TopicPartition { topic, partition: 0 }, offsets: local };
+        let mut this = Self {
+            name: name.into(),
+            anchor: TopicPartition { topic, partition: 0 },
+            offsets: local,
+            behind: SortedMap::new(),
+        };
         let (mut index, mut count) = (0, 1);
         while index < count {
             let group = this.group(index);
@@ -61,7 +68,11 @@ impl RemoteOffsets {
             let (partition, offset) = rest.split_once(':')?;
             let place = (TopicId(u128::from_str_radix(topic, 16).ok()?), partition.parse().ok()?);
             let offset = offset.parse().ok()?;
-            self.offsets.entry(place).and_modify(|local| *local = (*local).max(offset));
+            match self.offsets.get_mut(&place) {
+                Some(local) if offset < *local => _ = self.behind.insert(place, offset),
+                Some(local) => *local = offset,
+                None => {}
+            }
         }
         count.parse().ok()
     }

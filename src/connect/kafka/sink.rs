@@ -5,6 +5,7 @@
 //! and skips the repeated records that the producer has already taken.
 
 use std::fmt::{self, Write};
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::batch;
@@ -89,6 +90,8 @@ pub struct KafkaSink {
     outbox: Outbox,
     transaction_size: TransactionSize,
     expiries: Expiries,
+    /// The local offsets that a restore of the remote cluster has lost, so that each loss is reported once.
+    reported_gaps: SortedMap<TopicIdPartition, Range<Offset>>,
     /// The local topic that has caused the last error.
     failed_topic: Option<TopicId>,
     session: Option<Session>,
@@ -171,6 +174,7 @@ impl KafkaSink {
             outbox,
             transaction_size: TransactionSize::default(),
             expiries: Expiries::default(),
+            reported_gaps: SortedMap::new(),
             failed_topic: None,
             session: None,
         }
@@ -328,9 +332,19 @@ impl KafkaSink {
         self.outbox.producer.keep_request_size_of(earlier.producer);
         let stored = session.offsets.insert(RemoteOffsets::read(remote, &name, topic, context.ownership.committed())?);
         let mut offsets = Vec::new();
-        for (topic, topic_id) in context.ownership.state().topics {
+        let state = context.ownership.state();
+        for (topic, topic_id) in state.topics {
             let topic = topic_name(&topic)?;
             for (&(_, partition), &offset) in stored.offsets.range((topic_id, 0)..=(topic_id, PartitionId::MAX)) {
+                let place = (topic_id, partition);
+                if let Some(&kept) = stored.behind.get(&place).filter(|_| !state.sink.resets.contains(&place))
+                    && self.reported_gaps.insert(place, kept..offset) != Some(kept..offset)
+                {
+                    context.control.count_gap(format!(
+                        "the remote cluster lacks offsets {kept}..{offset} of {topic}-{partition}, which it has acknowledged, so it \
+                         was restored; reset the pipeline to forward them again"
+                    ));
+                }
                 offsets.push(SinkOffset { topic: topic.clone(), topic_id, partition, offset });
             }
         }
@@ -539,6 +553,19 @@ impl Outbox {
         let mut retry = quick_retries();
         loop {
             let sent = self.producer.send(&mut session.remote.client, until, &mut |_, _, _| retry = quick_retries());
+            // With transactions, the next `open` learns from the remote offsets what is missing.
+            for partition in std::mem::take(&mut self.producer.truncated) {
+                if session.offsets.is_some() {
+                    return Err((
+                        ConnectorError::retry(format!("the remote partition {partition} has lost records")),
+                        None,
+                    ));
+                }
+                session.context.control.count_gap(format!(
+                    "the remote partition {partition} lacks records that it has acknowledged, so it was restored, truncated or \
+                     created again; reset the pipeline to forward them again"
+                ));
+            }
             let is_done = self.producer.rejected.is_empty();
             while let Some(((index, offset), error)) = self.producer.rejected.front() {
                 let position = SinkOffset { offset: *offset, ..self.taken[*index].clone() };

@@ -206,6 +206,9 @@ fn no_carrier_skips_records_after_a_restore() {
             End::Pipeline(mirror) if carrier.reads() => assert_has(&crate::support::failure(mirror), &["truncated"]),
             _ => scene.transfer.carry(&scene.hub, 20..30, (0..10).chain(100..120).chain(20..30)),
         }
+        if let (End::Pipeline(sink), false) = (&scene.transfer.end, carrier.reads()) {
+            assert_eq!(sink.status().gaps, 1);
+        }
     });
 }
 

@@ -15,7 +15,7 @@ use super::window::RequestWindow;
 use crate::batch::{BatchBuilder, Compression, HEADER_LEN, encoded_len};
 use crate::common::error::Error;
 use crate::common::record::Record;
-use crate::common::sorted::SortedMap;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
@@ -64,6 +64,8 @@ pub(crate) struct Producer {
     pub(crate) rejected: VecDeque<(Tag, ClientError)>,
     /// The topic of the last batch that the broker has refused for a reason other than its records.
     pub(crate) refused_topic: Option<TopicName>,
+    /// The partitions that seem to lack records which they have acknowledged, until the caller removes them.
+    pub(crate) truncated: SortedSet<TopicPartition>,
 }
 
 #[derive(Debug)]
@@ -76,6 +78,8 @@ struct Partition {
     is_held: bool,
     /// Whether the broker has acknowledged a batch with the current producer ID.
     has_progressed: bool,
+    /// The offset after the last acknowledged batch.
+    end: Offset,
 }
 
 impl Partition {
@@ -89,6 +93,22 @@ impl Partition {
 
     fn has_unsent(&self) -> bool {
         !self.is_held && (self.queue.batches.has_failed() || !self.queue.batches.waiting().is_empty())
+    }
+
+    /// Returns whether the `result` for `batch` shows that earlier, acknowledged records are gone.
+    fn shows_truncation(&self, batch: &Queued<Batch>, result: &BatchResult) -> bool {
+        let batches = &self.queue.batches;
+        match result {
+            _ if batches.has_failed() => false,
+            // An old broker tells no offset for a duplicate.
+            Ok(base) => *base < self.end && !(*base == 0 && batch.is_in_doubt),
+            // A restarted Kafka also says this about a batch that it has stored, if another one follows that.
+            Err(refusal) => {
+                refusal.error.code() == Some(error_code::OUT_OF_ORDER_SEQUENCE_NUMBER)
+                    && self.has_progressed
+                    && !batches.is_in_doubt()
+            }
+        }
     }
 
     /// Queues the batch that takes new records.
@@ -119,6 +139,7 @@ impl Producer {
             window: RequestWindow::new(),
             rejected: VecDeque::new(),
             refused_topic: None,
+            truncated: SortedSet::new(),
         }
     }
 
@@ -139,7 +160,14 @@ impl Producer {
         *self.queue_ids.entry(TopicPartition { topic: topic.clone(), partition }).or_insert_with_key(|name| {
             let queue = PartitionQueue::new(Place::named(name.clone()), Duration::ZERO);
             let builder = BatchBuilder::new();
-            self.partitions.push(Partition { queue, builder, tags: Vec::new(), is_held: false, has_progressed: false });
+            self.partitions.push(Partition {
+                queue,
+                builder,
+                tags: Vec::new(),
+                is_held: false,
+                has_progressed: false,
+                end: 0,
+            });
             QueueId(self.partitions.len() - 1)
         })
     }
@@ -338,7 +366,11 @@ impl Producer {
         stored: OnStored<'_>,
     ) -> Result<(), ClientError> {
         use error_code::{CORRUPT_MESSAGE, TOPIC_AUTHORIZATION_FAILED};
-        let Partition { queue, has_progressed, .. } = &mut self.partitions[index];
+        if self.partitions[index].shows_truncation(&batch, &result) {
+            self.truncated.insert(self.partitions[index].name().clone());
+            self.partitions[index].end = 0;
+        }
+        let Partition { queue, has_progressed, end, .. } = &mut self.partitions[index];
         let error = result.as_ref().err().filter(|_| !queue.batches.has_failed()).map(|it| it.error.duplicate());
         let verdict = match result.map_or_else(Refusal::into_verdict, Verdict::Stored) {
             Verdict::OutOfSequence(_) if self.transactions.is_some() => Verdict::Postponed,
@@ -357,6 +389,7 @@ impl Producer {
         for (batch, result) in finished {
             if let Ok(base) = result {
                 *has_progressed = true;
+                *end = base.saturating_add(batch.count.into());
                 stored(queue.place.name.partition, base, batch.tags());
             } else {
                 let error = error.as_ref().expect("only its own refusal ends a tagged batch");
