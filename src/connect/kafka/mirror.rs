@@ -32,6 +32,9 @@ use crate::wire::protocol::error_code;
 
 /// The interval at which the source looks for new topics and partitions.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
+/// The time without records after which a leader may hold a fetch for longer, and that wait. Kafka's consumer waits as long.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+const IDLE_WAIT: Duration = Duration::from_millis(500);
 /// The pause after a partition's first failed fetch. It doubles up to [`DISCOVERY_INTERVAL`].
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The number of failed fetches in a row, about three seconds of them, that make a partition a problem.
@@ -52,6 +55,8 @@ pub(super) struct Mirror {
     fetched: VecDeque<(usize, Fetched)>,
     /// Whether the last fetch has advanced a partition.
     is_busy: bool,
+    /// The time from which the remote topics count as idle, unless records arrive.
+    idle_at: Deadline,
     has_seen_circle: bool,
     /// Whether the last poll had no problem to report.
     is_clean: bool,
@@ -118,6 +123,7 @@ impl Mirror {
             readers: Vec::new(),
             fetched: VecDeque::new(),
             is_busy: false,
+            idle_at: Deadline::after(IDLE_AFTER),
             has_seen_circle: false,
             is_clean: false,
             next_discovery: Deadline::after(Duration::ZERO),
@@ -257,7 +263,14 @@ impl Mirror {
             return Ok(());
         }
         // A leader without records must not delay the others.
-        let wait = if std::mem::take(&mut self.is_busy) { Duration::ZERO } else { wait };
+        let wait = if std::mem::take(&mut self.is_busy) {
+            self.idle_at = Deadline::after(IDLE_AFTER);
+            Duration::ZERO
+        } else if self.idle_at.left().is_none() {
+            IDLE_WAIT
+        } else {
+            wait
+        };
         for (index, result) in indexes.into_iter().zip(self.remote.client.fetch_partitions(&from, wait)) {
             let Some(result) = result else { continue };
             let reader = &mut self.readers[index];

@@ -230,9 +230,9 @@ fn every_idle_carrier_sends_few_requests() {
     with_each_carrier(|carrier| {
         let scene = Scene::after_ten_records(carrier);
         let (before, since) = (scene.hub.port.metrics().requests, Instant::now());
-        thread::sleep(Duration::from_secs(2)); // the time in which the requests are counted
+        thread::sleep(Duration::from_secs(6)); // the time in which the requests are counted
         let requests = scene.hub.port.metrics().requests - before;
-        assert!(requests <= 40 + 10 * since.elapsed().as_secs(), "{requests} requests");
+        assert!(requests <= 20 + 4 * since.elapsed().as_secs(), "{requests} requests");
     });
 }
 
