@@ -12,6 +12,7 @@ import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -53,9 +54,9 @@ def until(what, is_so):
         time.sleep(0.1)
 
 
-def serve(stack, program, directory, address, *options):
+def serve(stack, program, directory, address, *options, log=None):
     command = [program, "serve", "--dir", directory, "--listen", address, *options]
-    process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+    process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True))
     stack.callback(process.kill)
     assert any(line.startswith("listening") for line in process.stdout), f"{command} did not start"
     return process
@@ -319,15 +320,23 @@ def check_steering(address, is_supported):
 
 
 def check_released_backup(settings, seed, root):
-    """Checks that the release's tool backs up the upgraded cluster, unless that has a queue which it would copy wrongly."""
+    """Checks that the release's tool fails on queues that it would copy wrongly, and that only it raises an alert."""
 
     def backup(program, name):
         command = [program, "backup", "--cluster", seed, "--cluster-insecure", f"{root}/{name}"]
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
-    done = backup(RELEASED, "by-release")
+    def has_alert():
+        return any(b"upgrade the tool" in log.read_bytes() for log in Path(root).glob("*.log"))
+
+    done = backup(CURRENT, "by-current")
     assert done.returncode == 0, done
-    verify(f"{root}/by-release")
+    verify(f"{root}/by-current")
+    assert not has_alert()
+    # The share group has stored the outcomes of its jobs.
+    done = backup(RELEASED, "by-release")
+    assert done.returncode != 0 and "newer release" in done.stderr, done
+    until("the alert about the tool", has_alert)
     if NUMBER >= (0, 1, 3):
         return
     with share_consumer(settings, "spread", "plain") as consumer:
@@ -357,7 +366,8 @@ def upgrade_cluster():
 
         def start(program, at):
             options = ["--node", f"n{at}", "--cluster", peers[at], "--seeds", ",".join(peers[:3]), "--cluster-insecure"]
-            return serve(stack, program, f"{root}/{at}", listeners[at], *options)
+            with open(f"{root}/{at}.log", "ab") as log:
+                return serve(stack, program, f"{root}/{at}", listeners[at], *options, log=log)
 
         def settle():
             until("all nodes to be in sync", lambda: all(map(is_in_sync, clients)))

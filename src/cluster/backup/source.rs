@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::batch::BatchView;
+use crate::cluster::compat::FEATURE_LEVEL;
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, SnapshotPage};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, Fault, Request};
 use crate::cluster::raft::ShardId;
@@ -198,13 +199,14 @@ async fn fetch_snapshot(nodes: &Nodes, shard: ShardId) -> Result<ShardSnapshot> 
     let unsupported = |reason: &str| Error::Unsupported {
         what: format!("cannot back up shard {shard}: {reason}; all nodes must run a release with cluster backups"),
     };
-    // A node of 0.1.2 knows only the first form of the request.
-    let mut is_refused = false;
+    // Nodes of earlier releases refuse the newer forms of the request. An older form would make a newer node raise an alert.
+    let mut refusals = 0;
     loop {
         let from = bytes.len() as u64;
-        let request = Request::Client(match is_refused {
-            false => ClientRequest::CurrentSnapshot { shard, from },
-            true => ClientRequest::SnapshotForQueues { shard, from },
+        let request = Request::Client(match refusals {
+            0 => ClientRequest::SnapshotForLevel { shard, from, level: FEATURE_LEVEL },
+            1 => ClientRequest::SnapshotForQueues { shard, from },
+            _ => ClientRequest::CurrentSnapshot { shard, from },
         });
         let accept = |page: Result<SnapshotPage, Fault>| match page {
             Ok(page) => Some(Ok(page)),
@@ -214,7 +216,8 @@ async fn fetch_snapshot(nodes: &Nodes, shard: ShardId) -> Result<ShardSnapshot> 
         let way_out = "every shard needs a quorum, and its leader some free disk space; check the cluster's status";
         let page = nodes.call_any(shard, &request, BULK_TIMEOUT, late, accept).await;
         let page = page.map_err(|error| explain(error, "asking a shard's leader for the backup", way_out))?;
-        if page.is_err() && !std::mem::replace(&mut is_refused, true) {
+        if page.is_err() && refusals < 2 {
+            refusals += 1;
             continue;
         }
         let page = page?;

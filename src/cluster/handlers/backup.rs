@@ -45,23 +45,34 @@ pub(super) async fn current_snapshot(node: &Node, shard: ShardId, from: u64) -> 
     Ok(SnapshotPage { checksum: crc32fast::hash(&whole), is_last: bytes.len() == rest.len(), bytes })
 }
 
-/// The time of the last alert about a refused backup. The lock guards only this field.
+/// The time of the last alert about an old backup tool. The lock guards only this field.
 #[derive(Default)]
-struct LastRefusal(Mutex<Option<Instant>>);
+struct LastAlert(Mutex<Option<Instant>>);
 
-/// Returns the refusal for a backup tool that is too old, and raises an alert at most once a minute. That tool shows only a
-/// timeout, and usually runs unattended.
+/// Returns the refusal for a backup tool that would copy queues wrongly, and raises an alert.
 pub(super) fn refuse_old_tool(node: &Node) -> Fault {
     const REASON: &str = "the cluster has queues that need a backup tool of 0.1.3 or later";
-    let last = node.broker().extension(LastRefusal::default);
+    raise_alert(node, format!("a backup was refused, because {REASON}; upgrade the tool to the cluster's release"));
+    Fault::Refused(REASON.into())
+}
+
+/// Raises an alert if the cluster writes formats that a backup tool of feature level `level` cannot read.
+pub(super) fn report_old_tool(node: &Node, level: u32) {
+    if node.proposals().levels.feature_level() > Some(level) {
+        let problem = "a backup tool of an earlier release is in use, and fails on this release's queues and groups; upgrade the tool";
+        raise_alert(node, problem.into());
+    }
+}
+
+/// Raises at most one alert a minute. A backup tool usually runs unattended, so its own error may go unnoticed.
+fn raise_alert(node: &Node, problem: String) {
+    let last = node.broker().extension(LastAlert::default);
     let mut last = last.0.lock();
     if last.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
         *last = Some(Instant::now());
         drop(last);
-        let problem = format!("a backup was refused, because {REASON}; upgrade the tool");
         node.registry().context().alerts.raise(Alert::ClusterProblem { problem });
     }
-    Fault::Refused(REASON.into())
 }
 
 /// Removes the recent transaction markers, which a backup does not need and the tool of 0.1.2 cannot read.

@@ -15,7 +15,8 @@ use crate::broker::partition::atomic_batch::check_partition_batches;
 use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::metadata::Entry;
-use crate::cluster::handlers::backup::{current_snapshot, refuse_old_tool};
+use crate::cluster::compat::REPORT_LEVEL;
+use crate::cluster::handlers::backup::{current_snapshot, refuse_old_tool, report_old_tool};
 use crate::cluster::node::{Node, redirect};
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, FetchResponse, ITEMS_MAX, TopicListVersion};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, attempt_timeout, encode};
@@ -105,6 +106,13 @@ impl Node {
                 encode(&Err::<(), _>(refuse_old_tool(self)))
             }
             ClientRequest::CurrentSnapshot { shard, from } | ClientRequest::SnapshotForQueues { shard, from } => {
+                if is_backup || !is_member {
+                    report_old_tool(self, REPORT_LEVEL);
+                }
+                encode(&current_snapshot(self, shard, from).await)
+            }
+            ClientRequest::SnapshotForLevel { shard, from, level } => {
+                report_old_tool(self, level);
                 encode(&current_snapshot(self, shard, from).await)
             }
             ClientRequest::Status => encode(&ClusterStatus::of(self)),

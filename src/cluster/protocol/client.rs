@@ -48,6 +48,8 @@ pub(crate) enum ClientRequest {
     CurrentSnapshot { shard: ShardId, from: u64 },
     /// The same, from a client that follows BACKUP-5. A node that has such a queue refuses the other request.
     SnapshotForQueues { shard: ShardId, from: u64 },
+    /// The same, from a client that reads the stored formats of this feature level.
+    SnapshotForLevel { shard: ShardId, from: u64, level: u32 },
 }
 
 /// A part of an encoded shard snapshot.
