@@ -72,7 +72,16 @@ fn check_offsets(original: &Broker, copy: &Broker, start: impl Fn() -> Pipeline)
     let commit = |broker: &Broker, group, offset| {
         broker.group(group).set_offsets(&[(place.clone(), offset)], "").expect("committed")
     };
-    let committed = |group| copy.group(group).offsets().expect("offsets").first().map(|it| it.offset);
+    let offset = |group| copy.group(group).offsets().expect("offsets").first().map(|it| it.offset);
+    // Counts the records before a group's offset. The markers of transactions take offsets too.
+    let committed = |group| {
+        let (offset, mut count) = (offset(group)?, 0);
+        let mut reader = copy.reader(Start::Earliest).topics(["t"]).build().expect("a reader");
+        while let Some(batch) = reader.poll(std::time::Duration::ZERO).expect("polled") {
+            count += batch.iter().filter(|record| record.offset() < offset).count();
+        }
+        Some(count)
+    };
     original.topic("t").create().expect("a topic");
     (0..100).for_each(|batch| fill(original, 0, batch * 10..batch * 10 + 10));
     for (group, offset) in [("app.behind", 50), ("app.middle", 637), ("app.done", 1000), ("private", 500)] {
@@ -90,7 +99,7 @@ fn check_offsets(original: &Broker, copy: &Broker, start: impl Fn() -> Pipeline)
     finish(&pipeline);
     commit(original, "app.middle", 999);
     finish(&start());
-    assert_eq!(["app.middle", "app.behind"].map(committed), [Some(899), Some(700)]);
+    assert_eq!((committed("app.middle"), offset("app.behind")), (Some(899), Some(700)));
 }
 
 #[test]
