@@ -222,3 +222,17 @@ fn node_sees_what_the_owner_has_written_for_it() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn every_node_reads_the_record_that_it_has_just_sent() -> Result<()> {
+    for (at, node) in Machines::new().open_all(3).iter().enumerate() {
+        let topic = node.topic(&format!("own-{at}")).create()?;
+        let (mut producer, mut reader) = (topic.producer()?, topic.consumer(Start::Earliest).build()?);
+        for count in 1..=200 {
+            producer.produce_nowait(Record::new("paid"))?.wait()?;
+            assert!(count % 2 == 0 || topic.offsets(0)?.end == count, "node {at} lacks record {count}");
+            assert_eq!(reader.poll(Duration::ZERO)?.map(|batch| batch.len()), Some(1), "node {at}, record {count}");
+        }
+    }
+    Ok(())
+}

@@ -405,7 +405,10 @@ impl Topic {
         match start {
             Start::Offset(offset) if offset > partition.log().end() => knowledge.catch_up([partition.shard()]),
             Start::Earliest | Start::Offset(_) => Ok(()),
-            Start::Latest | Start::Timestamp(_) => knowledge.wait_for(partition.shard(), Freshness::Stale),
+            Start::Latest | Start::Timestamp(_) => {
+                knowledge.wait_for(partition.shard(), Freshness::Stale)?;
+                knowledge.see_own_writes([partition.shard()])
+            }
         }
     }
 

@@ -4,6 +4,7 @@
 //! broker that is not a node, everything here is current and nothing waits.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -16,6 +17,9 @@ use crate::ring::Notify;
 
 /// The interval at which a waiting call looks at the [`Freshness`] again.
 pub(crate) const FRESHNESS_CHECK: Duration = Duration::from_millis(10);
+
+/// The same for a node's own write, which its replica applies about a millisecond after the leader.
+const OWN_WRITE_CHECK: Duration = Duration::from_micros(250);
 
 /// What a node knows about its replica of a shard. Several shards together have the highest value among them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -48,6 +52,10 @@ pub(crate) enum IfCutOff {
 pub(crate) trait KnowledgeSource: Send + Sync + fmt::Debug {
     /// Returns the freshness of one shard, or of all together.
     fn freshness(&self, shard: Option<ShardKey>) -> Freshness;
+
+    /// Returns the Raft indexes from what a replica has applied to this node's last acknowledged write, unless there are none.
+    /// Without `shard`, it returns those of any replica.
+    fn unapplied_writes(&self, shard: Option<ShardKey>) -> Option<Range<u64>>;
 
     /// See [`Knowledge::lease`].
     fn lease(&self) -> Option<u64>;
@@ -128,6 +136,27 @@ impl Knowledge {
         while self.source_to_wait_for().is_some() && self.freshness([shard]) > accepted {
             deadline.get_or_insert_with(|| self.deadline()).left().ok_or_else(|| self.timeout_error())?;
             pause();
+        }
+        Ok(())
+    }
+
+    /// Blocks until the current replicas of `shards` have the records that were acknowledged to this node before the call.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`].
+    pub(crate) fn see_own_writes(&self, shards: impl IntoIterator<Item = ShardKey>) -> Result<()> {
+        let Some(source) = self.source_to_wait_for().filter(|source| source.unapplied_writes(None).is_some()) else {
+            return Ok(());
+        };
+        let target = |shard| Some((shard, source.unapplied_writes(Some(shard))?.end));
+        let deadline = self.deadline();
+        for (shard, target) in Vec::from_iter(shards.into_iter().filter_map(target)) {
+            while source.unapplied_writes(Some(shard)).is_some_and(|indexes| indexes.start < target)
+                && !self.freshness([shard]).is_cut_off()
+            {
+                deadline.left().ok_or_else(|| self.timeout_error())?;
+                Notify::new().wait_without_spinning(Deadline::after(OWN_WRITE_CHECK), || None::<()>);
+            }
         }
         Ok(())
     }

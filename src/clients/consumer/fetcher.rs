@@ -17,6 +17,7 @@ use crate::clients::reader::{Limits, PartitionReader};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;
+use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::epoch_history::EpochHistory;
@@ -735,11 +736,16 @@ impl Fetcher {
         if !self.is_suspended && knowledge.is_current() {
             return false;
         }
-        match knowledge.freshness(self.assigned.iter().filter(|it| !it.is_paused).map(|it| it.partition.shard())) {
+        match knowledge.freshness(self.shards()) {
             Freshness::Current => self.is_suspended,
             Freshness::Stale => false,
             Freshness::Unknown | Freshness::CatchingUp => true,
         }
+    }
+
+    /// Returns the shard of each partition that is not paused.
+    pub(crate) fn shards(&self) -> impl Iterator<Item = ShardKey> {
+        self.assigned.iter().filter(|it| !it.is_paused).map(|it| it.partition.shard())
     }
 
     fn known_lag(&self, assigned: &Assigned) -> u64 {

@@ -627,6 +627,7 @@ impl Consumer {
         let is_joining =
             self.joined.as_ref().is_some_and(|it| it.is_joining) && knowledge.freshness([]) != Freshness::Stale;
         if !is_joining && !self.fetcher.is_catching_up(knowledge) {
+            knowledge.see_own_writes(self.fetcher.shards())?;
             // The last records may have arrived since the last look.
             return Ok(self.wait(Deadline::after(Duration::ZERO)));
         }

@@ -1,5 +1,6 @@
 //! Keeps the [confirmation](crate::cluster::confirmation) of each shard up to date, and serves the calls that wait for it.
 
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -120,6 +121,16 @@ impl KnowledgeSource for NodeKnowledge {
     fn freshness(&self, shard: Option<ShardKey>) -> Freshness {
         let freshness = self.proposals.freshness(shard);
         if self.allows_stale_reads { freshness.min(Freshness::Stale) } else { freshness }
+    }
+
+    fn unapplied_writes(&self, key: Option<ShardKey>) -> Option<Range<u64>> {
+        let node = self.node.upgrade().filter(|_| !self.allows_stale_reads)?;
+        let wanted = key.map(|key| self.proposals.layout().shard_of(key));
+        node.shard_ids().filter(|shard| wanted.is_none_or(|wanted| wanted == *shard)).find_map(|shard| {
+            let queue = self.proposals.queue(shard);
+            let indexes = node.shard(shard).state.applied().index()..queue.acked_index();
+            (!indexes.is_empty() && !queue.is_remote()).then_some(indexes)
+        })
     }
 
     fn lease(&self) -> Option<u64> {
