@@ -98,6 +98,39 @@ fn describe(error: &Value) -> String {
     }
 }
 
+/// Returns whether an error or one of its causes is known to be about one document. The same statuses also come with errors
+/// of the index or the cluster, such as its limit of shards.
+fn blames_document(error: &Value) -> bool {
+    const TYPES: [&str; 11] = [
+        "date_time_parse_exception",
+        "document_missing_exception",
+        "document_parsing_exception",
+        "fail_processor_exception",
+        "json_parse_exception",
+        "mapper_parsing_exception",
+        "max_bytes_length_exceeded_exception",
+        "number_format_exception",
+        "strict_dynamic_mapping_exception",
+        "version_conflict_engine_exception",
+        "x_content_parse_exception",
+    ];
+    // These have the type `illegal_argument_exception`, like many others.
+    const REASONS: [&str; 8] = [
+        "can't merge a non object mapping",
+        "cannot be changed from type",
+        "do not match field value",
+        "DocValuesField",
+        "immense term",
+        "Limit of mapping depth",
+        "Limit of total fields",
+        "not present as part of path",
+    ];
+    std::iter::successors(Some(error), |error| error.get("caused_by")).any(|error| {
+        let reason = error["reason"].as_str().unwrap_or_default();
+        TYPES.iter().any(|kind| error["type"] == *kind) || REASONS.iter().any(|part| reason.contains(part))
+    })
+}
+
 /// Returns the verdict on each action, or `None` if `response` is not that of a bulk request. With `owns_ids`, a document
 /// that exists already is a repeat.
 pub(super) fn verdicts(response: &[u8], owns_ids: bool) -> Option<Vec<Verdict>> {
@@ -105,15 +138,12 @@ pub(super) fn verdicts(response: &[u8], owns_ids: bool) -> Option<Vec<Verdict>> 
         let (action, Item { status, error }) = item.pop_first()?;
         let cause = error.and_then(|error| serde_json::from_str::<Value>(error.get()).ok()).unwrap_or_default();
         let text = describe(&cause);
-        // These come with 400 or 404, but concern the whole index.
-        let is_index_error =
-            ["index_", "invalid_index", "invalid_alias", "validation_"].iter().any(|kind| text.starts_with(kind))
-                || ["no write index", "only write ops", "pipeline with id"].iter().any(|reason| text.contains(reason));
         Some(match status {
             200..300 => Verdict::Accepted,
             404 if action == "delete" && (error.is_none() || text.starts_with("index_not_found")) => Verdict::Accepted,
             409 if action == "create" && owns_ids => Verdict::Accepted,
-            400 | 404 | 409 | 413 | 422 if !is_index_error => Verdict::Bad(status, text),
+            413 => Verdict::Bad(status, text),
+            400 | 404 | 409 | 422 if blames_document(&cause) => Verdict::Bad(status, text),
             _ => Verdict::Retry(status, text),
         })
     };
@@ -134,4 +164,23 @@ pub(super) fn actions(body: &[u8]) -> Option<Vec<Range<usize>>> {
         start += line.len() + document;
     }
     Some(actions)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_error_about_the_document_makes_it_bad() {
+        for (kind, reason, is_bad) in [
+            ("illegal_argument_exception", "this action would add [2] total shards", false),
+            ("unheard_of_exception", "", false),
+            ("illegal_argument_exception", "mapper [a] cannot be changed from type [long] to [text]", true),
+            ("mapper_parsing_exception", "failed to parse", true),
+        ] {
+            let response = json!({"items": [{"create": {"status": 400, "error": {"type": kind, "reason": reason}}}]});
+            let verdicts = verdicts(response.to_string().as_bytes(), true).unwrap();
+            assert_eq!(matches!(verdicts[..], [Verdict::Bad(..)]), is_bad, "{kind}: {reason}");
+        }
+    }
 }

@@ -33,7 +33,7 @@ use crate::outbound::config::{TlsConfig, Verify};
 /// | Response | What the sink does |
 /// |---|---|
 /// | 2xx | Continues. |
-/// | 2xx with `errors` and `items`, from Elasticsearch's bulk API | Repeats the records whose result is 429, 5xx or an error of the index. One that is refused for its content is a bad record. |
+/// | 2xx with `errors` and `items`, from Elasticsearch's bulk API | A record whose error is known to blame its document is a bad record. Repeats the others that have failed. |
 /// | 413 | Posts the batch in halves. A single record that is too large is a bad record. |
 /// | [400 and 422](Self::bad_record_statuses) | Posts the batch in halves, until it has found the bad records. |
 /// | Any other, or none | Repeats the request with backoff, and not before `Retry-After` (at most an hour). |
