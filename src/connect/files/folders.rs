@@ -23,6 +23,23 @@ pub enum DateFolders {
 }
 
 impl DateFolders {
+    /// Returns the names of the columns that query engines make of the folders.
+    pub(super) fn columns(self) -> &'static [&'static str] {
+        match self {
+            Self::None => &[],
+            Self::Day => &["dt"],
+            Self::Hour => &["dt", "hr"],
+        }
+    }
+
+    /// Returns the problem if a folder hides one of `fields`. Query engines ignore the case of names.
+    pub(super) fn clash<'a>(self, mut fields: impl Iterator<Item = &'a String>) -> Option<String> {
+        let field = fields.find(|field| self.columns().iter().any(|column| column.eq_ignore_ascii_case(field)))?;
+        Some(format!(
+            "query engines read the date folder in place of the field {field:?}; rename the field, or change `date_folders`"
+        ))
+    }
+
     /// Returns the number of a timestamp's folder: its first hour since 1970.
     pub(super) fn period(self, timestamp: Timestamp) -> i64 {
         match self {

@@ -1,10 +1,14 @@
 //! The formats of the file sink.
 
+use std::collections::HashMap;
 use std::io::{self, Write};
+
+use serde::de::IgnoredAny;
 
 use crate::common::types::PartitionId;
 #[cfg(feature = "parquet")]
 use crate::connect::files::declared::Declared;
+use crate::connect::files::folders::DateFolders;
 #[cfg(feature = "parquet")]
 use crate::connect::files::parquet::{self, Layout};
 #[cfg(feature = "parquet")]
@@ -166,6 +170,36 @@ impl Encoder {
             }
             #[cfg(feature = "parquet")]
             _ => parquet::append(self.layout(), record, &mut topic.schema, buffer),
+        }
+    }
+
+    /// Returns the problem if one of `folders` hides a declared column.
+    pub(super) fn declared_clash(&self, folders: DateFolders) -> Option<String> {
+        #[cfg(feature = "parquet")]
+        return folders.clash(self.columns.iter().map(|(name, _)| name));
+        #[cfg(not(feature = "parquet"))]
+        None
+    }
+
+    /// Returns the problem if one of `folders` hides a field of the buffered `rows`.
+    pub(super) fn clash(&self, folders: DateFolders, topic: &TopicState, rows: &[u8]) -> Option<String> {
+        match self.format {
+            _ if folders == DateFolders::None => None,
+            FileFormat::Text => None,
+            FileFormat::JsonLines(_) => {
+                // Most lines need not be parsed.
+                let is_column =
+                    |name: &[u8]| folders.columns().iter().any(|it| it.as_bytes().eq_ignore_ascii_case(name));
+                let lines =
+                    rows.split(|byte| *byte == b'\n').filter(|line| line.split(|byte| *byte == b'"').any(is_column));
+                lines
+                    .flat_map(serde_json::from_slice::<HashMap<String, IgnoredAny>>)
+                    .find_map(|object| folders.clash(object.keys()))
+            }
+            #[cfg(feature = "parquet")]
+            _ if !self.columns.is_empty() => self.declared_clash(folders),
+            #[cfg(feature = "parquet")]
+            _ => folders.clash(topic.schema.columns().iter().map(|(name, _)| name)),
         }
     }
 

@@ -130,7 +130,8 @@ impl FileSink {
     }
 
     /// Sorts records into folders by their timestamps. If the records of a range have several dates, each folder gets its
-    /// own in a file with the name of the whole range. Default: none.
+    /// own in a file with the name of the whole range. A field with the name of a folder, `dt` or `hr`, raises an alert.
+    /// Default: none.
     #[must_use]
     pub fn date_folders(mut self, folders: DateFolders) -> Self {
         self.options.folders = folders;
@@ -264,6 +265,9 @@ impl Sink for FileSink {
     }
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {
+        if let Some(clash) = self.options.encoder.declared_clash(self.options.folders) {
+            return Err(ConnectorError::fatal(clash));
+        }
         self.connect(pipeline, None).map(drop)
     }
 

@@ -84,6 +84,8 @@ pub(super) struct Writer {
     buffered: u64,
     /// The record that is being added.
     row: Vec<u8>,
+    /// The topics with a field that a date folder hides, each with its problem.
+    clashes: SortedMap<TopicName, String>,
     /// The topic whose folder the target has refused. The lock guards only this field.
     pub(super) failed_topic: Mutex<Option<TopicId>>,
 }
@@ -119,7 +121,18 @@ impl Writer {
         target.clean(None);
         let context = context.clone();
         let (buffers, row, failed_topic) = Default::default();
-        Ok(Self { context, target, options, limit, state, buffers, buffered: 0, row, failed_topic })
+        Ok(Self {
+            context,
+            target,
+            options,
+            limit,
+            state,
+            buffers,
+            buffered: 0,
+            row,
+            clashes: SortedMap::new(),
+            failed_topic,
+        })
     }
 
     /// Returns the offsets at which the sink continues.
@@ -333,6 +346,12 @@ impl Writer {
             return Ok(None);
         };
         self.buffered -= bytes;
+        if !self.clashes.contains_key(&at.0)
+            && let Some(clash) = parts.values().find_map(|rows| encoder.clash(*folders, topic, rows))
+        {
+            self.clashes.insert(at.0.clone(), format!("in the files of {}, {clash}", at.0));
+            self.context.control.set_problems("date folders", self.clashes.values().cloned());
+        }
         let encode =
             |(period, rows)| Ok((folders.path(period), encoder.encode((at.0.as_str(), partition), topic, rows)?));
         let mut parts = parts.into_iter().map(encode).collect::<Result<Vec<_>, ConnectorError>>()?;

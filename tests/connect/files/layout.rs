@@ -102,3 +102,21 @@ fn text_archive_has_the_lines_as_they_were() {
     assert!(name.ends_with(".log"), "{name}");
     assert_eq!(fs::read(lake.path().join("orders").join(name)).unwrap(), b"a \"b\"\ncaf\xe9\n");
 }
+
+#[test]
+fn field_that_a_date_folder_hides_is_reported() {
+    let formats = [
+        FileFormat::default(),
+        #[cfg(feature = "parquet")]
+        FileFormat::Parquet,
+    ];
+    for format in formats {
+        let (lake, broker) = (tempdir().unwrap(), Broker::in_memory().unwrap());
+        let mut alerts = broker.alerts().unwrap();
+        let records = [r#"{"inner":{"dt":1},"unit":"dt"}"#, r#"{"HR":142}"#].map(Record::new);
+        broker.topic("orders").create().unwrap().producer().unwrap().send_batch(&records).unwrap();
+        drain(&broker, FileSink::directory(lake.path()).format(format).date_folders(DateFolders::Hour));
+        let alert = alerts.recv_timeout(crate::support::LONG).unwrap().expect("an alert").to_string();
+        assert!(alert.contains("in place of the field \"HR\""), "{alert}");
+    }
+}
