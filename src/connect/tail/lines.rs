@@ -245,11 +245,12 @@ fn emit_lines(
             break;
         }
     }
-    let is_over = is_file_end || ending == Ending::Pause && !records.has_partial();
+    let is_over =
+        is_file_end || ending == Ending::Pause && records.has_whole() || ending == Ending::Goal && records.is_held_up();
     if is_over && (!out.is_full() || used == bytes.len()) || records.refusal.is_some() {
         records.flush(out)?;
     }
-    file.holds_record = !records.is_empty() && !records.has_partial();
+    file.holds_record = records.has_whole();
     if !records.is_empty() {
         (used, file.expecting, file.unterminated) = settled;
     }

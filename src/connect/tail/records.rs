@@ -22,6 +22,8 @@ const BYTE_HEADER: &str = "hw-byte";
 /// and the most records that wait for that.
 const INTERLEAVED_MS: i64 = 100;
 const INTERLEAVED_MAX: usize = 1000;
+/// How long, by the times in the log, an unfinished line may hold up the lines of a busy other stream.
+const UNFINISHED_MS: i64 = 5000;
 
 /// A record of several lines or parts.
 struct Joined {
@@ -31,7 +33,7 @@ struct Joined {
     time: Option<Timestamp>,
     last_time: Option<Timestamp>,
     is_partial: bool,
-    /// The position of its last line.
+    /// The position of its last line. That of an unfinished line is just after all others, so they can be stored first.
     at: u128,
     /// The reason why it is bad.
     problem: Option<String>,
@@ -66,6 +68,18 @@ impl<'a> Records<'a> {
     /// Returns whether a line waits for its other parts.
     pub(super) fn has_partial(&self) -> bool {
         self.open.iter().any(|record| record.is_partial)
+    }
+
+    /// Returns whether a record has only whole lines, and so need not wait for more once the file is idle.
+    pub(super) fn has_whole(&self) -> bool {
+        self.open.iter().any(|record| !record.is_partial)
+    }
+
+    /// Returns whether an unfinished line has held up others for so long that it must be cut.
+    pub(super) fn is_held_up(&self) -> bool {
+        let oldest = self.open.iter().filter(|record| !record.is_partial).filter_map(|record| record.last_time).min();
+        let newest = self.open.iter().filter_map(|record| record.last_time).max();
+        self.has_partial() && oldest.zip(newest).is_some_and(|(oldest, newest)| newest.0 - oldest.0 > UNFINISHED_MS)
     }
 
     /// Emits a record that is one line. `line` is its text before any conversion.
@@ -170,10 +184,16 @@ impl<'a> Records<'a> {
             }),
         }
         self.open_bytes += size;
+        // A line of a container is longer than the number of its streams, so these positions are free.
+        let mut was_cut = false;
+        for (record, at) in self.open.iter_mut().filter(|record| record.is_partial).zip(at + 1..) {
+            record.at = at;
+            was_cut |= out.is_marked(SourcePosition { stream: self.stream, at });
+        }
         // If an earlier run has ended a record here because the file was idle, it must end here again.
         let is_complete =
             self.options.multiline_start.is_none() || out.is_marked(SourcePosition { stream: self.stream, at });
-        if is_complete && !self.has_partial() {
+        if was_cut || is_complete && !self.has_partial() {
             self.flush(out)?;
         }
         Ok(is_first)

@@ -264,7 +264,8 @@ impl TailSource {
 
     /// Joins lines into records, such as a message and its stack trace. A record starts at each line that matches the
     /// [regular expression](https://docs.rs/regex) `pattern`, and has the lines up to the next, with LF between them.
-    /// A record ends with its file. If its line goes on in the next file, it gets the header `hw-cut`.
+    /// A record ends with its file. If its line goes on in the next file, it gets the header `hw-cut`. So does a container's
+    /// unfinished line once it has held up the other stream for `multiline_wait`, or for five seconds in a busy file.
     ///
     /// ```
     /// use headwater::connect::tail::TailSource;

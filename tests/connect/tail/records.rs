@@ -222,3 +222,15 @@ fn guess_about_separators_raises_an_alert() {
     assert_eq!(logs.run(logs.source("a.csv").format(TailFormat::Csv))[1], r#"{"id":2,"count":1250}"#);
     alerts_until(&mut alerts, "is read as a whole number (see `decimal`)");
 }
+
+#[test]
+fn unfinished_line_does_not_hold_up_the_other_stream() {
+    let logs = Logs::new();
+    let source = || logs.source("0.log").format(TailFormat::Cri).multiline_wait(std::time::Duration::ZERO);
+    logs.append("0.log", "2030-01-07T12:00:00Z stdout P loading\n2030-01-07T12:00:01Z stderr F error\n");
+    assert_eq!(logs.run(crashing(source())), ["error", "loading"]);
+    logs.append("0.log", "2030-01-07T12:00:02Z stdout F done\n");
+    assert_eq!(logs.run(source()), ["done"]);
+    let is_cut = Vec::from_iter(records(&logs.broker, "logs").iter().map(|record| header(record, "hw-cut").is_some()));
+    assert_eq!(is_cut, [false, true, false]);
+}
