@@ -35,7 +35,7 @@ impl Registry {
         };
         let Some(known) = self.entries.get(&former.entry.target).filter(is_its_copy) else { return Ok(Some(refused)) };
         let (mut entry, target) = (Self::claim(store, known)?, route.entry.target.clone());
-        if entry.target != target {
+        if !S::is_same_table(&entry.target, &target) {
             let ids = store.table_ids(&[&entry.target, &target])?;
             let mut rename = |store: &mut S, route: &mut Route<S::Table>, _: &mut Entry| {
                 store.reload(&mut former.table)?;

@@ -93,6 +93,11 @@ pub(crate) trait Store {
     /// The definition of a table, which may not exist.
     type Table;
 
+    /// Returns whether two names mean the same table in the target.
+    fn is_same_table(one: &str, other: &str) -> bool {
+        one == other
+    }
+
     /// Returns a source table as `headwater_tables` has it.
     fn label(source: &SourceTable) -> String;
 

@@ -78,6 +78,10 @@ impl Store for Database {
 
     type Table = Replica;
 
+    fn is_same_table(one: &str, other: &str) -> bool {
+        one.eq_ignore_ascii_case(other)
+    }
+
     fn label(source: &SourceTable) -> String {
         serde_json::json!(source).to_string()
     }

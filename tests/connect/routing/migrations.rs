@@ -48,6 +48,8 @@ fn renames_copy_no_table(rig: &mut Rig) {
     let copy = Copy::start(rig, "CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a'), (2, 'b')");
     for sql in [
         "ALTER TABLE t RENAME v TO w",
+        r#"ALTER TABLE t RENAME TO "T""#,
+        r#"ALTER TABLE "T" RENAME TO t"#,
         "ALTER TABLE t RENAME TO u",
         "UPDATE u SET w = 'c' WHERE id = 2; ALTER TABLE u RENAME id TO k; INSERT INTO u VALUES (3, 'd')",
         "ALTER TABLE u RENAME w TO x; ALTER TABLE u RENAME TO t",
