@@ -12,7 +12,6 @@ import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -54,9 +53,9 @@ def until(what, is_so):
         time.sleep(0.1)
 
 
-def serve(stack, program, directory, address, *options, log=None):
+def serve(stack, program, directory, address, *options):
     command = [program, "serve", "--dir", directory, "--listen", address, *options]
-    process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True))
+    process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
     stack.callback(process.kill)
     assert any(line.startswith("listening") for line in process.stdout), f"{command} did not start"
     return process
@@ -319,15 +318,19 @@ def check_steering(address, is_supported):
     until("steering to work" if is_supported else "steering to be refused", is_as_expected)
 
 
-def check_released_backup(settings, seed, root):
+def check_released_backup(settings, seed, root, nodes):
     """Checks that the release's tool fails on queues that it would copy wrongly, and that only it raises an alert."""
 
     def backup(program, name):
         command = [program, "backup", "--cluster", seed, "--cluster-insecure", f"{root}/{name}"]
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
+    printed = []
+    for node in nodes:
+        threading.Thread(target=printed.extend, args=[node.stdout], daemon=True).start()
+
     def has_alert():
-        return any(b"upgrade the tool" in log.read_bytes() for log in Path(root).glob("*.log"))
+        return any("upgrade the tool" in line for line in printed)
 
     done = backup(CURRENT, "by-current")
     assert done.returncode == 0, done
@@ -366,8 +369,7 @@ def upgrade_cluster():
 
         def start(program, at):
             options = ["--node", f"n{at}", "--cluster", peers[at], "--seeds", ",".join(peers[:3]), "--cluster-insecure"]
-            with open(f"{root}/{at}.log", "ab") as log:
-                return serve(stack, program, f"{root}/{at}", listeners[at], *options, log=log)
+            return serve(stack, program, f"{root}/{at}", listeners[at], *options)
 
         def settle():
             until("all nodes to be in sync", lambda: all(map(is_in_sync, clients)))
@@ -395,7 +397,7 @@ def upgrade_cluster():
                     check_steering(clients[at], is_supported=at == 2 or NUMBER >= (0, 1, 3))
         if NUMBER >= (0, 1, 2):
             workload.write()
-            check_released_backup(workload.settings, peers[0], root)
+            check_released_backup(workload.settings, peers[0], root, nodes)
         if sharers:
             sharers.check_job_options(clients[0])
         # The upgraded cluster splits its shards for new nodes, and keeps its release's replication factor.
