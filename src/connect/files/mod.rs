@@ -11,8 +11,8 @@ mod parquet;
 #[cfg(feature = "parquet")]
 mod restore;
 mod state;
-mod format;
 mod folders;
+mod format;
 mod target;
 mod directory;
 #[cfg(feature = "s3")]
