@@ -172,7 +172,7 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// `ack_with` needs `Write` on the topics that it appends to. Creating the dead-letter topic needs `Create`, and raising its
 /// size limit for a large job needs `AlterConfigs`. If either is denied after `build`, failed jobs stay in the queue, which
-/// raises [`Alert::QueueProblem`](crate::Alert::QueueProblem).
+/// raises [`Alert::QueueProblem`].
 ///
 /// # In a cluster
 ///
@@ -208,7 +208,7 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// | The client closes its broker | The jobs that it holds are released, and their deliveries do not count |
 /// | The client dies, or the connection of its heartbeats breaks | Its jobs are delivered again as after a crash: within about a second, or after 15 s of silence |
 /// | A job keeps crashing its worker | After a second crash, the interrupted jobs run one by one, and that `Broker::connect` gets no other job of the queue, for at most one visibility timeout. Other queues and processes do not wait, so a job that crashes the broker also interrupts theirs |
-/// | The broker restarts, or the queue moves to another node | The handle raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) and opens a new session. Jobs that were running are delivered again, and settling them fails with [`Error::DeliveryExpired`] |
+/// | The broker restarts, or the queue moves to another node | The handle raises [`Alert::QueueProblem`] and opens a new session. Jobs that were running are delivered again, and settling them fails with [`Error::DeliveryExpired`] |
 /// | The broker does not respond | The handle raises that alert. Calls fail with [`Error::Timeout`] after the request timeout, even a `take` with a shorter one. An ack that has timed out may have taken effect. A worker keeps trying |
 /// | An application opens the queue on another node | The queue moves there, unless the application on any node already uses it |
 ///
@@ -578,7 +578,7 @@ impl Queue {
     /// number of records that were sent since the last take. In a cluster, a job that was just sent may not count yet.
     ///
     /// A remote handle asks its broker, and a node the queue's owner, which blocks. If that fails or there is no quorum, it raises
-    /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and returns the previous metrics, with at least one ready or
+    /// [`Alert::QueueProblem`] and returns the previous metrics, with at least one ready or
     /// unfinished job. [`try_metrics`](Self::try_metrics) returns the error instead.
     pub fn metrics(&self) -> QueueMetrics {
         self.context().knowledge.check_connected().and_then(|()| self.try_metrics()).unwrap_or_else(|error| {
