@@ -290,6 +290,11 @@ impl Program<'_> {
         wait_until("the marker", || topic.offsets(0).is_ok_and(|log| log.end > before + count));
         assert_eq!(topic.offsets(0)?.end, before + count + 1, "after {:#?}", self.results);
         self.note("transaction", outcome(read_all(&mut late, &topic)));
+        // Another node learns that the transaction is complete just after it has received the marker.
+        let first = partition_of(&name, 0);
+        wait_until("the last stable offset", || {
+            late.seek_to(&first, Start::Latest).is_ok_and(|end| end > before + count)
+        });
         Ok(())
     }
 
