@@ -19,6 +19,8 @@ const UNIQUE_FOR: &str = "headwater.job.unique_for"; // F-53
 const UNIQUE_UNTIL: &str = "headwater.job.unique_until"; // F-53
 /// The header of a record that only the named queue runs, whatever its ID. A redrive writes it.
 pub(crate) const QUEUE: &str = "headwater.job.queue"; // F-53
+/// The header that names the dead letter from which a redrive has made a record.
+pub(crate) const LETTER: &str = "headwater.job.letter"; // F-53
 const FINISHED: &str = "finished"; // F-53
 
 /// How long an ID drops duplicates after its job is due, unless the job says otherwise.

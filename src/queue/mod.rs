@@ -26,6 +26,7 @@ pub(crate) mod open_queue;
 mod missed;
 pub(crate) mod catch_up;
 pub(crate) mod control;
+mod resend;
 mod redrive;
 pub(crate) mod suspects;
 mod active;

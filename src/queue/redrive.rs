@@ -3,9 +3,7 @@
 //! A redriven job returns as a parked job at its own offset, with a copy of its record. The topic does not change, so no
 //! other reader sees the job again. Only if that offset is not the job's any more, it is sent as a new record.
 
-use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
-use crate::common::record::Header;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Timestamp, TopicName};
 use crate::queue::access::Access;
@@ -14,11 +12,11 @@ use crate::queue::control::Redrive;
 #[cfg(feature = "network")]
 use crate::queue::job_info::JobState;
 use crate::queue::job_info::{JobAction, JobKey};
-use crate::queue::job_options::{self, JobHeaders};
+use crate::queue::job_options::JobHeaders;
 use crate::queue::open_queue::OpenQueue;
 #[cfg(feature = "network")]
 use crate::queue::partition::commit::CommitPolicy;
-use crate::queue::partition::dead_letter::{LetterId, Letters, REASON, copy_of, header, job_of, origin, removing};
+use crate::queue::partition::dead_letter::{LetterId, Letters, REASON, header, job_of, origin, removing};
 use crate::queue::partition::intake::state_limit_error;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::state::QueuePartition;
@@ -52,8 +50,9 @@ impl Control<'_> {
                 for line in self.lines {
                     while self.queue.write_dead_letters(line, None, REDRIVE_BATCH_MAX)? {}
                 }
-                caught_up
-                    .remove_letters(max, how, |_, letters| caught_up.resend(letters, how).map(|()| (Vec::new(), true)))
+                caught_up.remove_letters(max, how, |row, letters| {
+                    caught_up.resend(row, letters, how).map(|()| (Vec::new(), true))
+                })
             }
         }
     }
@@ -246,7 +245,7 @@ impl CaughtUp<'_> {
         }
         let resent = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Offset));
         let resent = Vec::from_iter(resent.map(|(index, _)| letters[*index].clone()));
-        self.resend(&resent, Redrive::InPlace).map(|()| obstacles)
+        self.resend(row, &resent, Redrive::InPlace).map(|()| obstacles)
     }
 
     /// Copies `jobs` to the job store, and parks them in `line`. Returns those that cannot return there now.
@@ -269,43 +268,6 @@ impl CaughtUp<'_> {
         drop(only_writer);
         self.queue.changed.notify_all();
         Ok(refused.into_iter().map(|(at, obstacle)| (jobs[at].index, obstacle)).collect())
-    }
-
-    /// Sends the jobs of `letters` as new records to their topics and partitions, or to the queue's first topic if theirs is not
-    /// the queue's any more. A header can keep other queues from running them.
-    fn resend(&self, letters: &[JobRecord], how: Redrive) -> Result<()> {
-        let jobs = letters.iter().map(|letter| {
-            let (topic, partition, _) = origin(&letter.view()).unwrap_or_default();
-            Ok((topic, partition, job_of(letter)?.0))
-        });
-        let jobs = jobs.collect::<Result<Vec<_>>>()?;
-        let queue = self.queue.membership.group();
-        for (at, first) in self.firsts().enumerate() {
-            let topic = first.topic();
-            let keeps_identity = how == Redrive::InPlace && first.may_steer();
-            let is_for_topic = |name| name == topic.name().as_str() || (at == 0 && self.find_line(name, 0).is_none());
-            let (mut records, mut bytes) = (Vec::new(), 0);
-            for (_, partition, job) in jobs.iter().filter(|(name, ..)| is_for_topic(name)) {
-                let mut record = copy_of(&job.view());
-                // With its delay, the job would wait again. An older node would drop it as a duplicate of itself. Invalid
-                // options all stay: the job has never waited, and would run too early without them.
-                let is_valid = JobHeaders::parse(&job.view()).is_ok();
-                let is_kept =
-                    |name| name == job_options::PRIORITY || (keeps_identity && job_options::is_about_id(name));
-                record.headers.retain(|it| !is_valid || !it.name.starts_with(job_options::PREFIX) || is_kept(it.name));
-                record.headers.extend(
-                    keeps_identity.then_some(Header { name: job_options::QUEUE, value: Some(queue.as_bytes()) }),
-                );
-                record.partition = Some(*partition).filter(|partition| *partition < topic.partition_count());
-                records.push(record);
-                bytes += job.size();
-            }
-            if !records.is_empty() {
-                topic.producer_builder().acks(Acks::Synced).build()?.send_batch(&records).map_err(Error::from)?;
-                Access::Redrive.charge(&self.queue.context, self.caller, topic.name(), bytes);
-            }
-        }
-        Ok(())
     }
 }
 

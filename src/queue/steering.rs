@@ -90,7 +90,7 @@ impl Queue {
     /// deleted, the record goes to the queue's first topic.
     ///
     /// The queue remembers which dead letters it has redriven. They stay in the dead-letter topic until its retention
-    /// deletes them. A crash during the call loses no job, and can repeat only one that is sent as a new record.
+    /// deletes them. A crash during the call neither loses nor repeats a job.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic, or its
@@ -105,7 +105,7 @@ impl Queue {
     /// [`redrive`](Self::redrive) did before release 0.1.3.
     ///
     /// The records get the current timestamp, and keep only the priority among their options. Other queues and groups see them
-    /// too. A crash during the call can send some twice, but loses none. The job of a topic that no consumer
+    /// too. Each has the header `headwater.job.letter`, so that a crash cannot make the queue send it twice. The job of a topic that no consumer
     /// reads goes to the handle's first topic, or from a remote handle to its own.
     ///
     /// # Errors

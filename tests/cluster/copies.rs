@@ -236,3 +236,38 @@ fn every_node_reads_the_record_that_it_has_just_sent() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn every_death_has_one_letter_although_writes_time_out_and_arrive_later() -> Result<()> {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    let machines = Machines::new();
+    drop(machines.open_all(3));
+    let open = |at| machines.open_as(at, machines.cluster(at).request_timeout(Duration::from_secs(2)));
+    let nodes = [0, 1, 2].map(open);
+    crate::placement::until_spread(&nodes);
+    send(&nodes[0], 200)?;
+    let queue = mailers(&nodes[0])?;
+    let is_stalled = Arc::new(AtomicBool::new(false));
+    for disk in &machines.disks {
+        let is_stalled = Arc::clone(&is_stalled);
+        disk.on_operation(move |_, _| until("the disk to go on", || !is_stalled.load(Ordering::Relaxed)));
+    }
+    let dead = nodes[0].topic("dead").open()?;
+    let reject_all = || {
+        while !queue.try_metrics().is_ok_and(|it| it.unfinished() == 0 && it.dead_waiting == 0) {
+            drop(queue.take(Duration::from_millis(50)).map(|job| job.map(Delivery::reject)));
+        }
+    };
+    std::thread::scope(|scope| {
+        (0..8).for_each(|_| drop(scope.spawn(reject_all)));
+        until("some letters", || dead.offsets(0).is_ok_and(|it| it.end > 0));
+        is_stalled.store(true, Ordering::Relaxed);
+        std::thread::sleep(Duration::from_secs(5)); // longer than the request timeout
+        is_stalled.store(false, Ordering::Relaxed);
+    });
+    until("all letters", || dead.offsets(0).is_ok_and(|it| it.end >= 200));
+    assert_eq!(dead.offsets(0)?, 0..200);
+    Ok(())
+}

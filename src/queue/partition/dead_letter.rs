@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::encoded_len;
 use crate::broker::auth::caller::Caller;
@@ -14,9 +15,11 @@ use crate::common::config::{Acks, OpenMode, SEGMENT_BYTES_MAX, Start, TopicConfi
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, RecordView};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
+use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::queue::access::{check_create, check_enlarge};
 use crate::queue::job_options::JobHeaders;
+use crate::queue::partition::append_once::append_once;
 use crate::queue::partition::reader::{Read, Reader};
 use crate::queue::store::dead_jobs::{DeadJob, LetterPlace};
 use crate::queue::store::failure::{Reason, shorten};
@@ -42,6 +45,8 @@ const PREFIX: &str = "headwater.dead.";
 const VISIT_BYTES: usize = 4 << 20;
 /// The number of letters that a search reads at once.
 const SEARCH_LETTERS: usize = 1024;
+/// How long a letter waits for those before it. Without a quorum, each of them takes a request timeout.
+const TURN_WAIT: Duration = Duration::from_secs(2);
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
 const DEAD_LETTER_HEADER_BYTES: u32 = 2 << 10;
 
@@ -57,6 +62,8 @@ pub(crate) struct DeadLetters {
     config: TopicConfig,
     /// The open dead-letter topic. The lock is also held while the topic is opened.
     opened: Mutex<Option<Arc<Opened>>>,
+    /// Held while a letter is appended in a cluster, so that the queue's conditional appends do not defeat each other.
+    turn: Mutex<()>,
 }
 
 /// The open dead-letter topic and its producer. Replaced if the topic is deleted.
@@ -72,6 +79,14 @@ pub(crate) struct DeadLetter<'a> {
     pub(crate) deliveries: u32,
     pub(crate) reason: Reason,
     pub(crate) error: Option<String>,
+}
+
+impl DeadLetter<'_> {
+    /// Returns whether `stored` is a letter of this job.
+    fn is(&self, stored: &JobRecord) -> bool {
+        origin(&stored.view()) == Some((self.from.topic.as_str(), self.from.partition, self.record.offset()))
+            && job_of(stored).is_ok_and(|(job, _)| is_same_job(&job, &self.record))
+    }
 }
 
 /// The row of a partition of the dead-letter topic, and the offset of a letter there.
@@ -107,6 +122,7 @@ impl DeadLetters {
             caller,
             config,
             opened: Mutex::default(),
+            turn: Mutex::default(),
         }
     }
 
@@ -153,10 +169,11 @@ impl DeadLetters {
 
     /// Copies a job to the dead-letter topic and waits until the copy is on disk. The copy gets the current time as its
     /// timestamp, so it is kept for the topic's full retention period. Calls `before_write` with the end of the letter's partition,
-    /// if the queue tracks the letters there.
+    /// if the queue tracks the letters there. `earlier` is what the last attempt has passed to it.
     pub(crate) fn send(
         &self,
         letter: &DeadLetter<'_>,
+        earlier: Option<LetterPlace>,
         before_write: impl FnOnce(Option<LetterPlace>) -> Result<()>,
     ) -> Result<LetterPlace> {
         let DeadLetter { from, record, deliveries, reason, error } = letter;
@@ -178,7 +195,20 @@ impl DeadLetters {
         self.make_room(&opened.topic, encoded_len(&copy))?;
         let partition = opened.topic.partition(from.partition % opened.topic.partition_count())?;
         let end = end_of(partition)?;
-        before_write(self.track(partition, end)?.then_some(end))?;
+        let is_tracked = self.track(partition, end)?;
+        if partition.is_replicated() {
+            // The letter of an earlier attempt can still arrive.
+            let from = earlier.filter(|it| (it.topic, it.partition) == (end.topic, end.partition)).unwrap_or(end);
+            before_write(is_tracked.then_some(from))?;
+            let _turn = runtime_thread::blocking(|| self.turn.try_lock_for(TURN_WAIT));
+            let is_copy =
+                |stored: &JobRecord, _: &Record<'_>| is_from(&stored.view(), &self.queue) && letter.is(stored);
+            return Ok(LetterPlace {
+                offset: append_once(&opened.topic, partition, from.offset, vec![copy], is_copy)?,
+                ..end
+            });
+        }
+        before_write(is_tracked.then_some(end))?;
         copy.partition = Some(end.partition);
         Ok(LetterPlace { offset: opened.producer.clone().produce(copy)?.offset, ..end })
     }
@@ -212,14 +242,9 @@ impl DeadLetters {
     pub(crate) fn find_written(&self, letter: &DeadLetter<'_>, from: LetterPlace) -> Result<Option<LetterPlace>> {
         let Some(topic) = self.existing()?.filter(|topic| topic.id() == from.topic) else { return Ok(None) };
         let Ok(partition) = topic.partition(from.partition) else { return Ok(None) };
-        let position = (letter.from.topic.as_str(), letter.from.partition, letter.record.offset());
-        let is_meant = |other: &&JobRecord| {
-            origin(&other.view()) == Some(position)
-                && job_of(other).is_ok_and(|(job, _)| is_same_job(&job, &letter.record))
-        };
         let mut found = None;
         let read = self.read(partition, from.offset..end_of(partition)?.offset, SEARCH_LETTERS, &mut |records, _| {
-            found = records.iter().find(is_meant).map(|it| LetterPlace { offset: it.offset(), ..from });
+            found = records.iter().find(|other| letter.is(other)).map(|it| LetterPlace { offset: it.offset(), ..from });
             Ok(if found.is_some() { 0 } else { SEARCH_LETTERS })
         });
         match read {
@@ -352,7 +377,7 @@ fn end_of(partition: &Partition) -> Result<LetterPlace> {
     Ok(LetterPlace { topic, partition, offset })
 }
 
-fn entry_of(letter: &RecordView<'_>) -> DeadJob {
+pub(crate) fn entry_of(letter: &RecordView<'_>) -> DeadJob {
     DeadJob::new(letter.offset(), origin(letter).unwrap_or_default(), JobHeaders::id_of(letter))
 }
 

@@ -80,7 +80,7 @@ impl<'a> Deaths<'a> {
         {
             return Ok(found);
         }
-        death.topic.send(&death.letter, |letter_from| {
+        death.topic.send(&death.letter, earlier, |letter_from| {
             if (letter_from.is_none() && !self.may_steer()) || seeded_bug!("queue_writes_letter_before_death") {
                 return Ok(());
             }

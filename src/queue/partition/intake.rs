@@ -13,6 +13,8 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName};
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::commit::IDS_SYNC_DELAY;
+use crate::queue::partition::dead_letter::removing;
+use crate::queue::partition::letter_mark::LetterMark;
 use crate::queue::partition::reader::{Read, Reader, wait_for_arrival};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
 use crate::queue::store::endings::{Ending, JobOutcome};
@@ -20,7 +22,7 @@ use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
-use crate::queue::store::state_record::StateUpdate;
+use crate::queue::store::state_record::{Key, StateUpdate};
 use crate::queue::store::stored_state::StoredState;
 
 /// Maximum number of records in one read. Their updates fit into one record of the changelog, which a crash keeps or
@@ -266,6 +268,24 @@ impl Intake<'_> {
         })
     }
 
+    /// Ends the dead jobs that a redrive has sent again as some of `records`, unless the redrive has done so itself.
+    fn end_dead_jobs<'r>(&self, jobs: &mut Jobs, records: impl Iterator<Item = &'r JobRecord>) -> Result<()> {
+        let mut letters = Vec::new();
+        for LetterMark { place, position_hash } in records.filter_map(|record| LetterMark::of(&record.view())) {
+            let key = Key { queue: self.queue.clone(), topic: place.topic, partition: place.partition };
+            let job = self.table.read(|state| state.row(&key)?.dead.get(place.offset));
+            if job.is_some_and(|job| job.hashes[0] == position_hash) {
+                letters.push((self.table.row(&key), place.offset));
+            }
+        }
+        if !letters.is_empty() {
+            let end = self.table.update_rows(|state| removing(state, &letters))?;
+            // As for an ID, the committed offset must not pass these records until that is durable.
+            jobs.unsynced_ids.push_back((jobs.scanned, end));
+        }
+        Ok(())
+    }
+
     /// Drops the duplicates among `records`, and parks those that wait or have a priority. The records are the next ones
     /// of the log, and end before `position`. Returns `false` if that has to wait: until this node knows the others'
     /// releases, or until the state has room. If the caller `may_refuse` them, jobs without room are failed instead.
@@ -283,7 +303,8 @@ impl Intake<'_> {
         if position <= jobs.scanned || jobs.is_closed {
             return Ok(!jobs.is_closed);
         }
-        let new = records.iter().filter(|record| record.offset() >= jobs.scanned);
+        let new = records[records.partition_point(|record| record.offset() < jobs.scanned)..].iter();
+        self.end_dead_jobs(jobs, new.clone())?;
         let options = new.filter_map(|record| Some((record, JobHeaders::parse(&record.view()).ok()?)));
         let options = options
             .filter(|(record, options)| *options != JobHeaders::default() && !jobs.state.is_done(record.offset()));

@@ -194,3 +194,27 @@ fn dead_job_outlasts_a_new_dead_letter_topic_but_not_its_success_after_a_reset()
     assert_eq!(queue.peek(JobFilter::new(JobState::Dead))?, []);
     Ok(())
 }
+
+#[test]
+fn redrive_as_new_sends_each_job_once_whenever_the_power_fails() -> Result<()> {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let queue = with_jobs(&broker, 3);
+    (0..3).try_for_each(|_| take(&queue).reject())?;
+    let images = Arc::new(Mutex::new(Vec::new()));
+    let taken = Arc::clone(&images);
+    fs.on_operation(move |fs, _| taken.lock().expect("not poisoned").extend((0..4).map(|seed| fs.crash(seed))));
+    assert_eq!(queue.redrive_as_new(9)?, 3);
+    fs.on_operation(|_, _| {});
+    let images = std::mem::take(&mut *images.lock().expect("not poisoned"));
+    assert!(images.len() >= 8);
+    for (image, works_first) in images.iter().flat_map(|image| [(image.kill(), true), (image.kill(), false)]) {
+        let broker = open(&image, &clock);
+        let queue = mailers(&broker).build()?;
+        let early = if works_first { run_all(&queue) } else { Vec::new() };
+        queue.redrive_as_new(9)?;
+        assert_eq!([early, run_all(&queue)].concat(), numbered(0..3));
+        assert_eq!(broker.topic("orders").open()?.offsets(0)?, 0..6);
+    }
+    Ok(())
+}
