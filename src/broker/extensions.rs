@@ -14,6 +14,10 @@ pub(crate) trait BrokerService: Any + Send + Sync {
     /// Lets the service finish its work while the broker is still open, and blocks until then or until `deadline`.
     /// Called before a blocking close.
     fn drain(&self, _deadline: Deadline) {}
+    /// Returns whether an async close drains the service too. The service must then limit the wait itself.
+    fn always_drains(&self) -> bool {
+        false
+    }
     /// Lets the service finish its work when the last clone of the broker is dropped, before any service is stopped.
     fn before_drop(&self) {}
     /// Signals the service to stop. Called when the broker starts to close, and when its last clone is dropped. It must

@@ -21,7 +21,8 @@ impl Broker {
     /// are appended and all partitions are fsynced, so the next open needs no recovery.
     ///
     /// [Pipelines](crate::connect) first get half of `timeout`, and at most 10 s, to commit and stop. Overdue
-    /// [housekeeping](crate::BrokerBuilder::housekeeping_interval) gets the rest of that time.
+    /// [housekeeping](crate::BrokerBuilder::housekeeping_interval) gets the rest of that time. A cluster node uses up to 5 s of it to
+    /// let other processes finish the jobs of its queues.
     ///
     /// The directory and the listeners' addresses are free when this returns `Ok`. The broker's threads end and its files
     /// are closed even if other handles still exist. Threads exit shortly after the call returns.
@@ -66,9 +67,12 @@ impl Broker {
     /// Returns the errors of [`close`](Self::close), except for the timeout.
     pub async fn close_async(self) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
-        if self.registry.context().maintenance.is_overdue() {
+        let mut to_drain = self.services.services();
+        to_drain.retain(|service| service.always_drains());
+        if !to_drain.is_empty() || self.registry.context().maintenance.is_overdue() {
             let this = self.clone();
             let catch_up_and_close = move || {
+                to_drain.iter().for_each(|service| service.drain(Deadline::never()));
                 housekeep_if_overdue(this.registry.context(), Deadline::never());
                 this.begin_close();
             };

@@ -510,6 +510,20 @@ impl QueueTransport for RunningNode {
 }
 
 impl BrokerService for RunningNode {
+    fn drain(&self, deadline: Deadline) {
+        if self.always_drains() {
+            self.node.broker().extension(QueueRegistry::default).drain(deadline);
+        }
+    }
+
+    fn always_drains(&self) -> bool {
+        self.queue_links.get().is_some()
+    }
+
+    fn before_drop(&self) {
+        crate::platform::runtime_thread::blocking(|| self.drain(Deadline::never()));
+    }
+
     fn end(&self) {
         self.node.proposals().close_failures().begin();
     }

@@ -142,6 +142,27 @@ impl QueueRegistry {
         broker.service(|| ReleaseOnClose(queues));
     }
 
+    /// Lets the workers of other processes finish their jobs before this node stops, because the next owner would deliver those
+    /// again. Their takes wait meanwhile. Blocks until `deadline` at most.
+    #[cfg(feature = "network")]
+    pub(crate) fn drain(&self, deadline: Deadline) {
+        /// Less than the others need to replace a node that was killed.
+        const DRAIN_MAX: Duration = Duration::from_secs(5);
+
+        let deadline = deadline.earlier(Deadline::after(DRAIN_MAX));
+        // SeqCst: pairs with the load in a session's take, which has cloned `busy_sessions` before.
+        self.open_queues().for_each(|queue| queue.is_draining.store(true, crate::platform::sync::Ordering::SeqCst));
+        let is_busy = |queue: Arc<OpenQueue>| {
+            Arc::strong_count(&queue.busy_sessions) > 1
+                && queue.context.check_open().is_ok()
+                && !queue.is_lost()
+                && !queue.context.role().is_cut_off()
+        };
+        while deadline.left().is_some() && self.open_queues().any(is_busy) {
+            pause();
+        }
+    }
+
     /// [Gives up](OpenQueue::give_up) all queues of a node that stops, and opens no more. Blocks briefly.
     pub(crate) fn retire(&self) {
         self.is_retired.get_or_init(|| ());

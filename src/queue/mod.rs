@@ -181,7 +181,8 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// others forward to it, each through a [session](#workers-on-other-hosts) on the cluster port. When the owner stops, another
 /// node with a handle takes over. Calls wait for that within the node's request timeout, even a `take` with a shorter one.
 ///
-/// The jobs that were running are then delivered again, and the two runs can overlap. After an orderly stop, their
+/// An orderly stop first gives the jobs that other processes run up to 5 s to finish. A job that is still running when the queue
+/// moves is delivered again, and its handler is told to stop, so the two runs can overlap. After an orderly stop, such
 /// deliveries do not count. A plain [`ack`](Delivery::ack) or a handler's `Ok(())` still finishes such a job, unless
 /// [`is_cancelled`](Delivery::is_cancelled) has reported its loss.
 /// Other settlements fail with [`Error::DeliveryExpired`] or a retriable error.

@@ -71,6 +71,10 @@ pub(crate) struct OpenQueue {
     is_denial_reported: AtomicBool,
     /// Whether this node has begun to [give the queue up](Self::give_up).
     pub(super) is_given_up: AtomicBool,
+    /// Whether this node is about to stop, and gives no more jobs to sessions.
+    pub(crate) is_draining: AtomicBool,
+    /// Each session holds a clone while it has jobs, or is taking or settling some.
+    pub(crate) busy_sessions: Arc<()>,
 }
 
 /// A typed worker that is running.
@@ -143,6 +147,8 @@ impl OpenQueue {
             is_store_failing: AtomicBool::new(false),
             is_denial_reported: AtomicBool::new(false),
             is_given_up: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
+            busy_sessions: Arc::default(),
             counters: Arc::new(Counters {
                 delivered: Counter::new(),
                 acked: Counter::new(),

@@ -76,7 +76,7 @@ impl Lane<'_> {
     /// Sends `calls` until each has an answer or an error.
     fn answer(&mut self, mut calls: Vec<Submitted>) {
         let session = self.session;
-        let deadline = calls.last().map_or_else(Deadline::never, |latest| latest.deadline);
+        let mut deadline = calls.last().map_or_else(Deadline::never, |latest| latest.deadline);
         let fail =
             |calls: Vec<Submitted>, error: Error| calls.iter().for_each(|it| it.pending.complete(Err(error.clone())));
         loop {
@@ -98,9 +98,17 @@ impl Lane<'_> {
                     for (submitted, answer) in answered {
                         match self.convert(id, answer) {
                             Some(answer) => submitted.pending.complete(answer),
-                            None if deadline.left().is_none() => submitted.pending.complete(Err(session.timed_out())),
+                            None if submitted.deadline.left().is_none() => {
+                                submitted.pending.complete(Err(session.timed_out()))
+                            }
                             None => calls.push(submitted),
                         }
+                    }
+                    if !calls.is_empty() {
+                        // Only quick calls are postponed. The broker may be waiting for a settlement that is queued behind them.
+                        let queued = &mut session.state.lock().backlogs[Kind::Quick as usize].calls;
+                        calls.extend(queued.drain(..QUICK_CALLS_MAX.saturating_sub(calls.len()).min(queued.len())));
+                        deadline = calls.last().map_or(deadline, |latest| latest.deadline);
                     }
                 }
                 Ok(Outcome::Lost { is_certain }) => {

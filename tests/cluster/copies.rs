@@ -271,3 +271,27 @@ fn every_death_has_one_letter_although_writes_time_out_and_arrive_later() -> Res
     assert_eq!(dead.offsets(0)?, 0..200);
     Ok(())
 }
+
+#[test]
+fn orderly_stop_of_the_owner_lets_other_nodes_settle_their_jobs() -> Result<()> {
+    for how in ["close", "close_async", "drop"] {
+        let mut nodes = Machines::new().open_all(3);
+        send(&nodes[0], 3)?;
+        let queues = nodes.iter().map(mailers).collect::<Result<Vec<_>, _>>()?;
+        let [acked, deferred] = [take(&queues[1])?, take(&queues[1])?];
+        let owner = nodes.remove(0);
+        let stop = std::thread::spawn(move || match how {
+            "close" => owner.close(TIMEOUT).expect("closed"),
+            "drop" => drop(owner),
+            _ => tokio::runtime::Runtime::new().expect("a runtime").block_on(owner.close_async()).expect("closed"),
+        });
+        std::thread::sleep(Duration::from_millis(500)); // the length of the jobs
+        let queue = queues[1].clone();
+        let next = std::thread::spawn(move || take(&queue).map(|job| job.offset()));
+        acked.ack_with(AtomicBatch::new()).context(how)?;
+        deferred.release(TIMEOUT).context(how)?;
+        stop.join().expect("no panic");
+        assert_eq!(next.join().expect("no panic")?, 2, "{how}");
+    }
+    Ok(())
+}

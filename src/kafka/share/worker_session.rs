@@ -15,6 +15,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::kafka::share::task::TaskContext;
 use crate::platform::runtime_thread;
+use crate::platform::sync::Ordering;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::ack_all::append_acks;
@@ -59,6 +60,8 @@ pub(super) struct WorkerSession {
 struct State {
     /// The deliveries by number.
     held: SortedMap<u64, Delivery>,
+    /// Keeps a node that stops waiting, while there are any.
+    busy: Option<Arc<()>>,
     next_number: u64,
     /// The size of the last job that was taken, from which the next take estimates how many fit into a reply.
     job_bytes: usize,
@@ -131,6 +134,7 @@ impl WorkerSession {
     ) -> Self {
         let state = State {
             held: SortedMap::new(),
+            busy: None,
             next_number: 0,
             job_bytes: 1,
             lanes: Default::default(),
@@ -251,6 +255,7 @@ impl WorkerSession {
             let error = Error::InvalidConfig { setting: "lane", value: lane.to_string(), limit };
             return WorkerReply::Failed(CallError::from(error));
         }
+        let busy = Arc::clone(&self.shared.queue.busy_sessions);
         let Some(Applied { mut answers, acks, end }) =
             task.block_on_work(|| self.apply_once(lane, sequence, calls)).await
         else {
@@ -274,6 +279,7 @@ impl WorkerSession {
                 return WorkerReply::Lost { is_certain: false };
             }
         }
+        drop(busy);
         if answers.iter().all(|answer| matches!(answer, WorkerAnswer::Postponed)) {
             // The client asks again at once.
             task.completes(FRESHNESS_CHECK, std::future::pending()).await;
@@ -288,7 +294,9 @@ impl WorkerSession {
             lane => return lane.applied.clone().filter(|_| lane.sequence == sequence),
         }
         let applied = self.apply(calls);
-        let lane = &mut self.state.lock().lanes[lane];
+        let mut state = self.state.lock();
+        state.busy = (!state.held.is_empty()).then(|| Arc::clone(&self.shared.queue.busy_sessions));
+        let lane = &mut state.lanes[lane];
         if lane.sequence == sequence {
             lane.applied = Some(applied.clone());
         }
@@ -317,6 +325,10 @@ impl WorkerSession {
         for call in calls {
             let answer = match call {
                 WorkerCall::Take { .. } if bytes >= REPLY_BYTES_MAX => Ok(WorkerAnswer::Postponed),
+                // SeqCst: pairs with the store in `QueueRegistry::drain`.
+                WorkerCall::Take { .. } if self.shared.queue.is_draining.load(Ordering::SeqCst) => {
+                    Ok(WorkerAnswer::Postponed)
+                }
                 WorkerCall::Take { max, lock } => self.take(*max, *lock, &mut bytes),
                 WorkerCall::Settle(number, settlement) => match (self.remove(*number), settlement) {
                     (None, _) => Ok(WorkerAnswer::Expired),
