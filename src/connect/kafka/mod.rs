@@ -30,6 +30,7 @@ mod config;
 mod socket;
 mod remote;
 mod remote_offsets;
+mod receipts;
 mod via;
 mod groups;
 mod group_rounds;

@@ -19,6 +19,7 @@ use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, Topic
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
 use crate::connect::kafka::expiry::{AgeLimit, Expiries};
 use crate::connect::kafka::group_rounds::{Direction, GroupCarrier};
+use crate::connect::kafka::receipts::{Receipts, report_truncation};
 use crate::connect::kafka::remote::{Remote, check_distinct, not_open, quick_retries};
 use crate::connect::kafka::remote_offsets::RemoteOffsets;
 use crate::connect::kafka::settings::to_copy;
@@ -126,6 +127,8 @@ struct Outbox {
     committed: SortedMap<TopicIdPartition, Offset>,
     /// The number of records that were left out because they would circle.
     circling: u64,
+    /// Set if the producer has no transactions.
+    receipts: Option<Receipts>,
 }
 
 /// A sink between `open` and `close`.
@@ -364,6 +367,16 @@ impl KafkaSink {
         })
     }
 
+    /// Does the work that follows each commit, and that an idle sink does from time to time.
+    fn do_upkeep(&mut self) -> Result<(), ConnectorError> {
+        let context = &self.session.as_ref().ok_or_else(not_open)?.context;
+        self.expiries.show(context);
+        if let Some(receipts) = &mut self.outbox.receipts {
+            receipts.save_if_due(context, &self.outbox.producer);
+        }
+        self.carry_groups()
+    }
+
     fn carry_groups(&mut self) -> Result<(), ConnectorError> {
         let session = self.session.as_mut().ok_or_else(not_open)?;
         if !session.groups.is_due(&session.context) {
@@ -395,7 +408,10 @@ impl KafkaSink {
         // If another cluster node has run the pipeline in between, the old batches would follow newer records.
         let has_moved = |(place, old)| committed.get(place).is_some_and(|new| new != old);
         if outbox.taken.is_empty() || outbox.committed.iter().any(has_moved) {
-            *outbox = Outbox::new(self.options.compression, None);
+            *outbox = Outbox {
+                receipts: Some(Receipts::load(&session.context)?),
+                ..Outbox::new(self.options.compression, None)
+            };
         }
         let highest: SortedMap<_, _> = outbox.producer.waiting().map(|it| (it.topic.clone(), it.partition)).collect();
         for (topic, partition) in highest {
@@ -459,6 +475,9 @@ impl Options {
             self.find_or_create(&mut session.remote, &topic, local.partition_count(), &Vec::from_iter(settings))?;
         let id = session.remote.retry(|client| Ok(client.topic_metadata(&topic)?.id))?;
         check_distinct(&topic, id, Some(local.id()))?;
+        if let Some(receipts) = &mut outbox.receipts {
+            receipts.check(&session.context, &mut session.remote, &topic)?;
+        }
         let hop = self.has_via_header.then(|| Hop::new(&session.context, local.id(), id)).transpose()?;
         let queues = (0..count).map(|partition| outbox.producer.queue(&topic, partition)).collect();
         let keeps_partitions = !self.partitions_by_key && count >= local.partition_count();
@@ -499,7 +518,14 @@ impl Outbox {
         };
         let mut producer = Producer::new(codec, transactions);
         producer.is_patient = true;
-        Self { producer, taken: Vec::new(), indexes: SortedMap::new(), committed: SortedMap::new(), circling: 0 }
+        Self {
+            producer,
+            taken: Vec::new(),
+            indexes: SortedMap::new(),
+            committed: SortedMap::new(),
+            circling: 0,
+            receipts: None,
+        }
     }
 
     /// Gives the producer those `records` of one local partition that it has not had yet.
@@ -561,10 +587,7 @@ impl Outbox {
                         None,
                     ));
                 }
-                session.context.control.count_gap(format!(
-                    "the remote partition {partition} lacks records that it has acknowledged, so it was restored, truncated or \
-                     created again; reset the pipeline to forward them again"
-                ));
+                report_truncation(&session.context, &partition);
             }
             let is_done = self.producer.rejected.is_empty();
             while let Some(((index, offset), error)) = self.producer.rejected.front() {
@@ -663,8 +686,7 @@ impl Sink for KafkaSink {
         if session.routes_expire.left().is_none() {
             (session.routes, session.routes_expire) = (SortedMap::new(), Deadline::after(ROUTE_AGE_MAX));
         }
-        self.expiries.show(&session.context);
-        self.carry_groups()
+        self.do_upkeep()
     }
 
     fn wants_commit(&self, uncommitted: &Uncommitted) -> bool {
@@ -672,8 +694,7 @@ impl Sink for KafkaSink {
     }
 
     fn idle(&mut self, _: Start) -> Result<(), ConnectorError> {
-        self.expiries.show(&self.session.as_ref().ok_or_else(not_open)?.context);
-        self.carry_groups()
+        self.do_upkeep()
     }
 
     fn write_records_max(&self) -> usize {
@@ -688,6 +709,9 @@ impl Sink for KafkaSink {
         let Some(mut session) = self.session.take() else { return };
         self.transaction_size.failed(self.failed_topic.is_none());
         self.outbox.producer.disconnect();
+        if let Some(receipts) = &mut self.outbox.receipts {
+            receipts.save(&session.context, &self.outbox.producer);
+        }
         self.outbox.committed = session.context.ownership.committed();
         // An open transaction blocks remote consumers. But a batch that arrived after this abort would begin one that
         // nothing ends. The next `open` or the timeout aborts with a new epoch, which keeps such a batch out.

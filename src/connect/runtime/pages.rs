@@ -2,6 +2,7 @@
 //!
 //! A source writes a page before the checkpoint that refers to it, and deletes it after a durable checkpoint has stopped
 //! doing so. A page has a random ID and never changes, so an instance that has lost the pipeline can only leave garbage.
+//! A Kafka sink numbers its pages and overwrites them, because outdated ones do no harm there.
 
 use std::sync::Arc;
 
@@ -91,7 +92,7 @@ impl Pages {
     ///
     /// # Errors
     /// Those of [`StateStore::change`].
-    #[cfg(feature = "files")]
+    #[cfg(any(feature = "files", feature = "kafka"))]
     pub(in crate::connect) fn put(&self, id: u64, page: Arc<[u8]>) -> Result<()> {
         self.store.change(|_| Ok(vec![((self.pipeline.clone(), id), Some(Arc::clone(&page)))]))
     }

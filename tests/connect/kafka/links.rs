@@ -213,6 +213,25 @@ fn no_carrier_skips_records_after_a_restore() {
 }
 
 #[test]
+fn stopped_sink_reports_a_restore_but_not_a_restart() {
+    for (directory, others, kept, gaps) in [("hub", 120, 20, 0), ("backup", 101, 10, 1), ("backup", 120, 10, 1)] {
+        for carrier in [Carrier::Sink, Carrier::ExactlyOnceSink] {
+            let mut scene = Scene::after_ten_records(carrier);
+            scene.transfer.carry(&scene.hub, 10..20, 0..20);
+            let End::Pipeline(sink) = &scene.transfer.end else { unreachable!() };
+            finish(sink);
+            scene.hub.broker.clone().close(LONG).unwrap();
+            scene.hub = scene.open(directory);
+            send(&scene.hub.broker, 0, (100..others).map(kilobyte));
+            let sink = if carrier == Carrier::Sink { scene.hub.sink() } else { scene.hub.sink().exactly_once() };
+            scene.transfer.end = End::Pipeline(forward(&scene.transfer.local, sink));
+            scene.transfer.carry(&scene.hub, 20..30, (0..kept).chain(100..others).chain(20..30));
+            assert_eq!(scene.transfer.local.pipelines()[0].gaps, gaps, "{carrier:?} on {directory}");
+        }
+    }
+}
+
+#[test]
 fn every_carrier_leaves_a_deposed_leader() {
     with_each_carrier(|carrier| {
         let mut scene = Scene::after_ten_records(carrier);

@@ -12,6 +12,7 @@ use super::partition_queue::{PartitionQueue, Verdict};
 use super::request::{BatchResult, Refusal};
 use super::send_queue::Queued;
 use super::window::RequestWindow;
+use crate::batch::BatchView;
 use crate::batch::{BatchBuilder, Compression, HEADER_LEN, encoded_len};
 use crate::common::error::Error;
 use crate::common::record::Record;
@@ -78,8 +79,15 @@ struct Partition {
     is_held: bool,
     /// Whether the broker has acknowledged a batch with the current producer ID.
     has_progressed: bool,
-    /// The offset after the last acknowledged batch.
-    end: Offset,
+    acknowledged: LastBatch,
+}
+
+/// The last batch that a partition has acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct LastBatch {
+    /// The offset after it, or 0 if there is none.
+    pub(crate) end: Offset,
+    pub(crate) producer_id: i64,
 }
 
 impl Partition {
@@ -101,7 +109,7 @@ impl Partition {
         match result {
             _ if batches.has_failed() => false,
             // An old broker tells no offset for a duplicate.
-            Ok(base) => *base < self.end && !(*base == 0 && batch.is_in_doubt),
+            Ok(base) => *base < self.acknowledged.end && !(*base == 0 && batch.is_in_doubt),
             // A restarted Kafka also says this about a batch that it has stored, if another one follows that.
             Err(refusal) => {
                 refusal.error.code() == Some(error_code::OUT_OF_ORDER_SEQUENCE_NUMBER)
@@ -166,7 +174,7 @@ impl Producer {
                 tags: Vec::new(),
                 is_held: false,
                 has_progressed: false,
-                end: 0,
+                acknowledged: LastBatch::default(),
             });
             QueueId(self.partitions.len() - 1)
         })
@@ -189,6 +197,12 @@ impl Producer {
     /// Returns the partitions that have unacknowledged batches, unless those are held.
     pub(crate) fn waiting(&self) -> impl Iterator<Item = &TopicPartition> {
         self.partitions.iter().filter(|it| !it.queue.batches.is_empty() && !it.is_held).map(Partition::name)
+    }
+
+    /// Returns the last batch of each partition that has acknowledged one.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn acknowledged(&self) -> impl Iterator<Item = (&TopicPartition, LastBatch)> {
+        self.partitions.iter().map(|it| (it.name(), it.acknowledged)).filter(|(_, last)| last.end > 0)
     }
 
     /// Sends the queued records. Returns early if a record is [rejected](Self::rejected).
@@ -368,9 +382,9 @@ impl Producer {
         use error_code::{CORRUPT_MESSAGE, TOPIC_AUTHORIZATION_FAILED};
         if self.partitions[index].shows_truncation(&batch, &result) {
             self.truncated.insert(self.partitions[index].name().clone());
-            self.partitions[index].end = 0;
+            self.partitions[index].acknowledged = LastBatch::default();
         }
-        let Partition { queue, has_progressed, end, .. } = &mut self.partitions[index];
+        let Partition { queue, has_progressed, acknowledged, .. } = &mut self.partitions[index];
         let error = result.as_ref().err().filter(|_| !queue.batches.has_failed()).map(|it| it.error.duplicate());
         let verdict = match result.map_or_else(Refusal::into_verdict, Verdict::Stored) {
             Verdict::OutOfSequence(_) if self.transactions.is_some() => Verdict::Postponed,
@@ -389,7 +403,11 @@ impl Producer {
         for (batch, result) in finished {
             if let Ok(base) = result {
                 *has_progressed = true;
-                *end = base.saturating_add(batch.count.into());
+                // An old broker tells no offset for a duplicate.
+                if base >= acknowledged.end {
+                    let producer_id = BatchView::parse(batch.bytes()).map_or(-1, |batch| batch.header().producer_id);
+                    *acknowledged = LastBatch { end: base.saturating_add(batch.count.into()), producer_id };
+                }
                 stored(queue.place.name.partition, base, batch.tags());
             } else {
                 let error = error.as_ref().expect("only its own refusal ends a tagged batch");
