@@ -182,6 +182,7 @@ pub use runtime::context::Context;
 pub use runtime::dead_letter::OnBadRecord;
 pub use runtime::emitter::Emitter;
 pub use runtime::error::ConnectorError;
+pub use runtime::fingerprint::Fingerprint;
 pub use runtime::pipeline::Pipeline;
 pub use runtime::position::{CONTINUES_HEADER, Checkpoint, SinkOffset, SourcePosition};
 pub use runtime::secret::Secret;

@@ -107,6 +107,10 @@ impl Directory {
 }
 
 impl Target for Directory {
+    fn has_file(&self, directory: &str, prefix: &str) -> bool {
+        Disk.list(&self.root.join(directory)).is_ok_and(|names| names.iter().any(|name| name.starts_with(prefix)))
+    }
+
     fn begin(&self, batch: u64) -> Result<(), ConnectorError> {
         let create = create_directory(&self.root).and_then(|()| File::create_new(self.marker(batch)));
         create.map(drop).map_err(|error| failed(&self.root, &error))

@@ -227,6 +227,10 @@ impl S3Client {
         Err(this.refused(&response))
     }
 
+    fn key_of(&self, name: &str) -> String {
+        format!("{}/{name}", self.settings.prefix.trim_matches('/')).trim_start_matches('/').into()
+    }
+
     /// Sends a signed request for the object `name` below the prefix.
     fn send(
         &self,
@@ -236,8 +240,7 @@ impl S3Client {
         body: &[u8],
     ) -> Result<Response<Vec<u8>>, ConnectorError> {
         let (credentials, bucket) = (self.settings.credentials()?, &self.bucket);
-        let object = format!("{}/{name}", self.settings.prefix.trim_matches('/'));
-        let (keys, object) = (Some(&credentials), object.trim_start_matches('/'));
+        let (keys, object) = (Some(&credentials), &self.key_of(name));
         let (client, url) = match method {
             Method::PUT => {
                 let mut put = bucket.put_object(keys, object);
@@ -305,6 +308,18 @@ fn tag(object: &Response<Vec<u8>>) -> Option<(u64, &str)> {
 }
 
 impl Target for S3Client {
+    fn has_file(&self, directory: &str, prefix: &str) -> bool {
+        let Ok(credentials) = self.settings.credentials() else { return false };
+        // This is ListObjectsV2. The library's own action needs an XML parser.
+        let mut list = self.bucket.get_object(Some(&credentials), "");
+        list.query_mut().insert("list-type", "2");
+        list.query_mut().insert("prefix", self.key_of(&format!("{directory}/{prefix}")));
+        let Ok(request) = Request::get(list.sign(SIGNATURE_LIFETIME).as_str()).body(&[][..]) else { return false };
+        self.lookups
+            .send(request, 0)
+            .is_ok_and(|response| String::from_utf8_lossy(response.body()).contains("<Contents>"))
+    }
+
     fn publish(&self, file: &Part<'_>, content: &[u8], is_repeat: bool) -> Result<Publication, ConnectorError> {
         let (name, checksum) =
             (format!("{}/{}", file.directory, file.plan.name), STANDARD.encode(Md5::digest(content)));

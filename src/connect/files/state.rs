@@ -56,9 +56,20 @@ pub(super) struct PlannedFile {
 impl PlannedFile {
     /// Returns the parts of the range, one for each folder.
     pub(super) fn parts<'a>(&'a self, topic: &str) -> impl Iterator<Item = Part<'a>> {
-        let directories = Vec::from_iter(self.folders.iter().map(|folder| format!("{topic}/{folder}")));
-        let directories = if directories.is_empty() { vec![topic.into()] } else { directories };
-        (self.index..).zip(directories).map(|(index, directory)| Part { directory, plan: self, index })
+        (self.index..).zip(directories(topic, &self.folders)).map(|(index, directory)| Part {
+            directory,
+            plan: self,
+            index,
+        })
+    }
+}
+
+/// Returns the paths of a topic's `folders` below the target's root, or without folders that of the topic.
+pub(super) fn directories(topic: &str, folders: &[String]) -> Vec<String> {
+    if folders.is_empty() {
+        vec![topic.into()]
+    } else {
+        folders.iter().map(|folder| format!("{topic}/{folder}")).collect()
     }
 }
 

@@ -40,6 +40,9 @@ pub(super) trait Target: Send + Sync {
     /// Finishes an interrupted `publish` if it can.
     fn recover(&self, file: &Part<'_>) -> Result<Publication, ConnectorError>;
 
+    /// Returns whether `directory` is known to have a file whose name starts with `prefix`.
+    fn has_file(&self, directory: &str, prefix: &str) -> bool;
+
     /// Deletes what is left of a batch, or with `None` of all batches. What it cannot delete stays for the next time.
     fn clean(&self, _batch: Option<u64>) {}
 }

@@ -19,7 +19,7 @@ use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::connect::files::folders::DateFolders;
 use crate::connect::files::format::Encoder;
 use crate::connect::files::size_limit::SizeLimit;
-use crate::connect::files::state::{PlannedFile, State, TopicState};
+use crate::connect::files::state::{PlannedFile, State, TopicState, directories};
 use crate::connect::files::target::{Publication, Target};
 use crate::connect::parallel::in_parallel;
 use crate::connect::runtime::context::Context;
@@ -86,6 +86,10 @@ pub(super) struct Writer {
     row: Vec<u8>,
     /// The topics with a field that a date folder hides, each with its problem.
     clashes: SortedMap<TopicName, String>,
+    /// The series that an earlier run has begun. The target may have more of their files than a restored broker knows.
+    inherited: SortedSet<String>,
+    /// The partitions for which the target was asked about that.
+    compared: SortedSet<Partition>,
     /// The topic whose folder the target has refused. The lock guards only this field.
     pub(super) failed_topic: Mutex<Option<TopicId>>,
 }
@@ -126,6 +130,8 @@ impl Writer {
             target,
             options,
             limit,
+            inherited: state.topics.values().map(|topic| topic.series.clone()).collect(),
+            compared: SortedSet::new(),
             state,
             buffers,
             buffered: 0,
@@ -372,6 +378,18 @@ impl Writer {
                 )));
             }
             None => {
+                let prefix = format!("{}-{partition:05}-{first:020}-", topic.series);
+                if self.inherited.contains(&topic.series)
+                    && self.compared.insert(at.clone())
+                    && directories(at.0.as_str(), &folders).iter().any(|it| self.target.has_file(it, &prefix))
+                {
+                    topic.series = next_series(&topic.series, &self.context);
+                    self.context.control.count_gap(format!(
+                        "{} has a file {prefix}… that the broker does not know, perhaps because it was restored from a backup; the \
+                         sink continues with the series {}, which may repeat records",
+                        at.0, topic.series
+                    ));
+                }
                 (format!("{}-{partition:05}-{first:020}-{last:020}{}", topic.series, encoder.extension()), last, None)
             }
         };

@@ -16,11 +16,11 @@ pub(super) const RESULT_BYTES_MAX: u64 = 8 << 10;
 /// The longest ID of a document.
 const ID_BYTES_MAX: usize = 512;
 
-/// Appends the action and the document for a record, or returns the reason why it is bad. `id_suffix` ends an ID that is made of
-/// the record's position.
+/// Appends the action and the document for a record, or returns the reason why it is bad. `id_end` returns what follows the
+/// partition in an ID that is made of the record's position.
 pub(super) fn write(
     options: &Options,
-    id_suffix: &str,
+    id_end: impl FnOnce() -> String,
     record: &SinkRecord<'_>,
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
@@ -31,7 +31,7 @@ pub(super) fn write(
         (HttpBody::ElasticsearchByKey, _) => {
             return Err(format!("its key is not the ID of a document: 1 to {ID_BYTES_MAX} bytes of UTF-8"));
         }
-        _ => ("create", format!("{}-{}-{}{id_suffix}", record.topic_id(), record.partition(), record.offset())),
+        _ => ("create", format!("{}-{}-{}", record.topic_id(), record.partition(), id_end())),
     };
     let start = out.len();
     out.extend_from_slice(format!("{}\n", json!({ action: { "_id": id } })).as_bytes());

@@ -20,6 +20,7 @@ use crate::connect::http::timeline;
 use crate::connect::parallel::in_parallel;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::fingerprint::Fingerprint;
 use crate::connect::runtime::position::{COLUMNS_HEADER, SinkOffset};
 use crate::connect::runtime::reader::open_by_id;
 use crate::connect::runtime::sink::SinkRecord;
@@ -44,8 +45,10 @@ pub(super) struct Delivery {
     context: Context,
     /// The lock guards only this field, as does that of `batch_bytes`.
     progress: Mutex<Progress>,
-    /// What ends the IDs and keys: nothing, or `-` and the timeline.
-    id_suffix: String,
+    /// What ends the IDs and keys of the records without a timeline: nothing, or `-` and the origin.
+    origin_suffix: String,
+    /// The timeline of the records that have never been sent.
+    timeline: u64,
     /// Whether a request of the present write has failed, so that no other starts. It orders no other memory.
     has_failed: AtomicBool,
     /// The progress that the broker stores.
@@ -56,10 +59,15 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    pub(super) fn open(options: &Options, patience: &Patience, context: &Context) -> Result<Self, ConnectorError> {
+    pub(super) fn open(
+        options: &Options,
+        patience: &Patience,
+        timeline: u64,
+        context: &Context,
+    ) -> Result<Self, ConnectorError> {
         let (endpoint, saved) = (Endpoint::new(options)?, context.saved_state());
         let broker = context.ownership.broker().registry().context();
-        let (origin, mut progress) = (timeline::origin(context)?, Progress::decode(&saved));
+        let (origin, mut progress) = (timeline::origin(context)?, Progress::decode(&saved, context)?);
         // A sink that an earlier release has run in this cluster keeps its IDs.
         let has_run =
             !broker.role().is_standalone() && context.ownership.committed().values().any(|offset| *offset > 0);
@@ -70,7 +78,8 @@ impl Delivery {
             options: options.clone(),
             context: context.clone(),
             progress: Mutex::new(progress),
-            id_suffix: if origin == first_origin { String::new() } else { format!("-{origin:x}") },
+            timeline,
+            origin_suffix: if origin == first_origin { String::new() } else { format!("-{origin:x}") },
             has_failed: AtomicBool::new(false),
             saved,
             has_written: false,
@@ -81,6 +90,14 @@ impl Delivery {
 
     pub(super) fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
         (self.has_written, self.has_failed) = (true, AtomicBool::new(false));
+        if !self.options.body.is_bulk() {
+            let timelines = &mut self.progress.get_mut().timelines;
+            timelines.forget(&self.context.ownership.committed());
+            for run in records.chunk_by(|a, b| (a.topic_id(), a.partition()) == (b.topic_id(), b.partition())) {
+                timelines.extend(&run[run.len() - 1], self.timeline);
+            }
+            self.save()?;
+        }
         if self.options.body != HttpBody::ElasticsearchByKey {
             return self.write_partitions(records);
         }
@@ -178,7 +195,11 @@ impl Delivery {
         if self.options.body == HttpBody::Raw {
             buffer.extend_from_slice(record.value().unwrap_or_default());
         } else if self.options.body.is_bulk() {
-            bulk::write(&self.options, &self.id_suffix, record, buffer)?;
+            let id_end = || match record.offset() < self.progress.lock().timelines.upgraded_at(record) {
+                true => format!("{}{}", record.offset(), self.origin_suffix),
+                false => Fingerprint::of(&record.stored).to_string(),
+            };
+            bulk::write(&self.options, id_end, record, buffer)?;
         } else {
             self.options.format.write(&self.options.fields, record, buffer)?;
             buffer.push(if self.options.body == HttpBody::JsonArray { b',' } else { b'\n' });
@@ -193,12 +214,13 @@ impl Delivery {
         let bracket = usize::from(self.options.body == HttpBody::JsonArray);
         let (last_attempted, batch_bytes) =
             (self.with_sent(records[0].record, |sent| sent.last_attempted), *self.batch_bytes.lock());
+        let (_, timeline_end) = self.progress.lock().timelines.of(records[0].record);
         let mut runs = 1;
         let fits = |pair: &&[Encoded<'_>]| {
             let (previous, offset) = (pair[0].record.offset(), pair[1].record.offset());
             runs += usize::from(offset != previous + 1);
             let bytes = pair[1].bytes.end - start + bracket;
-            runs <= RUNS_MAX && bytes <= batch_bytes && Some(previous) != last_attempted
+            runs <= RUNS_MAX && bytes <= batch_bytes && Some(previous) != last_attempted && offset < timeline_end
         };
         1 + records.windows(2).take(limit - 1).take_while(fits).count()
     }
@@ -303,15 +325,17 @@ impl Delivery {
         let body = array.as_deref().unwrap_or(bytes);
         let packed = self.options.is_gzip.then(|| gzip(body)).transpose().map_err(ConnectorError::retry)?;
         let offsets: Vec<_> = batch.iter().map(|encoded| encoded.record.offset()).collect();
+        let (timeline, _) = self.progress.lock().timelines.of(first);
+        let suffix = timeline.map_or_else(|| self.origin_suffix.clone(), |timeline| format!("-{timeline:x}"));
         let mut request = Request::post(&self.endpoint.url.uri)
-            .header("idempotency-key", format!("{topic_id}-{partition}-{}-{last}{}", first.offset(), self.id_suffix))
+            .header("idempotency-key", format!("{topic_id}-{partition}-{}-{last}{suffix}", first.offset()))
             .header("headwater-topic", first.topic().as_str())
             .header("headwater-topic-id", topic_id.to_string())
             .header("headwater-partition", partition)
             .header("headwater-offsets", runs(&offsets))
             .body(packed.as_deref().unwrap_or(body))
             .map_err(ConnectorError::fatal)?;
-        if let Some(timeline) = self.id_suffix.strip_prefix('-').and_then(|it| HeaderValue::try_from(it).ok()) {
+        if let Some(timeline) = suffix.strip_prefix('-').and_then(|it| HeaderValue::try_from(it).ok()) {
             request.headers_mut().insert("headwater-timeline", timeline);
         }
         request.headers_mut().extend(self.endpoint.headers.clone());

@@ -5,9 +5,9 @@ mod options;
 mod endpoint;
 mod changes;
 mod moved_keys;
+mod timeline;
 mod progress;
 mod bulk;
-mod timeline;
 mod delivery;
 mod sink;
 

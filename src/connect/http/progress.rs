@@ -5,10 +5,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::common::error::Result;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::http::changes::IndexedTables;
 use crate::connect::http::moved_keys::MovedKeys;
+use crate::connect::http::timeline::Timelines;
+use crate::connect::runtime::context::Context;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
 
@@ -47,7 +50,7 @@ struct Row(
 );
 
 /// The stored form of a sink's state. Earlier releases stored only the list.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct WithOrigin {
     first_origin: Option<u128>,
     sent: Vec<Row>,
@@ -55,6 +58,8 @@ struct WithOrigin {
     tables: Option<IndexedTables>,
     #[serde(default, skip_serializing_if = "MovedKeys::is_empty")]
     moved_keys: MovedKeys,
+    #[serde(default)]
+    timelines: Option<Timelines>,
 }
 
 #[derive(Default)]
@@ -65,6 +70,7 @@ pub(super) struct Progress {
     /// The tables in an index by key. Only a reset clears them.
     pub(super) tables: Option<IndexedTables>,
     pub(super) moved_keys: MovedKeys,
+    pub(super) timelines: Timelines,
 }
 
 impl Progress {
@@ -101,19 +107,21 @@ impl Progress {
             sent: rows,
             tables: self.tables.clone(),
             moved_keys: self.moved_keys.clone(),
+            timelines: Some(self.timelines.clone()),
         })
         .unwrap_or_default()
     }
 
     /// Decodes the progress. Ignoring what cannot be decoded is safe: it only repeats requests.
-    pub(super) fn decode(bytes: &[u8]) -> Self {
+    pub(super) fn decode(bytes: &[u8], context: &Context) -> Result<Self> {
         let sent = |Row(place, next, last_attempted, done)| {
             (place, Sent { next, last_attempted, done: done.into_iter().map(|it| next.saturating_add(it)).collect() })
         };
-        let (first_origin, rows, tables, moved_keys) = match serde_json::from_slice(bytes) {
-            Ok(WithOrigin { first_origin, sent, tables, moved_keys }) => (first_origin, sent, tables, moved_keys),
-            Err(_) => (None, serde_json::from_slice(bytes).unwrap_or_default(), None, MovedKeys::default()),
-        };
-        Self { sent: rows.into_iter().map(sent).collect(), first_origin, tables, moved_keys }
+        let only_rows =
+            |_| WithOrigin { sent: serde_json::from_slice(bytes).unwrap_or_default(), ..WithOrigin::default() };
+        let WithOrigin { first_origin, sent: rows, tables, moved_keys, timelines } =
+            serde_json::from_slice(bytes).unwrap_or_else(only_rows);
+        let timelines = timelines.map_or_else(|| Timelines::first(context), Ok)?;
+        Ok(Self { sent: rows.into_iter().map(sent).collect(), first_origin, tables, moved_keys, timelines })
     }
 }

@@ -1,6 +1,7 @@
 //! [`HttpSink`] and its options.
 
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use crate::connect::dial;
@@ -48,13 +49,12 @@ use crate::outbound::config::{TlsConfig, Verify};
 /// | `Idempotency-Key` | The topic's ID, the partition, and the first and last offset, and the timeline if there is one, joined by `-` |
 /// | `Headwater-Topic`, `Headwater-Topic-Id`, `Headwater-Partition` | Where the records are from |
 /// | `Headwater-Offsets` | The offset of each record, in order, as inclusive ranges: `3-7,9-9` |
-/// | `Headwater-Timeline` | Changes when offsets may be used again: at the restore of a backup or copy, a forced recovery, or the conversion to a cluster. It is absent on a standalone broker that was never restored |
+/// | `Headwater-Timeline` | Changes when offsets may be used again, which is at each start of the pipeline, because the broker may have been restored. A repeated record keeps its timeline. It may be absent in bulk requests, and for records from before release 0.1.4 |
 ///
 /// After a failure or a stop, the sink repeats only the request that was not accepted, with the same key. After a crash
 /// it repeats everything since its last commit, possibly in other batches. To drop every duplicate, a server keeps the
-/// highest offset for each topic ID, partition and timeline. The sink recognises a [backup](crate::Broker::backup), and
-/// a copy of the data directory by its files' time of creation. A snapshot of a volume and some copy tools keep that time, and
-/// some file systems have none. Add an empty file `timeline-new` to a directory that you restore in such a way.
+/// highest offset for each topic ID, partition and timeline. After a reset or a restore, records can arrive again in a
+/// new timeline.
 #[must_use = "a sink does nothing until a pipeline is started with it"]
 pub struct HttpSink {
     options: Options,
@@ -62,6 +62,7 @@ pub struct HttpSink {
     url: Option<String>,
     header_error: Option<ConnectorError>,
     patience: Patience,
+    timeline: u64,
     delivery: Option<Delivery>,
 }
 
@@ -79,6 +80,7 @@ impl HttpSink {
             url: None,
             header_error: None,
             patience: Patience::default(),
+            timeline: RandomState::new().hash_one(()),
             delivery: None,
         }
     }
@@ -204,7 +206,7 @@ impl Sink for HttpSink {
     }
 
     fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
-        self.delivery = Some(Delivery::open(&self.options, &self.patience, context)?);
+        self.delivery = Some(Delivery::open(&self.options, &self.patience, self.timeline, context)?);
         Ok(None)
     }
 

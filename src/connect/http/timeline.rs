@@ -1,21 +1,23 @@
 //! Tells the records of a broker from earlier ones that had the same offsets (F-78).
 //!
-//! A restored backup or copy, and a cluster after a forced recovery give their new records offsets that a server has seen before. Each
-//! such history has another *origin*. The sink stores its first origin, and adds any other to its IDs and keys.
+//! A broker cannot tell a restart from a restore of its files. So each start of a sink has a new, random *timeline* for the records that
+//! it has never sent. It stores their offsets before it sends them, so that a repeat has the timeline of the first attempt.
+//!
+//! The *origin* changes only at a restore that the broker knows of. It stands in for the timeline of the records that an earlier
+//! release may have sent, and in bulk requests, whose IDs have a checksum instead.
 
-use std::path::Path;
-use std::time::UNIX_EPOCH;
+use serde::{Deserialize, Serialize};
 
 use crate::broker::backup::target::{NEW_TIMELINE, TIMELINE_MARKER};
 use crate::broker::topic::context::{CLUSTER, IDENTITY};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::sorted::SortedMap;
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::connect::runtime::context::Context;
-use crate::platform::fs::Fs;
+use crate::connect::runtime::reader::open_by_id;
+use crate::connect::runtime::sink::SinkRecord;
 use crate::platform::sync::plain::Mutex;
-
-/// The start of the name of an empty file. The rest is the file's own time of creation, which a copy does not have.
-const BIRTH_MARKER: &str = "timeline-born-";
 
 /// Held while the marker of a backup is renamed, because several sinks open at once.
 static RENAMING: Mutex<()> = Mutex::new(());
@@ -32,9 +34,6 @@ pub(super) fn origin(context: &Context) -> Result<u128> {
         return Ok(Identity::decode(&path, &bytes)?.cluster);
     }
     let renaming = RENAMING.lock();
-    if fs.is_native() {
-        notice_copy(fs, dir).map_err(|error| Error::io("create", dir.join(BIRTH_MARKER), error))?;
-    }
     let names = fs.list(dir).map_err(|error| Error::io("list", dir, error))?;
     let number = |name: &String| u128::from_str_radix(name.strip_prefix(TIMELINE_MARKER)?, 16).ok();
     let mut origin = names.iter().filter_map(number).fold(0, |all, one| all ^ one);
@@ -51,37 +50,67 @@ pub(super) fn origin(context: &Context) -> Result<u128> {
     }
     drop(renaming);
     context.control.warn(is_new.then(|| {
-        format!(
-            "{} is a copy or a restored backup, so its HTTP sinks use new IDs and keys; records that they send again \
-             may be stored twice",
-            dir.display()
-        )
+        format!("{} is a restored backup, so records that its HTTP sinks send again may be stored twice", dir.display())
     }));
     Ok(origin)
 }
 
-/// Gives `dir` the marker of a backup if its files are copies.
-fn notice_copy(fs: &dyn Fs, dir: &Path) -> std::io::Result<()> {
-    let mut has_marker = false;
-    for name in fs.list(dir)?.iter().filter(|name| name.starts_with(BIRTH_MARKER)) {
-        match &name[BIRTH_MARKER.len()..] {
-            "" => fs.remove(&dir.join(name))?,
-            birth if birth == birth_of(&dir.join(name))? => has_marker = true,
-            _ => fs.rename(&dir.join(name), &dir.join(NEW_TIMELINE))?,
-        }
-    }
-    if has_marker {
-        return Ok(());
-    }
-    let marker = dir.join(BIRTH_MARKER);
-    fs.create(&marker)?;
-    fs.rename(&marker, &dir.join(format!("{BIRTH_MARKER}{}", birth_of(&marker)?)))?;
-    fs.sync_dir(dir)
+/// The timelines of the records that have been sent.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Timelines {
+    /// For each topic, the ends of its partitions when the sink was upgraded. The records before them keep their IDs and keys.
+    upgraded_at: SortedMap<u128, Vec<Offset>>,
+    /// For each topic and partition, the uncommitted records that may have been sent: the end of each range, with its timeline.
+    ranges: SortedMap<u128, SortedMap<PartitionId, Vec<(Offset, u64)>>>,
 }
 
-/// Returns a file's time of creation in hexadecimal nanoseconds, or 0 if its file system does not store that.
-#[allow(clippy::disallowed_methods, reason = "the caller has checked that the file system is the native one")]
-fn birth_of(path: &Path) -> std::io::Result<String> {
-    let since_1970 = std::fs::metadata(path)?.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    Ok(format!("{:x}", since_1970.map_or(0, |time| time.as_nanos())))
+impl Timelines {
+    /// Returns the timelines of a sink that has stored none.
+    pub(super) fn first(context: &Context) -> Result<Self> {
+        let (row, mut this) = (context.ownership.state(), Self::default());
+        let has_committed = context.ownership.committed().iter().any(|(place, at)| *at > row.sink.start_of(*place));
+        for (name, id) in row.topics.iter().filter(|_| has_committed || !row.sink.saved.is_empty()) {
+            let Ok(topic) = open_by_id(context.ownership.broker(), name, *id) else { continue };
+            let ends = (0..topic.partition_count()).map(|partition| Ok(topic.offsets(partition)?.end));
+            this.upgraded_at.insert(id.0, ends.collect::<Result<_>>()?);
+        }
+        Ok(this)
+    }
+
+    /// Returns the offset before which an earlier release may have sent the records of a record's partition.
+    pub(super) fn upgraded_at(&self, record: &SinkRecord<'_>) -> Offset {
+        let ends = self.upgraded_at.get(&record.topic_id().0);
+        ends.and_then(|ends| ends.get(record.partition() as usize)).copied().unwrap_or(0)
+    }
+
+    /// Gives `timeline` to the records up to `last` that have none.
+    pub(super) fn extend(&mut self, last: &SinkRecord<'_>, timeline: u64) {
+        let ranges = self.ranges.entry(last.topic_id().0).or_default().entry(last.partition()).or_default();
+        if ranges.last().is_none_or(|(end, _)| *end <= last.offset()) {
+            ranges.pop_if(|(_, its)| *its == timeline);
+            ranges.push((last.offset() + 1, timeline));
+        }
+    }
+
+    /// Returns a record's timeline, unless its origin stands for that, and the offset at which the next timeline begins.
+    pub(super) fn of(&self, record: &SinkRecord<'_>) -> (Option<u64>, Offset) {
+        let upgraded_at = self.upgraded_at(record);
+        if record.offset() < upgraded_at {
+            return (None, upgraded_at);
+        }
+        let ranges = self.ranges.get(&record.topic_id().0).and_then(|topic| topic.get(&record.partition()));
+        let range = ranges.into_iter().flatten().find(|(end, _)| record.offset() < *end);
+        range.map_or((None, Offset::MAX), |(end, timeline)| (Some(*timeline), *end))
+    }
+
+    /// Forgets the ranges that the pipeline's `committed` offsets have passed.
+    pub(super) fn forget(&mut self, committed: &SortedMap<TopicIdPartition, Offset>) {
+        self.ranges.retain(|topic, partitions| {
+            partitions.retain(|partition, ranges| {
+                ranges.retain(|(end, _)| committed.get(&(TopicId(*topic), *partition)).is_some_and(|next| next < end));
+                !ranges.is_empty()
+            });
+            !partitions.is_empty()
+        });
+    }
 }

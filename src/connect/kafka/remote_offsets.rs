@@ -6,16 +6,22 @@
 //!
 //! The metadata is `COUNT;` and then `TOPIC_ID:PARTITION:OFFSET;` for each partition. It is limited to 4096 bytes, so it
 //! can continue in the groups `ID.1`, `ID.2` and so on. `COUNT` is the number of groups.
+//!
+//! A partition's fingerprint follows it as `CHECKSUM:4294967295:OFFSET;`. Earlier releases skip that as an unknown partition.
 
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::connect::kafka::remote::Remote;
+use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::fingerprint::Fingerprint;
 use crate::connect::runtime::position::SinkOffset;
 use crate::remote::client::transaction::Transactions;
 
-/// The most partitions in one group's metadata. An entry has at most 65 bytes.
-const ENTRIES_MAX: usize = 60;
+/// The most partitions in one group's metadata. An entry has at most 106 bytes with its fingerprint.
+const ENTRIES_MAX: usize = 38;
+/// The partition of an entry that is a fingerprint.
+const FINGERPRINT: u32 = u32::MAX; // F-84
 
 /// The offsets of all partitions of a sink.
 pub(super) struct RemoteOffsets {
@@ -25,6 +31,7 @@ pub(super) struct RemoteOffsets {
     pub(super) offsets: SortedMap<TopicIdPartition, Offset>,
     /// The remote offsets that are lower than the local ones, although they are committed first.
     pub(super) behind: SortedMap<TopicIdPartition, Offset>,
+    pub(super) fingerprints: SortedMap<TopicIdPartition, Fingerprint>,
 }
 
 impl RemoteOffsets {
@@ -44,6 +51,7 @@ impl RemoteOffsets {
             anchor: TopicPartition { topic, partition: 0 },
             offsets: local,
             behind: SortedMap::new(),
+            fingerprints: SortedMap::new(),
         };
         let (mut index, mut count) = (0, 1);
         while index < count {
@@ -63,11 +71,15 @@ impl RemoteOffsets {
     /// Applies the metadata of one group, and returns the number of groups.
     fn merge(&mut self, metadata: &str) -> Option<usize> {
         let (count, entries) = metadata.split_once(';')?;
+        let mut previous = None;
         for entry in entries.split_terminator(';') {
             let (topic, rest) = entry.split_once(':')?;
             let (partition, offset) = rest.split_once(':')?;
             let place = (TopicId(u128::from_str_radix(topic, 16).ok()?), partition.parse().ok()?);
             let offset = offset.parse().ok()?;
+            if let Some(previous) = previous.replace(place).filter(|_| place.1 == FINGERPRINT) {
+                self.fingerprints.insert(previous, Fingerprint { offset, checksum: place.0.0.try_into().ok()? });
+            }
             match self.offsets.get_mut(&place) {
                 Some(local) if offset < *local => _ = self.behind.insert(place, offset),
                 Some(local) => *local = offset,
@@ -83,10 +95,18 @@ impl RemoteOffsets {
         remote: &mut Remote,
         transactions: &mut Transactions,
         next: &[SinkOffset],
+        context: &Context,
     ) -> Result<(), ConnectorError> {
-        self.offsets.extend(next.iter().map(|next| ((next.topic_id, next.partition), next.offset)));
-        let entry =
-            |((topic, partition), offset): (&TopicIdPartition, &Offset)| format!("{topic}:{partition}:{offset};");
+        for next in next {
+            let place = (next.topic_id, next.partition);
+            self.offsets.insert(place, next.offset);
+            self.fingerprints.remove(&place);
+            self.fingerprints.extend(context.fingerprint(next).map(|last| (place, last)));
+        }
+        let entry = |(place @ (topic, partition), offset): (&TopicIdPartition, &Offset)| {
+            let last = self.fingerprints.get(place).map(|it| format!("{:x}:{FINGERPRINT}:{};", it.checksum, it.offset));
+            format!("{topic}:{partition}:{offset};{}", last.unwrap_or_default())
+        };
         let entries: Vec<String> = self.offsets.iter().map(entry).collect();
         for (index, chunk) in entries.chunks(ENTRIES_MAX).enumerate() {
             let (group, metadata) =

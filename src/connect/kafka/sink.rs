@@ -205,7 +205,7 @@ impl KafkaSink {
     }
 
     /// Adds a last header `hw-origin` with the text `TOPIC/TOPIC_ID/PARTITION/OFFSET`, by which a consumer can recognise
-    /// a repeated record.
+    /// a repeated record. A restored broker uses offsets again, so compare the timestamp and the value too.
     #[must_use]
     pub fn origin_header(mut self) -> Self {
         self.options.has_origin_header = true;
@@ -348,7 +348,11 @@ impl KafkaSink {
                          was restored; reset the pipeline to forward them again"
                     ));
                 }
-                offsets.push(SinkOffset { topic: topic.clone(), topic_id, partition, offset });
+                let next = SinkOffset { topic: topic.clone(), topic_id, partition, offset };
+                if let Some(last) = stored.fingerprints.get(&place) {
+                    context.expect_fingerprint(&next, *last);
+                }
+                offsets.push(next);
             }
         }
         Ok(offsets)
@@ -680,7 +684,7 @@ impl Sink for KafkaSink {
         self.send(Until::Acknowledged)?;
         let session = self.session.as_mut().ok_or_else(not_open)?;
         if let (Some(offsets), Some(transactions)) = (&mut session.offsets, &mut self.outbox.producer.transactions) {
-            offsets.commit(&mut session.remote, transactions, next)?;
+            offsets.commit(&mut session.remote, transactions, next, &session.context)?;
             self.transaction_size.committed(2 * self.options.config.timeout);
         }
         if session.routes_expire.left().is_none() {

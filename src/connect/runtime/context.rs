@@ -9,6 +9,7 @@ use crate::common::types::Timestamp;
 use crate::connect::runtime::control::Control;
 use crate::connect::runtime::dead_letter::Rejects;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::fingerprint::Fingerprint;
 use crate::connect::runtime::ownership::Ownership;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::state::BLOB_BYTES_MAX;
@@ -78,6 +79,21 @@ impl Context {
     /// return it. The runtime then delivers the records before the bad one, and stops the pipeline.
     pub fn reject(&self, position: &SinkOffset, reason: impl Display) -> Result<(), ConnectorError> {
         self.rejects.reject(position, &reason.to_string())
+    }
+
+    /// Returns the fingerprint that a sink should store with an offset that it [commits](crate::connect::Sink::commit). There is none
+    /// before the partition's first record, and after a reset.
+    pub fn fingerprint(&self, next: &SinkOffset) -> Option<Fingerprint> {
+        self.ownership.fingerprints.lock().get(&(next.topic_id, next.partition)).copied()
+    }
+
+    /// Passes back the fingerprint that was stored with an offset. Call it in [`Sink::open`](crate::connect::Sink::open). If the log
+    /// has another record in that place, the pipeline ends with [`ConnectorError::Gap`].
+    pub fn expect_fingerprint(&self, stored: &SinkOffset, fingerprint: Fingerprint) {
+        // Someone else may have lowered the offset alone.
+        if fingerprint.offset < stored.offset {
+            self.ownership.fingerprints.lock().insert((stored.topic_id, stored.partition), fingerprint);
+        }
     }
 
     /// Returns what a sink last [saved](Self::save_state). It is empty at the first start.

@@ -14,6 +14,7 @@ use crate::broker::pipeline_status::PipelineKind;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicIdPartition};
+use crate::connect::runtime::fingerprint::Fingerprint;
 use crate::connect::runtime::state::{PipelineStore, SinkState, SourceState, StoredPipeline};
 use crate::platform::sync::plain::Mutex;
 
@@ -51,6 +52,8 @@ pub(in crate::connect) struct Ownership {
     committed: Mutex<SortedMap<TopicIdPartition, Offset>>,
     /// Whether a write of the row has failed, so that `row` may be wrong.
     has_failed: Mutex<bool>,
+    /// The last record that a sink has received from each partition.
+    pub(super) fingerprints: Mutex<SortedMap<TopicIdPartition, Fingerprint>>,
 }
 
 impl Ownership {
@@ -85,7 +88,16 @@ impl Ownership {
         })?;
         let committed = Mutex::new(group.committed().into_iter().map(|(place, offset, _)| (place, offset)).collect());
         let (group, row, has_failed) = (Mutex::new(Some(Arc::new(group))), Mutex::new(row), Mutex::new(false));
-        Ok(Self { broker: broker.clone(), name: name.into(), store, group, row, committed, has_failed })
+        Ok(Self {
+            broker: broker.clone(),
+            name: name.into(),
+            store,
+            group,
+            row,
+            committed,
+            has_failed,
+            fingerprints: Mutex::default(),
+        })
     }
 
     pub(in crate::connect) fn name(&self) -> &str {

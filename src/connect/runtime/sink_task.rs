@@ -1,5 +1,6 @@
 //! The loop of a sink pipeline: read, fsync, transform, write, commit.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,12 +9,14 @@ use crate::broker::partition::Partition;
 use crate::broker::pipeline_status::PipelineKind;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::fetcher::Fetcher;
-use crate::common::error::{Error, Result};
+use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::Control;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::fingerprint::{Finding, Fingerprint};
+use crate::connect::runtime::gap::Gap;
 use crate::connect::runtime::ownership::Ownership;
 use crate::connect::runtime::position::{CONTINUES_HEADER, SinkOffset, TABLE_HEADER, notice_record};
 use crate::connect::runtime::reader::{fetched, wait_for_records};
@@ -164,7 +167,7 @@ impl SinkTask {
             gap: None,
         };
         session.publish_offsets();
-        let outcome = session.open().and_then(|()| session.pump());
+        let outcome = session.open().and_then(|is_open| if is_open { session.pump() } else { Ok(()) });
         self.sink.close();
         outcome
     }
@@ -196,40 +199,6 @@ struct Session<'a> {
     gap: Option<Gap>,
 }
 
-/// A position outside the log.
-struct Gap {
-    partition: TopicPartition,
-    /// The nearest offset in the log.
-    next: Offset,
-    loss: String,
-    remedy: String,
-}
-
-impl Gap {
-    fn of(error: Error) -> Result<Self> {
-        let Error::OffsetOutOfRange { partition, offset, first, end, .. } = error else { return Err(error) };
-        let (next, loss, remedy) = match offset < first {
-            true => (
-                first,
-                format!("offsets {offset}..{first} of {partition} were deleted before the sink had delivered them"),
-                format!(
-                    "to accept the gap, reset the pipeline to offset {first} of that partition, or set `allow_data_loss`; \
-                     retention until consumed (`retention = \"consumed\"`) without other limits prevents it"
-                ),
-            ),
-            false => (
-                end,
-                format!(
-                    "the sink has delivered {partition} up to offset {offset}, but the log ends at {end}, perhaps because \
-                     it was restored from a backup"
-                ),
-                "reset the pipeline to choose where it continues".into(),
-            ),
-        };
-        Ok(Self { partition, next, loss, remedy })
-    }
-}
-
 /// What the records of one partition in a read allow.
 struct Cut {
     partition: TopicPartition,
@@ -240,9 +209,13 @@ struct Cut {
 }
 
 impl Session<'_> {
-    /// Opens the sink, and positions the reader where the sink continues.
-    fn open(&mut self) -> Result<(), ConnectorError> {
-        let stored = self.task.sink.open(self.context)?;
+    /// Opens the sink, and positions the reader where the sink continues. Returns `false` if it has passed a gap, and must be opened again.
+    fn open(&mut self) -> Result<bool, ConnectorError> {
+        let fingerprints = &self.context.ownership.fingerprints;
+        let known = std::mem::take(&mut *fingerprints.lock());
+        let opened = self.task.sink.open(self.context);
+        let expected = std::mem::take(&mut *fingerprints.lock());
+        let stored = opened?;
         self.stores_offsets = stored.is_some();
         let in_group = self.context.ownership.committed();
         let stored = stored.map(|all| all.iter().map(|it| ((it.topic_id, it.partition), it.offset)).collect());
@@ -252,6 +225,13 @@ impl Session<'_> {
             let offset = stored.get(&place).copied().filter(|_| !state.resets.contains(&place));
             let offset = offset.unwrap_or(state.start_of(place));
             let partition = topic.partition(place.1)?;
+            if let Some(&last) = expected.get(&place).filter(|_| !state.resets.contains(&place)) {
+                let own = in_group.get(&place).copied().unwrap_or(0);
+                if known.get(&place) != Some(&last) && !self.confirm(topic, place, last, own..offset)? {
+                    return Ok(false);
+                }
+                fingerprints.lock().insert(place, last);
+            }
             self.fetcher.resume(topic, place.1, offset)?;
             self.partitions.insert(partition.name().clone(), (place, Arc::clone(partition)));
             // A reset partition counts as changed, so the first commit overwrites the target's offset.
@@ -271,7 +251,37 @@ impl Session<'_> {
         self.unblock(!state.resets.is_empty());
         self.publish_offsets();
         self.context.control.opened();
-        Ok(())
+        Ok(true)
+    }
+
+    /// Checks that the log has the `last` record that the target has got from a partition. `ahead` leads from the broker's
+    /// offset to the target's. Returns `false` if it does not, and the sink was moved back.
+    fn confirm(
+        &self,
+        topic: &Topic,
+        place: TopicIdPartition,
+        last: Fingerprint,
+        ahead: Range<Offset>,
+    ) -> Result<bool, ConnectorError> {
+        let name = topic.partition(place.1)?.name();
+        match last.look_up(topic, place.1)? {
+            Finding::Unknown if last.offset >= ahead.start => self.context.control.warn([format!(
+                "the target claims to have offsets {ahead:?} of {name}, which the log can no longer confirm; if the broker was \
+                 restored from a backup, reset the pipeline to offset {}",
+                ahead.start
+            )]),
+            Finding::Same | Finding::Unknown => {}
+            Finding::Other => {
+                let gap = Gap::after_restore(name.clone(), ahead.end, ahead.start.min(topic.offsets(place.1)?.end));
+                if !self.task.allows_data_loss {
+                    return Err(gap.into_error());
+                }
+                self.context.control.passed_gap(gap.loss);
+                move_to(&self.context.ownership, &[(place, gap.next)].into())?;
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn pump(&mut self) -> Result<(), ConnectorError> {
@@ -409,7 +419,7 @@ impl Session<'_> {
                 self.gap = Some(gap);
                 return Ok(false);
             }
-            Err(Ok(Gap { loss, remedy, .. })) => return Err(ConnectorError::gap(format!("{loss}; {remedy}"))),
+            Err(Ok(gap)) => return Err(gap.into_error()),
             Err(Err(error)) => return Err(error.into()),
         }
         self.delivered_at = self.uptime();
@@ -457,6 +467,9 @@ impl Session<'_> {
             let end = records[..good].iter().rposition(is_end).map(|last| last + 1);
             let count = end.unwrap_or(if self.open_transaction.is_some() { good } else { 0 });
             taken.extend_from_slice(&records[..count]);
+            if let Some(last) = records[..count].last().filter(|_| self.stores_offsets) {
+                self.context.ownership.fingerprints.lock().insert((topic_id, partition), Fingerprint::of(&last.stored));
+            }
             if let Some((_, message)) = bad.filter(|_| good < records.len()) {
                 // Without an end among these records, an open transaction began at the last commit.
                 let began = self

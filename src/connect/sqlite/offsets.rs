@@ -2,6 +2,8 @@
 
 use crate::common::sorted::SortedMap;
 use crate::common::types::{PartitionId, TopicId, TopicName};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::fingerprint::Fingerprint;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sqlite::database::{Database, Failure};
 
@@ -12,9 +14,29 @@ pub(super) fn create_table(database: &Database) -> rusqlite::Result<()> {
     database.run(
         "CREATE TABLE IF NOT EXISTS headwater_offsets (
             pipeline TEXT NOT NULL, topic_id TEXT NOT NULL, partition INTEGER NOT NULL,
-            topic TEXT NOT NULL, next_offset INTEGER NOT NULL,
+            topic TEXT NOT NULL, next_offset INTEGER NOT NULL, last_record TEXT,
             PRIMARY KEY (pipeline, topic_id, partition)) WITHOUT ROWID",
-    )
+    )?;
+    // Releases up to 0.1.3 have created the table without this column.
+    if database.integer("SELECT count(*) FROM pragma_table_info('headwater_offsets') WHERE name = 'last_record'")? == 0
+    {
+        database.run("ALTER TABLE headwater_offsets ADD last_record TEXT")?;
+    }
+    Ok(())
+}
+
+/// Passes the stored fingerprints to the runtime.
+pub(super) fn expect_fingerprints(database: &Database, context: &Context) -> rusqlite::Result<()> {
+    let sql = "SELECT topic, topic_id, partition, next_offset, last_record FROM headwater_offsets WHERE pipeline = ?";
+    let mut query = database.connection.prepare(sql)?;
+    let mut rows = query.query([context.pipeline()])?;
+    while let Some(row) = rows.next()? {
+        let last = row.get::<_, String>(4).ok().and_then(|text| Fingerprint::parse(&text));
+        if let Some((offset, last)) = parse(row).zip(last) {
+            context.expect_fingerprint(&offset, last);
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn load(database: &Database, pipeline: &str) -> Result<Offsets, Failure> {
@@ -38,9 +60,17 @@ fn parse(row: &rusqlite::Row<'_>) -> Option<SinkOffset> {
     Some(SinkOffset { topic, topic_id, partition, offset: offset.try_into().ok()? })
 }
 
-pub(super) fn store(database: &Database, pipeline: &str, next: &SinkOffset) -> rusqlite::Result<()> {
-    let row = (pipeline, next.topic_id.to_string(), next.partition, next.topic.as_str(), next.offset.cast_signed());
-    let sql = "INSERT OR REPLACE INTO headwater_offsets VALUES (?, ?, ?, ?, ?)";
+pub(super) fn store(database: &Database, context: &Context, next: &SinkOffset) -> rusqlite::Result<()> {
+    let last = context.fingerprint(next).map(|last| last.to_string());
+    let row = (
+        context.pipeline(),
+        next.topic_id.to_string(),
+        next.partition,
+        next.topic.as_str(),
+        next.offset.cast_signed(),
+        last,
+    );
+    let sql = "INSERT OR REPLACE INTO headwater_offsets VALUES (?, ?, ?, ?, ?, ?)";
     database.connection.prepare_cached(sql)?.execute(row).map(drop)
 }
 

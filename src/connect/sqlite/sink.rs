@@ -274,6 +274,7 @@ impl Session {
     fn open(database: Database, context: &Context) -> Result<Self, Failure> {
         offsets::create_table(&database)?;
         let committed = offsets::load(&database, context.pipeline())?;
+        offsets::expect_fingerprints(&database, context)?;
         let context = context.clone();
         Ok(Self { database, context, committed, fenced: Vec::new(), data_version: None, router: None, appended: None })
     }
@@ -337,7 +338,7 @@ impl Session {
         self.router.iter_mut().try_for_each(|router| router.flush(&mut self.database))?;
         for next in next {
             self.check_not_fenced(next.topic_id, next.partition)?;
-            offsets::store(&self.database, self.context.pipeline(), next)?;
+            offsets::store(&self.database, &self.context, next)?;
             self.committed.insert((next.topic_id, next.partition), next.clone());
         }
         self.database.run("COMMIT")?;

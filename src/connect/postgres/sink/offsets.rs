@@ -11,12 +11,15 @@ use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::TableName;
+use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::fingerprint::Fingerprint;
 use crate::connect::runtime::position::SinkOffset;
 
 pub(super) const OFFSETS_TABLE: &str = "headwater_offsets";
 pub(super) const OFFSETS_COLUMNS: &str = "pipeline text, topic_id text, partition integer, topic text NOT NULL, \
-                                          next_offset bigint NOT NULL, PRIMARY KEY (pipeline, topic_id, partition)";
+                                          next_offset bigint NOT NULL, last_record text, \
+                                          PRIMARY KEY (pipeline, topic_id, partition)";
 
 /// The first half of the advisory lock's key: "hwtr" in ASCII. The second half is a hash of the pipeline's name.
 const LOCK_CLASS: i32 = 0x6877_7472;
@@ -31,19 +34,60 @@ pub(super) struct Offsets {
     committed: Positions,
     /// The offsets in the table when the transaction began.
     stored: Positions,
+    /// The source of the fingerprints, if the table can store them.
+    fingerprints: Option<Context>,
 }
 
 impl Offsets {
     pub(super) fn new(table: TableName, pipeline: &str) -> Self {
-        Self { table, pipeline: pipeline.into(), committed: Positions::new(), stored: Positions::new() }
+        Self {
+            table,
+            pipeline: pipeline.into(),
+            committed: Positions::new(),
+            stored: Positions::new(),
+            fingerprints: None,
+        }
     }
 
     /// Reads the offsets, once every earlier transaction of the pipeline has ended.
-    pub(super) fn load(&mut self, connection: &mut Connection) -> Result<Vec<SinkOffset>, ConnectorError> {
+    pub(super) fn load(
+        &mut self,
+        connection: &mut Connection,
+        context: &Context,
+    ) -> Result<Vec<SinkOffset>, ConnectorError> {
+        let problem = self.add_fingerprint_column(connection)?;
+        self.fingerprints = problem.is_none().then(|| context.clone());
+        context.control.set_problems("fingerprints", problem);
         self.begin(connection, "")?;
+        if self.fingerprints.is_some() {
+            let sql = format!(
+                "SELECT topic, topic_id, partition, next_offset, last_record FROM {} WHERE pipeline = $1",
+                self.table
+            );
+            for [position @ .., last] in connection.query_with(&sql, &[&self.pipeline])?.into_iter().map(texts::<5>) {
+                if let Some(((_, offset), last)) = parse(position).zip(Fingerprint::parse(&last)) {
+                    context.expect_fingerprint(&offset, last);
+                }
+            }
+        }
         connection.query("ROLLBACK")?;
         self.committed.clone_from(&self.stored);
         Ok(self.committed.values().cloned().collect())
+    }
+
+    /// Adds the column that the tables of releases up to 0.1.3 lack. Returns the problem if the server refuses.
+    fn add_fingerprint_column(&self, connection: &mut Connection) -> Result<Option<String>, ConnectorError> {
+        let sql = format!("SELECT FROM pg_attribute WHERE attrelid = {} AND attname = 'last_record'", self.table.oid());
+        if !connection.query(&sql)?.is_empty() {
+            return Ok(None);
+        }
+        let alter = format!("ALTER TABLE {} ADD IF NOT EXISTS last_record text", self.table);
+        match connection.query(&format!("SET LOCAL lock_timeout = '10s'; {alter}")) {
+            Err(error) if matches!(error.code(), "42501" | "55P03") => Ok(Some(format!(
+                "the sink cannot notice a restore of the broker: {error}; run {alter}, and restart the pipeline"
+            ))),
+            result => Ok(result.map(|_| None)?),
+        }
     }
 
     /// Begins a transaction, with the statement `setup`, and takes the pipeline's lock.
@@ -63,11 +107,6 @@ impl Offsets {
             )),
             _ => error.into(),
         })?;
-        let parse = |[topic, id, partition, offset]: [String; 4]| {
-            let (topic, topic_id) = (TopicName::new(&topic).ok()?, TopicId(u128::from_str_radix(&id, 16).ok()?));
-            let (partition, offset) = (partition.parse().ok()?, offset.parse().ok()?);
-            Some(((topic_id, partition), SinkOffset { topic, topic_id, partition, offset }))
-        };
         self.stored = rows.into_iter().skip(1).map(texts).map(parse).collect::<Option<_>>().ok_or_else(|| {
             ConnectorError::fatal(format!(
                 "{table} has an invalid row for the pipeline {pipeline}; correct or delete it"
@@ -91,18 +130,27 @@ impl Offsets {
     /// Stores the offsets, and commits the transaction.
     pub(super) fn commit(&mut self, connection: &mut Connection, next: &[SinkOffset]) -> Result<(), ConnectorError> {
         next.iter().try_for_each(|at| self.check(at))?;
-        let array = |text: fn(&SinkOffset) -> String| {
+        let array = |text: &dyn Fn(&SinkOffset) -> String| {
             format!("{{{}}}", join(next.iter().map(|at| format!("\"{}\"", text(at))), ","))
         };
+        let last_record = |at: &SinkOffset| Some(self.fingerprints.as_ref()?.fingerprint(at)?.to_string());
+        let (columns, values) = match self.fingerprints {
+            Some(_) => {
+                ("topic, next_offset, last_record", "excluded.topic, excluded.next_offset, excluded.last_record")
+            }
+            None => ("topic, next_offset", "excluded.topic, excluded.next_offset"),
+        };
         let sql = format!(
-            "INSERT INTO {} (pipeline, topic_id, partition, topic, next_offset) \
-             SELECT $1, * FROM unnest($2::text[], $3::integer[], $4::text[], $5::bigint[]) \
-             ON CONFLICT (pipeline, topic_id, partition) DO UPDATE SET topic = excluded.topic, next_offset = excluded.next_offset",
+            "INSERT INTO {} (pipeline, topic_id, partition, {columns}) SELECT $1, topic_id, partition, {columns} \
+             FROM unnest($2::text[], $3::integer[], $4::text[], $5::bigint[], $6::text[]) \
+                 given (topic_id, partition, topic, next_offset, last_record) \
+             ON CONFLICT (pipeline, topic_id, partition) DO UPDATE SET ({columns}) = ({values})",
             self.table
         );
-        let (ids, partitions) = (array(|at| at.topic_id.to_string()), array(|at| at.partition.to_string()));
-        let (topics, offsets) = (array(|at| at.topic.to_string()), array(|at| at.offset.to_string()));
-        connection.query_with(&sql, &[&self.pipeline, &ids, &partitions, &topics, &offsets])?;
+        let (ids, partitions) = (array(&|at| at.topic_id.to_string()), array(&|at| at.partition.to_string()));
+        let (topics, offsets) = (array(&|at| at.topic.to_string()), array(&|at| at.offset.to_string()));
+        let last_records = array(&|at| last_record(at).unwrap_or_default());
+        connection.query_with(&sql, &[&self.pipeline, &ids, &partitions, &topics, &offsets, &last_records])?;
         connection.query("COMMIT").map_err(|error| match error.is_caused_by_row() {
             true => ConnectorError::fatal(format!(
                 "a deferred constraint of the target refuses the changes: {error}; correct the target's rows, or set the \
@@ -122,4 +170,10 @@ impl Offsets {
         connection.query_with(&sql, &[&self.pipeline, &ids])?;
         Ok(connection.query("COMMIT").map(drop)?)
     }
+}
+
+fn parse([topic, id, partition, offset]: [String; 4]) -> Option<((TopicId, PartitionId), SinkOffset)> {
+    let (topic, topic_id) = (TopicName::new(&topic).ok()?, TopicId(u128::from_str_radix(&id, 16).ok()?));
+    let (partition, offset) = (partition.parse().ok()?, offset.parse().ok()?);
+    Some(((topic_id, partition), SinkOffset { topic, topic_id, partition, offset }))
 }

@@ -286,7 +286,7 @@ impl Sink for PostgresSink {
             switch = Some(Switch::new(source, self.config.clone(), schema, registry, context.clone()));
         }
         let (offsets_name, mut offsets) = (offsets_table.to_string(), Offsets::new(offsets_table, context.pipeline()));
-        let stored = offsets.load(&mut connection)?;
+        let stored = offsets.load(&mut connection, context)?;
         if let Some(switch) = &switch {
             if switch.has_happened(&mut connection, &offsets_name)? {
                 let topics = Vec::from_iter(stored.iter().map(|position| position.topic_id));
