@@ -12,6 +12,7 @@ mod wire;
 mod encryption;
 mod login;
 mod connection;
+mod identity;
 mod switch;
 mod sink;
 mod source;

@@ -66,6 +66,10 @@ struct State {
     /// The connector's problems that do not stop it, by kind.
     problems: SortedMap<&'static str, SortedSet<String>>,
     snapshot_requests: Vec<SnapshotRequest>,
+    /// The tables of which a user has requested snapshots since the source was last idle.
+    requested_by_user: SortedSet<String>,
+    /// Whether a source has transforms.
+    has_transforms: bool,
     /// The reason for each table whose latest request the source has refused.
     snapshot_refusals: SortedMap<String, String>,
     /// Whether the last known size of the retained data was above the threshold.
@@ -119,6 +123,8 @@ impl Control {
             warning: None,
             problems: SortedMap::new(),
             snapshot_requests: Vec::new(),
+            requested_by_user: SortedSet::new(),
+            has_transforms: false,
             snapshot_refusals: SortedMap::new(),
             retains_too_much: false,
             silent_until: None,
@@ -191,7 +197,31 @@ impl Control {
     pub(in crate::connect) fn request_snapshot(&self, request: SnapshotRequest) {
         let mut state = self.state.lock();
         state.snapshot_refusals.remove(&request.table);
+        state.requested_by_user.extend((!request.is_automatic).then(|| request.table.clone()));
         state.snapshot_requests.push(request);
+    }
+
+    /// Returns whether a user has made a request for a snapshot that `is_meant`, and that the source has not finished.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(in crate::connect) fn is_requested_by_user(&self, is_meant: impl Fn(&str) -> bool) -> bool {
+        self.state.lock().requested_by_user.iter().any(|request| is_meant(request))
+    }
+
+    /// Notes that the source has no snapshot left to take, except for the requests that it has not seen.
+    pub(in crate::connect) fn snapshots_ended(&self) {
+        let mut state = self.state.lock();
+        if state.snapshot_requests.is_empty() && state.status.snapshot.is_none() {
+            state.requested_by_user.clear();
+        }
+    }
+
+    pub(in crate::connect) fn set_has_transforms(&self, has_transforms: bool) {
+        self.state.lock().has_transforms = has_transforms;
+    }
+
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(in crate::connect) fn has_transforms(&self) -> bool {
+        self.state.lock().has_transforms
     }
 
     /// Returns the reason why the source has refused the latest request for a snapshot of `table`.

@@ -50,6 +50,7 @@ impl Task for SourceTask {
     }
 
     fn run(&mut self, context: &Context) -> Result<(), ConnectorError> {
+        context.control.set_has_transforms(!self.transforms.is_empty());
         let mut output = Output::new(context, self.topics.clone(), std::mem::take(&mut self.transforms));
         let outcome = output.recover().map_err(ConnectorError::from).and_then(|()| {
             let outcome = self.source.open(context, output.durable_checkpoint()).and_then(|()| self.pump(&mut output));
@@ -103,6 +104,7 @@ impl SourceTask {
                 idle_at = Deadline::after(POLL_WAIT);
             } else if is_idle {
                 control.progressed(0, 0);
+                control.snapshots_ended();
                 due.into_iter().for_each(|request| control.caught_up(request));
             }
         }

@@ -66,6 +66,16 @@ pub(crate) struct State {
     pub(super) is_gone: bool,
     /// The snapshot that is being loaded beside the table, and gets its changes.
     pub(super) load: Option<Load>,
+    /// The most rows that the table can have without someone else's, if that is known.
+    pub(super) row_count: Option<u64>,
+    /// Whether the table has had a whole snapshot since it was last emptied, so that a snapshot's row is a repeat.
+    pub(super) has_all_rows: bool,
+    /// Whether a transform may leave out rows, so that the events do not tell their number.
+    pub(super) is_transformed: bool,
+    /// The sink with which this one would form a cycle.
+    pub(super) cycle_with: Option<String>,
+    /// The table's state in a source on the same broker, if that has set it aside or lacks changes.
+    pub(super) at_source: Option<TableState>,
 
     /// Whether the last `t` came after a replay of dead letters, and so began the snapshot that took their place.
     pub(super) follows_replay: bool,
@@ -109,6 +119,9 @@ pub(super) struct Load {
     pub(super) is_like_target: bool,
     /// Whether the target was known to be wrong when the snapshot began.
     pub(super) is_repair: bool,
+    /// Whether a user has asked for the snapshot, so that it may erase what others have added to the target.
+    #[serde(default)]
+    pub(super) is_requested: bool,
     pub(super) is_complete: bool,
     /// Why the last attempt to replace the target's rows has failed.
     pub(super) obstacle: Option<String>,
@@ -206,6 +219,11 @@ impl Entry {
         object.to_string()
     }
 
+    /// Returns the entry without what changes with every commit.
+    pub(crate) fn without_row_count(self) -> Self {
+        Self { state: State { row_count: None, ..self.state }, stored: String::new(), ..self }
+    }
+
     /// Returns the names of the key columns, if they are known: those of the header, or else of the records' keys.
     pub(super) fn key(&self) -> Option<&[String]> {
         let record_key = Some(&*self.state.record_key).filter(|key| !key.is_empty());
@@ -253,6 +271,7 @@ impl State {
     pub(super) fn restart_at(&mut self, at: &SinkOffset) {
         self.follows_replay = self.replayed_by.is_some();
         self.is_spread = false;
+        self.at_source = None;
         (self.gap, self.skip, self.has_dropped_load, self.replayed_by, self.is_requested) = Default::default();
         (self.truncated_at, self.key_types) = (Some((at.partition, at.offset)), KeyTypes::default());
     }
@@ -264,6 +283,10 @@ impl State {
         match (self.skip.as_ref().map(|skip| &skip.reason).or(obstacle), self.gap().map(Gap::describe).or(replay)) {
             _ if self.is_gone => TableState::Gone,
             (Some(cause), _) => TableState::SetAside(cause.clone()),
+            (None, _) if self.ownership == Ownership::Released && self.table_id.is_some() => {
+                TableState::SetAside("an application may have switched to it".into())
+            }
+            (None, _) if let Some(state) = &self.at_source => state.clone(),
             (None, Some(cause)) => TableState::Incomplete(format!("it {cause}")),
             (None, None) if self.load.is_some() => TableState::BeingCopied,
             (None, None) => TableState::Current,
@@ -305,18 +328,18 @@ impl State {
         offset.is_some_and(|offset: Offset| offset < truncation)
     }
 
-    /// Compares the table's ID with the known one. Returns whether the state has changed.
-    pub(super) fn note_table_id(&mut self, id: Option<&str>) -> bool {
+    /// Compares the table's ID with the known one.
+    pub(super) fn note_table_id(&mut self, id: Option<&str>) {
         let has_changed = self.table_id.as_deref().is_some_and(|known| id != Some(known));
         let is_dropped = self.table_id.as_deref().is_some_and(|known| {
             let is_same_database = |id: &str| id.split('/').next() == known.split('/').next();
             id.is_none_or(|id| id != known && is_same_database(id))
         });
         if is_dropped {
+            self.row_count = None;
             (self.table_id, self.is_created, self.gap, self.is_requested) = (None, false, Some(Gap::Dropped), false);
         } else if has_changed {
             self.table_id = id.map(String::from);
         }
-        has_changed
     }
 }

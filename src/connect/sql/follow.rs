@@ -30,6 +30,8 @@ impl Registry {
                 store.truncate(&route.table, sets_aside.then_some(&at))?;
             }
             self.restart(store, &route.source, entry, record, event)?;
+            entry.state.row_count = entry.state.is_countable().then_some(0);
+            entry.state.has_all_rows = false;
         } else if !columns.as_ref().is_some_and(|columns| columns.stale) {
             // The operator has reset the sink to the event that could not be applied, or to an earlier one.
             state

@@ -6,9 +6,11 @@
 
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::sink::SinkRecord;
+use crate::connect::sql::additions::endangered;
 use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
 use crate::connect::sql::entry::{Entry, Gap, Load, State};
 use crate::connect::sql::event::{ChangeEvent, Op};
+use crate::connect::sql::notice::Notice;
 use crate::connect::sql::ownership::{note_table, refusal};
 use crate::connect::sql::registry::{Registry, Route, step};
 use crate::connect::sql::reshape::{alter, needs_rebuild, obstacle, rebuild, rename_columns, widen};
@@ -25,7 +27,7 @@ impl Registry {
         entry: &mut Entry,
         (record, event): (&SinkRecord<'_>, &ChangeEvent<'_>),
         columns: Option<&Columns>,
-        snapshot: Option<&str>,
+        snapshot: Option<&Notice>,
     ) -> Result<bool, Problem> {
         let (is_truncation, state) = (event.op == Op::Truncate, &entry.state);
         let continues = |load: &Load| {
@@ -42,8 +44,8 @@ impl Registry {
                 return Ok(true);
             }
             (false, None) => return Ok(false),
-            (false, Some((id, new))) => {
-                if let Some(cause) = self.begin_load(store, route, entry, id, new)? {
+            (false, Some((notice, new))) => {
+                if let Some(cause) = self.begin_load(store, route, entry, notice, new)? {
                     let reason =
                         format!("it keeps its old rows, because the sink cannot create a staging table: {cause}");
                     entry.state.refuse_from(&record.position(), reason);
@@ -80,7 +82,7 @@ impl Registry {
         store: &mut S,
         route: &mut Route<S::Table>,
         entry: &mut Entry,
-        id: &str,
+        notice: &Notice,
         new: &Columns,
     ) -> Result<Option<String>, Problem> {
         let exists = entry.state.table_id.is_some();
@@ -113,7 +115,8 @@ impl Registry {
             return Ok((exists && !is_first && store.has_rows(&route.table)?).then_some(cause));
         }
         entry.state.load = Some(Load {
-            id: id.into(),
+            id: notice.begin.clone().unwrap_or_default(),
+            is_requested: notice.requested,
             source: route.source.clone(),
             columns: new.clone(),
             is_like_target: staging == Staging::LikeTarget,
@@ -189,6 +192,11 @@ impl Registry {
         if !self.take_over(store, route, entry)? {
             return Err(refusal(&entry.target, &route.source, entry.state.ownership).into());
         }
+        if !load.is_requested
+            && let Some(cause) = endangered(store, &route.table, entry, &load.columns)?
+        {
+            return Err(cause.into());
+        }
         // Rebuilding the sink's own table can drop any column, and so needs an empty table.
         let may_merge =
             entry.state.table_id.is_some() && !(entry.state.is_created && needs_rebuild(entry, &load.columns));
@@ -206,6 +214,8 @@ impl Registry {
         }
         route.staging = store.staging(&route.table);
         entry.state.gap.take_if(|gap| *gap == Gap::Dropped);
+        entry.state.row_count = if entry.state.is_countable() { store.count_rows(&entry.target)? } else { None };
+        entry.state.has_all_rows = true;
         Ok(())
     }
 }

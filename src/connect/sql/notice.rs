@@ -2,9 +2,12 @@
 //!
 //! It is a header of an ordinary event, and no record of its own, so that other consumers need not know it.
 
+use std::ops::Not;
+
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::connect::runtime::context::Context;
 use crate::connect::runtime::position::TABLE_HEADER;
 use crate::connect::sql::naming::SourceTable;
 use crate::connect::sql::row::{Value, parse_object};
@@ -16,7 +19,13 @@ pub(crate) struct Notice {
     /// Set on the `t` that begins a snapshot whose end will be announced. It tells the table from the others in its topic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) begin: Option<String>,
-    /// The same text, on the last event of that snapshot.
+    /// Whether a user has requested that snapshot, and so wants the copies to equal the source.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(crate) requested: bool,
+    /// Whether the source has transforms, so that a change may concern a row that it has left out.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(crate) transformed: bool,
+    /// The text of `begin`, on the last event of that snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) end: Option<String>,
     /// The table of `removed`.
@@ -44,8 +53,10 @@ pub(crate) struct Condition {
 }
 
 impl Notice {
-    pub(crate) fn begin(id: impl Into<String>) -> Self {
-        Self { begin: Some(id.into()), ..Self::default() }
+    /// Returns the notice that begins a snapshot. `is_meant` returns whether a request for a snapshot includes the table.
+    pub(crate) fn begin(id: impl Into<String>, context: &Context, is_meant: impl Fn(&str) -> bool) -> Self {
+        let requested = context.control.is_requested_by_user(is_meant);
+        Self { begin: Some(id.into()), requested, transformed: context.control.has_transforms(), ..Self::default() }
     }
 
     pub(crate) fn end(id: impl Into<String>) -> Self {

@@ -79,6 +79,7 @@ impl Registry {
                 return Ok(false);
             }
             (state.ownership, state.table_id) = (Ownership::Own, store.identify(target)?);
+            state.row_count = None;
             if let Some(skip) = &mut state.skip {
                 (skip.reason, skip.refused_by) = ("it has missed its snapshot".into(), None);
                 state.is_requested = false;

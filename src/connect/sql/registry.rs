@@ -192,7 +192,10 @@ impl Registry {
             let is_rejected = last.get(source).is_some_and(|position| !state.is_truncated_since(position));
             is_rejected && state.pipeline == pipeline && state.origin.is_some() && state.gap().is_none()
         };
-        self.update_all(store, is_affected, |state| state.gap = Some(Gap::Rejected))
+        self.update_all(store, is_affected, |state| {
+            state.gap = Some(Gap::Rejected);
+            state.row_count = None;
+        })
     }
 
     /// Returns whether a table's trouble should set it aside. With no other table to hold up, stopping at the event is better,
@@ -220,7 +223,11 @@ impl Registry {
             return Ok(());
         }
         self.update(store, route, |state| match is_lasting && !state.is_stale {
-            true => state.refuse_from(at, reason),
+            true => {
+                // This may be a truncation, after which the count was 0.
+                state.row_count = state.row_count.filter(|_| state.load.is_some());
+                state.refuse_from(at, reason);
+            }
             false => state.skip_from(at, reason),
         })
     }

@@ -176,17 +176,16 @@ impl Repairs {
         Ok(())
     }
 
-    /// Returns the targets among `entries` whose sources have noted them as gone.
-    pub(super) fn gone<'a>(&self, entries: &[&'a Entry]) -> Result<Vec<&'a str>, ConnectorError> {
+    /// Returns the state that the source of each of `entries` has noted, if it writes the table's topic on this broker.
+    pub(super) fn source_states(&self, entries: &[&Entry]) -> Result<Vec<Option<TableState>>, ConnectorError> {
         let notes = |row: StoredPipeline| row.source.after.checkpoint.map(|it| (SourceNotes::split(&it).0, row.topics));
         let notes =
             SortedMap::from_iter(self.sources()?.into_iter().filter_map(|(name, row)| Some((name, notes(row)?))));
-        let is_gone = |Entry { state, .. }: &Entry| {
-            notes.get(&state.source_pipeline).is_some_and(|(notes, topics)| {
-                *notes.get(table_key(&state.source_table)) == TableState::Gone && topics.contains_key(&state.topic)
-            })
+        let state_of = |Entry { state, .. }: &&Entry| {
+            let (notes, topics) = notes.get(&state.source_pipeline)?;
+            topics.contains_key(&state.topic).then(|| notes.get(table_key(&state.source_table)).clone())
         };
-        Ok(entries.iter().filter(|entry| is_gone(entry)).map(|entry| &*entry.target).collect())
+        Ok(entries.iter().map(state_of).collect())
     }
 
     /// Notes that a snapshot of a table has begun, which answers the request for it.
@@ -307,15 +306,15 @@ fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
     }
     if let Some(Load { obstacle: Some(cause), .. }) = &state.load {
         return Some(format!(
-            "the table {target} is out of date, because the sink cannot replace its rows by the new snapshot: {cause}; it keeps \
-             the changes, and tries again"
+            "the table {target} is out of date, because the sink cannot replace its rows by the new snapshot: {cause}; the table \
+             is set aside, and the sink keeps its changes and tries again"
         ));
     }
     if let Some(Skip { reason, topic, partition, offset, refused_by, .. }) = &state.skip {
         if target.contains(UNNAMED_PREFIX) {
             return Some(format!("the sink does not copy {source}: {reason}; then request a new snapshot of it"));
         }
-        if state.ownership != Ownership::Own {
+        if state.ownership != Ownership::Own || state.cycle_with.is_some() {
             return Some(reason.clone());
         }
         let remedy = match refused_by {
@@ -324,8 +323,8 @@ fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
             None => "request one from the source",
         };
         return Some(format!(
-            "the table {target} is out of date: {reason}; the sink skips its changes from offset {offset} of \
-             {topic}-{partition} until a new snapshot of {source}; {remedy}"
+            "the table {target} is out of date: {reason}; it is set aside, so the sink skips its changes from offset \
+             {offset} of {topic}-{partition} until a new snapshot of {source}; {remedy}"
         ));
     }
     let cause = match state.gap() {

@@ -4,17 +4,17 @@
 //! table's [`Entry`] from the target, and write it back in the transaction of the rows. The caches do not survive a
 //! rollback: a sink drops its router after any error other than a bad record.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use crate::common::config::Start;
-use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::dead_letter::ERROR_HEADER;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::{SinkOffset, TABLE_HEADER};
 use crate::connect::runtime::sink::SinkRecord;
+use crate::connect::sql::additions::{Census, RowChanges};
 use crate::connect::sql::columns::COLUMNS_HEADER;
 use crate::connect::sql::entry::{Entry, Gap, Ownership};
 use crate::connect::sql::event::{ChangeEvent, Op};
@@ -24,11 +24,9 @@ use crate::connect::sql::ownership::note_table;
 use crate::connect::sql::registry::{Handling, Registry, Route, step};
 use crate::connect::sql::repair::Repairs;
 use crate::connect::sql::store::{Problem, Refusal, Store};
-use crate::platform::time::{Deadline, Stopwatch};
-
-/// The pause before the sink tries again to replace a table's rows: at least this long, and this many times as long as the
-/// attempt took, during which the other tables have waited.
-const SWAP_PAUSE: (Duration, u32) = (Duration::from_secs(4), 10);
+use crate::connect::sql::swap_retry::SwapRetries;
+use crate::connect::sql::table_state::TableState;
+use crate::platform::time::Stopwatch;
 
 /// The most loads that one commit ends. Each takes several places in the server's lock table.
 const LOADS_PER_COMMIT: usize = 128;
@@ -41,8 +39,10 @@ pub(crate) struct Router<S: Store> {
     /// The position after the last record.
     next: Option<(TopicId, PartitionId, Offset)>,
     registry: Registry,
-    /// The time before which no load that has met an obstacle is tried again.
-    swap_at: Deadline,
+    /// What the stored counts of rows lack, by the route's index.
+    row_changes: BTreeMap<usize, RowChanges>,
+    census: Census,
+    swap_retries: SwapRetries,
 }
 
 impl<S: Store> Router<S> {
@@ -76,6 +76,10 @@ impl<S: Store> Router<S> {
             entry.state.open_gap(gap);
             registry.save(store, &mut entry)?;
         }
+        // A repeated delete removes no row.
+        let is_repeated =
+            |Entry { state, .. }: &Entry| state.pipeline == context.pipeline() && jumps.back.contains(&state.topic_id);
+        registry.update_all(store, is_repeated, |state| state.row_count = None)?;
         // Up to release 0.1.3, the SQLite source spread its events by key, and the sink noted no partition.
         let was_spread = |Entry { state, .. }: &&Entry| {
             state.pipeline == registry.pipeline
@@ -92,8 +96,16 @@ impl<S: Store> Router<S> {
         // This starts the collection, and discards the dead letters of a transaction that was rolled back.
         context.rejects.take_rejected();
         registry.report();
-        let swap_at = Deadline::after(Duration::ZERO);
-        Ok(Self { routes: Vec::new(), indexes: HashMap::new(), last_route: 0, next: None, registry, swap_at })
+        Ok(Self {
+            routes: Vec::new(),
+            indexes: HashMap::new(),
+            last_route: 0,
+            next: None,
+            registry,
+            row_changes: BTreeMap::new(),
+            census: Census::default(),
+            swap_retries: SwapRetries::default(),
+        })
     }
 
     /// Forgets the tables' definitions, because someone else may have changed them.
@@ -147,7 +159,11 @@ impl<S: Store> Router<S> {
         let handling = match route.handling.filter(|handling| is_like_last && is_known(handling)) {
             Some(handling) => handling,
             None => {
-                self.skip_refused(store)?;
+                self.settle(store)?;
+                let is_emptied = event.op == Op::Truncate && notice.is_none_or(|notice| notice.begin.is_none());
+                if is_emptied && store.expects_switch() && self.registry.release_if_switched(store, &mut self.census)? {
+                    self.routes.iter_mut().for_each(|route| route.handling = None);
+                }
                 let route = &mut self.routes[index];
                 (route.is_replay, route.topic, route.handling) = (is_replay, Some(record.topic_id()), None);
                 let last_rename = route.entry.state.last_rename.clone();
@@ -172,6 +188,9 @@ impl<S: Store> Router<S> {
         let is_repeat = event.is_snapshot_row && notice.is_some_and(|notice| !notice.removed.is_empty());
         match handling {
             Handling::Apply if event.op != Op::Truncate && !is_repeat => {
+                if route.entry.state.row_count.is_some() && route.entry.state.load.is_none() {
+                    self.row_changes.entry(index).or_default().count(&route.entry, &event);
+                }
                 self.registry.apply(store, route, record, &event)
             }
             Handling::Apply | Handling::Skip => Ok(()),
@@ -220,7 +239,7 @@ impl<S: Store> Router<S> {
         let source = ChangeEvent::parse(record).ok().flatten().map(|it| [it.db, it.schema, it.table].map(String::from));
         let Some(source) = source.or(notice.table).filter(|_| !notice.removed.is_empty()) else { return Ok(()) };
         let index = self.route(store, source.each_ref().map(String::as_str))?;
-        self.skip_refused(store)?;
+        self.settle(store)?;
         let Self { routes, registry, .. } = self;
         let route = &mut routes[index];
         let is_applied = |it: &&Entry| is_fed(it) && it.source == route.entry.source && it.state.skip.is_none();
@@ -242,6 +261,8 @@ impl<S: Store> Router<S> {
             let reason = format!("a partition has left the source, and its rows cannot be deleted: {cause}");
             route.entry = entry;
             registry.skip(store, route, &record.position(), reason, false)?;
+        } else if entry.state.load.is_none() {
+            registry.update(store, route, |state| state.row_count = None)?;
         }
         route.handling = None;
         Ok(())
@@ -249,22 +270,21 @@ impl<S: Store> Router<S> {
 
     /// Returns the tables whose loads should be ended now.
     fn due_loads(&self) -> impl Iterator<Item = &SourceTable> {
-        let (Registry { entries, pipeline, .. }, may_retry) = (&self.registry, self.swap_at.left().is_none());
-        entries.values().map(|entry| &entry.state).filter_map(move |state| {
+        let Registry { entries, pipeline, .. } = &self.registry;
+        entries.values().filter_map(move |Entry { target, state, .. }| {
             let load = state.load.as_ref().filter(|_| state.pipeline == *pipeline)?;
-            let is_ready = load.is_complete && (load.obstacle.is_none() || may_retry);
+            let is_ready = load.is_complete && (load.obstacle.is_none() || self.swap_retries.is_due(target));
             (is_ready || state.has_broken_load()).then_some(&load.source)
         })
     }
 
     /// Returns whether a [`flush`](Self::flush) has work although no record has arrived.
     pub(crate) fn wants_commit(&self) -> bool {
-        self.due_loads().next().is_some()
+        self.due_loads().next().is_some() || !self.census.due.is_empty()
     }
 
     fn end_loads(&mut self, store: &mut S) -> Result<(), Problem> {
-        let (due, timer) = (Vec::from_iter(self.due_loads().take(LOADS_PER_COMMIT).cloned()), Stopwatch::start());
-        for source in &due {
+        for source in &Vec::from_iter(self.due_loads().take(LOADS_PER_COMMIT).cloned()) {
             let index = self.route(store, source.each_ref().map(String::as_str))?;
             let route = &mut self.routes[index];
             match self.registry.entries.get(&route.entry.target).filter(|it| it.state.load.is_some()) {
@@ -278,17 +298,18 @@ impl<S: Store> Router<S> {
                     continue;
                 }
             }
+            let timer = Stopwatch::start();
             self.registry.end_load(store, route)?;
-        }
-        if !due.is_empty() {
-            let pause = Duration::from_nanos(timer.elapsed_ns()).saturating_mul(SWAP_PAUSE.1);
-            self.swap_at = Deadline::after(pause.max(SWAP_PAUSE.0));
+            match route.entry.state.load {
+                Some(_) => self.swap_retries.failed(&route.entry.target, Duration::from_nanos(timer.elapsed_ns())),
+                None => self.swap_retries.succeeded(&route.entry.target),
+            }
         }
         Ok(())
     }
 
-    /// Skips the events of the tables that have refused a change.
-    fn skip_refused(&mut self, store: &mut S) -> Result<(), ConnectorError> {
+    /// Skips the events of the tables that have refused a change, and stores the counts of rows.
+    fn settle(&mut self, store: &mut S) -> Result<(), ConnectorError> {
         for Refusal { target, position, reason, is_lasting } in store.take_refusals()? {
             if let Some(route) =
                 self.routes.iter_mut().find(|route| route.entry.target == target || route.staging.1 == target)
@@ -296,14 +317,21 @@ impl<S: Store> Router<S> {
                 self.registry.skip(store, route, &position, reason, is_lasting)?;
             }
         }
+        for (index, changes) in std::mem::take(&mut self.row_changes) {
+            self.registry.store_row_count(store, &mut self.routes[index], changes)?;
+        }
         Ok(())
     }
 
     /// Writes what is pending. Call it before each commit.
     pub(crate) fn flush(&mut self, store: &mut S) -> Result<(), ConnectorError> {
         store.end_truncations()?;
-        self.skip_refused(store)?;
+        self.settle(store)?;
         self.registry.note_rejected(store)?;
+        if !self.census.due.is_empty() {
+            self.registry.make_counts(store, &mut self.census)?;
+            self.forget_tables();
+        }
         self.end_loads(store).map_err(|problem| match problem {
             Problem::BadRecord(reason) => ConnectorError::fatal(reason),
             Problem::Failed(error) => error,
@@ -326,14 +354,20 @@ impl<S: Store> Router<S> {
         let own: Vec<_> = registry.entries.values().filter(|it| it.state.pipeline == registry.pipeline).collect();
         registry.repairs.report_definitions(store.warnings(&own)?);
         let ids = store.table_ids(&own.iter().map(|entry| &*entry.target).collect::<Vec<_>>())?;
-        let gone = SortedSet::from_iter(registry.repairs.gone(&own)?.into_iter().map(String::from));
-        let own = own.into_iter().cloned().zip(ids);
-        let changed = Vec::from_iter(own.filter_map(|(mut it, id)| {
-            let has_gone = gone.contains(&it.target) && !std::mem::replace(&mut it.state.is_gone, true);
-            (it.state.note_table_id(id.as_deref()) || has_gone).then_some(it)
-        }));
+        let at_sources = registry.repairs.source_states(&own)?;
+        let changed =
+            Vec::from_iter(own.into_iter().zip(ids).zip(at_sources).filter_map(|((known, id), at_source)| {
+                let mut entry = known.clone();
+                entry.state.note_table_id(id.as_deref());
+                entry.state.is_gone |= at_source == Some(TableState::Gone);
+                entry.state.at_source =
+                    at_source.filter(|it| matches!(it, TableState::SetAside(_) | TableState::Incomplete(_)));
+                (entry != *known).then_some(entry)
+            }));
         changed.into_iter().try_for_each(|mut entry| registry.save(store, &mut entry))?;
         registry.notice_remedies(store)?;
+        registry.plan_counts(&mut self.census);
+        self.swap_retries.notice_changes(store)?;
         for target in registry.repairs.request(registry.entries.values(), start == Start::Earliest)? {
             let mut entry = registry.entries[&target].clone();
             entry.state.is_requested = true;

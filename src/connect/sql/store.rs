@@ -85,6 +85,12 @@ pub(crate) struct Rebuild<'a> {
     pub(crate) is_guessed: bool,
 }
 
+/// Returns whether the SQL text of a default calls no function, so that it gives every row the same value.
+pub(crate) fn is_constant(default: &str) -> bool {
+    let outside_strings = String::from_iter(default.split('\'').step_by(2)).to_ascii_uppercase();
+    ["(", "CURRENT_", "LOCALTIME", "USER"].iter().all(|call| !outside_strings.contains(call))
+}
+
 /// A target database. After an error other than a bad record, the sink rolls back and drops its router.
 pub(crate) trait Store {
     /// Whether one column can hold values of several types, as in SQLite.
@@ -189,7 +195,28 @@ pub(crate) trait Store {
     /// Returns whether a table may have rows.
     fn has_rows(&mut self, table: &Self::Table) -> Result<bool, ConnectorError>;
 
-    /// Returns a text that changes with a target's columns, constraints and indexes, and when it is emptied. It is not empty.
+    /// Counts the rows of a target, in a transaction. Returns `None` if the database refuses.
+    fn count_rows(&mut self, target: &str) -> Result<Option<u64>, ConnectorError>;
+
+    /// Returns a stored column that is not one of `known`, and that has values which inserting the rows again would lose. The values
+    /// of a default that is no constant are the database's own, and do not count. `is_rebuilt` says that the table will be
+    /// [rebuilt](Self::rebuild).
+    fn added_column(
+        &mut self,
+        table: &Self::Table,
+        known: &[&str],
+        is_rebuilt: bool,
+    ) -> Result<Option<String>, ConnectorError>;
+
+    /// Returns whether the database is being prepared for an application to switch to it.
+    fn expects_switch(&self) -> bool {
+        false
+    }
+
+    /// Returns the origin and the table's name that the events of a source of `target` would have, if that is known.
+    fn as_source(&mut self, target: &str) -> Result<Option<(String, String)>, ConnectorError>;
+
+    /// Returns a text that changes with a target's definition, with what depends on it, and when it is emptied. It is not empty.
     fn version(&mut self, target: &str) -> Result<String, ConnectorError>;
 
     /// Returns the staging table of `table`, of which nothing is known before it is reloaded, and its name as a target.

@@ -331,7 +331,10 @@ impl Capture {
             let end = chunk.and_then(|chunk| chunk.messages.pop_if(|last| last.is_truncate));
             let id = qualified(&writer.table);
             let id = format!("{}/{id}", out.context().pipeline());
-            notice = Some(Notice { end: end.map(|_| id.clone()), ..Notice::begin(id) });
+            notice = Some(Notice {
+                end: end.map(|_| id.clone()),
+                ..Notice::begin(id, out.context(), |request| is_request_for(request, &writer.table))
+            });
         }
         self.states.emit(out, table, (message, notice), Some(stream))
     }

@@ -13,7 +13,7 @@ use crate::connect::sql::naming::{SourceTable, staging_name};
 use crate::connect::sql::notice::Condition;
 use crate::connect::sql::ownership::{Release, release, stateless};
 use crate::connect::sql::row::{Row, Value};
-use crate::connect::sql::store::{Change, Problem, Rebuild, Staging, Store};
+use crate::connect::sql::store::{Change, Problem, Rebuild, Staging, Store, is_constant};
 use crate::connect::sqlite::apply::{apply, atomically, copy_rows, delete_where, has_row, truncate, update_all};
 use crate::connect::sqlite::database::{Database, Failure, database_name};
 use crate::connect::sqlite::table::{Table, check_table_name};
@@ -289,6 +289,42 @@ impl Store for Database {
 
     fn has_rows(&mut self, Replica { table, .. }: &Replica) -> Result<bool, ConnectorError> {
         self.attempt(|| self.connection.prepare(&format!("SELECT 1 FROM {}", table.quoted))?.exists([]))
+    }
+
+    fn count_rows(&mut self, target: &str) -> Result<Option<u64>, ConnectorError> {
+        Ok(self.integer(&format!("SELECT count(*) FROM {}", Quoted(target))).ok().map(i64::unsigned_abs))
+    }
+
+    fn added_column(
+        &mut self,
+        Replica { table, .. }: &Replica,
+        known: &[&str],
+        is_rebuilt: bool,
+    ) -> Result<Option<String>, ConnectorError> {
+        // An integer primary key is the row ID, which SQLite assigns.
+        let sql = "SELECT name, coalesce(dflt_value, 'NULL'), hidden > 1 OR pk > 0 FROM pragma_table_xinfo(?) WHERE hidden <> 1";
+        self.attempt(|| {
+            for row in
+                self.connection.prepare(sql)?.query_map([&table.name], |row| <(String, String, bool)>::try_from(row))?
+            {
+                let (name, default, is_computed) = row?;
+                if known.iter().any(|it| it.eq_ignore_ascii_case(&name)) {
+                    continue;
+                }
+                let filled = format!("SELECT 1 FROM {} WHERE {} IS NOT ({default})", table.quoted, Quoted(&name));
+                if is_rebuilt || !is_computed && is_constant(&default) && self.connection.prepare(&filled)?.exists([])?
+                {
+                    return Ok(Some(name));
+                }
+            }
+            Ok(None)
+        })
+    }
+
+    fn as_source(&mut self, target: &str) -> Result<Option<(String, String)>, ConnectorError> {
+        let read = || self.connection.query_row("SELECT 'sqlite:' || id FROM headwater_origin", [], |row| row.get(0));
+        let origin = self.attempt(|| if self.has_table("headwater_origin")? { read().optional() } else { Ok(None) })?;
+        Ok(origin.map(|origin| (origin, format!("\"main\".{}", Quoted(target)))))
     }
 
     fn version(&mut self, target: &str) -> Result<String, ConnectorError> {

@@ -26,7 +26,8 @@ impl CopyState {
     /// Reads the state of `target`, which is the copy of `table`.
     pub(super) fn read(database: &mut dyn TargetDatabase, table: &Table, target: &str) -> Result<Self> {
         for _ in 0..READINGS_MAX {
-            let (stored, id) = (database.entries(Some(target))?.pop(), database.table_id(target)?);
+            let (stored, id) =
+                (database.entries(Some(target))?.pop().map(Entry::without_row_count), database.table_id(target)?);
             let (mut entry, exists) = (stored.clone().unwrap_or_default(), id.is_some());
             // A row without a state is from an earlier release, whose tables are the sink's own.
             if stored.as_ref().is_none_or(|stored| !stored.state.source_table.is_empty()) {
@@ -36,7 +37,7 @@ impl CopyState {
             let is_given = entry.state.ownership == Ownership::Foreign && database.is_replaced(table);
             let is_protected = exists && !entry.state.is_own() && !is_given && database.has_rows(target)?;
             // The sink commits the row together with the table.
-            if database.entries(Some(target))?.pop() == stored {
+            if database.entries(Some(target))?.pop().map(Entry::without_row_count) == stored {
                 let is_other = stored.as_ref().is_some_and(|stored| stored.source != database.label(table));
                 let (stored, is_taken) = (stored.filter(|_| !is_other), is_other && exists);
                 return Ok(Self { stored, entry, exists, is_taken, is_protected });

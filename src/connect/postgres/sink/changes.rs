@@ -4,6 +4,7 @@ use crate::common::types::TopicId;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
+use crate::connect::postgres::sink::contents::{count_rows, filled_column};
 use crate::connect::postgres::sink::dependents::{CASCADES, delete_hook, has_trigger, referrer};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::OFFSETS_TABLE;
@@ -94,6 +95,7 @@ pub(super) struct Changes {
     /// The name of `headwater_tables`. Its schema is the default for targets.
     registry: TableName,
     role: Role,
+    origin: Option<String>,
     /// The tables of the last events, if those were all truncations.
     truncated: Vec<Truncation>,
     /// Those tables at the start of the step that is under way.
@@ -101,8 +103,8 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    pub(super) fn new(writer: Writer, naming: Naming, registry: TableName, role: Role) -> Self {
-        Self { writer, naming, registry, role, truncated: Vec::new(), truncated_before_step: Vec::new() }
+    pub(super) fn new(writer: Writer, naming: Naming, registry: TableName, role: Role, origin: Option<String>) -> Self {
+        Self { writer, naming, registry, role, origin, truncated: Vec::new(), truncated_before_step: Vec::new() }
     }
 
     fn query<const N: usize>(&mut self, sql: &str, parameters: &[&str]) -> Result<Vec<[String; N]>, ConnectorError> {
@@ -394,9 +396,31 @@ impl Store for Changes {
         }
     }
 
+    fn count_rows(&mut self, target: &str) -> Result<Option<u64>, ConnectorError> {
+        if self.truncated.iter().any(|truncated| truncated.name.to_string() == target) {
+            return Ok(Some(0));
+        }
+        count_rows(&mut self.writer, target)
+    }
+
+    fn added_column(&mut self, target: &Target, known: &[&str], _: bool) -> Result<Option<String>, ConnectorError> {
+        target.table.as_ref().map_or(Ok(None), |table| filled_column(&mut self.writer, table, known))
+    }
+
+    fn expects_switch(&self) -> bool {
+        self.writer.switch.is_some()
+    }
+
+    fn as_source(&mut self, target: &str) -> Result<Option<(String, String)>, ConnectorError> {
+        Ok(self.origin.clone().map(|origin| (origin, target.into())))
+    }
+
     fn version(&mut self, target: &str) -> Result<String, ConnectorError> {
         let sql = "SELECT md5(concat_ws(' ', id::oid, (SELECT sum(xmin::text::int8) FROM pg_attribute WHERE attrelid = id), \
                        (SELECT sum(oid::int8) FROM pg_constraint WHERE conrelid = id), \
+                       (SELECT sum(objid::int8) FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = id), \
+                       (SELECT sum(xmin::text::int8) FROM pg_trigger WHERE tgrelid = id), \
+                       (SELECT relacl FROM pg_class WHERE oid = id), \
                        (SELECT sum(indexrelid::int8) FROM pg_index WHERE indrelid = id))), id FROM to_regclass($1) id";
         let [definition, name] = self.query(sql, &[target])?.pop().unwrap_or_default();
         // Both statements run in one transaction, which ends the setting.

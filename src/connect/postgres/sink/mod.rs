@@ -10,9 +10,10 @@ mod offsets;
 mod target;
 mod reshape;
 mod origin;
-mod dependents;
+pub(super) mod dependents;
+mod contents;
 mod staging;
 mod changes;
-mod session;
+pub(super) mod session;
 
 pub use session::PostgresSink;

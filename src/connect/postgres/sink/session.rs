@@ -1,12 +1,14 @@
 //! [`PostgresSink`]: its options, its connection and its transactions.
 
 use std::fmt;
+use std::time::Duration;
 
 use crate::common::config::Start;
 use crate::common::types::TopicId;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode, texts};
 use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::identity::origin_of;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::sink::changes::{
     Changes, Naming, Role, TABLES_COLUMNS, TABLES_TABLE, forget_stateless, release_tables,
@@ -25,6 +27,7 @@ use crate::connect::runtime::sink::{Sink, SinkRecord};
 use crate::connect::sql::event::parse_plain;
 use crate::connect::sql::router::Router;
 use crate::connect::sql::store::Problem;
+use crate::platform::time::Deadline;
 
 /// The first version with generated columns, which the catalog queries ask about.
 const SERVER_VERSION_MIN: u32 = 12;
@@ -37,7 +40,10 @@ const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHE
 /// The longest time for which a lock on one table holds up the changes of the others.
 const LOCK_TIMEOUT: &str = "10s";
 
-const SET_REPLICA: &str = "SET session_replication_role = replica";
+/// The longest time without a connection in which no application can have switched to the target.
+const RETRY_TIME: Duration = Duration::from_secs(15);
+
+pub(in crate::connect::postgres) const SET_REPLICA: &str = "SET session_replication_role = replica";
 
 /// A sink that applies change events to PostgreSQL 12 or later, or appends JSON objects to a table, exactly once.
 ///
@@ -103,8 +109,10 @@ pub struct PostgresSink {
     pub(in crate::connect::postgres) config: PostgresConfig,
     pub(in crate::connect::postgres) naming: Naming,
     pub(in crate::connect::postgres) append_to: Option<String>,
-    is_replica: Option<bool>,
+    pub(in crate::connect::postgres) is_replica: Option<bool>,
     schema_from: Option<PostgresConfig>,
+    /// Until then, opening the sink is only a retry, and does not scan the tables for a switch.
+    retries_until: Option<Deadline>,
     session: Option<Session>,
 }
 
@@ -118,6 +126,7 @@ impl PostgresSink {
             append_to: None,
             is_replica: None,
             schema_from: None,
+            retries_until: None,
             session: None,
         }
     }
@@ -185,7 +194,8 @@ impl PostgresSink {
     /// The rows go on meanwhile: a definition that refuses a row is removed until the sink has caught up again.
     ///
     /// - Rows wait while the sink builds an index.
-    /// - At a restart, the sink scans its tables for rows that others have written since it stopped. If it finds one, it
+    /// - At a restart, the sink scans its tables for rows that others have written since it stopped or was killed. Before a
+    ///   truncate, it looks for rows that others have added. If it finds one, it
     ///   takes that for the switch, and [releases](crate::connect#the-owner-of-a-target-table) all of them.
     /// - A definition that cannot be copied, such as a foreign key to a table that is not captured, is a problem.
     /// - The sink drops what the source has dropped, if the sink has created it. It replaces a default, constraint or
@@ -287,12 +297,11 @@ impl Sink for PostgresSink {
         }
         let (offsets_name, mut offsets) = (offsets_table.to_string(), Offsets::new(offsets_table, context.pipeline()));
         let stored = offsets.load(&mut connection, context)?;
-        if let Some(switch) = &switch {
-            if switch.has_happened(&mut connection, &offsets_name)? {
-                let topics = Vec::from_iter(stored.iter().map(|position| position.topic_id));
-                release_tables(&mut connection, &self.naming, &other_table, context.pipeline(), &topics)?;
-            }
-            switch.mark_start(&mut connection)?;
+        if let Some(switch) = switch.as_ref().filter(|_| self.retries_until.and_then(Deadline::left).is_none())
+            && switch.has_happened(&mut connection, &offsets_name)?
+        {
+            let topics = Vec::from_iter(stored.iter().map(|position| position.topic_id));
+            release_tables(&mut connection, &self.naming, &other_table, context.pipeline(), &topics)?;
         }
         let mut writer = Writer::new(connection, context.clone(), self.append_to.is_none());
         writer.switch = switch;
@@ -309,7 +318,8 @@ impl Sink for PostgresSink {
                 },
             };
             let role = Role { is_replica, is_chosen: self.is_replica.is_some() };
-            let mut changes = Changes::new(writer, self.naming.clone(), other_table, role);
+            let origin = origin_of(writer.drain()?)?;
+            let mut changes = Changes::new(writer, self.naming.clone(), other_table, role, origin);
             let router = Router::open(
                 &mut changes,
                 context,
@@ -349,6 +359,7 @@ impl Sink for PostgresSink {
         let Session { offsets, input, is_in_transaction } = self.session()?.begin()?;
         if let Input::Changes(changes, router) = input {
             router.flush(changes)?;
+            changes.writer.with_switch(|switch, connection| Ok(switch.mark_commit(connection)?))?;
         }
         *is_in_transaction = false;
         offsets.commit(input.writer().finish()?, next)?;
@@ -365,6 +376,7 @@ impl Sink for PostgresSink {
                     router.forget_tables();
                 }
                 router.idle(changes, start)?;
+                changes.writer.with_switch(|switch, connection| Ok(switch.mark_idle(connection)?))?;
             }
             _ => return Ok(()),
         }
@@ -384,7 +396,10 @@ impl Sink for PostgresSink {
 
     fn close(&mut self) {
         let switch = self.session.take().and_then(|mut session| session.input.writer().switch.take());
-        switch.into_iter().for_each(Switch::close);
+        if let Some(switch) = switch {
+            self.retries_until = (!switch.context.is_stopping()).then(|| Deadline::after(RETRY_TIME));
+            switch.close();
+        }
     }
 
     fn check(&mut self, _: &str) -> Result<(), ConnectorError> {

@@ -18,6 +18,11 @@ pub(in crate::connect::postgres) struct TableName {
 }
 
 impl TableName {
+    /// Returns whether a `request` for a snapshot includes this table.
+    pub(super) fn is_requested_as(&self, request: &str) -> bool {
+        request.trim() == "*" || Selector::parse(request).is_ok_and(|selector| selector.matches(self))
+    }
+
     /// Parses `table` or `schema.table`. As in SQL, a part without double quotes is folded to lower case.
     pub(in crate::connect::postgres) fn parse(text: &str) -> Result<Self, ConnectorError> {
         split(text).and_then(Self::from_parts).ok_or_else(|| {

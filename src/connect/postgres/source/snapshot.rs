@@ -261,7 +261,8 @@ impl Job {
         encoder: &mut Encoder,
     ) -> Result<Option<Self>, ConnectorError> {
         let (snapshot, sinks_follow) = (watch.options.snapshot, watch.sinks_follow);
-        let pipeline = watch.context.pipeline().to_owned();
+        let id = format!("{}/{}", watch.context.pipeline(), table.oid);
+        let begin = Notice::begin(&id, &watch.context, |request| table.name.is_requested_as(request));
         let Some((known, sql)) = watch.with_sql(table.oid) else { return Ok(None) };
         let (method, cursor) = match &known.phase {
             Phase::Current => (Method::Header, Cursor::default()),
@@ -279,9 +280,7 @@ impl Job {
         for member in table.members.iter().filter(|member| member.file != 0) {
             is_empty = is_empty && watch::is_empty(sql, member)?;
         }
-        let id = format!("{pipeline}/{}", table.oid);
-        let first_notice =
-            sinks_follow.then(|| Notice { end: is_empty.then(|| id.clone()), ..Notice::begin(&id) }.encode());
+        let first_notice = sinks_follow.then(|| Notice { end: is_empty.then(|| id.clone()), ..begin }.encode());
         let last_notice = match method {
             Method::Header if removed.is_empty() => None,
             Method::Header => Some(encoder.removal_notice(sql, &table, &removed)?.encode()),

@@ -1,33 +1,30 @@
-//! Notices that an application has switched to the target while the sink was stopped.
+//! Notices that an application has switched to the target while the sink was stopped or dead.
 //!
-//! A sink that stops leaves a marker with a transaction ID in its ledger. Someone else has written each row with a later ID.
+//! Each commit of the sink leaves a marker with its highest transaction ID in the ledger.
+//! Someone else has written each row with a later ID.
 
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::switch::round::Switch;
 use crate::connect::sql::entry::{Entry, State};
 
-/// The `kind` of the marker's row. Earlier releases ignore it.
-const MARKER: &str = "stop";
-
 impl Switch {
-    fn marker(&self) -> String {
-        format!("{} WHERE (pipeline, kind) = ({}, '{MARKER}')", self.ledger.table, self.ledger.pipeline)
+    /// Moves the marker, as the last step of a transaction. A new subtransaction has a higher ID than all that have written rows.
+    pub(in crate::connect::postgres) fn mark_commit(&self, sql: &mut Connection) -> Result<(), PostgresError> {
+        sql.query(&format!("SAVEPOINT headwater; {}; RELEASE headwater", self.ledger.mark())).map(drop)
     }
 
-    /// Notes that the sink will write nothing more.
-    pub(super) fn mark_stop(&self, sql: &mut Connection) -> Result<(), PostgresError> {
-        let (table, pipeline) = (&self.ledger.table, &self.ledger.pipeline);
-        let insert = format!("INSERT INTO {table} VALUES ({pipeline}, '', '{MARKER}', '', txid_current(), '', '')");
-        sql.query(&format!("DELETE FROM {}; {insert}", self.marker())).map(drop)
+    /// Moves the marker if the sink has removed it, or has changed a table's state outside a commit.
+    pub(in crate::connect::postgres) fn mark_idle(&self, sql: &mut Connection) -> Result<(), PostgresError> {
+        let current = format!(
+            "SELECT FROM {} AND age(xmin) <= ALL (SELECT age(xmin) FROM {})",
+            self.ledger.marker(),
+            self.registry
+        );
+        if sql.query(&current)?.is_empty() { sql.query(&self.ledger.mark()).map(drop) } else { Ok(()) }
     }
 
-    /// Removes the marker. The sink must do so before it writes.
-    pub(in crate::connect::postgres) fn mark_start(&self, sql: &mut Connection) -> Result<(), PostgresError> {
-        sql.query(&format!("DELETE FROM {}", self.marker())).map(drop)
-    }
-
-    /// Returns whether someone else has written to one of the sink's tables since it stopped. It scans them, unless the server
+    /// Returns whether someone else has written to one of the sink's tables since its last commit. It scans them, unless the server
     /// has had no transaction since. `offsets` is the quoted name of `headwater_offsets`.
     pub(in crate::connect::postgres) fn has_happened(
         &self,
@@ -38,7 +35,7 @@ impl Switch {
         let query = format!(
             "SELECT definition, txid_snapshot_xmax(txid_current_snapshot()) - definition::int8 - 1 FROM {} \
              AND definition::int8 & 4294967295 = xmin::text::int8",
-            self.marker()
+            self.ledger.marker()
         );
         let marker = sql.query(&query)?.pop().map(texts);
         let numbers = marker.and_then(|[id, count]| Some((id.parse::<u64>().ok()?, count.parse::<u64>().ok()?)));

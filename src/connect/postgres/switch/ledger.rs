@@ -10,6 +10,9 @@ pub(in crate::connect::postgres) const DEFINITIONS_TABLE: &str = "headwater_defi
 pub(in crate::connect::postgres) const DEFINITIONS_COLUMNS: &str = "pipeline text, target text, kind text, name text, \
     definition text NOT NULL, detail text NOT NULL, result text NOT NULL, PRIMARY KEY (pipeline, target, kind, name)";
 
+/// The `kind` of the [marker](crate::connect::postgres::switch::handover). Earlier releases ignore it.
+const MARKER: &str = "stop";
+
 /// A definition that the sink has created. Its texts are only compared, and never run.
 pub(super) struct Entry {
     pub(super) definition: Definition,
@@ -52,6 +55,22 @@ impl Ledger {
 
     pub(super) fn forget(&self, id: &Id) -> String {
         format!("DELETE FROM {} WHERE (pipeline, target, kind, name) = ({})", self.table, self.key(id))
+    }
+
+    /// Returns the table and the condition that select the marker.
+    pub(super) fn marker(&self) -> String {
+        format!("{} WHERE (pipeline, kind) = ({}, '{MARKER}')", self.table, self.pipeline)
+    }
+
+    /// Returns the statements that give the marker the ID of the transaction or subtransaction in which they run.
+    pub(super) fn mark(&self) -> String {
+        let Self { table, pipeline } = self;
+        format!(
+            "DELETE FROM {}; INSERT INTO {table} VALUES ({pipeline}, '', '{MARKER}', '', '', '', ''); \
+             UPDATE {table} SET definition = txid_current() + ((xmin::text::int8 - txid_current()) & 4294967295) \
+             WHERE (pipeline, kind) = ({pipeline}, '{MARKER}')",
+            self.marker()
+        )
     }
 
     fn key(&self, id: &Id) -> String {

@@ -7,6 +7,7 @@ use crate::broker::pipeline_status::ReportsStatus;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode, texts};
 use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::identity::ORIGIN;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::switch::catalog::{Catalog, FINGERPRINT};
 use crate::connect::postgres::switch::definition::{CopiedTable, Kind, qualified};
@@ -30,10 +31,6 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout is longer than the second after which autovacuum gives way.
 const TARGET_SETTINGS: &str = "SET jit = off; SET lock_timeout = '3s'";
 
-/// Returns the identity of the database, as the events have it in `origin`: with an unsigned system identifier.
-const ORIGIN: &str = "SELECT format('postgresql:%s:%s', mod(system_identifier + 18446744073709551616, 18446744073709551616), oid) \
-                      FROM pg_control_system(), pg_database WHERE datname = current_database()";
-
 /// Keeps the target ready for a switch while a sink is open.
 pub(in crate::connect::postgres) struct Switch {
     source_config: PostgresConfig,
@@ -42,7 +39,7 @@ pub(in crate::connect::postgres) struct Switch {
     schema: Option<String>,
     pub(super) registry: String,
     pub(super) ledger: Ledger,
-    pub(super) context: Context,
+    pub(in crate::connect::postgres) context: Context,
     state: State,
 }
 
@@ -94,7 +91,7 @@ impl Switch {
             return self.context.control.warn([text.into()]);
         }
         self.run();
-        if let Err(error) = self.connect_to_target().and_then(|mut target| self.mark_stop(&mut target)) {
+        if let Err(error) = self.connect_to_target().and_then(|mut target| target.query(&self.ledger.mark())) {
             let text = format!("cannot note the sink's stop in the target: {error}; after a switch, drop the sink");
             self.context.control.warn([text]);
         }
@@ -213,6 +210,8 @@ impl Switch {
                     "{source_config} has none of the copied tables; after a switch, stop the sink"
                 )]);
             }
+            // A new definition can rewrite the rows.
+            target.query(&format!("DELETE FROM {}", ledger.marker()))?;
             reconcile(target, ledger, &now.0, &wanted.definitions, outcome)?;
             state.problems = wanted.problems.into_iter().chain(outcome.problems.values().cloned()).collect();
             state.sequences.replace(wanted.sequences);
