@@ -51,7 +51,8 @@
 //! | Field | Meaning |
 //! |---|---|
 //! | `begin` | On the `t` that starts a snapshot: a text that distinguishes the table from the others in its topic |
-//! | `end` | The same text, on the last event of that snapshot |
+//! | `requested`, `transformed` | With `begin`: whether a user has requested the snapshot, and whether the source has transforms |
+//! | `end` | The text of `begin`, on the last event of that snapshot |
 //! | `removed` | The partitions that have left the table, each as a list of conditions. Delete the rows that meet all conditions of one |
 //! | `table` | The database, schema and name of the table that `removed` refers to |
 //!
@@ -69,7 +70,8 @@
 //! A sink loads a snapshot, and the changes among its rows, into a table `headwater_staging_*` beside the target. One
 //! commit then replaces the target's rows, so readers see the old rows or the new ones. This needs room for a second
 //! copy of the table, and the right to create a table. If the target refuses the new rows, it keeps its old ones, the
-//! status shows the cause, and the sink tries again. A table that foreign keys refer to, or that has delete triggers, is
+//! status shows the cause, and the sink tries again when the target's definition changes, or after a pause that grows
+//! from 4 seconds to 10 minutes. A table that foreign keys refer to, or that has delete triggers, is
 //! not emptied: the PostgreSQL sink changes only the rows that differ. If a foreign key prevents that too, the sink has to
 //! apply changes as a replica.
 //!
@@ -90,6 +92,13 @@
 //! `replace_tables`. `headwater pipelines check` and `reload` report that beforehand. A sink that gets no snapshot,
 //! because the source takes none or because you have started it at a later offset, applies changes to a foreign table,
 //! but no truncate.
+//!
+//! Only a snapshot that a user has requested erases what others have added to the sink's own table. Any other sets the table aside if
+//! an added column has values other than a constant default, or if the table has more rows than the sink has written. The sink keeps no
+//! such count if a transform may leave out rows. It counts the table anew after a reset, a dead letter or a dropped partition.
+//!
+//! A sink sets a table aside if other sinks of its broker copy that table's changes to the sink's source. A clone of a database counts
+//! as that database. To copy into one, rename the table to its own name.
 //!
 //! Dropping a sink releases its tables, because an application may have switched to them. A PostgreSQL sink with
 //! `schema_from` also releases them if others have written rows while it was stopped. No sink writes to a released

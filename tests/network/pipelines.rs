@@ -731,3 +731,51 @@ fn verify_finds_a_difference_that_a_snapshot_repairs_whether_or_not_serve_runs()
     wait_until("the request is deleted", || !fs::read_dir(site.path("data")).unwrap().flatten().any(is_request));
     serve.stop();
 }
+
+#[test]
+fn archive_inside_the_tailed_paths_is_refused_and_does_not_feed_itself() {
+    let file = |paths: &str| LOG_TO_FILES.replace(r#"["app.log"]"#, paths);
+    for (paths, code) in
+        [(r#"["**/*"]"#, 1), (r#"["*/*/*.jsonl"]"#, 1), (r#"["**/*.log"]"#, 0), ("['**/*']\nexclude = ['out']", 0)]
+    {
+        let (found, out, _) = Site::new(file(paths)).run("pipelines check FILE");
+        assert_eq!((found, out.contains("come back to the sink")), (code, code == 1), "{paths}: {out}");
+    }
+    let site = Site::new(file(r#"["app.log", "**/*.jsonl"]"#));
+    site.log(0..3);
+    let serve = site.serve("data", "");
+    serve.wait_for("does not pass the check");
+    serve.wait_for("leaves those lines out");
+    serve.stop();
+    assert_eq!(site.archived(), [0, 1, 2]);
+}
+
+#[test]
+#[cfg(all(feature = "sqlite", feature = "parquet"))]
+fn check_judges_the_route_of_each_table() {
+    let source = |name: &str| format!("[source.{name}]\ntype = 'sqlite'\npath = '{name}.db'\ntables = ['t']\n");
+    let copy = |from: &str, to: &str| {
+        format!("{}[sink.from_{from}]\ntype = 'sqlite'\npath = '{to}.db'\ntopics = ['{from}']\n", source(from))
+    };
+    let lake = |folders: &str| {
+        source("a")
+            + "[sink.lake]\ntype = 'files'\npath = 'out'\ntopics = ['a']\nformat = 'parquet-changes'\ndate_folders = "
+            + folders
+    };
+    for (file, refusal) in [
+        (copy("a", "b") + &copy("b", "c"), None),
+        (copy("a", "b") + &copy("b", "c") + &copy("c", "./a"), Some("would come back")),
+        (copy("a", "b") + &copy("b", "a") + "rename_tables = { t = 'u' }", None),
+        (copy("a", "b") + "append_to = 'log'", Some("`append_to` refuses")),
+        (lake("'day'"), None),
+        (lake("'hour'"), Some("date folder")),
+    ] {
+        let site = Site::new(&file);
+        for name in ["a", "b", "c"] {
+            let database = rusqlite::Connection::open(site.path(&format!("etc[1]/{name}.db"))).unwrap();
+            database.execute_batch("CREATE TABLE t (id INTEGER PRIMARY KEY, HR TEXT)").unwrap();
+        }
+        let (code, out, _) = site.run("pipelines check FILE");
+        assert!(code == i32::from(refusal.is_some()) && out.contains(refusal.unwrap_or("ok")), "{file}\n{out}");
+    }
+}

@@ -13,6 +13,7 @@ mod format;
 mod backend;
 mod default_broker;
 mod pipeline_file;
+mod pipeline_routes;
 mod pipeline_check;
 mod status_file;
 mod pause_file;

@@ -1,6 +1,5 @@
 //! Finds out whether pipelines would work, for `pipelines check` and for a reload. It changes nothing.
 
-use std::collections::HashMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -8,45 +7,57 @@ use std::time::Duration;
 use headwater::connect::ConnectorError;
 
 use crate::exit::{Exit, Failure};
-use crate::pipeline_file::{Definition, DefinitionText};
+use crate::pipeline_file::Definition;
+use crate::pipeline_routes::{self, Finding};
 
 /// The interval at which a wait for the checks asks whether to give up.
 const WAIT_STEP: Duration = Duration::from_millis(100);
 
-type Check = Box<dyn FnOnce() -> Result<(), ConnectorError> + Send>;
+/// What the checks have found about one pipeline.
+#[derive(Clone, Default)]
+pub(crate) struct Report {
+    pub(crate) error: Option<ConnectorError>,
+    pub(crate) cautions: Vec<String>,
+}
 
-/// Checks the pipelines that `is_chosen` selects, and the targets of the tables that they capture or copy. Returns an error
-/// or `None` for each of `all`. Once `gives_up` returns true, the checks that have not ended count as passed.
+/// The result of one check.
+enum Outcome {
+    /// That of the pipeline with this index.
+    Pipeline(usize, Result<(), ConnectorError>),
+    Routes(Vec<Finding>),
+}
+
+/// Checks the pipelines that `is_chosen` selects, and the routes that they are part of. `all` are those of one file. Returns a report
+/// for each. Once `gives_up` returns true, the checks that have not ended count as passed.
 pub(crate) fn check(
     all: &[Definition],
     is_chosen: impl Fn(&Definition) -> bool,
     gives_up: impl Fn() -> bool,
-) -> Result<Vec<Option<ConnectorError>>, Failure> {
-    let mut checks = Vec::<(usize, Check)>::new();
+) -> Result<Vec<Report>, Failure> {
+    let mut checks = Vec::<Box<dyn FnOnce() -> Outcome + Send>>::new();
+    for (index, pipeline) in all.iter().enumerate().filter(|(_, pipeline)| is_chosen(pipeline)) {
+        let text = pipeline.text.clone();
+        checks.push(Box::new(move || Outcome::Pipeline(index, text.definition().check())));
+    }
+    if let Some(text) = all.iter().find(|pipeline| is_chosen(pipeline)).map(|pipeline| pipeline.text.clone()) {
+        checks.push(Box::new(move || Outcome::Routes(pipeline_routes::judge(&text.all()))));
+    }
     for (index, pipeline) in all.iter().enumerate() {
-        if is_chosen(pipeline) {
-            let text = pipeline.text.clone();
-            checks.push((index, Box::new(move || text.definition().check())));
-        }
         let sources = all.iter().filter(|source| source.takes_snapshots() && pipeline.verifier(source).is_some());
         for source in sources.filter(|source| is_chosen(source) || is_chosen(pipeline)) {
             let (sink, source) = (pipeline.text.clone(), source.text.clone());
-            checks.push((index, Box::new(move || check_targets(&sink.definition(), &source.definition()))));
-        }
-        let indexed = all.iter().filter(|source| pipeline.indexes_by_key(source));
-        if indexed.clone().any(|source| is_chosen(source) || is_chosen(pipeline)) {
-            let sink = pipeline.text.clone();
-            let sources = Vec::from_iter(indexed.map(|source| source.text.clone()));
-            checks.push((index, Box::new(move || check_keys(&sink.definition(), &sources))));
+            checks.push(Box::new(move || {
+                Outcome::Pipeline(index, check_targets(&sink.definition(), &source.definition()))
+            }));
         }
     }
 
     // Each unreachable system costs a timeout, so all are checked at once.
     let (sender, receiver) = mpsc::channel();
     let count = checks.len();
-    for (order, (index, check)) in checks.into_iter().enumerate() {
+    for (order, check) in checks.into_iter().enumerate() {
         let sender = sender.clone();
-        let spawned = thread::Builder::new().spawn(move || drop(sender.send((order, index, check()))));
+        let spawned = thread::Builder::new().spawn(move || drop(sender.send((order, check()))));
         spawned.map_err(|error| Failure::new(Exit::Failed, "io", format!("cannot start a thread: {error}")))?;
     }
     drop(sender);
@@ -63,11 +74,22 @@ pub(crate) fn check(
 
     // A connector's own error comes first, because it may be the cause of the others.
     outcomes.sort_by_key(|(order, ..)| *order);
-    let mut errors = vec![None; all.len()];
-    for (_, index, outcome) in outcomes {
-        errors[index] = errors[index].take().or(outcome.err());
+    let mut reports = vec![Report::default(); all.len()];
+    for (_, outcome) in outcomes {
+        match outcome {
+            Outcome::Pipeline(index, result) => reports[index].error = reports[index].error.take().or(result.err()),
+            Outcome::Routes(findings) => {
+                for Finding { sink, sources, is_refusal, text } in findings {
+                    if !is_refusal {
+                        reports[sink].cautions.push(text);
+                    } else if sources.iter().chain([&sink]).any(|index| is_chosen(&all[*index])) {
+                        reports[sink].error.get_or_insert(ConnectorError::Fatal(text));
+                    }
+                }
+            }
+        }
     }
-    Ok(errors)
+    Ok(reports)
 }
 
 /// Checks that `sink` would accept the snapshots of `source`.
@@ -76,31 +98,4 @@ fn check_targets(sink: &Definition, source: &Definition) -> Result<(), Connector
     // The source's own check reports why its tables cannot be listed.
     let Ok(tables) = sink.copied_tables(source, &mut verifier) else { return Ok(()) };
     verifier.check_targets(&tables, start)
-}
-
-/// Checks that the keys of the change events that `sink` reads from `sources` tell all rows apart.
-fn check_keys(sink: &Definition, sources: &[DefinitionText]) -> Result<(), ConnectorError> {
-    let mut owners = HashMap::new();
-    for source in sources.iter().map(DefinitionText::definition) {
-        let Some((tables, topic)) = source.source_tables() else { continue };
-        // The source's own check reports why its tables cannot be listed.
-        for (table, mut key) in tables.keys(&source.name, topic, |topic| sink.reads(topic)).unwrap_or_default() {
-            if matches!(&key[..], [(_, kind)] if kind == "uuid") {
-                continue;
-            }
-            key.sort();
-            let columns = Vec::from_iter(key.iter().map(|(name, _)| name.as_str())).join(", ");
-            let table = format!("{table} of {}", source.name);
-            let cause = match owners.insert(columns.clone(), table.clone()) {
-                _ if key.is_empty() => format!("{table} has no key, so its rows would share one document; give it one"),
-                Some(other) if !sink.has_unique_keys() => format!(
-                    "{other} and {table} have the same key columns ({columns}), so their rows would replace each other; \
-                     give each table its own topic, sink and index, or set `unique_keys = true` if no key is in two tables"
-                ),
-                _ => continue,
-            };
-            return Err(ConnectorError::fatal(format!("cannot index change events by key: {cause}")));
-        }
-    }
-    Ok(())
 }

@@ -19,11 +19,14 @@ mod directory;
 mod s3;
 mod size_limit;
 mod writer;
+mod layout;
 mod sink;
 
 pub use folders::DateFolders;
 pub use format::{FileCompression, FileFormat};
 // Used by the CLI. Not a stable API.
+#[doc(hidden)]
+pub use layout::FileLayout;
 #[cfg(feature = "parquet")]
 #[doc(hidden)]
 pub use restore::ParquetLines;

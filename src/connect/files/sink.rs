@@ -8,6 +8,7 @@ use crate::common::types::TopicId;
 use crate::connect::files::directory::Directory;
 use crate::connect::files::folders::DateFolders;
 use crate::connect::files::format::{Encoder, FileCompression, FileFormat};
+use crate::connect::files::layout::FileLayout;
 #[cfg(feature = "s3")]
 use crate::connect::files::s3::{S3Bucket, S3Client};
 use crate::connect::files::size_limit::SizeLimit;
@@ -220,6 +221,16 @@ impl FileSink {
             #[cfg(feature = "s3")]
             Location::S3(bucket, patience) => Ok(Box::new(S3Client::connect(bucket, patience, context)?)),
         }
+    }
+
+    #[doc(hidden)]
+    pub fn layout(&self) -> FileLayout {
+        let directory = match &self.location {
+            Location::Directory(path) => Some(path.clone()),
+            #[cfg(feature = "s3")]
+            Location::S3(..) => None,
+        };
+        FileLayout { directory, options: self.options.clone() }
     }
 
     fn writer(&mut self) -> Result<&mut Writer, ConnectorError> {

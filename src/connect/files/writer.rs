@@ -21,6 +21,7 @@ use crate::connect::files::format::Encoder;
 use crate::connect::files::size_limit::SizeLimit;
 use crate::connect::files::state::{PlannedFile, State, TopicState, directories};
 use crate::connect::files::target::{Publication, Target};
+use crate::connect::log_event::PATH_HEADER;
 use crate::connect::parallel::in_parallel;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
@@ -174,6 +175,10 @@ impl Writer {
 
     fn add(&mut self, partition: &Partition, record: &SinkRecord<'_>) -> Result<(), ConnectorError> {
         let (offset, topic) = (record.offset(), topic_of(&mut self.state, partition));
+        if record.header(PATH_HEADER).is_some_and(|path| is_of_series(path, &topic.series)) {
+            self.leave_out_own_line();
+            return Ok(());
+        }
         self.row.clear();
         if let Err(reason) = self.options.encoder.append(record, topic, &mut self.row) {
             return self.context.reject(&record.position(), reason);
@@ -201,6 +206,20 @@ impl Writer {
         buffer.parts.entry(period).or_default().extend_from_slice(&self.row);
         (buffer.last, buffer.bytes) = (offset, buffer.bytes + self.row.len() as u64);
         if self.buffered > self.options.buffer_limit() { self.publish_largest() } else { Ok(()) }
+    }
+
+    /// Reports a line that a tail source has read from the sink's own files. Writing it again would never end.
+    fn leave_out_own_line(&self) {
+        let mut is_first = false;
+        self.context.control.update(|status| {
+            is_first = status.copies_left_out == 0;
+            status.copies_left_out += 1;
+        });
+        if is_first {
+            let problem = "a tail source reads the sink's own files back into its topic, and the sink leaves those lines out; \
+                           move the sink's directory, or add it to the source's `exclude`";
+            self.context.control.set_problems("cycle", [problem.into()]);
+        }
     }
 
     /// Publishes the largest buffers, until half of the allowed memory is free.
@@ -398,6 +417,11 @@ impl Writer {
         let is_repeat = topic.planned.insert(partition, plan.clone()).is_some();
         Ok(Some(Upload { at, plan, contents, is_repeat, buffered: (first, last, bytes) }))
     }
+}
+
+/// Returns whether `path` leads to a file of `series`.
+fn is_of_series(path: &[u8], series: &str) -> bool {
+    path.rsplit(|byte| matches!(byte, b'/' | b'\\')).next().is_some_and(|name| name.starts_with(series.as_bytes()))
 }
 
 /// Returns the name of the series after `previous`. The time makes the series sort in order. The random part separates

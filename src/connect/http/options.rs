@@ -23,7 +23,7 @@ pub enum HttpBody {
     /// One request for each record, with its value as `application/octet-stream`. A tombstone has an empty body.
     Raw,
     /// A request to the `INDEX/_bulk` URL of Elasticsearch or OpenSearch, which creates a document for each record. Its ID
-    /// is the record's position, so a repeat changes nothing. The index can be a data stream.
+    /// is the record's position and checksum, so a repeat changes nothing. The index can be a data stream.
     /// A 400 for the whole request is retried, because the bulk API reports a bad document in that document's result.
     Elasticsearch,
     /// A bulk request with the record's key as the document's ID. A later record replaces the document, and a tombstone

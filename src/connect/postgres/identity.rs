@@ -14,3 +14,10 @@ pub(super) fn origin_of(connection: &mut Connection) -> Result<Option<String>, P
         rows => Ok(rows?.pop().map(texts).map(|[origin]| origin)),
     }
 }
+
+/// Returns a text that tells the table with the quoted `name` from those of all other running servers, even of a clone.
+pub(super) fn place_of(connection: &mut Connection, name: &str) -> Result<String, PostgresError> {
+    let sql = "SELECT extract(epoch FROM pg_postmaster_start_time()), current_database()";
+    let [start, database] = texts(connection.query(sql)?.pop().unwrap_or_default());
+    Ok(format!("{start} {database:?} {name}"))
+}

@@ -221,6 +221,12 @@ pub(super) fn database_name(path: &Path) -> Cow<'_, str> {
     path.file_stem().unwrap_or_default().to_string_lossy()
 }
 
+/// Returns a text that tells a table from those of all other files, whatever path leads to its own.
+pub(super) fn place_of(path: &Path, table: &str) -> String {
+    let file = file_id(path).map_or_else(|| path.display().to_string(), |id| format!("{id:?}"));
+    format!("{file} {}", table.to_ascii_lowercase())
+}
+
 /// Returns whether it is certain that there is no file at `path`.
 pub(super) fn is_missing(path: &Path) -> bool {
     matches!(path.try_exists(), Ok(false))

@@ -17,7 +17,7 @@ use crate::connect::sql::identifier::Quoted;
 use crate::connect::sql::naming::{Renames, Replaced};
 use crate::connect::sql::row::Value;
 use crate::connect::sql::store::Store;
-use crate::connect::sqlite::database::{Database, Failure, database_name, is_missing};
+use crate::connect::sqlite::database::{Database, Failure, database_name, is_missing, place_of};
 use crate::connect::sqlite::sink::SqliteSink;
 use crate::connect::sqlite::source::SqliteSource;
 use crate::connect::sqlite::value::{Affinity, Cell, Kind, ROW_ID_NAMES, from_tagged, to_cell, write_json};
@@ -279,6 +279,10 @@ struct Original {
 }
 
 impl SourceDatabase for Original {
+    fn place(&mut self, table: &Table) -> Result<String> {
+        Ok(place_of(&self.database.path, &table.label))
+    }
+
     fn tables(&mut self) -> Result<Vec<Table>> {
         let mut tables = Vec::new();
         for name in self.tables.clone() {
@@ -414,6 +418,10 @@ impl Replica {
 impl TargetDatabase for Replica {
     fn name_of(&self, table: &Table) -> Result<String> {
         Ok(self.renames.get(&table.path).unwrap_or(&table.path[2]).into())
+    }
+
+    fn place(&mut self, target: &str) -> Result<String> {
+        Ok(place_of(&self.path, target))
     }
 
     fn label(&self, table: &Table) -> String {

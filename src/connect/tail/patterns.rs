@@ -76,6 +76,17 @@ impl Patterns {
         self.exclude.iter().any(|pattern| pattern.matches(&name(path)) || pattern.matches(&path.to_string_lossy()))
     }
 
+    /// Returns whether a file at `path` would match. It need not exist, and links may lead to its directory.
+    pub(super) fn would_match(&self, path: &Path) -> bool {
+        let path = resolve(path);
+        self.include.iter().any(|PathPattern { base, rest, .. }| {
+            let Ok(below) = path.strip_prefix(resolve(base)) else { return false };
+            let rest = Vec::from_iter(rest.iter().map(Pattern::as_str)).join("/");
+            parse(&rest).is_ok_and(|rest| rest.matches_path_with(below, LIKE_SHELL))
+                && !base.join(below).ancestors().take_while(|it| it.starts_with(base)).any(|it| self.is_excluded(it))
+        })
+    }
+
     pub(super) fn find(&self) -> Matches {
         let mut matches = Matches::default();
         for pattern in &self.include {
@@ -130,6 +141,13 @@ impl PathPattern {
         }
         Ok(pattern)
     }
+}
+
+/// Follows the links in the part of `path` that exists.
+fn resolve(path: &Path) -> PathBuf {
+    let resolved =
+        |start: &Path| Some(file::or_current(start).canonicalize().ok()?.join(path.strip_prefix(start).ok()?));
+    path.ancestors().find_map(resolved).unwrap_or_else(|| path.into())
 }
 
 fn parse(text: &str) -> Result<Pattern, ConnectorError> {

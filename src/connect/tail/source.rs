@@ -372,6 +372,13 @@ impl TailSource {
         }
         Patterns::new(&self.options).map(drop)
     }
+
+    /// Returns a function that tells whether the source would follow a file at a path. The CLI uses it to find cycles.
+    #[doc(hidden)]
+    pub fn path_filter(&self) -> impl Fn(&std::path::Path) -> bool + Send + Sync + use<> {
+        let patterns = Patterns::new(&self.options);
+        move |path| patterns.as_ref().is_ok_and(|patterns| patterns.would_match(path))
+    }
 }
 
 fn host_name() -> Option<String> {

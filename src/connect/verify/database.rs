@@ -91,6 +91,9 @@ pub(crate) trait SourceDatabase: Send {
     /// Lists the tables that the source should capture.
     fn tables(&mut self) -> Result<Vec<Table>>;
 
+    /// Returns a text that tells `table` from those of all other running servers and files.
+    fn place(&mut self, table: &Table) -> Result<String>;
+
     /// Returns whether `name`, as a user writes it, means `table`.
     fn is_named(&self, table: &Table, name: &str) -> bool;
 
@@ -142,6 +145,14 @@ pub(crate) trait SourceTable {
 pub(crate) trait TargetDatabase: Send {
     /// Returns the name of the copy of `table`.
     fn name_of(&self, table: &Table) -> Result<String>;
+
+    /// Returns the [place](SourceDatabase::place) of `target`, which need not exist.
+    fn place(&mut self, target: &str) -> Result<String>;
+
+    /// Returns what can keep the sink from replacing the rows of `target` in one commit.
+    fn repair_obstacle(&mut self, _target: &str) -> Result<Option<String>> {
+        Ok(None)
+    }
 
     /// Returns `table` as the column `source` of `headwater_tables` has it.
     fn label(&self, table: &Table) -> String;
@@ -200,31 +211,6 @@ pub struct SourceTables(pub(crate) Arc<ConnectSource>);
 /// A copy of the settings of a PostgreSQL or SQLite sink. Convert a reference to the sink with `into`.
 #[derive(Clone)]
 pub struct TargetTables(pub(crate) Arc<ConnectTarget>);
-
-/// The name and the type of each column of a key.
-type KeyColumns = Vec<(String, String)>;
-
-impl SourceTables {
-    /// Returns each table of the source `pipeline` whose topic `is_read`, with its key columns. `topic` is the
-    /// pipeline's topic.
-    #[doc(hidden)]
-    pub fn keys(
-        &self,
-        pipeline: &str,
-        topic: &str,
-        is_read: impl Fn(&str) -> bool,
-    ) -> Result<Vec<(Table, KeyColumns)>> {
-        let mut database = (self.0)(pipeline)?;
-        let mut keys = Vec::new();
-        for table in database.tables()? {
-            if is_read(&database.topic(&table, topic)) && database.obstacle(&table)?.is_none() {
-                let Shape { columns, key_len, .. } = database.open(&table)?.shape().clone();
-                keys.push((table, columns.into_iter().take(key_len).collect()));
-            }
-        }
-        Ok(keys)
-    }
-}
 
 impl fmt::Debug for SourceTables {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -15,6 +15,7 @@
 //! columns that a user has added to the target are ignored. Transforms are not applied, so the rows that they change differ.
 
 pub(super) mod database;
+mod route;
 mod report;
 mod delivery;
 mod recheck;
@@ -28,4 +29,6 @@ mod verifier;
 pub use database::{SourceTables, Table, TargetTables};
 pub use delivery::wait_until_delivered;
 pub use report::{Example, RowDifference, TableReport, Verdict};
+#[doc(hidden)]
+pub use route::{CapturedTable, TableCopy};
 pub use verifier::Verifier;

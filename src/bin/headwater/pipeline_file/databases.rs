@@ -11,6 +11,7 @@ use headwater::connect::verify::{SourceTables, TargetTables};
 use headwater::connect::{ConnectorError, Sink, Source};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
+use crate::pipeline_file::route::{Holds, Writes};
 use crate::pipeline_file::section::{Pairs, Section, Validate, with};
 use crate::pipeline_file::shared::{Url, tls};
 
@@ -57,13 +58,6 @@ fn resolve_certificates(url: &str, dir: &Path) -> String {
     format!("{address}?{}", parameters.split('&').map(resolve).collect::<Vec<_>>().join("&"))
 }
 
-/// The tables that a source captures.
-pub(super) struct Captured {
-    pub(super) tables: SourceTables,
-    /// Whether the source copies the rows that they already have.
-    pub(super) takes_snapshots: bool,
-}
-
 /// Reads the source tables whose targets a SQL sink may empty.
 fn replaced_tables(section: &mut Section<'_>) -> Vec<String> {
     if section.has("replace_tables") && section.has("append_to") {
@@ -94,7 +88,7 @@ fn schema_source(section: &mut Section<'_>) -> Option<PostgresConfig> {
     Some(postgres_config(&mut source?))
 }
 
-pub(super) fn postgres_source(section: &mut Section<'_>) -> (Box<dyn Source>, Option<Captured>) {
+pub(super) fn postgres_source(section: &mut Section<'_>) -> (Box<dyn Source>, Holds) {
     let source = PostgresSource::new(postgres_config(section));
     section.expect("tables");
     let source = section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables));
@@ -105,11 +99,12 @@ pub(super) fn postgres_source(section: &mut Section<'_>) -> (Box<dyn Source>, Op
     let source = section.apply(source, "slot", |source, name: String| source.slot(name));
     let source = section.apply(source, "publication", |source, name: String| source.publication(name));
     let source = section.apply(source, "timeout", PostgresSource::timeout);
-    let tables = Captured { tables: SourceTables::from(&source), takes_snapshots: snapshot != Some(Snapshot::Never) };
-    (Box::new(source), Some(tables))
+    let holds =
+        Holds::Changes { tables: SourceTables::from(&source), takes_snapshots: snapshot != Some(Snapshot::Never) };
+    (Box::new(source), holds)
 }
 
-pub(super) fn postgres_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Option<TargetTables>) {
+pub(super) fn postgres_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Writes) {
     let sink = PostgresSink::new(postgres_config(section));
     let sink = section.apply(sink, "schema", |sink, name: String| sink.schema(name));
     let sink = section.apply(sink, "replica_role", PostgresSink::replica_role);
@@ -117,28 +112,28 @@ pub(super) fn postgres_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Option
     let sink = section.apply(sink, "append_to", |sink, table: String| sink.append_to(table));
     let sink = renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to));
     let sink = sink.replace_tables(replaced_tables(section));
-    let tables = (!section.has("append_to")).then(|| TargetTables::from(&sink));
-    (Box::new(sink), tables)
+    let writes = if section.has("append_to") { Writes::Rows } else { Writes::Copies(TargetTables::from(&sink)) };
+    (Box::new(sink), writes)
 }
 
 #[cfg(feature = "sqlite")]
-pub(super) fn sqlite_source(section: &mut Section<'_>) -> (Box<dyn Source>, Option<Captured>) {
+pub(super) fn sqlite_source(section: &mut Section<'_>) -> (Box<dyn Source>, Holds) {
     let source = SqliteSource::new(section.require::<PathBuf>("path"));
     if section.has("outbox") && section.has("tables") {
         section.refuse("tables", "cannot be combined with `outbox`; use one pipeline for each");
     }
     let source = section.apply(source, "outbox", |source, table: String| source.outbox(table));
     let source = section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables));
-    let tables = section.has("tables").then(|| Captured { tables: SourceTables::from(&source), takes_snapshots: true });
-    (Box::new(source), tables)
+    let changes = Holds::Changes { tables: SourceTables::from(&source), takes_snapshots: true };
+    (Box::new(source), if section.has("tables") { changes } else { Holds::Anything })
 }
 
 #[cfg(feature = "sqlite")]
-pub(super) fn sqlite_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Option<TargetTables>) {
+pub(super) fn sqlite_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Writes) {
     let sink = SqliteSink::new(section.require::<PathBuf>("path"));
     let sink = section.apply(sink, "append_to", |sink, table: String| sink.append_to(table));
     let sink = renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to));
     let sink = sink.replace_tables(replaced_tables(section));
-    let tables = (!section.has("append_to")).then(|| TargetTables::from(&sink));
-    (Box::new(sink), tables)
+    let writes = if section.has("append_to") { Writes::Rows } else { Writes::Copies(TargetTables::from(&sink)) };
+    (Box::new(sink), writes)
 }

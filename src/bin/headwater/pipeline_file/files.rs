@@ -1,6 +1,7 @@
 //! The keys of the tail source, and of the file sink for directories and S3.
 
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
 #[cfg(feature = "s3")]
 use headwater::connect::files::S3Bucket;
@@ -8,6 +9,7 @@ use headwater::connect::files::{DateFolders, FileCompression, FileFormat, FileSi
 use headwater::connect::tail::{TailFormat, TailSource, TailStart};
 use headwater::connect::{ConnectorError, JsonFormat, Sink, Source};
 
+use crate::pipeline_file::route::{Holds, Writes};
 use crate::pipeline_file::section::{OrZero, Pairs, Section, Size, Validate, with};
 use crate::pipeline_file::shared::missing_feature;
 #[cfg(feature = "s3")]
@@ -32,7 +34,7 @@ impl Validate for S3Bucket {
     }
 }
 
-pub(super) fn tail_source(section: &mut Section<'_>) -> Box<dyn Source> {
+pub(super) fn tail_source(section: &mut Section<'_>) -> (Box<dyn Source>, Holds) {
     // The directory's own name is not a pattern. A prefix of Windows, such as `\\?\C:`, is never read as one.
     let escape = |part: Component<'_>| match part {
         Component::Normal(name) => glob::Pattern::escape(&name.to_string_lossy()).into(),
@@ -73,7 +75,10 @@ pub(super) fn tail_source(section: &mut Section<'_>) -> Box<dyn Source> {
     let source = section.apply(source, "rotation_wait", TailSource::rotation_wait);
     let source = section.apply(source, "last_line_wait", TailSource::last_line_wait);
     let source = record_options(section, source);
-    Box::new(section.apply(source, "skip_lost_data", TailSource::skip_lost_data))
+    let source = section.apply(source, "skip_lost_data", TailSource::skip_lost_data);
+    let holds =
+        Holds::Lines { follows: Arc::new(source.path_filter()), columns: section.get("columns").unwrap_or_default() };
+    (Box::new(source), holds)
 }
 
 /// Reads the keys that join and filter lines, and that give them their times.
@@ -97,13 +102,13 @@ fn resolve_exclusion(pattern: String, dir: &Path) -> String {
     if pattern.contains(std::path::is_separator) { dir.join(pattern).to_string_lossy().into() } else { pattern }
 }
 
-pub(super) fn directory_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
+pub(super) fn directory_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Writes) {
     let sink = FileSink::directory(section.require::<PathBuf>("path"));
     file_options(section, sink)
 }
 
 #[cfg(feature = "s3")]
-pub(super) fn s3_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
+pub(super) fn s3_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Writes) {
     let (Url(endpoint), name) = (section.require("endpoint"), section.require::<String>("bucket"));
     let (access_key, secret_key) = (section.require_secret("access_key"), section.require_secret("secret_key"));
     // With a valid stand-in for the name, an objection can only concern the endpoint.
@@ -118,7 +123,7 @@ pub(super) fn s3_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
     file_options(section, FileSink::s3(bucket))
 }
 
-fn file_options(section: &mut Section<'_>, sink: FileSink) -> Box<dyn Sink> {
+fn file_options(section: &mut Section<'_>, sink: FileSink) -> (Box<dyn Sink>, Writes) {
     #[cfg(feature = "parquet")]
     let parquet = [FileFormat::Parquet, FileFormat::ParquetChanges, FileFormat::ParquetRaw].map(Some);
     #[cfg(not(feature = "parquet"))]
@@ -151,5 +156,7 @@ fn file_options(section: &mut Section<'_>, sink: FileSink) -> Box<dyn Sink> {
     });
     let sink = section.apply(sink, "flush_interval", FileSink::flush_interval);
     let sink = section.apply(sink, "max_file_bytes", |sink, Size(bytes)| sink.max_file_bytes(bytes));
-    Box::new(section.apply(sink, "max_buffer_bytes", |sink, Size(bytes)| sink.max_buffer_bytes(bytes)))
+    let sink = section.apply(sink, "max_buffer_bytes", |sink, Size(bytes)| sink.max_buffer_bytes(bytes));
+    let writes = Writes::Files(sink.layout());
+    (Box::new(sink), writes)
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use headwater::connect::http::{HttpBody, HttpSink};
 use headwater::connect::{ConnectorError, JsonFormat, Secret, Sink};
 
+use crate::pipeline_file::route::Writes;
 use crate::pipeline_file::section::{OrZero, Pairs, Section, Size, Validate, Variable, with};
 use crate::pipeline_file::shared::{Url, tls};
 
@@ -18,7 +19,7 @@ impl Validate for HttpSink {
 const SECRET_HEADERS: [&str; 7] = ["authorization", "cookie", "api-key", "apikey", "token", "secret", "password"];
 
 /// The `body` that keeps one document for each key.
-pub(super) const BY_KEY: &str = "elasticsearch-by-key";
+const BY_KEY: &str = "elasticsearch-by-key";
 
 pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
     let sink = match (section.get::<Url>("url"), section.secret("url")) {
@@ -87,4 +88,11 @@ fn authentication(section: &mut Section<'_>, sink: HttpSink) -> HttpSink {
     }
     let sink = sink.basic_auth(section.require::<String>("user"), section.require_secret("password"));
     section.validated("user", sink)
+}
+
+pub(super) fn writes(section: &mut Section<'_>) -> Writes {
+    match section.get::<String>("body").as_deref() {
+        Some(BY_KEY) => Writes::DocumentsByKey { has_unique_keys: section.get("unique_keys").unwrap_or_default() },
+        _ => Writes::Messages,
+    }
 }

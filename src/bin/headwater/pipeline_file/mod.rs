@@ -6,6 +6,7 @@
 mod section;
 mod shared;
 mod topic_keys;
+pub(crate) mod route;
 mod databases;
 mod kafka;
 mod http;
@@ -17,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use headwater::connect::verify::{SourceTables, Table, TargetTables, Verifier};
+use headwater::connect::verify::{SourceTables, Table, Verifier};
 use headwater::connect::{
     ConnectorError, OnBadRecord, Pipeline, PipelineKind, Sink, SinkBuilder, Source, SourceBuilder,
 };
@@ -25,7 +26,7 @@ use headwater::{Broker, Start, TopicName};
 use toml::de::{DeTable, DeValue};
 
 use crate::exit::{Exit, Failure};
-use crate::pipeline_file::databases::Captured;
+use crate::pipeline_file::route::{Holds, Writes};
 use crate::pipeline_file::section::{Mistake, OrZero, Section, Size, entries, expected, with};
 use crate::pipeline_file::shared::{Topic, missing_feature};
 use crate::pipeline_file::topic_keys::TopicSettings;
@@ -37,9 +38,8 @@ const NAME_LEN_MAX: usize = 200;
 
 /// The function that reads a connector's keys, or `None` if this build lacks the Cargo feature named like the type.
 type Reader<C> = Option<fn(&mut Section<'_>) -> C>;
-/// A connector, with its tables if it captures or applies changes.
-type ReadSource = (Box<dyn Source>, Option<Captured>);
-type ReadSink = (Box<dyn Sink>, Option<TargetTables>);
+type ReadSource = (Box<dyn Source>, Holds);
+type ReadSink = (Box<dyn Sink>, Writes);
 
 const SOURCES: &[(&str, Reader<ReadSource>)] = &[
     ("postgres", Some(databases::postgres_source)),
@@ -47,8 +47,8 @@ const SOURCES: &[(&str, Reader<ReadSource>)] = &[
     ("sqlite", Some(databases::sqlite_source)),
     #[cfg(not(feature = "sqlite"))]
     ("sqlite", None),
-    ("kafka", Some(|section| (kafka::source(section), None))),
-    ("tail", Some(|section| (files::tail_source(section), None))),
+    ("kafka", Some(|section| (kafka::source(section), Holds::Anything))),
+    ("tail", Some(files::tail_source)),
 ];
 
 const SINKS: &[(&str, Reader<ReadSink>)] = &[
@@ -57,11 +57,11 @@ const SINKS: &[(&str, Reader<ReadSink>)] = &[
     ("sqlite", Some(databases::sqlite_sink)),
     #[cfg(not(feature = "sqlite"))]
     ("sqlite", None),
-    ("kafka", Some(|section| (kafka::sink(section), None))),
-    ("http", Some(|section| (http::sink(section), None))),
-    ("files", Some(|section| (files::directory_sink(section), None))),
+    ("kafka", Some(|section| (kafka::sink(section), Writes::Messages))),
+    ("http", Some(|section| (http::sink(section), http::writes(section)))),
+    ("files", Some(files::directory_sink)),
     #[cfg(feature = "s3")]
-    ("s3", Some(|section| (files::s3_sink(section), None))),
+    ("s3", Some(files::s3_sink)),
     #[cfg(not(feature = "s3"))]
     ("s3", None),
 ];
@@ -89,16 +89,20 @@ impl DefinitionText {
         (&self.settings, &self.file.1) == (&other.settings, &other.file.1)
     }
 
+    /// Returns all pipelines of the same file.
+    pub(crate) fn all(&self) -> Vec<Definition> {
+        parse(&self.file).unwrap_or_default()
+    }
+
     pub(crate) fn definition(&self) -> Definition {
-        let all = parse(&self.file).unwrap_or_default();
-        all.into_iter().find(|definition| definition.name == self.name).expect("the same text was parsed before")
+        self.all().into_iter().find(|definition| definition.name == self.name).expect("the same text was parsed before")
     }
 }
 
 enum Role {
     Source {
         source: Box<dyn Source>,
-        tables: Option<Captured>,
+        holds: Holds,
         topic: Option<String>,
         topic_settings: TopicSettings,
         linger: Option<Duration>,
@@ -106,13 +110,11 @@ enum Role {
     },
     Sink {
         sink: Box<dyn Sink>,
-        tables: Option<TargetTables>,
+        writes: Writes,
         topics: Vec<String>,
         patterns: Vec<String>,
         start: Start,
         allows_data_loss: bool,
-        indexes_by_key: bool,
-        has_unique_keys: bool,
     },
 }
 
@@ -137,19 +139,24 @@ impl Definition {
         }
     }
 
+    /// Returns what a source's topics hold, and its topic.
+    pub(crate) fn holds(&self) -> Option<(&Holds, &str)> {
+        let Role::Source { holds, topic, .. } = &self.role else { return None };
+        Some((holds, topic.as_ref().unwrap_or(&self.name)))
+    }
+
+    pub(crate) fn writes(&self) -> Option<&Writes> {
+        if let Role::Sink { writes, .. } = &self.role { Some(writes) } else { None }
+    }
+
     /// Returns the tables and the topic of a source that captures tables.
     pub(crate) fn source_tables(&self) -> Option<(&SourceTables, &str)> {
-        match &self.role {
-            Role::Source { tables, topic, .. } => {
-                Some((&tables.as_ref()?.tables, topic.as_ref().unwrap_or(&self.name)))
-            }
-            Role::Sink { .. } => None,
-        }
+        if let (Holds::Changes { tables, .. }, topic) = self.holds()? { Some((tables, topic)) } else { None }
     }
 
     /// Returns whether this is a source that copies the existing rows of its tables.
     pub(crate) fn takes_snapshots(&self) -> bool {
-        matches!(self.role, Role::Source { tables: Some(Captured { takes_snapshots: true, .. }), .. })
+        matches!(self.role, Role::Source { holds: Holds::Changes { takes_snapshots: true, .. }, .. })
     }
 
     /// Returns what the owner of a source's system should know before the pipeline starts.
@@ -167,7 +174,7 @@ impl Definition {
 
     /// Returns a verifier if this is a sink that may apply the change events of `source` to a database.
     pub(crate) fn verifier(&self, source: &Self) -> Option<Verifier> {
-        let Role::Sink { tables: Some(target), .. } = &self.role else { return None };
+        let Writes::Copies(target) = self.writes()? else { return None };
         let (original, topic) = source.source_tables()?;
         self.may_read_below(topic).then(|| Verifier::new(&source.name, original.clone(), target.clone()))
     }
@@ -179,17 +186,6 @@ impl Definition {
             source.source_tables().is_some_and(|(_, topic)| self.reads(&verifier.topic_of(table, topic)))
         });
         Ok(tables)
-    }
-
-    /// Returns whether this is a sink that may index the change events of `source` by their keys.
-    pub(crate) fn indexes_by_key(&self, source: &Self) -> bool {
-        matches!(self.role, Role::Sink { indexes_by_key: true, .. })
-            && source.source_tables().is_some_and(|(_, topic)| self.may_read_below(topic))
-    }
-
-    /// Returns whether this is a sink whose user states that no key is in two tables.
-    pub(crate) fn has_unique_keys(&self) -> bool {
-        matches!(self.role, Role::Sink { has_unique_keys: true, .. })
     }
 
     /// Returns whether this is a sink that reads `topic`.
@@ -205,7 +201,7 @@ impl Definition {
     }
 
     /// Returns whether this is a sink that may read `topic`, or the topic of one table, `topic.schema.table`.
-    fn may_read_below(&self, topic: &str) -> bool {
+    pub(crate) fn may_read_below(&self, topic: &str) -> bool {
         let Role::Sink { topics, patterns, .. } = &self.role else { return false };
         let prefix = format!("{topic}.");
         let mut starts = patterns.iter().map(|pattern| pattern.split(['*', '?']).next().unwrap_or_default());
@@ -380,7 +376,7 @@ fn connector<C>(section: &mut Section<'_>, types: &[(&str, Reader<C>)]) -> Resul
 }
 
 fn source(section: &mut Section<'_>, name: &str) -> Result<Role, Mistake> {
-    let (source, tables) = connector(section, SOURCES)?;
+    let (source, holds) = connector(section, SOURCES)?;
     // The Kafka source names its topics after the remote ones.
     let has_topic = source.connector() != "kafka";
     let topic = if has_topic { section.get("topic").map(|Topic(topic)| topic) } else { None };
@@ -390,11 +386,11 @@ fn source(section: &mut Section<'_>, name: &str) -> Result<Role, Mistake> {
     let topic_settings = TopicSettings::read(section, !has_topic);
     let linger = section.get("linger").map(|OrZero(linger)| linger);
     let retained_bytes_max = section.get("alert_on_retained_bytes").map(|Size(bytes)| bytes);
-    Ok(Role::Source { source, tables, topic, topic_settings, linger, retained_bytes_max })
+    Ok(Role::Source { source, holds, topic, topic_settings, linger, retained_bytes_max })
 }
 
 fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
-    let (sink, tables) = connector(section, SINKS)?;
+    let (sink, writes) = connector(section, SINKS)?;
     let topics = section.get::<Vec<Topic>>("topics").into_iter().flatten().map(|Topic(topic)| topic).collect();
     let patterns: Vec<String> = section.get("topics_matching").unwrap_or_default();
     if patterns.iter().any(|pattern| TopicName::new(&pattern.replace(['*', '?'], "x")).is_err()) {
@@ -405,9 +401,7 @@ fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
     }
     let start = section.get("start").unwrap_or(Start::Earliest);
     let allows_data_loss = section.get("allow_data_loss").unwrap_or_default();
-    let indexes_by_key = sink.connector() == "http" && section.get::<String>("body").as_deref() == Some(http::BY_KEY);
-    let has_unique_keys = indexes_by_key && section.get::<bool>("unique_keys").unwrap_or_default();
-    Ok(Role::Sink { sink, tables, topics, patterns, start, allows_data_loss, indexes_by_key, has_unique_keys })
+    Ok(Role::Sink { sink, writes, topics, patterns, start, allows_data_loss })
 }
 
 fn on_bad_record(section: &mut Section<'_>, name: &str, role: &Role) -> OnBadRecord {

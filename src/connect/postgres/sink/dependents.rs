@@ -2,6 +2,7 @@
 
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::TableName;
 
@@ -10,12 +11,16 @@ pub(super) const CASCADES: &str = "confdeltype IN ('c', 'n', 'd')";
 
 /// Returns a query for the OIDs of `tables`, and of what stores their rows: partitions, and the tables behind views.
 fn underlying<'a>(tables: impl IntoIterator<Item = &'a TableName>) -> String {
+    underlying_of(&join(tables.into_iter().map(TableName::oid), ", "))
+}
+
+/// Does [`underlying`] for a list of expressions that give OIDs.
+fn underlying_of(oids: &str) -> String {
     format!(
-        "WITH RECURSIVE found (id) AS (SELECT unnest(ARRAY[{}])::oid UNION SELECT part FROM found, LATERAL ( \
+        "WITH RECURSIVE found (id) AS (SELECT unnest(ARRAY[{oids}])::oid UNION SELECT part FROM found, LATERAL ( \
              SELECT relid::oid FROM pg_partition_tree(id) \
              UNION SELECT refobjid FROM pg_rewrite r JOIN pg_depend ON classid = r.tableoid AND objid = r.oid \
-             WHERE ev_class = id AND ev_type = '1' AND refclassid = 'pg_class'::regclass) parts (part)) TABLE found",
-        join(tables.into_iter().map(TableName::oid), ", ")
+             WHERE ev_class = id AND ev_type = '1' AND refclassid = 'pg_class'::regclass) parts (part)) TABLE found"
     )
 }
 
@@ -57,13 +62,39 @@ pub(super) fn has_trigger(connection: &mut Connection, table: &TableName) -> Res
 /// Returns the name of a trigger or rule that runs when a stored row of `table` is deleted. Those of a view do not count,
 /// because they are its way to delete a row.
 pub(super) fn delete_hook(connection: &mut Connection, table: &TableName) -> Result<Option<String>, PostgresError> {
+    delete_hook_in(connection, &underlying([table]))
+}
+
+/// Does [`delete_hook`] for the tables that a query lists.
+fn delete_hook_in(connection: &mut Connection, tables: &str) -> Result<Option<String>, PostgresError> {
     // Bit 3 of `tgtype`, and the event type 4, stand for DELETE.
     let sql = format!(
         "SELECT quote_ident(name) FROM ( \
              SELECT tgrelid, tgname FROM pg_trigger WHERE NOT tgisinternal AND tgtype & 8 <> 0 AND tgenabled IN ('O', 'A') \
              UNION ALL SELECT ev_class, rulename FROM pg_rewrite WHERE ev_type = '4' AND ev_enabled IN ('O', 'A')) hooks (owner, name) \
-         JOIN pg_class c ON c.oid = owner WHERE relkind <> 'v' AND owner IN ({}) LIMIT 1",
-        underlying([table])
+         JOIN pg_class c ON c.oid = owner WHERE relkind <> 'v' AND owner IN ({tables}) LIMIT 1"
     );
     Ok(connection.query(&sql)?.pop().map(texts).map(|[name]| name))
+}
+
+/// Returns what can keep a sink that is no replica from replacing the rows of the table with the quoted name `target`.
+pub(in crate::connect::postgres) fn repair_obstacle(
+    connection: &mut Connection,
+    target: &str,
+    is_view: bool,
+) -> Result<Option<String>, PostgresError> {
+    let own = underlying_of(&format!("to_regclass({})", literal(target)));
+    let sql = format!(
+        "WITH own AS ({own}) SELECT conrelid::regclass FROM pg_constraint \
+         WHERE confrelid IN (TABLE own) AND conrelid NOT IN (TABLE own) LIMIT 1"
+    );
+    if let Some([child]) = connection.query(&sql)?.pop().map(texts) {
+        let remedy = if is_view { "copy into a table instead of the view" } else { "let the sink use `replica_role`" };
+        return Ok(Some(format!("it cannot delete rows that {child} refers to; drop that foreign key, or {remedy}")));
+    }
+    // A table can be truncated or merged instead.
+    let hook = if is_view { delete_hook_in(connection, &own)? } else { None };
+    Ok(hook.map(|hook| {
+        format!("emptying the view would run {hook}; disable that, or copy into a table instead of the view")
+    }))
 }

@@ -163,6 +163,7 @@ impl Switch {
             sql.query(&self.ledger.forget(id))?;
         }
         attempt_all(sql, statements)?;
+        self.mark_commit(sql)?;
         let name = &tables[0].target;
         sql.query(&format!("{}; COMMIT", self.ledger.record(&Id::new(Kind::Refusal, name, ""), &none, "")))?;
         Err(again(name, cause))

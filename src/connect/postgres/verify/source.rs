@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::common::sorted::CompactSort;
 use crate::connect::postgres::connection::{Connection, texts};
+use crate::connect::postgres::identity::place_of;
 use crate::connect::postgres::source::PostgresSource;
 use crate::connect::postgres::source::catalog::SINK_TABLES;
 use crate::connect::postgres::source::names::{Selector, TableName};
@@ -129,6 +130,10 @@ impl Original {
 }
 
 impl SourceDatabase for Original {
+    fn place(&mut self, table: &Table) -> Result<String> {
+        Ok(place_of(&mut self.sql, &name_of(table).quoted())?)
+    }
+
     fn tables(&mut self) -> Result<Vec<Table>> {
         let (mut tables, mut seen, ignored) = (Vec::new(), HashSet::new(), SINK_TABLES.join(","));
         for selector in self.options.selectors()? {

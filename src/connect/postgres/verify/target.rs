@@ -7,9 +7,12 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::identity::place_of;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::sink::PostgresSink;
+use crate::connect::postgres::sink::dependents::repair_obstacle;
 use crate::connect::postgres::sink::precision::Precision;
+use crate::connect::postgres::sink::session::SET_REPLICA;
 use crate::connect::postgres::verify::column::{Column, text_of};
 use crate::connect::postgres::verify::decimal::plain_decimal;
 use crate::connect::postgres::verify::relation::{Fields, Relation, STEP_ROWS, connect, for_inputs, list, stream};
@@ -31,6 +34,7 @@ const DEFAULT_SCHEMA: &str = "\
 impl From<&PostgresSink> for TargetTables {
     fn from(sink: &PostgresSink) -> Self {
         let (config, naming, appends) = (sink.config.clone(), sink.naming.clone(), sink.append_to.is_some());
+        let role = sink.is_replica;
         Self(Arc::new(move || {
             if appends {
                 return Err(ConnectorError::fatal("the sink appends records, so it has no copies to compare"));
@@ -49,7 +53,7 @@ impl From<&PostgresSink> for TargetTables {
                 );
                 name.map(|name| name.to_string()).map_err(ConnectorError::fatal)
             };
-            Ok(Box::new(Replica { sql, name_of, registry, replaced }))
+            Ok(Box::new(Replica { sql, name_of, registry, replaced, role }))
         }))
     }
 }
@@ -123,11 +127,24 @@ struct Replica<F> {
     /// The name of `headwater_tables`, with its schema.
     registry: String,
     replaced: Replaced,
+    /// The sink's option `replica_role`.
+    role: Option<bool>,
 }
 
 impl<F: Fn(&Table) -> Result<String> + Send> TargetDatabase for Replica<F> {
     fn name_of(&self, table: &Table) -> Result<String> {
         (self.name_of)(table)
+    }
+
+    fn place(&mut self, target: &str) -> Result<String> {
+        Ok(place_of(&mut self.sql, target)?)
+    }
+
+    fn repair_obstacle(&mut self, target: &str) -> Result<Option<String>> {
+        let kind = self.sql.query_with("SELECT relkind FROM pg_class WHERE oid = to_regclass($1)", &[target])?.pop();
+        let Some([kind]) = kind.map(texts) else { return Ok(None) };
+        let is_replica = self.role.unwrap_or_else(|| kind != "v" && self.sql.query(SET_REPLICA).is_ok());
+        Ok(if is_replica { None } else { repair_obstacle(&mut self.sql, target, kind == "v")? })
     }
 
     fn label(&self, Table { path, .. }: &Table) -> String {

@@ -17,7 +17,7 @@ use crate::commands::pipelines::change::{DropOptions, PauseOptions, ResetOptions
 use crate::commands::pipelines::directory::{DEFAULT_FILE, Directory};
 use crate::commands::pipelines::snapshot::{SnapshotOptions, snapshot};
 use crate::commands::pipelines::verify::{VerifyOptions, verify};
-use crate::exit::{Exit, Failure, print_stderr};
+use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
 use crate::help;
 use crate::output::{Output, Row};
 use crate::pipeline_check;
@@ -127,8 +127,8 @@ impl Row for CheckRow {
 
 fn check(file: &Path, output: &mut Output) -> Result<(), Failure> {
     let all = pipeline_file::load(file)?;
-    let row = |(definition, error): (&Definition, Option<ConnectorError>)| {
-        let (result, error) = match error {
+    let row = |(definition, report): (&Definition, pipeline_check::Report)| {
+        let (result, error) = match report.error {
             None => ("ok", None),
             Some(ConnectorError::Retry { reason, .. }) => ("unreachable", Some(reason)),
             Some(error) => ("failed", Some(error.to_string())),
@@ -140,15 +140,17 @@ fn check(file: &Path, output: &mut Output) -> Result<(), Failure> {
             result,
             error,
             warning: definition.retention_warning(&all),
-            cautions: definition.cautions(),
+            cautions: [definition.cautions(), report.cautions].concat(),
         }
     };
     let rows = Vec::from_iter(all.iter().zip(pipeline_check::check(&all, |_| true, || false)?).map(row));
     output.table(&rows)?;
     output.flush()?;
-    for CheckRow { pipeline, warning, cautions, .. } in rows.iter().filter(|_| !output.is_json()) {
+    for CheckRow { pipeline, kind, warning, cautions, .. } in rows.iter().filter(|_| !output.is_json()) {
         warning.iter().for_each(|warning| print_stderr(format_args!("warning: source {pipeline}: {warning}")));
-        cautions.iter().for_each(|caution| print_stderr(format_args!("note: source {pipeline}: {caution}")));
+        cautions.iter().for_each(|caution| {
+            print_stderr(escape_control_chars(&format!("note: {} {pipeline}: {caution}", kind.as_str())))
+        });
     }
 
     let failed = rows.iter().filter(|row| row.error.is_some()).count();

@@ -1,6 +1,6 @@
 //! The pipelines of `serve`: starts them, and changes them while the broker runs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use crate::pause_file;
 use crate::pipeline_change::{self, Change, Done, Outcome};
 use crate::pipeline_check;
 use crate::pipeline_file::{self, Definition, DefinitionText};
+use crate::pipeline_routes::{self, Finding};
 use crate::signal::is_stop_requested;
 
 /// The interval at which a change that waits for a pipeline looks whether `serve` is stopping.
@@ -58,6 +59,10 @@ impl Runner {
             turn: Mutex::new(()),
             state: Mutex::new(state),
         };
+        if let Some(text) = definitions.first().map(|definition| definition.text.clone()) {
+            // A database may be down. Without the thread, only an early warning is missing.
+            let _ = std::thread::Builder::new().spawn(move || warn_of_routes(&text.all()));
+        }
         for definition in definitions {
             if let Err(Failure::Error { message, .. }) = this.start_one(definition) {
                 print_stderr(escape_control_chars(&message));
@@ -217,18 +222,33 @@ impl Runner {
     }
 }
 
+/// Prints the first reason for which `pipelines check` would refuse the route of each sink. The pipelines start all the same, because
+/// they may have run before, and a sink stops by itself before it destroys data.
+fn warn_of_routes(all: &[Definition]) {
+    let mut warned = BTreeSet::new();
+    for Finding { sink, is_refusal, text, .. } in pipeline_routes::judge(all) {
+        if is_refusal && warned.insert(sink) {
+            print_stderr(escape_control_chars(&format!(
+                "warning: pipeline {:?} does not pass the check: {text}",
+                all[sink].name
+            )));
+        }
+    }
+}
+
 /// Fails if `pipelines check` would, for a pipeline that `is_changed` selects. One whose system is unreachable passes, because
 /// it retries after its start.
 fn check_changes(all: &[Definition], is_changed: impl Fn(&Definition) -> bool) -> Result<(), Failure> {
     let since = Instant::now();
-    let errors = pipeline_check::check(all, is_changed, || since.elapsed() > CHECK_WAIT || is_stop_requested())?;
+    let reports = pipeline_check::check(all, is_changed, || since.elapsed() > CHECK_WAIT || is_stop_requested())?;
     if is_stop_requested() {
         return Err(Failure::interrupted());
     }
-    let refusals = Vec::from_iter(all.iter().zip(errors).filter_map(|(Definition { name, .. }, error)| match error? {
-        ConnectorError::Retry { .. } => None,
-        error => Some(format!("pipeline {name:?} does not pass the check: {error}")),
-    }));
+    let refusals =
+        Vec::from_iter(all.iter().zip(reports).filter_map(|(Definition { name, .. }, report)| match report.error? {
+            ConnectorError::Retry { .. } => None,
+            error => Some(format!("pipeline {name:?} does not pass the check: {error}")),
+        }));
     if refusals.is_empty() { Ok(()) } else { Err(Failure::new(Exit::Failed, "connector", refusals.join("; "))) }
 }
 
