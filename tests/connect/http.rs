@@ -171,7 +171,7 @@ fn posts_json_lines_with_key_and_positions() {
     assert_eq!(request.text(), "{   \"a\": 1.10  }\n[\"\\n\"]\n123456789012345678901234567890\nnull\n");
     assert_eq!(request.header("request"), "POST /in HTTP/1.1");
     assert_eq!(request.header("content-type"), "application/x-ndjson");
-    assert_eq!(request.header("idempotency-key"), format!("{id}-0-0-4"));
+    assert_eq!(request.header("idempotency-key"), format!("{id}-0-0-4-{}", request.header("headwater-timeline")));
     let position =
         ["topic", "topic-id", "partition", "offsets"].map(|name| request.header(&format!("headwater-{name}")));
     assert_eq!(position, ["events", &id, "0", "0-0,2-4"]);

@@ -75,8 +75,12 @@ impl Rig {
     }
 
     fn start(&self, sink: PostgresSink) -> Pipeline {
+        self.builder(sink).start().expect("started")
+    }
+
+    fn builder(&self, sink: PostgresSink) -> headwater::connect::SinkBuilder {
         let sink = self.broker.sink("copy", Start::Earliest, sink).topics(["shop"]);
-        sink.on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().expect("started")
+        sink.on_bad_record(OnBadRecord::DeadLetter("dead".into()))
     }
 
     /// Returns the statements of a database's dump, with its rows and the values of its sequences, in a fixed order.
@@ -187,6 +191,39 @@ fn restart_after_a_switch_keeps_the_new_rows() {
     sink.stop(LONG).unwrap();
     until_problem(&run(), &["may have switched"]);
     assert_eq!(rig.copy("SELECT string_agg(id, ' ' ORDER BY id) FROM t"), "a b new old");
+}
+
+/// A panic ends the sink as a kill would, without its last round.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn switch_is_remembered_without_an_orderly_stop() {
+    for (is_killed, write, rows) in
+        [(true, "UPDATE t SET id = 'new'", "new"), (false, "INSERT INTO t VALUES ('new')", "new old")]
+    {
+        let rig = Rig::new("CREATE TABLE t (id text PRIMARY KEY); INSERT INTO t VALUES ('old')");
+        let mut builder = rig.builder(rig.sink());
+        if is_killed {
+            let is_snapshot = |value: &[u8]| !String::from_utf8_lossy(value).contains(r#""op":"d""#);
+            builder = builder.map(move |record| {
+                Some(record).filter(|it| it.value.as_deref().is_some_and(is_snapshot)).expect("killed")
+            });
+        }
+        let mut sink = builder.start().unwrap();
+        rig.source.wait_until_caught_up(LONG).unwrap();
+        until_ready(&sink);
+        if is_killed {
+            rig.write(&["DELETE FROM t"]);
+            crate::support::failure(&sink);
+        }
+        rig.copy(write);
+        rig.write(&["TRUNCATE t"]);
+        rig.source.wait_until_caught_up(LONG).unwrap();
+        if is_killed {
+            sink = rig.start(rig.sink());
+        }
+        until_problem(&sink, &["may have switched"]);
+        assert_eq!(rig.copy("SELECT string_agg(id, ' ' ORDER BY id) FROM t"), rows);
+    }
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn new_records_after_a_restore_get_new_ids() {
     ship(&second, 3);
     second.close(LONG).unwrap();
     assert_eq!(contents(&index), r#"{"n":0} {"n":1} {"n":2} {"n":3}"#);
-    assert_eq!(index.lock().unwrap()[1].0, format!("{}-0-1", original.topic("events").open().unwrap().id()));
+    assert!(index.lock().unwrap()[1].0.starts_with(&format!("{}-0-1-", original.topic("events").open().unwrap().id())));
 
     let restarted = open("second");
     sink(&restarted).reset(Start::Offset(1)).unwrap();
@@ -61,29 +61,31 @@ fn new_records_after_a_restore_get_new_ids() {
     assert_eq!((server.requests().len(), index.lock().unwrap().len()), (5, 4), "a restart keeps the IDs");
 }
 
-/// F-78.
+/// F-78: nothing tells a simulated disk from its image. The first start of the image repeats the record that was in flight.
 #[test]
-#[cfg(target_os = "linux")]
-fn new_records_in_a_plain_copy_get_new_ids() {
-    let ((server, index), root) = (elasticsearch(), tempfile::tempdir().unwrap());
-    let ship = |name: &str, number: u32| {
-        let broker = Broker::open(root.path().join(name)).unwrap();
-        let mut alerts = broker.alerts().unwrap();
-        send(&broker, [json!({"n": number}).to_string()]);
-        run(pipeline(&broker, server.sink().body(HttpBody::Elasticsearch)));
-        let alert = alerts.recv_timeout(std::time::Duration::ZERO).unwrap().map(|alert| alert.to_string());
-        assert_eq!(alert.as_ref().map(|it| it.contains("is a copy")), (name == "copy").then_some(true), "{alert:?}");
+fn image_of_a_disk_gives_new_records_new_keys_and_repeats_the_old_ones() {
+    let disk = headwater::fs::Simulated::memory();
+    let (images, image) = std::sync::mpsc::channel();
+    let original = disk.clone();
+    let server = Server::start(move |_, _| {
+        images.send(original.kill()).unwrap();
+        reply(200, "", "")
+    });
+    let ship = |disk, value: &str| {
+        let broker = Broker::builder().fs(disk).data_dir("/data").min_free_bytes(0).open().unwrap();
+        send(&broker, [value.to_owned()]);
+        run(pipeline(&broker, server.sink()));
         broker.close(LONG).unwrap();
     };
-    ship("data", 0);
-    assert!(
-        std::process::Command::new("cp").args(["-a", "data", "copy"]).current_dir(&root).status().unwrap().success()
-    );
-    std::fs::rename(root.path().join("data"), root.path().join("moved")).unwrap();
-    ship("moved", 1);
-    ship("copy", 2);
-    assert_eq!(contents(&index), r#"{"n":0} {"n":1} {"n":2}"#);
-    assert!(index.lock().unwrap()[1].0.ends_with("-0-1"), "a directory that is only renamed keeps its IDs");
+    ship(disk.clone(), "0");
+    ship(disk, "1");
+    ship(image.recv().unwrap(), "2");
+    let requests = server.requests();
+    assert_eq!(Vec::from_iter(requests.iter().map(|it| it.header("headwater-offsets"))), ["0-0", "1-1", "0-0", "1-1"]);
+    for name in ["idempotency-key", "headwater-timeline"] {
+        assert_eq!(requests[0].header(name), requests[2].header(name));
+        assert_ne!(requests[1].header(name), requests[3].header(name));
+    }
 }
 
 #[test]

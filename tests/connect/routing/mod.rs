@@ -28,3 +28,6 @@ mod repairs;
 mod loads;
 mod ownership;
 mod migrations;
+mod additions;
+mod restores;
+mod cycles;
