@@ -92,9 +92,10 @@ impl SourceBuilder {
         self
     }
 
-    /// Sets what happens to a record that cannot be stored. Default: [`OnBadRecord::Stop`].
+    /// Sets what happens to a record that cannot be stored. Default: [`OnBadRecord::Stop`], except that the tail source
+    /// skips a bad line and counts a gap.
     pub fn on_bad_record(mut self, policy: OnBadRecord) -> Self {
-        self.settings.on_bad_record = policy;
+        self.settings.on_bad_record = Some(policy);
         self
     }
 
@@ -138,7 +139,7 @@ impl SourceBuilder {
     pub fn start(self) -> Result<Pipeline> {
         TopicName::new_for_users(&self.task.topics.default)?;
         self.task.topics.configured(TopicConfig::default()).check()?;
-        check_distinct(&self.settings.on_bad_record, |dead| dead == self.task.topics.default)?;
+        check_distinct(self.settings.on_bad_record.as_ref(), |dead| dead == self.task.topics.default)?;
         Pipeline::start(self.broker, &self.name, self.settings, self.task)
     }
 
@@ -182,7 +183,7 @@ impl SinkBuilder {
     /// Sets what happens to a record that cannot be delivered. Default: [`OnBadRecord::Stop`].
     pub fn on_bad_record(mut self, policy: OnBadRecord) -> Self {
         self.task.subscription.excluded = policy.topic().map(Into::into);
-        self.settings.on_bad_record = policy;
+        self.settings.on_bad_record = Some(policy);
         self
     }
 
@@ -270,13 +271,13 @@ impl SinkBuilder {
             return Err(Error::InvalidConfig { setting: "number of topics", value: "0".into(), limit });
         }
         names.iter().try_for_each(|name| TopicName::new_for_users(name).map(drop))?;
-        check_distinct(&self.settings.on_bad_record, |dead| names.contains(dead))
+        check_distinct(self.settings.on_bad_record.as_ref(), |dead| names.contains(dead))
     }
 }
 
 /// Rejects a dead-letter topic for which `is_own` returns `true`.
-fn check_distinct(policy: &OnBadRecord, is_own: impl Fn(&str) -> bool) -> Result<()> {
-    policy.topic().filter(|topic| is_own(topic)).map_or(Ok(()), |topic| {
+fn check_distinct(policy: Option<&OnBadRecord>, is_own: impl Fn(&str) -> bool) -> Result<()> {
+    policy.and_then(OnBadRecord::topic).filter(|topic| is_own(topic)).map_or(Ok(()), |topic| {
         let limit = "it must differ from the pipeline's own topics".into();
         Err(Error::InvalidConfig { setting: "dead-letter topic", value: topic.into(), limit })
     })

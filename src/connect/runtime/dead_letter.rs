@@ -31,7 +31,7 @@ const REASON_BYTES_MAX: usize = 2048;
 /// How many of the latest dead letters a sink remembers, so that it does not write them again after a retry or restart.
 const REMEMBERED: u64 = 100_000;
 
-/// What a pipeline does with a record that it can never deliver. It never drops one.
+/// What a pipeline does with a record that it can never deliver. Neither choice drops one.
 ///
 /// Examples are a row that violates a constraint, and a record above the topic's `max.message.bytes`.
 ///
@@ -133,7 +133,8 @@ pub(in crate::connect) fn make_room(topic: &Topic, record: &Record<'_>) -> Resul
 pub(in crate::connect) struct Rejects {
     broker: Broker,
     control: Arc<Control>,
-    policy: OnBadRecord,
+    /// The policy that the user has set.
+    policy: Option<OnBadRecord>,
     writer: Mutex<Option<DeadLetterWriter>>,
     /// The record that stops the pipeline, with the message.
     stopped_by: Mutex<Option<(SinkOffset, String)>>,
@@ -151,8 +152,8 @@ struct DeadLetterWriter {
 }
 
 impl Rejects {
-    pub(in crate::connect) fn new(broker: &Broker, control: &Arc<Control>, policy: &OnBadRecord) -> Self {
-        let (broker, control, policy) = (broker.clone(), Arc::clone(control), policy.clone());
+    pub(in crate::connect) fn new(broker: &Broker, control: &Arc<Control>, policy: Option<&OnBadRecord>) -> Self {
+        let (broker, control, policy) = (broker.clone(), Arc::clone(control), policy.cloned());
         Self {
             broker,
             control,
@@ -164,7 +165,13 @@ impl Rejects {
     }
 
     pub(in crate::connect) fn policy(&self) -> &OnBadRecord {
-        &self.policy
+        self.policy.as_ref().unwrap_or(&OnBadRecord::Stop)
+    }
+
+    /// Returns whether the user has set no policy.
+    #[cfg(feature = "files")]
+    pub(in crate::connect) fn is_default(&self) -> bool {
+        self.policy.is_none()
     }
 
     /// Returns and forgets the record that was last rejected without a dead-letter topic.
@@ -188,7 +195,7 @@ impl Rejects {
     pub(in crate::connect) fn reject(&self, position: &SinkOffset, reason: &str) -> Result<(), ConnectorError> {
         let SinkOffset { topic, topic_id, partition, offset } = position;
         let name = self.control.name();
-        let OnBadRecord::DeadLetter(dead) = &self.policy else {
+        let OnBadRecord::DeadLetter(dead) = self.policy() else {
             let message = format!(
                 "cannot deliver {position}: {}; change the target to accept it, or set a dead-letter topic with `on_bad_record`",
                 shorten(reason)

@@ -54,7 +54,7 @@ impl Pipeline {
     ) -> Result<Self> {
         let Settings { on_bad_record, retained_bytes_max, starts_paused } = settings;
         let own = authorize(&broker, name)?;
-        if let OnBadRecord::DeadLetter(topic) = &on_bad_record {
+        if let Some(OnBadRecord::DeadLetter(topic)) = &on_bad_record {
             TopicName::new_for_users(topic)?;
         }
         let context = own.registry().context();

@@ -70,7 +70,7 @@ const SINKS: &[(&str, Reader<ReadSink>)] = &[
 pub(crate) struct Definition {
     pub(crate) name: String,
     pub(crate) text: DefinitionText,
-    on_bad_record: OnBadRecord,
+    on_bad_record: Option<OnBadRecord>,
     role: Role,
 }
 
@@ -240,7 +240,8 @@ impl Definition {
     pub(crate) fn into_builder(self, broker: &Broker) -> Builder {
         match self.role {
             Role::Source { source, topic, topic_settings, linger, retained_bytes_max, .. } => {
-                let mut builder = broker.source(&self.name, source).on_bad_record(self.on_bad_record);
+                let mut builder =
+                    with(broker.source(&self.name, source), self.on_bad_record, SourceBuilder::on_bad_record);
                 if !topic_settings.is_empty() {
                     // Loading has shown that each setting is valid.
                     builder = builder.topic_config(move |config| _ = topic_settings.apply(config));
@@ -250,7 +251,8 @@ impl Definition {
                 Builder::Source(with(builder, retained_bytes_max, SourceBuilder::alert_on_retained_bytes))
             }
             Role::Sink { sink, topics, patterns, start, allows_data_loss, .. } => {
-                let builder = broker.sink(&self.name, start, sink).on_bad_record(self.on_bad_record).topics(topics);
+                let builder = broker.sink(&self.name, start, sink).topics(topics);
+                let builder = with(builder, self.on_bad_record, SinkBuilder::on_bad_record);
                 let builder = builder.allow_data_loss(allows_data_loss);
                 Builder::Sink(patterns.iter().fold(builder, |builder, pattern| builder.topics_matching(pattern)))
             }
@@ -404,9 +406,9 @@ fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
     Ok(Role::Sink { sink, writes, topics, patterns, start, allows_data_loss })
 }
 
-fn on_bad_record(section: &mut Section<'_>, name: &str, role: &Role) -> OnBadRecord {
-    let policy = section.get("on_bad_record").unwrap_or_default();
-    if let OnBadRecord::DeadLetter(dead) = &policy {
+fn on_bad_record(section: &mut Section<'_>, name: &str, role: &Role) -> Option<OnBadRecord> {
+    let policy = section.get("on_bad_record");
+    if let Some(OnBadRecord::DeadLetter(dead)) = &policy {
         // A sink's patterns never match its dead-letter topic.
         let (is_own, verb) = match role {
             Role::Source { topic, .. } => (topic.as_deref().unwrap_or(name) == dead, "source writes its records to"),
