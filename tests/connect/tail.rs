@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
+mod bad_lines;
 #[cfg(target_os = "linux")]
 mod many_files;
 #[cfg(unix)]
@@ -87,6 +88,10 @@ impl Logs {
         pipeline.wait_until_caught_up(LONG).unwrap();
         pipeline.stop(LONG).unwrap();
         self.lines().split_off(before)
+    }
+
+    fn start_with_stop(&self, source: impl Source + 'static) -> Pipeline {
+        self.broker.source("logs", source).on_bad_record(OnBadRecord::Stop).start().unwrap()
     }
 
     fn start_with_dead_letters(&self, source: impl Source + 'static) -> Pipeline {
@@ -444,7 +449,7 @@ fn known_loss_stops_the_pipeline_until_the_file_is_back_or_skipped() {
     logs.copy("app.log", "backup/app.log");
     logs.truncate("app.log");
     logs.append("app.log", "2\nlost");
-    let error = failure(&logs.start(logs.source("app.log")));
+    let error = failure(&logs.start(logs.source("app.log").skip_lost_data(false)));
     assert!(
         error.contains("bytes 2 to 6") && error.contains("app.log.1") && error.contains("skip_lost_data"),
         "{error}"
@@ -454,7 +459,7 @@ fn known_loss_stops_the_pipeline_until_the_file_is_back_or_skipped() {
 
     logs.remove("app.log");
     logs.append("app.log", "3\n");
-    assert!(failure(&logs.start(logs.source("app.log"))).contains("bytes 2 to 6"));
+    assert!(failure(&logs.start_with_stop(logs.source("app.log"))).contains("bytes 2 to 6"));
     assert_eq!(logs.run(logs.source("app.log").skip_lost_data(true)), ["3"]);
 }
 
@@ -579,7 +584,7 @@ fn archive_is_read_once_and_resumed_in_the_middle() {
     let members =
         |lines: &[String]| lines.chunks(50).flat_map(|lines| gzip(&(lines.join("\n") + "\n"))).collect::<Vec<_>>();
     logs.append("a.gz", [members(&lines), gzip(&(banner() + "\nlast\n"))].concat());
-    assert!(failure(&logs.start(source())).contains("max_line_bytes"));
+    assert!(failure(&logs.start_with_stop(source())).contains("max_line_bytes"));
     assert!(!logs.lines().is_empty());
     logs.run(crashing(source().max_line_bytes(2000)));
     logs.append("a.gz", gzip("appended"));
@@ -707,7 +712,7 @@ fn long_line_is_whole_in_its_dead_letters() {
     let logs = Logs::new();
     let (longest, source) = ("x".repeat(300_000), || logs.source("app.log").max_line_bytes(300_000));
     logs.append("app.log", format!("{longest}\r\n{longest}y\n1\n{}", "z".repeat(3_000_000)));
-    let error = failure(&logs.start(source()));
+    let error = failure(&logs.start_with_stop(source()));
     assert!(error.contains("byte 300002") && error.contains("max_line_bytes"), "{error}");
     let pipeline = logs.start_with_dead_letters(source());
     logs.caught_up(&pipeline);

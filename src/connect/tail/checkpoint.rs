@@ -41,7 +41,14 @@ pub(super) type Files = SortedMap<u64, Followed>;
 /// Returns what is stored of a file besides its paths. An optional number is one higher, or 0.
 pub(super) fn numbers_of(file: &Followed) -> [u64; 15] {
     let Fingerprint { head_len, head_hash, offset, tail_hash, whole_hash } = file.fingerprint;
-    let flags = [file.is_unverified, file.has_grown, file.is_latest, file.is_refused];
+    let flags = [
+        file.is_unverified,
+        file.has_grown,
+        file.is_latest,
+        file.is_refused,
+        file.is_unreadable,
+        file.has_grown_unread,
+    ];
     let flags = (0..).zip(flags).map(|(bit, is_set)| u64::from(is_set) << bit).sum();
     let (whole_hash, unpacked) =
         (whole_hash.map_or(0, |hash| u64::from(hash) + 1), file.unpacked.map_or(0, |at| at + 1));
@@ -160,8 +167,14 @@ impl<'a> Reader<'a> {
             (file.unpacked, file.sample_len) = (self.number::<u64>()?.checked_sub(1), self.number::<u32>()?.into());
             (file.unterminated, file.absent_since) = (self.number::<u32>()?.into(), self.number()?);
             let flags: u8 = self.number()?;
-            [file.is_unverified, file.has_grown, file.is_latest, file.is_refused] =
-                [1, 2, 4, 8].map(|bit| flags & bit != 0);
+            [
+                file.is_unverified,
+                file.has_grown,
+                file.is_latest,
+                file.is_refused,
+                file.is_unreadable,
+                file.has_grown_unread,
+            ] = [1, 2, 4, 8, 16, 32].map(|bit| flags & bit != 0);
         }
         Some(changed)
     }

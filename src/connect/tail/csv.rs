@@ -11,6 +11,14 @@ use crate::input::table::{
     Column, ColumnType, DecimalMark, Dialect, Layout, Plan, RawRow, RowEncoder, Source, TableOptions, split_row,
 };
 
+/// The state of the quotes at the end of some lines.
+#[derive(PartialEq, Eq)]
+pub(super) enum Quoting {
+    Closed,
+    Open,
+    Malformed,
+}
+
 /// The columns of one file.
 pub(super) struct Table {
     /// The position of the first line after the header.
@@ -84,24 +92,30 @@ impl Table {
             // Only a line with a quote can open or close a cell.
             let has_quote =
                 self.dialect.quote.is_some_and(|quote| bytes.get(start..end).is_some_and(|line| line.contains(&quote)));
-            let is_complete = if has_quote { self.is_row(text, &bytes[..end]) } else { start == 0 };
-            if is_complete {
-                return Some(end);
+            match has_quote.then(|| self.quoting(text, &bytes[..end])) {
+                Some(Quoting::Closed) => return Some(end),
+                // An unclosed quote may have met the opening quote of a later row, so only the first line is bad.
+                Some(Quoting::Malformed) => return Some(first),
+                None if start == 0 => return Some(end),
+                Some(Quoting::Open) | None => {}
             }
             start = end + text.width;
             end = start + text.find_end(bytes.get(start..)?)?;
         }
     }
 
-    /// Returns `false` if `bytes` end inside quotes.
-    pub(super) fn is_row(&mut self, text: TextFormat, bytes: &[u8]) -> bool {
+    pub(super) fn quoting(&mut self, text: TextFormat, bytes: &[u8]) -> Quoting {
         let bytes = text.trim(bytes);
         let line = [
             &text.decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned().into_bytes().into()),
             &b"\n\n"[..],
         ]
         .concat();
-        !matches!(split_row(&self.dialect, &line, false, &mut self.row), Ok(None))
+        match split_row(&self.dialect, &line, false, &mut self.row) {
+            Ok(Some(_)) => Quoting::Closed,
+            Ok(None) => Quoting::Open,
+            Err(_) => Quoting::Malformed,
+        }
     }
 
     /// Returns a row as a JSON object, or `None` if it is blank, a comment or a repeated header.

@@ -73,11 +73,13 @@ impl FileSet {
         from: Option<&Checkpoint>,
     ) -> Result<Self, ConnectorError> {
         let ((journal, next_stream, files), mut absent) = (Journal::open(context, from)?, Absent::default());
-        let (list, gone): (_, Vec<_>) = files.into_values().partition(|file| file.absent_since == 0);
+        let (unreadable, files): (_, Vec<_>) = files.into_values().partition(|file| file.is_unreadable);
+        let unreadable = Unreadable { files: unreadable, ..Unreadable::default() };
+        let (list, gone): (_, Vec<_>) = files.into_iter().partition(|file| file.absent_since == 0);
         gone.into_iter().for_each(|file| absent.add(file));
         let (options, context, needs_commit, allowance) =
             (options.clone(), context.clone(), from.is_none(), Allowance::new());
-        let (missed, held, unreadable, read_error) = Default::default();
+        let (missed, held, read_error) = Default::default();
         Ok(Self {
             options,
             context,
@@ -95,7 +97,8 @@ impl FileSet {
     }
 
     pub(super) fn checkpoint(&mut self, out: &mut Emitter<'_>) -> Result<Checkpoint, ConnectorError> {
-        self.journal.checkpoint(self.next_stream, self.list.iter_mut().chain(self.absent.files()).collect(), out)
+        let files = self.list.iter_mut().chain(self.absent.files()).chain(&mut self.unreadable.files);
+        self.journal.checkpoint(self.next_stream, files.collect(), out)
     }
 
     fn commit_if_needed(&mut self, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
@@ -110,7 +113,7 @@ impl FileSet {
         let is_behind = |file: &Followed| {
             file.has_lines_before(file.size) || (file.holds_record || file.is_refused) && file.place != Place::Offline
         };
-        !self.held.is_empty() || self.list.iter().any(is_behind)
+        !self.held.is_empty() || !self.unreadable.missed.is_empty() || self.list.iter().any(is_behind)
     }
 
     /// Shows the bytes that are not stored yet in the pipeline's status.
@@ -132,6 +135,11 @@ impl FileSet {
     pub(super) fn problem(&self) -> Option<ConnectorError> {
         let reason = self.list.iter().filter(|file| file.is_refused).find_map(|file| file.rejection.as_deref());
         reason.map(stopping_error).or_else(|| self.read_error.clone())
+    }
+
+    /// Returns the message about the last skipped line of the newest file that has one.
+    pub(super) fn last_skip(&self) -> Option<String> {
+        self.list.iter().rev().find_map(|file| file.last_skip.as_deref()).map(String::from)
     }
 
     /// Returns whether bad records hold up all files.
@@ -169,6 +177,9 @@ impl FileSet {
         self.make_durable(&fates, &new);
 
         for (file, fate) in self.list.iter_mut().zip(fates) {
+            if matches!(&fate, Fate::Found(now) | Fate::Copied(now) if file.loses_held_lines(now.stat.size)) {
+                self.context.control.count_gap(file.held_loss());
+            }
             let sighting = match fate {
                 Fate::Found(sighting) => sighting,
                 Fate::Copied(sighting) => {
@@ -180,6 +191,7 @@ impl FileSet {
                     sighting
                 }
                 Fate::Offline => {
+                    file.has_grown_unread |= view.size_of(file.id) > Some(file.size);
                     file.idle = if file.place == Place::Offline { file.idle } else { Stopwatch::start() };
                     (file.place, file.handle, file.head) = (Place::Offline, None, None);
                     continue;
@@ -189,7 +201,7 @@ impl FileSet {
                     let was_replaced_unseen =
                         may_return && file.head.is_none() && file.absent_since == 0 && !file.is_rotated();
                     match loss {
-                        Some(loss) if self.options.skip_lost_data => control.passed_gap(loss),
+                        Some(loss) if self.options.skip_lost_data == Some(true) => control.passed_gap(loss),
                         Some(loss) => control.count_gap(format!("{loss}; the source continues with the other files")),
                         None if was_replaced_unseen && view.at(&file.origin).is_some() => control.warn([format!(
                             "{} was replaced while the source was not running, and lines after byte {} of its earlier file \
@@ -308,14 +320,14 @@ impl FileSet {
         }
     }
 
-    /// Returns the files to follow from now on, oldest first and still without a stream. Fails if the only log has
+    /// Returns the files to follow from now on, oldest first and still without a stream. Can fail if the only log has
     /// lost data. That is no final gap: the checkpoint keeps the evidence, and the pipeline continues if the file comes back.
     fn find_new(&mut self, fates: &[Fate], view: &mut View<'_>) -> Result<Vec<(Followed, Stat)>, Interruption> {
         let (mut new, has_new_files) = (Vec::new(), !view.unclaimed_matches().is_empty());
         let mut unreadable = Unreadable::default();
         for ((file, fate), successor) in self.list.iter().zip(fates).zip(self.successors()) {
             if let Fate::Gone { loss: Some(loss), .. } = fate
-                && !(self.options.skip_lost_data || file.is_refused || self.has_other_log(file, fates, view))
+                && !(self.skips_loss(file, view) || file.is_refused || self.has_other_log(file, fates, view))
             {
                 let message = format!("{loss}, or set `skip_lost_data` to continue without those lines");
                 return Err(ConnectorError::fatal(message).into());
@@ -338,7 +350,7 @@ impl FileSet {
                 for stat in search::unseen_generations(file, sighting, view) {
                     if !unless_unreadable(search::is_pending_copy(&stat, &file.origin, view))? && view.claim(&stat) {
                         let generation = follow(file.origin.clone(), stat.clone(), view);
-                        let generation = unreadable.note(&stat, generation, &mut view.error)?;
+                        let generation = unreadable.note(&file.origin, &stat, generation, &mut view.error)?;
                         new.extend(generation.map(|it| (Followed { target: file.target.clone(), ..it }, stat)));
                     }
                 }
@@ -379,20 +391,28 @@ impl FileSet {
                 }
             }
             let file = follow(stat.path.clone(), stat.clone(), view);
-            new.extend(unreadable.note(&stat, file, &mut view.error)?.map(|file| (file, stat)));
+            new.extend(unreadable.note(&stat.path, &stat, file, &mut view.error)?.map(|file| (file, stat)));
         }
         let (moved, gone) = unreadable.search(&self.unreadable, view);
-        for stat in moved {
+        for (origin, stat) in moved {
             // Its successors may have been read, so it counts as a log of its own.
             let file = follow(stat.path.clone(), stat.clone(), view);
-            new.extend(unreadable.note(&stat, file, &mut view.error)?.map(|file| (file, stat)));
+            new.extend(unreadable.note(&origin, &stat, file, &mut view.error)?.map(|file| (file, stat)));
         }
         self.skip_known_archives(&mut new, fates, &mut held)?;
-        (self.held, self.unreadable) = (held, unreadable);
+        self.held = held;
+        self.unreadable.replace(unreadable, &mut self.journal, &mut self.next_stream);
         for path in gone {
-            self.context.control.count_gap(format!("{} has gone, and could never be read", path.display()));
+            self.context.control.count_gap(format!("{} has gone or shrunk, and could never be read", path.display()));
         }
         Ok(new)
+    }
+
+    /// Returns whether to go on after a loss in `file`. Unless the user has asked for a stop, its successor does not wait.
+    fn skips_loss(&self, file: &Followed, view: &View<'_>) -> bool {
+        let rejects = &self.context.rejects;
+        let wants_stop = !rejects.is_default() && rejects.policy().topic().is_none();
+        self.options.skip_lost_data.unwrap_or(!wants_stop && view.at(&file.origin).is_some())
     }
 
     /// Returns whether a log is present that is no generation of `file`. If none is, their volume may only be away.

@@ -113,7 +113,7 @@ pub(super) enum Place {
     },
 }
 
-/// A file and the position in it. The fields up to `is_refused` are stored in the checkpoint.
+/// A file and the position in it. The fields up to `has_grown_unread` are stored in the checkpoint.
 pub(super) struct Followed {
     /// The stream of its records. A file that starts again gets a new one.
     pub(super) stream: u64,
@@ -144,6 +144,10 @@ pub(super) struct Followed {
     pub(super) is_latest: bool,
     /// Whether a bad record at the offset holds it up, for lack of a dead-letter topic. What follows may be corrected.
     pub(super) is_refused: bool,
+    /// Whether it could never be read, and so is only remembered.
+    pub(super) is_unreadable: bool,
+    /// Whether it has grown beyond `size` while it could not be read.
+    pub(super) has_grown_unread: bool,
 
     /// What the pages of the checkpoint have of it, unless they lack its present paths.
     pub(super) paged: Option<Box<[u64]>>,
@@ -165,6 +169,9 @@ pub(super) struct Followed {
     pub(super) holds_record: bool,
     /// Whether a record without a readable time has been reported.
     pub(super) lacks_times: bool,
+    /// How many bad lines this run has skipped, and the message about the last.
+    pub(super) skipped_lines: u64,
+    pub(super) last_skip: Option<Box<str>>,
     /// How much of the present line has gone to the dead letters in this run, because it is too long.
     pub(super) long_line_bytes: u32,
     /// Why the file is rejected or refused, unless that was in an earlier run.
@@ -199,6 +206,8 @@ impl Followed {
             has_grown: false,
             is_latest: false,
             is_refused: false,
+            is_unreadable: false,
+            has_grown_unread: false,
             paged: None,
             is_in_pages: false,
             place: Place::Matched,
@@ -210,6 +219,8 @@ impl Followed {
             before_half_line: Vec::new(),
             holds_record: false,
             lacks_times: false,
+            skipped_lines: 0,
+            last_skip: None,
             long_line_bytes: 0,
             rejection: None,
             idle: Stopwatch::start(),
@@ -278,6 +289,19 @@ impl Followed {
         if self.is_refused { self.fingerprint.offset } else { self.size }
     }
 
+    /// Returns whether a bad record holds the file up, and a file of `size` bytes is too short to be its correction.
+    pub(super) fn loses_held_lines(&self, size: u64) -> bool {
+        self.is_refused && size.saturating_sub(self.fingerprint.offset) < self.unread() / 2
+    }
+
+    /// Describes the loss of the lines that a bad record has held up.
+    pub(super) fn held_loss(&self) -> String {
+        let (path, offset, size) = (self.path.display(), self.fingerprint.offset, self.size);
+        format!(
+            "{path} has gone or shrunk while a bad record held it up, so its bytes {offset} to {size} are not stored"
+        )
+    }
+
     /// Prepares to continue at the same position in an archive of the file.
     pub(super) fn move_to_archive(&mut self) {
         (self.unpacked, self.fingerprint) = (Some(self.position()), Fingerprint::EMPTY);
@@ -309,6 +333,7 @@ impl Followed {
             (self.is_refused, self.sample_len) = (false, if is_same { self.sample_len } else { 0 });
             self.unpacked.take_if(|position| *position == 0);
         }
+        self.has_grown_unread = false;
         self.has_grown |= stat.id == self.id && (1..stat.size).contains(&self.size);
         self.paged.take_if(|_| stat.path != self.path);
         // A link can be pointed at another name of the file, and the first checkpoints have no targets.

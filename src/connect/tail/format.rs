@@ -25,7 +25,11 @@ pub(super) struct TextFormat {
 impl TextFormat {
     /// Examines the start of a file. If it is not text, returns what it is and the remedy.
     pub(super) fn detect(sample: &[u8], options: &Options) -> Result<Self, &'static str> {
-        let found = examine(&sample[..sample.len().min(HEAD_BYTES)], options.encoding)?;
+        let found = match examine(&sample[..sample.len().min(HEAD_BYTES)], options.encoding) {
+            // This verdict rests on control characters alone, which one line of a log can have.
+            Err(kind) if kind.starts_with("a binary file") && is_mostly_text(sample) => None,
+            found => found?,
+        };
         let is_csv = options.format == TailFormat::Csv;
         let encoding = match found {
             _ if found.is_none_or(|found| found == Encoding::UTF_8) && !is_csv && options.encoding.is_none() => None,
@@ -103,4 +107,12 @@ impl TextFormat {
             Some(encoding) => encoding.decode(bytes).map(|text| text.into_bytes().into()).ok_or(encoding),
         }
     }
+}
+
+/// Returns whether most lines of `sample` are UTF-8 without unusual control characters.
+fn is_mostly_text(sample: &[u8]) -> bool {
+    let lines = sample.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    let is_text =
+        |line: &&[u8]| str::from_utf8(line).is_ok() && !line.iter().any(|byte| matches!(byte, 0..=6 | 0x0e..=0x19));
+    2 * lines.clone().filter(is_text).count() > lines.count()
 }

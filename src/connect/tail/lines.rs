@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::tail::container;
+use crate::connect::tail::csv::Quoting;
 use crate::connect::tail::followed::{Expecting, Followed};
 use crate::connect::tail::format::TextFormat;
 use crate::connect::tail::options::Options;
@@ -20,6 +21,8 @@ const PIECE_BYTES: usize = 128 << 10;
 pub(super) const REJECTED_BYTES_MAX: u64 = 16 << 20;
 /// The most lines that are emitted together.
 const RUN_LINES: usize = 1024;
+/// How many skipped lines of a file each raise an alert. After that, one is raised whenever their number has doubled.
+const SKIP_ALERTS: u64 = 16;
 
 /// What follows the bytes that were read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,7 +113,23 @@ pub(super) fn emit(
             file.path.display()
         )]);
     }
+    report_skipped(file, &records.skipped, out);
     Ok((used, records.refusal))
+}
+
+/// Counts a gap for each skipped line, and keeps the last reason for the status.
+fn report_skipped(file: &mut Followed, reasons: &[String], out: &Emitter<'_>) {
+    let Some(last) = reasons.last() else { return };
+    let (control, path) = (&out.context().control, file.path.display());
+    let describe = |count, reason| format!("skipped a bad line of {path} ({count} so far): {reason}");
+    control.update(|status| status.gaps += reasons.len() as u64);
+    for reason in reasons {
+        file.skipped_lines += 1;
+        if file.skipped_lines <= SKIP_ALERTS || file.skipped_lines.is_power_of_two() {
+            control.warn([describe(file.skipped_lines, reason)]);
+        }
+    }
+    file.last_skip = Some(describe(file.skipped_lines, last).into());
 }
 
 fn emit_lines(
@@ -123,6 +142,7 @@ fn emit_lines(
     let (is_file_end, joins_lines) = (ending == Ending::FileEnd, options.joins_lines());
     let bytes = if is_file_end { bytes } else { &bytes[..bytes.len() - bytes.len() % text.width] };
     let (mut used, mut was_continued) = (0, false);
+    let skips_bad_lines = out.context().rejects.is_default();
     if file.expecting == Expecting::FirstLine {
         // A writer without `O_APPEND` keeps its offset when its file is truncated, and so leaves a hole.
         used = bytes.iter().take_while(|byte| **byte == 0).count() / text.width * text.width;
@@ -161,7 +181,7 @@ fn emit_lines(
         if let (Some(table), Some(first), false) = (&mut table, length, is_heading) {
             length = match table.find_row_end(text, &rest[..rest.len().min(limit + text.width)], first) {
                 None if rest.len() <= limit && !is_file_end => break,
-                None if rest.len() <= limit && table.is_row(text, rest) => None,
+                None if rest.len() <= limit && table.quoting(text, rest) == Quoting::Closed => None,
                 // The quote is never closed. Only the first line is bad, and the next one starts a row.
                 None => Some(first),
                 found => found,
@@ -195,7 +215,8 @@ fn emit_lines(
             );
             let reason =
                 if is_inside { format!("byte {byte} of {path} continues a line that is too long") } else { reason };
-            if !line.is_empty() {
+            let is_counted = is_inside && skips_bad_lines;
+            if !line.is_empty() && !is_counted {
                 outcome = records.reject(at(end, length.or(is_cut.then_some(0))), (line, Some(byte)), &reason, out);
             }
             is_cut |= length.is_none();
@@ -229,10 +250,12 @@ fn emit_lines(
         file.expecting = match length {
             Some(length) => expecting_after(text, &rest[length..]),
             None if is_cut && u64::from(file.long_line_bytes) >= REJECTED_BYTES_MAX => {
-                out.context().control.warn([format!(
-                    "a line of {path} is too long, and its bytes from {} on are not in the dead letters",
-                    offset + end as u64
-                )]);
+                if !skips_bad_lines {
+                    out.context().control.warn([format!(
+                        "a line of {path} is too long, and its bytes from {} on are not in the dead letters",
+                        offset + end as u64
+                    )]);
+                }
                 Expecting::LineEnd
             }
             None if is_cut => Expecting::LongLine,

@@ -157,7 +157,13 @@ fn detect_format(file: &mut Followed, sample: &[u8], is_whole: bool, options: &O
     let lines = text.find_last_end(sample).map_or(0, |end| end + text.width);
     let is_whole = is_whole || file.sample_len > 0;
     let length = if is_whole { sample.len() } else { lines };
-    match Table::detect(text, &sample[..length], is_whole, &options.table) {
+    let detect = |is_whole| Table::detect(text, &sample[..length], is_whole, &options.table);
+    let detected = match detect(is_whole) {
+        // The first row is very long or has an unclosed quote. The header is enough to read the others.
+        Ok(None) if sample.len() as u64 >= CHUNK => detect(true),
+        detected => detected,
+    };
+    match detected {
         Ok(Some(table)) => {
             let guesses = table.guesses.iter().filter(|_| file.sample_len == 0);
             out.context().control.warn(guesses.map(|guess| format!("in {}, {guess}", file.path.display())));

@@ -50,15 +50,27 @@ pub(super) struct Records<'a> {
     open: Vec<Joined>,
     /// The size of their lines in the file.
     open_bytes: usize,
-    /// Why a line was refused, because there is no dead-letter topic.
+    /// Why a line was refused, because the user has asked for a stop.
     pub(super) refusal: Option<String>,
+    /// Why each line was skipped, for lack of a policy for bad records.
+    pub(super) skipped: Vec<String>,
     /// Why the first record without a readable time has none.
     pub(super) time_problem: Option<String>,
 }
 
 impl<'a> Records<'a> {
     pub(super) fn new(options: &'a Options, stream: u64, origin: String, now: Timestamp) -> Self {
-        Self { options, stream, origin, now, open: Vec::new(), open_bytes: 0, refusal: None, time_problem: None }
+        Self {
+            options,
+            stream,
+            origin,
+            now,
+            open: Vec::new(),
+            open_bytes: 0,
+            refusal: None,
+            skipped: Vec::new(),
+            time_problem: None,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -95,12 +107,33 @@ impl<'a> Records<'a> {
             return Ok(());
         }
         let time = self.time_of(value).unwrap_or(self.now);
-        out.emit(SourcePosition { stream: self.stream, at }, self.record(value).timestamp(time))
+        let emitted = out.emit(SourcePosition { stream: self.stream, at }, self.record(value).timestamp(time));
+        emitted.or_else(|error| self.skip_refused(at, error, out))
     }
 
     /// Emits a record for each position and line. They need no conversion, and have no time of their own.
-    pub(super) fn emit_run(&self, run: &[(u128, &[u8])], out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
-        out.emit_run(self.stream, &self.record(b"").timestamp(self.now), run)
+    pub(super) fn emit_run(&mut self, mut run: &[(u128, &[u8])], out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
+        loop {
+            let before = out.0.emitted();
+            let Err(error) = out.emit_run(self.stream, &self.record(b"").timestamp(self.now), run) else {
+                return Ok(());
+            };
+            // The count includes the line that was refused.
+            let (tried, rest) = run.split_at((out.0.emitted() - before) as usize);
+            let Some((at, _)) = tried.last() else { return Err(error) };
+            self.skip_refused(*at, error, out)?;
+            run = rest;
+        }
+    }
+
+    /// Skips a record that the topic or a transform has refused, unless the user has asked for a stop. Returns other errors.
+    #[cold]
+    fn skip_refused(&mut self, at: u128, error: ConnectorError, out: &Emitter<'_>) -> Result<(), ConnectorError> {
+        if !matches!(error, ConnectorError::BadRecord(_)) || !out.context().rejects.is_default() {
+            return Err(error);
+        }
+        self.skipped.push(format!("before byte {at}, {error}"));
+        Ok(())
     }
 
     /// Rejects a line, or with `byte` a piece of something longer.
@@ -112,6 +145,10 @@ impl<'a> Records<'a> {
         out: &mut Emitter<'_>,
     ) -> Result<(), ConnectorError> {
         self.check_rejectable(reason, out)?;
+        if out.context().rejects.is_default() {
+            self.skipped.push(stopping_error(reason).to_string());
+            return Ok(());
+        }
         // The first piece has the reason. After it, a hole of a sparse file says nothing.
         if byte > Some(0) && value.iter().all(|byte| *byte == 0) {
             return Ok(());
@@ -121,10 +158,11 @@ impl<'a> Records<'a> {
         out.reject(SourcePosition { stream: self.stream, at }, record, reason)
     }
 
-    /// Fails, and notes the reason, if there is no dead-letter topic.
+    /// Fails, and notes the reason, if the user has asked for a stop.
     fn check_rejectable(&mut self, reason: &str, out: &Emitter<'_>) -> Result<(), ConnectorError> {
         match out.context().rejects.policy().topic() {
             Some(_) => Ok(()),
+            None if out.context().rejects.is_default() => Ok(()),
             None => Err(stopping_error(self.refusal.insert(reason.into()))),
         }
     }
@@ -218,7 +256,8 @@ impl<'a> Records<'a> {
                 let record =
                     stream.iter().fold(self.record(&value), |record, name| record.header(STREAM_HEADER, *name));
                 let record = if is_partial { record.header(CUT_HEADER, "") } else { record };
-                out.emit(SourcePosition { stream: self.stream, at }, record.timestamp(time))?;
+                let emitted = out.emit(SourcePosition { stream: self.stream, at }, record.timestamp(time));
+                emitted.or_else(|error| self.skip_refused(at, error, out))?;
             }
         }
         (self.open, self.open_bytes) = (open, 0);

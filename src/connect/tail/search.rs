@@ -215,11 +215,11 @@ fn resolve_missing(file: &Followed, view: &mut View<'_>) -> Result<Fate, Interru
     let (path, offset) = (file.path.display(), file.fingerprint.offset);
     // The loss in a file that was absent before has been reported.
     let loss = if file.is_refused {
-        let loss = format!(
-            "{path} has gone while a bad record held it up, so its bytes {offset} to {} are not stored",
-            file.size
-        );
-        Some(loss).filter(|_| view.at(&file.path).is_none() && file.absent_since == 0)
+        // A correction would have been found by the lines before the bad one, if there are any.
+        let is_corrected = offset == 0 && view.at(&file.path).is_some_and(|now| !file.loses_held_lines(now.size));
+        (!is_corrected && file.absent_since == 0).then(|| file.held_loss())
+    } else if file.has_grown_unread && file.absent_since == 0 {
+        Some(format!("{path} has gone, and could not be read after byte {offset}; put it back as {path}.1"))
     } else if file.unread() > 0 && file.absent_since == 0 {
         Some(format!(
             "{path} was deleted, truncated or moved to another directory, and its bytes {offset} to {} were not read; \

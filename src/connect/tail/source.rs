@@ -49,8 +49,12 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// [`encoding`](Self::encoding). A binary file is a bad record.
 ///
 /// # Bad records
-/// Without a dead-letter topic, a bad line or file holds up only its file, until that is corrected or removed. The pipeline
-/// fails if it has no other file.
+/// By default a bad line is skipped and counts as a gap, because rotation would delete the lines that wait behind it. The
+/// status shows the last one while its file is followed. The first 16 of a file raise an alert each, and later ones
+/// whenever their number has doubled. Set a dead-letter topic to keep them.
+///
+/// If you set [`OnBadRecord::Stop`](crate::connect::OnBadRecord::Stop), a bad line holds up its file until that is corrected
+/// or removed. A file that is bad as a whole waits by default too. The pipeline fails if it has no other file.
 ///
 /// The dead letters get what is rejected, but of a line that is too long, or a file that cannot be read as text or CSV,
 /// only the first 16 MiB; an alert reports the rest. Both come in pieces of up to 128 KiB, whose header `hw-byte` has
@@ -87,8 +91,8 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// - A file that was compressed before it was read to its end is finished from its archive, such as `app.log.1.gz`, and
 ///   so are later generations, whether or not a pattern matches them.
 /// - A file that is absent, as under a mount point before the mount, is continued if it comes back within 7 days.
-/// - Lines that are known to be lost count as a gap, with an alert. If no other log is present, the pipeline fails instead,
-///   until the file is back.
+/// - Lines that are known to be lost count as a gap, with an alert. If no log is left, the pipeline fails instead,
+///   until there is one. See [`skip_lost_data`](Self::skip_lost_data).
 /// - An alert reports a log that was replaced while the source was not running, if its earlier file cannot be found. Add the
 ///   directory to which it is rotated to the patterns.
 /// - Use logrotate's `delaycompress` with `copytruncate`. Otherwise the source misses the lines of an empty file that
@@ -126,7 +130,7 @@ impl TailSource {
             max_line_bytes: 1_000_000,
             max_open_files: 64,
             rotation_wait: Duration::from_secs(5),
-            skip_lost_data: false,
+            skip_lost_data: None,
             last_line_wait: None,
             multiline_start: None,
             multiline_wait: Duration::from_secs(2),
@@ -338,9 +342,9 @@ impl TailSource {
     }
 
     /// Sets whether to report lines that are known to be lost and continue, even if no other log is
-    /// followed. Default: `false`.
+    /// followed. Default: only if a new file has the log's name, and `on_bad_record` is not set to stop.
     pub fn skip_lost_data(mut self, skip: bool) -> Self {
-        self.options.skip_lost_data = skip;
+        self.options.skip_lost_data = Some(skip);
         self
     }
 

@@ -81,8 +81,9 @@ impl<'a> View<'a> {
         Ok(())
     }
 
-    pub(super) fn has_id(&self, id: FileId) -> bool {
-        self.by_id.contains_key(&id)
+    /// Returns the size of the file with this identity, if the scan has seen one.
+    pub(super) fn size_of(&self, id: FileId) -> Option<u64> {
+        self.by_id.get(&id)?.iter().map(|index| self.files[*index].size).max()
     }
 
     /// Returns the indexes of all names of a file.

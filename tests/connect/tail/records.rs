@@ -169,7 +169,8 @@ fn bad_record_holds_up_only_its_file_until_that_is_corrected_or_removed() {
         let logs = Logs::new();
         logs.append("a.csv", bad);
         has_other.then(|| logs.append("b.csv", "id,total\n7,7\n"));
-        let pipeline = logs.start(logs.source("*.csv").format(TailFormat::Csv).column_type("total", "number"));
+        let pipeline =
+            logs.start_with_stop(logs.source("*.csv").format(TailFormat::Csv).column_type("total", "number"));
         until_error(&pipeline, "a.csv");
         until("the other file", || logs.origins().iter().any(|line| line.starts_with('b')) == has_other);
         match remedy {

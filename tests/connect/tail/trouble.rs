@@ -64,7 +64,7 @@ fn status_names_the_file_that_is_behind() {
     let logs = Logs::new();
     logs.append("a.csv", "id,total\n1,2\n");
     logs.append("b.csv", "id,total\n1,2\n");
-    let pipeline = logs.start(logs.source("*.csv").format(TailFormat::Csv));
+    let pipeline = logs.start_with_stop(logs.source("*.csv").format(TailFormat::Csv));
     logs.caught_up(&pipeline);
     logs.append("a.csv", "2,abc\n3,4\n");
     until("the lag", || pipeline.status().lag_bytes == Some(10));

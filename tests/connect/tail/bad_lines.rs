@@ -1,0 +1,142 @@
+//! A bad or unfinished line costs no other line, and each loss is a gap.
+
+use std::time::Duration;
+
+use headwater::connect::tail::{TailFormat, TailSource};
+
+use crate::support::{LONG, alerts_until, failure, until_error};
+use crate::tail::Logs;
+
+/// Asserts that `content` gives the `expected` records and one gap, and that a restart adds neither.
+#[track_caller]
+fn assert_skips_one(configure: fn(TailSource) -> TailSource, content: impl AsRef<[u8]>, expected: &[&str]) {
+    let logs = Logs::new();
+    let mut alerts = logs.broker.alerts().unwrap();
+    logs.append("app.log", content);
+    for gaps in [1, 0] {
+        let source = logs.broker.source("logs", configure(logs.source("app.log")));
+        let pipeline = source.topic_config(|config| config.max_message_bytes = 2000).start().unwrap();
+        assert_eq!(logs.caught_up(&pipeline), expected);
+        assert_eq!(pipeline.status().gaps, gaps);
+        if gaps > 0 {
+            until_error(&pipeline, "app.log");
+        }
+        pipeline.stop(LONG).unwrap();
+    }
+    alerts_until(&mut alerts, "skipped");
+}
+
+#[test]
+fn long_or_invalid_line_is_skipped() {
+    assert_skips_one(|it| it, format!("1\n{}\n2\n", "x".repeat(3_000_000)), &["1", "2"]);
+    assert_skips_one(|it| it.encoding("utf-8"), b"1\n\xff\n2\n", &["1", "2"]);
+}
+
+#[test]
+fn line_that_the_topic_refuses_is_skipped() {
+    let (long, expected) = ("x".repeat(5000), ["1", "2", "3"]);
+    assert_skips_one(|it| it, format!("{long}\n1\n2\n3\n"), &expected);
+    assert_skips_one(|it| it, format!("1\n2\n{long}\n3\n"), &expected);
+    let joining = |it: TailSource| it.multiline_start(r"^\S").multiline_wait(Duration::ZERO);
+    assert_skips_one(joining, format!("1\n2\n{long}\n3\n"), &expected);
+}
+
+#[test]
+fn malformed_container_line_is_skipped() {
+    let cri = "2030-01-07T12:00:00Z stdout F 1";
+    assert_skips_one(|it| it.format(TailFormat::Cri), format!("{cri}\n2030-\n{cri}\n"), &["1", "1"]);
+    let docker = r#"{"log":"1\n","stream":"stdout","time":"2030-01-07T12:00:00Z"}"#;
+    assert_skips_one(|it| it.format(TailFormat::Docker), format!("{{\"lo\n{docker}\n"), &["1"]);
+}
+
+#[test]
+fn bad_row_or_unclosed_quote_costs_one_line() {
+    let csv = |it: TailSource| it.format(TailFormat::Csv).column_type("id", "number").last_line_wait(Duration::ZERO);
+    let expected = [r#"{"id":1,"name":"a"}"#, r#"{"id":2,"name":"b"}"#, r#"{"id":3,"name":"c"}"#];
+    for rows in [
+        "1,a\n9,x,y\n2,b\n3,c\n",
+        "1,a\nx,\"y\n8,inside\nz\"\n2,b\n3,c\n",
+        "1,a\n9,\"x\n2,b\n3,c\n",
+        "1,a\n9,\"x\n2,b\n3,\"c\"\n",
+        "1,a\n9,\"x\n2,b\n3,\"c\"",
+        "9,\"x\n1,a\n2,b\n3,c\n",
+        &format!("9,{}\n1,a\n2,b\n3,c\n", "x".repeat(2_000_000)),
+    ] {
+        println!("{rows:.40}");
+        assert_skips_one(csv, format!("id,name\n{rows}"), &expected);
+    }
+}
+
+#[test]
+fn one_binary_line_does_not_make_a_binary_file() {
+    let logs = Logs::new();
+    let lines = ["started", "got \x16\x03\x01\x02\x04\x05\x06\x10", "ready"];
+    logs.append("app.log", lines.join("\n") + "\n");
+    assert_eq!(logs.run(logs.source("app.log")), lines);
+}
+
+#[test]
+fn lost_half_line_does_not_stop_the_next_file() {
+    let logs = Logs::new();
+    logs.append("app.log", "1\nhalf");
+    logs.run(logs.source("app.log"));
+    logs.remove("app.log");
+    logs.append("app.log", "2\n");
+    let pipeline = logs.start(logs.source("app.log"));
+    assert_eq!(logs.caught_up(&pipeline), ["1", "2"]);
+    assert_eq!(pipeline.status().gaps, 1);
+}
+
+#[test]
+fn rotation_of_a_file_that_is_held_up_is_a_gap() {
+    for content in ["1\ntoo long\n2\n", "too long\n2\n"] {
+        for rotate in [Logs::remove, Logs::truncate] {
+            let logs = Logs::new();
+            let start = || logs.start_with_stop(logs.source("app.log").max_line_bytes(5));
+            logs.append("app.log", content);
+            let stopped = start();
+            assert!(failure(&stopped).contains("max_line_bytes"));
+            let _ = stopped.stop(LONG);
+            rotate(&logs, "app.log");
+            logs.append("app.log", "3\n");
+            let pipeline = start();
+            assert_eq!(logs.caught_up(&pipeline).last().unwrap(), "3");
+            assert_eq!(pipeline.status().gaps, 1, "{content:?}");
+        }
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn unreadable_file_is_remembered_across_a_restart() {
+    use std::os::unix::fs::PermissionsExt;
+    // Root can read any file. The change applies to this thread, and to those that it starts.
+    let as_nobody = std::thread::spawn(|| {
+        let _ = rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(65534));
+        let logs = Logs::new();
+        let set_mode = |name, mode| std::fs::set_permissions(logs.path(name), PermissionsExt::from_mode(mode)).unwrap();
+        logs.append("known.log", "1\n");
+        logs.run(logs.source("*.log"));
+        for name in ["known.log", "rotated.log", "deleted.log", "truncated.log", "excluded.log"] {
+            logs.append(name, format!("{name}\n"));
+            set_mode(name, 0o200);
+        }
+        logs.run(logs.source("*.log"));
+        logs.rename("rotated.log", "rotated.log.1");
+        logs.remove("known.log");
+        logs.remove("deleted.log");
+        logs.truncate("truncated.log");
+        set_mode("truncated.log", 0o600);
+        for gaps in [3, 0] {
+            let pipeline = logs.start(logs.source("*.log").exclude("excluded.log"));
+            logs.caught_up(&pipeline);
+            assert_eq!(pipeline.status().gaps, gaps);
+            pipeline.stop(LONG).unwrap();
+        }
+        set_mode("rotated.log.1", 0o600);
+        let pipeline = logs.start(logs.source("*.log").exclude("excluded.log"));
+        assert_eq!(logs.caught_up(&pipeline), ["1", "rotated.log"]);
+        assert_eq!(pipeline.status().error, None);
+    });
+    as_nobody.join().unwrap();
+}
