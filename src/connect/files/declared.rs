@@ -6,7 +6,7 @@ use std::str::FromStr;
 use crate::connect::files::schema::{DECIMAL_DIGITS, Kind, text_of};
 use crate::input::time::{NumberUnit, likely_unit, parse_instant};
 
-const DAY_MICROS: i128 = 86_400_000_000;
+const DAY_NANOS: i128 = 86_400_000_000_000;
 
 /// The type of a declared column.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +23,8 @@ pub(super) enum Declared {
     Date,
     /// Microseconds since 1970, in UTC.
     Timestamp,
+    /// Nanoseconds since 1970, in UTC.
+    TimestampNanos,
     String,
 }
 
@@ -43,11 +45,12 @@ impl FromStr for Declared {
             "double" => Self::Double,
             "date" => Self::Date,
             "timestamp" => Self::Timestamp,
-            "string" => Self::String,
+            "timestamp_ns" => Self::TimestampNanos,
+"string" => Self::String,
             other => decimal(other).ok_or_else(|| {
                 format!(
                     "{text:?} is not a column type; the types are boolean, int32, int64, double, decimal(PRECISION,SCALE) with \
-                     up to {DECIMAL_DIGITS} digits, date, timestamp and string"
+                     up to {DECIMAL_DIGITS} digits, date, timestamp, timestamp_ns and string"
                 )
             })?,
         })
@@ -71,19 +74,20 @@ impl Declared {
                 scaled(&text, scale).filter(|it| it.abs() < 10_i128.pow(precision.into()))?
             }
             Self::Date => {
-                let midnight = microseconds(&text).filter(|time| time % DAY_MICROS == 0 && !text.contains(':'));
-                midnight? / DAY_MICROS
+                let midnight = parse_instant(&text).filter(|time| time % DAY_NANOS == 0 && !text.contains(':'));
+                midnight? / DAY_NANOS
             }
-            Self::Timestamp => match likely_unit(&text) {
-                Some(NumberUnit::Seconds) => scaled(&text, 6)?,
-                Some(NumberUnit::Microseconds) if !is_far_future(&text) => scaled(&text, 0)?,
-                Some(NumberUnit::Nanoseconds) => scaled(&text, 0).filter(|it| it % 1000 == 0)? / 1000,
-                Some(NumberUnit::Milliseconds | NumberUnit::Microseconds) => scaled(&text, 3)?,
-                None if is_far_future(&text) => scaled(&text, 3)?,
-                _ => microseconds(&text)?,
-            },
+            Self::Timestamp => nanoseconds(&text).filter(|time| time % 1000 == 0)? / 1000,
+            Self::TimestampNanos => i64::try_from(nanoseconds(&text)?).ok()?.into(),
         };
         Some(integer.to_string().into())
+    }
+
+    /// Returns why a record is bad whose field `name` could not be converted.
+    pub(super) fn misfit(self, name: &str, json: &str) -> String {
+        let has_nanoseconds = self == Self::Timestamp && Self::TimestampNanos.convert(json).is_some();
+        let advice = if has_nanoseconds { "; it has nanoseconds, so declare it as `timestamp_ns`" } else { "" };
+        format!("its field {name:?} does not fit the declared column exactly{advice}")
     }
 }
 
@@ -92,8 +96,16 @@ fn is_far_future(text: &str) -> bool {
     scaled(text, 0).is_some_and(|number| (10_i128.pow(13)..253_402_300_800_000).contains(&number.abs()))
 }
 
-fn microseconds(text: &str) -> Option<i128> {
-    parse_instant(text).filter(|time| time % 1000 == 0).map(|time| time / 1000)
+/// Reads a time, or a number whose size shows its unit, as nanoseconds since 1970.
+fn nanoseconds(text: &str) -> Option<i128> {
+    match likely_unit(text) {
+        Some(NumberUnit::Seconds) => scaled(text, 9),
+        Some(NumberUnit::Microseconds) if !is_far_future(text) => scaled(text, 3),
+        Some(NumberUnit::Nanoseconds) => scaled(text, 0),
+        Some(NumberUnit::Milliseconds | NumberUnit::Microseconds) => scaled(text, 6),
+        None if is_far_future(text) => scaled(text, 6),
+        _ => parse_instant(text),
+    }
 }
 
 /// Returns a decimal number times 10 to the power of `scale`, if that is an integer.

@@ -82,10 +82,8 @@ pub(super) fn append(
         let name = text_of(name);
         let column = declared.iter().position(|(declared, _)| *declared == name);
         let cell = column.filter(|_| *value != "null").map(|column| {
-            declared[column]
-                .1
-                .convert(value)
-                .ok_or_else(|| format!("its field {name:?} does not fit the declared column exactly"))
+            let kind = declared[column].1;
+            kind.convert(value).ok_or_else(|| kind.misfit(&name, value))
         });
         converted.push((column, cell.transpose()?));
     }
@@ -260,6 +258,9 @@ fn parquet_type(name: &str, column: ColumnType) -> Result<Arc<Type>> {
         ColumnType::Declared(Declared::Timestamp) => {
             of(Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS)))
         }
+        ColumnType::Declared(Declared::TimestampNanos) => {
+            of(Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::NANOS)))
+        }
     };
     builder.with_repetition(Repetition::OPTIONAL).build().map(Arc::new)
 }
@@ -368,7 +369,8 @@ fn write_column(writer: SerializedColumnWriter<'_>, column: ColumnType, rows: us
     match column {
         ColumnType::Json(Kind::Boolean) | ColumnType::Declared(Declared::Boolean) => write::<BoolType>(to, parse),
         ColumnType::Declared(Declared::Int32 | Declared::Date) => write::<Int32Type>(to, parse),
-        ColumnType::Json(Kind::Integer | Kind::Long) | ColumnType::Declared(Declared::Int64 | Declared::Timestamp) => {
+        ColumnType::Json(Kind::Integer | Kind::Long)
+        | ColumnType::Declared(Declared::Int64 | Declared::Timestamp | Declared::TimestampNanos) => {
             write::<Int64Type>(to, parse)
         }
         ColumnType::Json(Kind::Decimal) | ColumnType::Declared(Declared::Decimal { .. }) => {

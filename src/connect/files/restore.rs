@@ -9,6 +9,9 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, date};
+use parquet::basic::{LogicalType, TimeUnit};
 use parquet::file::reader::{FileReader, SerializedFileReader};
 use parquet::record::reader::RowIter;
 use parquet::record::{Field, Row};
@@ -25,6 +28,8 @@ use crate::connect::files::schema::{fields_of, text_of};
 pub struct ParquetLines {
     rows: std::iter::Enumerate<RowIter<'static>>,
     hints: Option<Hints>,
+    /// The columns of times in nanoseconds, which the library reads as plain integers.
+    nanosecond_columns: Vec<String>,
     is_exact: bool,
     line: io::Cursor<Vec<u8>>,
 }
@@ -47,8 +52,12 @@ impl ParquetLines {
             hints.and_then(|entry| entry.value.as_deref()).map(serde_json::from_str).transpose().map_err(invalid)?;
         let is_exact =
             hints.is_some() || metadata.schema_descr().columns().iter().any(|column| column.name() == "_hw_value");
+        let nanoseconds = LogicalType::timestamp(true, TimeUnit::NANOS);
+        let columns = metadata.schema_descr().columns().iter();
+        let nanosecond_columns =
+            columns.filter(|it| it.logical_type_ref() == Some(&nanoseconds)).map(|it| it.name().into()).collect();
         let rows = guarded(|| Ok::<_, String>(reader.into_iter()))?.enumerate();
-        Ok(Self { rows, hints, is_exact, line: io::Cursor::default() })
+        Ok(Self { rows, hints, nanosecond_columns, is_exact, line: io::Cursor::default() })
     }
 
     /// Returns whether the values can be restored exactly. The first files of the sink do not tell nested values from
@@ -65,12 +74,14 @@ impl ParquetLines {
                 continue;
             }
             let hints = self.hints.as_ref().and_then(|hints| hints.get(name));
+            let is_string = hints.map_or(matches!(field, Field::Str(_)), |hints| hints.strings.has(index));
             let json = match field {
                 Field::Null if hints.is_some_and(|hints| !hints.nulls.has(index)) => continue,
                 Field::Null => "null".into(),
-                field => {
-                    to_json(field, hints.map_or(matches!(field, Field::Str(_)), |hints| hints.strings.has(index)))?
+                Field::Long(time) if is_string && self.nanosecond_columns.contains(name) => {
+                    format!("\"{}Z\"", utc_time(SignedDuration::from_nanos(*time))?)
                 }
+                field => to_json(field, is_string)?,
             };
             push_field(&mut object, (&serde_json::to_string(name).ok()?, &json));
         }
@@ -136,14 +147,19 @@ fn to_json(field: &Field, is_string: bool) -> Option<String> {
             with_point(i128::from_be_bytes(number.data().try_into().ok()?), number.scale().try_into().ok()?)
         }
         Field::Date(days) => {
-            jiff::Timestamp::from_second(i64::from(*days) * 86_400).ok()?.strftime("%Y-%m-%d").to_string()
+            utc_time(SignedDuration::from_secs(i64::from(*days) * 86_400))?.strftime("%Y-%m-%d").to_string()
         }
-        Field::TimestampMicros(time) if is_string => jiff::Timestamp::from_microsecond(*time).ok()?.to_string(),
+        Field::TimestampMicros(time) if is_string => format!("{}Z", utc_time(SignedDuration::from_micros(*time))?),
         Field::TimestampMicros(time) if time % 1000 == 0 => (time / 1000).to_string(),
         Field::TimestampMicros(time) => with_point((*time).into(), 3),
         _ => return None,
     };
     if is_string { serde_json::to_string(&text).ok() } else { Some(text) }
+}
+
+/// Returns a civil time, because `jiff::Timestamp` ends before the last day of the year 9999.
+fn utc_time(since_1970: SignedDuration) -> Option<DateTime> {
+    date(1970, 1, 1).at(0, 0, 0, 0).checked_add(since_1970).ok()
 }
 
 fn with_point(unscaled: i128, scale: u8) -> String {

@@ -148,6 +148,7 @@ impl FileSink {
     /// | `int32`, `int64`, `double`, `decimal(PRECISION,SCALE)` | A number, also in quotes |
     /// | `date` | `"2030-01-31"` |
     /// | `timestamp` | An unambiguous time as `headwater import` reads it, with up to microseconds, in UTC if it has no offset. The size of a number from March 1973 on shows its unit |
+    /// | `timestamp_ns` | The same with up to nanoseconds, in the years 1678 to 2261. Some readers show only microseconds |
     /// | `string` | Anything. What is not a string becomes JSON text |
     #[cfg(feature = "parquet")]
     #[must_use]

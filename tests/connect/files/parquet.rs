@@ -1,12 +1,12 @@
 //! Parquet files, as DuckDB and pyarrow read them.
 
 use headwater::connect::OnBadRecord;
-use headwater::connect::files::{FileFormat, FileSink};
+use headwater::connect::files::{FileFormat, FileSink, ParquetLines};
 use headwater::{Broker, Record, Start, Timestamp};
 use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};
 
-use super::readers::{duckdb, pyarrow};
+use super::readers::{duckdb, pyarrow, read};
 use super::{drain, names};
 use crate::support::{LONG, header, records};
 
@@ -208,4 +208,34 @@ fn declared_columns_have_their_types_and_refuse_other_values() {
     let expected = r#"DECIMAL(16,2) -99999999999999.99 2024-03-01 1709204400000001 INTEGER BOOLEAN {"note":"x"}"#;
     assert_eq!(duckdb(lake.path(), "parquet", row), json!([{ "row": expected }]));
     assert!(header(&records(&broker, "dead")[0], "hw-error").unwrap().contains("\"amount\" does not fit"));
+}
+
+#[test]
+#[ignore = "needs DuckDB and pyarrow; run tests/connect/run"]
+fn times_are_stored_and_restored_exactly() {
+    let (broker, lake) = (Broker::in_memory().unwrap(), tempdir().unwrap());
+    let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
+    let good = [
+        r#"{"ns":"2024-02-29T11:00:00.123456789Z","us":"9999-12-31T23:59:59.999999Z","day":"9999-12-31"}"#,
+        r#"{"ns":1709204400000000001,"us":"1969-12-31T23:59:59.5Z"}"#,
+    ];
+    let bad = [r#"{"us":"2024-02-29T11:00:00.123456789Z"}"#, r#"{"ns":"2263-01-01T00:00:00Z"}"#];
+    producer.send_batch(&good.map(Record::new)).unwrap();
+    producer.send_batch(&bad.map(Record::new)).unwrap();
+    let sink = FileSink::directory(lake.path()).format(FileFormat::Parquet);
+    let sink = sink.column("ns", "timestamp_ns").column("us", "timestamp").column("day", "date");
+    let sink = broker.sink("lake", Start::Earliest, sink).topics(["orders"]);
+    let pipeline = sink.on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().unwrap();
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    let advises = |letter| header(letter, "hw-error").unwrap().contains("timestamp_ns");
+    assert_eq!(Vec::from_iter(records(&broker, "dead").iter().map(advises)), [true, false]);
+
+    let stored = read(&["integers".as_ref(), lake.path().as_ref(), "ns".as_ref()]);
+    assert_eq!(stored, json!(["timestamp[ns, tz=UTC]", 1_709_204_400_123_456_789_i64, 1_709_204_400_000_000_001_i64]));
+    assert!(duckdb(lake.path(), "parquet", "ns::text").to_string().contains(":00.123456789"));
+
+    let directory = lake.path().join("orders");
+    let file = std::fs::File::open(directory.join(&names(&directory)[0])).unwrap();
+    let restored = std::io::read_to_string(ParquetLines::new(file).unwrap()).unwrap().replace('\\', "");
+    assert!(good.iter().all(|value| restored.contains(value)), "{restored}");
 }

@@ -23,6 +23,14 @@ def pyarrow_rows(root: str, file_format: str, columns: str) -> list[dict]:
     return dataset.dataset(root, format=file_format, schema=schema).to_table(columns.split(",")).to_pylist()
 
 
+def integers(root: str, name: str) -> list:
+    """Returns a column's type and then its values as integers, because Python's times have no nanoseconds."""
+    from pyarrow import dataset
+
+    column = dataset.dataset(root, format="parquet").to_table()[name]
+    return [str(column.type), *column.cast("int64").to_pylist()]
+
+
 def download(endpoint: str, access_key: str, secret_key: str, path: str, target: str) -> list[str]:
     from pyarrow import fs
 
@@ -41,5 +49,5 @@ def plain(value: object) -> str:
 
 
 if __name__ == "__main__":
-    command = {"duckdb": duckdb_rows, "pyarrow": pyarrow_rows, "download": download}[sys.argv[1]]
+    command = {"duckdb": duckdb_rows, "pyarrow": pyarrow_rows, "integers": integers, "download": download}[sys.argv[1]]
     print(json.dumps(command(*sys.argv[2:]), default=plain))
