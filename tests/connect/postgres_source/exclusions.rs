@@ -208,3 +208,58 @@ fn tables_that_precede_a_new_entry_or_schema_are_captured_after_a_reset() {
     assert!(log_has(&shop, "a place") && log_has(&shop, "an ace"));
     assert_no_leak(&shop);
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn captured_table_that_gains_an_excluded_name_is_held_back() {
+    for is_running in [true, false] {
+        let shop = Shop::new(&format!("{CARDS}; CREATE TABLE users (id int PRIMARY KEY, pin text)"));
+        for table in ["added", "filled", "renamed", "passing", "dropped", "other"] {
+            shop.sql(&format!("CREATE TABLE {table} (id int PRIMARY KEY, note text); INSERT INTO {table} VALUES (1)"));
+        }
+        shop.sql("CREATE TABLE maps (id int PRIMARY KEY, pin text, note text)");
+        let source = || source(&shop).exclude_columns(["users.pin"]);
+        shop.run(source());
+        let running = is_running.then(|| shop.start(source()));
+        shop.sql(
+            "ALTER TABLE added ADD card text; INSERT INTO added VALUES (2, 'withheld', 'secret');
+             ALTER TABLE filled ADD card text DEFAULT 'secret';
+             ALTER TABLE renamed RENAME note TO card; UPDATE renamed SET card = 'secret';
+             ALTER TABLE passing ADD card text; UPDATE passing SET card = 'secret'; ALTER TABLE passing RENAME card TO c;
+             ALTER TABLE dropped ADD card text; UPDATE dropped SET card = 'secret'; DROP TABLE dropped;
+             ALTER TABLE maps RENAME note TO card; INSERT INTO maps VALUES (1, 'a', 'secret');
+             UPDATE other SET note = 'unrelated'",
+        );
+        let pipeline = running.unwrap_or_else(|| shop.start(source()));
+        pipeline.wait_until_caught_up(LONG).unwrap();
+        assert_no_leak(&shop);
+        await_problem(&pipeline, "added is not captured");
+        pipeline.stop(LONG).unwrap();
+        shop.sql("ALTER TABLE renamed RENAME card TO note; ALTER TABLE maps RENAME card TO note");
+        shop.run(source());
+        assert!(log_has(&shop, "unrelated") && !log_has(&shop, "withheld"));
+
+        shop.run(source().exclude_columns(["added.card"]));
+        assert!(log_has(&shop, "withheld"));
+        assert_no_leak(&shop);
+        shop.run(source().exclude_columns(["added.card"]).tables(["filled"]));
+        assert!(log_has(&shop, "secret"));
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn column_that_had_its_name_before_that_was_excluded_stays_captured() {
+    let shop = Shop::new(&format!(
+        "{CARDS}; CREATE TABLE hands (id int PRIMARY KEY, card text); CREATE TABLE rooms (id int PRIMARY KEY, number text)"
+    ));
+    shop.run(source(&shop));
+    shop.sql(
+        "ALTER TABLE cards RENAME card TO number; INSERT INTO rooms VALUES (1, 'first');
+         INSERT INTO hands VALUES (1, 'an ace'); ALTER TABLE hands DROP card, ADD note text",
+    );
+    shop.run(source(&shop));
+    shop.sql("INSERT INTO rooms VALUES (2, 'a suite'); INSERT INTO hands VALUES (2, 'a flush')");
+    shop.run(source(&shop));
+    assert!(log_has(&shop, "a suite") && log_has(&shop, "a flush"));
+}

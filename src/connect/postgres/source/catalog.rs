@@ -95,13 +95,25 @@ impl Catalog {
         known: &ExclusionNotes,
     ) -> Result<Self, ConnectorError> {
         sql.query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")?;
-        let catalog = Self::read_in_transaction(sql, options, pipeline, known)?;
+        let catalog = Self::read_all(sql, options, pipeline, known)?;
         sql.query("COMMIT")?;
         Ok(catalog)
     }
 
-    /// Reads the catalog as the open transaction sees it.
+    /// Reads the catalog as the open transaction sees it, without the tables that are held back. A snapshot can see a
+    /// new column before the watch does.
     pub(super) fn read_in_transaction(
+        sql: &mut Connection,
+        options: &Options,
+        pipeline: &str,
+        known: &ExclusionNotes,
+    ) -> Result<Self, ConnectorError> {
+        let mut catalog = Self::read_all(sql, options, pipeline, known)?;
+        catalog.tables.retain(|table| table.disclosure.is_none());
+        Ok(catalog)
+    }
+
+    fn read_all(
         sql: &mut Connection,
         options: &Options,
         pipeline: &str,

@@ -7,9 +7,13 @@
 //! A copy of a table has no link to the original in the catalog. It can only be recognised by its columns. A migration
 //! may end the resemblance while the values stay, so the notes keep the table held back until it is listed, gets an
 //! excluded column or is dropped.
+//!
+//! A table that is cleared of that suspicion may keep the excluded names that it has, but gain no other. So `cleared` in the
+//! notes has its OID, a [permit] for each such name, and one for the empty name. Earlier releases store only the OID.
 
 use std::collections::{HashMap, HashSet};
 
+use crate::common::sorted::SortedSet;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::Attribute;
 use crate::connect::postgres::source::names::{Selector, TableName, show};
@@ -48,7 +52,7 @@ pub(super) struct Excluded {
     pub(super) numbers: Vec<i16>,
     /// A column that an entry names, but that the table has under no name.
     pub(super) missing: Option<String>,
-    /// The reason not to begin capturing the table, if it may be a copy with an excluded column's values.
+    /// The reason not to capture the table, if it may be a copy with an excluded column's values.
     pub(super) disclosure: Option<String>,
 }
 
@@ -84,6 +88,35 @@ pub(super) fn followed(notes: &ExclusionNotes) -> impl Iterator<Item = u32> {
 /// Returns the OIDs of the tables that are held back.
 pub(super) fn held(notes: &ExclusionNotes) -> impl Iterator<Item = u32> {
     notes.entries.values().flat_map(|trail| &trail.held).copied()
+}
+
+/// Returns the names that a trail excludes, unless it follows the table `oid` itself.
+fn foreign_names(trail: &Trail, oid: u32) -> impl Iterator<Item = &str> {
+    let is_foreign = trail.columns.iter().all(|column| column.oid != oid);
+    trail.columns.iter().filter(move |_| is_foreign).map(|column| &*column.name)
+}
+
+/// Returns the checksum that stands for a column's name in a cleared table.
+fn permit(oid: u32, name: &str) -> u32 {
+    crc32fast::hash(&[&oid.to_le_bytes(), name.as_bytes()].concat())
+}
+
+fn is_permitted(cleared: &[u32], oid: u32, name: &str) -> bool {
+    cleared.contains(&oid) && (cleared.contains(&permit(oid, name)) || !cleared.contains(&permit(oid, "")))
+}
+
+/// Returns the key of an entry that excludes `name` in another table, unless the table `oid` may have that name.
+pub(super) fn forbidding_entry<'a>(notes: &'a ExclusionNotes, oid: u32, name: &str) -> Option<&'a String> {
+    let (key, _) = notes.entries.iter().find(|(_, trail)| foreign_names(trail, oid).any(|it| it == name))?;
+    (!is_permitted(&notes.cleared, oid, name)).then_some(key)
+}
+
+/// Clears a table of the suspicion of being a copy, and permits it the excluded names that `has_name` accepts.
+pub(super) fn clear(notes: &mut ExclusionNotes, oid: u32, has_name: impl Fn(&str) -> bool) {
+    notes.entries.values_mut().for_each(|trail| trail.held.retain(|held| *held != oid));
+    let names = SortedSet::from_iter(notes.entries.values().flat_map(|trail| foreign_names(trail, oid)));
+    notes.cleared.extend([oid, permit(oid, "")]);
+    notes.cleared.extend(names.into_iter().filter(|name| has_name(name)).map(|name| permit(oid, name)));
 }
 
 /// Returns the part of stored notes that applies to `entries` on the server with the identifier `system`.
@@ -152,7 +185,6 @@ pub(super) fn resolve(
     tables.hold_copies(entries, known, &mut result);
     let followed = HashSet::<u32>::from_iter(followed(&result.notes));
     result.notes.numbers.retain(|oid, _| followed.contains(oid));
-    result.notes.cleared.retain(|oid| tables.selected(*oid).is_some());
     result
 }
 
@@ -273,8 +305,12 @@ impl<'a> Tables<'a> {
             trail
                 .held
                 .retain(|oid| self.attributes.contains_key(oid) && !newly_followed.contains(oid) && !is_allowed(*oid));
-            for Relative { oid, name, .. } in self.find_copies(entry, trail, results) {
-                if is_allowed(*oid) || trail.held.contains(oid) {
+            for Relative { oid, name, is_listed, .. } in self.find_copies(entry, trail, results) {
+                let is_sent = |it: &&Column| results.get(oid).is_none_or(|result| !result.numbers.contains(&it.number));
+                let has_gained_name = self.columns(*oid).filter(is_sent).any(|Column { name, .. }| {
+                    foreign_names(trail, *oid).any(|it| it == name) && !is_permitted(&known.cleared, *oid, name)
+                });
+                if *is_listed || is_allowed(*oid) && !has_gained_name || trail.held.contains(oid) {
                     continue;
                 }
                 // The tables that were there when the user wrote the options are not suspected.
@@ -290,9 +326,13 @@ impl<'a> Tables<'a> {
                 ));
             }
         }
-        for oid in preexisting {
-            if !notes.cleared.contains(&oid) && !held(notes).any(|held| held == oid) {
-                notes.cleared.push(oid);
+        notes.cleared.clear();
+        for oid in SortedSet::from_iter(known.cleared.iter().copied().chain(preexisting)) {
+            if self.selected(oid).is_some() && !held(notes).any(|held| held == oid) {
+                // A permit outlasts its column, which the stream may still send.
+                clear(notes, oid, |name| {
+                    known.cleared.contains(&permit(oid, name)) || self.columns(oid).any(|it| it.name == name)
+                });
             }
         }
     }

@@ -158,6 +158,9 @@ impl Relation {
             watch.read_after(commit)?;
         }
         let verdicts = judge(watch);
+        if watch.hold_back(oid, &names, &verdicts)? {
+            return Ok(None);
+        }
         let is_doubtful = verdicts.contains(&Verdict::Doubtful);
         match fit(watch) {
             Some(_) if is_doubtful => watch.invalidate(oid, "its changes could not be told from an excluded column's"),

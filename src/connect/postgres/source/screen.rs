@@ -44,29 +44,40 @@ impl Screen {
         exclusion::followed(&self.notes).any(|followed| followed == oid)
     }
 
-    /// Takes over what a read of the catalog has found, and returns new warnings. It clears the tables that `is_known`
-    /// accepts of the suspicion of being a copy.
-    pub(super) fn update(
+    /// Takes over what a read of the catalog has found, and returns new warnings. `captured` returns the last definition
+    /// of a captured table. Such a table is not suspected of being a copy, unless it gains an excluded name.
+    pub(super) fn update<'a>(
         &mut self,
         sql: &mut Connection,
         catalog: &mut Catalog,
-        is_known: impl Fn(u32) -> bool,
+        captured: impl Fn(u32) -> Option<&'a Table>,
     ) -> Result<Vec<String>, ConnectorError> {
-        self.notes = std::mem::take(&mut catalog.exclusions);
-        let (ExclusionNotes { cleared, numbers, .. }, mut end) = (&mut self.notes, None);
-        self.pending.retain(|oid, _| numbers.contains_key(oid));
+        let known = std::mem::replace(&mut self.notes, std::mem::take(&mut catalog.exclusions));
+        let mut end = None;
+        self.pending.retain(|oid, _| self.notes.numbers.contains_key(oid));
         for table in catalog.tables.iter_mut().chain(&mut catalog.unpublished) {
             let oid = table.oid;
-            if table.disclosure.take_if(|_| is_known(oid) || cleared.contains(&oid)).is_some()
-                && !cleared.contains(&oid)
+            if table.disclosure.is_some()
+                && let Some(earlier) = captured(oid)
             {
-                cleared.push(oid);
+                let has = |table: &Table, name: &str| table.columns.iter().any(|column| column.name == name);
+                // A column may keep a name that it had before an excluded column took it.
+                let is_gained = |name: &str| {
+                    let notes = if has(earlier, name) { &known } else { &self.notes };
+                    exclusion::forbidding_entry(notes, oid, name).is_some()
+                };
+                if !exclusion::held(&known).any(|held| held == oid)
+                    && !table.columns.iter().any(|it| is_gained(&it.name))
+                {
+                    table.disclosure = None;
+                    exclusion::clear(&mut self.notes, oid, |name| has(table, name));
+                }
             }
             if table.places.is_empty() {
                 continue;
             }
             let now = ColumnNumbers { last: table.last_column, dropped: table.dropped.clone() };
-            let passed = numbers.entry(oid).or_insert_with(|| ColumnNumbers { last: 0, ..now.clone() });
+            let passed = self.notes.numbers.entry(oid).or_insert_with(|| ColumnNumbers { last: 0, ..now.clone() });
             if *self.pending.get(&oid).map_or(&*passed, |(_, pending)| pending) != now {
                 let lsn = end.map_or_else(|| visible_end(sql), Ok)?;
                 self.pending.insert(oid, (*end.insert(lsn), now));
@@ -74,6 +85,17 @@ impl Screen {
         }
         let earlier = std::mem::replace(&mut self.moved, std::mem::take(&mut catalog.moved));
         Ok(self.moved.iter().filter(|message| !earlier.contains(message)).cloned().collect())
+    }
+
+    /// Holds a table back if it may not have a column of this name. Returns whether it does so.
+    pub(super) fn hold_for(&mut self, oid: u32, name: &str) -> bool {
+        let key = exclusion::forbidding_entry(&self.notes, oid, name).cloned();
+        let Some(trail) = key.and_then(|key| self.notes.entries.get_mut(&key)) else { return false };
+        if !trail.held.contains(&oid) {
+            trail.held.push(oid);
+        }
+        self.notes.cleared.retain(|cleared| *cleared != oid);
+        true
     }
 
     /// Notes that the stream has emitted every transaction that commits before `lsn`. Returns whether the notes have changed.

@@ -34,7 +34,7 @@ pub(super) struct Table {
     pub(super) is_plain: bool,
     /// The published and the dropped columns in order, if the table has or had an excluded column. Otherwise it is empty.
     pub(super) places: Vec<Place>,
-    /// The message for refusing it as a new table, if it may have the values of another table's excluded column.
+    /// The message for holding it back, if it may have the values of another table's excluded column.
     pub(super) disclosure: Option<String>,
     /// The numbers of the dropped columns.
     pub(super) dropped: Vec<i16>,

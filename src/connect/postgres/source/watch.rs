@@ -21,7 +21,7 @@ use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::screen::{Screen, Verdict};
 use crate::connect::postgres::source::table::{Member, Table};
 use crate::connect::postgres::source::visibility::Visibility;
-use crate::connect::postgres::source::{publication, slot};
+use crate::connect::postgres::source::{exclusion, publication, slot};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::SnapshotRequest;
 use crate::connect::runtime::error::ConnectorError;
@@ -178,6 +178,23 @@ impl Watch {
         captured.map_or_else(Vec::new, |captured| self.screen.judge(&captured.table, names, commit.lsn, is_later))
     }
 
+    /// Holds a table back if a change would send a column with an excluded name, which the catalog may no longer show.
+    /// Returns whether it does so.
+    pub(super) fn hold_back(&mut self, oid: u32, names: &[&str], verdicts: &[Verdict]) -> Result<bool, ConnectorError> {
+        let Some((Captured { table, .. }, ..)) = self.streamed(oid).filter(|(it, ..)| !it.table.is_listed) else {
+            return Ok(false);
+        };
+        let sent = names.iter().zip(verdicts).filter(|(_, verdict)| **verdict == Verdict::Sent);
+        // A read of the catalog has accepted the names in the definition.
+        let unknown = Vec::from_iter(sent.filter(|(name, _)| table.columns.iter().all(|it| it.name != **name)));
+        let is_held = unknown.iter().any(|(name, _)| self.screen.hold_for(oid, name));
+        if is_held {
+            self.read()?;
+            self.leaving.remove(&oid);
+        }
+        Ok(is_held)
+    }
+
     /// Changes the state of a table. [`report`](Self::report) makes the status show it.
     pub(super) fn change(&mut self, oid: u32, change: impl FnOnce(&mut Captured)) {
         self.tables.get_mut(&oid).map(change);
@@ -275,9 +292,8 @@ impl Watch {
         if catalog.publication.as_ref().map(|publication| publication.oid) != Some(self.publication) {
             return Err(ConnectorError::retry("the publication was dropped"));
         }
-        // A table that is already captured is not suspected of being a copy.
-        let is_known = |oid| self.tables.contains_key(&oid);
-        self.context.control.warn(self.screen.update(&mut self.sql, &mut catalog, is_known)?);
+        let captured = |oid| self.tables.get(&oid).map(|captured| &captured.table);
+        self.context.control.warn(self.screen.update(&mut self.sql, &mut catalog, captured)?);
         self.to_publish.0 = catalog.publication_changes();
         let refused = catalog.refusals.iter().filter_map(|refusal| refusal.name.as_ref());
         let present = catalog.tables.iter().chain(&catalog.unpublished).map(|table| &table.name);
@@ -296,7 +312,9 @@ impl Watch {
         let mut refusals = Vec::from_iter(catalog.refusals.into_iter().map(|refusal| refusal.reason));
         for table in catalog.tables {
             let (oid, name) = (table.oid, &table.name);
-            if !self.tables.contains_key(&oid) {
+            if let Some(reason) = &table.disclosure {
+                refusals.push(reason.clone());
+            } else if !self.tables.contains_key(&oid) {
                 let captured = match earlier.remove(&oid) {
                     Some(captured) if captured.table.name == *name => self.follow(captured, table)?,
                     Some(mut captured) if self.can_tell_rename(&captured, &table, &selected) => {
@@ -307,10 +325,6 @@ impl Watch {
                     }
                     renamed => {
                         earlier.extend(renamed.map(|renamed| (oid, renamed)));
-                        if let Some(reason) = &table.disclosure {
-                            refusals.push(reason.clone());
-                            continue;
-                        }
                         self.adopt(table)?
                     }
                 };
@@ -357,7 +371,8 @@ impl Watch {
         self.context
             .control
             .warn(left.map(|name| format!("{name} was dropped, renamed or attached; its copies keep their rows")));
-        let trusted = earlier.into_iter().filter(|(_, captured)| captured.is_trusted());
+        let is_held = |oid: u32| exclusion::held(&self.screen.notes).any(|held| held == oid);
+        let trusted = earlier.into_iter().filter(|(oid, captured)| captured.is_trusted() && !is_held(*oid));
         self.leaving.extend(trusted.map(|(oid, captured)| (oid, (captured, self.lsn))));
         self.context.control.set_problems("refused", refusals);
         self.report();
