@@ -70,6 +70,9 @@ pub(crate) struct ExclusionNotes {
     pub(crate) entries: SortedMap<String, Trail>,
     /// The OIDs of the tables that are captured although they look like a copy of one with an excluded column.
     pub(crate) cleared: Vec<u32>,
+    /// The excluded names that each of those tables may have. A table that 0.1.3 has cleared has no entry yet.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub(crate) permitted: SortedMap<u32, Vec<String>>,
     /// The columns that each table with an excluded column had before the checkpoint's position, by OID.
     pub(crate) numbers: SortedMap<u32, ColumnNumbers>,
     /// The schemas that `tables` selected as a whole at the last read.

@@ -8,8 +8,7 @@
 //! may end the resemblance while the values stay, so the notes keep the table held back until it is listed, gets an
 //! excluded column or is dropped.
 //!
-//! A table that is cleared of that suspicion may keep the excluded names that it has, but gain no other. So `cleared` in the
-//! notes has its OID, a [permit] for each such name, and one for the empty name. Earlier releases store only the OID.
+//! A table that is cleared of that suspicion may keep the excluded names that it has, but gain no other.
 
 use std::collections::{HashMap, HashSet};
 
@@ -96,27 +95,24 @@ fn foreign_names(trail: &Trail, oid: u32) -> impl Iterator<Item = &str> {
     trail.columns.iter().filter(move |_| is_foreign).map(|column| &*column.name)
 }
 
-/// Returns the checksum that stands for a column's name in a cleared table.
-fn permit(oid: u32, name: &str) -> u32 {
-    crc32fast::hash(&[&oid.to_le_bytes(), name.as_bytes()].concat())
-}
-
-fn is_permitted(cleared: &[u32], oid: u32, name: &str) -> bool {
-    cleared.contains(&oid) && (cleared.contains(&permit(oid, name)) || !cleared.contains(&permit(oid, "")))
+fn is_permitted(notes: &ExclusionNotes, oid: u32, name: &str) -> bool {
+    notes.cleared.contains(&oid) && notes.permitted.get(&oid).is_none_or(|names| names.iter().any(|it| it == name))
 }
 
 /// Returns the key of an entry that excludes `name` in another table, unless the table `oid` may have that name.
 pub(super) fn forbidding_entry<'a>(notes: &'a ExclusionNotes, oid: u32, name: &str) -> Option<&'a String> {
     let (key, _) = notes.entries.iter().find(|(_, trail)| foreign_names(trail, oid).any(|it| it == name))?;
-    (!is_permitted(&notes.cleared, oid, name)).then_some(key)
+    (!is_permitted(notes, oid, name)).then_some(key)
 }
 
 /// Clears a table of the suspicion of being a copy, and permits it the excluded names that `has_name` accepts.
 pub(super) fn clear(notes: &mut ExclusionNotes, oid: u32, has_name: impl Fn(&str) -> bool) {
     notes.entries.values_mut().for_each(|trail| trail.held.retain(|held| *held != oid));
     let names = SortedSet::from_iter(notes.entries.values().flat_map(|trail| foreign_names(trail, oid)));
-    notes.cleared.extend([oid, permit(oid, "")]);
-    notes.cleared.extend(names.into_iter().filter(|name| has_name(name)).map(|name| permit(oid, name)));
+    notes.permitted.insert(oid, names.into_iter().filter(|name| has_name(name)).map(String::from).collect());
+    if !notes.cleared.contains(&oid) {
+        notes.cleared.push(oid);
+    }
 }
 
 /// Returns the part of stored notes that applies to `entries` on the server with the identifier `system`.
@@ -308,7 +304,7 @@ impl<'a> Tables<'a> {
             for Relative { oid, name, is_listed, .. } in self.find_copies(entry, trail, results) {
                 let is_sent = |it: &&Column| results.get(oid).is_none_or(|result| !result.numbers.contains(&it.number));
                 let has_gained_name = self.columns(*oid).filter(is_sent).any(|Column { name, .. }| {
-                    foreign_names(trail, *oid).any(|it| it == name) && !is_permitted(&known.cleared, *oid, name)
+                    foreign_names(trail, *oid).any(|it| it == name) && !is_permitted(known, *oid, name)
                 });
                 if *is_listed || is_allowed(*oid) && !has_gained_name || trail.held.contains(oid) {
                     continue;
@@ -326,12 +322,13 @@ impl<'a> Tables<'a> {
                 ));
             }
         }
-        notes.cleared.clear();
+        (notes.cleared, notes.permitted) = Default::default();
         for oid in SortedSet::from_iter(known.cleared.iter().copied().chain(preexisting)) {
             if self.selected(oid).is_some() && !held(notes).any(|held| held == oid) {
-                // A permit outlasts its column, which the stream may still send.
+                // A name stays permitted without its column, which the stream may still send.
                 clear(notes, oid, |name| {
-                    known.cleared.contains(&permit(oid, name)) || self.columns(oid).any(|it| it.name == name)
+                    known.permitted.get(&oid).into_iter().flatten().any(|it| it == name)
+                        || self.columns(oid).any(|it| it.name == name)
                 });
             }
         }

@@ -14,7 +14,7 @@ use crate::connect::postgres::source::captured::Captured;
 use crate::connect::postgres::source::catalog::{Catalog, Refusal};
 use crate::connect::postgres::source::checkpoint::{Anchor, Phase, Progress, StoredTable};
 use crate::connect::postgres::source::difference::compare;
-use crate::connect::postgres::source::names::{Selector, TableName};
+use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
@@ -441,10 +441,8 @@ impl Watch {
     pub(super) fn request_snapshots(&mut self, requests: &[SnapshotRequest]) -> Vec<String> {
         let (mut unknown, takes_snapshots) = (Vec::new(), self.options.snapshot == Snapshot::Initial);
         for SnapshotRequest { table, .. } in requests.iter().filter(|it| takes_snapshots || !it.is_automatic) {
-            let selector = Selector::parse(table).ok();
-            let matches = |name| table.trim() == "*" || selector.as_ref().is_some_and(|it| it.matches(name));
-            let oids =
-                Vec::from_iter(self.tables().map(|it| &it.table).filter(|it| matches(&it.name)).map(|it| it.oid));
+            let requested = self.tables().map(|it| &it.table).filter(|it| it.name.is_requested_as(table));
+            let oids = Vec::from_iter(requested.map(|it| it.oid));
             unknown.extend(oids.is_empty().then(|| table.clone()));
             oids.into_iter().for_each(|oid| self.change(oid, Captured::request));
         }
