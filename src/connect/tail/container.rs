@@ -19,10 +19,12 @@ pub(super) struct Part<'a> {
 
 /// Takes a line of a file apart. Returns the reason if it does not have the format.
 pub(super) fn parse(format: TailFormat, line: &[u8]) -> Result<Part<'_>, &'static str> {
+    // A crash of the host can leave zeros in place of the last lines.
+    let entry = &line[line.iter().take_while(|byte| **byte == 0).count()..];
     match format {
-        TailFormat::Cri => parse_cri(line).ok_or("it is not `TIME STREAM TAG TEXT`, as the format cri needs"),
+        TailFormat::Cri => parse_cri(entry).ok_or("it is not `TIME STREAM TAG TEXT`, as the format cri needs"),
         TailFormat::Docker => {
-            parse_docker(line).ok_or("it is not an object with `log`, `stream` and `time`, as the format docker needs")
+            parse_docker(entry).ok_or("it is not an object with `log`, `stream` and `time`, as the format docker needs")
         }
         _ => Ok(Part { content: line.into(), stream: None, time: None, is_partial: false }),
     }

@@ -95,13 +95,20 @@ impl Table {
             match has_quote.then(|| self.quoting(text, &bytes[..end])) {
                 Some(Quoting::Closed) => return Some(end),
                 // An unclosed quote may have met the opening quote of a later row, so only the first line is bad.
-                Some(Quoting::Malformed) => return Some(first),
+                Some(Quoting::Malformed) if self.starts_row(text, &bytes[start..end]) => return Some(first),
+                Some(Quoting::Malformed) => return Some(end),
                 None if start == 0 => return Some(end),
                 Some(Quoting::Open) | None => {}
             }
             start = end + text.width;
             end = start + text.find_end(bytes.get(start..)?)?;
         }
+    }
+
+    /// Returns whether a line is a valid row by itself, or can be the first line of one.
+    fn starts_row(&mut self, text: TextFormat, line: &[u8]) -> bool {
+        self.quoting(text, line) == Quoting::Open
+            || text.decode(text.trim(line)).is_ok_and(|line| self.encode(&line).is_ok())
     }
 
     pub(super) fn quoting(&mut self, text: TextFormat, bytes: &[u8]) -> Quoting {

@@ -6,6 +6,8 @@ use std::path::{Component, Path, PathBuf};
 
 use glob::{MatchOptions, Pattern};
 
+use crate::broker::topic::context::CLUSTER;
+use crate::broker::topic::data_dir::{LOCK, TOPICS};
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::tail::file::{self, Stat};
 use crate::connect::tail::names::name;
@@ -105,7 +107,7 @@ impl Patterns {
         }
         let result = match rest {
             [] => Stat::of_path(path).map(|stat| matches.files.extend(stat)),
-            [first, after @ ..] if first.as_str() == "**" => file::list(path).map(|children| {
+            [first, after @ ..] if first.as_str() == "**" => list_without_broker(path).map(|children| {
                 self.walk(path, after, matches);
                 for (child, is_directory) in children.iter().filter(|(child, _)| !name(child).starts_with('.')) {
                     if *is_directory || after.is_empty() {
@@ -113,7 +115,7 @@ impl Patterns {
                     }
                 }
             }),
-            [first, after @ ..] => file::list(path).map(|children| {
+            [first, after @ ..] => list_without_broker(path).map(|children| {
                 for (child, _) in children.iter().filter(|(child, _)| first.matches_with(&name(child), LIKE_SHELL)) {
                     self.walk(child, after, matches);
                 }
@@ -141,6 +143,19 @@ impl PathPattern {
         }
         Ok(pattern)
     }
+}
+
+/// Lists a directory, without a broker's own files if it is a data directory. Their lines would come back for ever.
+fn list_without_broker(path: &Path) -> std::io::Result<Vec<(PathBuf, bool)>> {
+    let mut children = file::list(path)?;
+    if [LOCK, TOPICS].iter().all(|own| children.iter().any(|(child, _)| child.ends_with(own))) {
+        children.retain(|(child, _)| {
+            let name = name(child);
+            ![LOCK, TOPICS, CLUSTER, "meta", "quarantine", "producers", "activity"].contains(&&*name)
+                && !["wal-", "pipeline-status"].iter().any(|start| name.starts_with(start) && !name.contains(".log"))
+        });
+    }
+    Ok(children)
 }
 
 /// Follows the links in the part of `path` that exists.

@@ -129,7 +129,11 @@ impl<'a> Records<'a> {
     /// Skips a record that the topic or a transform has refused, unless the user has asked for a stop. Returns other errors.
     #[cold]
     fn skip_refused(&mut self, at: u128, error: ConnectorError, out: &Emitter<'_>) -> Result<(), ConnectorError> {
-        if !matches!(error, ConnectorError::BadRecord(_)) || !out.context().rejects.is_default() {
+        // A compacted topic refuses every line, for lack of a key.
+        if !matches!(error, ConnectorError::BadRecord(_))
+            || !out.context().rejects.is_default()
+            || out.is_topic_compacted()?
+        {
             return Err(error);
         }
         self.skipped.push(format!("before byte {at}, {error}"));

@@ -42,11 +42,32 @@ fn line_that_the_topic_refuses_is_skipped() {
 }
 
 #[test]
+fn topic_that_refuses_every_line_costs_none() {
+    let logs = Logs::new();
+    logs.append("app.log", "1\n2\n");
+    let source = logs.broker.source("logs", logs.source("app.log"));
+    let pipeline =
+        source.topic_config(|config| config.cleanup_policy = headwater::CleanupPolicy::Compact).start().unwrap();
+    assert!(failure(&pipeline).contains("key"));
+    assert_eq!(pipeline.status().gaps, 0);
+}
+
+#[test]
+fn wildcards_leave_out_the_files_of_a_broker() {
+    let logs = Logs::new();
+    let other = headwater::Broker::open(logs.path("data")).unwrap();
+    other.topic("events").create().unwrap();
+    logs.append("data/topics/0.log", "inside\n");
+    logs.append("data/app.log", "beside\n");
+    assert_eq!(logs.run(logs.source("**/*")), ["beside"]);
+}
+
+#[test]
 fn malformed_container_line_is_skipped() {
     let cri = "2030-01-07T12:00:00Z stdout F 1";
     assert_skips_one(|it| it.format(TailFormat::Cri), format!("{cri}\n2030-\n{cri}\n"), &["1", "1"]);
     let docker = r#"{"log":"1\n","stream":"stdout","time":"2030-01-07T12:00:00Z"}"#;
-    assert_skips_one(|it| it.format(TailFormat::Docker), format!("{{\"lo\n{docker}\n"), &["1"]);
+    assert_skips_one(|it| it.format(TailFormat::Docker), format!("{{\"lo\n\0\0{docker}\n"), &["1"]);
 }
 
 #[test]
@@ -57,6 +78,7 @@ fn bad_row_or_unclosed_quote_costs_one_line() {
         "1,a\n9,x,y\n2,b\n3,c\n",
         "1,a\nx,\"y\n8,inside\nz\"\n2,b\n3,c\n",
         "1,a\n9,\"x\n2,b\n3,c\n",
+        "1,a\n9,\"x\n8,inside\nsays \"hi\" now\"\n2,b\n3,c\n",
         "1,a\n9,\"x\n2,b\n3,\"c\"\n",
         "1,a\n9,\"x\n2,b\n3,\"c\"",
         "9,\"x\n1,a\n2,b\n3,c\n",
