@@ -67,7 +67,7 @@ impl Delivery {
     ) -> Result<Self, ConnectorError> {
         let (endpoint, saved) = (Endpoint::new(options)?, context.saved_state());
         let broker = context.ownership.broker().registry().context();
-        let (origin, mut progress) = (timeline::origin(context)?, Progress::decode(&saved, context)?);
+        let (origin, mut progress) = (timeline::origin(context)?, Progress::decode(&saved, context));
         // A sink that an earlier release has run in this cluster keeps its IDs.
         let has_run =
             !broker.role().is_standalone() && context.ownership.committed().values().any(|offset| *offset > 0);

@@ -5,7 +5,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::error::Result;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::http::changes::IndexedTables;
@@ -113,7 +112,7 @@ impl Progress {
     }
 
     /// Decodes the progress. Ignoring what cannot be decoded is safe: it only repeats requests.
-    pub(super) fn decode(bytes: &[u8], context: &Context) -> Result<Self> {
+    pub(super) fn decode(bytes: &[u8], context: &Context) -> Self {
         let sent = |Row(place, next, last_attempted, done)| {
             (place, Sent { next, last_attempted, done: done.into_iter().map(|it| next.saturating_add(it)).collect() })
         };
@@ -121,7 +120,9 @@ impl Progress {
             |_| WithOrigin { sent: serde_json::from_slice(bytes).unwrap_or_default(), ..WithOrigin::default() };
         let WithOrigin { first_origin, sent: rows, tables, moved_keys, timelines } =
             serde_json::from_slice(bytes).unwrap_or_else(only_rows);
-        let timelines = timelines.map_or_else(|| Timelines::first(context), Ok)?;
-        Ok(Self { sent: rows.into_iter().map(sent).collect(), first_origin, tables, moved_keys, timelines })
+        let attempted =
+            rows.iter().map(|Row(place, next, last, _)| (*place, last.map_or(*next, |it| it.saturating_add(1))));
+        let timelines = timelines.unwrap_or_else(|| Timelines::first(context, attempted));
+        Self { sent: rows.into_iter().map(sent).collect(), first_origin, tables, moved_keys, timelines }
     }
 }

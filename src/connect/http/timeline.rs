@@ -15,7 +15,6 @@ use crate::common::node_identity::Identity;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::connect::runtime::context::Context;
-use crate::connect::runtime::reader::open_by_id;
 use crate::connect::runtime::sink::SinkRecord;
 use crate::platform::sync::plain::Mutex;
 
@@ -58,23 +57,25 @@ pub(super) fn origin(context: &Context) -> Result<u128> {
 /// The timelines of the records that have been sent.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Timelines {
-    /// For each topic, the ends of its partitions when the sink was upgraded. The records before them keep their IDs and keys.
+    /// For each topic, the offsets up to which its partitions had been sent when the sink was upgraded. The records before them keep their IDs and keys.
     upgraded_at: SortedMap<u128, Vec<Offset>>,
     /// For each topic and partition, the uncommitted records that may have been sent: the end of each range, with its timeline.
     ranges: SortedMap<u128, SortedMap<PartitionId, Vec<(Offset, u64)>>>,
 }
 
 impl Timelines {
-    /// Returns the timelines of a sink that has stored none.
-    pub(super) fn first(context: &Context) -> Result<Self> {
+    /// Returns the timelines of a sink that has stored none. `attempted` has the offset after each partition's last request.
+    /// Later records may have been written since a restore, so they must not get the IDs of an earlier release.
+    pub(super) fn first(context: &Context, attempted: impl Iterator<Item = ((u128, PartitionId), Offset)>) -> Self {
         let (row, mut this) = (context.ownership.state(), Self::default());
-        let has_committed = context.ownership.committed().iter().any(|(place, at)| *at > row.sink.start_of(*place));
-        for (name, id) in row.topics.iter().filter(|_| has_committed || !row.sink.saved.is_empty()) {
-            let Ok(topic) = open_by_id(context.ownership.broker(), name, *id) else { continue };
-            let ends = (0..topic.partition_count()).map(|partition| Ok(topic.offsets(partition)?.end));
-            this.upgraded_at.insert(id.0, ends.collect::<Result<_>>()?);
+        let committed = context.ownership.committed().into_iter().filter(|(place, at)| *at > row.sink.start_of(*place));
+        for ((topic, partition), end) in committed.map(|((id, partition), at)| ((id.0, partition), at)).chain(attempted)
+        {
+            let (ends, index) = (this.upgraded_at.entry(topic).or_default(), partition as usize);
+            ends.resize(ends.len().max(index + 1), 0);
+            ends[index] = ends[index].max(end);
         }
-        Ok(this)
+        this
     }
 
     /// Returns the offset before which an earlier release may have sent the records of a record's partition.

@@ -46,13 +46,17 @@ impl Fingerprint {
         }
         let mut found = None;
         match read_range(topic, partition, self.offset..next, |record| found = Some(Self::of(&record))) {
-            Ok(()) | Err(Error::OffsetOutOfRange { .. } | Error::Damaged(_)) => {}
+            Ok(()) => {}
+            Err(Error::OffsetOutOfRange { .. } | Error::Damaged(_)) => return Ok(Finding::Unknown),
             Err(error) => return Err(error),
         }
         Ok(match found {
             Some(found) if found == self => Finding::Same,
             Some(_) => Finding::Other,
-            None => Finding::Unknown,
+            None if topic.config().cleanup_policy.compacts() || self.offset < topic.offsets(partition)?.start => {
+                Finding::Unknown
+            }
+            None => Finding::Absent,
         })
     }
 }
@@ -68,6 +72,8 @@ pub(super) enum Finding {
     Same,
     /// Another record, or the log ends before that place.
     Other,
+    /// A transaction's marker, or a hole from a repair or from a time when the topic was compacted.
+    Absent,
     /// No readable record, as after retention or compaction.
     Unknown,
 }

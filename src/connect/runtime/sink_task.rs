@@ -265,13 +265,14 @@ impl Session<'_> {
     ) -> Result<bool, ConnectorError> {
         let name = topic.partition(place.1)?.name();
         match last.look_up(topic, place.1)? {
-            Finding::Unknown if last.offset >= ahead.start => self.context.control.warn([format!(
+            Finding::Unknown if last.offset >= ahead.start => self.context.control.count_gap(format!(
                 "the target claims to have offsets {ahead:?} of {name}, which the log can no longer confirm; if the broker was \
                  restored from a backup, reset the pipeline to offset {}",
                 ahead.start
-            )]),
+            )),
             Finding::Same | Finding::Unknown => {}
-            Finding::Other => {
+            Finding::Absent if last.offset < ahead.start => {}
+            Finding::Absent | Finding::Other => {
                 let gap = Gap::after_restore(name.clone(), ahead.end, ahead.start.min(topic.offsets(place.1)?.end));
                 if !self.task.allows_data_loss {
                     return Err(gap.into_error());

@@ -43,6 +43,24 @@ fn other_record_at_a_delivered_offset_is_a_gap_at_every_start(rig: &mut Rig) {
     assert_eq!(sink.status().gaps, 1);
 }
 
+#[test]
+#[cfg(feature = "kafka")]
+fn marker_at_a_delivered_offset_is_a_gap() {
+    use headwater::connect::kafka::{KafkaConfig, KafkaSink};
+
+    let rig = &mut Rig::sqlite();
+    let _root = restore(rig);
+    // An exactly-once Kafka sink writes one record and its commit marker.
+    let (server, gateway) = (rig.broker.listen("127.0.0.1:0").expect("a listener"), Rig::sqlite());
+    gateway.send(inserts([4]));
+    let sink = KafkaSink::new(KafkaConfig::new([server.addr()])).exactly_once();
+    finish(&gateway.broker.sink("out", Start::Earliest, sink).topics(["in"]).start().expect("started"));
+    crate::support::until("the marker", || {
+        rig.broker.topic("in").open().and_then(|it| it.offsets(0)).is_ok_and(|it| it.end == 3)
+    });
+    assert_contains(&rig.failure([]), "from offset 1 on");
+}
+
 fn restored_broker_that_has_the_delivered_records_continues(rig: &mut Rig) {
     let _root = restore(rig);
     rig.deliver(inserts([2, 3, 4]));
