@@ -741,7 +741,8 @@ fn archive_inside_the_tailed_paths_is_refused_and_does_not_feed_itself() {
         let (found, out, _) = Site::new(file(paths)).run("pipelines check FILE");
         assert_eq!((found, out.contains("come back to the sink")), (code, code == 1), "{paths}: {out}");
     }
-    let site = Site::new(file(r#"["app.log", "**/*.jsonl"]"#));
+    let second = "[sink.second]\ntype = 'files'\npath = 'second'\ntopics = ['lines']\nflush_interval = '1ms'";
+    let site = Site::new(file(r#"["app.log", "**/*.jsonl"]"#) + second);
     site.log(0..3);
     let serve = site.serve("data", "");
     serve.wait_for("does not pass the check");

@@ -18,6 +18,7 @@ mod directory;
 #[cfg(feature = "s3")]
 mod s3;
 mod size_limit;
+mod known_series;
 mod writer;
 mod layout;
 mod sink;

@@ -18,6 +18,7 @@ use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::connect::files::folders::DateFolders;
 use crate::connect::files::format::Encoder;
+use crate::connect::files::known_series::KnownSeries;
 use crate::connect::files::size_limit::SizeLimit;
 use crate::connect::files::state::{PlannedFile, State, TopicState, directories};
 use crate::connect::files::target::{Publication, Target};
@@ -106,6 +107,7 @@ impl Writer {
         let mut state = State::load(context)?;
         let mut has_changed = false;
         for (name, topic) in &mut state.topics {
+            KnownSeries::add(context, topic);
             for (partition, file) in topic.planned.clone() {
                 let outcomes = match file.parts(name).map(|part| target.recover(&part)).collect() {
                     // The file is built again, and then fails for its topic alone.
@@ -175,7 +177,7 @@ impl Writer {
 
     fn add(&mut self, partition: &Partition, record: &SinkRecord<'_>) -> Result<(), ConnectorError> {
         let (offset, topic) = (record.offset(), topic_of(&mut self.state, partition));
-        if record.header(PATH_HEADER).is_some_and(|path| is_of_series(path, &topic.series)) {
+        if record.header(PATH_HEADER).is_some_and(|path| KnownSeries::has_file(&self.context, topic.id, path)) {
             self.leave_out_own_line();
             return Ok(());
         }
@@ -208,7 +210,7 @@ impl Writer {
         if self.buffered > self.options.buffer_limit() { self.publish_largest() } else { Ok(()) }
     }
 
-    /// Reports a line that a tail source has read from the sink's own files. Writing it again would never end.
+    /// Reports a line that a tail source has read from an archive of its own topic. Writing it again would never end.
     fn leave_out_own_line(&self) {
         let mut is_first = false;
         self.context.control.update(|status| {
@@ -216,7 +218,7 @@ impl Writer {
             status.copies_left_out += 1;
         });
         if is_first {
-            let problem = "a tail source reads the sink's own files back into its topic, and the sink leaves those lines out; \
+            let problem = "a tail source reads the files of a topic back into that topic, and the sink leaves those lines out; \
                            move the sink's directory, or add it to the source's `exclude`";
             self.context.control.set_problems("cycle", [problem.into()]);
         }
@@ -413,15 +415,11 @@ impl Writer {
             }
         };
         let plan = PlannedFile { name, last: planned_last, batch, index, id: id.or_else(|| Some(random())), folders };
+        KnownSeries::add(&self.context, topic);
         topic.next.insert(partition, first);
         let is_repeat = topic.planned.insert(partition, plan.clone()).is_some();
         Ok(Some(Upload { at, plan, contents, is_repeat, buffered: (first, last, bytes) }))
     }
-}
-
-/// Returns whether `path` leads to a file of `series`.
-fn is_of_series(path: &[u8], series: &str) -> bool {
-    path.rsplit(|byte| matches!(byte, b'/' | b'\\')).next().is_some_and(|name| name.starts_with(series.as_bytes()))
 }
 
 /// Returns the name of the series after `previous`. The time makes the series sort in order. The random part separates
