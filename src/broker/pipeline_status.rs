@@ -131,7 +131,9 @@ pub struct PipelineStatus {
 }
 
 impl PipelineStatus {
-    pub(crate) fn new(name: &str, kind: PipelineKind, connector: &str, state: PipelineState) -> Self {
+    /// Returns a status without counts. The CLI shows one for a pipeline that cannot start.
+    #[doc(hidden)]
+    pub fn new(name: &str, kind: PipelineKind, connector: &str, state: PipelineState) -> Self {
         Self {
             name: name.into(),
             kind,

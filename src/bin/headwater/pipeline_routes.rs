@@ -116,11 +116,21 @@ impl Routes<'_> {
         }
     }
 
-    /// Judges a file sink that reads a tail source.
+    /// Judges a sink that reads a tail source.
     fn judge_lines(&mut self, source: usize, sink: usize) {
         let Some((Holds::Lines { columns, .. }, topic)) = self.all[source].holds() else { return };
-        let Some(Writes::Files(layout)) = self.all[sink].writes().filter(|_| self.all[sink].reads(topic)) else {
-            return;
+        let name = &self.all[source].name;
+        let layout = match self.all[sink].writes().filter(|_| self.all[sink].reads(topic)) {
+            Some(Writes::Files(layout)) => layout,
+            Some(Writes::Copies(_)) => {
+                let text = format!("the lines of {name} must be change events; to store other lines, set `append_to`");
+                return self.findings.push(Finding { is_refusal: false, ..refusal(source, sink, text) });
+            }
+            Some(Writes::DocumentsByKey { .. }) => {
+                let text = format!("the lines of {name} have no keys; use the body \"elasticsearch\"");
+                return self.findings.push(refusal(source, sink, text));
+            }
+            _ => return,
         };
         self.findings.extend(layout.clash(columns.iter(), false).map(|clash| refusal(source, sink, clash)));
         let Some(path) = layout.example_path(topic) else { return };

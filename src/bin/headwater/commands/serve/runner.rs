@@ -35,7 +35,7 @@ pub(super) struct Runner {
 #[derive(Default)]
 struct State {
     entries: BTreeMap<String, Entry>,
-    /// The pipelines that had state in the data directory at the start, but were not in the file.
+    /// The pipelines that had state in the data directory at the start, but were not in the file, and those that cannot start.
     abandoned: Vec<PipelineStatus>,
 }
 
@@ -144,6 +144,7 @@ impl Runner {
         {
             self.stop(name)?;
             self.state.lock().entries.entry(name.clone()).and_modify(|entry| entry.is_in_file = false);
+            self.state.lock().abandoned.retain(|status| status.name != *name);
             warn_of_abandoned(name);
             report.push(Done { pipeline: name.clone(), done: "stopped".into() });
         }
@@ -211,9 +212,16 @@ impl Runner {
 
     fn start_one(&self, definition: Definition) -> Result<(), Failure> {
         let (name, text) = (definition.name.clone(), definition.text.clone());
+        let mut status = PipelineStatus::new(&name, definition.kind(), definition.connector(), PipelineState::Failed);
         let started = definition.into_builder(&self.broker).start(pause_file::is_paused(&self.dir, &name));
         let mut state = self.state.lock();
         state.abandoned.retain(|status| status.name != name);
+        if let Err(error) = &started
+            && self.broker.pipelines().iter().all(|it| it.name != name)
+        {
+            (status.errors, status.error) = (1, Some(error.to_string()));
+            state.abandoned.push(status);
+        }
         let pipeline = started.as_ref().ok().cloned().map(Arc::new);
         state.entries.insert(name.clone(), Entry { text, pipeline, is_in_file: true });
         let failed =
