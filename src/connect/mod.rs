@@ -51,7 +51,7 @@
 //! | Field | Meaning |
 //! |---|---|
 //! | `begin` | On the `t` that starts a snapshot: a text that distinguishes the table from the others in its topic |
-//! | `requested`, `transformed` | With `begin`: whether a user has requested the snapshot, and whether the source has transforms |
+//! | `request`, `transformed` | With `begin`: the ID of a user's request for the snapshot, and whether the source has transforms |
 //! | `end` | The text of `begin`, on the last event of that snapshot |
 //! | `removed` | The partitions that have left the table, each as a list of conditions. Delete the rows that meet all conditions of one |
 //! | `table` | The database, schema and name of the table that `removed` refers to |
@@ -94,11 +94,11 @@
 //! but no truncate.
 //!
 //! Only a snapshot that a user has requested erases what others have added to the sink's own table. Any other sets the table aside if
-//! an added column has values other than a constant default, or if the table has more rows than the sink has written. The sink keeps no
-//! such count if a transform may leave out rows. It counts the table anew after a reset, a dead letter or a dropped partition.
+//! an added column has values other than a constant default, or if the table has more rows than the sink has written. That count
+//! can miss added rows after deletes in the copy, transforms, dead letters, SQLite's `OR REPLACE`, or an upgrade from 0.1.3.
 //!
 //! A sink sets a table aside if other sinks of its broker copy that table's changes to the sink's source. A clone of a database counts
-//! as that database. To copy into one, rename the table to its own name.
+//! as that database. To copy into one, rename the table to its own schema and name.
 //!
 //! Dropping a sink releases its tables, because an application may have switched to them. A PostgreSQL sink with
 //! `schema_from` also releases them if others have written rows while it was stopped. No sink writes to a released

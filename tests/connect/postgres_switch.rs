@@ -197,9 +197,11 @@ fn restart_after_a_switch_keeps_the_new_rows() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn switch_is_remembered_without_an_orderly_stop() {
-    for (is_killed, write, rows) in
-        [(true, "UPDATE t SET id = 'new'", "new"), (false, "INSERT INTO t VALUES ('new')", "new old")]
-    {
+    for (is_killed, write, rows) in [
+        (true, "UPDATE t SET id = 'new'", "new"),
+        (false, "UPDATE t SET id = 'new'", "new"),
+        (false, "INSERT INTO t VALUES ('new')", "new old"),
+    ] {
         let rig = Rig::new("CREATE TABLE t (id text PRIMARY KEY); INSERT INTO t VALUES ('old')");
         let mut builder = rig.builder(rig.sink());
         if is_killed {

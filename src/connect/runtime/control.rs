@@ -1,5 +1,6 @@
 //! The state that a pipeline's thread shares with its handle: the status, the request to stop, and alerts.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -66,8 +67,8 @@ struct State {
     /// The connector's problems that do not stop it, by kind.
     problems: SortedMap<&'static str, SortedSet<String>>,
     snapshot_requests: Vec<SnapshotRequest>,
-    /// The tables of which a user has requested snapshots since the source was last idle.
-    requested_by_user: SortedSet<String>,
+    /// The tables of which a user has requested snapshots since the source was last idle, oldest first, each with a random ID.
+    requested_by_user: Vec<(String, u32)>,
     /// Whether a source has transforms.
     has_transforms: bool,
     /// The reason for each table whose latest request the source has refused.
@@ -123,7 +124,7 @@ impl Control {
             warning: None,
             problems: SortedMap::new(),
             snapshot_requests: Vec::new(),
-            requested_by_user: SortedSet::new(),
+            requested_by_user: Vec::new(),
             has_transforms: false,
             snapshot_refusals: SortedMap::new(),
             retains_too_much: false,
@@ -197,14 +198,17 @@ impl Control {
     pub(in crate::connect) fn request_snapshot(&self, request: SnapshotRequest) {
         let mut state = self.state.lock();
         state.snapshot_refusals.remove(&request.table);
-        state.requested_by_user.extend((!request.is_automatic).then(|| request.table.clone()));
+        if !request.is_automatic {
+            state.requested_by_user.retain(|(table, _)| *table != request.table);
+            state.requested_by_user.push((request.table.clone(), RandomState::new().hash_one(()) as u32));
+        }
         state.snapshot_requests.push(request);
     }
 
-    /// Returns whether a user has made a request for a snapshot that `is_meant`, and that the source has not finished.
+    /// Returns the ID of a user's last request for a snapshot that `is_meant`. The source may have answered it already.
     #[cfg(any(feature = "postgres", feature = "sqlite"))]
-    pub(in crate::connect) fn is_requested_by_user(&self, is_meant: impl Fn(&str) -> bool) -> bool {
-        self.state.lock().requested_by_user.iter().any(|request| is_meant(request))
+    pub(in crate::connect) fn request_by_user(&self, is_meant: impl Fn(&str) -> bool) -> Option<u32> {
+        self.state.lock().requested_by_user.iter().rfind(|(table, _)| is_meant(table)).map(|(_, id)| *id)
     }
 
     /// Notes that the source has no snapshot left to take, except for the requests that it has not seen.

@@ -68,6 +68,10 @@ pub(crate) struct State {
     pub(super) load: Option<Load>,
     /// The most rows that the table can have without someone else's, if that is known.
     pub(super) row_count: Option<u64>,
+    /// The rows that others had added when the count stopped being exact. The sink counts the table again when it is idle.
+    pub(super) added_rows: Option<u64>,
+    /// The IDs of the last requests for which a snapshot has replaced the table's rows.
+    pub(super) answered_requests: Vec<u32>,
     /// Whether the table has had a whole snapshot since it was last emptied, so that a snapshot's row is a repeat.
     pub(super) has_all_rows: bool,
     /// Whether a transform may leave out rows, so that the events do not tell their number.
@@ -119,9 +123,8 @@ pub(super) struct Load {
     pub(super) is_like_target: bool,
     /// Whether the target was known to be wrong when the snapshot began.
     pub(super) is_repair: bool,
-    /// Whether a user has asked for the snapshot, so that it may erase what others have added to the target.
-    #[serde(default)]
-    pub(super) is_requested: bool,
+    /// The ID of a user's request for the snapshot.
+    pub(super) request: Option<u32>,
     pub(super) is_complete: bool,
     /// Why the last attempt to replace the target's rows has failed.
     pub(super) obstacle: Option<String>,

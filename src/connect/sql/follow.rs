@@ -3,6 +3,7 @@
 use crate::common::sorted::SortedSet;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::sink::SinkRecord;
+use crate::connect::sql::additions::overwritten_column;
 use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
 use crate::connect::sql::entry::Entry;
 use crate::connect::sql::event::{ChangeEvent, Op};
@@ -31,7 +32,7 @@ impl Registry {
             }
             self.restart(store, &route.source, entry, record, event)?;
             entry.state.row_count = entry.state.is_countable().then_some(0);
-            entry.state.has_all_rows = false;
+            (entry.state.has_all_rows, entry.state.added_rows) = (false, None);
         } else if !columns.as_ref().is_some_and(|columns| columns.stale) {
             // The operator has reset the sink to the event that could not be applied, or to an earlier one.
             state
@@ -51,6 +52,11 @@ impl Registry {
             false => None,
         };
         let obstacle = refused.or_else(|| obstacle::<S>(&route.table, entry, &new).filter(|_| has_rows));
+        let obstacle = match obstacle {
+            None if has_rows && new.snapshot => overwritten_column(store, &route.table, entry, &new)?
+                .map(|name| format!("the source has added the column {name:?}, which someone has filled in the copy")),
+            obstacle => obstacle,
+        };
         if let Some(reason) = obstacle {
             if !new.snapshot && !new.stale {
                 return Err(self.cannot_follow(entry, record, &reason));

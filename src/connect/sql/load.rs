@@ -116,7 +116,7 @@ impl Registry {
         }
         entry.state.load = Some(Load {
             id: notice.begin.clone().unwrap_or_default(),
-            is_requested: notice.requested,
+            request: notice.request,
             source: route.source.clone(),
             columns: new.clone(),
             is_like_target: staging == Staging::LikeTarget,
@@ -192,7 +192,7 @@ impl Registry {
         if !self.take_over(store, route, entry)? {
             return Err(refusal(&entry.target, &route.source, entry.state.ownership).into());
         }
-        if !load.is_requested
+        if !entry.state.answer(load.request)
             && let Some(cause) = endangered(store, &route.table, entry, &load.columns)?
         {
             return Err(cause.into());
@@ -215,7 +215,7 @@ impl Registry {
         route.staging = store.staging(&route.table);
         entry.state.gap.take_if(|gap| *gap == Gap::Dropped);
         entry.state.row_count = if entry.state.is_countable() { store.count_rows(&entry.target)? } else { None };
-        entry.state.has_all_rows = true;
+        (entry.state.has_all_rows, entry.state.added_rows) = (true, None);
         Ok(())
     }
 }

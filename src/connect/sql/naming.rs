@@ -18,9 +18,9 @@ impl Renames {
         self.0.is_empty()
     }
 
-    /// Returns whether the user has renamed a table to its own name, which confirms that its target is in another database.
+    /// Returns whether the user has renamed a table to its own schema and name, which confirms that its target is in another database.
     pub(crate) fn keeps_name(&self, source @ [_, schema, table]: &SourceTable) -> bool {
-        self.get(source).is_some_and(|to| to == table || to == format!("{schema}.{table}"))
+        self.get(source).is_some_and(|to| to == format!("{schema}.{table}"))
     }
 
     pub(crate) fn targets(&self) -> impl Iterator<Item = &String> {

@@ -19,9 +19,9 @@ pub(crate) struct Notice {
     /// Set on the `t` that begins a snapshot whose end will be announced. It tells the table from the others in its topic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) begin: Option<String>,
-    /// Whether a user has requested that snapshot, and so wants the copies to equal the source.
-    #[serde(skip_serializing_if = "Not::not")]
-    pub(crate) requested: bool,
+    /// The ID of a user's request for that snapshot. It lets a sink erase what others have added to the copy, once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) request: Option<u32>,
     /// Whether the source has transforms, so that a change may concern a row that it has left out.
     #[serde(skip_serializing_if = "Not::not")]
     pub(crate) transformed: bool,
@@ -55,8 +55,8 @@ pub(crate) struct Condition {
 impl Notice {
     /// Returns the notice that begins a snapshot. `is_meant` returns whether a request for a snapshot includes the table.
     pub(crate) fn begin(id: impl Into<String>, context: &Context, is_meant: impl Fn(&str) -> bool) -> Self {
-        let requested = context.control.is_requested_by_user(is_meant);
-        Self { begin: Some(id.into()), requested, transformed: context.control.has_transforms(), ..Self::default() }
+        let request = context.control.request_by_user(is_meant);
+        Self { begin: Some(id.into()), request, transformed: context.control.has_transforms(), ..Self::default() }
     }
 
     pub(crate) fn end(id: impl Into<String>) -> Self {

@@ -76,10 +76,8 @@ impl<S: Store> Router<S> {
             entry.state.open_gap(gap);
             registry.save(store, &mut entry)?;
         }
-        // A repeated delete removes no row.
-        let is_repeated =
-            |Entry { state, .. }: &Entry| state.pipeline == context.pipeline() && jumps.back.contains(&state.topic_id);
-        registry.update_all(store, is_repeated, |state| state.row_count = None)?;
+        let mut census = Census::default();
+        census.repeated.extend(jumps.back.iter().cloned());
         // Up to release 0.1.3, the SQLite source spread its events by key, and the sink noted no partition.
         let was_spread = |Entry { state, .. }: &&Entry| {
             state.pipeline == registry.pipeline
@@ -103,7 +101,7 @@ impl<S: Store> Router<S> {
             next: None,
             registry,
             row_changes: BTreeMap::new(),
-            census: Census::default(),
+            census,
             swap_retries: SwapRetries::default(),
         })
     }
@@ -243,6 +241,7 @@ impl<S: Store> Router<S> {
         let Self { routes, registry, .. } = self;
         let route = &mut routes[index];
         let is_applied = |it: &&Entry| is_fed(it) && it.source == route.entry.source && it.state.skip.is_none();
+        registry.note_added_rows(store, |it| it.target == route.entry.target && is_applied(&it))?;
         let Some(mut entry) = registry.entries.get(&route.entry.target).filter(is_applied).cloned() else {
             return Ok(());
         };
@@ -261,8 +260,6 @@ impl<S: Store> Router<S> {
             let reason = format!("a partition has left the source, and its rows cannot be deleted: {cause}");
             route.entry = entry;
             registry.skip(store, route, &record.position(), reason, false)?;
-        } else if entry.state.load.is_none() {
-            registry.update(store, route, |state| state.row_count = None)?;
         }
         route.handling = None;
         Ok(())
@@ -316,6 +313,10 @@ impl<S: Store> Router<S> {
             {
                 self.registry.skip(store, route, &position, reason, is_lasting)?;
             }
+        }
+        if !self.census.repeated.is_empty() {
+            let topics = std::mem::take(&mut self.census.repeated);
+            self.registry.note_added_rows(store, |entry| topics.contains(&entry.state.topic_id))?;
         }
         for (index, changes) in std::mem::take(&mut self.row_changes) {
             self.registry.store_row_count(store, &mut self.routes[index], changes)?;

@@ -85,10 +85,14 @@ pub(crate) struct Rebuild<'a> {
     pub(crate) is_guessed: bool,
 }
 
-/// Returns whether the SQL text of a default calls no function, so that it gives every row the same value.
-pub(crate) fn is_constant(default: &str) -> bool {
+/// Returns the SQL text of a default if it gives every row the same value, because it calls no function. Otherwise it returns `NULL`.
+pub(crate) fn constant_or_null(default: &str) -> &str {
     let outside_strings = String::from_iter(default.split('\'').step_by(2)).to_ascii_uppercase();
-    ["(", "CURRENT_", "LOCALTIME", "USER"].iter().all(|call| !outside_strings.contains(call))
+    if ["(", "CURRENT_", "LOCALTIME", "USER"].iter().any(|call| outside_strings.contains(call)) {
+        "NULL"
+    } else {
+        default
+    }
 }
 
 /// A target database. After an error other than a bad record, the sink rolls back and drops its router.
@@ -198,19 +202,28 @@ pub(crate) trait Store {
     /// Counts the rows of a target, in a transaction. Returns `None` if the database refuses.
     fn count_rows(&mut self, target: &str) -> Result<Option<u64>, ConnectorError>;
 
-    /// Returns a stored column that is not one of `known`, and that has values which inserting the rows again would lose. The values
-    /// of a default that is no constant are the database's own, and do not count. `is_rebuilt` says that the table will be
-    /// [rebuilt](Self::rebuild).
+    /// Returns whether two names mean the same column.
+    fn is_same_column(one: &str, other: &str) -> bool {
+        one == other
+    }
+
+    /// Returns a stored column that `is_added`, and that has values which inserting the rows again would lose. `is_rebuilt` says that
+    /// the table will be [rebuilt](Self::rebuild).
     fn added_column(
         &mut self,
         table: &Self::Table,
-        known: &[&str],
+        is_added: &dyn Fn(&str) -> bool,
         is_rebuilt: bool,
     ) -> Result<Option<String>, ConnectorError>;
 
     /// Returns whether the database is being prepared for an application to switch to it.
     fn expects_switch(&self) -> bool {
         false
+    }
+
+    /// Returns whether such a database has a row that someone else has written since the sink's last commit.
+    fn has_new_foreign_rows(&mut self) -> Result<bool, ConnectorError> {
+        Ok(false)
     }
 
     /// Returns the origin and the table's name that the events of a source of `target` would have, if that is known.

@@ -13,7 +13,7 @@ use crate::connect::sql::naming::{SourceTable, staging_name};
 use crate::connect::sql::notice::Condition;
 use crate::connect::sql::ownership::{Release, release, stateless};
 use crate::connect::sql::row::{Row, Value};
-use crate::connect::sql::store::{Change, Problem, Rebuild, Staging, Store, is_constant};
+use crate::connect::sql::store::{Change, Problem, Rebuild, Staging, Store, constant_or_null};
 use crate::connect::sqlite::apply::{apply, atomically, copy_rows, delete_where, has_row, truncate, update_all};
 use crate::connect::sqlite::database::{Database, Failure, database_name};
 use crate::connect::sqlite::table::{Table, check_table_name};
@@ -295,10 +295,14 @@ impl Store for Database {
         Ok(self.integer(&format!("SELECT count(*) FROM {}", Quoted(target))).ok().map(i64::unsigned_abs))
     }
 
+    fn is_same_column(one: &str, other: &str) -> bool {
+        one.eq_ignore_ascii_case(other)
+    }
+
     fn added_column(
         &mut self,
         Replica { table, .. }: &Replica,
-        known: &[&str],
+        is_added: &dyn Fn(&str) -> bool,
         is_rebuilt: bool,
     ) -> Result<Option<String>, ConnectorError> {
         // An integer primary key is the row ID, which SQLite assigns.
@@ -308,12 +312,12 @@ impl Store for Database {
                 self.connection.prepare(sql)?.query_map([&table.name], |row| <(String, String, bool)>::try_from(row))?
             {
                 let (name, default, is_computed) = row?;
-                if known.iter().any(|it| it.eq_ignore_ascii_case(&name)) {
+                if !is_added(&name) {
                     continue;
                 }
+                let default = constant_or_null(&default);
                 let filled = format!("SELECT 1 FROM {} WHERE {} IS NOT ({default})", table.quoted, Quoted(&name));
-                if is_rebuilt || !is_computed && is_constant(&default) && self.connection.prepare(&filled)?.exists([])?
-                {
+                if is_rebuilt || !is_computed && self.connection.prepare(&filled)?.exists([])? {
                     return Ok(Some(name));
                 }
             }

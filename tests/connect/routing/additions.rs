@@ -1,8 +1,8 @@
 //! Rows and columns that someone else has added to a copy, and the snapshots that would erase them.
 
-use headwater::OwnedRecord;
 use headwater::connect::Pipeline;
 use headwater::connect::sqlite::SqliteSource;
+use headwater::{OwnedRecord, Start};
 
 use super::rig::{Rig, Table, assert_contains};
 use crate::support::{LONG, until_error, until_healed};
@@ -11,6 +11,10 @@ for_both_sinks!(
     automatic_snapshot_erases_stale_rows_but_no_added_one,
     automatic_snapshot_erases_no_value_of_an_added_column,
     only_a_snapshot_that_the_user_requests_erases_added_rows,
+    one_request_erases_only_once,
+    reset_does_not_adopt_added_rows,
+    new_column_of_the_source_overwrites_no_added_one,
+    column_with_a_computed_default_is_kept,
 );
 
 fn t() -> Table {
@@ -62,6 +66,42 @@ fn only_a_snapshot_that_the_user_requests_erases_added_rows(rig: &mut Rig) {
         until_healed(&sink);
         assert_eq!(rig.rows("t"), id.to_string());
     }
+}
+
+fn one_request_erases_only_once(rig: &mut Rig) {
+    let mut requested = snapshot();
+    requested[0].headers.last_mut().expect("a notice").1 = Some(r#"{"begin":"t","request":7}"#.into());
+    rig.deliver(snapshot());
+    rig.sql("INSERT INTO t VALUES (8)");
+    rig.deliver(requested.clone());
+    rig.sql("INSERT INTO t VALUES (9)");
+    assert_contains(&rig.problem(requested), "at least 1 of its rows");
+    assert_eq!(rig.rows("t"), "1\n2\n9");
+}
+
+fn reset_does_not_adopt_added_rows(rig: &mut Rig) {
+    rig.deliver(snapshot().into_iter().chain([t().insert(r#"{"id":3}"#), t().delete(r#"{"id":1}"#)]));
+    rig.sql("INSERT INTO t VALUES (9)");
+    rig.pipeline("copy").topics(["in"]).reset(Start::Offset(3)).expect("reset");
+    rig.deliver([]);
+    assert_contains(&rig.problem(snapshot()), "at least 1 of its rows");
+}
+
+fn new_column_of_the_source_overwrites_no_added_one(rig: &mut Rig) {
+    rig.deliver(snapshot());
+    rig.sql("ALTER TABLE t ADD note text");
+    rig.sql("UPDATE t SET note = 'mine'");
+    let (wider, row) = (Table::captured("db.public.t", "*id integer; note text"), r#"{"id":3,"note":null}"#);
+    assert_contains(&rig.problem([wider.insert(row)]), r#"the column "note""#);
+    assert_contains(&rig.problem(wider.announced([row])), r#"erase the column "note""#);
+    assert_eq!(rig.rows("t"), "1|mine\n2|mine");
+}
+
+fn column_with_a_computed_default_is_kept(rig: &mut Rig) {
+    rig.sql("CREATE TABLE t (id integer PRIMARY KEY, due date DEFAULT CURRENT_DATE)");
+    rig.deliver(snapshot());
+    rig.sql("UPDATE t SET due = '2001-01-01'");
+    assert_contains(&rig.problem(snapshot()), r#"the column "due""#);
 }
 
 /// A sequence counts the attempts, because a rollback does not undo it.

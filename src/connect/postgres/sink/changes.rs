@@ -5,7 +5,7 @@ use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::contents::{count_rows, filled_column};
-use crate::connect::postgres::sink::dependents::{CASCADES, delete_hook, has_trigger, referrer};
+use crate::connect::postgres::sink::dependents::{CASCADES, behind_view, delete_hook, has_trigger, referrer};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::OFFSETS_TABLE;
 use crate::connect::postgres::sink::origin::check_not_source;
@@ -403,16 +403,27 @@ impl Store for Changes {
         count_rows(&mut self.writer, target)
     }
 
-    fn added_column(&mut self, target: &Target, known: &[&str], _: bool) -> Result<Option<String>, ConnectorError> {
-        target.table.as_ref().map_or(Ok(None), |table| filled_column(&mut self.writer, table, known))
+    fn added_column(
+        &mut self,
+        target: &Target,
+        is_added: &dyn Fn(&str) -> bool,
+        _: bool,
+    ) -> Result<Option<String>, ConnectorError> {
+        target.table.as_ref().map_or(Ok(None), |table| filled_column(&mut self.writer, table, is_added))
     }
 
     fn expects_switch(&self) -> bool {
         self.writer.switch.is_some()
     }
 
+    fn has_new_foreign_rows(&mut self) -> Result<bool, ConnectorError> {
+        let offsets = TableName { table: OFFSETS_TABLE.into(), ..self.registry.clone() }.to_string();
+        self.writer.with_switch(|switch, connection| Ok(switch.has_happened(connection, &offsets)?))
+    }
+
     fn as_source(&mut self, target: &str) -> Result<Option<(String, String)>, ConnectorError> {
-        Ok(self.origin.clone().map(|origin| (origin, target.into())))
+        let table = behind_view(self.writer.drain()?, target)?;
+        Ok(self.origin.clone().map(|origin| (origin, table)))
     }
 
     fn version(&mut self, target: &str) -> Result<String, ConnectorError> {

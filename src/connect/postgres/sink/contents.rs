@@ -5,7 +5,7 @@ use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::sink::table::Table;
 use crate::connect::postgres::sink::writer::Writer;
 use crate::connect::runtime::error::ConnectorError;
-use crate::connect::sql::store::is_constant;
+use crate::connect::sql::store::constant_or_null;
 
 /// Returns the value of a query as text, or `None` if the server refuses it. That does not abort the transaction.
 fn try_to_read(writer: &mut Writer, query: &str) -> Result<Option<String>, ConnectorError> {
@@ -27,25 +27,25 @@ pub(super) fn count_rows(writer: &mut Writer, target: &str) -> Result<Option<u64
     Ok(try_to_read(writer, &format!("SELECT count(*) FROM {from}"))?.and_then(|count| count.parse().ok()))
 }
 
-/// Returns a column that is not one of `known`, and that may have values other than its constant default.
+/// Returns a column that `is_added`, and that may have values other than its constant default.
 pub(super) fn filled_column(
     writer: &mut Writer,
     table: &Table,
-    known: &[&str],
+    is_added: &dyn Fn(&str) -> bool,
 ) -> Result<Option<String>, ConnectorError> {
     let sql = "SELECT coalesce(pg_get_expr(adbin, adrelid), typdefault, 'NULL') FROM pg_attribute JOIN pg_type t ON t.oid = atttypid \
                LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum) WHERE attrelid = to_regclass($1) AND attname = $2";
     // A view may compute its columns.
     let stored = table.columns.iter().filter(|it| !it.is_generated && !it.is_identity && !table.is_view);
-    for column in stored.filter(|column| !known.contains(&column.name.as_str())) {
+    for column in stored.filter(|column| is_added(&column.name)) {
         let [default] =
             texts(writer.drain()?.query_with(sql, &[&table.name.to_string(), &column.name])?.pop().unwrap_or_default());
-        let (name, kind) = (identifier(&column.name), &column.type_name);
+        let (name, kind, default) = (identifier(&column.name), &column.type_name, constant_or_null(&default));
         let query = format!(
             "EXISTS (SELECT FROM {} WHERE {name}::text IS DISTINCT FROM ({default})::{kind}::text)",
             table.only
         );
-        if is_constant(&default) && try_to_read(writer, &query)?.as_deref() != Some("false") {
+        if try_to_read(writer, &query)?.as_deref() != Some("false") {
             return Ok(Some(column.name.clone()));
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
-use crate::connect::postgres::quote::literal;
+use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::TableName;
 
@@ -22,6 +22,27 @@ fn underlying_of(oids: &str) -> String {
              UNION SELECT refobjid FROM pg_rewrite r JOIN pg_depend ON classid = r.tableoid AND objid = r.oid \
              WHERE ev_class = id AND ev_type = '1' AND refclassid = 'pg_class'::regclass) parts (part)) TABLE found"
     )
+}
+
+/// Returns the quoted name of the table behind `target` if that is a view of one table, and otherwise `target`.
+pub(in crate::connect::postgres) fn behind_view(
+    connection: &mut Connection,
+    target: &str,
+) -> Result<String, PostgresError> {
+    if connection
+        .query_with("SELECT FROM pg_class WHERE oid = to_regclass($1) AND relkind = 'v'", &[target])?
+        .is_empty()
+    {
+        return Ok(target.into());
+    }
+    let sql = format!(
+        "SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+         WHERE relkind IN ('r', 'p') AND NOT relispartition AND c.oid IN ({})",
+        underlying_of("to_regclass($1)")
+    );
+    let mut tables = connection.query_with(&sql, &[target])?;
+    let only = tables.pop().filter(|_| tables.is_empty()).map(texts);
+    Ok(only.map_or_else(|| target.into(), |[schema, table]| format!("{}.{}", identifier(&schema), identifier(&table))))
 }
 
 /// Returns another table whose rows may refer to rows of `tables`, by a foreign key that meets `condition`. Only the rows

@@ -194,8 +194,8 @@ impl PostgresSink {
     /// The rows go on meanwhile: a definition that refuses a row is removed until the sink has caught up again.
     ///
     /// - Rows wait while the sink builds an index.
-    /// - At a restart, the sink scans its tables for rows that others have written since it stopped or was killed. Before a
-    ///   truncate, it looks for rows that others have added. If it finds one, it
+    /// - At a restart, the sink scans its tables for rows that others have written since its last commit. Before a
+    ///   truncate, it also looks for rows that others have added earlier. If it finds one, it
     ///   takes that for the switch, and [releases](crate::connect#the-owner-of-a-target-table) all of them.
     /// - A definition that cannot be copied, such as a foreign key to a table that is not captured, is a problem.
     /// - The sink drops what the source has dropped, if the sink has created it. It replaces a default, constraint or

@@ -1,4 +1,4 @@
-//! Notices that an application has switched to the target while the sink was stopped or dead.
+//! Notices that an application has switched to the target.
 //!
 //! Each commit of the sink leaves a marker with its highest transaction ID in the ledger.
 //! Someone else has written each row with a later ID.
@@ -40,7 +40,11 @@ impl Switch {
         let marker = sql.query(&query)?.pop().map(texts);
         let numbers = marker.and_then(|[id, count]| Some((id.parse::<u64>().ok()?, count.parse::<u64>().ok()?)));
         let Some((id, count @ 1..)) = numbers else { return Ok(false) };
-        let is_later = format!("(xmin::text::int8 - {id}) & 4294967295 BETWEEN 1 AND {count}");
+        let distance = format!("((xmin::text::int8 - {id}) & 4294967295)");
+        // The visible rows of an open transaction are the sink's own.
+        let is_later = format!(
+            "CASE WHEN {distance} BETWEEN 1 AND {count} THEN txid_status({id} + {distance}) IS DISTINCT FROM 'in progress' ELSE false END"
+        );
         let has_later_row = |sql: &mut Connection, table: &str, condition: &str| {
             sql.query(&format!("SELECT FROM {table} WHERE {condition} AND {is_later} LIMIT 1")).map(|it| !it.is_empty())
         };

@@ -91,7 +91,7 @@ impl Switch {
             return self.context.control.warn([text.into()]);
         }
         self.run();
-        if let Err(error) = self.connect_to_target().and_then(|mut target| target.query(&self.ledger.mark())) {
+        if let Err(error) = self.connect_to_target().and_then(|mut target| self.mark_idle(&mut target)) {
             let text = format!("cannot note the sink's stop in the target: {error}; after a switch, drop the sink");
             self.context.control.warn([text]);
         }
@@ -210,9 +210,16 @@ impl Switch {
                     "{source_config} has none of the copied tables; after a switch, stop the sink"
                 )]);
             }
-            // A new definition can rewrite the rows.
-            target.query(&format!("DELETE FROM {}", ledger.marker()))?;
-            reconcile(target, ledger, &now.0, &wanted.definitions, outcome)?;
+            // A new definition can rewrite the rows. But the marker must outlast an application's own migration of the target.
+            let unmark = format!("DELETE FROM {}", ledger.marker());
+            if state.known.as_ref().is_none_or(|(tables, [source, _])| (tables, source) != (&now.0, &now.1[0])) {
+                target.query(&unmark)?;
+            }
+            let result = reconcile(target, ledger, &now.0, &wanted.definitions, outcome);
+            if outcome.has_changed {
+                target.query(&unmark)?;
+            }
+            result?;
             state.problems = wanted.problems.into_iter().chain(outcome.problems.values().cloned()).collect();
             state.sequences.replace(wanted.sequences);
             now.1[1] = single(target, FINGERPRINT)?;

@@ -10,7 +10,7 @@ use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::identity::place_of;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::sink::PostgresSink;
-use crate::connect::postgres::sink::dependents::repair_obstacle;
+use crate::connect::postgres::sink::dependents::{behind_view, repair_obstacle};
 use crate::connect::postgres::sink::precision::Precision;
 use crate::connect::postgres::sink::session::SET_REPLICA;
 use crate::connect::postgres::verify::column::{Column, text_of};
@@ -137,7 +137,8 @@ impl<F: Fn(&Table) -> Result<String> + Send> TargetDatabase for Replica<F> {
     }
 
     fn place(&mut self, target: &str) -> Result<String> {
-        Ok(place_of(&mut self.sql, target)?)
+        let table = behind_view(&mut self.sql, target)?;
+        Ok(place_of(&mut self.sql, &table)?)
     }
 
     fn repair_obstacle(&mut self, target: &str) -> Result<Option<String>> {
