@@ -88,7 +88,11 @@ pub(super) fn overwritten_column<S: Store>(
     Entry { columns, state, .. }: &Entry,
     new: &Columns,
 ) -> Result<Option<String>, ConnectorError> {
-    let Some(old) = columns.as_ref().filter(|_| state.is_created && !state.is_guessed) else { return Ok(None) };
+    let Some(old) =
+        columns.as_ref().filter(|old| old.snapshot && new.snapshot && state.is_created && !state.is_guessed)
+    else {
+        return Ok(None);
+    };
     let is_known =
         |name: &str| old.columns.iter().chain(&state.former_columns).any(|it| S::is_same_column(&it.0, name));
     let taken = Vec::from_iter(new.names_not_in(old).filter(|name| !is_known(name) && S::has_column(table, name)));

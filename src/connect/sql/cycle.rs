@@ -42,6 +42,15 @@ impl Copies {
     }
 }
 
+/// Notes that the database which sinks have registered as `provisional` has got its `origin`.
+#[cfg(feature = "sqlite")]
+pub(crate) fn note_origin(context: &crate::connect::runtime::context::Context, provisional: &str, origin: &str) {
+    for copies in context.ownership.broker().extension(Mutex::<Copies>::default).lock().0.values_mut() {
+        let moved = Vec::from_iter(copies.extract_if(|(database, _), _| database == provisional));
+        copies.extend(moved.into_iter().map(|((_, table), sink)| ((origin.into(), table), sink)));
+    }
+}
+
 /// Spells a place in one way. SQLite ignores the case of names.
 fn normalized((origin, table): Place) -> Place {
     let table = if origin.starts_with("sqlite:") { table.to_ascii_lowercase() } else { table };

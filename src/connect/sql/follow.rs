@@ -53,7 +53,7 @@ impl Registry {
         };
         let obstacle = refused.or_else(|| obstacle::<S>(&route.table, entry, &new).filter(|_| has_rows));
         let obstacle = match obstacle {
-            None if has_rows && new.snapshot => overwritten_column(store, &route.table, entry, &new)?
+            None if has_rows => overwritten_column(store, &route.table, entry, &new)?
                 .map(|name| format!("the source has added the column {name:?}, which someone has filled in the copy")),
             obstacle => obstacle,
         };

@@ -20,7 +20,7 @@ mod reshape;
 mod repair;
 mod registry;
 mod additions;
-mod cycle;
+pub(crate) mod cycle;
 mod swap_retry;
 mod follow;
 pub(crate) mod ownership;

@@ -210,6 +210,11 @@ impl Database {
         })
     }
 
+    /// Returns what stands for the origin until a source has stored one.
+    pub(super) fn provisional_origin(&self) -> String {
+        format!("sqlite:{}", place_of(&self.path, ""))
+    }
+
     /// Returns whether there is a table called `name`, in any letter case.
     pub(super) fn has_table(&self, name: &str) -> rusqlite::Result<bool> {
         self.connection.prepare_cached("SELECT 1 FROM pragma_table_list(?) WHERE schema = 'main'")?.exists([name])

@@ -328,7 +328,7 @@ impl Store for Database {
     fn as_source(&mut self, target: &str) -> Result<Option<(String, String)>, ConnectorError> {
         let read = || self.connection.query_row("SELECT 'sqlite:' || id FROM headwater_origin", [], |row| row.get(0));
         let origin = self.attempt(|| if self.has_table("headwater_origin")? { read().optional() } else { Ok(None) })?;
-        Ok(origin.map(|origin| (origin, format!("\"main\".{}", Quoted(target)))))
+        Ok(Some((origin.unwrap_or_else(|| self.provisional_origin()), format!("\"main\".{}", Quoted(target)))))
     }
 
     fn version(&mut self, target: &str) -> Result<String, ConnectorError> {

@@ -8,6 +8,7 @@ use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::Checkpoint;
 use crate::connect::runtime::source::Source;
+use crate::connect::sql::cycle::note_origin;
 use crate::connect::sqlite::capture::Capture;
 use crate::connect::sqlite::checkpoint::Resume;
 use crate::connect::sqlite::database::{Database, Failure, check_directory, database_name, is_missing};
@@ -185,6 +186,9 @@ impl Source for SqliteSource {
                 Some(checkpoint) => Resume::decode(checkpoint)?,
                 None => Resume::at(register(&database, &outbox, capture.as_ref(), context.pipeline())?),
             };
+            if capture.is_some() {
+                note_origin(context, &database.provisional_origin(), &format!("sqlite:{}", database.origin()?));
+            }
             source.reader = Some(Reader::new((database, outbox, capture), resume, from.is_some(), is_shared)?);
             Ok(())
         })

@@ -117,7 +117,10 @@ fn blocked_swap_waits_until_its_target_changes() {
     );
     rig.send(snapshot());
     let (sink, start) = (rig.run(), std::time::Instant::now());
-    until_error(&sink, "attempt 3");
+    crate::support::until("three attempts", || {
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        rig.sql("SELECT last_value FROM attempts") == "3"
+    });
     assert!(start.elapsed().as_secs() >= 24);
     rig.sql("DROP TRIGGER refuse ON t");
     until_healed(&sink);
