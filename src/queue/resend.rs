@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::batch::encoded_len;
 use crate::broker::partition::replication::Capability;
-use crate::common::config::TopicConfig;
+use crate::common::config::{SEGMENT_BYTES_MAX, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record};
 use crate::queue::access::Access;
@@ -63,8 +63,7 @@ impl CaughtUp<'_> {
             jobs.push((job_of(letter)?.0, mark.to_string()));
         }
         let topic = line.topic();
-        let config = topic.config();
-        let limit = config.max_message_bytes as usize;
+        let limit = topic.config().max_message_bytes as usize;
         let only_queue = (how == Redrive::InPlace && line.may_steer()).then(|| self.queue.membership.group());
         let mut batches: Vec<(Vec<Record<'_>>, usize)> = Vec::new();
         for (job, mark) in &jobs {
@@ -73,7 +72,7 @@ impl CaughtUp<'_> {
             let is_too_large = encoded_len(&record) > limit;
             record.headers.push(Header { name: LETTER, value: Some(mark.as_bytes()) });
             let size = encoded_len(&record);
-            if is_too_large || size > TopicConfig::batch_bytes_limit(config.segment_bytes) as usize {
+            if is_too_large || size > TopicConfig::batch_bytes_limit(SEGMENT_BYTES_MAX) as usize {
                 return Err(Error::RecordTooLarge { topic: topic.name().to_string(), size, limit });
             }
             match batches.last_mut().filter(|(_, bytes)| bytes + size <= limit) {

@@ -329,6 +329,7 @@ fn undecodable_job_is_rejected_and_redriven_as_new_on_request(site: &Site) -> Re
     assert_eq!((dead.state, dead.deliveries, dead.reason.as_deref()), (Dead, Some(1), Some("undecodable")));
     assert_eq!([queue.redrive_as_new(9)?, queue.redrive_as_new(9)?], [1, 0]);
     let again = take(&queue)?;
-    assert_eq!((again.offset(), again.record().headers().count()), (1, 0));
+    let headers = Vec::from_iter(again.record().headers().map(|header| header.name));
+    assert_eq!((again.offset(), headers), (1, vec!["headwater.job.letter"]));
     Ok(())
 }
