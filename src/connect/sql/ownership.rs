@@ -27,7 +27,7 @@ pub(crate) fn refusal(target: &str, source: &SourceTable, ownership: Ownership) 
     match ownership {
         Ownership::Released => format!(
             "the sink does not copy {name}, because an application may have switched to the table {target}: it belonged \
-             to a pipeline that was dropped, or others wrote to the copy while its sink was stopped; to overwrite it, empty or \
+             to a pipeline that was dropped, or others have written to the copy; to overwrite it, empty or \
              drop it"
         ),
         _ => format!(
