@@ -238,7 +238,7 @@ fn every_node_reads_the_record_that_it_has_just_sent() -> Result<()> {
 }
 
 #[test]
-fn every_death_has_one_letter_although_writes_time_out_and_arrive_later() -> Result<()> {
+fn every_death_has_one_letter_after_a_stall_of_all_disks() -> Result<()> {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
 
