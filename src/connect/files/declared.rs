@@ -46,7 +46,7 @@ impl FromStr for Declared {
             "date" => Self::Date,
             "timestamp" => Self::Timestamp,
             "timestamp_ns" => Self::TimestampNanos,
-"string" => Self::String,
+            "string" => Self::String,
             other => decimal(other).ok_or_else(|| {
                 format!(
                     "{text:?} is not a column type; the types are boolean, int32, int64, double, decimal(PRECISION,SCALE) with \
