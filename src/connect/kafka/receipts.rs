@@ -57,7 +57,7 @@ impl Receipts {
         let ends = ends?;
         for (partition, last) in self.unchecked.extract_if(.., |partition, _| partition.topic == *topic) {
             let is_short = ends.get(partition.partition as usize).is_none_or(|end| *end < last.end);
-            if is_short || producer_of(remote, &partition, last).is_some_and(|id| id != last.producer_id) {
+            if is_short || producer_of(context, remote, &partition, last).is_some_and(|id| id != last.producer_id) {
                 report_truncation(context, &partition);
             }
         }
@@ -104,12 +104,19 @@ fn decode(line: &str) -> Option<(TopicPartition, LastBatch)> {
 }
 
 /// Returns the producer of the batch that is in the place of `last`, unless that has been deleted or cannot be read.
-fn producer_of(remote: &mut Remote, partition: &TopicPartition, last: LastBatch) -> Option<i64> {
+/// A failure that may pass raises an alert instead of holding up the sink.
+fn producer_of(context: &Context, remote: &mut Remote, partition: &TopicPartition, last: LastBatch) -> Option<i64> {
     let offset = last.end.checked_sub(1)?;
     let fetched = remote.retry(|client| {
         let leader = client.leader(partition)?;
         client.peek(leader, (&Place::named(partition.clone()), offset), 1, IsolationLevel::ReadUncommitted)
     });
+    context.control.warn(fetched.as_ref().err().filter(|error| error.is_retriable()).map(|error| {
+        format!(
+            "cannot confirm that the remote partition {partition} still has the records that it has acknowledged: {error}; if it \
+             was restored, reset the pipeline"
+        )
+    }));
     let fetched = fetched.ok()??;
     let batch = fetched.batches.first().filter(|batch| batch.offsets.contains(&offset))?;
     let batch = BatchView::parse(&batch.bytes).ok()?;

@@ -232,6 +232,18 @@ fn stopped_sink_reports_a_restore_but_not_a_restart() {
 }
 
 #[test]
+fn sink_that_cannot_look_for_its_last_batch_says_so_and_continues() {
+    let mut scene = Scene::after_ten_records(Carrier::Sink);
+    let End::Pipeline(sink) = &scene.transfer.end else { unreachable!() };
+    finish(sink);
+    let mut alerts = scene.transfer.local.alerts().unwrap();
+    scene.hub.inject(Fault::disconnect(Api::Fetch).always());
+    scene.transfer.end = End::Pipeline(forward(&scene.transfer.local, scene.hub.sink()));
+    scene.transfer.carry(&scene.hub, 10..20, 0..20);
+    crate::support::alerts_until(&mut alerts, "cannot confirm");
+}
+
+#[test]
 fn every_carrier_leaves_a_deposed_leader() {
     with_each_carrier(|carrier| {
         let mut scene = Scene::after_ten_records(carrier);
