@@ -780,3 +780,10 @@ fn check_judges_the_route_of_each_table() {
         assert!(code == i32::from(refusal.is_some()) && out.contains(refusal.unwrap_or("ok")), "{file}\n{out}");
     }
 }
+
+#[test]
+fn check_refuses_lines_for_a_compacted_topic() {
+    let site = Site::new(LOG_TO_FILES.replace("topic =", "topic_settings = { 'cleanup.policy' = 'compact' }\ntopic ="));
+    let (code, out, _) = site.run("pipelines check FILE");
+    assert!(code != 0 && out.contains("lines have no keys"), "{out}");
+}

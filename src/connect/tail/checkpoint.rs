@@ -266,5 +266,11 @@ mod tests {
         writer.forget(6);
         writer.file(file, true);
         assert_eq!(writer.bytes, golden);
+
+        for (flags, expected) in [(16, (true, false)), (32, (false, true))] {
+            let (.., files) = decode(&[&golden[..golden.len() - 1], &[flags]].concat()).unwrap();
+            assert_eq!((files[&7].is_unreadable, files[&7].has_grown_unread), expected);
+            assert_eq!(numbers_of(&files[&7])[14], u64::from(flags));
+        }
     }
 }

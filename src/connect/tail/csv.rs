@@ -25,6 +25,8 @@ pub(super) struct Table {
     pub(super) data_start: u64,
     /// How separators in numbers were read, where the file leaves doubt.
     pub(super) guesses: Vec<String>,
+    /// Whether a row has been reported that may be several rows with stray quotes.
+    pub(super) has_doubtful_row: bool,
     dialect: Dialect,
     encoder: RowEncoder,
     /// Each column that has only been seen to hold numbers, with its index.
@@ -77,6 +79,7 @@ impl Table {
                 .filter(|note| note.contains("--decimal"))
                 .map(|note| with_keys(note.clone()))
                 .collect(),
+            has_doubtful_row: false,
             dialect: layout.dialect,
             encoder: RowEncoder::new(&layout, &typed).map_err(explain)?,
             inferred_numbers: inferred.map(|(index, column)| (index, column.clone())).collect(),
@@ -93,6 +96,9 @@ impl Table {
             let has_quote =
                 self.dialect.quote.is_some_and(|quote| bytes.get(start..end).is_some_and(|line| line.contains(&quote)));
             match has_quote.then(|| self.quoting(text, &bytes[..end])) {
+                Some(Quoting::Closed) if self.may_be_rows(text, &bytes[..end]) && !self.is_row(text, &bytes[..end]) => {
+                    return Some(first);
+                }
                 Some(Quoting::Closed) => return Some(end),
                 // An unclosed quote may have met the opening quote of a later row, so only the first line is bad.
                 Some(Quoting::Malformed) if self.starts_row(text, &bytes[start..end]) => return Some(first),
@@ -107,8 +113,29 @@ impl Table {
 
     /// Returns whether a line is a valid row by itself, or can be the first line of one.
     fn starts_row(&mut self, text: TextFormat, line: &[u8]) -> bool {
-        self.quoting(text, line) == Quoting::Open
-            || text.decode(text.trim(line)).is_ok_and(|line| self.encode(&line).is_ok())
+        self.quoting(text, line) == Quoting::Open || self.is_row(text, line)
+    }
+
+    fn is_row(&mut self, text: TextFormat, bytes: &[u8]) -> bool {
+        text.decode(text.trim(bytes)).is_ok_and(|row| self.encode(&row).is_ok())
+    }
+
+    /// Returns whether a row has further lines, and each is a valid row by itself. Its quotes may then be two stray ones.
+    pub(super) fn may_be_rows(&mut self, text: TextFormat, row: &[u8]) -> bool {
+        let mut rest = text.trim(row);
+        let mut has_further_row = false;
+        while let Some(end) = text.find_end(rest) {
+            rest = &rest[end + text.width..];
+            let line = text.trim(&rest[..text.find_end(rest).unwrap_or(rest.len())]);
+            if line.is_empty() {
+                continue;
+            }
+            if !line.contains(&self.dialect.delimiter) || !self.is_row(text, line) {
+                return false;
+            }
+            has_further_row = true;
+        }
+        has_further_row
     }
 
     pub(super) fn quoting(&mut self, text: TextFormat, bytes: &[u8]) -> Quoting {

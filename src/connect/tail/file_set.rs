@@ -180,6 +180,9 @@ impl FileSet {
             if matches!(&fate, Fate::Found(now) | Fate::Copied(now) if file.loses_held_lines(now.stat.size)) {
                 self.context.control.count_gap(file.held_loss());
             }
+            if file.is_refused && file.absent_since == 0 && matches!(fate, Fate::Gone { loss: None, .. }) {
+                self.context.control.warn([file.held_doubt()]);
+            }
             let sighting = match fate {
                 Fate::Found(sighting) => sighting,
                 Fate::Copied(sighting) => {

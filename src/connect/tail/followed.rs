@@ -176,6 +176,8 @@ pub(super) struct Followed {
     pub(super) long_line_bytes: u32,
     /// Why the file is rejected or refused, unless that was in an earlier run.
     pub(super) rejection: Option<Box<str>>,
+    /// What to report if the file can now be read, although a bad record had held it up.
+    pub(super) replacement_doubt: Option<Box<str>>,
     /// The time since the file has last changed or moved.
     pub(super) idle: Stopwatch,
     pub(super) text: Option<TextFormat>,
@@ -223,6 +225,7 @@ impl Followed {
             last_skip: None,
             long_line_bytes: 0,
             rejection: None,
+            replacement_doubt: None,
             idle: Stopwatch::start(),
             text: None,
             table: None,
@@ -302,6 +305,15 @@ impl Followed {
         )
     }
 
+    /// Describes what is lost if the present file is no correction of this one. Too little precedes the bad record to tell.
+    pub(super) fn held_doubt(&self) -> String {
+        let (path, offset, size) = (self.path.display(), self.fingerprint.offset, self.size);
+        format!(
+            "{path} has changed while a bad record held it up; if it was replaced by other content and not corrected, its former \
+             bytes {offset} to {size} are not stored"
+        )
+    }
+
     /// Prepares to continue at the same position in an archive of the file.
     pub(super) fn move_to_archive(&mut self) {
         (self.unpacked, self.fingerprint) = (Some(self.position()), Fingerprint::EMPTY);
@@ -330,6 +342,9 @@ impl Followed {
         if self.is_refused && head.is_some() {
             // A correction can change the columns.
             let is_same = (stat.size, stat.modified) == (self.size, self.modified);
+            if !is_same && !self.fingerprint.is_distinctive() && !self.loses_held_lines(stat.size) {
+                self.replacement_doubt = Some(self.held_doubt().into());
+            }
             (self.is_refused, self.sample_len) = (false, if is_same { self.sample_len } else { 0 });
             self.unpacked.take_if(|position| *position == 0);
         }

@@ -162,3 +162,33 @@ fn unreadable_file_is_remembered_across_a_restart() {
     });
     as_nobody.join().unwrap();
 }
+
+#[test]
+fn two_stray_quotes_cost_one_line_or_are_reported() {
+    let csv = |it: TailSource| it.format(TailFormat::Csv).column_type("id", "number");
+    let expected = [r#"{"id":1,"size":"a"}"#, r#"{"id":2,"size":"b"}"#, r#"{"id":3,"size":"12\""}"#];
+    assert_skips_one(csv, "id,size\n1,a\n\"9,x\n2,b\n3,12\"\n", &expected);
+
+    let logs = Logs::new();
+    let mut alerts = logs.broker.alerts().unwrap();
+    logs.append("app.log", "id,size\n1,a\n9,\"x\n2,b\n3,12\"\n");
+    assert_eq!(logs.run(csv(logs.source("app.log")))[1], r#"{"id":9,"size":"x\n2,b\n3,12"}"#);
+    alerts_until(&mut alerts, "look like rows");
+}
+
+#[test]
+fn replacement_of_a_held_file_that_may_be_its_correction_is_reported() {
+    for rotate in [Logs::remove, Logs::truncate] {
+        let logs = Logs::new();
+        let mut alerts = logs.broker.alerts().unwrap();
+        let start = || logs.start_with_stop(logs.source("app.log").max_line_bytes(5));
+        logs.append("app.log", "too long\n2\n");
+        let stopped = start();
+        assert!(failure(&stopped).contains("max_line_bytes"));
+        let _ = stopped.stop(LONG);
+        rotate(&logs, "app.log");
+        logs.append("app.log", "other\nlines\n");
+        assert_eq!(logs.caught_up(&start()), ["other", "lines"]);
+        alerts_until(&mut alerts, "bytes 0 to 11 are not stored");
+    }
+}

@@ -232,6 +232,11 @@ impl Definition {
     /// Has the connector check its secrets, its connection and its privileges.
     pub(crate) fn check(&mut self) -> Result<(), ConnectorError> {
         match &mut self.role {
+            Role::Source { holds: Holds::Lines { .. }, topic_settings, .. } if topic_settings.compacts() => {
+                Err(ConnectorError::fatal(
+                    "lines have no keys, which a compacted topic needs; remove `cleanup.policy` from `topic_settings`",
+                ))
+            }
             Role::Source { source, .. } => source.check(&self.name),
             Role::Sink { sink, .. } => sink.check(&self.name),
         }

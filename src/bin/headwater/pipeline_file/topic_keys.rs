@@ -104,6 +104,10 @@ impl TopicSettings {
             .any(|(name, value)| name.starts_with("retention.") || name == "cleanup.policy" && value != "delete")
     }
 
+    pub(super) fn compacts(&self) -> bool {
+        self.0.iter().any(|(name, value)| name == "cleanup.policy" && value.contains("compact"))
+    }
+
     /// Returns whether records are deleted only after they were consumed.
     pub(super) fn needs_consumer(&self) -> bool {
         let mut config = TopicConfig::default();
