@@ -107,8 +107,13 @@ impl Directory {
 }
 
 impl Target for Directory {
-    fn has_file(&self, directory: &str, prefix: &str) -> bool {
-        Disk.list(&self.root.join(directory)).is_ok_and(|names| names.iter().any(|name| name.starts_with(prefix)))
+    fn has_file(&self, directory: &str, prefix: &str) -> Result<bool, ConnectorError> {
+        let path = self.root.join(directory);
+        match Disk.list(&path) {
+            Ok(names) => Ok(names.iter().any(|name| name.starts_with(prefix))),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(false),
+            Err(error) => Err(failed(&path, &error)),
+        }
     }
 
     fn begin(&self, batch: u64) -> Result<(), ConnectorError> {

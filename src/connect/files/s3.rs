@@ -250,9 +250,17 @@ impl S3Client {
             Method::HEAD => (&self.lookups, bucket.head_object(keys, object).sign(SIGNATURE_LIFETIME)),
             _ => (&self.lookups, bucket.get_object(keys, object).sign(SIGNATURE_LIFETIME)),
         };
-        let failed = |reason: &dyn fmt::Display| format!("the request to {} failed: {reason}", bucket.base_url());
         let request = Request::builder().method(method).uri(url.as_str());
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value)).body(body);
+        self.send_signed(client, request)
+    }
+
+    fn send_signed(
+        &self,
+        client: &HttpClient,
+        request: Result<Request<&[u8]>, impl fmt::Display>,
+    ) -> Result<Response<Vec<u8>>, ConnectorError> {
+        let failed = |reason: &dyn fmt::Display| format!("the request to {} failed: {reason}", self.bucket.base_url());
         client.send(request.map_err(|error| ConnectorError::fatal(failed(&error)))?, 0).map_err(|error| match error {
             ConnectorError::Retry { reason, .. } => ConnectorError::retry(failed(&reason)),
             error => ConnectorError::fatal(failed(&error)),
@@ -308,16 +316,21 @@ fn tag(object: &Response<Vec<u8>>) -> Option<(u64, &str)> {
 }
 
 impl Target for S3Client {
-    fn has_file(&self, directory: &str, prefix: &str) -> bool {
-        let Ok(credentials) = self.settings.credentials() else { return false };
+    fn has_file(&self, directory: &str, prefix: &str) -> Result<bool, ConnectorError> {
+        let credentials = self.settings.credentials()?;
         // This is ListObjectsV2. The library's own action needs an XML parser.
         let mut list = self.bucket.get_object(Some(&credentials), "");
         list.query_mut().insert("list-type", "2");
         list.query_mut().insert("prefix", self.key_of(&format!("{directory}/{prefix}")));
-        let Ok(request) = Request::get(list.sign(SIGNATURE_LIFETIME).as_str()).body(&[][..]) else { return false };
-        self.lookups
-            .send(request, 0)
-            .is_ok_and(|response| String::from_utf8_lossy(response.body()).contains("<Contents>"))
+        let response =
+            self.send_signed(&self.lookups, Request::get(list.sign(SIGNATURE_LIFETIME).as_str()).body(&[][..]))?;
+        if response.status().is_success() {
+            return Ok(String::from_utf8_lossy(response.body()).contains("<Contents>"));
+        }
+        match self.refused(&response) {
+            outage @ ConnectorError::Retry { .. } => Err(outage),
+            _ => Ok(false),
+        }
     }
 
     fn publish(&self, file: &Part<'_>, content: &[u8], is_repeat: bool) -> Result<Publication, ConnectorError> {

@@ -40,8 +40,8 @@ pub(super) trait Target: Send + Sync {
     /// Finishes an interrupted `publish` if it can.
     fn recover(&self, file: &Part<'_>) -> Result<Publication, ConnectorError>;
 
-    /// Returns whether `directory` is known to have a file whose name starts with `prefix`.
-    fn has_file(&self, directory: &str, prefix: &str) -> bool;
+    /// Returns whether `directory` has a file whose name starts with `prefix`. It is `false` if the sink may not list files.
+    fn has_file(&self, directory: &str, prefix: &str) -> Result<bool, ConnectorError>;
 
     /// Deletes what is left of a batch, or with `None` of all batches. What it cannot delete stays for the next time.
     fn clean(&self, _batch: Option<u64>) {}

@@ -400,10 +400,13 @@ impl Writer {
             }
             None => {
                 let prefix = format!("{}-{partition:05}-{first:020}-", topic.series);
-                if self.inherited.contains(&topic.series)
-                    && self.compared.insert(at.clone())
-                    && directories(at.0.as_str(), &folders).iter().any(|it| self.target.has_file(it, &prefix))
-                {
+                let mut is_taken = false;
+                if self.inherited.contains(&topic.series) && self.compared.insert(at.clone()) {
+                    for directory in directories(at.0.as_str(), &folders).iter() {
+                        is_taken = is_taken || self.target.has_file(directory, &prefix)?;
+                    }
+                }
+                if is_taken {
                     topic.series = next_series(&topic.series, &self.context);
                     self.context.control.count_gap(format!(
                         "{} has a file {prefix}… that the broker does not know, perhaps because it was restored from a backup; the \
