@@ -1,5 +1,6 @@
 //! Log events, the IDs of documents after a restore, and requests in flight.
 
+use headwater::connect::{ConnectorError, Context, Sink, SinkOffset, SinkRecord};
 use serde_json::{Value, json};
 
 use super::recovery::{contents, elasticsearch};
@@ -59,6 +60,43 @@ fn new_records_after_a_restore_get_new_ids() {
     sink(&restarted).reset(Start::Offset(1)).unwrap();
     run(sink(&restarted));
     assert_eq!((server.requests().len(), index.lock().unwrap().len()), (5, 4), "a restart keeps the IDs");
+}
+
+/// A sink that leaves the state of an HTTP sink of 0.1.3, which is no more than its offsets.
+struct EarlierRelease;
+
+impl Sink for EarlierRelease {
+    fn connector(&self) -> &'static str {
+        "http"
+    }
+
+    fn open(&mut self, _: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
+        Ok(None)
+    }
+
+    fn write(&mut self, _: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
+        Ok(())
+    }
+
+    fn commit(&mut self, _: &[SinkOffset]) -> Result<(), ConnectorError> {
+        Ok(())
+    }
+}
+
+#[test]
+fn only_records_that_an_earlier_release_has_sent_keep_their_ids() {
+    let ((server, index), broker) = (elasticsearch(), broker_with(["{}"]));
+    run(broker.sink("bulk", Start::Earliest, EarlierRelease).topics(["events"]));
+    send(&broker, ["{}".to_owned()]);
+    let sink = || broker.sink("bulk", Start::Earliest, server.sink().body(HttpBody::Elasticsearch)).topics(["events"]);
+    run(sink());
+    sink().reset(Start::Earliest).unwrap();
+    run(sink());
+    let topic = broker.topic("events").open().unwrap().id();
+    let mut ids = Vec::from_iter(index.lock().unwrap().iter().map(|(id, _)| id.clone()));
+    ids.sort();
+    assert_eq!((ids.len(), &ids[0]), (2, &format!("{topic}-0-0")));
+    assert!(ids[1].starts_with(&format!("{topic}-0-1-")), "{ids:?}");
 }
 
 /// F-78: nothing tells a simulated disk from its image. The first start of the image repeats the record that was in flight.
