@@ -51,7 +51,7 @@
 //! | Field | Meaning |
 //! |---|---|
 //! | `begin` | On the `t` that starts a snapshot: a text that distinguishes the table from the others in its topic |
-//! | `request`, `transformed` | With `begin`: the ID of a user's request for the snapshot, and whether the source has transforms |
+//! | `request` | With `begin`: the ID of a user's request for the snapshot |
 //! | `end` | The text of `begin`, on the last event of that snapshot |
 //! | `removed` | The partitions that have left the table, each as a list of conditions. Delete the rows that meet all conditions of one |
 //! | `table` | The database, schema and name of the table that `removed` refers to |
@@ -68,8 +68,8 @@
 //!
 //! # Snapshots in the SQL sinks
 //! A sink loads a snapshot, and the changes among its rows, into a table `headwater_staging_*` beside the target. One
-//! commit then replaces the target's rows, so readers see the old rows or the new ones. This needs room for a second
-//! copy of the table, and the right to create a table. If the target refuses the new rows, it keeps its old ones, the
+//! commit then replaces the target's rows, so readers see the old rows or the new ones. Other writers wait for it.
+//! This needs room for a second copy of the table, and the right to create a table. If the target refuses the new rows, it keeps its old ones, the
 //! status shows the cause, and the sink tries again when the target's definition changes, or after a pause that grows
 //! from 4 seconds to 10 minutes. A table that foreign keys refer to, or that has delete triggers, is
 //! not emptied: the PostgreSQL sink changes only the rows that differ. If a foreign key prevents that too, the sink has to
@@ -94,11 +94,14 @@
 //! but no truncate.
 //!
 //! Only a snapshot that a user has requested erases what others have added to the sink's own table. Any other sets the table aside if
-//! an added column has values other than a constant default, or if the table has more rows than the sink has written. That count
-//! can miss added rows after deletes in the copy, transforms, dead letters, SQLite's `OR REPLACE`, or an upgrade from 0.1.3.
+//! an added column has values other than a constant default, or if it would erase rows that the sink may not have written. For that, the
+//! sink keeps the number of its rows and a checksum of their keys. Arrays, `jsonb` and `money` are not part of it in PostgreSQL. A table
+//! that release 0.1.3 or earlier has copied has no checksum until its next snapshot; `replace_tables` lets that erase any row.
 //!
-//! A sink sets a table aside if other sinks of its broker copy that table's changes to the sink's source. A clone of a database counts
-//! as that database. To copy into one, rename the table to its own schema and name.
+//! A sink sets a table aside if other sinks of its broker copy that table's changes to the sink's source. Across brokers, it does so at
+//! the first change that returns. A change that a sink has written has the header `hw-lineage` when it is captured again, with a hash of
+//! each of its last 32 tables. In PostgreSQL that needs version 14, and a source whose slot, publication or `application_name` starts
+//! with `headwater`. A clone of a database counts as that database. To copy into one, rename the table to its own schema and name.
 //!
 //! Dropping a sink releases its tables, because an application may have switched to them. A PostgreSQL sink with
 //! `schema_from` also releases them if others have written rows while it was stopped. No sink writes to a released

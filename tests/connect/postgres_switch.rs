@@ -230,6 +230,24 @@ fn switch_is_remembered_without_an_orderly_stop() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn late_change_does_not_hide_a_switch() {
+    let rig = Rig::new("CREATE TABLE t (id int PRIMARY KEY, v text)");
+    let sink = rig.start(rig.sink());
+    let deliver = |statement: &str| {
+        rig.write(&[statement]);
+        rig.source.wait_until_caught_up(LONG).unwrap();
+        until_ready(&sink);
+    };
+    ["INSERT INTO t VALUES (1, 'gone')", "TRUNCATE t", "INSERT INTO t VALUES (2, 'old')"].into_iter().for_each(deliver);
+    rig.copy("UPDATE t SET v = 'live'");
+    deliver("INSERT INTO t VALUES (3, 'late')");
+    rig.write(&["TRUNCATE t"]);
+    until_problem(&sink, &["may have switched"]);
+    assert_eq!(rig.copy("SELECT string_agg(v, ' ' ORDER BY id) FROM t"), "live late");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn migrations_reach_the_target() {
     let rig = Rig::new(SHOP);
     let sink = rig.start(rig.sink());

@@ -606,3 +606,17 @@ fn stuck_pipeline_gets_the_whole_timeout_only_once() {
     assert!(found.values().all(|it| it.verdict == Verdict::Undecided), "{found:?}");
     assert!(waits.try_iter().filter(|wait| *wait > Duration::from_secs(3)).count() <= 1);
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn postgres_column_that_is_excluded_under_a_former_name_is_not_missing() {
+    let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
+    let source = Database::create(&server, "shop");
+    source.sql("CREATE TABLE t (id int PRIMARY KEY, card text); INSERT INTO t VALUES (1, 's')");
+    let copying = Copying::start(PostgresSource::new(source.config()).tables(["public.*"]).exclude_columns(["t.card"]));
+    let (_sink, mut verifier) = copying.to(Database::Sqlite(&dir, "copy"));
+    for migration in ["SELECT", "ALTER TABLE t RENAME card TO pan", "ALTER TABLE t RENAME TO u"] {
+        source.sql(migration);
+        assert_eq!(assert_equal(&mut verifier).len(), 1);
+    }
+}

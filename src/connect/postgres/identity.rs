@@ -3,6 +3,12 @@
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 
+/// The prefix of the message with which a sink tells a source the [lineage](crate::connect::sql::cycle) of a table's next changes.
+/// Its content is the table's OID, a space and the lineage.
+pub(super) const LINEAGE_PREFIX: &str = "headwater.lineage";
+/// The first version whose `pgoutput` can send messages.
+pub(super) const MESSAGES_VERSION: u32 = 14;
+
 /// Returns the identity, with an unsigned system identifier.
 pub(super) const ORIGIN: &str = "SELECT format('postgresql:%s:%s', mod(system_identifier + 18446744073709551616, 18446744073709551616), oid) \
                                  FROM pg_control_system(), pg_database WHERE datname = current_database()";

@@ -47,7 +47,7 @@ impl Broker {
                     lag += at.lag()?.0;
                     Ok(())
                 })?;
-                stored.lag = Some(lag);
+                stored.lag = Some(lag).filter(|lag| *lag > 0 || state != PipelineState::Failed);
             }
             all.push(running.iter().find(|status| status.name == name).cloned().unwrap_or(stored));
         }

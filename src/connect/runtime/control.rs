@@ -69,8 +69,8 @@ struct State {
     snapshot_requests: Vec<SnapshotRequest>,
     /// The tables of which a user has requested snapshots since the source was last idle, oldest first, each with a random ID.
     requested_by_user: Vec<(String, u32)>,
-    /// Whether a source has transforms.
-    has_transforms: bool,
+    /// The keys of all tables that a database source has selected in this session, once it has looked.
+    seen_tables: Option<SortedSet<u32>>,
     /// The reason for each table whose latest request the source has refused.
     snapshot_refusals: SortedMap<String, String>,
     /// Whether the last known size of the retained data was above the threshold.
@@ -125,7 +125,7 @@ impl Control {
             problems: SortedMap::new(),
             snapshot_requests: Vec::new(),
             requested_by_user: Vec::new(),
-            has_transforms: false,
+            seen_tables: None,
             snapshot_refusals: SortedMap::new(),
             retains_too_much: false,
             silent_until: None,
@@ -219,13 +219,21 @@ impl Control {
         }
     }
 
-    pub(in crate::connect) fn set_has_transforms(&self, has_transforms: bool) {
-        self.state.lock().has_transforms = has_transforms;
+    pub(in crate::connect) fn forget_tables(&self) {
+        self.state.lock().seen_tables = None;
+    }
+
+    /// Notes all tables that a source selects at present, by their keys. Call it before their events are emitted.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(in crate::connect) fn note_tables(&self, keys: impl Iterator<Item = u32>) {
+        self.state.lock().seen_tables.get_or_insert_default().extend(keys);
     }
 
     #[cfg(any(feature = "postgres", feature = "sqlite"))]
-    pub(in crate::connect) fn has_transforms(&self) -> bool {
-        self.state.lock().has_transforms
+    pub(in crate::connect) fn has_never_seen_table(&self, key: u32) -> bool {
+        let state = self.state.lock();
+        state.status.state == PipelineState::Running
+            && state.seen_tables.as_ref().is_some_and(|seen| !seen.contains(&key))
     }
 
     /// Returns the reason why the source has refused the latest request for a snapshot of `table`.
@@ -555,7 +563,8 @@ impl ReportsStatus for Control {
             let lags = delivered.iter().flat_map(|(topic, committed)| {
                 (0..topic.partition_count()).filter_map(move |id| lag(topic, id, committed.get(&id)))
             });
-            status.lag = Some(lags.sum());
+            // A sink that has failed cannot confirm that its target has all records.
+            status.lag = Some(lags.sum()).filter(|lag| *lag > 0 || status.state != PipelineState::Failed);
         }
         status
     }

@@ -73,6 +73,12 @@ impl Columns {
         (&self.key, &self.columns, &self.affinities) == (&other.key, &other.columns, &other.affinities)
     }
 
+    /// Returns the names of the columns that tell rows apart: the key, or all if there is none.
+    pub(crate) fn identity(&self) -> impl Iterator<Item = &str> {
+        let all = if self.key.is_empty() { &self.columns[..] } else { &[] };
+        self.key.iter().chain(all.iter().map(|(name, _)| name)).map(String::as_str)
+    }
+
     /// Returns the names of the columns that `other` lacks.
     pub(super) fn names_not_in(&self, other: &Self) -> impl Iterator<Item = &str> {
         self.columns.iter().map(|(name, _)| name.as_str()).filter(|name| other.type_of(name).is_none())

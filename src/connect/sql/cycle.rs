@@ -1,10 +1,15 @@
-//! Keeps the sinks of one broker from copying changes back to the table that they came from.
+//! Keeps sinks from copying changes back to the table that they came from.
 //!
-//! Each sink registers a copy before it applies the first event. A change passes all other copies of a cycle before it returns, so
-//! the sink that is refused is the one that would overwrite the application's table.
+//! Each sink registers a copy with its broker before it applies the first event. A change passes all other copies of a cycle before it
+//! returns, so the sink that is refused is the one that would overwrite the application's table.
+//!
+//! A cycle through several brokers shows in a change's *lineage*: the hashes of the tables that it has been copied from. A sink passes
+//! that to the sources that capture its target, through the database, and they put it in a header.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
+
+use siphasher::sip::SipHasher13;
 
 use crate::connect::runtime::control::Control;
 use crate::connect::runtime::error::ConnectorError;
@@ -13,9 +18,15 @@ use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::sql::entry::Entry;
 use crate::connect::sql::event::{ChangeEvent, Op};
 use crate::connect::sql::naming::SourceTable;
-use crate::connect::sql::registry::Registry;
+use crate::connect::sql::notice::Notice;
+use crate::connect::sql::registry::{Registry, Route};
 use crate::connect::sql::store::Store;
 use crate::platform::sync::plain::Mutex;
+
+/// The header with a change's lineage, separated by commas.
+pub(crate) const LINEAGE_HEADER: &str = "hw-lineage";
+/// The most tables in a lineage, and so in a cycle that is found.
+const LINEAGE_MAX: usize = 32;
 
 /// The origin of a database, and the quoted name of a table in it.
 type Place = (String, String);
@@ -57,7 +68,57 @@ fn normalized((origin, table): Place) -> Place {
     (origin, table)
 }
 
+fn hash_of(place: Place) -> u64 {
+    let (origin, table) = normalized(place);
+    SipHasher13::new().hash(format!("{origin} {table}").as_bytes())
+}
+
+fn parse_lineage(header: &[u8]) -> impl Iterator<Item = u64> {
+    str::from_utf8(header).unwrap_or_default().split(',').filter_map(|hash| u64::from_str_radix(hash, 16).ok())
+}
+
+/// Tells the sources of a route's target where its next changes come from. `header` has their lineage so far.
+pub(super) fn pass_lineage<S: Store>(
+    store: &mut S,
+    route: &mut Route<S::Table>,
+    header: &[u8],
+) -> Result<(), ConnectorError> {
+    route.passed_lineage = Some(header.into());
+    let Entry { target, state, .. } = &route.entry;
+    let Some(origin) = state.origin.clone() else { return Ok(()) };
+    let hashes = [hash_of((origin, state.source_table.clone()))].into_iter().chain(parse_lineage(header));
+    store.pass_lineage(target, Vec::from_iter(hashes.take(LINEAGE_MAX).map(|hash| format!("{hash:016x}"))).join(","))
+}
+
 impl Registry {
+    /// Returns whether an event has come from its own target, and sets the table aside if so. A snapshot has no lineage, so only one
+    /// that a user has requested ends that.
+    pub(super) fn is_echo(
+        &self,
+        store: &mut impl Store,
+        source: &SourceTable,
+        Entry { target, state, .. }: &mut Entry,
+        (record, event): (&SinkRecord<'_>, &ChangeEvent<'_>),
+        snapshot: Option<&Notice>,
+    ) -> Result<bool, ConnectorError> {
+        state.is_cyclic &= state.skip.is_some() && snapshot.is_none_or(|snapshot| snapshot.request.is_none());
+        let mut has_returned = false;
+        if let Some(header) = record.header(LINEAGE_HEADER).filter(|_| !self.renames.keeps_name(source)) {
+            let from = state.origin.clone().map(|origin| hash_of((origin, state.source_table.clone())));
+            // A clone has the origin of its original. A sink that cannot tell its own notices a change's second round.
+            let to = store.as_source(target)?.map_or(from, |to| Some(hash_of(to)).filter(|to| Some(*to) != from));
+            has_returned = parse_lineage(header).any(|hash| Some(hash) == to);
+        }
+        if has_returned && !std::mem::replace(&mut state.is_cyclic, true) {
+            let reason = format!(
+                "the table {target} is set aside, because its own changes have come back to it through other pipelines, and would \
+                 undo newer ones; drop one of the sinks, and request a snapshot for the other"
+            );
+            state.refuse_from(&record.position(), reason);
+        }
+        Ok(has_returned || state.is_cyclic && event.op == Op::Truncate)
+    }
+
     /// Registers the copy that `entry` describes. Returns `false` and sets the table aside if that would close a cycle.
     pub(super) fn register_copy(
         &self,

@@ -11,6 +11,7 @@ use crate::connect::sql::columns::Columns;
 use crate::connect::sql::key_types::KeyTypes;
 use crate::connect::sql::naming::SourceTable;
 use crate::connect::sql::table_state::TableState;
+use crate::connect::sql::tally::Tally;
 
 /// The `target`, `source` and `columns` of a row of `headwater_tables`, with an empty string for NULL.
 pub(crate) type StoredEntry = [String; 3];
@@ -66,20 +67,18 @@ pub(crate) struct State {
     pub(super) is_gone: bool,
     /// The snapshot that is being loaded beside the table, and gets its changes.
     pub(super) load: Option<Load>,
-    /// The most rows that the table can have without someone else's, if that is known.
-    pub(super) row_count: Option<u64>,
-    /// The rows that others had added when the count stopped being exact. The sink counts the table again when it is idle.
-    pub(super) added_rows: Option<u64>,
+    /// The rows that the sink has written and not deleted, if they are known.
+    pub(super) tally: Option<Tally>,
     /// The IDs of the last requests for which a snapshot has replaced the table's rows.
     pub(super) answered_requests: Vec<u32>,
-    /// Whether the table has had a whole snapshot since it was last emptied, so that a snapshot's row is a repeat.
-    pub(super) has_all_rows: bool,
-    /// Whether a transform may leave out rows, so that the events do not tell their number.
-    pub(super) is_transformed: bool,
+    /// Whether the table is set aside because one of its own changes has come back.
+    pub(super) is_cyclic: bool,
     /// The sink with which this one would form a cycle.
     pub(super) cycle_with: Option<String>,
     /// The table's state in a source on the same broker, if that has set it aside or lacks changes.
     pub(super) at_source: Option<TableState>,
+    /// The present names of the columns that such a source excludes.
+    pub(crate) excluded: Vec<String>,
 
     /// Whether the last `t` came after a replay of dead letters, and so began the snapshot that took their place.
     pub(super) follows_replay: bool,
@@ -223,8 +222,8 @@ impl Entry {
     }
 
     /// Returns the entry without what changes with every commit.
-    pub(crate) fn without_row_count(self) -> Self {
-        Self { state: State { row_count: None, ..self.state }, stored: String::new(), ..self }
+    pub(crate) fn without_tally(self) -> Self {
+        Self { state: State { tally: None, ..self.state }, stored: String::new(), ..self }
     }
 
     /// Returns the names of the key columns, if they are known: those of the header, or else of the records' keys.
@@ -339,7 +338,7 @@ impl State {
             id.is_none_or(|id| id != known && is_same_database(id))
         });
         if is_dropped {
-            self.row_count = None;
+            self.tally = None;
             (self.table_id, self.is_created, self.gap, self.is_requested) = (None, false, Some(Gap::Dropped), false);
         } else if has_changed {
             self.table_id = id.map(String::from);

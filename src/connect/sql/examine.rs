@@ -53,12 +53,12 @@ impl Registry {
             let rename = columns.as_ref().and_then(|columns| columns.renamed_from.clone());
             entry.state.last_rename = rename.map(|(.., id)| id).or(entry.state.last_rename.take());
             let snapshot = notice.filter(|notice| notice.begin.is_some());
-            entry.state.is_transformed |= record.transformed.is_some() || snapshot.is_some_and(|it| it.transformed);
             if let Some(reason) = route.name_refusal.clone() {
                 entry.state.refuse_from(&record.position(), reason);
             } else if self.follow_partition(&mut entry.state, record, event)?
                 && self.may_write(store, route, &mut entry, record, event)?
                 && self.register_copy(store, &route.source, &mut entry, (record, event))?
+                && !self.is_echo(store, &route.source, &mut entry, (record, event), snapshot)?
                 && !self.follow_load(store, route, &mut entry, (record, event), columns.as_ref(), snapshot)?
             {
                 self.follow(store, route, &mut entry, record, event, columns)?;
@@ -270,7 +270,6 @@ impl Registry {
             let pipeline = self.pipeline.clone();
             self.update(store, route, |state| {
                 state.gap.take_if(|gap| *gap == Gap::Rejected);
-                state.row_count = None;
                 if state.replayed_by.replace(pipeline).is_none() {
                     // If the snapshot's rows become dead letters too, a request for each replay would never end.
                     state.is_requested = !is_first || event.is_snapshot_row && state.follows_replay;

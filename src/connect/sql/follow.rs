@@ -3,7 +3,7 @@
 use crate::common::sorted::SortedSet;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::sink::SinkRecord;
-use crate::connect::sql::additions::overwritten_column;
+use crate::connect::sql::additions::{foreign_changes, overwritten_column, renew_tally};
 use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
 use crate::connect::sql::entry::Entry;
 use crate::connect::sql::event::{ChangeEvent, Op};
@@ -12,6 +12,7 @@ use crate::connect::sql::registry::{Registry, Route, step};
 use crate::connect::sql::reshape::{adopt, alter, needs_rebuild, obstacle, rebuild, rename_columns};
 use crate::connect::sql::row::Row;
 use crate::connect::sql::store::{Problem, Store};
+use crate::connect::sql::tally::Tally;
 
 impl Registry {
     /// Applies a `t`, and makes the table follow a header. If it cannot, it skips the events until a snapshot, or fails.
@@ -31,8 +32,7 @@ impl Registry {
                 store.truncate(&route.table, sets_aside.then_some(&at))?;
             }
             self.restart(store, &route.source, entry, record, event)?;
-            entry.state.row_count = entry.state.is_countable().then_some(0);
-            (entry.state.has_all_rows, entry.state.added_rows) = (false, None);
+            entry.state.tally = Some(Tally::ZERO);
         } else if !columns.as_ref().is_some_and(|columns| columns.stale) {
             // The operator has reset the sink to the event that could not be applied, or to an earlier one.
             state
@@ -126,6 +126,9 @@ impl Registry {
             self.set_inheritance(store, entry, false)?;
         }
         let table = &mut route.table;
+        let changes_identity =
+            exists && !is_truncation && entry.columns.as_ref().is_none_or(|old| !old.identity().eq(new.identity()));
+        let foreign = if changes_identity { foreign_changes(store, table, entry)? } else { None };
         let result = match (exists, fill) {
             (false, _) => store.extend(table, &new, &[]),
             (true, None) => rebuild(store, table, entry, &new),
@@ -134,6 +137,9 @@ impl Registry {
         if result.is_ok() {
             adopt::<S>(table, entry, new);
             entry.state.parents = parents;
+            if changes_identity {
+                renew_tally(store, table, entry, foreign)?;
+            }
             if !exists {
                 (entry.state.is_created, entry.state.is_guessed) = (true, false);
             }

@@ -6,7 +6,7 @@
 
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::sink::SinkRecord;
-use crate::connect::sql::additions::endangered;
+use crate::connect::sql::additions::renew_tally;
 use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
 use crate::connect::sql::entry::{Entry, Gap, Load, State};
 use crate::connect::sql::event::{ChangeEvent, Op};
@@ -16,6 +16,7 @@ use crate::connect::sql::registry::{Registry, Route, step};
 use crate::connect::sql::reshape::{alter, needs_rebuild, obstacle, rebuild, rename_columns, widen};
 use crate::connect::sql::store::{Problem, Staging, Store};
 use crate::connect::sql::table_state::TableState;
+use crate::connect::sql::tally::Tally;
 
 impl Registry {
     /// Begins a load at a `t` that announces `snapshot`, or makes the load that is under way follow an event. Returns `false`
@@ -193,7 +194,7 @@ impl Registry {
             return Err(refusal(&entry.target, &route.source, entry.state.ownership).into());
         }
         if !entry.state.answer(load.request)
-            && let Some(cause) = endangered(store, &route.table, entry, &load.columns)?
+            && let Some(cause) = self.endangered(store, route, entry, &load.columns)?
         {
             return Err(cause.into());
         }
@@ -214,9 +215,7 @@ impl Registry {
         }
         route.staging = store.staging(&route.table);
         entry.state.gap.take_if(|gap| *gap == Gap::Dropped);
-        entry.state.row_count = if entry.state.is_countable() { store.count_rows(&entry.target)? } else { None };
-        (entry.state.has_all_rows, entry.state.added_rows) = (true, None);
-        Ok(())
+        Ok(renew_tally(store, &route.table, entry, Some(Tally::ZERO))?)
     }
 }
 

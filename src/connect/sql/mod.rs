@@ -14,6 +14,7 @@ pub(crate) mod naming;
 pub(crate) mod notice;
 pub(crate) mod table_state;
 mod key_types;
+pub(crate) mod tally;
 pub(crate) mod entry;
 pub(crate) mod store;
 mod reshape;

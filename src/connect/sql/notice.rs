@@ -2,8 +2,6 @@
 //!
 //! It is a header of an ordinary event, and no record of its own, so that other consumers need not know it.
 
-use std::ops::Not;
-
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -22,9 +20,6 @@ pub(crate) struct Notice {
     /// The ID of a user's request for that snapshot. It lets a sink erase what others have added to the copy, once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) request: Option<u32>,
-    /// Whether the source has transforms, so that a change may concern a row that it has left out.
-    #[serde(skip_serializing_if = "Not::not")]
-    pub(crate) transformed: bool,
     /// The text of `begin`, on the last event of that snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) end: Option<String>,
@@ -56,7 +51,7 @@ impl Notice {
     /// Returns the notice that begins a snapshot. `is_meant` returns whether a request for a snapshot includes the table.
     pub(crate) fn begin(id: impl Into<String>, context: &Context, is_meant: impl Fn(&str) -> bool) -> Self {
         let request = context.control.request_by_user(is_meant);
-        Self { begin: Some(id.into()), request, transformed: context.control.has_transforms(), ..Self::default() }
+        Self { begin: Some(id.into()), request, ..Self::default() }
     }
 
     pub(crate) fn end(id: impl Into<String>) -> Self {

@@ -10,6 +10,7 @@ use crate::connect::sql::event::{ChangeEvent, Op};
 use crate::connect::sql::naming::{SourceTable, rename_key};
 use crate::connect::sql::registry::{Registry, Route};
 use crate::connect::sql::store::{Problem, Store};
+use crate::connect::sql::tally::Tally;
 
 /// Compares the `id` of the table that exists now with the known one. A table that the sink has not seen is foreign.
 pub(crate) fn note_table(Entry { state, .. }: &mut Entry, id: Option<String>) {
@@ -17,6 +18,8 @@ pub(crate) fn note_table(Entry { state, .. }: &mut Entry, id: Option<String>) {
     if state.table_id.is_none() {
         (state.record_key, state.former_columns) = Default::default();
         state.ownership = if id.is_some() { Ownership::Foreign } else { Ownership::Own };
+        state.tally = id.is_none().then_some(Tally::ZERO);
+        state.is_cyclic = false;
         state.table_id = id;
     }
 }
@@ -75,11 +78,13 @@ impl Registry {
     ) -> Result<bool, ConnectorError> {
         if state.ownership != Ownership::Own {
             let is_given = state.ownership == Ownership::Foreign && self.replaced.has(&route.source);
-            if !is_given && store.has_rows(&route.table)? {
+            let has_rows = store.has_rows(&route.table)?;
+            if has_rows && !is_given {
                 return Ok(false);
             }
             (state.ownership, state.table_id) = (Ownership::Own, store.identify(target)?);
-            state.row_count = None;
+            state.tally = (!has_rows).then_some(Tally::ZERO);
+            state.is_cyclic = false;
             if let Some(skip) = &mut state.skip {
                 (skip.reason, skip.refused_by) = ("it has missed its snapshot".into(), None);
                 state.is_requested = false;

@@ -26,6 +26,10 @@ pub(super) struct Route<T> {
     pub(super) name_refusal: Option<String>,
     /// The last header, which the table may not have followed.
     pub(super) header: Vec<u8>,
+    /// The [lineage](crate::connect::sql::cycle) of the last event that was examined.
+    pub(super) lineage: Vec<u8>,
+    /// The lineage that the open transaction has passed on.
+    pub(super) passed_lineage: Option<Vec<u8>>,
     /// The topic of the last event.
     pub(super) topic: Option<TopicId>,
     /// Whether the last event was a dead letter.
@@ -46,7 +50,20 @@ impl<T> Route<T> {
         let table = store.table(&source, renamed)?;
         let (entry, staging) = (Entry { target, source: S::label(&source), ..Entry::default() }, store.staging(&table));
         let (header, topic, is_replay, handling, on_failure) = Default::default();
-        Ok(Self { source, table, staging, entry, name_refusal, header, topic, is_replay, handling, on_failure })
+        Ok(Self {
+            source,
+            table,
+            staging,
+            entry,
+            name_refusal,
+            header,
+            lineage: Vec::new(),
+            passed_lineage: None,
+            topic,
+            is_replay,
+            handling,
+            on_failure,
+        })
     }
 
     /// Returns the table that gets the changes.
@@ -192,10 +209,7 @@ impl Registry {
             let is_rejected = last.get(source).is_some_and(|position| !state.is_truncated_since(position));
             is_rejected && state.pipeline == pipeline && state.origin.is_some() && state.gap().is_none()
         };
-        self.update_all(store, is_affected, |state| {
-            state.gap = Some(Gap::Rejected);
-            state.row_count = None;
-        })
+        self.update_all(store, is_affected, |state| state.gap = Some(Gap::Rejected))
     }
 
     /// Returns whether a table's trouble should set it aside. With no other table to hold up, stopping at the event is better,
@@ -223,11 +237,7 @@ impl Registry {
             return Ok(());
         }
         self.update(store, route, |state| match is_lasting && !state.is_stale {
-            true => {
-                // This may be a truncation, after which the count was 0.
-                state.row_count = state.row_count.filter(|_| state.load.is_some());
-                state.refuse_from(at, reason);
-            }
+            true => state.refuse_from(at, reason),
             false => state.skip_from(at, reason),
         })
     }
@@ -275,7 +285,9 @@ impl Registry {
         let may_lack_row = source.is_some_and(|source| source.copying)
             || matches!(entry.state.gap(), Some(Gap::NoSnapshot | Gap::Dropped));
         let on_failure = *on_failure;
-        let result = match store.apply(table, &Change { record, event, key, source, may_lack_row, on_failure }) {
+        let tallied = source.filter(|_| entry.state.load.is_none() && entry.state.tally.is_some());
+        let result = match store.apply(table, &Change { record, event, key, source, may_lack_row, on_failure, tallied })
+        {
             Err(Problem::BadRecord(reason)) if on_failure.row => {
                 return Ok(self.skip(store, route, &record.position(), reason, event.is_snapshot_row)?);
             }

@@ -24,6 +24,9 @@ const ALL_TABLES: &str = "*";
 /// A source pipeline, and the table of which it should take a snapshot.
 type Request = (String, String);
 
+/// The state of a table in its source, and the names of its excluded columns.
+type AtSource = (TableState, Vec<String>);
+
 /// A topic of which the sink has left out records. They may have had tables of which no other event is left.
 #[derive(Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 struct LateTopic {
@@ -177,13 +180,20 @@ impl Repairs {
     }
 
     /// Returns the state that the source of each of `entries` has noted, if it writes the table's topic on this broker.
-    pub(super) fn source_states(&self, entries: &[&Entry]) -> Result<Vec<Option<TableState>>, ConnectorError> {
+    pub(super) fn source_states(&self, entries: &[&Entry]) -> Result<Vec<Option<AtSource>>, ConnectorError> {
         let notes = |row: StoredPipeline| row.source.after.checkpoint.map(|it| (SourceNotes::split(&it).0, row.topics));
         let notes =
             SortedMap::from_iter(self.sources()?.into_iter().filter_map(|(name, row)| Some((name, notes(row)?))));
         let state_of = |Entry { state, .. }: &&Entry| {
             let (notes, topics) = notes.get(&state.source_pipeline)?;
-            topics.contains_key(&state.topic).then(|| notes.get(table_key(&state.source_table)).clone())
+            topics.get(&state.topic)?;
+            let key = table_key(&state.source_table);
+            // A reset or a restore makes a source forget its notes.
+            let running = find_running(self.context.ownership.broker(), &state.source_pipeline);
+            let is_unknown = running.is_some_and(|source| source.has_never_seen_table(key));
+            let columns = notes.exclusions.entries.values().flat_map(|trail| &trail.columns);
+            let excluded = columns.filter(|column| column.table == key).map(|column| column.name.clone());
+            Some((if is_unknown { TableState::Gone } else { notes.get(key).clone() }, excluded.collect()))
         };
         Ok(entries.iter().map(state_of).collect())
     }
@@ -314,7 +324,7 @@ fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
         if target.contains(UNNAMED_PREFIX) {
             return Some(format!("the sink does not copy {source}: {reason}; then request a new snapshot of it"));
         }
-        if state.ownership != Ownership::Own || state.cycle_with.is_some() {
+        if state.ownership != Ownership::Own || state.cycle_with.is_some() || state.is_cyclic {
             return Some(reason.clone());
         }
         let remedy = match refused_by {

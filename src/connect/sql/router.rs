@@ -4,7 +4,7 @@
 //! table's [`Entry`] from the target, and write it back in the transaction of the rows. The caches do not survive a
 //! rollback: a sink drops its router after any error other than a bad record.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::common::config::Start;
@@ -14,8 +14,9 @@ use crate::connect::runtime::dead_letter::ERROR_HEADER;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::{SinkOffset, TABLE_HEADER};
 use crate::connect::runtime::sink::SinkRecord;
-use crate::connect::sql::additions::{Census, RowChanges};
+use crate::connect::sql::additions::{foreign_changes, renew_tally};
 use crate::connect::sql::columns::COLUMNS_HEADER;
+use crate::connect::sql::cycle::{LINEAGE_HEADER, pass_lineage};
 use crate::connect::sql::entry::{Entry, Gap, Ownership};
 use crate::connect::sql::event::{ChangeEvent, Op};
 use crate::connect::sql::naming::{Renames, Replaced, SourceTable};
@@ -26,7 +27,8 @@ use crate::connect::sql::repair::Repairs;
 use crate::connect::sql::store::{Problem, Refusal, Store};
 use crate::connect::sql::swap_retry::SwapRetries;
 use crate::connect::sql::table_state::TableState;
-use crate::platform::time::Stopwatch;
+use crate::connect::sql::tally::Tally;
+use crate::platform::time::{Deadline, Stopwatch};
 
 /// The most loads that one commit ends. Each takes several places in the server's lock table.
 const LOADS_PER_COMMIT: usize = 128;
@@ -39,9 +41,7 @@ pub(crate) struct Router<S: Store> {
     /// The position after the last record.
     next: Option<(TopicId, PartitionId, Offset)>,
     registry: Registry,
-    /// What the stored counts of rows lack, by the route's index.
-    row_changes: BTreeMap<usize, RowChanges>,
-    census: Census,
+    next_switch_search: Option<Deadline>,
     swap_retries: SwapRetries,
 }
 
@@ -76,8 +76,6 @@ impl<S: Store> Router<S> {
             entry.state.open_gap(gap);
             registry.save(store, &mut entry)?;
         }
-        let mut census = Census::default();
-        census.repeated.extend(jumps.back.iter().cloned());
         // Up to release 0.1.3, the SQLite source spread its events by key, and the sink noted no partition.
         let was_spread = |Entry { state, .. }: &&Entry| {
             state.pipeline == registry.pipeline
@@ -100,8 +98,7 @@ impl<S: Store> Router<S> {
             last_route: 0,
             next: None,
             registry,
-            row_changes: BTreeMap::new(),
-            census,
+            next_switch_search: None,
             swap_retries: SwapRetries::default(),
         })
     }
@@ -115,15 +112,17 @@ impl<S: Store> Router<S> {
     /// Applies or skips the change event in `record`.
     pub(crate) fn write(&mut self, store: &mut S, record: &SinkRecord<'_>) -> Result<(), Problem> {
         let (mut header, mut notice, mut is_replay) = (None, None, false);
+        let mut lineage: &[u8] = &[];
         for found in record.headers() {
+            lineage = if found.name == LINEAGE_HEADER { found.value.unwrap_or_default() } else { lineage };
             header = if found.name == COLUMNS_HEADER { found.value } else { header };
             notice = if found.name == TABLE_HEADER { found.value } else { notice };
             is_replay |= found.name == ERROR_HEADER;
         }
-        let Some(notice) = notice else { return self.write_event(store, record, (header, is_replay), None) };
+        let Some(notice) = notice else { return self.write_event(store, record, (header, lineage, is_replay), None) };
         let notice = Notice::parse(notice)?;
         // A bad record that is passed over still ends its snapshot.
-        match self.write_event(store, record, (header, is_replay), Some(&notice)) {
+        match self.write_event(store, record, (header, lineage, is_replay), Some(&notice)) {
             failed @ Err(Problem::Failed(_)) => failed,
             result => self.follow_notice(store, record, notice).and(result),
         }
@@ -134,7 +133,7 @@ impl<S: Store> Router<S> {
         &mut self,
         store: &mut S,
         record: &SinkRecord<'_>,
-        (header, is_replay): (Option<&[u8]>, bool),
+        (header, lineage, is_replay): (Option<&[u8]>, &[u8], bool),
         notice: Option<&Notice>,
     ) -> Result<(), Problem> {
         let position = (record.topic_id(), record.partition(), record.offset());
@@ -147,6 +146,7 @@ impl<S: Store> Router<S> {
         let route = &self.routes[index];
         let is_like_last = (route.is_replay, route.topic) == (is_replay, Some(record.topic_id()))
             && header.is_none_or(|header| header == route.header)
+            && (lineage.is_empty() || lineage == route.lineage)
             && (is_replay || route.entry.state.is_spread || !route.entry.state.is_stray(record.partition()));
         // Before a row creates its table, the sink looks again whether a user has done so.
         let is_known = |handling: &Handling| match event.op {
@@ -159,11 +159,15 @@ impl<S: Store> Router<S> {
             None => {
                 self.settle(store)?;
                 let is_emptied = event.op == Op::Truncate && notice.is_none_or(|notice| notice.begin.is_none());
-                if is_emptied && store.expects_switch() && self.registry.release_if_switched(store, &mut self.census)? {
+                if is_emptied
+                    && store.expects_switch()
+                    && self.registry.release_if_switched(store, &mut self.next_switch_search)?
+                {
                     self.routes.iter_mut().for_each(|route| route.handling = None);
                 }
                 let route = &mut self.routes[index];
                 (route.is_replay, route.topic, route.handling) = (is_replay, Some(record.topic_id()), None);
+                route.lineage = lineage.into();
                 let last_rename = route.entry.state.last_rename.clone();
                 let handling = self.registry.examine(store, route, record, &event, notice)?;
                 if route.entry.state.last_rename != last_rename {
@@ -184,11 +188,11 @@ impl<S: Store> Router<S> {
         }
         // The row that tells of a removed partition is a repeat.
         let is_repeat = event.is_snapshot_row && notice.is_some_and(|notice| !notice.removed.is_empty());
+        if handling != Handling::Skip && route.passed_lineage.as_deref() != Some(lineage) {
+            pass_lineage(store, route, lineage)?;
+        }
         match handling {
             Handling::Apply if event.op != Op::Truncate && !is_repeat => {
-                if route.entry.state.row_count.is_some() && route.entry.state.load.is_none() {
-                    self.row_changes.entry(index).or_default().count(&route.entry, &event);
-                }
                 self.registry.apply(store, route, record, &event)
             }
             Handling::Apply | Handling::Skip => Ok(()),
@@ -241,7 +245,6 @@ impl<S: Store> Router<S> {
         let Self { routes, registry, .. } = self;
         let route = &mut routes[index];
         let is_applied = |it: &&Entry| is_fed(it) && it.source == route.entry.source && it.state.skip.is_none();
-        registry.note_added_rows(store, |it| it.target == route.entry.target && is_applied(&it))?;
         let Some(mut entry) = registry.entries.get(&route.entry.target).filter(is_applied).cloned() else {
             return Ok(());
         };
@@ -254,12 +257,20 @@ impl<S: Store> Router<S> {
             };
             store.reload(table)?;
             store.describe(table, columns)?;
-            notice.removed.iter().try_for_each(|conditions| store.delete_rows(table, conditions))
+            let is_tallied = entry.state.load.is_none();
+            let foreign = if is_tallied { foreign_changes(store, table, entry)? } else { None };
+            notice.removed.iter().try_for_each(|conditions| store.delete_rows(table, conditions))?;
+            if is_tallied {
+                renew_tally(store, table, entry, foreign)?;
+            }
+            Ok(())
         };
         if let Some(cause) = step(store, &registry.renames, route, &mut entry, delete)? {
             let reason = format!("a partition has left the source, and its rows cannot be deleted: {cause}");
             route.entry = entry;
             registry.skip(store, route, &record.position(), reason, false)?;
+        } else {
+            registry.save(store, &mut entry)?;
         }
         route.handling = None;
         Ok(())
@@ -277,7 +288,7 @@ impl<S: Store> Router<S> {
 
     /// Returns whether a [`flush`](Self::flush) has work although no record has arrived.
     pub(crate) fn wants_commit(&self) -> bool {
-        self.due_loads().next().is_some() || !self.census.due.is_empty()
+        self.due_loads().next().is_some()
     }
 
     fn end_loads(&mut self, store: &mut S) -> Result<(), Problem> {
@@ -295,6 +306,7 @@ impl<S: Store> Router<S> {
                     continue;
                 }
             }
+            pass_lineage(store, route, &[])?;
             let timer = Stopwatch::start();
             self.registry.end_load(store, route)?;
             match route.entry.state.load {
@@ -305,21 +317,21 @@ impl<S: Store> Router<S> {
         Ok(())
     }
 
-    /// Skips the events of the tables that have refused a change, and stores the counts of rows.
+    /// Skips the events of the tables that have refused a change, and stores the tallies.
     fn settle(&mut self, store: &mut S) -> Result<(), ConnectorError> {
+        self.registry.store_tallies(store, &mut self.routes)?;
         for Refusal { target, position, reason, is_lasting } in store.take_refusals()? {
             if let Some(route) =
                 self.routes.iter_mut().find(|route| route.entry.target == target || route.staging.1 == target)
             {
                 self.registry.skip(store, route, &position, reason, is_lasting)?;
+                let state = &route.entry.state;
+                if state.load.is_none() && state.truncated_at == Some((position.partition, position.offset)) {
+                    // The truncate would have erased all rows, so the repair may do that.
+                    renew_tally(store, &route.table, &mut route.entry, Some(Tally::ZERO))?;
+                    self.registry.save(store, &mut route.entry)?;
+                }
             }
-        }
-        if !self.census.repeated.is_empty() {
-            let topics = std::mem::take(&mut self.census.repeated);
-            self.registry.note_added_rows(store, |entry| topics.contains(&entry.state.topic_id))?;
-        }
-        for (index, changes) in std::mem::take(&mut self.row_changes) {
-            self.registry.store_row_count(store, &mut self.routes[index], changes)?;
         }
         Ok(())
     }
@@ -329,10 +341,6 @@ impl<S: Store> Router<S> {
         store.end_truncations()?;
         self.settle(store)?;
         self.registry.note_rejected(store)?;
-        if !self.census.due.is_empty() {
-            self.registry.make_counts(store, &mut self.census)?;
-            self.forget_tables();
-        }
         self.end_loads(store).map_err(|problem| match problem {
             Problem::BadRecord(reason) => ConnectorError::fatal(reason),
             Problem::Failed(error) => error,
@@ -342,6 +350,7 @@ impl<S: Store> Router<S> {
     /// Reports the tables' problems. Call it after each commit.
     pub(crate) fn committed(&mut self) {
         self.registry.report();
+        self.routes.iter_mut().for_each(|route| route.passed_lineage = None);
         // From now on, another pipeline may write a table that has had dead letters, and a user may create a missing one.
         let unsure = self.routes.iter_mut().filter(|route| route.is_replay || !route.entry.state.has_table());
         unsure.for_each(|route| route.handling = None);
@@ -360,6 +369,8 @@ impl<S: Store> Router<S> {
             Vec::from_iter(own.into_iter().zip(ids).zip(at_sources).filter_map(|((known, id), at_source)| {
                 let mut entry = known.clone();
                 entry.state.note_table_id(id.as_deref());
+                let (at_source, excluded) = at_source.unzip();
+                entry.state.excluded = excluded.unwrap_or_default();
                 entry.state.is_gone |= at_source == Some(TableState::Gone);
                 entry.state.at_source =
                     at_source.filter(|it| matches!(it, TableState::SetAside(_) | TableState::Incomplete(_)));
@@ -367,7 +378,6 @@ impl<S: Store> Router<S> {
             }));
         changed.into_iter().try_for_each(|mut entry| registry.save(store, &mut entry))?;
         registry.notice_remedies(store)?;
-        registry.plan_counts(&mut self.census);
         self.swap_retries.notice_changes(store)?;
         for target in registry.repairs.request(registry.entries.values(), start == Start::Earliest)? {
             let mut entry = registry.entries[&target].clone();

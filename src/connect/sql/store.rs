@@ -9,6 +9,7 @@ use crate::connect::sql::event::ChangeEvent;
 use crate::connect::sql::naming::SourceTable;
 use crate::connect::sql::notice::Condition;
 use crate::connect::sql::row::{Row, Value};
+use crate::connect::sql::tally::Tally;
 
 /// The reason why a record was not written.
 pub(crate) enum Problem {
@@ -41,6 +42,8 @@ pub(crate) struct Change<'a> {
     pub(crate) may_lack_row: bool,
     #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "SQLite reports each failure at once"))]
     pub(crate) on_failure: OnFailure,
+    /// The header whose [identity](Columns::identity) goes into the table's [tally](Store::take_tallies), if it has one.
+    pub(crate) tallied: Option<&'a Columns>,
 }
 
 /// The failures of a change that set its table aside, so that the other tables go on.
@@ -126,8 +129,8 @@ pub(crate) trait Store {
     /// Adds a row to `headwater_tables` unless its target has one. Returns the target's row, which is locked.
     fn claim(&mut self, entry: &StoredEntry) -> Result<StoredEntry, ConnectorError>;
 
-    /// Replaces a row of `headwater_tables`, if its `columns` is still `old`. It needs no transaction.
-    fn replace(&mut self, entry: &StoredEntry, old: &str) -> Result<(), ConnectorError>;
+    /// Replaces a row of `headwater_tables`, if its `columns` is still `old`, and returns whether it was. It needs no transaction.
+    fn replace(&mut self, entry: &StoredEntry, old: &str) -> Result<bool, ConnectorError>;
 
     /// Returns all rows of `headwater_tables`.
     fn entries(&mut self) -> Result<Vec<StoredEntry>, ConnectorError>;
@@ -202,6 +205,23 @@ pub(crate) trait Store {
     /// Counts the rows of a target, in a transaction. Returns `None` if the database refuses.
     fn count_rows(&mut self, target: &str) -> Result<Option<u64>, ConnectorError>;
 
+    /// Returns the tally of a table's rows by the [identity](Columns::identity) of `source`, or `None` if the database refuses.
+    fn tally(&mut self, table: &Self::Table, source: &Columns) -> Result<Option<Tally>, ConnectorError>;
+
+    /// Returns by how much the applied changes have changed the tallies of their targets since the last call.
+    fn take_tallies(&mut self) -> Result<Vec<(String, Tally)>, ConnectorError>;
+
+    /// Returns whether `table` may have more rows with some values of `key` than `staging` has. `key` is not empty.
+    fn has_unstaged_rows(
+        &mut self,
+        staging: &Self::Table,
+        table: &Self::Table,
+        key: &[&str],
+    ) -> Result<bool, ConnectorError>;
+
+    /// Tells the sources that capture `target` the [lineage](crate::connect::sql::cycle) of its next changes in this transaction.
+    fn pass_lineage(&mut self, target: &str, lineage: String) -> Result<(), ConnectorError>;
+
     /// Returns whether two names mean the same column.
     fn is_same_column(one: &str, other: &str) -> bool {
         one == other
@@ -221,7 +241,7 @@ pub(crate) trait Store {
         false
     }
 
-    /// Returns whether such a database has a row that someone else has written since the sink's last commit.
+    /// Returns whether such a database has a row that someone else has written between the sink's last commits, or since.
     fn has_new_foreign_rows(&mut self) -> Result<bool, ConnectorError> {
         Ok(false)
     }

@@ -13,18 +13,26 @@ use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::table::{Assignments, Table};
 use crate::connect::sqlite::value::{Cell, ROW_ID_NAMES};
 
+/// How many rows with a change's old key it has removed, and how many with its new key it has added.
+#[derive(Default)]
+pub(super) struct Effect {
+    pub(super) removed: usize,
+    pub(super) added: usize,
+}
+
 /// Applies a change. `key` has the names of its key columns.
-pub(super) fn apply(database: &Database, table: &Table, change: &Change<'_>, key: &[&str]) -> Result<(), Failure> {
+pub(super) fn apply(database: &Database, table: &Table, change: &Change<'_>, key: &[&str]) -> Result<Effect, Failure> {
     let Change { event, record, .. } = *change;
     let row = if event.op == Op::Delete { &event.before } else { &event.after };
     let is_complete = key.iter().all(|name| row.get(name).is_some());
     let record_key = &if is_complete { Row::default() } else { parse_key(record).map_err(Failure::Record)? };
     match event.op {
-        Op::Truncate => truncate(database, table),
+        Op::Truncate => truncate(database, table).map(|()| Effect::default()),
         _ if key.is_empty() => apply_without_key(database, table, change),
         Op::Delete => {
             let old = key_values(table, key, &[&event.before, record_key])?;
-            Sql::new(table, "DELETE FROM ").matching(" WHERE ", &old).run(database).map(drop)
+            let removed = Sql::new(table, "DELETE FROM ").matching(" WHERE ", &old).run(database)?;
+            Ok(Effect { removed, added: 0 })
         }
         Op::Insert | Op::Update => {
             let values = table.assignments(&event.after)?;
@@ -32,8 +40,10 @@ pub(super) fn apply(database: &Database, table: &Table, change: &Change<'_>, key
             if event.op == Op::Update && key.iter().any(|name| event.before.get(name).is_some()) {
                 let old = key_values(table, key, &[&event.before, &event.after, record_key])?;
                 let is_changed = old.iter().zip(&new).any(|((_, old), (_, new))| old != new);
-                if is_changed && atomically(database, || change_key(database, table, &old, &new, &values))? {
-                    return Ok(());
+                if is_changed
+                    && let Some(effect) = atomically(database, || change_key(database, table, &old, &new, &values))?
+                {
+                    return Ok(effect);
                 }
             }
             let is_left_out = || {
@@ -43,25 +53,27 @@ pub(super) fn apply(database: &Database, table: &Table, change: &Change<'_>, key
             };
             if Sql::update(table, &values, &new).matching(" WHERE ", &new).run(database)? == 0 && !is_left_out() {
                 insert_missing(database, table, event, values, new)?;
+                return Ok(Effect { removed: 0, added: 1 });
             }
-            Ok(())
+            Ok(Effect::default())
         }
     }
 }
 
-/// Moves the row at `old` to `new`, which keeps its unchanged values. Returns `false` if there is no such row.
+/// Moves the row at `old` to `new`, which keeps its unchanged values. Returns `None` if there is no such row.
 fn change_key(
     database: &Database,
     table: &Table,
     old: &Assignments<'_>,
     new: &Assignments<'_>,
     values: &Assignments<'_>,
-) -> Result<bool, Failure> {
+) -> Result<Option<Effect>, Failure> {
     // The source has no other row at the new key, but the target can: `UPDATE OR REPLACE` sends no event for it.
     let mut displace = Sql::new(table, "DELETE FROM ").matching(" WHERE ", new).matching(" AND NOT ", old);
     displace.text.extend([" AND EXISTS (SELECT 1 FROM ", &table.quoted]);
-    displace.matching(" WHERE ", old).then(")").run(database)?;
-    Ok(Sql::update(table, values, new).matching(" WHERE ", old).run(database)? > 0)
+    let displaced = displace.matching(" WHERE ", old).then(")").run(database)?;
+    let moved = Sql::update(table, values, new).matching(" WHERE ", old).run(database)?;
+    Ok((moved > 0).then_some(Effect { removed: moved, added: moved.saturating_sub(displaced) }))
 }
 
 /// Inserts the row of an insert, or of an update whose row the table lacks.
@@ -91,11 +103,11 @@ fn insert_missing<'a>(
 }
 
 /// Applies a change to a table without a key, where an update or a delete affects one of the rows that equal `before`.
-fn apply_without_key(database: &Database, table: &Table, change: &Change<'_>) -> Result<(), Failure> {
+fn apply_without_key(database: &Database, table: &Table, change: &Change<'_>) -> Result<Effect, Failure> {
     let event = change.event;
     let values = table.assignments(&event.after)?;
     if event.op == Op::Insert {
-        return insert(database, table, &values);
+        return insert(database, table, &values).map(|()| Effect { removed: 0, added: 1 });
     }
     let bad = |cause| Failure::Record(format!("the source of the table {:?} has no key, and {cause}", table.name));
     let old = table.assignments(&event.before)?;
@@ -111,7 +123,7 @@ fn apply_without_key(database: &Database, table: &Table, change: &Change<'_>) ->
         0 if !change.may_lack_row => Err(bad(
             "no row equals the event's old row; restore the row, or get past this record and then request a snapshot",
         )),
-        _ => Ok(()),
+        removed => Ok(Effect { removed, added: if event.op == Op::Delete { 0 } else { removed } }),
     }
 }
 

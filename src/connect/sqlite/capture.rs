@@ -7,12 +7,14 @@ use crate::common::sorted::{SortedMap, SortedSet};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::cycle::LINEAGE_HEADER;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sql::notice::Notice;
-use crate::connect::sql::table_state::TableState;
+use crate::connect::sql::table_state::{TableState, table_key};
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::installation::{Installation, check_suspects};
 use crate::connect::sqlite::layout::{EventWriter, Layout};
+use crate::connect::sqlite::lineage::Lineages;
 use crate::connect::sqlite::message::{Budget, Message};
 use crate::connect::sqlite::migration::{Resend, Step};
 use crate::connect::sqlite::outbox::{START_AGAIN, STEP_ROWS};
@@ -309,9 +311,17 @@ impl Capture {
     }
 
     /// Converts a row of the table of changes. `now` is the time in milliseconds.
-    pub(super) fn message(&self, change: &rusqlite::Row<'_>, now: i64) -> Result<Message, Failure> {
+    pub(super) fn message(
+        &self,
+        change: &rusqlite::Row<'_>,
+        now: i64,
+        lineages: &Lineages,
+    ) -> Result<Message, Failure> {
         let layout = change.get(1)?;
-        Ok(self.writer(layout)?.0.message(change, now, self.is_loading(layout))?)
+        let (writer, table) = self.writer(layout)?;
+        let mut message = writer.message(change, now, self.is_loading(layout))?;
+        message.headers.extend(lineages.of(table, message.id).map(|lineage| (LINEAGE_HEADER.into(), lineage.into())));
+        Ok(message)
     }
 
     /// Emits a [`message`](Self::message), which precedes `chunks`. Returns whether that has put its table in trouble.
@@ -360,6 +370,7 @@ impl Capture {
         if self.is_outdated || !self.states.has_news {
             return;
         }
+        context.control.note_tables(self.writers.values().map(|(writer, _)| table_key(&qualified(&writer.table))));
         let captured = SortedSet::from_iter(self.current.values().map(|layout| &layout.table));
         for table in self.writers.values().map(|(writer, _)| &writer.table) {
             let state = match self.refused.iter().find(|(name, _)| name.eq_ignore_ascii_case(table)) {

@@ -7,6 +7,7 @@
 )]
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use std::time::Duration;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::tally::Tally;
 use crate::platform::fs::disk::sync_file;
 use crate::platform::fs::{Disk, Fs};
 
@@ -87,6 +89,9 @@ pub(super) struct Database {
     pub(super) path: PathBuf,
     file: Option<(u64, u64)>,
     wal: Option<(u64, u64)>,
+    /// What a sink's open transaction has yet to store about each table that it has written.
+    pub(super) tallies: HashMap<String, Tally>,
+    pub(super) lineages: HashMap<String, String>,
 }
 
 impl Database {
@@ -124,7 +129,7 @@ impl Database {
         if connection.is_readonly("main")? {
             return Err(Failure::Setup("the database is read-only; make the file and its directory writable".into()));
         }
-        Ok(Self { connection, path, file, wal: None })
+        Ok(Self { connection, path, file, wal: None, tallies: HashMap::new(), lineages: HashMap::new() })
     }
 
     /// Fails if the path no longer names the open file. SQLite would go on using a file that nobody else can see.

@@ -5,6 +5,8 @@
 mod database;
 mod value;
 mod table;
+mod contents;
+mod lineage;
 mod apply;
 mod syntax;
 mod warnings;

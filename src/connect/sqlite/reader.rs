@@ -13,6 +13,7 @@ use crate::connect::runtime::position::Checkpoint;
 use crate::connect::sqlite::capture::Capture;
 use crate::connect::sqlite::checkpoint::Resume;
 use crate::connect::sqlite::database::{Database, Failure};
+use crate::connect::sqlite::lineage::Lineages;
 use crate::connect::sqlite::message::{Budget, Message};
 use crate::connect::sqlite::older_events::OlderEvents;
 use crate::connect::sqlite::outbox::{Outbox, Progress, State, hash_row};
@@ -334,6 +335,7 @@ impl Reader {
     fn fetch(&self, end: i64, now: i64) -> Result<(Vec<(Message, i64)>, bool), Failure> {
         let _snapshot = self.database.connection.unchecked_transaction()?;
         self.outbox.state(&self.database, self.read)?;
+        let lineages = Lineages::read(&self.database, &self.outbox.name)?;
         let mut query = self.database.connection.prepare_cached(&self.select)?;
         let (mut rows, mut messages, mut budget) = (query.query([self.read.id, end])?, Vec::new(), Budget::default());
         while let Some(row) = rows.next()? {
@@ -341,7 +343,7 @@ impl Reader {
                 return Ok((messages, false));
             }
             let message = match &self.capture {
-                Some(capture) => capture.message(row, now)?,
+                Some(capture) => capture.message(row, now, &lineages)?,
                 None => Message::read(row, &self.outbox)?,
             };
             let hash = if message.id > self.state.claimed { hash_row(row)? } else { 0 };

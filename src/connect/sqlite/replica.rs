@@ -14,7 +14,11 @@ use crate::connect::sql::notice::Condition;
 use crate::connect::sql::ownership::{Release, release, stateless};
 use crate::connect::sql::row::{Row, Value};
 use crate::connect::sql::store::{Change, Problem, Rebuild, Staging, Store, constant_or_null};
-use crate::connect::sqlite::apply::{apply, atomically, copy_rows, delete_where, has_row, truncate, update_all};
+use crate::connect::sql::tally::Tally;
+use crate::connect::sqlite::apply::{
+    Effect, apply, atomically, copy_rows, delete_where, has_row, truncate, update_all,
+};
+use crate::connect::sqlite::contents;
 use crate::connect::sqlite::database::{Database, Failure, database_name};
 use crate::connect::sqlite::table::{Table, check_table_name};
 use crate::connect::sqlite::value::Kind;
@@ -42,11 +46,11 @@ impl Replica {
     }
 
     /// Runs steps that change the table's definition, all of them or none.
-    fn define(
+    fn define<T>(
         &mut self,
         database: &Database,
-        steps: impl FnOnce(&mut Self) -> Result<(), Failure>,
-    ) -> Result<(), Problem> {
+        steps: impl FnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Problem> {
         let source = self.table.source.clone();
         let result = atomically(database, || steps(self));
         if matches!(result, Err(Failure::Record(_))) {
@@ -117,11 +121,14 @@ impl Store for Database {
         })
     }
 
-    fn replace(&mut self, [target, source, columns]: &StoredEntry, old: &str) -> Result<(), ConnectorError> {
+    fn replace(&mut self, [target, source, columns]: &StoredEntry, old: &str) -> Result<bool, ConnectorError> {
         let sql = "UPDATE headwater_tables SET source = ?2, columns = ?3
                    WHERE name = ?1 AND coalesce(CAST(columns AS TEXT), '') = ?4";
         self.attempt(|| {
-            self.connection.prepare_cached(sql)?.execute((target, source, columns.as_bytes(), old)).map(drop)
+            self.connection
+                .prepare_cached(sql)?
+                .execute((target, source, columns.as_bytes(), old))
+                .map(|count| count > 0)
         })
     }
 
@@ -265,16 +272,52 @@ impl Store for Database {
 
     fn apply(&mut self, replica: &mut Replica, change: &Change<'_>) -> Result<(), Problem> {
         let (key, row) = (names(change.key), &change.event.after);
-        if replica.is_indexed && replica.table.has_columns_for(row) {
-            return apply(self, &replica.table, change, &key).map_err(|failure| problem(self, failure));
+        let Effect { removed, added } = if replica.is_indexed && replica.table.has_columns_for(row) {
+            apply(self, &replica.table, change, &key).map_err(|failure| problem(self, failure))?
+        } else {
+            replica.define(self, |replica| {
+                let source = replica.table.source.clone();
+                replica.extend(self, source.as_ref(), &key, row)?;
+                replica.table.index(self, &key)?;
+                replica.is_indexed = true;
+                apply(self, &replica.table, change, &key)
+            })?
+        };
+        if let Some(source) = change.tallied.filter(|_| removed + added > 0) {
+            let tally = |rows, count: usize| match count {
+                0 => Tally::ZERO,
+                _ => contents::tally_of(&replica.table, source, rows).times(count as u32),
+            };
+            let before = &change.event.before;
+            *self.tallies.entry(replica.table.name.clone()).or_default() +=
+                tally([row, before], added) - tally([before, row], removed);
         }
-        replica.define(self, |replica| {
-            let source = replica.table.source.clone();
-            replica.extend(self, source.as_ref(), &key, row)?;
-            replica.table.index(self, &key)?;
-            replica.is_indexed = true;
-            apply(self, &replica.table, change, &key)
-        })
+        Ok(())
+    }
+
+    fn take_tallies(&mut self) -> Result<Vec<(String, Tally)>, ConnectorError> {
+        Ok(self.tallies.drain().collect())
+    }
+
+    fn tally(&mut self, replica: &Replica, source: &Columns) -> Result<Option<Tally>, ConnectorError> {
+        self.attempt(|| contents::tally(self, &replica.table, source))
+    }
+
+    fn has_unstaged_rows(
+        &mut self,
+        staging: &Replica,
+        replica: &Replica,
+        key: &[&str],
+    ) -> Result<bool, ConnectorError> {
+        self.attempt(|| contents::has_unstaged_rows(self, &staging.table, &replica.table, key))
+    }
+
+    fn pass_lineage(&mut self, target: &str, lineage: String) -> Result<(), ConnectorError> {
+        let known = self.lineages.entry(target.into()).or_default();
+        if lineage.len() >= known.len() {
+            *known = lineage;
+        }
+        Ok(())
     }
 
     fn begin_step(&mut self) -> Result<(), ConnectorError> {

@@ -15,6 +15,7 @@ use crate::connect::sql::router::Router;
 use crate::connect::sql::store::Problem;
 use crate::connect::sqlite::apply::{atomically, insert};
 use crate::connect::sqlite::database::{Database, Failure, check_directory, is_missing};
+use crate::connect::sqlite::lineage::Lineages;
 use crate::connect::sqlite::offsets::{self, Offsets};
 use crate::connect::sqlite::table::{Table, check_table_name};
 
@@ -336,6 +337,7 @@ impl Session {
     fn commit(&mut self, next: &[SinkOffset]) -> Result<(), Failure> {
         self.begin()?;
         self.router.iter_mut().try_for_each(|router| router.flush(&mut self.database))?;
+        Lineages::store(&mut self.database)?;
         for next in next {
             self.check_not_fenced(next.topic_id, next.partition)?;
             offsets::store(&self.database, &self.context, next)?;

@@ -27,13 +27,19 @@ pub(super) enum Cell<'a> {
 
 impl ToSql for Cell<'_> {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(ToSqlOutput::Borrowed(match self {
+        Ok(ToSqlOutput::Borrowed(self.as_value()))
+    }
+}
+
+impl Cell<'_> {
+    pub(super) fn as_value(&self) -> ValueRef<'_> {
+        match self {
             Self::Null => ValueRef::Null,
             Self::Integer(integer) => ValueRef::Integer(*integer),
             Self::Real(real) => ValueRef::Real(*real),
             Self::Text(text) => ValueRef::Text(text),
             Self::Blob(blob) => ValueRef::Blob(blob),
-        }))
+        }
     }
 }
 

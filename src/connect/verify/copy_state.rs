@@ -27,7 +27,7 @@ impl CopyState {
     pub(super) fn read(database: &mut dyn TargetDatabase, table: &Table, target: &str) -> Result<Self> {
         for _ in 0..READINGS_MAX {
             let (stored, id) =
-                (database.entries(Some(target))?.pop().map(Entry::without_row_count), database.table_id(target)?);
+                (database.entries(Some(target))?.pop().map(Entry::without_tally), database.table_id(target)?);
             let (mut entry, exists) = (stored.clone().unwrap_or_default(), id.is_some());
             // A row without a state is from an earlier release, whose tables are the sink's own.
             if stored.as_ref().is_none_or(|stored| !stored.state.source_table.is_empty()) {
@@ -37,7 +37,7 @@ impl CopyState {
             let is_given = entry.state.ownership == Ownership::Foreign && database.is_replaced(table);
             let is_protected = exists && !entry.state.is_own() && !is_given && database.has_rows(target)?;
             // The sink commits the row together with the table.
-            if database.entries(Some(target))?.pop().map(Entry::without_row_count) == stored {
+            if database.entries(Some(target))?.pop().map(Entry::without_tally) == stored {
                 let is_other = stored.as_ref().is_some_and(|stored| stored.source != database.label(table));
                 let (stored, is_taken) = (stored.filter(|_| !is_other), is_other && exists);
                 return Ok(Self { stored, entry, exists, is_taken, is_protected });
@@ -54,6 +54,11 @@ impl CopyState {
     /// Returns the message with which the sink would refuse a snapshot of `table`.
     pub(super) fn refusal(&self, table: &Table) -> Option<String> {
         self.is_protected.then(|| refusal(&self.entry.target, &table.path, self.entry.state.ownership))
+    }
+
+    /// Returns whether the source excludes a column, perhaps because of a name that it or its table once had.
+    pub(super) fn is_excluded(&self, column: &String) -> bool {
+        self.entry.state.excluded.contains(column)
     }
 
     /// Returns whether a snapshot would replace the table's rows.

@@ -235,7 +235,7 @@ impl Verifier {
         match target_database.open(table, &shape)? {
             None => report.is_table_missing = true,
             Some(mut target) => {
-                report.missing_columns = missing_columns(&*target, &shape);
+                report.missing_columns = missing_columns(&*target, &shape, &copy);
                 source.omit((0..shape.columns.len()).filter(|at| !target.has_column(*at)).collect());
                 let has_key = shape.key_len > 0 && (0..shape.key_len).all(|at| target.has_column(at));
                 let compare = if has_key && target.keeps_keys() { keyed::compare } else { keyless::compare };
@@ -272,7 +272,7 @@ fn suspicion(
         return Ok(Some(format!("the source does not capture the table, because {refusal}")));
     }
     let (state, extra) = (copy.table_state(), copy.extra_columns(database, shape)?);
-    let missing = database.open(table, shape)?.map(|target| missing_columns(&*target, shape));
+    let missing = database.open(table, shape)?.map(|target| missing_columns(&*target, shape, copy));
     Ok(match missing.as_deref() {
         _ if state == Some(TableState::BeingCopied) => Some("the table is being copied".into()),
         None => Some("the target lacks the table".into()),
@@ -301,8 +301,12 @@ fn conclude(table: &Table, copy: &CopyState, report: &mut TableReport) {
     }
 }
 
-fn missing_columns(copy: &dyn TargetTable, shape: &Shape) -> Vec<String> {
-    let missing = shape.columns.iter().enumerate().filter(|(index, _)| !copy.has_column(*index));
+fn missing_columns(target: &dyn TargetTable, shape: &Shape, copy: &CopyState) -> Vec<String> {
+    let missing = shape
+        .columns
+        .iter()
+        .enumerate()
+        .filter(|(index, (name, _))| !target.has_column(*index) && !copy.is_excluded(name));
     missing.map(|(_, (name, _))| name.clone()).collect()
 }
 

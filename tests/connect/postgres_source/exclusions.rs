@@ -263,3 +263,15 @@ fn column_that_had_its_name_before_that_was_excluded_stays_captured() {
     shop.run(source(&shop));
     assert!(log_has(&shop, "a suite") && log_has(&shop, "a flush"));
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn two_columns_that_take_one_name_during_a_stop_are_both_withheld() {
+    let shop = Shop::new(&format!("{CARDS}; CREATE TABLE rooms (id int PRIMARY KEY, note text)"));
+    shop.run(source(&shop));
+    shop.sql("ALTER TABLE cards RENAME card TO pan; ALTER TABLE rooms RENAME note TO pan; INSERT INTO rooms SELECT id, pan FROM cards");
+    let pipeline = shop.start(source(&shop));
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_no_leak(&shop);
+    await_problem(&pipeline, "rooms is not captured");
+}

@@ -1,10 +1,10 @@
 //! Rows and columns that someone else has added to a copy, and the snapshots that would erase them.
 
-use headwater::connect::Pipeline;
 use headwater::connect::sqlite::SqliteSource;
+use headwater::connect::{OnBadRecord, Pipeline};
 use headwater::{OwnedRecord, Start};
 
-use super::rig::{Rig, Table, assert_contains};
+use super::rig::{Rig, Table, assert_contains, finish};
 use crate::support::{LONG, until_error, until_healed};
 
 for_both_sinks!(
@@ -15,6 +15,11 @@ for_both_sinks!(
     reset_does_not_adopt_added_rows,
     new_column_of_the_source_overwrites_no_added_one,
     column_with_a_computed_default_is_kept,
+    deleted_row_does_not_hide_an_added_one,
+    changes_count_by_their_real_effects,
+    dead_letter_does_not_hide_an_added_row,
+    keys_of_any_type_and_rows_without_a_key_are_recognised,
+    copy_of_an_earlier_release_loses_no_row_unasked,
 );
 
 fn t() -> Table {
@@ -102,6 +107,84 @@ fn column_with_a_computed_default_is_kept(rig: &mut Rig) {
     rig.deliver(snapshot());
     rig.sql("UPDATE t SET due = '2001-01-01'");
     assert_contains(&rig.problem(snapshot()), r#"the column "due""#);
+}
+
+fn deleted_row_does_not_hide_an_added_one(rig: &mut Rig) {
+    rig.deliver(snapshot());
+    rig.sql("DELETE FROM t WHERE id = 1");
+    rig.deliver(snapshot());
+    rig.sql("UPDATE t SET id = 9 WHERE id = 1");
+    assert_contains(&rig.problem(snapshot()), "other rows than the sink has written");
+    assert_eq!(rig.rows("t"), "2\n9");
+}
+
+/// SQLite's `OR REPLACE`, transforms and gaps cause changes that do not find the table as the source had it.
+fn changes_count_by_their_real_effects(rig: &mut Rig) {
+    let t = Table::captured("db.public.t", "*id integer; v text").with("copying", true);
+    let row = |id: u32| format!(r#"{{"id":{id},"v":"a"}}"#);
+    let partial = |id: u32| format!(r#"{{"id":{id}}},"unchanged":["v"]"#);
+    let changes = || {
+        let mut all = Vec::from_iter((1..=20).map(|id| t.insert(&row(id))));
+        all.extend(
+            [(2, 3), (4, 30), (31, 5), (32, 33), (34, 34), (6, 6)].map(|(old, new)| t.update(&row(old), &row(new))),
+        );
+        all.extend(
+            [(7, 8), (9, 40), (41, 10), (42, 43), (44, 44)]
+                .map(|(old, new)| t.update(&format!(r#"{{"id":{old}}}"#), &partial(new))),
+        );
+        all.extend([t.delete(&row(11)), t.delete(&row(50)), t.insert(&row(1))]);
+        all.into_iter().chain(t.announced([&*row(1)]))
+    };
+    rig.deliver(t.announced([&*row(1)]).into_iter().chain(changes()));
+    rig.deliver((60..90).map(|id| t.insert(&row(id))));
+    rig.deliver(changes());
+    assert_eq!(rig.rows("t"), "1|a");
+    rig.sql("INSERT INTO t VALUES (99, 'mine')");
+    assert_contains(&rig.problem(changes()), "at least 1 of its rows");
+}
+
+fn dead_letter_does_not_hide_an_added_row(rig: &mut Rig) {
+    rig.sql("CREATE TABLE t (id integer PRIMARY KEY CHECK (id > 0))");
+    rig.deliver(snapshot());
+    rig.sql("INSERT INTO t VALUES (9)");
+    rig.send([t().insert(r#"{"id":-1}"#), t().insert(r#"{"id":3}"#)]);
+    let sink = rig.pipeline("copy").topics(["in"]).on_bad_record(OnBadRecord::DeadLetter("dead".into()));
+    assert_contains(&finish(&sink.start().expect("started")), "dead letters");
+    assert_contains(&rig.problem(snapshot()), "at least 1 of its rows");
+    rig.sql("DELETE FROM t WHERE id = 9");
+    rig.deliver([]);
+    assert_eq!(rig.rows("t"), "1\n2");
+}
+
+fn keys_of_any_type_and_rows_without_a_key_are_recognised(rig: &mut Rig) {
+    let columns = "n numeric(6,2); at timestamp with time zone; d date; b bytea; c character(3); f real; ok boolean; j jsonb; \
+                   a integer[]; i interval; s text; z text";
+    let row = |n: u32| {
+        format!(
+            r#"{{"n":"{n}.5","at":"2030-01-07T12:00:00.250000Z","d":"2030-01-10","b":"AP8=","c":"x","f":0.1,"ok":true,"j":"{{\"a\":1}}","a":[1],"i":"P1D","s":"\t\\é","z":null}}"#
+        )
+    };
+    let [t, wider] =
+        [columns, &format!("{columns}; new text")].map(|it| Table::captured("db.public.t", it).with("keyless", true));
+    rig.deliver(t.announced([&*row(1), &*row(1)]));
+    rig.deliver([t.insert(&row(2)), t.update(&row(1), &row(3)), t.delete(&row(1)), wider.insert(&row(4))]);
+    rig.deliver(wider.announced([&*row(5)]));
+    rig.sql("UPDATE t SET s = 'mine'");
+    assert_contains(&rig.problem(wider.announced([&*row(5)])), "other rows than the sink has written");
+}
+
+fn copy_of_an_earlier_release_loses_no_row_unasked(rig: &mut Rig) {
+    let forget = "UPDATE headwater_tables SET columns = replace(columns, 'tally', 'unknown')";
+    rig.deliver(snapshot());
+    rig.sql(forget);
+    rig.deliver(snapshot());
+    rig.sql(forget);
+    rig.sql("INSERT INTO t VALUES (9)");
+    rig.deliver([]);
+    assert_contains(&rig.problem(snapshot()), "as after an upgrade");
+    rig.replaced = vec!["t"];
+    rig.deliver([]);
+    assert_eq!(rig.rows("t"), "1\n2");
 }
 
 /// A sequence counts the attempts, because a rollback does not undo it.

@@ -1,12 +1,12 @@
 //! Copies in both directions.
 
-use headwater::Start;
 use headwater::connect::Pipeline;
 use headwater::connect::postgres::PostgresSource;
 use headwater::connect::sqlite::{SqliteSink, SqliteSource};
+use headwater::{Broker, Start};
 
 use super::rig::{Rig, assert_contains, finish};
-use crate::support::LONG;
+use crate::support::{LONG, until, until_error};
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
@@ -38,4 +38,34 @@ fn copy_back_into(target: &'static str) {
     caught_up(back);
     assert_contains(&rig.problem([]), "through the sink forth");
     assert_eq!(rig.rows("t"), "1|100");
+}
+
+/// The cycle goes from PostgreSQL through two SQLite files and back, with a broker for each step.
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn change_that_returns_through_other_brokers_is_not_applied() {
+    for is_written_in_postgres in [true, false] {
+        let (rig, directory) = (Rig::postgres(), tempfile::tempdir().unwrap());
+        let [one, two] = ["one", "two"].map(|name| directory.path().join(name));
+        let [first, second] = [(); 2].map(|()| Broker::in_memory().unwrap());
+        let caught_up = |pipeline: Pipeline| pipeline.wait_until_caught_up(LONG).map(|()| pipeline).unwrap();
+        rig.sql("CREATE TABLE t (id bigint PRIMARY KEY, balance bigint)");
+        let source = PostgresSource::new(rig.server().url("postgres").into()).tables(["t"]);
+        caught_up(first.source("out", source).start().unwrap());
+        let to_one =
+            caught_up(first.sink("copy", Start::Earliest, SqliteSink::new(&one)).topics(["out"]).start().unwrap());
+        caught_up(second.source("out", SqliteSource::new(&one).tables(["t"])).start().unwrap());
+        caught_up(second.sink("copy", Start::Earliest, SqliteSink::new(&two)).topics(["out"]).start().unwrap());
+        caught_up(rig.broker.source("in", SqliteSource::new(&two).tables(["t"])).start().unwrap());
+        let back = caught_up(rig.run());
+
+        let file = rusqlite::Connection::open(&one).unwrap();
+        for sql in ["INSERT INTO t VALUES (1, 0)"].into_iter().chain(["UPDATE t SET balance = balance + 1"; 20]) {
+            if is_written_in_postgres { drop(rig.sql(sql)) } else { file.execute_batch(sql).unwrap() }
+        }
+        until_error(if is_written_in_postgres { &back } else { &to_one }, "have come back");
+        until("all deposits", || {
+            rig.rows("t") == "1|20" && file.query_row("SELECT balance FROM t", [], |row| row.get(0)) == Ok(20)
+        });
+    }
 }

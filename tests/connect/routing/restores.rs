@@ -1,5 +1,6 @@
 //! A broker that is restored from a backup, and gives new records the offsets of delivered ones (F-84).
 
+use headwater::connect::sqlite::SqliteSource;
 use headwater::{Broker, OwnedRecord, Start, Timestamp};
 
 use super::rig::{Rig, Table, assert_contains, finish};
@@ -29,6 +30,9 @@ fn restore(rig: &mut Rig) -> tempfile::TempDir {
 
 fn other_record_at_a_delivered_offset_is_a_gap_at_every_start(rig: &mut Rig) {
     let _root = restore(rig);
+    let failed = rig.run();
+    crate::support::failure(&failed);
+    assert_eq!(failed.status().lag, None);
     for id in [4, 5, 6] {
         assert_contains(&rig.failure(inserts([id])), "from offset 1 on");
     }
@@ -73,4 +77,18 @@ fn offsets_table_of_an_earlier_release_gets_the_fingerprint(rig: &mut Rig) {
     rig.deliver([OwnedRecord { timestamp: Timestamp(5), key: Some(b"k".into()), ..OwnedRecord::default() }]);
     // Python's zlib.crc32(struct.pack("<q", 5) + b"k").
     assert_eq!(rig.sql("SELECT next_offset, last_record FROM headwater_offsets"), "2|1-76fee931");
+}
+
+#[test]
+fn copy_of_a_table_that_a_reset_source_has_forgotten_is_left_over() {
+    let (rig, directory) = (Rig::sqlite(), tempfile::tempdir().unwrap());
+    let path = directory.path().join("shop");
+    let shop = rusqlite::Connection::open(&path).unwrap();
+    shop.execute_batch("CREATE TABLE t (id INTEGER PRIMARY KEY); CREATE TABLE u (id INTEGER PRIMARY KEY)").unwrap();
+    let source = |tables: &[&str]| rig.broker.source("in", SqliteSource::new(&path).tables(tables.to_vec()));
+    super::rig::finish(&source(&["t", "u"]).start().unwrap());
+    rig.deliver([]);
+    source(&["t", "u"]).drop_pipeline().unwrap();
+    source(&["t"]).start().unwrap();
+    crate::support::until_error(&rig.run(), "the table u is left over");
 }

@@ -4,9 +4,10 @@ use crate::common::types::TopicId;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
-use crate::connect::postgres::sink::contents::{count_rows, filled_column};
+use crate::connect::postgres::sink::contents::{count_rows, filled_column, has_unstaged_rows, tally};
 use crate::connect::postgres::sink::dependents::{CASCADES, behind_view, delete_hook, has_trigger, referrer};
 use crate::connect::postgres::sink::encoding::Scalar;
+use crate::connect::postgres::sink::lineage::LineageWriter;
 use crate::connect::postgres::sink::offsets::OFFSETS_TABLE;
 use crate::connect::postgres::sink::origin::check_not_source;
 use crate::connect::postgres::sink::reshape::set_inheritance;
@@ -27,6 +28,7 @@ use crate::connect::sql::notice::Condition;
 use crate::connect::sql::ownership::{Release, release, stateless};
 use crate::connect::sql::row::{Row, Value};
 use crate::connect::sql::store::{Change, Problem, Rebuild, Refusal, Staging, Store};
+use crate::connect::sql::tally::Tally;
 
 pub(super) const TABLES_TABLE: &str = "headwater_tables";
 pub(super) const TABLES_COLUMNS: &str = "target text PRIMARY KEY, source text NOT NULL, columns text";
@@ -96,6 +98,7 @@ pub(super) struct Changes {
     registry: TableName,
     role: Role,
     origin: Option<String>,
+    lineage: LineageWriter,
     /// The tables of the last events, if those were all truncations.
     truncated: Vec<Truncation>,
     /// Those tables at the start of the step that is under way.
@@ -104,7 +107,16 @@ pub(super) struct Changes {
 
 impl Changes {
     pub(super) fn new(writer: Writer, naming: Naming, registry: TableName, role: Role, origin: Option<String>) -> Self {
-        Self { writer, naming, registry, role, origin, truncated: Vec::new(), truncated_before_step: Vec::new() }
+        Self {
+            writer,
+            naming,
+            registry,
+            role,
+            origin,
+            lineage: LineageWriter::default(),
+            truncated: Vec::new(),
+            truncated_before_step: Vec::new(),
+        }
     }
 
     fn query<const N: usize>(&mut self, sql: &str, parameters: &[&str]) -> Result<Vec<[String; N]>, ConnectorError> {
@@ -237,11 +249,12 @@ impl Store for Changes {
         Ok(self.query(&sql, &[target, source, columns])?.pop().unwrap_or_default())
     }
 
-    fn replace(&mut self, [target, source, columns]: &StoredEntry, old: &str) -> Result<(), ConnectorError> {
+    fn replace(&mut self, [target, source, columns]: &StoredEntry, old: &str) -> Result<bool, ConnectorError> {
         let registry = &self.registry;
-        let sql =
-            format!("UPDATE {registry} SET source = $2, columns = $3 WHERE target = $1 AND coalesce(columns, '') = $4");
-        self.query::<0>(&sql, &[target, source, columns, old]).map(drop)
+        let sql = format!(
+            "UPDATE {registry} SET source = $2, columns = $3 WHERE target = $1 AND coalesce(columns, '') = $4 RETURNING 1"
+        );
+        self.query::<0>(&sql, &[target, source, columns, old]).map(|rows| !rows.is_empty())
     }
 
     fn entries(&mut self) -> Result<Vec<StoredEntry>, ConnectorError> {
@@ -403,6 +416,26 @@ impl Store for Changes {
         count_rows(&mut self.writer, target)
     }
 
+    fn tally(&mut self, target: &Target, source: &Columns) -> Result<Option<Tally>, ConnectorError> {
+        if self.truncated.iter().any(|truncated| truncated.name == target.name) {
+            return Ok(Some(Tally::ZERO));
+        }
+        target.table.as_ref().map_or(Ok(None), |table| tally(&mut self.writer, table, source))
+    }
+
+    fn take_tallies(&mut self) -> Result<Vec<(String, Tally)>, ConnectorError> {
+        self.writer.take_tallies()
+    }
+
+    fn has_unstaged_rows(&mut self, staging: &Target, target: &Target, key: &[&str]) -> Result<bool, ConnectorError> {
+        let Some((staging, table)) = staging.table.as_ref().zip(target.table.as_ref()) else { return Ok(true) };
+        has_unstaged_rows(&mut self.writer, staging, table, key)
+    }
+
+    fn pass_lineage(&mut self, target: &str, lineage: String) -> Result<(), ConnectorError> {
+        self.lineage.write(&mut self.writer, target, &lineage)
+    }
+
     fn added_column(
         &mut self,
         target: &Target,
@@ -417,8 +450,9 @@ impl Store for Changes {
     }
 
     fn has_new_foreign_rows(&mut self) -> Result<bool, ConnectorError> {
-        let offsets = TableName { table: OFFSETS_TABLE.into(), ..self.registry.clone() }.to_string();
-        self.writer.with_switch(|switch, connection| Ok(switch.has_happened(connection, &offsets)?))
+        self.writer.with_switch(|switch, connection| {
+            Ok(switch.has_happened(connection)? || switch.has_happened_earlier(connection)?)
+        })
     }
 
     fn as_source(&mut self, target: &str) -> Result<Option<(String, String)>, ConnectorError> {

@@ -1,23 +1,78 @@
 //! Looks at the rows of a target for what someone else has added.
 
-use crate::connect::postgres::connection::texts;
+use crate::connect::postgres::connection::{split_row, texts};
+use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::identifier;
+use crate::connect::postgres::sink::key_hash;
+use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::Table;
 use crate::connect::postgres::sink::writer::Writer;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::columns::Columns;
 use crate::connect::sql::store::constant_or_null;
+use crate::connect::sql::tally::{KeyHasher, Tally};
 
-/// Returns the value of a query as text, or `None` if the server refuses it. That does not abort the transaction.
-fn try_to_read(writer: &mut Writer, query: &str) -> Result<Option<String>, ConnectorError> {
-    // An attempt returns no rows, so a setting carries the value.
-    let sql = format!(
-        "SET LOCAL enable_seqscan = on; SELECT set_config('headwater.result', ({query})::text, true); SET LOCAL enable_seqscan = off"
-    );
-    match writer.attempt(&sql)? {
-        Ok(()) => Ok(writer.drain()?.query("SHOW headwater.result")?.pop().map(texts).map(|[value]| value)),
+/// Passes each row of a query that scans tables to `visit`. Returns `false` if the server refuses, which does not abort the transaction.
+fn scan(writer: &mut Writer, query: &str, mut visit: impl FnMut(&[Option<&[u8]>])) -> Result<bool, ConnectorError> {
+    let connection = writer.drain()?;
+    connection.query("SAVEPOINT headwater; SET LOCAL enable_seqscan = on")?;
+    connection.send_query(query)?;
+    let result = connection.read_results(|tag, body| {
+        if tag == b'D' {
+            visit(&split_row(body).ok_or_else(|| PostgresError::protocol("a malformed row"))?);
+        }
+        Ok(())
+    });
+    match result {
+        Err(error @ PostgresError::Client(_)) => Err(error.into()),
         Err(error) if error.code() != "55P03" && writer.is_outage(&error) => Err(error.into()),
-        Err(_) => Ok(None),
+        _ => Ok(writer.drain()?.query("ROLLBACK TO headwater; RELEASE headwater").map(|_| result.is_ok())?),
     }
+}
+
+/// Returns the value of an expression as text, or `None` if the server refuses it.
+fn try_to_read(writer: &mut Writer, expression: &str) -> Result<Option<String>, ConnectorError> {
+    let mut value = None;
+    scan(writer, &format!("SELECT ({expression})::text"), |row| {
+        value = row.first().copied().flatten().map(|text| String::from_utf8_lossy(text).into_owned());
+    })?;
+    Ok(value)
+}
+
+/// Returns the tally of all rows, unless the table lacks a column or the server refuses.
+pub(super) fn tally(writer: &mut Writer, table: &Table, source: &Columns) -> Result<Option<Tally>, ConnectorError> {
+    let Some(columns) = source.identity().map(|name| table.column(name)).collect::<Option<Vec<_>>>() else {
+        return Ok(None);
+    };
+    let query = format!("SELECT {} FROM {}", join(source.identity().map(identifier), ", "), table.only);
+    // Readers go on. A row that others added between this scan and the sink's commit would be erased, or taken for the sink's own.
+    let _ = writer.attempt(&format!("LOCK TABLE {} IN SHARE MODE", table.only))?;
+    let mut all = Tally::ZERO;
+    let is_read = scan(writer, &query, |row| {
+        let mut hasher = KeyHasher::default();
+        for (column, value) in columns.iter().zip(row) {
+            key_hash::push(&mut hasher, column, &String::from_utf8_lossy(value.unwrap_or_default()));
+        }
+        all += hasher.finish();
+    })?;
+    Ok(is_read.then_some(all))
+}
+
+/// Returns whether `table` may have more rows with some values of `key` than `staging` has.
+pub(super) fn has_unstaged_rows(
+    writer: &mut Writer,
+    staging: &Table,
+    table: &Table,
+    key: &[&str],
+) -> Result<bool, ConnectorError> {
+    // Unlike EXCEPT, grouping can spill to disk.
+    let texts = format!("ROW({})::text COLLATE \"C\"", join(key.iter().map(|name| identifier(name)), ", "));
+    let query = format!(
+        "EXISTS (SELECT FROM (SELECT {texts}, 1 FROM {} UNION ALL SELECT {texts}, -1 FROM {}) keys (key, sign) \
+         GROUP BY key HAVING sum(sign) > 0)",
+        table.only, staging.only
+    );
+    Ok(try_to_read(writer, &query)?.as_deref() != Some("false"))
 }
 
 /// Counts the rows of `target`, without those of the tables that inherit from it.

@@ -136,7 +136,7 @@ impl Encoding {
 impl Scalar {
     /// Returns the text that the type's input function reads.
     #[inline]
-    fn input<'a>(self, value: &'a Value<'_>) -> Result<Cow<'a, str>, &'static str> {
+    pub(super) fn input<'a>(self, value: &'a Value<'_>) -> Result<Cow<'a, str>, &'static str> {
         let text = match value {
             Value::Null => "null",
             Value::Bool(true) => "true",

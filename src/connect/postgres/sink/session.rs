@@ -195,7 +195,7 @@ impl PostgresSink {
     ///
     /// - Rows wait while the sink builds an index.
     /// - At a restart, the sink scans its tables for rows that others have written since its last commit. Before a
-    ///   truncate, it also looks for rows that others have added earlier. If it finds one, it
+    ///   truncate, it also looks for rows that others have added, or have changed between its last 64 commits. If it finds one, it
     ///   takes that for the switch, and [releases](crate::connect#the-owner-of-a-target-table) all of them.
     /// - A definition that cannot be copied, such as a foreign key to a table that is not captured, is a problem.
     /// - The sink drops what the source has dropped, if the sink has created it. It replaces a default, constraint or
@@ -292,13 +292,14 @@ impl Sink for PostgresSink {
         if let Some(source) = self.schema_from.clone() {
             let ledger = TableName { table: DEFINITIONS_TABLE.into(), ..other_table.clone() };
             ensure_table(&mut connection, &ledger, DEFINITIONS_COLUMNS)?;
-            let (schema, registry) = (self.naming.schema.as_deref(), [&*other_table.schema, TABLES_TABLE]);
+            let (schema, registry) =
+                (self.naming.schema.as_deref(), [&*other_table.schema, TABLES_TABLE, OFFSETS_TABLE]);
             switch = Some(Switch::new(source, self.config.clone(), schema, registry, context.clone()));
         }
-        let (offsets_name, mut offsets) = (offsets_table.to_string(), Offsets::new(offsets_table, context.pipeline()));
+        let mut offsets = Offsets::new(offsets_table, context.pipeline());
         let stored = offsets.load(&mut connection, context)?;
         if let Some(switch) = switch.as_ref().filter(|_| self.retries_until.and_then(Deadline::left).is_none())
-            && switch.has_happened(&mut connection, &offsets_name)?
+            && switch.has_happened(&mut connection)?
         {
             let topics = Vec::from_iter(stored.iter().map(|position| position.topic_id));
             release_tables(&mut connection, &self.naming, &other_table, context.pipeline(), &topics)?;
@@ -474,6 +475,7 @@ impl Session {
             let lock_timeout = if matches!(self.input, Input::Changes(..)) { LOCK_TIMEOUT } else { "0" };
             let setup = format!("{}; SET LOCAL lock_timeout = '{lock_timeout}'", self.input.writer().constraint_mode());
             self.offsets.begin(self.input.writer().drain()?, &setup)?;
+            self.input.writer().with_switch(|switch, connection| Ok(switch.note_pause(connection)?))?;
         }
         Ok(self)
     }

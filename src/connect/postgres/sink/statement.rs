@@ -2,6 +2,7 @@
 
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::table::{Table, TableName};
+use crate::connect::sql::tally::Tally;
 
 /// What a change does to its row.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -30,6 +31,15 @@ pub(super) struct Shape {
     pub(super) is_keyless: bool,
     /// The columns of such a `key` by which a unique index of the target finds the row.
     pub(super) indexed: Vec<usize>,
+    /// Whether the statement must tell which rows existed. That is not possible in a table with rules.
+    pub(super) reports_rows: bool,
+}
+
+/// The tallies of a change's row before and after it. Both are zero if its table has no tally.
+#[derive(Clone, Copy, Default)]
+pub(super) struct RowTallies {
+    pub(super) old: Tally,
+    pub(super) new: Tally,
 }
 
 /// The SQL for a [`Shape`].
@@ -50,7 +60,7 @@ pub(super) struct Statement {
 impl Statement {
     pub(super) fn new(table: &Table, shape: Shape) -> Self {
         let Table { name, only, .. } = table;
-        let Shape { action, written, key, is_keyless, indexed } = &shape;
+        let Shape { action, written, key, is_keyless, indexed, reports_rows } = &shape;
         let column = |index: usize| identifier(&table.columns[index].name);
         let names = |columns: &[usize]| join(columns.iter().map(|&index| column(index)), ", ");
         let values = join((1..=written.len()).map(|number| format!("${number}")), ", ");
@@ -104,15 +114,28 @@ impl Statement {
             Action::Insert if assignments.is_empty() => {
                 (format!("{insert} ON CONFLICT ({}) DO NOTHING", names(key)), 0)
             }
-            Action::Insert => (format!("{insert} ON CONFLICT ({}) DO UPDATE SET {assignments}", names(key)), 0),
+            Action::Insert => {
+                let mut sql = format!("{insert} ON CONFLICT ({}) DO UPDATE SET {assignments}", names(key));
+                let term = |index: &usize| {
+                    Some(format!("{} = ${}", column(*index), written.iter().position(|it| it == index)? + 1))
+                };
+                if *reports_rows && let Some(terms) = key.iter().map(term).collect::<Option<Vec<_>>>() {
+                    // The query sees the table as it was before the insert.
+                    sql = format!(
+                        "WITH written AS ({sql}) SELECT WHERE NOT EXISTS (SELECT FROM {only} WHERE {})",
+                        terms.join(" AND ")
+                    );
+                }
+                (sql, 0)
+            }
             Action::Update { changes_key, is_partial } => {
                 let old = condition(written.len());
+                let new = condition(written.len() + key.len());
                 let mut steps = format!("WITH found AS ({})", update(old.clone()));
                 let mut found = "TABLE found";
                 if changes_key {
                     // The source has no other row at the new key, but the target can: SQLite's `UPDATE OR REPLACE` deletes
                     // it without an event. The count makes the server delete it before the update.
-                    let new = condition(written.len() + key.len());
                     steps = format!(
                         "WITH displaced AS (DELETE FROM {only} WHERE {new} AND NOT ({old}) \
                          AND EXISTS (SELECT FROM {only} WHERE {old}) RETURNING 1), found AS ({})",
@@ -125,8 +148,18 @@ impl Statement {
                 }
                 // A trigger can skip the update of a row that exists. The last branch runs only if the others are empty.
                 let found = format!("{found} UNION ALL SELECT 1 FROM {only} WHERE {old} LIMIT 1");
-                let end =
+                let mut end =
                     if is_partial || *is_keyless { found } else { format!("{insert} WHERE NOT EXISTS ({found})") };
+                if changes_key && *reports_rows {
+                    let had = |key: &str| format!("EXISTS (SELECT FROM {only} WHERE {key})::int");
+                    // The server runs a query in WITH only if it writes, or if its rows are read.
+                    let read = if is_partial { "WHERE EXISTS (TABLE rest)" } else { "" };
+                    end = format!(
+                        ", rest AS ({end}) SELECT FROM generate_series(1, {} + 2 * {}) {read}",
+                        had(&old),
+                        had(&new)
+                    );
+                }
                 (format!("{steps} {end}"), 1 + usize::from(changes_key))
             }
             Action::Delete => (format!("DELETE FROM {only} WHERE {}", condition(0)), 1),
@@ -145,6 +178,24 @@ impl Statement {
             _ => None,
         };
         Self { shape, table: name.clone(), isolated_oid: table.isolated_oid, sql, parameter_types, copy, if_missing }
+    }
+
+    /// Returns by how much a change has changed its table's tally, given the count of rows that the server has reported for it.
+    pub(super) fn effect(&self, RowTallies { old, new }: RowTallies, count: u32) -> Tally {
+        match self.shape.action {
+            Action::Delete => Tally::ZERO - old.times(count),
+            Action::Update { .. } if self.shape.is_keyless => (new - old).times(count),
+            Action::Insert | Action::Update { changes_key: false, is_partial: false } => new.times(count),
+            Action::Update { changes_key: false, is_partial: true } => Tally::ZERO,
+            Action::Update { .. } if !self.shape.reports_rows => new - old,
+            // The old key counts as 1 if it had a row, and the new key as 2.
+            Action::Update { is_partial, .. } => match count {
+                0 if !is_partial => new,
+                1 => new - old,
+                3 => Tally::ZERO - old,
+                _ => Tally::ZERO,
+            },
+        }
     }
 }
 

@@ -7,7 +7,8 @@ use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Scalar;
-use crate::connect::postgres::sink::statement::{Action, Shape, Statement, join};
+use crate::connect::postgres::sink::key_hash::tally_of;
+use crate::connect::postgres::sink::statement::{Action, RowTallies, Shape, Statement, join};
 use crate::connect::postgres::sink::table::{Table, TableName, WIDENS_COMMENT, check_name};
 use crate::connect::postgres::sink::writer::{Tolerance, Writer};
 use crate::connect::runtime::error::ConnectorError;
@@ -277,7 +278,7 @@ impl Target {
                 shape.written.push(index);
             }
         }
-        self.push(writer, position, Tolerance::default())
+        self.push(writer, position, Tolerance::default(), RowTallies::default())
     }
 
     /// Applies an insert, an update or a delete.
@@ -289,6 +290,7 @@ impl Target {
             source,
             may_lack_row,
             on_failure,
+            tallied,
         } = *change;
         if *op == Op::Insert && !unchanged.is_empty() {
             return Err(format!(
@@ -366,12 +368,25 @@ impl Target {
             Op::Delete | Op::Truncate => Action::Delete,
         };
         let tolerance = Tolerance { may_lack_row, on_failure, is_snapshot_row: *is_snapshot_row };
-        self.push(writer, record.position(), tolerance)
+        shape.reports_rows = tallied.is_some() && !table.has_rules;
+        let mut tallies = RowTallies::default();
+        if let Some(source) = tallied {
+            tallies.new = tally_of(table, source, [after, before]);
+            tallies.old =
+                if changes_key || shape.is_keyless { tally_of(table, source, [before, after]) } else { tallies.new };
+        }
+        self.push(writer, record.position(), tolerance, tallies)
     }
 
     /// Passes the current change to the writer.
     #[inline]
-    fn push(&mut self, writer: &mut Writer, position: SinkOffset, tolerance: Tolerance) -> Result<(), Problem> {
+    fn push(
+        &mut self,
+        writer: &mut Writer,
+        position: SinkOffset,
+        tolerance: Tolerance,
+        tallies: RowTallies,
+    ) -> Result<(), Problem> {
         let Self { table: Some(table), shape, statements, .. } = self else { return Ok(()) };
         if self.transaction.replace(writer.transaction()) != Some(writer.transaction()) {
             writer.rely_on(&table.name, Some(&table.version));
@@ -387,7 +402,7 @@ impl Target {
                 self.last_statement.insert(statement.clone())
             }
         };
-        Ok(writer.push(statement.clone(), &self.values, position, tolerance)?)
+        Ok(writer.push(statement.clone(), &self.values, position, tolerance, tallies)?)
     }
 }
 

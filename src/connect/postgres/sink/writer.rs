@@ -14,13 +14,14 @@ use std::sync::Arc;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::{LOCK_NOT_AVAILABLE, PostgresError};
 use crate::connect::postgres::sink::encoding::fields;
-use crate::connect::postgres::sink::statement::{Statement, join};
+use crate::connect::postgres::sink::statement::{RowTallies, Statement, join};
 use crate::connect::postgres::sink::table::TableName;
 use crate::connect::postgres::switch::Switch;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sql::store::{OnFailure, Refusal};
+use crate::connect::sql::tally::Tally;
 
 // A batch is sent when it has reached either size. The answers to all of its statements fit in a socket's buffer.
 const BATCH_BYTES: usize = 512 << 10;
@@ -56,6 +57,7 @@ struct Change {
     line: Range<usize>,
     position: SinkOffset,
     tolerance: Tolerance,
+    tallies: RowTallies,
     /// The change's index in the order of the log.
     order: usize,
 }
@@ -80,6 +82,8 @@ pub(super) struct Writer {
     versions: HashMap<TableName, String>,
     /// The first refusal of each table since they were last taken.
     refusals: Vec<Refusal>,
+    /// The effects of the applied changes since they were last taken.
+    tallies: HashMap<TableName, Tally>,
     /// The versions that the step which is under way has replaced, oldest first.
     step: Option<Vec<(TableName, Option<String>)>>,
     transaction: u64,
@@ -99,6 +103,7 @@ impl Writer {
             prepared,
             versions,
             refusals,
+            tallies: HashMap::new(),
             step: None,
             transaction: 0,
             defers_constraints,
@@ -125,6 +130,7 @@ impl Writer {
         values: &[u8],
         position: SinkOffset,
         tolerance: Tolerance,
+        tallies: RowTallies,
     ) -> Result<(), ConnectorError> {
         let Batch { lines, changes } = &mut self.filling;
         let start = lines.len();
@@ -132,7 +138,14 @@ impl Writer {
             lines.extend_from_slice(fields);
             lines.push(b'\n');
         }
-        changes.push(Change { statement, line: start..lines.len(), position, tolerance, order: changes.len() });
+        changes.push(Change {
+            statement,
+            line: start..lines.len(),
+            position,
+            tolerance,
+            tallies,
+            order: changes.len(),
+        });
         if lines.len() >= BATCH_BYTES || changes.len() >= BATCH_CHANGES { self.dispatch() } else { Ok(()) }
     }
 
@@ -204,6 +217,12 @@ impl Writer {
     pub(super) fn take_refusals(&mut self) -> Result<Vec<Refusal>, ConnectorError> {
         self.drain()?;
         Ok(std::mem::take(&mut self.refusals))
+    }
+
+    /// Applies all changes, and returns by how much they have changed the tallies of their tables.
+    pub(super) fn take_tallies(&mut self) -> Result<Vec<(String, Tally)>, ConnectorError> {
+        self.drain()?;
+        Ok(self.tallies.drain().map(|(name, tally)| (name.to_string(), tally)).collect())
     }
 
     /// Rejects a record, after any earlier one that the server refuses.
@@ -303,19 +322,15 @@ impl Writer {
         let mut sent = 0..total;
         while !sent.is_empty() {
             // The first statement that completes is the savepoint.
-            let (mut completed, mut without_row) = (0_usize, Vec::new());
+            let mut counts = Vec::new();
             let result = self.connection.read_results(|tag, body| {
-                if tag == b'C' {
-                    without_row
-                        .extend(body.ends_with(b" 0\0").then_some(completed).and_then(|count| count.checked_sub(1)));
-                    completed += 1;
-                }
+                counts.extend((tag == b'C').then(|| row_count(body)));
                 Ok(())
             });
-            let failed = completed.checked_sub(1).and_then(|step| self.steps.get(step)).cloned();
+            let failed = counts.len().checked_sub(1).and_then(|step| self.steps.get(step)).cloned();
             sent = match (result, failed) {
                 (Ok(()), _) => {
-                    self.reject_missing(&without_row)?;
+                    self.note_results(counts.get(1..).unwrap_or_default())?;
                     sent.end..total.min(sent.end + 2 * sent.len())
                 }
                 (Err(error), Some(failed))
@@ -359,13 +374,20 @@ impl Writer {
         Ok(())
     }
 
-    /// Rejects the changes among `steps` that needed a row. Their statements have changed nothing.
-    fn reject_missing(&mut self, steps: &[usize]) -> Result<(), ConnectorError> {
-        for &step in steps {
-            let Some(index) = self.steps.get(step).map(|changes| changes.start) else { continue };
-            let Change { statement, tolerance, .. } = &self.executing.changes[index];
-            if let Some(reason) = statement.if_missing.filter(|_| !tolerance.may_lack_row) {
-                self.reject_change(index, reason)?;
+    /// Tallies the completed steps by their `counts` of rows, and rejects the changes that needed a row and found none.
+    fn note_results(&mut self, counts: &[u32]) -> Result<(), ConnectorError> {
+        for (step, &count) in counts.iter().enumerate() {
+            let Some(indexes) = self.steps.get(step).cloned() else { break };
+            let Change { statement, tolerance, .. } = &self.executing.changes[indexes.start];
+            let count_each = if indexes.len() > 1 { 1 } else { count };
+            let effects =
+                self.executing.changes[indexes.clone()].iter().map(|it| statement.effect(it.tallies, count_each));
+            let effect = effects.fold(Tally::ZERO, |sum, effect| sum + effect);
+            if effect != Tally::ZERO {
+                *self.tallies.entry(statement.table.clone()).or_default() += effect;
+            }
+            if let Some(reason) = statement.if_missing.filter(|_| count == 0 && !tolerance.may_lack_row) {
+                self.reject_change(indexes.start, reason)?;
             }
         }
         Ok(())
@@ -433,4 +455,10 @@ impl Writer {
             self.refusals.push(refusal);
         }
     }
+}
+
+/// Returns the number at the end of a command tag, such as `INSERT 0 1`.
+fn row_count(tag: &[u8]) -> u32 {
+    let last_word = str::from_utf8(tag).ok().and_then(|tag| tag.trim_end_matches('\0').rsplit(' ').next());
+    last_word.and_then(|word| word.parse().ok()).unwrap_or(0)
 }

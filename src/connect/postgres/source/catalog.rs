@@ -200,7 +200,9 @@ impl Catalog {
         for (table, column) in &unmatched {
             let is_known = |(class, _): &(&Class, bool)| class.member.name == *table;
             if !selected.iter().any(is_known) && !catalog.refusals.iter().any(|it| it.name.as_ref() == Some(table)) {
-                let reason = format!("`exclude_columns` names the column {column:?} of {table}, which is not captured");
+                let reason = format!(
+                    "`exclude_columns` names the column {column:?} of {table}, which is not captured; if the table was renamed, use its new name"
+                );
                 catalog.refusals.push(Refusal { name: None, is_listed: true, is_missing: false, reason });
             }
         }

@@ -20,6 +20,7 @@ use crate::connect::postgres::source::value::ColumnType;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::{SourcePosition, TABLE_HEADER};
+use crate::connect::sql::cycle::LINEAGE_HEADER;
 use crate::connect::sql::json_string::{find_escape, write_string};
 use crate::connect::sql::notice::{Condition, Notice};
 use crate::connect::sql::table_state::TableState;
@@ -110,6 +111,8 @@ pub(super) struct Encoder {
     pub(super) charset: Option<Charset>,
     /// The time at which the source read the event, which saves the runtime a look at the clock.
     timestamp: Timestamp,
+    /// The event's [lineage](crate::connect::sql::cycle). It is empty unless a sink has made the change.
+    pub(super) lineage: String,
     key: Vec<u8>,
     value: Vec<u8>,
     /// The place in `value` of each column of the last row, with its name.
@@ -154,6 +157,7 @@ impl Encoder {
             takes_snapshots: options.snapshot == Snapshot::Initial,
             charset: Charset::of(sql)?,
             timestamp: Timestamp::default(),
+            lineage: String::new(),
             key: Vec::new(),
             value: Vec::new(),
             spans: Vec::new(),
@@ -334,6 +338,9 @@ impl Encoder {
         if with_columns {
             record = record.header(COLUMNS_HEADER, &layout.header);
         }
+        if !self.lineage.is_empty() {
+            record = record.header(LINEAGE_HEADER, &self.lineage);
+        }
         let emit = |out: &mut Emitter<'_>, record| match &layout.topic {
             _ if self.charset.is_some() && std::str::from_utf8(&self.value).is_err() => {
                 out.reject(position, record, "it has text that cannot be converted to UTF-8")
@@ -365,6 +372,7 @@ impl Encoder {
 
     fn start(&mut self, opening: &[u8]) {
         self.key.clear();
+        self.lineage.clear();
         self.unchanged.clear();
         self.spans.clear();
         self.value.clear();

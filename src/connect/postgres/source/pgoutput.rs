@@ -56,6 +56,11 @@ pub(super) enum Message<'a> {
         lsn: Lsn,
         oids: &'a [[u8; 4]],
     },
+    /// A message of `pg_logical_emit_message`.
+    Logical {
+        prefix: &'a [u8],
+        content: &'a [u8],
+    },
     /// The name of a type or of a replication origin.
     Other,
 }
@@ -178,6 +183,11 @@ pub(super) fn decode(data: &[u8]) -> Option<Message<'_>> {
         b'T' => {
             let (count, _options) = (reader.u32()?, reader.u8()?);
             Message::Truncate { lsn, oids: reader.0.as_chunks().0.get(..count as usize)? }
+        }
+        b'M' => {
+            let _flags_and_lsn = reader.array::<9>()?;
+            let (prefix, _length) = (reader.name()?, reader.u32()?);
+            Message::Logical { prefix, content: reader.0 }
         }
         b'Y' | b'O' => Message::Other,
         _ => return None,

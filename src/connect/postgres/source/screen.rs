@@ -12,7 +12,7 @@ use crate::connect::postgres::source::catalog::Catalog;
 use crate::connect::postgres::source::exclusion;
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
-use crate::connect::postgres::source::table::{Place, Table};
+use crate::connect::postgres::source::table::{Column, Place, Table};
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::table_state::{ColumnNumbers, ExclusionNotes};
 
@@ -44,13 +44,13 @@ impl Screen {
         exclusion::followed(&self.notes).any(|followed| followed == oid)
     }
 
-    /// Takes over what a read of the catalog has found, and returns new warnings. `captured` returns the last definition
-    /// of a captured table. Such a table is not suspected of being a copy, unless it gains an excluded name.
+    /// Takes over what a read of the catalog has found, and returns new warnings. `captured` returns the columns that
+    /// a captured table is known to have had. Such a table is not suspected of being a copy, unless it gains an excluded name.
     pub(super) fn update<'a>(
         &mut self,
         sql: &mut Connection,
         catalog: &mut Catalog,
-        captured: impl Fn(u32) -> Option<&'a Table>,
+        captured: impl Fn(u32) -> Option<&'a [Column]>,
     ) -> Result<Vec<String>, ConnectorError> {
         let known = std::mem::replace(&mut self.notes, std::mem::take(&mut catalog.exclusions));
         let mut end = None;
@@ -60,7 +60,7 @@ impl Screen {
             if table.disclosure.is_some()
                 && let Some(earlier) = captured(oid)
             {
-                let has = |table: &Table, name: &str| table.columns.iter().any(|column| column.name == name);
+                let has = |columns: &[Column], name: &str| columns.iter().any(|column| column.name == name);
                 // A column may keep a name that it had before an excluded column took it.
                 let is_gained = |name: &str| {
                     let notes = if has(earlier, name) { &known } else { &self.notes };
@@ -70,7 +70,7 @@ impl Screen {
                     && !table.columns.iter().any(|it| is_gained(&it.name))
                 {
                     table.disclosure = None;
-                    exclusion::clear(&mut self.notes, oid, |name| has(table, name));
+                    exclusion::clear(&mut self.notes, oid, |name| has(&table.columns, name));
                 }
             }
             if table.places.is_empty() {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::common::sorted::SortedMap;
 use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
+use crate::connect::postgres::identity::{LINEAGE_PREFIX, MESSAGES_VERSION};
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::captured::Captured;
 use crate::connect::postgres::source::checkpoint::{Anchor, Phase, Progress, SlotClaim};
@@ -26,6 +27,8 @@ use crate::platform::time::Deadline;
 const POLL_MESSAGES_MAX: usize = 16_384;
 /// The number of messages after which a poll ends at the next commit, where it can return a checkpoint.
 const POLL_MESSAGES: usize = 2048;
+/// The longest lineage that is read. Any user of the database can write a message.
+const LINEAGE_BYTES_MAX: usize = 1024;
 /// The limit of a stream that does not pause.
 pub(super) const NO_LIMIT: Lsn = Lsn(u64::MAX);
 
@@ -75,9 +78,23 @@ struct Transaction {
     is_repeat: bool,
     /// The number of changes so far. It includes those of other tables, so that it does not depend on `tables`.
     changes: u64,
+    has_message: bool,
+    /// The lineage of the next changes of each table that a sink writes.
+    lineages: SortedMap<u32, String>,
 }
 
 impl Transaction {
+    fn read_message(&mut self, prefix: &[u8], content: &[u8]) {
+        self.has_message = true;
+        if prefix == LINEAGE_PREFIX.as_bytes()
+            && content.len() <= LINEAGE_BYTES_MAX
+            && let Some((oid, lineage)) = str::from_utf8(content).ok().and_then(|text| text.split_once(' '))
+            && let Ok(oid) = oid.parse()
+        {
+            self.lineages.insert(oid, lineage.into());
+        }
+    }
+
     /// Returns the position of the next change. A change's own LSN is no position: it goes backwards between
     /// transactions, and the rows of a `COPY` share one.
     fn next_position(&mut self) -> Option<SourcePosition> {
@@ -104,8 +121,9 @@ impl Stream {
         // Replication commands have no escape syntax for strings.
         let publication = identifier(&watch.options.publication(watch.context.pipeline())).replace('\'', "''");
         let from = progress.anchor.lsn;
+        let messages = if connection.server_version() >= MESSAGES_VERSION { ", messages 'true'" } else { "" };
         let command = format!(
-            "START_REPLICATION SLOT {slot} LOGICAL {from} (proto_version '1', publication_names '{publication}')"
+            "START_REPLICATION SLOT {slot} LOGICAL {from} (proto_version '1', publication_names '{publication}'{messages})"
         );
         match &encoder.charset {
             Some(charset) => {
@@ -202,7 +220,12 @@ impl Stream {
                 }
                 (Message::Commit { end }, Some(transaction)) => {
                     out.end_transaction()?;
-                    (self.anchor, self.transaction, self.lsn) = (transaction.id, None, end);
+                    // An earlier release does not ask for messages, and would miss such an anchor.
+                    if transaction.changes > 0 || !transaction.has_message {
+                        self.anchor = transaction.id;
+                    }
+                    self.transaction = None;
+                    self.lsn = end;
                     if self.messages >= POLL_MESSAGES {
                         break;
                     }
@@ -224,11 +247,13 @@ impl Stream {
                             (transaction.next_position(), relation(&mut self.changes.relations, oid)?);
                         if let Some(prepared) = relation.prepare((oid, transaction.id), None, watch, encoder)? {
                             encoder.truncate(&prepared.layout, Origin { lsn, ..transaction.origin });
+                            encoder.lineage.extend(transaction.lineages.get(&oid).map(String::as_str));
                             watch.note_refusal(oid, encoder.emit(out, &prepared.layout, position, (true, None))?);
                         }
                     }
                 }
-                (Message::Other, _) => {}
+                (Message::Logical { prefix, content }, Some(transaction)) => transaction.read_message(prefix, content),
+                (Message::Other | Message::Logical { .. }, _) => {}
                 _ => return Err(unexpected("replication messages out of order")),
             }
             if out.is_full() {
@@ -250,7 +275,8 @@ impl Stream {
             (self.durable, self.start.1) = (self.durable.min(id.lsn), self.start.1.min(id.lsn));
         }
         let origin = Origin { lsn: id.lsn, xid: Some(xid), time_ms, read_ms: out.context().now().0 };
-        self.transaction = Some(Transaction { id, origin, is_repeat, changes: 0 });
+        self.transaction =
+            Some(Transaction { id, origin, is_repeat, changes: 0, has_message: false, lineages: SortedMap::new() });
         out.begin_transaction();
         Ok(())
     }
@@ -335,6 +361,7 @@ impl Changes {
             watch.invalidate(oid, "a row with a large value got another key during its snapshot");
         }
         encoder.change(&prepared.layout, change, Origin { lsn, ..transaction.origin })?;
+        encoder.lineage.extend(transaction.lineages.get(&oid).map(String::as_str));
         watch.note_refusal(oid, encoder.emit(out, &prepared.layout, position, (true, None))?);
         Ok(())
     }

@@ -292,12 +292,15 @@ impl Watch {
         if catalog.publication.as_ref().map(|publication| publication.oid) != Some(self.publication) {
             return Err(ConnectorError::retry("the publication was dropped"));
         }
-        let captured = |oid| self.tables.get(&oid).map(|captured| &captured.table);
+        // A checkpoint does not tell the former columns of a table that has changed since.
+        let is_known = |captured: &Captured| self.generation > 0 || captured.is_trusted();
+        let captured = |oid| self.tables.get(&oid).map(|it| if is_known(it) { &it.table.columns[..] } else { &[] });
         self.context.control.warn(self.screen.update(&mut self.sql, &mut catalog, captured)?);
         self.to_publish.0 = catalog.publication_changes();
         let refused = catalog.refusals.iter().filter_map(|refusal| refusal.name.as_ref());
         let present = catalog.tables.iter().chain(&catalog.unpublished).map(|table| &table.name);
         let selected = HashSet::<u32>::from_iter(present.chain(refused).map(TableName::checksum));
+        self.context.control.note_tables(selected.iter().chain(&self.gone).copied());
 
         let mut earlier = std::mem::take(&mut self.tables);
         self.gone.extend(earlier.values().map(|captured| captured.table.name.checksum()));

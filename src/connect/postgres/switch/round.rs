@@ -35,9 +35,10 @@ const TARGET_SETTINGS: &str = "SET jit = off; SET lock_timeout = '3s'";
 pub(in crate::connect::postgres) struct Switch {
     source_config: PostgresConfig,
     target_config: PostgresConfig,
-    /// The quoted `schema` option of the sink, and the quoted name of `headwater_tables`.
+    /// The quoted `schema` option of the sink, and the quoted names of `headwater_tables` and `headwater_offsets`.
     schema: Option<String>,
     pub(super) registry: String,
+    pub(super) offsets: String,
     pub(super) ledger: Ledger,
     pub(in crate::connect::postgres) context: Context,
     state: State,
@@ -58,17 +59,18 @@ struct State {
 }
 
 impl Switch {
-    /// Prepares for a sink whose table `registry`, given as its schema and name, has the ledger next to it.
+    /// Prepares for a sink whose own schema has the tables `registry` and `offsets`, and the ledger.
     pub(in crate::connect::postgres) fn new(
         source_config: PostgresConfig,
         target_config: PostgresConfig,
         schema: Option<&str>,
-        [own_schema, registry]: [&str; 2],
+        [own_schema, registry, offsets]: [&str; 3],
         context: Context,
     ) -> Self {
         let (ledger, registry) = (Ledger::new(own_schema, context.pipeline()), qualified(own_schema, registry));
         let (schema, state) = (schema.map(identifier), State::default());
-        let switch = Self { source_config, target_config, schema, registry, ledger, context, state };
+        let offsets = qualified(own_schema, offsets);
+        let switch = Self { source_config, target_config, schema, registry, offsets, ledger, context, state };
         if !switch.is_caught_up() {
             switch.set_pending();
         }
