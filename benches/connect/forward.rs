@@ -31,9 +31,12 @@ pub(crate) fn run() {
         hub.delete_topic("readings").expect("deleted");
         took
     };
-    for (name, codec) in [("none", Compression::None), ("lz4", Compression::Lz4)] {
+    // The header `hw-via` adds 52 bytes to each record, which kcat does not send.
+    for (name, codec, via_header) in
+        [("none", Compression::None, true), ("none", Compression::None, false), ("lz4", Compression::Lz4, true)]
+    {
         let sink = || {
-            let sink = KafkaSink::new(KafkaConfig::new([port.addr()])).compression(codec);
+            let sink = KafkaSink::new(KafkaConfig::new([port.addr()])).compression(codec).via_header(via_header);
             gateway.sink("hub", Start::Earliest, sink).topics(["readings"])
         };
         let ours = || {
@@ -46,7 +49,13 @@ pub(crate) fn run() {
             took
         };
         let peer = || measure(&|| kcat(port.addr(), name, &file));
-        compare(&format!("Forwarding, compression {name} / librdkafka"), 0.9, rows, ours, peer);
+        compare(
+            &format!("Forwarding, compression {name}, `via_header` {via_header} / librdkafka"),
+            0.9,
+            rows,
+            ours,
+            peer,
+        );
     }
 }
 
