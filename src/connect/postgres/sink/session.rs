@@ -18,7 +18,7 @@ use crate::connect::postgres::sink::offsets::{OFFSETS_COLUMNS, OFFSETS_TABLE, Of
 use crate::connect::postgres::sink::staging::hide_existing;
 use crate::connect::postgres::sink::table::TableName;
 use crate::connect::postgres::sink::target::{Target, create_table, is_race};
-use crate::connect::postgres::sink::writer::Writer;
+use crate::connect::postgres::sink::writer::{LOCK_TIMEOUT, Writer};
 use crate::connect::postgres::switch::{DEFINITIONS_COLUMNS, DEFINITIONS_TABLE, Switch};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
@@ -36,9 +36,6 @@ const SERVER_VERSION_MIN: u32 = 12;
 /// and is kept while it grows, so it must use the index anyway; the cost of a scan that remains would trigger the JIT.
 const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'; \
                         SET enable_seqscan = off; SET jit = off";
-
-/// The longest time for which a lock on one table holds up the changes of the others.
-const LOCK_TIMEOUT: &str = "10s";
 
 /// The longest time without a connection in which no application can have switched to the target.
 const RETRY_TIME: Duration = Duration::from_secs(15);

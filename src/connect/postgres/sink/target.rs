@@ -132,7 +132,7 @@ impl Target {
         writer: &mut Writer,
         sql: &str,
     ) -> Result<Result<(), PostgresError>, ConnectorError> {
-        let result = writer.define(sql)?;
+        let result = writer.define_table(&self.name, sql)?;
         writer.with_switch(|switch, connection| {
             switch.set_pending();
             result.as_ref().map_or_else(|error| switch.make_way(connection, &self.name.to_string(), error), |()| Ok(()))

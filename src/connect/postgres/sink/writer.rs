@@ -33,6 +33,11 @@ const COPY_ROWS_MIN: usize = 8;
 /// The number of prepared statements above which all are deallocated.
 const PREPARED_MAX: usize = 1024;
 
+/// The longest time for which a lock on one table holds up the changes of the others, and its two parts.
+pub(super) const LOCK_TIMEOUT: &str = "10s";
+const LOCK_TIMEOUT_BEFORE_ALERT: &str = "3s";
+const LOCK_TIMEOUT_AFTER_ALERT: &str = "7s";
+
 const ROLL_BACK: &str = "ROLLBACK TO headwater; RELEASE headwater";
 
 /// The SQLSTATE of some outages, but also of some types' refusal of a value.
@@ -175,6 +180,29 @@ impl Writer {
         // A table cannot be altered while the check of a deferred constraint is pending.
         match self.attempt(&format!("SET CONSTRAINTS ALL IMMEDIATE; {sql}; {}", self.constraint_mode()))? {
             Err(error) if self.is_outage(&error) => Err(error.into()),
+            result => Ok(result),
+        }
+    }
+
+    /// Does the same for the table `name`. In a step, it raises an alert early in a wait for a lock, and lets the readers pass that
+    /// have queued behind it.
+    pub(super) fn define_table(
+        &mut self,
+        name: &TableName,
+        sql: &str,
+    ) -> Result<Result<(), PostgresError>, ConnectorError> {
+        if self.step.is_none() {
+            return self.define(sql);
+        }
+        let within =
+            |timeout| format!("SET LOCAL lock_timeout = '{timeout}'; {sql}; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'");
+        match self.define(&within(LOCK_TIMEOUT_BEFORE_ALERT))? {
+            Err(error) if error.code() == LOCK_NOT_AVAILABLE => {
+                self.context
+                    .control
+                    .warn([format!("the sink waits for a lock to alter {name}, which another session is using")]);
+                self.define(&within(LOCK_TIMEOUT_AFTER_ALERT))
+            }
             result => Ok(result),
         }
     }
