@@ -15,6 +15,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::batch::HEADER_LEN;
+use crate::broker::group::store::MEMBERS_TOPIC;
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::close_failures::CloseFailures;
@@ -79,6 +80,9 @@ pub(crate) struct Proposals {
     ended: Mutex<Option<Error>>,
     routes: Arc<Router>,
     open: Arc<PendingCount>,
+    /// The same for the topic of the groups' members, and that topic's ID once it is open.
+    open_memberships: Arc<PendingCount>,
+    members_topic: OnceLock<u128>,
     pub(crate) levels: FeatureLevels,
     pub(crate) clock: MajorityClock,
     pub(crate) extra_checks: ExtraChecks,
@@ -100,6 +104,18 @@ struct PendingCount {
     count: AtomicUsize,
     none: Notify,
     close_failures: CloseFailures,
+}
+
+impl PendingCount {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { count: AtomicUsize::new(0), none: Notify::new(), close_failures: CloseFailures::default() })
+    }
+
+    /// Blocks until the count is zero. Returns `false` if the deadline passes first.
+    fn wait(&self, deadline: Deadline) -> bool {
+        // Relaxed: the count is read after the waiter is armed, and the fence in arming orders the read.
+        self.none.wait(deadline, || (self.count.load(Ordering::Relaxed) == 0).then_some(())).is_some()
+    }
 }
 
 /// A guard that counts one proposal as pending until it is dropped.
@@ -278,11 +294,9 @@ impl Proposals {
             opened: Notify::new(),
             ended: Mutex::new(None),
             routes,
-            open: Arc::new(PendingCount {
-                count: AtomicUsize::new(0),
-                none: Notify::new(),
-                close_failures: CloseFailures::default(),
-            }),
+            open: PendingCount::new(),
+            open_memberships: PendingCount::new(),
+            members_topic: OnceLock::new(),
             levels: FeatureLevels::new(),
             clock: MajorityClock::default(),
             extra_checks: ExtraChecks::new(),
@@ -472,7 +486,10 @@ impl Proposals {
             Item::Append { batch, .. } => batch.len() != HEADER_LEN,
             item => matches!(item, Item::Atomic { .. }),
         };
-        let open = has_records.then(|| PendingGuard::new(&self.open));
+        let is_membership =
+            matches!(&item, Item::Append { place: (topic, _), .. } if self.members_topic.get() == Some(topic));
+        let open =
+            has_records.then(|| PendingGuard::new(if is_membership { &self.open_memberships } else { &self.open }));
         let is_awaited = responder.is_some();
         let asked = Proposal { item, key, since: Instant::now(), responder, open };
         // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
@@ -509,9 +526,10 @@ impl Proposals {
 
     /// Blocks until every pending proposal with records has a result. Returns `false` if the deadline passes first.
     pub(crate) fn wait_answered(&self, deadline: Deadline) -> bool {
-        // Relaxed: the count is read after the waiter is armed, and the fence in arming orders the read.
-        let is_none = || (self.open.count.load(Ordering::Relaxed) == 0).then_some(());
-        self.open.none.wait(deadline, is_none).is_some()
+        // The last node to stop has no quorum for the news that its members have left. Their sessions expire without it.
+        const MEMBERSHIP_WAIT: Duration = Duration::from_secs(2);
+        self.open_memberships.wait(deadline.earlier(Deadline::after(MEMBERSHIP_WAIT)));
+        self.open.wait(deadline)
     }
 
     /// Returns the error for a proposal that was not committed within the request timeout.
@@ -676,6 +694,9 @@ impl Replication for Proposals {
     }
 
     fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica {
+        if partition.topic.as_str() == MEMBERS_TOPIC {
+            self.members_topic.get_or_init(|| place.0.0);
+        }
         let key = ShardKey::of(partition.topic.as_str(), place);
         // An ancestor has the partition until this node has applied the split.
         let points = self.layout().lineage(key).filter_map(|shard| self.queue(shard).places.find(place));
@@ -796,6 +817,12 @@ mod tests {
         proposals.open(Layout::plain(1), [(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
         proposals.propose(ShardKey::METADATA, Item::CompleteRemoval { node: 7 });
         proposals.propose(ShardKey::METADATA, Item::Trim { place: (7, 0), before: 1 });
+        proposals.members_topic.set(8).unwrap();
+        let batch = vec![0; HEADER_LEN + 8].into();
+        proposals.propose(
+            ShardKey::METADATA,
+            Item::Append { place: (8, 0), expected: None, count: 1, max_timestamp: 0, batch },
+        );
         for (batch, is_awaited) in [(crate::batch::filler(9).to_vec(), false), (vec![0; HEADER_LEN + 8], true)] {
             proposals.propose(
                 ShardKey::METADATA,
