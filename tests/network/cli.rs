@@ -459,6 +459,8 @@ fn isolation_level_applies_to_a_directory_in_use() {
         ] {
             assert_eq!(offsets(more), (0, expected.into(), String::new()), "{more:?}");
         }
+        let (code, _, warning) = run(&["export", "t", "--dir", path, "--isolation-level", "read_committed"]);
+        assert_eq!((code, &*warning), (0, "warning: t-0 has an open transaction, so offsets 8..9 are left out\n"));
     };
     check();
     drop((port, broker));

@@ -207,7 +207,30 @@ impl RangeOptions {
     /// Returns the exclusive end offset of each selected partition of `topic`.
     pub(crate) fn ends(&self, store: &mut dyn ReadBackend, topic: &TopicName) -> Result<Positions, Failure> {
         let partitions = store.select_partitions(topic, &self.partition)?;
-        self.ends_in(store, topic, &partitions)
+        self.final_ends(store, topic, &partitions)
+    }
+
+    /// Returns the ends of a read that does not wait for more, and warns if an open transaction makes it end early.
+    fn final_ends(
+        &self,
+        store: &mut dyn ReadBackend,
+        topic: &TopicName,
+        partitions: &[PartitionId],
+    ) -> Result<Positions, Failure> {
+        if self.isolation_level() == IsolationLevel::ReadUncommitted {
+            return self.ends_in(store, topic, partitions);
+        }
+        store.set_isolation_level(IsolationLevel::ReadUncommitted);
+        let written = self.ends_in(store, topic, partitions)?;
+        store.set_isolation_level(IsolationLevel::ReadCommitted);
+        let ends = self.ends_in(store, topic, partitions)?;
+        for (place, end) in ends.iter().filter(|(place, end)| written.get(*place) > Some(*end)) {
+            print_stderr(format_args!(
+                "warning: {place} has an open transaction, so offsets {end}..{} are left out",
+                written[place]
+            ));
+        }
+        Ok(ends)
     }
 
     fn ends_in(
