@@ -184,8 +184,7 @@ fn expect_none(findings: &[Finding]) {
 /// re-export in a parent module.
 fn layers(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    // The manual has no code. It imports the public names only for its links.
-    for (path, source, module) in tree.modules().filter(|(path, ..)| *path != "src/docs/mod.rs") {
+    for (path, source, module) in tree.modules() {
         let tokens = tokens(&source.code);
         let inline = inline_modules(&tokens);
         for reference in references(&tokens, &["crate", "super", "self"]) {

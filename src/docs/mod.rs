@@ -4,9 +4,11 @@
 //! |---|---|
 //! | Pass values between threads, tasks or hosts | [`channels`] |
 //! | Send and read records | [`consuming`] |
+//! | Broadcast values in memory | [`memory_topics`] |
+//! | Write an async service | [`services`] |
 //! | Run jobs | [`queues`] |
 //! | Read from other processes on the host | [`followers`] |
-//! | Share topics across hosts, or serve Kafka clients | `kafka` (feature `network`) |
+//! | Share topics across hosts, or serve Kafka clients | `kafka` and `listener` (feature `network`) |
 //! | Add TLS, users and ACLs | `security` (feature `network`) |
 //! | Replicate, and add brokers | `cluster` (feature `network`) |
 //! | Move data from and to files, HTTP and Kafka | [`connectors`] |
@@ -17,11 +19,8 @@
 //! | Know how fast it is | [`performance`] |
 //! | Work on Headwater | [`architecture`], [`life_of_a_record`], [`format`](mod@format), [`glossary`] |
 
-// The pages link to items by these names. They link to each other by labels, which each page defines for a Git host and
-// `links.md` for rustdoc. The first definition of a label counts.
-#[cfg(doc)]
-use crate::*;
-
+// The pages link to items and to each other by labels, which each page defines for a Git host and `links.md` for rustdoc. The first
+// definition of a label counts.
 #[doc = include_str!("links.md")]
 #[doc = include_str!("../../ARCHITECTURE.md")]
 pub mod architecture {}
@@ -37,6 +36,14 @@ pub mod channels {}
 #[doc = include_str!("links.md")]
 #[doc = include_str!("consuming.md")]
 pub mod consuming {}
+
+#[doc = include_str!("links.md")]
+#[doc = include_str!("memory_topics.md")]
+pub mod memory_topics {}
+
+#[doc = include_str!("links.md")]
+#[doc = include_str!("services.md")]
+pub mod services {}
 
 #[doc = include_str!("links.md")]
 #[doc = include_str!("queues.md")]
@@ -64,6 +71,11 @@ pub mod operations {}
 #[doc = ""]
 #[doc = include_str!("kafka_differences.md")]
 pub mod kafka {}
+
+#[cfg(feature = "network")]
+#[doc = include_str!("links.md")]
+#[doc = include_str!("listener.md")]
+pub mod listener {}
 
 #[cfg(feature = "cli")]
 #[doc = include_str!("links.md")]

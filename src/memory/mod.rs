@@ -119,7 +119,7 @@
 //! Each value wakes one member of a group. If that task keeps its future without polling it, the thread `headwater-wake`
 //! wakes the others within half a second.
 //!
-//! A call can be pending although the topic has values or room, because a busy task [yields](crate#async) to its executor
+//! A call can be pending although the topic has values or room, because a busy task [yields](crate::docs::services#fairness-and-blocking) to its executor
 //! about once per millisecond.
 //!
 //! Cancelling a send leaves the topic consistent:

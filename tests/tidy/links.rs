@@ -22,14 +22,36 @@ pub(crate) fn dead_links(tree: &Tree) -> Vec<Finding> {
                     findings.push(finding(path, number, format!("`{target}` is dead in rustdoc; use a label")));
                 }
             }
-            for label in between("][", ']').filter(|label| is_in_manual && label.contains(".md")) {
+            let pages = between("][", ']').filter(|label| label.contains(".md"));
+            for label in pages.chain(item_labels(line)).filter(|_| is_in_manual) {
                 if !defines(&source.text, label) || !defines(for_rustdoc, label) {
                     findings.push(finding(path, number, format!("define `{label}` here and in {RUSTDOC_LABELS}")));
                 }
             }
         }
+        let hidden = hidden_lines(&source.text).filter(|_| is_in_manual);
+        findings.extend(hidden.map(|number| finding(path, number, "a Git host shows this hidden line of an example")));
     }
     findings
+}
+
+/// Returns the labels of a line's links to Rust items, with their backticks.
+fn item_labels(line: &str) -> impl Iterator<Item = &str> {
+    let links = line.split('[').skip(1).filter_map(|rest| Some(rest.split_once(']')?.0));
+    let is_text = move |label: &str| ["(", "["].iter().any(|next| line.contains(&format!("[{label}]{next}")));
+    links.filter(move |label| label.starts_with('`') && label.ends_with('`') && !is_text(label))
+}
+
+/// Returns the numbers of the lines that rustdoc hides in Rust examples.
+fn hidden_lines(text: &str) -> impl Iterator<Item = usize> {
+    let mut language = None;
+    (1..).zip(text.lines()).filter_map(move |(number, line)| {
+        if let Some(name) = line.trim_start().strip_prefix("```") {
+            language = language.xor(Some(name));
+        }
+        let is_rust = language.is_some_and(|name| matches!(name, "" | "no_run") || name.starts_with("rust"));
+        (is_rust && line.trim_start().starts_with("# ")).then_some(number)
+    })
 }
 
 /// Returns the numbered lines outside code blocks.

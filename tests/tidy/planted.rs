@@ -347,9 +347,20 @@ fn dead_link_is_found_in_every_syntax() {
         "```\n[code](missing)\n```\n",
         "[b.md#two-words]: b.md#two-words\n",
         "[c.md]: c.md\n",
+        "[`Item`]: b.md\n",
+        "[`OnlyInRustdoc`]\n",
+        "```rust\n# hidden();\n```\n",
     );
-    let labels = "[b.md]: crate::docs::b\n[b.md#two-words]: crate::docs::b#two-words\n";
+    let labels = "[b.md]: crate::docs::b\n[b.md#two-words]: crate::docs::b#two-words\n[`Item`]: crate::Item\n";
     let files = [("src/docs/a.md", page), ("src/docs/b.md", "## Two words\n"), ("src/docs/links.md", labels)];
-    let places = ["src/docs/a.md:3", "src/docs/a.md:4", "src/docs/a.md:5", "src/docs/a.md:6", "src/docs/a.md:11"];
+    let places = [
+        "src/docs/a.md:3",
+        "src/docs/a.md:4",
+        "src/docs/a.md:5",
+        "src/docs/a.md:6",
+        "src/docs/a.md:11",
+        "src/docs/a.md:13",
+        "src/docs/a.md:15",
+    ];
     expect(links::dead_links, &files, &places);
 }

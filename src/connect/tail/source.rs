@@ -305,8 +305,8 @@ impl TailSource {
     }
 
     /// Takes each record's timestamp from the first group of this regular expression, or from its whole match. A record
-    /// without a readable time gets the time at which it was read, with one alert for each file. Retention by age counts from
-    /// the timestamp, so it can delete old events at once.
+    /// without a readable time gets the time at which it was read, with one alert for each file. The source makes retention by
+    /// age count from arrival, so that it does not delete old events at once.
     pub fn time_pattern(mut self, pattern: &str) -> Self {
         self.options.event_time.pattern = self.accept(regex(pattern));
         self

@@ -34,7 +34,7 @@ impl StopHandle {
     /// Waits until [`stop`](Self::stop) has been called on this handle or a clone. It works with any runtime, and is
     /// cancel-safe.
     ///
-    /// In a biased `select!`, a new call stays pending while an earlier branch only [yields](crate#async) to the executor. So a
+    /// In a biased `select!`, a new call stays pending while an earlier branch only [yields](crate::docs::services#fairness-and-blocking) to the executor. So a
     /// loop that has it as its last branch drains a memory channel first. It does not wait for a disk or another host.
     pub async fn stopped(&self) {
         after_paused_calls(self.0.notify.until(|| self.is_stopped().then_some(()))).await;
