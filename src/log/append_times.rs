@@ -13,7 +13,7 @@ use std::io;
 use std::ops::Range;
 
 use crate::batch::BatchView;
-use crate::common::error::{Error, Result};
+use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::{Log, LogSpec};
@@ -121,9 +121,9 @@ impl Log {
     /// the time of the segment's last append is taken into account too.
     ///
     /// # Errors
-    /// [`Error::Io`] if the segment has to be read, and the disk fails.
+    /// An I/O error if the segment has to be read, and the disk fails.
     pub(crate) fn retention_time(&self, segment: &Segment, now: Timestamp) -> Result<Timestamp> {
-        let latest = segment.latest().map_err(|error| Error::io("read", segment.path(), error))?;
+        let latest = segment.latest()?;
         Ok(self.retention_time_of(segment.file(), latest, now))
     }
 

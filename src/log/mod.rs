@@ -590,7 +590,7 @@ impl Log {
                 Err(Error::Damaged(_)) if self.skips_corruption() => continue,
                 opened => opened?,
             };
-            if segment.latest().map_err(|error| Error::io("read", segment.path(), error))? < time {
+            if segment.latest()? < time {
                 continue;
             }
             let mut cursor = Cursor::at_position(Arc::clone(self), &segment, segment.position_before_time(time));
@@ -649,7 +649,7 @@ impl Log {
             let end = segment.end_offset();
             // If the entire segment is visible, its index has the largest timestamp.
             let found = match base >= self.start() && end <= visible {
-                true if base < end => Some(segment.latest().map_err(|error| Error::io("read", segment.path(), error))?),
+                true if base < end => Some(segment.latest()?),
                 true => None,
                 false => self.latest_within(base.max(self.start())..end.min(visible))?,
             };

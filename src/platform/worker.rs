@@ -17,18 +17,22 @@ use crossbeam::channel::{self, RecvTimeoutError, Sender};
 
 /// A lazily started background thread and its job queue.
 pub(crate) struct Worker<T> {
+    queue: JobQueue,
+    job_type: PhantomData<fn(T)>,
+}
+
+/// The part of a worker that is the same for all types of jobs.
+struct JobQueue {
     name: &'static str,
     run: Run,
     /// The sender of the job queue and the process that started the thread, or `None` until the first job. A forked
     /// child does not inherit the thread, so it must start its own. This lock guards nothing else.
-    jobs: Jobs,
-    job_type: PhantomData<fn(T)>,
+    jobs: Mutex<Option<(Process, Sender<Job>)>>,
 }
 
 /// A job of the worker's type `T`.
 type Work = Box<dyn Any + Send>;
 type Run = std::sync::Arc<dyn Fn(Work) + Send + Sync>;
-type Jobs = Mutex<Option<(Process, Sender<Job>)>>;
 
 /// A job that runs as soon as possible, or after `due` if that is set.
 struct Job {
@@ -40,23 +44,23 @@ impl<T: Send + 'static> Worker<T> {
     /// Creates a worker that calls `run` for each job, on a thread named `name`.
     pub(crate) fn new(name: &'static str, run: impl Fn(T) + Send + Sync + 'static) -> Self {
         let run = std::sync::Arc::new(move |work| run(Self::unbox(work)));
-        Self { name, run, jobs: Mutex::new(None), job_type: PhantomData }
+        Self { queue: JobQueue { name, run, jobs: Mutex::new(None) }, job_type: PhantomData }
     }
 
     /// Queues a job to run as soon as possible. If the thread cannot be started, gives `work` back in `Err`.
     pub(crate) fn submit(&self, work: T) -> Result<(), T> {
-        enqueue(self.name, &self.run, &self.jobs, Job { due: None, work: Box::new(work) }).map_err(Self::unbox)
+        enqueue(&self.queue, Job { due: None, work: Box::new(work) }).map_err(Self::unbox)
     }
 
     /// Queues a job to run once `due` has passed. If the thread cannot be started, gives `work` back in `Err`.
     pub(crate) fn submit_at(&self, due: Deadline, work: T) -> Result<(), T> {
-        enqueue(self.name, &self.run, &self.jobs, Job { due: Some(due), work: Box::new(work) }).map_err(Self::unbox)
+        enqueue(&self.queue, Job { due: Some(due), work: Box::new(work) }).map_err(Self::unbox)
     }
 
     /// Asks the thread to exit, and returns immediately. The thread first runs the jobs that are due, and drops the
     /// others. Submitting another job starts a new thread.
     pub(crate) fn stop(&self) {
-        *self.jobs.lock() = None;
+        *self.queue.jobs.lock() = None;
     }
 
     fn unbox(work: Work) -> T {
@@ -65,12 +69,12 @@ impl<T: Send + 'static> Worker<T> {
 }
 
 /// Queues `job`, and starts the thread first if this process does not have it.
-fn enqueue(name: &str, run: &Run, jobs: &Jobs, job: Job) -> Result<(), Work> {
+fn enqueue(JobQueue { name, run, jobs }: &JobQueue, job: Job) -> Result<(), Work> {
     let mut jobs = jobs.lock();
     if jobs.as_ref().is_none_or(|(process, _)| !process.is_current()) {
         let (sender, receiver) = channel::unbounded();
         let run = std::sync::Arc::clone(run);
-        let started = thread::Builder::new().name(name.into()).spawn(move || work(&receiver, &*run));
+        let started = thread::Builder::new().name(name.to_string()).spawn(move || work(&receiver, &*run));
         *jobs = started.is_ok().then_some((Process::current(), sender));
     }
     match &*jobs {
@@ -138,7 +142,7 @@ impl Ord for DelayedJob {
 
 impl<T> fmt::Debug for Worker<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Worker").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Worker").field("name", &self.queue.name).finish_non_exhaustive()
     }
 }
 
@@ -152,7 +156,7 @@ mod tests {
     fn delayed_job_runs_after_immediate_job() {
         let (done, seen) = channel::unbounded();
         let worker = Worker::new("headwater-test", move |job: u32| done.send(job).expect("the receiver should exist"));
-        assert!(worker.jobs.lock().is_none(), "the thread started before the first job");
+        assert!(worker.queue.jobs.lock().is_none(), "the thread started before the first job");
         worker.submit_at(Deadline::after(Duration::from_millis(20)), 2).expect("the thread should start");
         worker.submit(1).expect("the thread should start");
         let wait = Duration::from_secs(10);

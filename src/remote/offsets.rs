@@ -18,7 +18,6 @@ use crate::remote::client::error::ClientError;
 use crate::remote::client::fetch::wire_value;
 use crate::remote::client::place::Place;
 use crate::remote::client::{Client, Retry, RetryEnd};
-use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
 };
@@ -200,7 +199,7 @@ impl Task {
                     failed.push((place, lookup, error));
                     continue;
                 }
-                Err(error) if error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED) => {
+                Err(error) if error.is_denied_topic() => {
                     Err(connector.denied(Operation::Describe, &Resource::topic(place.name.topic.as_str())))
                 }
                 Err(error) => Err(connector.error(error)),

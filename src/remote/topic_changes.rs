@@ -200,7 +200,7 @@ impl TopicMirror {
 /// Returns the number of partitions that the client's node lists for a topic, which is 0 if it does not know the topic.
 fn partitions_of(client: &mut Client, name: &TopicName) -> Result<u32, ClientError> {
     match client.partitions(name) {
-        Err(error) if error.code() == Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => Ok(0),
+        Err(error) if error.is_unknown_topic() => Ok(0),
         counted => counted,
     }
 }

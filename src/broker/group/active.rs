@@ -588,7 +588,7 @@ impl LocalMember {
         if let Some(committed) = self.committed(place) {
             return Ok(committed);
         }
-        if let Some(begun) = self.start_offset(place) {
+        if let Some(begun) = self.find_or_record_start(place) {
             return Ok(begun);
         }
         // `start` may read files, so it runs without the lock. There is no race, because this member owns the
@@ -599,8 +599,8 @@ impl LocalMember {
     }
 
     /// Returns the offset at which the group started consuming a partition that had no committed offset, if one was
-    /// recorded. It is 0 in a partition that was added while the group was running.
-    pub(crate) fn start_offset(&self, place: TopicIdPartition) -> Option<Offset> {
+    /// recorded. In a partition that was added while the group was running, it records 0.
+    pub(crate) fn find_or_record_start(&self, place: TopicIdPartition) -> Option<Offset> {
         let mut state = self.group.state.lock();
         let is_added = state.first_added.get(&place.0).is_some_and(|first| place.1 >= *first);
         if is_added && !state.start_offsets.contains_key(&place) {

@@ -266,7 +266,7 @@ impl Reader {
 
     fn granted(&self, place: TopicIdPartition) -> Granted {
         let begun = match self {
-            Self::Member(member) => member.start_offset(place),
+            Self::Member(member) => member.find_or_record_start(place),
             Self::Exclusive(_) => None,
         };
         let noted = self.offsets().committed_with_metadata(self.group(), place);

@@ -147,6 +147,14 @@ impl Assigned {
     }
 }
 
+/// The timestamp of a partition's next committed record.
+enum NextTime {
+    At(Timestamp),
+    NoRecord,
+    /// The search has taken too long, because much has been written behind an open transaction.
+    Unknown,
+}
+
 impl Fetcher {
     pub(crate) fn new(visibility: Visibility, limits: Limits) -> Self {
         Self {
@@ -615,11 +623,12 @@ impl Fetcher {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
         let log = assigned.partition.log();
         let is_remote = assigned.topic.context().role().is_remote();
-        if is_remote
-            && assigned.reader.filter.is_some()
-            && let Some(next) = self.copy_of(partition)?.read_next_time()?
-        {
-            return Ok(next.map(|time| assigned.topic.context().clock.since(time)));
+        if is_remote && assigned.reader.filter.is_some() {
+            match self.copy_of(partition)?.read_next_time()? {
+                NextTime::At(time) => return Ok(Some(assigned.topic.context().clock.since(time))),
+                NextTime::NoRecord => return Ok(None),
+                NextTime::Unknown => {}
+            }
         }
         let position = match assigned.reader.filter {
             Some(_) if is_remote => assigned.reader.position(),
@@ -632,23 +641,24 @@ impl Fetcher {
     }
 
     /// Reads the next record from a remote broker, and returns its timestamp. Only reading shows which records are committed.
-    ///
-    /// Returns `None` if that takes too long, because much has been written behind an open transaction.
-    fn read_next_time(mut self) -> Result<Option<Option<Timestamp>>> {
+    fn read_next_time(mut self) -> Result<NextTime> {
         const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
         let deadline = Deadline::after(SEARCH_TIME_MAX);
         while deadline.left().is_some() {
             self.fetch_at_most(1)?;
             if let Some(run) = self.run(0) {
-                return Ok(Some(run.records.first().map(|record| record.view(run.buffer).timestamp())));
+                return Ok(run
+                    .records
+                    .first()
+                    .map_or(NextTime::NoRecord, |record| NextTime::At(record.view(run.buffer).timestamp())));
             }
             if !self.expects_more() {
-                return Ok(Some(None));
+                return Ok(NextTime::NoRecord);
             }
             let has_news = || (self.is_ready() || !self.expects_more()).then_some(());
             wait_any(&Vec::from_iter(self.notifiers()), deadline, has_news);
         }
-        Ok(None)
+        Ok(NextTime::Unknown)
     }
 
     /// Returns whether [`prepare_commit`](Self::prepare_commit) would ask another host about `offset`.

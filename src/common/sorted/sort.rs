@@ -27,6 +27,9 @@ pub(crate) trait CompactSort<T> {
 
 impl<T> CompactSort<T> for [T] {
     fn compact_sort_by(&mut self, mut compare: impl FnMut(&T, &T) -> Ordering) {
+        if self.len() < 2 {
+            return;
+        }
         let swaps = swaps_that_sort(self.len(), &mut |one, other| compare(&self[one], &self[other]));
         for (at, &other) in swaps.iter().enumerate() {
             self.swap(at, other);

@@ -98,7 +98,7 @@ impl Remote {
         self.retry(|client| match client.partitions(topic) {
             Ok(0) => Ok(None),
             Ok(partitions) => Ok(Some((client.topic_metadata(topic)?.id, partitions))),
-            Err(error) if error.code() == Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => Ok(None),
+            Err(error) if error.is_unknown_topic() => Ok(None),
             Err(error) => Err(error),
         })
     }

@@ -371,6 +371,11 @@ impl RequestContext {
         done.expect("the executor runs the closure exactly once")
     }
 
+    /// Waits for `duration`, by the clocks of [`timeout`](Self::timeout).
+    pub(crate) async fn sleep(&self, duration: Duration) {
+        self.timeout(duration, pending::<()>()).await;
+    }
+
     /// Awaits `future` for at most `duration`, and returns `None` on timeout. The future is polled at least once.
     ///
     /// In tests with a manual clock, the wait ends when either that clock or real time has advanced by `duration`. Real
@@ -402,7 +407,7 @@ impl RequestContext {
         const INTERVAL: Duration = Duration::from_millis(50);
         let mut left = timeout.min(self.limits().wait);
         while !left.is_zero() && !is_done() {
-            self.timeout(left.min(INTERVAL), pending::<()>()).await;
+            self.sleep(left.min(INTERVAL)).await;
             left = left.saturating_sub(INTERVAL);
         }
     }

@@ -45,7 +45,7 @@ fn is_too_early(session: &RequestContext) -> bool {
 /// Holds a request that [is too early](is_too_early) for as long as the node may be about to join.
 pub(crate) async fn until_joined(session: &RequestContext) {
     while is_too_early(session) && session.cluster().is_some_and(|cluster| cluster.is_starting()) {
-        session.timeout(Duration::from_millis(20), std::future::pending::<()>()).await;
+        session.sleep(Duration::from_millis(20)).await;
     }
 }
 

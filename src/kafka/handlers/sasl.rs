@@ -3,7 +3,6 @@
 //! Every failed login gets the same error after the same delay, and the connection is closed. This hides which users
 //! exist and slows down password guessing.
 
-use std::future::pending;
 use std::time::Duration;
 
 use base64::Engine;
@@ -103,7 +102,7 @@ async fn step(session: &RequestContext, proof: SaslExchange, token: &[u8]) -> Op
     if answer.is_none() {
         session.reject_client();
         let took = session.clock().uptime().saturating_sub(began);
-        session.timeout(FAILURE_TIME.saturating_sub(took), pending::<()>()).await;
+        session.sleep(FAILURE_TIME.saturating_sub(took)).await;
     }
     answer
 }

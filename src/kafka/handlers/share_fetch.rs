@@ -4,7 +4,6 @@
 //! A fetch that finds no job waits, and is answered as soon as it has acquired one.
 
 use std::borrow::Cow;
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -92,7 +91,7 @@ async fn fetch(
     let partitions = match member.update_session(request, &named, !batches.is_empty()).await {
         Err(refusal) if refusal.code == error_code::SHARE_SESSION_LIMIT_REACHED => {
             // The client retries at once, so slow it down.
-            session.timeout(wait, pending::<()>()).await;
+            session.sleep(wait).await;
             return Err(refusal);
         }
         updated => updated?,
@@ -404,7 +403,7 @@ impl<'a> MemberRequest<'a> {
                     return partitions.into_iter().map(|place| (place, Err(refusal.clone()))).collect();
                 }
             };
-            session.timeout(delay.min(left), pending::<()>()).await;
+            session.sleep(delay.min(left)).await;
             slept += delay;
         }
         Vec::new()

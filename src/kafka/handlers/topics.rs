@@ -1,7 +1,6 @@
 //! Handlers for CreateTopics, DeleteTopics and CreatePartitions.
 
 use std::collections::HashSet;
-use std::future::pending;
 use std::time::Duration;
 
 use crate::broker::auth::resource::{Operation, Resource};
@@ -154,7 +153,7 @@ async fn until_known(session: &RequestContext, nodes: i16) {
         {
             return;
         }
-        session.timeout(PAUSE, pending::<()>()).await;
+        session.sleep(PAUSE).await;
     }
 }
 

@@ -190,10 +190,8 @@ impl Client {
         known: &SortedMap<String, usize>,
     ) -> Result<SortedMap<String, usize>, ClientError> {
         let count = |name: &String| match TopicName::new(name).map_or(Ok(0), |topic| self.partitions(&topic)) {
-            Err(error) if error.code() == Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => Ok((name.clone(), 0)),
-            Err(error) if error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED) => {
-                known.get(name).map(|count| (name.clone(), *count)).ok_or(error)
-            }
+            Err(error) if error.is_unknown_topic() => Ok((name.clone(), 0)),
+            Err(error) if error.is_denied_topic() => known.get(name).map(|count| (name.clone(), *count)).ok_or(error),
             count => Ok((name.clone(), count? as usize)),
         };
         topics.map(count).collect()

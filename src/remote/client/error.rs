@@ -159,6 +159,14 @@ impl ClientError {
         if let Self::Refused { code, .. } = self { Some(code.0) } else { None }
     }
 
+    pub(crate) fn is_unknown_topic(&self) -> bool {
+        self.code().is_some_and(|code| UNKNOWN_TOPIC_ERRORS.contains(&code))
+    }
+
+    pub(crate) fn is_denied_topic(&self) -> bool {
+        self.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED)
+    }
+
     /// Returns a copy, for an error that concerns several partitions or records.
     pub(crate) fn duplicate(&self) -> Self {
         match self {

@@ -166,8 +166,7 @@ impl Client {
         for topic in &member.topics {
             match self.topic_metadata(topic) {
                 // A `Consumer` continues with its other topics.
-                Err(error)
-                    if member.settings.is_some() && error.code() == Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => {}
+                Err(error) if member.settings.is_some() && error.is_unknown_topic() => {}
                 found => _ = names.insert(found?.id, topic.clone()),
             }
         }

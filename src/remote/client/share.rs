@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Client;
-use super::error::{ClientError, MEMBERSHIP_ERRORS, UNKNOWN_TOPIC_ERRORS};
+use super::error::{ClientError, MEMBERSHIP_ERRORS};
 use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
@@ -134,7 +134,7 @@ impl ShareMember {
 
     /// Returns a topic that is denied and has not been reported, with its error.
     pub(crate) fn new_denial(&self) -> Option<(&TopicName, &ClientError)> {
-        self.unavailable.iter().find(|(topic, error)| is_denied_topic(error) && !self.reported.contains(*topic))
+        self.unavailable.iter().find(|(topic, error)| error.is_denied_topic() && !self.reported.contains(*topic))
     }
 
     /// Returns the error of a [new denial](Self::new_denial), which then counts as reported.
@@ -177,10 +177,10 @@ impl ShareMember {
         if self.next_heartbeat.left().is_some() {
             return Ok(());
         }
-        self.reported.retain(|topic| self.unavailable.get(topic).is_some_and(is_denied_topic));
+        self.reported.retain(|topic| self.unavailable.get(topic).is_some_and(ClientError::is_denied_topic));
         self.unavailable.clear();
         match client.refresh_metadata(Some(&Vec::from_iter(&self.topics))) {
-            Err(error) if is_unknown_topic(&error) || is_denied_topic(&error) => client.forget_leaders(),
+            Err(error) if error.is_unknown_topic() || error.is_denied_topic() => client.forget_leaders(),
             refreshed => refreshed?,
         }
         self.look_up_topics(client)?;
@@ -198,7 +198,7 @@ impl ShareMember {
     fn look_up_topics(&mut self, client: &mut Client) -> Result<(), ClientError> {
         for topic in &self.topics {
             match (!self.unavailable.contains_key(topic)).then(|| client.topic_metadata(topic)) {
-                Some(Err(error)) if is_unknown_topic(&error) || is_denied_topic(&error) => {
+                Some(Err(error)) if error.is_unknown_topic() || error.is_denied_topic() => {
                     self.unavailable.insert(topic.clone(), error);
                 }
                 found => _ = found.transpose()?,
@@ -217,7 +217,8 @@ impl ShareMember {
 
     fn send_heartbeat(&mut self, client: &mut Client) -> Result<(), ClientError> {
         // Kafka refuses the whole heartbeat for one denied topic.
-        let topics = self.topics.iter().filter(|topic| !self.unavailable.get(*topic).is_some_and(is_denied_topic));
+        let topics =
+            self.topics.iter().filter(|topic| !self.unavailable.get(*topic).is_some_and(ClientError::is_denied_topic));
         let request = ShareGroupHeartbeatRequest {
             group_id: self.group.as_str().into(),
             member_id: self.id.as_str().into(),
@@ -337,12 +338,12 @@ impl ShareMember {
             };
             let found = match checked.and_then(|()| acquired_records(data).map_err(unreadable)) {
                 Ok(found) => found,
-                Err(error) if is_unknown_topic(&error) => {
+                Err(error) if error.is_unknown_topic() => {
                     client.forget_leaders();
                     continue;
                 }
                 // Metadata needs only the permission Describe, so it may not show this denial.
-                Err(error) if is_denied_topic(&error) => {
+                Err(error) if error.is_denied_topic() => {
                     let (reason, what) = (data.error_message.as_deref(), format!("topic {name}"));
                     self.unavailable.insert(name.clone(), ClientError::refused(data.error_code, reason, what));
                     continue;
@@ -432,14 +433,6 @@ impl ShareMember {
         let _ = self.send_heartbeat(client);
         (self.epoch, self.assignment, self.next_heartbeat) = (0, SortedSet::new(), Deadline::after(Duration::ZERO));
     }
-}
-
-fn is_unknown_topic(error: &ClientError) -> bool {
-    error.code().is_some_and(|code| UNKNOWN_TOPIC_ERRORS.contains(&code))
-}
-
-pub(crate) fn is_denied_topic(error: &ClientError) -> bool {
-    error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED)
 }
 
 fn millis(ms: i32) -> Duration {

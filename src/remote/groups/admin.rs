@@ -10,7 +10,6 @@ use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
-use crate::remote::client::error::UNKNOWN_TOPIC_ERRORS;
 use crate::remote::client::group_offsets::CommittedOffset;
 use crate::remote::client::{Client, ClientError};
 use crate::remote::connector::Connector;
@@ -101,7 +100,7 @@ impl GroupAdmin {
         highest: PartitionId,
     ) -> Result<LogRanges, ClientError> {
         let ranges = match log_ranges(client, topic) {
-            Err(error) if error.code().is_some_and(|code| UNKNOWN_TOPIC_ERRORS.contains(&code)) => Vec::new(),
+            Err(error) if error.is_unknown_topic() => Vec::new(),
             ranges => ranges?,
         };
         let is_listed = || self.mirror.find(topic).is_some_and(|listed| listed.config.partitions > highest);

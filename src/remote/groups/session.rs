@@ -26,7 +26,7 @@ use crate::log::epoch_history::EpochHistory;
 use crate::log::proxy::TIMEOUT_STALE_AFTER;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::remote::client::error::{MEMBERSHIP_ERRORS, UNKNOWN_TOPIC_ERRORS};
+use crate::remote::client::error::MEMBERSHIP_ERRORS;
 use crate::remote::client::group_offsets::CommittedOffset;
 use crate::remote::client::place::substitute_id;
 use crate::remote::client::{Client, ClientError, Member};
@@ -547,7 +547,7 @@ impl<'a> Session<'a> {
                 // A heartbeat either brings the current epoch, or shows that the membership has ended.
                 Err(error) if is_about_membership(&error) => self.heartbeat()?,
                 // A deleted topic needs no commit, and the other offsets have been stored.
-                Err(error) if error.code().is_none_or(|code| !UNKNOWN_TOPIC_ERRORS.contains(&code)) => {
+                Err(error) if !error.is_unknown_topic() => {
                     return Ok(Err(self.error(error)));
                 }
                 _ => return Ok(rejection.map_or(Ok(()), Err)),

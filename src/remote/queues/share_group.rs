@@ -25,7 +25,7 @@ use crate::queue::shared::Settings;
 use crate::queue::wishes::IN_FLIGHT_DEFAULT;
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
-use crate::remote::client::share::{Acknowledge, AcquiredRecord, RecordLock, ShareMember, is_denied_topic};
+use crate::remote::client::share::{Acknowledge, AcquiredRecord, RecordLock, ShareMember};
 use crate::remote::connector::Connector;
 use crate::remote::spawn;
 use crate::ring::Notify;
@@ -114,7 +114,7 @@ impl ShareLink {
         connector.retry(&mut client, "opening a queue", deadline, |client| {
             for topic in &settings.topics {
                 match client.partitions(topic) {
-                    Err(error) if error.code() == Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => {
+                    Err(error) if error.is_unknown_topic() => {
                         return Ok(Err(Error::UnknownTopic { topic: topic.to_string() }));
                     }
                     found => found?,
@@ -388,7 +388,7 @@ impl Consumer {
         while let Some(take) = self.takes.pop_front_if(|take| !error.may_pass() || take.1.left().is_none()) {
             take.2.complete(Err(self.connector.error(error.duplicate())));
         }
-        if !is_denied_topic(error) {
+        if !error.is_denied_topic() {
             self.connector.redirect(&mut self.client);
         }
     }

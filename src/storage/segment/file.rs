@@ -195,7 +195,7 @@ impl SegmentFile {
     /// Returns the maximum timestamp of the segment's records. It needs a map only if the index has to be built.
     pub(crate) fn latest(self: &Arc<Self>) -> io::Result<Timestamp> {
         let known = self.appended.read().index.as_ref().map(Index::latest);
-        known.map_or_else(|| self.map()?.latest(), Ok)
+        known.map_or_else(|| self.map()?.with_index(Index::latest), Ok)
     }
 
     /// Returns the byte position after everything that has been written, including the head of a pad frame.

@@ -20,6 +20,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch::BatchView;
+use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::cache::FileCache;
 use crate::platform::fs::checked::CheckedRegion;
@@ -261,8 +262,8 @@ impl Segment {
     ///
     /// # Errors
     /// The error of the disk, if the index has to be built.
-    pub(crate) fn latest(&self) -> io::Result<Timestamp> {
-        self.with_index(Index::latest)
+    pub(crate) fn latest(&self) -> Result<Timestamp> {
+        self.with_index(Index::latest).map_err(|error| Error::io("read", self.path(), error))
     }
 
     /// Returns the byte position of the batch whose base offset is `offset`, or the end position if `offset` is the

@@ -177,9 +177,7 @@ pub(crate) async fn produce(
 ) -> Option<ProduceResponse<'static>> {
     let mut pending = append(session, request, version).await.synced().await;
     let check_interval = pending.timeout.min(QUORUM_CHECK);
-    pending
-        .wait_for_quorum(|_| async { _ = session.timeout(check_interval, std::future::pending::<()>()).await })
-        .await;
+    pending.wait_for_quorum(|_| session.sleep(check_interval)).await;
     match pending.finish() {
         Outcome::Respond(response) => return Some(response),
         Outcome::Silent => {}
