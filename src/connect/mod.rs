@@ -95,7 +95,7 @@
 //!
 //! Only a snapshot that a user has requested erases what others have added to the sink's own table. Any other sets the table aside if
 //! an added column has values other than a constant default, or if it would erase rows that the sink may not have written. For that, the
-//! sink keeps the number of its rows and a checksum of their keys. Arrays, `jsonb` and `money` are not part of it in PostgreSQL. A table
+//! sink keeps the number of its rows and a checksum of their keys. A table
 //! that release 0.1.3 or earlier has copied has no checksum until its next snapshot; `replace_tables` lets that erase any row.
 //!
 //! A sink sets a table aside if other sinks of its broker copy that table's changes to the sink's source. Across brokers, it does so at

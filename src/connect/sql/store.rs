@@ -205,6 +205,12 @@ pub(crate) trait Store {
     /// Counts the rows of a target, in a transaction. Returns `None` if the database refuses.
     fn count_rows(&mut self, target: &str) -> Result<Option<u64>, ConnectorError>;
 
+    /// Makes other writers of a table wait for the commit. Returns `false` if one of them has not finished in time. The default suits
+    /// a database that has one writer at a time.
+    fn exclude_writers(&mut self, _table: &Self::Table) -> Result<bool, ConnectorError> {
+        Ok(true)
+    }
+
     /// Returns the tally of a table's rows by the [identity](Columns::identity) of `source`, or `None` if the database refuses.
     fn tally(&mut self, table: &Self::Table, source: &Columns) -> Result<Option<Tally>, ConnectorError>;
 

@@ -49,11 +49,17 @@ impl Sub for Tally {
 pub(crate) struct KeyHasher(SipHasher13);
 
 impl KeyHasher {
-    /// Adds the next value, which must have the same bytes in an event and in the table. NULL is empty.
+    /// Adds the next value, which must have the same bytes in an event and in the table.
     #[inline]
     pub(crate) fn push(&mut self, value: &[u8]) {
         self.0.write(value);
         self.0.write_u8(0xff);
+    }
+
+    /// Adds NULL as the next value.
+    #[inline]
+    pub(crate) fn push_null(&mut self) {
+        self.0.write_u8(0xfe);
     }
 
     /// Returns the tally of the row.

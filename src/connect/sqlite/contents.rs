@@ -13,7 +13,7 @@ use crate::connect::sqlite::value::Cell;
 /// Hashes a value by its text, which a column's affinity does not change.
 fn push(hasher: &mut KeyHasher, value: ValueRef<'_>) {
     match value {
-        ValueRef::Null => hasher.push(&[]),
+        ValueRef::Null => hasher.push_null(),
         ValueRef::Integer(integer) => hasher.push(integer.to_string().as_bytes()),
         // SQLite drops the sign of zero, as this addition does.
         ValueRef::Real(real) => hasher.push((real + 0.0).to_string().as_bytes()),

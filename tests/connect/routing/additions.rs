@@ -20,6 +20,7 @@ for_both_sinks!(
     dead_letter_does_not_hide_an_added_row,
     keys_of_any_type_and_rows_without_a_key_are_recognised,
     copy_of_an_earlier_release_loses_no_row_unasked,
+    row_that_differs_in_any_value_is_someone_elses,
 );
 
 fn t() -> Table {
@@ -161,7 +162,7 @@ fn keys_of_any_type_and_rows_without_a_key_are_recognised(rig: &mut Rig) {
                    a integer[]; i interval; s text; z text";
     let row = |n: u32| {
         format!(
-            r#"{{"n":"{n}.5","at":"2030-01-07T12:00:00.250000Z","d":"2030-01-10","b":"AP8=","c":"x","f":0.1,"ok":true,"j":"{{\"a\":1}}","a":[1],"i":"P1D","s":"\t\\é","z":null}}"#
+            r#"{{"n":"{n}.5","at":"2030-01-07T12:00:00.250000Z","d":"2030-01-10","b":"AP8=","c":"x","f":0.1,"ok":true,"j":"{{\"a\": 1}}","a":[1],"i":"P1D","s":"\t\\é","z":null}}"#
         )
     };
     let [t, wider] =
@@ -171,6 +172,46 @@ fn keys_of_any_type_and_rows_without_a_key_are_recognised(rig: &mut Rig) {
     rig.deliver(wider.announced([&*row(5)]));
     rig.sql("UPDATE t SET s = 'mine'");
     assert_contains(&rig.problem(wider.announced([&*row(5)])), "other rows than the sink has written");
+}
+
+fn row_that_differs_in_any_value_is_someone_elses(rig: &mut Rig) {
+    let cases = [
+        ("jsonb", r#""{\"a\": 1}""#, r#"{"a": 2}"#),
+        ("money", r#""-1234.50""#, "1234.50"),
+        ("integer[]", "[[1],[2]]", "{1,2}"),
+        ("integer[]", r#""[0:1]={1,2}""#, "{1,2}"),
+        ("boolean[]", "[true,null]", "{t,f}"),
+        ("text[]", r#"["a","","{\",\\",null]"#, r#"{a,"","{\",\\","NULL"}"#),
+        ("timestamp with time zone[]", r#"["2030-01-07T12:00:00.250000Z"]"#, "{}"),
+        ("time with time zone", r#""12:00:00+02""#, "12:00:00-02"),
+        ("date", r#""infinity""#, "-infinity"),
+        ("text", "null", ""),
+    ];
+    for (index, (kind, copied, other)) in cases.into_iter().enumerate() {
+        let table = Table::captured(&format!("db.public.t{index}"), &format!("v {kind}")).with("keyless", true);
+        let row = format!(r#"{{"v":{copied}}}"#);
+        rig.deliver(table.announced([&*row]).into_iter().chain([table.insert(&row)]));
+        rig.deliver(table.announced([&*row]));
+        rig.sql(&format!("UPDATE t{index} SET v = '{other}'"));
+        assert_contains(&rig.problem(table.announced([&*row])), "other rows than the sink has written");
+        rig.sql(&format!("DELETE FROM t{index}"));
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn repair_does_not_erase_a_row_that_is_not_committed_yet() {
+    let rig = Rig::postgres();
+    rig.deliver(snapshot());
+    let mut session = rig.server().session("postgres");
+    session.sql("BEGIN; INSERT INTO t VALUES (9)");
+    rig.send(snapshot());
+    let sink = rig.run();
+    crate::support::until("a lock that times out", || rig.server().log().contains("lock timeout"));
+    crate::support::until("the next wait", || rig.sql("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1");
+    session.sql("COMMIT");
+    until_error(&sink, "at least 1 of its rows");
+    assert_eq!(rig.rows("t"), "1\n2\n9");
 }
 
 fn copy_of_an_earlier_release_loses_no_row_unasked(rig: &mut Rig) {

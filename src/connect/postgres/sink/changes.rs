@@ -4,7 +4,7 @@ use crate::common::types::TopicId;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
-use crate::connect::postgres::sink::contents::{count_rows, filled_column, has_unstaged_rows, tally};
+use crate::connect::postgres::sink::contents::{count_rows, exclude_writers, filled_column, has_unstaged_rows, tally};
 use crate::connect::postgres::sink::dependents::{CASCADES, behind_view, delete_hook, has_trigger, referrer};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::lineage::LineageWriter;
@@ -414,6 +414,10 @@ impl Store for Changes {
             return Ok(Some(0));
         }
         count_rows(&mut self.writer, target)
+    }
+
+    fn exclude_writers(&mut self, target: &Target) -> Result<bool, ConnectorError> {
+        target.table.as_ref().map_or(Ok(true), |table| exclude_writers(&mut self.writer, table))
     }
 
     fn tally(&mut self, target: &Target, source: &Columns) -> Result<Option<Tally>, ConnectorError> {

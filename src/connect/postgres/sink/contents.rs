@@ -1,7 +1,7 @@
 //! Looks at the rows of a target for what someone else has added.
 
 use crate::connect::postgres::connection::{split_row, texts};
-use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::error::{LOCK_NOT_AVAILABLE, PostgresError};
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::sink::key_hash;
 use crate::connect::postgres::sink::statement::join;
@@ -25,7 +25,7 @@ fn scan(writer: &mut Writer, query: &str, mut visit: impl FnMut(&[Option<&[u8]>]
     });
     match result {
         Err(error @ PostgresError::Client(_)) => Err(error.into()),
-        Err(error) if error.code() != "55P03" && writer.is_outage(&error) => Err(error.into()),
+        Err(error) if error.code() != LOCK_NOT_AVAILABLE && writer.is_outage(&error) => Err(error.into()),
         _ => Ok(writer.drain()?.query("ROLLBACK TO headwater; RELEASE headwater").map(|_| result.is_ok())?),
     }
 }
@@ -39,19 +39,29 @@ fn try_to_read(writer: &mut Writer, expression: &str) -> Result<Option<String>, 
     Ok(value)
 }
 
+/// Makes other writers of a table wait for the sink's commit. Returns `false` if one of them has not finished in time.
+///
+/// A row that others added between a scan and that commit would be erased, or taken for the sink's own. Readers go on.
+pub(super) fn exclude_writers(writer: &mut Writer, table: &Table) -> Result<bool, ConnectorError> {
+    // A foreign table has no such lock. A role that may not take it may not delete rows either.
+    let result = writer.attempt(&format!("LOCK TABLE {} IN SHARE MODE", table.only))?;
+    Ok(!result.is_err_and(|error| error.is_transient()))
+}
+
 /// Returns the tally of all rows, unless the table lacks a column or the server refuses.
 pub(super) fn tally(writer: &mut Writer, table: &Table, source: &Columns) -> Result<Option<Tally>, ConnectorError> {
     let Some(columns) = source.identity().map(|name| table.column(name)).collect::<Option<Vec<_>>>() else {
         return Ok(None);
     };
     let query = format!("SELECT {} FROM {}", join(source.identity().map(identifier), ", "), table.only);
-    // Readers go on. A row that others added between this scan and the sink's commit would be erased, or taken for the sink's own.
-    let _ = writer.attempt(&format!("LOCK TABLE {} IN SHARE MODE", table.only))?;
+    if !exclude_writers(writer, table)? {
+        return Ok(None);
+    }
     let mut all = Tally::ZERO;
     let is_read = scan(writer, &query, |row| {
         let mut hasher = KeyHasher::default();
         for (column, value) in columns.iter().zip(row) {
-            key_hash::push(&mut hasher, column, &String::from_utf8_lossy(value.unwrap_or_default()));
+            key_hash::push(&mut hasher, column, value.map(String::from_utf8_lossy).as_deref());
         }
         all += hasher.finish();
     })?;

@@ -113,6 +113,8 @@ pub(super) struct Column {
     pub(super) type_name: String,
     /// The type of a parameter for this column: its own type, or for a domain the base type.
     pub(super) type_oid: u32,
+    /// The base type of the values, or of an array's elements.
+    pub(super) scalar_oid: u32,
     pub(super) encoding: Encoding,
     precision: Option<Precision>,
     /// Whether the server computes the values, so that none can be written.
@@ -187,11 +189,8 @@ impl Table {
         for row in connection.query_with(COLUMNS, &[&name.to_string()])? {
             let [name, number, type_name, oid, leaf, delimiter, generated, identity, default, comment, typmod] =
                 texts(row);
-            let precision = Precision::of(
-                leaf.parse().unwrap_or(0),
-                typmod.parse().unwrap_or(-1),
-                money_scale.parse().unwrap_or(2),
-            );
+            let scalar_oid = leaf.parse().unwrap_or(0);
+            let precision = Precision::of(scalar_oid, typmod.parse().unwrap_or(-1), money_scale.parse().unwrap_or(2));
             let scalar = match leaf.as_str() {
                 "17" => Scalar::Bytes,
                 "114" | "3802" => json,
@@ -204,6 +203,7 @@ impl Table {
                 name,
                 type_name,
                 type_oid: oid.parse().unwrap_or(0),
+                scalar_oid,
                 encoding: Encoding {
                     scalar,
                     delimiter: delimiter.chars().next(),
