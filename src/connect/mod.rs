@@ -100,8 +100,9 @@
 //!
 //! A sink sets a table aside if other sinks of its broker copy that table's changes to the sink's source. Across brokers, it does so at
 //! the first change that returns. A change that a sink has written has the header `hw-lineage` when it is captured again, with a hash of
-//! each of its last 32 tables. In PostgreSQL that needs version 14, and a source whose slot, publication or `application_name` starts
-//! with `headwater`. A clone of a database counts as that database. To copy into one, rename the table to its own schema and name.
+//! each of its last 32 tables. In PostgreSQL that needs version 14, and the right to call `pg_logical_emit_message`. Without them, the sink
+//! raises an alert if its target is captured.
+//! A clone of a database counts as that database. To copy into one, rename the table to its own schema and name.
 //!
 //! Dropping a sink releases its tables, because an application may have switched to them. A PostgreSQL sink with
 //! `schema_from` also releases them if others have written rows while it was stopped. No sink writes to a released

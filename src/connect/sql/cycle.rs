@@ -77,6 +77,14 @@ fn parse_lineage(header: &[u8]) -> impl Iterator<Item = u64> {
     str::from_utf8(header).unwrap_or_default().split(',').filter_map(|hash| u64::from_str_radix(hash, 16).ok())
 }
 
+/// Returns the reason for setting `target` aside. `path` says how its changes return.
+fn refusal(target: &str, path: &str) -> String {
+    format!(
+        "the table {target} is set aside, because its own changes {path}, and would undo newer ones; drop one of the sinks, and \
+         request a snapshot for the other"
+    )
+}
+
 /// Tells the sources of a route's target where its next changes come from. `header` has their lineage so far.
 pub(super) fn pass_lineage<S: Store>(
     store: &mut S,
@@ -110,11 +118,7 @@ impl Registry {
             has_returned = parse_lineage(header).any(|hash| Some(hash) == to);
         }
         if has_returned && !std::mem::replace(&mut state.is_cyclic, true) {
-            let reason = format!(
-                "the table {target} is set aside, because its own changes have come back to it through other pipelines, and would \
-                 undo newer ones; drop one of the sinks, and request a snapshot for the other"
-            );
-            state.refuse_from(&record.position(), reason);
+            state.refuse_from(&record.position(), refusal(target, "have come back to it through other pipelines"));
         }
         Ok(has_returned || state.is_cyclic && event.op == Op::Truncate)
     }
@@ -147,10 +151,7 @@ impl Registry {
             copies.0.entry(from).or_default().insert(to, Arc::downgrade(&self.context.control));
             return Ok(true);
         };
-        let reason = format!(
-            "the table {target} is set aside, because its own changes would come back to it through the sink {other}, and undo \
-             newer ones; drop one of the sinks, and request a snapshot for the other"
-        );
+        let reason = refusal(target, &format!("would come back to it through the sink {other}"));
         state.refuse_from(&record.position(), reason);
         Ok(false)
     }

@@ -1,12 +1,12 @@
 //! Copies in both directions.
 
 use headwater::connect::Pipeline;
-use headwater::connect::postgres::PostgresSource;
+use headwater::connect::postgres::{PostgresSink, PostgresSource};
 use headwater::connect::sqlite::{SqliteSink, SqliteSource};
 use headwater::{Broker, Start};
 
-use super::rig::{Rig, assert_contains, finish};
-use crate::support::{LONG, until, until_error};
+use super::rig::{Rig, Table, assert_contains, finish};
+use crate::support::{LONG, alerts_until, until, until_error};
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
@@ -50,7 +50,8 @@ fn change_that_returns_through_other_brokers_is_not_applied() {
         let [first, second] = [(); 2].map(|()| Broker::in_memory().unwrap());
         let caught_up = |pipeline: Pipeline| pipeline.wait_until_caught_up(LONG).map(|()| pipeline).unwrap();
         rig.sql("CREATE TABLE t (id bigint PRIMARY KEY, balance bigint)");
-        let source = PostgresSource::new(rig.server().url("postgres").into()).tables(["t"]);
+        let url = format!("{}?application_name=shop", rig.server().url("postgres"));
+        let source = PostgresSource::new(url.into()).tables(["t"]).slot("shop").publication("shop");
         caught_up(first.source("out", source).start().unwrap());
         let to_one =
             caught_up(first.sink("copy", Start::Earliest, SqliteSink::new(&one)).topics(["out"]).start().unwrap());
@@ -68,4 +69,20 @@ fn change_that_returns_through_other_brokers_is_not_applied() {
             rig.rows("t") == "1|20" && file.query_row("SELECT balance FROM t", [], |row| row.get(0)) == Ok(20)
         });
     }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn sink_that_cannot_mark_its_changes_raises_an_alert() {
+    let rig = Rig::postgres();
+    rig.sql("SELECT pg_create_logical_replication_slot('shop', 'pgoutput')");
+    rig.sql("CREATE USER loader; GRANT CREATE ON SCHEMA public TO loader");
+    rig.sql("UPDATE pg_proc SET proacl = '{}' WHERE proname = 'pg_logical_emit_message'");
+    let table = Table::captured("db.public.t", "*id integer").with("origin", "postgresql:1:1");
+    rig.send(table.announced([r#"{"id":1}"#]));
+    let mut alerts = rig.broker.alerts().unwrap();
+    let sink = PostgresSink::new(rig.server().url_as("loader", "postgres"));
+    finish(&rig.broker.sink("copy", Start::Earliest, sink).topics(["in"]).start().unwrap());
+    alerts_until(&mut alerts, "cannot mark its own");
+    assert_eq!(rig.rows("t"), "1");
 }

@@ -76,7 +76,7 @@ struct Batch {
 /// A connection with a batch that is being filled and one that is being executed.
 pub(super) struct Writer {
     connection: Connection,
-    context: Context,
+    pub(super) context: Context,
     filling: Batch,
     executing: Batch,
     /// The changes of each statement that has been sent and not answered.
