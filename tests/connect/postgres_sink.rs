@@ -300,6 +300,19 @@ fn stop_interrupts_a_wait_for_a_lock_and_ends_the_session() {
     assert_eq!(rig.sql("TABLE log"), "0");
 }
 
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn new_schema_does_not_repeat_the_rows_of_a_table_that_stays() {
+    let rig = Rig::new("CREATE TABLE log (id int)");
+    let sink = |schema: &str| rig.sink().schema(schema).append_to("public.log");
+    rig.deliver(sink("old"), [plain(r#"{"id":1}"#)]);
+    let error = rig.failure(sink("new"));
+    rig.sql(error[error.find("WITH").unwrap()..].split(';').next().unwrap());
+    rig.deliver(sink("new"), [plain(r#"{"id":2}"#)]);
+    rig.deliver(rig.sink().schema("third").append_to("log"), []);
+    assert_eq!([rig.sql("TABLE log"), rig.sql("TABLE third.log")], ["1\n2"; 2]);
+}
+
 // ── Change events ──
 
 /// Guards against this: an unchanged TOAST value becomes null, also when the key changes.

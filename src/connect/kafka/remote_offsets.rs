@@ -32,6 +32,8 @@ pub(super) struct RemoteOffsets {
     /// The remote offsets that are lower than the local ones, although they are committed first.
     pub(super) behind: SortedMap<TopicIdPartition, Offset>,
     pub(super) fingerprints: SortedMap<TopicIdPartition, Fingerprint>,
+    /// Whether the remote cluster had the offsets of all groups.
+    pub(super) is_found: bool,
 }
 
 impl RemoteOffsets {
@@ -52,6 +54,7 @@ impl RemoteOffsets {
             offsets: local,
             behind: SortedMap::new(),
             fingerprints: SortedMap::new(),
+            is_found: false,
         };
         let (mut index, mut count) = (0, 1);
         while index < count {
@@ -65,6 +68,7 @@ impl RemoteOffsets {
             })?;
             index += 1;
         }
+        this.is_found = index >= count;
         Ok(this)
     }
 

@@ -264,7 +264,7 @@ impl KafkaSink {
     ///
     /// The user needs Read on the [offsets topic](Self::offsets_topic), and Write on the transactional IDs and Read on
     /// the groups with the [prefix](Self::transactional_id_prefix). If the sink is interrupted during a commit and stays
-    /// away until the remote offsets expire, after seven days by default, it repeats the last records.
+    /// away until the remote offsets expire, after seven days by default, it repeats the last records and raises an alert.
     #[must_use]
     pub fn exactly_once(mut self) -> Self {
         self.options.is_exactly_once = true;
@@ -315,7 +315,8 @@ impl KafkaSink {
     fn open_transactions(&mut self, session: &mut Session) -> Result<Vec<SinkOffset>, ConnectorError> {
         let Session { context, remote, .. } = session;
         let options = &self.options;
-        if context.saved_state().is_empty() {
+        let is_new = context.saved_state().is_empty();
+        if is_new {
             let random = context.ownership.broker().registry().context().fs.random();
             context.save_state(format!("{random:016x}").as_bytes())?;
         }
@@ -334,6 +335,12 @@ impl KafkaSink {
         let earlier = std::mem::replace(&mut self.outbox, Outbox::new(options.compression, Some(transactions)));
         self.outbox.producer.keep_request_size_of(earlier.producer);
         let stored = session.offsets.insert(RemoteOffsets::read(remote, &name, topic, context.ownership.committed())?);
+        if !is_new && !stored.is_found && stored.offsets.values().any(|offset| *offset > 0) {
+            context.control.warn([format!(
+                "the remote group {name} has no offsets, as after their expiry, so the sink continues at its local ones; if it was \
+                 interrupted during its last commit, the records of that commit are repeated"
+            )]);
+        }
         let mut offsets = Vec::new();
         let state = context.ownership.state();
         for (topic, topic_id) in state.topics {

@@ -64,7 +64,7 @@ impl PostgresError {
         // The connection, a rolled back transaction, resources such as disk space, an operator's action, and I/O.
         matches!(self.class(), "08" | "40" | "53" | "57" | "58")
             // Read-only (as during a failover), idle or running for too long, an object in use, and a lock timeout.
-            || matches!(self.code(), "25006" | "25P03" | "25P04" | "55006" | "55P03")
+            || matches!(self.code(), "25006" | "25P03" | "25P04" | "55006" | LOCK_NOT_AVAILABLE)
             // An internal error, which is also how poolers and hosted servers report an outage.
             || self.code() == "XX000"
             // The server waits for a vacuum, because its transaction IDs would wrap around.

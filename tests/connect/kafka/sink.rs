@@ -8,7 +8,7 @@ use headwater::fault::{Api, ErrorCode, Fault};
 use headwater::{Broker, CleanupPolicy, OwnedRecord, Start, Timestamp};
 
 use super::*;
-use crate::support::{failure, header, records};
+use crate::support::{alerts_until, failure, header, records};
 
 fn with_dead_letters(gateway: &Broker, sink: KafkaSink) -> Pipeline {
     let builder = gateway.sink("out", Start::Earliest, sink).topics(["t"]);
@@ -206,7 +206,9 @@ fn exactly_once_outlives_its_remote_offsets_and_obeys_a_reset() {
     // This deletes the group's offsets, as their expiry would.
     hub.broker.delete_topic("headwater-offsets").unwrap();
     fill(&gateway, 0, 10..20);
+    let mut alerts = gateway.alerts().unwrap();
     finish(&forward(&gateway, sink()));
+    alerts_until(&mut alerts, "as after their expiry");
     gateway.sink("out", Start::Earliest, sink()).topics(["t"]).reset(Start::Offset(15)).unwrap();
     finish(&forward(&gateway, sink()));
     finish(&forward(&gateway, sink()));

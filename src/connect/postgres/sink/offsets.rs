@@ -8,6 +8,7 @@ use std::collections::HashMap;
 
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::connect::postgres::connection::{Connection, texts};
+use crate::connect::postgres::error::LOCK_NOT_AVAILABLE;
 use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::TableName;
@@ -75,6 +76,41 @@ impl Offsets {
         Ok(self.committed.values().cloned().collect())
     }
 
+    /// Fails if the pipeline has left offsets in another schema, and one of `targets` has rows, which it would write again.
+    pub(super) fn check_not_moved(
+        &self,
+        connection: &mut Connection,
+        context: &Context,
+        targets: &[TableName],
+    ) -> Result<(), ConnectorError> {
+        let Self { table, pipeline, .. } = self;
+        // A pipeline of another broker may have the same name.
+        let topics = context.ownership.broker().registry().ids();
+        if targets.is_empty() || self.committed.keys().any(|(id, _)| topics.contains(id)) {
+            return Ok(());
+        }
+        let ids = literal(&format!("{{{}}}", join(topics.iter().map(TopicId::to_string), ",")));
+        let of_pipeline = format!("WHERE pipeline = {}", literal(pipeline));
+        let tables = format!(
+            "SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE relname = '{OFFSETS_TABLE}'"
+        );
+        for [other] in connection.query(&tables)?.into_iter().map(texts) {
+            if has_row(connection, &format!("{other} {of_pipeline} AND topic_id = ANY({ids})"))? != Some(true) {
+                continue;
+            }
+            for target in targets {
+                if has_row(connection, &target.to_string())? != Some(false) {
+                    return Err(ConnectorError::fatal(format!(
+                        "the pipeline's offsets are in {other}, so it would write all records to {target} again; restore its \
+                         `schema`, or move the offsets: WITH moved AS (DELETE FROM {other} {of_pipeline} RETURNING *) INSERT INTO \
+                         {table} TABLE moved; to begin again, only delete them"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Adds the column that the tables of releases up to 0.1.3 lack. Returns the problem if the server refuses.
     fn add_fingerprint_column(&self, connection: &mut Connection) -> Result<Option<String>, ConnectorError> {
         let sql = format!("SELECT FROM pg_attribute WHERE attrelid = {} AND attname = 'last_record'", self.table.oid());
@@ -83,7 +119,7 @@ impl Offsets {
         }
         let alter = format!("ALTER TABLE {} ADD IF NOT EXISTS last_record text", self.table);
         match connection.query(&format!("SET LOCAL lock_timeout = '10s'; {alter}")) {
-            Err(error) if matches!(error.code(), "42501" | "55P03") => Ok(Some(format!(
+            Err(error) if matches!(error.code(), "42501" | LOCK_NOT_AVAILABLE) => Ok(Some(format!(
                 "the sink cannot notice a restore of the broker: {error}; run {alter}, and restart the pipeline"
             ))),
             result => Ok(result.map(|_| None)?),
@@ -101,7 +137,7 @@ impl Offsets {
             literal(pipeline)
         ));
         let rows = rows.map_err(|error| match error.code() {
-            "55P03" => ConnectorError::retry(format!(
+            LOCK_NOT_AVAILABLE => ConnectorError::retry(format!(
                 "another session of the pipeline has an open transaction; if it is stuck, find the advisory lock with objid \
                  {lock} in pg_locks, and end its session"
             )),
@@ -169,6 +205,15 @@ impl Offsets {
         let sql = format!("DELETE FROM {} WHERE pipeline = $1 AND topic_id = ANY($2)", self.table);
         connection.query_with(&sql, &[&self.pipeline, &ids])?;
         Ok(connection.query("COMMIT").map(drop)?)
+    }
+}
+
+/// Returns whether the text after a `FROM` selects a row, or `None` if the server refuses to tell. A missing table has no rows.
+fn has_row(connection: &mut Connection, from: &str) -> Result<Option<bool>, ConnectorError> {
+    match connection.query(&format!("SELECT FROM {from} LIMIT 1")) {
+        Err(error) if error.code() == "42P01" => Ok(Some(false)),
+        Err(error) if error.code().starts_with("42") => Ok(None),
+        rows => Ok(Some(!rows?.is_empty())),
     }
 }
 
