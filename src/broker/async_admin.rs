@@ -94,7 +94,7 @@ impl Broker {
 
 impl TopicBuilder {
     fn admin_threads(&self) -> Threads {
-        self.registry().context().fs.admin_threads()
+        self.registry().context().admin_threads()
     }
 
     /// Creates the topic asynchronously; see [`create`](Self::create). If the future is cancelled, the call continues
@@ -150,7 +150,7 @@ impl Topic {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn offsets_async(&self, partition: PartitionId) -> Result<Range<Offset>> {
-        self.context().fs.admin_threads().unblock_with(self, move |topic| topic.offsets(partition)).await
+        self.context().admin_threads().unblock_with(self, move |topic| topic.offsets(partition)).await
     }
 
     /// Changes the topic's configuration asynchronously; see [`alter`](Self::alter). `change` may run on another thread.
@@ -160,7 +160,7 @@ impl Topic {
     /// Returns the same errors as [`alter`](Self::alter).
     pub async fn alter_async(&self, change: impl FnMut(&mut TopicConfig) + Send + 'static) -> Result<()> {
         let topic = self.clone();
-        self.context().fs.admin_threads().unblock(move || topic.alter(change)).await
+        self.context().admin_threads().unblock(move || topic.alter(change)).await
     }
 
     /// Async form of [`try_config`](Self::try_config).
@@ -168,7 +168,7 @@ impl Topic {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn try_config_async(&self) -> Result<std::sync::Arc<TopicConfig>> {
-        self.context().fs.admin_threads().unblock_with(self, Self::try_config).await
+        self.context().admin_threads().unblock_with(self, Self::try_config).await
     }
 
     /// Deletes a partition's oldest records asynchronously; see [`delete_records_before`](Self::delete_records_before).
@@ -178,7 +178,7 @@ impl Topic {
     /// Returns the same errors as [`delete_records_before`](Self::delete_records_before).
     pub async fn delete_records_before_async(&self, partition: PartitionId, offset: Offset) -> Result<Offset> {
         let topic = self.clone();
-        self.context().fs.admin_threads().unblock(move || topic.delete_records_before(partition, offset)).await
+        self.context().admin_threads().unblock(move || topic.delete_records_before(partition, offset)).await
     }
 }
 

@@ -78,6 +78,7 @@ impl Broker {
             guard: AccessControlConfig::default(),
             is_node: false,
             is_in_memory: false,
+            never_blocks: false,
             fs_options: FsOptions::default(),
             is_backup: false,
         }
@@ -109,6 +110,8 @@ pub struct BrokerBuilder {
     is_node: bool,
     is_in_memory: bool,
     fs_options: FsOptions,
+    /// Whether no call waits for a device or another host, so that async calls need no other thread.
+    never_blocks: bool,
     /// Whether the directory is the empty target of a backup, which is marked as unfinished.
     is_backup: bool,
 }
@@ -132,8 +135,8 @@ impl BrokerBuilder {
     /// # }
     /// ```
     pub fn in_memory(self) -> Self {
-        let (fs, fs_options) = (Arc::new(Simulated::private()), FsOptions { never_blocks: true, ..self.fs_options });
-        Self { fs, fs_options, is_in_memory: true, ..self }.data_dir("/memory").min_free_bytes(0)
+        let fs = Arc::new(Simulated::private());
+        Self { fs, never_blocks: true, is_in_memory: true, ..self }.data_dir("/memory").min_free_bytes(0)
     }
 
     /// Sets whether the broker may install a handler for `SIGBUS` on Linux. Default: `true`.
@@ -150,18 +153,18 @@ impl BrokerBuilder {
     /// Keeps the topic list of a broker on another host in memory.
     #[cfg(feature = "client")]
     pub(crate) fn for_remote(self) -> Self {
-        Self { fs_options: FsOptions::default(), ..self.in_memory() }.max_topics(usize::MAX)
+        Self { fs_options: FsOptions::default(), never_blocks: false, ..self.in_memory() }.max_topics(usize::MAX)
     }
 
     pub(super) fn threads(&self) -> Threads {
-        if self.fs_options.never_blocks { Threads::INLINE } else { Threads::ALLOWED }
+        if self.never_blocks { Threads::INLINE } else { Threads::ALLOWED }
     }
 
     /// Replaces the real disk with another file system, such as a simulated one that tests can crash.
     pub fn fs(mut self, fs: impl Fs) -> Self {
         self.fs = Arc::new(fs);
         self.backup_fs = Arc::clone(&self.fs);
-        self.fs_options.never_blocks = false;
+        self.never_blocks = false;
         self
     }
 
@@ -371,7 +374,8 @@ impl BrokerBuilder {
 
     /// Allows opening a cluster node's data directory. The caller must then start the broker as a node.
     pub(crate) fn for_node(mut self) -> Self {
-        (self.is_node, self.fs_options.never_blocks) = (true, false);
+        self.is_node = true;
+        self.never_blocks = false;
         self
     }
 
@@ -430,9 +434,11 @@ impl BrokerBuilder {
             is_node,
             is_in_memory,
             fs_options,
+            never_blocks,
             is_backup,
         } = self;
         let fs = fs_options.apply(fs);
+        let threads = if never_blocks || fs.never_blocks() { Threads::INLINE } else { Threads::ALLOWED };
         let dir = absolute_dir(&*fs, data_dir)?;
         if offsets_retention.time < housekeeping_interval.saturating_mul(16) {
             return Err(Error::InvalidConfig {
@@ -499,7 +505,7 @@ impl BrokerBuilder {
         };
         let wal = SharedLog::open(wal, &alerts, &partitions)?;
         let activity = ActivityWriter::open(&fs, &dir, min_free, disk_budget);
-        let timers = Timers::new(fs.threads());
+        let timers = Timers::new(threads.on(&*fs));
         let context = Arc::new(BrokerContext {
             meta,
             maintenance,
@@ -523,7 +529,7 @@ impl BrokerBuilder {
             queue_state_limit,
             guard: Arc::new(AccessControl::new(guard)),
             limiter,
-            workers: Workers::with_wal(wal, !is_node && !is_in_memory && !is_backup, activity),
+            workers: Workers::with_wal(wal, !is_node && !is_in_memory && !is_backup, activity, threads),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             opener: Worker::new("headwater-open", |open: Box<dyn FnOnce() + Send>| open()),
             is_closed: AtomicBool::new(false),

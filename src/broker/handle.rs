@@ -500,7 +500,7 @@ impl Broker {
     }
 
     pub(crate) fn admin_threads(&self) -> Threads {
-        self.registry.context().fs.admin_threads()
+        self.registry.context().admin_threads()
     }
 
     pub(crate) fn all_groups(&self) -> &Arc<GroupCoordinator> {
@@ -551,7 +551,7 @@ impl Broker {
     /// Starts `service` as this broker's connection to a cluster. Unlike other services, it runs until the broker closes
     /// or the last handle made from it is dropped.
     pub(crate) fn attach_connection<T: BrokerService>(&mut self, service: T) -> Arc<T> {
-        let (service, guard) = self.services.insert_guarded(service, self.registry.context().fs.threads());
+        let (service, guard) = self.services.insert_guarded(service, self.registry.context().threads());
         self.caller.hold_connection(guard);
         service
     }

@@ -52,7 +52,7 @@ impl Broker {
     /// Makes sure that a standalone broker gets housekeeping however briefly its processes run.
     pub(super) fn watch_for_overdue_housekeeping(&self) {
         let maintenance = &self.registry.context().maintenance;
-        if maintenance.read_marker() {
+        if !self.registry.context().never_blocks() && maintenance.read_marker() {
             // A longer pass goes on in the background.
             maintenance.catch_up(Deadline::never());
         }

@@ -87,11 +87,11 @@ impl Broker {
 
     /// Returns the threads for closing. Listeners and pipelines can take a while also in an in-memory broker.
     fn closing_threads(&self) -> Threads {
-        let fs = &self.registry.context().fs;
-        if fs.allows_threads() && self.services.services().iter().any(|it| it.stops_slowly()) {
+        let threads = self.registry.context().threads();
+        if threads.are_allowed() && self.services.services().iter().any(|it| it.stops_slowly()) {
             Threads::ALLOWED
         } else {
-            fs.threads()
+            threads
         }
     }
 

@@ -234,7 +234,7 @@ impl<T: Send + 'static> ChannelBuilder<T> {
     }
 
     async fn unblock<R: Send + 'static>(self, open: fn(Self) -> R) -> R {
-        self.broker.registry().context().fs.threads().unblock(move || open(self)).await
+        self.broker.registry().context().threads().unblock(move || open(self)).await
     }
 }
 

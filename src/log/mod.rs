@@ -86,6 +86,7 @@ use crate::log::segments::Segments;
 use crate::log::shared_log::SharedLog;
 use crate::log::sync_threads::SyncThreads;
 use crate::log::writer::LogWriter;
+use crate::platform::blocking::Threads;
 use crate::platform::fs::Fs;
 use crate::platform::fs::cache::{FileCache, Pools};
 use crate::platform::sync::plain::Mutex;
@@ -165,6 +166,8 @@ pub(crate) struct Workers {
     pools: Arc<Pools>,
     /// The file through which followers in other processes learn of changes, if the broker has one.
     pub(crate) activity: Option<Arc<ActivityWriter>>,
+    /// Where blocking work runs, unless the file system forbids threads. It is inline if no call of the broker ever blocks.
+    pub(crate) threads: Threads,
 }
 
 /// A segment, and a range of it that the writer has finished.
@@ -195,12 +198,18 @@ impl Workers {
             holds: Arc::default(),
             pools: Pools::new(),
             activity: None,
+            threads: Threads::ALLOWED,
         }
     }
 
     /// Creates the workers of a broker, which has a shared write-ahead log.
-    pub(crate) fn with_wal(wal: Arc<SharedLog>, commits_to_wal: bool, activity: Option<Arc<ActivityWriter>>) -> Self {
-        Self { wal: Some(wal), commits_to_wal, activity, ..Self::new() }
+    pub(crate) fn with_wal(
+        wal: Arc<SharedLog>,
+        commits_to_wal: bool,
+        activity: Option<Arc<ActivityWriter>>,
+        threads: Threads,
+    ) -> Self {
+        Self { wal: Some(wal), commits_to_wal, activity, threads, ..Self::new() }
     }
 
     /// Tells followers to check their topics and files, after a change other than an append or a roll.
@@ -827,10 +836,14 @@ impl Log {
         self.segments.abandon();
     }
 
+    fn threads(&self) -> Threads {
+        self.spec.workers.threads.on(&*self.spec.fs)
+    }
+
     /// Requests an immediate fsync of the log's own files on a sync thread. If none is needed, allowed or can be started, the fsync
     /// runs in the calling thread.
     pub(crate) fn request_flush(self: &Arc<Self>) {
-        if !self.spec.fs.allows_threads() || self.spec.fs.never_blocks() {
+        if !self.threads().uses_pool() {
             self.flush_in_background(FlushReason::Requested);
         } else if self.flush.request() {
             self.spec.workers.sync.submit(self);
@@ -889,7 +902,7 @@ impl Log {
     #[cold]
     fn write_back_soon(&self, segment: &Arc<SegmentFile>, range: Range<u64>) {
         let is_synced_anyway = self.flush.is_awaited_directly(self.flush.flushed().saturating_sub(1));
-        if self.spec.fs.allows_threads() && !self.spec.fs.never_blocks() && !is_synced_anyway {
+        if self.threads().uses_pool() && !is_synced_anyway {
             // Without the thread, the next fsync writes the range.
             let _ = self.spec.workers.write_back.submit((Arc::downgrade(segment), range));
         }

@@ -103,7 +103,7 @@ pub(crate) async fn until_marked_open(log: &Arc<Log>, is_done: &Arc<OnceLock<()>
     if is_done.get().is_none() && log.spec.fs.allows_threads() && !log.is_replica() {
         let log = Arc::clone(log);
         let is_done = Arc::clone(is_done);
-        let threads = log.spec.fs.threads().if_task_has_waker().await;
+        let threads = log.threads().if_task_has_waker().await;
         let mark_open = move || {
             let _ = log.flush().mark_open(&log);
             is_done.get_or_init(|| ());

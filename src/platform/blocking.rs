@@ -33,23 +33,16 @@ pub(crate) struct Threads {
     is_inline: bool,
 }
 
-impl dyn Fs {
-    /// Returns the handle for work on this file system.
-    pub(crate) fn threads(&self) -> Threads {
-        if self.allows_threads() { self.admin_threads() } else { Threads::FORBIDDEN }
-    }
-
-    /// Returns the handle for calls that use the pool even in a simulation.
-    pub(crate) fn admin_threads(&self) -> Threads {
-        if self.never_blocks() { Threads::INLINE } else { Threads::ALLOWED }
-    }
-}
-
 impl Threads {
     pub(crate) const ALLOWED: Self = Self { are_allowed: true, is_inline: false };
     pub(crate) const FORBIDDEN: Self = Self { are_allowed: false, is_inline: true };
     /// The handle of an in-memory broker. A runtime with paused time jumps to its next timer whenever its tasks wait for a thread.
     pub(crate) const INLINE: Self = Self { are_allowed: true, is_inline: true };
+
+    /// Returns the handle for work on `fs`, which may forbid threads.
+    pub(crate) fn on(self, fs: &dyn Fs) -> Self {
+        if fs.allows_threads() { self } else { Self::FORBIDDEN }
+    }
 
     pub(crate) fn are_allowed(self) -> bool {
         self.are_allowed

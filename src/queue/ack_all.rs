@@ -48,7 +48,7 @@ impl Queue {
             }
             Backend::Routed(_) => {
                 let queue = self.clone();
-                return self.context().fs.threads().unblock(move || queue.ack_all(jobs)).await;
+                return self.context().threads().unblock(move || queue.ack_all(jobs)).await;
             }
             Backend::Local(shared) => {
                 let end = append_acks(shared, &mut jobs, |_, error| _ = problem.get_or_insert(error));

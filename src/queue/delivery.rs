@@ -142,7 +142,7 @@ impl Delivery {
     }
 
     pub(super) fn threads(&self) -> Threads {
-        self.context().fs.threads()
+        self.context().threads()
     }
 
     pub(super) fn topic_partition(&self) -> &TopicPartition {

@@ -323,7 +323,7 @@ impl QueueBuilder {
     /// # Errors
     /// As [`build`](Self::build).
     pub async fn build_async(self) -> Result<Queue> {
-        self.broker.registry().context().fs.threads().unblock(move || self.build()).await
+        self.broker.registry().context().threads().unblock(move || self.build()).await
     }
 }
 
@@ -619,7 +619,7 @@ impl Queue {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn try_metrics_async(&self) -> Result<QueueMetrics> {
-        self.context().fs.threads().unblock_with(self, Self::try_metrics).await
+        self.context().threads().unblock_with(self, Self::try_metrics).await
     }
 }
 

@@ -273,7 +273,7 @@ impl Shared {
     }
 
     pub(crate) fn threads(&self) -> Threads {
-        self.queue.context.fs.threads()
+        self.queue.context.threads()
     }
 
     pub(crate) fn lines(&self) -> Lines {

@@ -72,7 +72,7 @@ impl Queue {
     /// As [`job`](Self::job).
     pub async fn job_async(&self, key: impl Into<JobKey>, action: JobAction) -> Result<Option<JobInfo>> {
         let (queue, key) = (self.clone(), key.into());
-        self.context().fs.threads().unblock(move || queue.job(key, action)).await
+        self.context().threads().unblock(move || queue.job(key, action)).await
     }
 
     /// Pauses or resumes a queue that is open in this process, without checking any permission.
@@ -119,7 +119,7 @@ impl Queue {
     /// # Errors
     /// As [`redrive_as_new`](Self::redrive_as_new).
     pub async fn redrive_as_new_async(&self, max: u64) -> Result<u64> {
-        self.context().fs.threads().unblock_with(self, move |queue| queue.redrive_as_new(max)).await
+        self.context().threads().unblock_with(self, move |queue| queue.redrive_as_new(max)).await
     }
 
     fn bring_back(&self, max: u64, how: Redrive) -> Result<u64> {
@@ -140,7 +140,7 @@ impl Queue {
     /// # Errors
     /// As [`redrive`](Self::redrive).
     pub async fn redrive_async(&self, max: u64) -> Result<u64> {
-        self.context().fs.threads().unblock_with(self, move |queue| queue.redrive(max)).await
+        self.context().threads().unblock_with(self, move |queue| queue.redrive(max)).await
     }
 
     /// Runs `steering` on the broker in another process, or returns `None` if the queue is open in this one.

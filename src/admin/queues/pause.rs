@@ -35,6 +35,6 @@ impl Queue {
     /// # Errors
     /// As [`set_paused`](Self::set_paused).
     pub async fn set_paused_async(&self, is_paused: bool) -> Result<()> {
-        self.broker.registry().context().fs.threads().unblock_with(self, move |queue| queue.set_paused(is_paused)).await
+        self.broker.registry().context().threads().unblock_with(self, move |queue| queue.set_paused(is_paused)).await
     }
 }

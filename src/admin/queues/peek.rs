@@ -64,7 +64,7 @@ impl Queue {
     /// # Errors
     /// As [`peek`](Self::peek).
     pub async fn peek_async(&self, filter: JobFilter) -> Result<Vec<JobInfo>> {
-        self.broker.registry().context().fs.threads().unblock_with(self, move |queue| queue.peek(filter)).await
+        self.broker.registry().context().threads().unblock_with(self, move |queue| queue.peek(filter)).await
     }
 }
 

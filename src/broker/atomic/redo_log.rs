@@ -64,7 +64,7 @@ impl RedoLog {
     }
 
     pub(crate) fn threads(&self) -> Threads {
-        self.registry.context().fs.threads()
+        self.registry.context().threads()
     }
 
     /// Blocks until no batch is being finished, and keeps further ones waiting until the guard is dropped.

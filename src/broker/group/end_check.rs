@@ -45,7 +45,7 @@ struct State {
 impl EndCheck {
     pub(crate) fn new(context: &BrokerContext) -> Self {
         let timer = context.timers.create("headwater-offsets", &Clock::system());
-        Self { alerts: Arc::clone(&context.alerts), threads: context.fs.threads(), timer, state: Mutex::default() }
+        Self { alerts: Arc::clone(&context.alerts), threads: context.threads(), timer, state: Mutex::default() }
     }
 
     /// Compares a committed offset with `end`, the log end as this broker knows it. Raises an alert if the offset is

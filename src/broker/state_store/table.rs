@@ -68,7 +68,7 @@ pub(crate) struct StateStore<T> {
 
 impl<T: Table> StateStore<T> {
     pub(crate) fn admin_threads(&self) -> Threads {
-        self.registry.context().fs.admin_threads()
+        self.registry.context().admin_threads()
     }
 
     /// Replays the changelog into `table`, if the changelog exists. On a cluster node, replay is deferred until the

@@ -19,6 +19,7 @@ use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId};
 use crate::log::Workers;
 use crate::log::isolation::TransactionCoordinator;
+use crate::platform::blocking::Threads;
 use crate::platform::fs::Fs;
 use crate::platform::parallel::Parallel;
 use crate::platform::sync::plain::Mutex;
@@ -128,6 +129,21 @@ impl BrokerContext {
     /// Returns the time against which to measure the age of data, as [`Role::deletion_time`] does.
     pub(crate) fn deletion_time(&self) -> Option<crate::common::types::Timestamp> {
         self.role().deletion_time(self.clock.own_time())
+    }
+
+    /// Returns the handle for the blocking parts of async calls.
+    pub(crate) fn threads(&self) -> Threads {
+        self.workers.threads.on(&*self.fs)
+    }
+
+    /// Returns the handle for calls that use the pool even in a simulation.
+    pub(crate) fn admin_threads(&self) -> Threads {
+        self.workers.threads
+    }
+
+    /// Returns whether no call of the broker waits for a device or another host.
+    pub(crate) fn never_blocks(&self) -> bool {
+        !self.workers.threads.uses_pool()
     }
 
     pub(crate) fn role(&self) -> &Role {

@@ -135,7 +135,7 @@ impl Attempt<'_> {
         }
         let batches = output.partition_batches(context)?;
         match &*committer.member {
-            Membership::Local(member) => Ok(Submitted::Local(context.fs.threads(), Arc::clone(member), done, batches)),
+            Membership::Local(member) => Ok(Submitted::Local(context.threads(), Arc::clone(member), done, batches)),
             Membership::Remote(away) => {
                 away.send_commit(MemberOp::CommitWith(commits(&Vec::from_iter(&done)), batches)).map(Submitted::Remote)
             }

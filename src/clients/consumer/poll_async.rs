@@ -38,8 +38,8 @@ impl ConsumerBuilder {
 
     pub(super) fn threads(&self) -> Threads {
         match (&self.broker, self.subscription.named.first()) {
-            (Some(broker), _) => broker.registry().context().fs.threads(),
-            (None, Some(Named::Open(topic))) => topic.context().fs.threads(),
+            (Some(broker), _) => broker.registry().context().threads(),
+            (None, Some(Named::Open(topic))) => topic.context().threads(),
             (None, _) => Threads::ALLOWED,
         }
     }

@@ -68,7 +68,7 @@ impl SuccessorLookup {
     /// registry changes and wakes the consumer.
     fn renew(self: &Arc<Self>, registry: &Arc<Registry>, name: &TopicName) -> Option<Error> {
         if !std::mem::replace(&mut self.0.lock().is_running, true) {
-            let threads = registry.context().fs.threads();
+            let threads = registry.context().threads();
             let (this, registry, name) = (Arc::clone(self), Arc::clone(registry), name.clone());
             drop(threads.spawn(move || {
                 // An outage says nothing about the topic.

@@ -209,7 +209,7 @@ impl ProducerBuilder {
             batch_bytes: self.batch_bytes as usize,
             clock: context.clock.clone(),
             timer: Arc::clone(&context.linger_timer),
-            threads: context.fs.threads(),
+            threads: context.threads(),
         };
         let (sticky, is_remote) = (random_partition(&self.topic), context.role().is_remote());
         let (accumulator, builder) = (None, BatchBuilder::new());

@@ -22,8 +22,6 @@ const REPLACED: &str = ".replaced-";
 pub(crate) struct FsOptions {
     /// Whether nothing is stored through a memory map.
     pub(crate) declines_stores: bool,
-    /// See [`Fs::never_blocks`].
-    pub(crate) never_blocks: bool,
 }
 
 #[derive(Debug)]
@@ -39,7 +37,7 @@ struct Adapter {
 impl FsOptions {
     /// Returns the file system that a broker with these options uses in place of `fs`.
     pub(crate) fn apply(self, fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
-        match self.declines_stores || self.never_blocks || fs.keeps_mapped_files() {
+        match self.declines_stores || fs.keeps_mapped_files() {
             true => {
                 Arc::new(Adapter { inner: fs, options: self, set_aside: Mutex::default(), has_lock: OnceLock::new() })
             }
@@ -204,10 +202,6 @@ impl Fs for Adapter {
 
     fn has_unified_cache(&self) -> bool {
         self.inner.has_unified_cache() && !self.options.declines_stores
-    }
-
-    fn never_blocks(&self) -> bool {
-        self.options.never_blocks
     }
 
     fn finish_removals(&self) -> Vec<PathBuf> {

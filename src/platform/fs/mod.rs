@@ -137,7 +137,7 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     fn keeps_mapped_files(&self) -> bool {
         false
     }
-    /// Returns whether no call of the broker waits for a device or another host, so that async calls need no other thread.
+    /// Returns whether no call waits for a device, so that async calls need no other thread. A broker asks once, when it opens.
     #[doc(hidden)]
     fn never_blocks(&self) -> bool {
         false

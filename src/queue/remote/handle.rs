@@ -106,7 +106,7 @@ impl Drop for RemoteQueue {
     fn drop(&mut self) {
         // The caller keeps the connection until the link has closed.
         let (link, caller) = (Arc::clone(&self.link), std::mem::take(&mut self.caller));
-        self.context.fs.threads().finish_drop(move || {
+        self.context.threads().finish_drop(move || {
             link.close();
             drop(caller);
         });

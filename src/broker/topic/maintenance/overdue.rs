@@ -68,7 +68,7 @@ impl Default for FirstPass {
 impl Maintenance {
     /// Reads the marker of a standalone broker that is opening. Returns whether the caller should [catch up](Self::catch_up) now.
     pub(crate) fn read_marker(&self) -> bool {
-        if self.worker.is_none() || self.fs.never_blocks() {
+        if self.worker.is_none() {
             return false;
         }
         let found = self.fs.list(&self.dir).unwrap_or_default().iter().find_map(|name| Marker::parse(name));

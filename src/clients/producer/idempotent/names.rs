@@ -68,7 +68,7 @@ impl Topic {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn producer_names_async(&self) -> Result<Vec<String>> {
-        self.context().fs.admin_threads().unblock_with(self, Self::producer_names).await
+        self.context().admin_threads().unblock_with(self, Self::producer_names).await
     }
 
     /// Async form of [`delete_producer_name`](Self::delete_producer_name).
@@ -77,6 +77,6 @@ impl Topic {
     /// Returns the same errors as that method.
     pub async fn delete_producer_name_async(&self, name: &str) -> Result<bool> {
         let name = name.to_owned();
-        self.context().fs.admin_threads().unblock_with(self, move |topic| topic.delete_producer_name(&name)).await
+        self.context().admin_threads().unblock_with(self, move |topic| topic.delete_producer_name(&name)).await
     }
 }

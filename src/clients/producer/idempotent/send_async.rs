@@ -18,7 +18,7 @@ impl ProducerBuilder {
     /// Returns the same errors as [`build_idempotent`](Self::build_idempotent).
     pub async fn build_idempotent_async(self, name: &str) -> Result<IdempotentProducer> {
         let name = name.to_owned();
-        self.topic.context().fs.threads().unblock(move || self.build_idempotent(&name)).await
+        self.topic.context().threads().unblock(move || self.build_idempotent(&name)).await
     }
 }
 
@@ -110,7 +110,7 @@ impl IdempotentProducer {
     }
 
     fn threads(&self) -> Threads {
-        self.topic.context().fs.threads()
+        self.topic.context().threads()
     }
 
     /// Returns a producer with the same identity and state. Only one of the two may send at a time.
