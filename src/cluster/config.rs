@@ -292,7 +292,7 @@ impl ClusterConfig {
     ///   clients. The remains of the file are in `quarantine/`. If no member has the records, as in a cluster of one,
     ///   the shard waits. Restore the file, delete the topic before anything is written to it, or continue without the
     ///   records by using `force_new_cluster`.
-    /// - Segments are memory-mapped. An unreadable sector, or a file that is truncated while it is mapped, kills the
+    /// - Segments are memory-mapped. An unreadable sector, or a file that is truncated while it is mapped, can kill the
     ///   process with SIGBUS. Remove that file and restart the node.
     /// - **A file is corrupt, and no reachable node has those records.** After `request_timeout`, reads there fail with
     ///   [`Error::Damaged`], and the node raises [`Alert::RepairOverdue`](crate::Alert::RepairOverdue). Sends continue.

@@ -546,17 +546,15 @@ impl BatchCursor for Cursor {
         };
         let is_next = Arc::ptr_eq(segment, current) && !last.is_compressed && self.next == last.offsets.end;
         (is_next && self.next >= self.log.start() && !self.log.is_superseded()).then(|| {
-            let buffer = last.buffer();
-            let verified = self.read_ahead.verified(segment.map());
-            let loaded_end = self.frames.borrowable_end(segment, *position).max(verified.end).max(*position);
-            Following {
+            let following = Following {
                 offsets: self.next..visible.min(segment.end_offset()),
-                buffer: &buffer[..(loaded_end - bytes.start).min(buffer.len() as u64) as usize],
+                buffer: last.buffer(),
                 buffer_at: bytes.start,
-                verified,
+                verified: self.read_ahead.verified(segment.map()),
                 next: FrameLocation { generation: segment.generation(), position: *position },
                 passed: None,
-            }
+            };
+            following.within(self.frames.borrowable_end(segment, *position))
         })
     }
 

@@ -33,6 +33,14 @@ pub(crate) struct Following<'a> {
 }
 
 impl<'a> Following<'a> {
+    /// Cuts the buffer at `loaded_end`, the position up to which the kernel has loaded its pages. Bytes that have been read stay.
+    #[inline]
+    pub(crate) fn within(mut self, loaded_end: u64) -> Self {
+        let end = loaded_end.max(self.verified.end).max(self.next.position);
+        self.buffer = &self.buffer[..(end - self.buffer_at).min(self.buffer.len() as u64) as usize];
+        self
+    }
+
     /// Verifies the next batch and moves past it, if `is_wanted` accepts its header. Returns the batch and its position in
     /// the buffer.
     #[inline(always)]

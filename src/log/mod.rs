@@ -525,12 +525,17 @@ impl Log {
         Ok(start..self.known_end().max(start))
     }
 
+    /// Returns whether [`check_offset`](Self::check_offset) accepts `offset` without asking another host.
+    pub(crate) fn is_known_offset(&self, offset: Offset) -> bool {
+        (self.start()..=self.end()).contains(&offset)
+    }
+
     /// Returns `offset` if it is between the log start offset and the log end offset, inclusive.
     ///
     /// # Errors
     /// [`Error::OffsetOutOfRange`], or an error of [`offsets`](Self::offsets).
     pub(crate) fn check_offset(&self, offset: Offset) -> Result<Offset> {
-        if (self.start()..=self.end()).contains(&offset) {
+        if self.is_known_offset(offset) {
             return Ok(offset);
         }
         let Range { start: first, end } = self.offsets()?;

@@ -649,7 +649,7 @@ impl Log {
         }
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         budget.record_rejected(needed);
-        let free = fs.free_space(dir).ok().filter(|free| *free != u64::MAX).unwrap_or(0);
+        let free = fs.known_free_space(dir).unwrap_or(0);
         Error::StorageFull { path: path.to_path_buf(), free, needed, min_free: *min_free, budget: None }
     }
 }

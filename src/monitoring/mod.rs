@@ -476,7 +476,7 @@ impl Broker {
         let context = self.registry().context();
         let budget = context.maintenance.budget();
         DiskSnapshot {
-            free_bytes: context.fs.free_space(&context.dir).ok().filter(|free| *free != u64::MAX),
+            free_bytes: context.fs.known_free_space(&context.dir),
             min_free_bytes: context.min_free,
             budget_bytes: budget.limit(),
             used_bytes: budget.limit().map(|_| budget.used()),

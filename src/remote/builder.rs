@@ -22,8 +22,7 @@ use crate::outbound::tcp::{NO_URL, is_url};
 use crate::platform::blocking::Threads;
 use crate::platform::time::{Deadline, usable_timeout};
 use crate::remote::client::error::{ClientError, Mismatch};
-use crate::remote::client::retry::backoff;
-use crate::remote::client::retry::timed_out;
+use crate::remote::client::retry::{Retry, timed_out};
 use crate::remote::client::sasl::{Credentials, Login};
 #[cfg(feature = "client-tls")]
 use crate::remote::client::tls::ClientTls;
@@ -406,7 +405,8 @@ fn refusal(setting: &'static str, value: &str, limit: &str) -> Error {
 /// Tries the seeds until one responds. Returns a connector if it is a Kafka listener, and `None` if it is a cluster port.
 fn detect(settings: &Settings) -> Result<Option<Connector>> {
     let deadline = Deadline::after(settings.request_timeout);
-    let (mut mismatch_deadline, mut round) = (Deadline::never(), 0);
+    let mut retry = Retry::until(deadline);
+    let mut mismatch_deadline = Deadline::never();
     loop {
         let mut cause = None;
         for seed in &settings.seeds {
@@ -414,7 +414,7 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
             if left.is_zero() && cause.is_some() {
                 break;
             }
-            let timeout = left.min(PROBE_TIMEOUT * (1 << round.min(4))).max(Duration::from_millis(100));
+            let timeout = left.min(PROBE_TIMEOUT * (1 << retry.failures().min(4))).max(Duration::from_millis(100));
             match Connector::probe(settings, seed, timeout) {
                 Ok(connector) => return Ok(Some(connector)),
                 // A cluster port closes the connection at a Kafka request, which looks like one of these.
@@ -436,9 +436,8 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
             }
         }
         let cause = cause.expect("there is a seed");
-        round += 1;
         if matches!(cause, ClientError::Mismatch { .. }) {
-            mismatch_deadline = mismatch_deadline.earlier(Deadline::after(MISMATCH_WAIT)).earlier(deadline);
+            mismatch_deadline = mismatch_deadline.earlier(Deadline::after(MISMATCH_WAIT));
         } else {
             mismatch_deadline = Deadline::never();
         }
@@ -450,10 +449,14 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
         if !cause.may_pass() || mismatch_deadline.left().is_none() {
             return Err(settings.error(cause));
         }
-        if deadline.left().is_none() {
+        let pause = |time| Notify::new().wait_without_spinning(Deadline::after(time), || None::<()>).is_none();
+        if retry.back_off(pause).is_err() {
+            // A mismatch says more than the timeout.
+            if matches!(cause, ClientError::Mismatch { .. }) {
+                return Err(settings.error(cause));
+            }
             return Err(timed_out("connecting to the broker", settings.request_timeout, &cause));
         }
-        Notify::new().wait_without_spinning(Deadline::after(backoff(round)).earlier(deadline), || None::<()>);
     }
 }
 

@@ -45,8 +45,7 @@ proptest! {
                     Vec::from_iter(run.clone().map(|key| *it.entry(key).and_modify(|old| *old ^= 1).or_insert(value)))
                 }),
                 8 => both!(|it| Vec::from_iter(run.clone().map(|key| it.remove_entry(&key)))),
-                9 => both!(|it| Vec::from_iter((0..count).map(|_| it.pop_first()))),
-                10 => both!(|it| Vec::from_iter((0..count).map(|_| it.pop_last()))),
+                9 | 10 => both!(|it| Vec::from_iter((0..count).map(|_| it.pop_first()))),
                 11 => both!(|it| it.retain(|_, old| *old > value / 2)),
                 12 => both!(|it| Vec::from_iter(it.extract_if(range, |_, old| *old > value / 2).take(count))),
                 13 => both!(|it| Vec::from_iter(it.clone())),

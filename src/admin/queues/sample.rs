@@ -1,11 +1,11 @@
 //! Collects copies of the first jobs in one state, within a limit on their number and size.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use crate::admin::queues::backlog::JobFacts;
 use crate::admin::queues::messages::{JobStatus, PEEK_JOBS_MAX, PeekedJob};
 use crate::common::record::{Header, RecordView};
-use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicPartition};
 use crate::queue::job_info::JobFilter;
 
@@ -23,7 +23,7 @@ pub(super) struct Sample<'a> {
     pub(super) status: JobStatus,
     pub(super) max: usize,
     /// The jobs in their order, each with its size.
-    jobs: SortedMap<Rank, (PeekedJob, usize)>,
+    jobs: BTreeMap<Rank, (PeekedJob, usize)>,
     bytes: usize,
     pub(super) is_full_by_size: bool,
 }
@@ -37,7 +37,7 @@ pub(super) type Cause<'a> = (Option<&'a str>, Option<&'a str>);
 impl<'a> Sample<'a> {
     pub(super) fn new(status: JobStatus, filter: &'a JobFilter) -> Self {
         let max = (filter.limit as usize).min(PEEK_JOBS_MAX);
-        Self { filter, status, max, jobs: SortedMap::new(), bytes: 0, is_full_by_size: false }
+        Self { filter, status, max, jobs: BTreeMap::new(), bytes: 0, is_full_by_size: false }
     }
 
     /// Returns the part of a job's rank that its priority gives.

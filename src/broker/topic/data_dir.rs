@@ -11,6 +11,7 @@ use crate::broker::partition::producer_state::ids::{self, NEXT_ID_MARKER, PRODUC
 use crate::broker::topic::context::{CLUSTER, IDENTITY, parse_partition_dir};
 use crate::broker::topic::metadata::{META, MetadataStore, proves_meta_existed};
 use crate::common::error::{Error, Result};
+use crate::common::node_identity::Identity;
 use crate::common::sorted::CompactSort;
 use crate::platform::fs::Fs;
 use crate::storage::activity::layout::ACTIVITY;
@@ -259,6 +260,16 @@ fn check_producers(fs: &dyn Fs, dir: &Path, names: &[String]) -> Result<()> {
          `{NEXT_ID_MARKER}{marked}` and accept that named producers may store records twice"
     );
     Err(invalid_directory(dir, reason))
+}
+
+/// Reads a cluster node's identity from a data directory that need not be open. Returns `None` if the file does not exist.
+pub(crate) fn read_identity(fs: &dyn Fs, dir: &Path) -> Result<Option<Identity>> {
+    let path = dir.join(CLUSTER).join(IDENTITY);
+    match fs.read(&path) {
+        Ok(bytes) => Identity::decode(&path, &bytes).map(Some),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::io("read", &path, error)),
+    }
 }
 
 /// Fsyncs `dir` and all its ancestors, which makes their directory entries durable. The ancestors are included because

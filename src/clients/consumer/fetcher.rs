@@ -661,10 +661,10 @@ impl Fetcher {
         Ok(NextTime::Unknown)
     }
 
-    /// Returns whether [`prepare_commit`](Self::prepare_commit) would ask another host about `offset`.
+    /// Returns whether [`prepare_commit`](Self::prepare_commit) may ask another host about `offset`.
     pub(crate) fn must_look_up(&self, partition: &TopicPartition, offset: Offset) -> bool {
         let log = self.find(partition).map(|assigned| assigned.partition.log());
-        log.is_some_and(|log| offset > log.end() || log.remote().is_some() && offset < log.start())
+        log.is_some_and(|log| !log.is_known_offset(offset))
     }
 
     /// Validates `offset` for a commit. It must be in the log and must not exceed the partition's position.

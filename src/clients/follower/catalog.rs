@@ -13,7 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::broker::topic::context::{CLUSTER, IDENTITY};
+use crate::broker::topic::context::CLUSTER;
 use crate::broker::topic::data_dir::{self, BACKUP_UNFINISHED};
 use crate::broker::topic::metadata::{Entry, META, MetadataStore};
 use crate::common::error::{Error, Result};
@@ -102,8 +102,7 @@ impl Topics {
         let is_suspect = version.meta.is_none() || has(BACKUP_UNFINISHED) || has(CLUSTER) && version.identity.is_none();
         let meta =
             if is_suspect { data_dir::check(fs, dir)? } else { MetadataStore::open(Arc::clone(fs), dir.into())? };
-        let node = version.identity.as_ref().map(|bytes| Identity::decode(&identity_path(dir), bytes)).transpose()?;
-        Ok(Self { entries: meta.topics().into_iter().collect(), node })
+        Ok(Self { entries: meta.topics().into_iter().collect(), node: version.identity.clone() })
     }
 
     /// Returns whether the directory belongs to a cluster node.
@@ -164,7 +163,7 @@ struct Version {
     names: Vec<String>,
     meta: Option<MetaVersion>,
     /// The contents of `cluster/identity`.
-    identity: Option<Vec<u8>>,
+    identity: Option<Identity>,
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -180,9 +179,9 @@ impl Version {
         let mut names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
         names.retain(|name| name == CLUSTER || data_dir::is_broker_name(name));
         names.compact_sort();
-        let (meta, identity) = (dir.join(META), identity_path(dir));
+        let meta = dir.join(META);
         let has_cluster = names.iter().any(|name| name == CLUSTER);
-        let identity = if has_cluster { if_found(&identity, fs.read(&identity))? } else { None };
+        let identity = if has_cluster { data_dir::read_identity(fs, dir)? } else { None };
         Ok(Self { names, meta: if_found(&meta, MetaVersion::read(fs, &meta))?, identity })
     }
 }
@@ -195,10 +194,6 @@ impl MetaVersion {
         file.read_at(&mut tail, from)?;
         Ok(Self { file: file.id(), len, tail })
     }
-}
-
-fn identity_path(dir: &Path) -> PathBuf {
-    dir.join(CLUSTER).join(IDENTITY)
 }
 
 /// Turns the result of reading the file at `path` into `None` if there is no such file.

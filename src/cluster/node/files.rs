@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::broker::topic::context::{BrokerContext, CLUSTER};
+use crate::broker::topic::data_dir::read_identity;
 use crate::clients::inspect::{Directory, Item};
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::wal::{NAME, Wal, WalRecord};
 use crate::cluster::raft::{LogId, ShardId, Vote};
 use crate::common::error::{Error, Result};
-use crate::common::node_identity::Identity;
 use crate::common::shard_layout::Layout;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{TopicId, TopicName, TopicPartition};
@@ -64,7 +64,7 @@ impl Directory {
     pub fn check_node(&self) -> Result<()> {
         let (fs, dir) = self.location();
         // Before its first start a node has no log.
-        let Some(identity) = Identity::read_in(fs, dir)?.filter(|identity| identity.incarnation > 0) else {
+        let Some(identity) = read_identity(fs, dir)?.filter(|identity| identity.incarnation > 0) else {
             return Ok(());
         };
         let name = TopicPartition { topic: TopicName::new(NAME)?, partition: 0 };

@@ -4,19 +4,15 @@
 //! (F-27). It is first written before the node acts as a member, and again at each start with a higher incarnation, so
 //! that requests sent after a restart are distinguished from earlier ones.
 
-use std::io;
-use std::path::Path;
-
 use crate::broker::topic::context::{BrokerContext, CLUSTER, IDENTITY};
-use crate::broker::topic::data_dir::NODE_MARKER;
+use crate::broker::topic::data_dir::{NODE_MARKER, read_identity};
 use crate::cluster::proposals::Locality;
 use crate::cluster::protocol::node::BootstrapConfig;
 use crate::cluster::raft::ShardId;
-use crate::common::error::{Error, Result};
+use crate::common::error::Result;
 use crate::common::node_identity::{Identity, print};
 use crate::common::sorted::SortedSet;
 use crate::common::types::{TopicId, TopicName};
-use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
 
 /// The name prefix of the empty internal topic in which a converted cluster keeps the cluster ID of the standalone broker.
@@ -68,25 +64,15 @@ impl Identity {
     /// Reads the identity file of an open broker. Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// [`Error::NotADataDirectory`] if the file is corrupt, [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// `Error::NotADataDirectory` if the file is corrupt, `Error::UnsupportedVersion`, `Error::Io`.
     pub(crate) fn read(context: &BrokerContext) -> Result<Option<Self>> {
-        Self::read_in(&*context.fs, &context.dir)
-    }
-
-    /// Reads the identity file from a data directory that need not be open.
-    pub(crate) fn read_in(fs: &dyn Fs, dir: &Path) -> Result<Option<Self>> {
-        let path = dir.join(CLUSTER).join(IDENTITY);
-        let bytes = match fs.read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            bytes => bytes.map_err(|error| Error::io("read", &path, error))?,
-        };
-        Self::decode(&path, &bytes).map(Some)
+        read_identity(&*context.fs, &context.dir)
     }
 
     /// Replaces the identity file atomically and fsyncs it.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::StorageFull`].
+    /// `Error::Io`, `Error::StorageFull`.
     pub(crate) fn write(&self, context: &BrokerContext) -> Result<()> {
         let dir = context.dir.join(CLUSTER);
         context.make_dir(&dir)?;

@@ -199,11 +199,6 @@ impl<K: Ord, V> SortedMap<K, V> {
         Some(self.first_entry()?.remove_entry())
     }
 
-    pub(crate) fn pop_last(&mut self) -> Option<(K, V)> {
-        let (mut at, _) = self.search(self.last_key_value()?.0).ok()?;
-        Some(self.remove_at(&mut at))
-    }
-
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
         let mut at = Position::START;
         while self.extract_next(&mut at, &mut |key, value| Some(!keep(key, value))).is_some() {}

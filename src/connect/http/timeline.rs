@@ -9,9 +9,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::broker::backup::target::{NEW_TIMELINE, TIMELINE_MARKER};
-use crate::broker::topic::context::{CLUSTER, IDENTITY};
+use crate::broker::topic::data_dir::read_identity;
 use crate::common::error::{Error, Result};
-use crate::common::node_identity::Identity;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::connect::runtime::context::Context;
@@ -28,9 +27,8 @@ pub(super) fn origin(context: &Context) -> Result<u128> {
     let broker = context.ownership.broker().registry().context();
     let (fs, dir) = (&*broker.fs, &*broker.dir);
     if !broker.role().is_standalone() {
-        let path = dir.join(CLUSTER).join(IDENTITY);
-        let bytes = fs.read(&path).map_err(|error| Error::io("read", &path, error))?;
-        return Ok(Identity::decode(&path, &bytes)?.cluster);
+        let missing = || Error::NotADataDirectory { path: dir.into(), reason: "the node's identity is missing".into() };
+        return Ok(read_identity(fs, dir)?.ok_or_else(missing)?.cluster);
     }
     let renaming = RENAMING.lock();
     let names = fs.list(dir).map_err(|error| Error::io("list", dir, error))?;

@@ -149,6 +149,13 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     }
 }
 
+impl dyn Fs {
+    /// Returns the [free bytes](Fs::free_space), unless the call fails or the file system reports no size.
+    pub(crate) fn known_free_space(&self, path: &Path) -> Option<u64> {
+        self.free_space(path).ok().filter(|free| *free != u64::MAX)
+    }
+}
+
 /// An open file. Positions and lengths are in bytes.
 #[expect(clippy::len_without_is_empty, reason = "`len` is fallible, and no caller needs `is_empty`")]
 pub trait File: Send + Sync + fmt::Debug {

@@ -55,7 +55,6 @@ impl Retry {
         Self { limit: Limit::Retries(retries), failures: 0 }
     }
 
-    #[cfg(feature = "kafka")]
     pub(crate) fn failures(&self) -> u32 {
         self.failures
     }

@@ -270,11 +270,11 @@ impl Place {
             let (buffer, buffer_at, verified) =
                 (last.buffer(), last.body.bytes.start, last.body.buffer.verified(read_ahead));
             let loaded_end = match &last.body.buffer {
-                Buffer::Mapped(map) if map.is_backed_by_file() => self.loaded.end_from(place).max(verified.end),
+                Buffer::Mapped(map) if map.is_backed_by_file() => self.loaded.end_from(place),
                 _ => u64::MAX,
             };
-            let buffer = &buffer[..(loaded_end.max(self.position) - buffer_at).min(buffer.len() as u64) as usize];
             Following { buffer, buffer_at, verified, offsets: next..Offset::MAX, next: place, passed: None }
+                .within(loaded_end)
         })
     }
 
