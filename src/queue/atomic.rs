@@ -11,6 +11,7 @@ use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::state_store::changelog::Changelog;
 use crate::clients::producer::atomic::{AtomicBatch, AtomicBatchError};
 use crate::common::error::Result;
+use crate::platform::sync::Ordering;
 use crate::queue::delivery::{Delivery, Origin};
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::settle::Outcomes;
@@ -76,12 +77,18 @@ impl Delivery {
         self.drop_duplicates();
         let ack_log = if batches.is_empty() { None } else { line.table.open_ack_log(&queue.registry)? };
         let write = line.table.changelog().prepare(batches)?;
-        let ack = line.outcomes().append_ack_with(self.taken.id(), &write, ack_log)?;
-        let end = ack.end;
-        self.is_settled = true;
-        queue.counters.acked.add(1);
-        queue.changed.notify_all();
-        line.table.finish_ack(ack, write)?;
+        // Relaxed: a gauge that no longer counts the job has taken the partition's lock after this.
+        queue.counters.pending_outputs.fetch_add(1, Ordering::Relaxed);
+        let finished = line.outcomes().append_ack_with(self.taken.id(), &write, ack_log).and_then(|ack| {
+            let end = ack.end;
+            self.is_settled = true;
+            queue.counters.acked.add(1);
+            queue.changed.notify_all();
+            line.table.finish_ack(ack, write).map(|()| end)
+        });
+        // Release: pairs with the Acquire in `Gauge::read`, which then sees the outputs.
+        queue.counters.pending_outputs.fetch_sub(1, Ordering::Release);
+        let end = finished?;
         line.committer().note_synced(end);
         line.committer().commit(&queue.membership, CommitPolicy::AfterEnoughProgress);
         shared.schedule_commit(line);

@@ -116,6 +116,8 @@ pub(crate) struct Counters {
     pub(crate) cancelled: Counter,
     /// Grows whenever running deliveries are signalled for another reason than a cancellation.
     pub(crate) revocations: Counter,
+    /// The number of acks whose outputs are being written.
+    pub(super) pending_outputs: AtomicUsize,
     dead_lettered: Counter,
     dead_letters_refused: Counter,
 }
@@ -156,6 +158,7 @@ impl OpenQueue {
                 failed: Counter::new(),
                 cancelled: Counter::new(),
                 revocations: Counter::new(),
+                pending_outputs: AtomicUsize::new(0),
                 dead_lettered: Counter::new(),
                 dead_letters_refused: Counter::new(),
             }),
@@ -661,7 +664,12 @@ impl Gauge {
         let read = SortedSet::from_iter(
             lines.iter().filter(|(_, line)| line.jobs.lock().has_had_consumer).map(|(it, _)| it.0),
         );
-        for line in lines.values().filter(|line| read.is_empty() || read.contains(&line.topic().id())) {
+        let counted = || lines.values().filter(|line| read.is_empty() || read.contains(&line.topic().id()));
+        let ends = || {
+            counted().map(|line| line.partition().log().visible_end(Visibility::default())).fold(0, u64::saturating_add)
+        };
+        let ends_before = ends();
+        for line in counted() {
             // Until their options are applied, waiting jobs and duplicates would count as ready.
             line.intake().scan(if line.partition().log().remote().is_some() {
                 Blocking::Forbidden
@@ -681,6 +689,12 @@ impl Gauge {
             metrics.partitions_full += usize::from(line.is_full());
             // Ignore read errors here; `take` reports them.
             oldest = oldest.into_iter().chain(line.census().oldest().ok().flatten()).min();
+        }
+        if metrics.unfinished() == 0 {
+            // A job may have finished during the count, and have left another in a partition that was counted earlier.
+            // Acquire: pairs with the Release in `Delivery::ack_with_batches`.
+            metrics.in_flight = self.counters.pending_outputs.load(Ordering::Acquire) as u64;
+            metrics.ready = ends().saturating_sub(ends_before);
         }
         metrics.oldest_age = oldest.map(|at| self.clock.since(at));
         Some(metrics)

@@ -174,3 +174,31 @@ fn default_poll_of_a_larger_batch_fits_into_an_atomic_batch() {
     }
     assert_eq!(offsets, Vec::from_iter(0..150));
 }
+
+#[test]
+fn queue_is_never_empty_while_each_job_leaves_another() {
+    let dir = tempfile::tempdir().unwrap();
+    let broker = Broker::open(dir.path()).unwrap();
+    let mut producer = broker.topic("steps").partitions(4).atomic_batches().create().unwrap().producer().unwrap();
+    producer.produce(Record::new("first")).unwrap();
+    let queue = broker.queue("walkers").topic("steps").build().unwrap();
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(|| {
+            for step in (0..200).rev() {
+                let job = queue.take(Duration::from_secs(60)).unwrap().unwrap();
+                let next = Record::new("next").partition(step % 4);
+                if step % 3 == 0 {
+                    producer.produce(next).unwrap();
+                    job.ack().unwrap();
+                } else {
+                    let mut output = AtomicBatch::new();
+                    output.produce(&mut producer, next).unwrap();
+                    job.ack_with(output).unwrap();
+                }
+            }
+        });
+        while !worker.is_finished() {
+            assert_ne!(queue.try_metrics().unwrap().unfinished(), 0);
+        }
+    });
+}
