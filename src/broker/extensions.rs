@@ -14,7 +14,7 @@ pub(crate) trait BrokerService: Any + Send + Sync {
     /// Lets the service finish its work while the broker is still open, and blocks until then or until `deadline`.
     /// Called before a blocking close.
     fn drain(&self, _deadline: Deadline) {}
-    /// Returns whether an async close drains the service too. The service must then limit the wait itself.
+    /// Returns whether an async close drains the service too.
     fn always_drains(&self) -> bool {
         false
     }

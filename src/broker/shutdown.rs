@@ -61,7 +61,7 @@ impl Broker {
     }
 
     /// Async variant of [`close`](Self::close). It has no timeout, so use your runtime's. If the future is dropped,
-    /// closing continues in the background. It does not wait for pipelines to commit.
+    /// closing continues in the background. Pipelines first get at most 10 s to commit and stop.
     ///
     /// # Errors
     /// Returns the errors of [`close`](Self::close), except for the timeout.
@@ -72,7 +72,8 @@ impl Broker {
         if !to_drain.is_empty() || self.registry.context().maintenance.is_overdue() {
             let this = self.clone();
             let catch_up_and_close = move || {
-                to_drain.iter().for_each(|service| service.drain(Deadline::never()));
+                let drained_by = Deadline::after(DRAIN_MAX);
+                to_drain.iter().for_each(|service| service.drain(drained_by));
                 housekeep_if_overdue(this.registry.context(), Deadline::never());
                 this.begin_close();
             };

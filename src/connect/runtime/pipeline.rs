@@ -241,6 +241,10 @@ impl BrokerService for Stopper {
         true
     }
 
+    fn always_drains(&self) -> bool {
+        true
+    }
+
     fn drain(&self, deadline: Deadline) {
         self.end();
         let all = self.0.0.lock().clone();

@@ -86,6 +86,21 @@ fn sink_without_offsets_continues_at_its_group_after_a_close() {
     assert_eq!(sink.values(), ["A", "B"]);
 }
 
+#[tokio::test]
+async fn sink_repeats_nothing_after_an_async_close() {
+    let (dir, sink) = (tempfile::tempdir().expect("a directory"), FakeSink::at_least_once());
+    let all = ["a", "b", "c", "d", "e"];
+    for (round, value) in all.into_iter().enumerate() {
+        let broker = Broker::open(dir.path()).expect("a broker");
+        send(&broker, "t", &[value]);
+        builder(&broker, &sink).start().expect("started");
+        until("the write", || sink.target().written > round);
+        broker.close_async().await.expect("closed");
+    }
+    assert_eq!(sink.target().written, all.len());
+    assert_eq!(sink.values(), all);
+}
+
 #[test]
 fn delivered_records_survive_a_power_cut() {
     let (fs, sink) = (Simulated::new(3), FakeSink::default());
