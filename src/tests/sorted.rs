@@ -52,7 +52,7 @@ proptest! {
                 14 => both!(|it| it.get_mut(&key).map(|old| std::mem::replace(old, value))),
                 _ => both!(|it| it.values_mut().rev().take(count).for_each(|old| *old ^= value)),
             }
-            both!(|it| (it.len(), it.get(&other), it.iter().next(), it.last_key_value()));
+            both!(|it| (it.len(), it.get(&other), it.iter().next(), it.iter().next_back()));
             both!(|it| from_both_ends(it.iter(), value, true));
             both!(|it| from_both_ends(it.range(range), value, false));
         }

@@ -65,10 +65,6 @@ impl<K, V> SortedMap<K, V> {
         IntoValues(self.into_iter())
     }
 
-    pub(crate) fn last_key_value(&self) -> Option<(&K, &V)> {
-        self.iter().next_back()
-    }
-
     pub(crate) fn first_entry(&mut self) -> Option<OccupiedEntry<'_, K, V>> {
         let mut at = Position::START;
         let slot = self.order.seek(self.len(), &mut at)?;
