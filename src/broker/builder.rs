@@ -382,7 +382,7 @@ impl BrokerBuilder {
     /// Sets up the broker that writes a cluster's backup into an empty directory on `fs`.
     pub(crate) fn for_backup(self, fs: Arc<dyn Fs>, min_free: Option<u64>) -> Self {
         // The application may have declined the signal handler.
-        let fs_options = FsOptions { declines_stores: true, ..self.fs_options };
+        let fs_options = FsOptions { declines_stores: true };
         Self { fs, min_free, fs_options, is_backup: true, ..self }
     }
 
