@@ -61,7 +61,8 @@ impl Broker {
     }
 
     /// Async variant of [`close`](Self::close). It has no timeout, so use your runtime's. If the future is dropped,
-    /// closing continues in the background. Pipelines first get at most 10 s to commit and stop.
+    /// closing continues in the background. It first sends the producers' pending batches. Pipelines then get 10 s to commit, and
+    /// another 5 s to stop.
     ///
     /// # Errors
     /// Returns the errors of [`close`](Self::close), except for the timeout.
@@ -72,6 +73,8 @@ impl Broker {
         if !to_drain.is_empty() || self.registry.context().maintenance.is_overdue() {
             let this = self.clone();
             let catch_up_and_close = move || {
+                // The caller may give up during the drain, and exit.
+                this.registry.submit_pending_batches();
                 let drained_by = Deadline::after(DRAIN_MAX);
                 to_drain.iter().for_each(|service| service.drain(drained_by));
                 housekeep_if_overdue(this.registry.context(), Deadline::never());

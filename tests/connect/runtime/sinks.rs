@@ -101,6 +101,29 @@ async fn sink_repeats_nothing_after_an_async_close() {
     assert_eq!(sink.values(), all);
 }
 
+#[tokio::test]
+async fn async_close_sends_buffered_records_before_it_waits_for_a_sink() {
+    let (broker, sink) = (Broker::in_memory().expect("a broker"), FakeSink::default());
+    send(&broker, "t", &["a"]);
+    let gate = std::sync::Arc::new(std::sync::Barrier::new(2));
+    let theirs = gate.clone();
+    let block = move |record| {
+        (0..2).for_each(|_| _ = theirs.wait());
+        record
+    };
+    builder(&broker, &sink).map(block).start().expect("started");
+    gate.wait();
+    let topic = broker.topic("other").create().expect("created");
+    let mut producer = topic.producer_builder().linger(LONG).build().expect("a producer");
+    drop(producer.produce_nowait(Record::new("b")).expect("queued"));
+    let closing = tokio::spawn(broker.close_async());
+    tokio::task::yield_now().await;
+    until("the buffered record", || topic.offsets(0).expect("offsets") == (0..1));
+    assert!(topic.producer().is_ok(), "the record has waited for the sink");
+    gate.wait();
+    closing.await.expect("no panic").expect("closed");
+}
+
 #[test]
 fn delivered_records_survive_a_power_cut() {
     let (fs, sink) = (Simulated::new(3), FakeSink::default());
