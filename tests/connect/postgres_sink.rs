@@ -307,10 +307,12 @@ fn new_schema_does_not_repeat_the_rows_of_a_table_that_stays() {
     let sink = |schema: &str| rig.sink().schema(schema).append_to("public.log");
     rig.deliver(sink("old"), [plain(r#"{"id":1}"#)]);
     let error = rig.failure(sink("new"));
-    rig.sql(error[error.find("WITH").unwrap()..].split(';').next().unwrap());
+    rig.sql(&error[error.find("DELETE").unwrap()..]);
     rig.deliver(sink("new"), [plain(r#"{"id":2}"#)]);
+    assert_contains(&rig.failure(sink("old")), "move the offsets");
+    rig.sql("CREATE SCHEMA third; CREATE TABLE third.log AS SELECT 9 AS id");
     rig.deliver(rig.sink().schema("third").append_to("log"), []);
-    assert_eq!([rig.sql("TABLE log"), rig.sql("TABLE third.log")], ["1\n2"; 2]);
+    assert_eq!([rig.sql("TABLE log"), rig.sql("TABLE third.log")], ["1\n2", "9\n1\n2"]);
 }
 
 // ── Change events ──

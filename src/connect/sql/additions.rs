@@ -44,16 +44,19 @@ pub(super) fn foreign_changes<S: Store>(
 }
 
 /// Measures the sink's own rows after it has changed many at once. `foreign` has the [`foreign_changes`] that remain.
+///
+/// If that is impossible, the former tally stays. It matches the table no longer, whereas `replace_tables` overrides a missing one.
 pub(super) fn renew_tally<S: Store>(
     store: &mut S,
     table: &S::Table,
     Entry { columns, state, .. }: &mut Entry,
     foreign: Option<Tally>,
 ) -> Result<(), ConnectorError> {
-    state.tally = match columns.as_ref().zip(foreign) {
-        Some((columns, foreign)) => store.tally(table, columns)?.map(|all| all - foreign),
-        None => None,
-    };
+    if let Some((columns, foreign)) = columns.as_ref().zip(foreign)
+        && let Some(all) = store.tally(table, columns)?
+    {
+        state.tally = Some(all - foreign);
+    }
     Ok(())
 }
 

@@ -184,6 +184,7 @@ fn row_that_differs_in_any_value_is_someone_elses(rig: &mut Rig) {
         ("text[]", r#"["a","","{\",\\",null]"#, r#"{a,"","{\",\\","NULL"}"#),
         ("timestamp with time zone[]", r#"["2030-01-07T12:00:00.250000Z"]"#, "{}"),
         ("time with time zone", r#""12:00:00+02""#, "12:00:00-02"),
+        ("timestamp with time zone", r#""0044-03-15T12:00:00Z BC""#, "0044-03-15 12:00:00+00"),
         ("date", r#""infinity""#, "-infinity"),
         ("text", "null", ""),
     ];

@@ -38,7 +38,7 @@ fn push_scalar(hasher: &mut KeyHasher, type_oid: u32, text: &str) {
         1700 if text.contains('.') => hasher.push(text.trim_end_matches('0').trim_end_matches('.').as_bytes()),
         // Dates and times, which spell UTC as `Z` or `+00`.
         1082 | 1083 | 1114 | 1184 | 1266 => {
-            let text = text.strip_suffix("+00").unwrap_or(text).replace(['T', ' ', ':', '.', 'Z'], "");
+            let text = text.trim_end_matches("+00").replace("+00 BC", "BC").replace(['T', ' ', ':', '.', 'Z'], "");
             hasher.push(text.trim_end_matches('0').as_bytes());
         }
         _ => hasher.push(text.as_bytes()),

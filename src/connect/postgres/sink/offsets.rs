@@ -76,39 +76,37 @@ impl Offsets {
         Ok(self.committed.values().cloned().collect())
     }
 
-    /// Fails if the pipeline has left offsets in another schema, and one of `targets` has rows, which it would write again.
+    /// Fails if the pipeline has appended to `target` with its offsets in another schema, because it would repeat those rows. The
+    /// sink's saved state names both tables.
     pub(super) fn check_not_moved(
         &self,
         connection: &mut Connection,
         context: &Context,
-        targets: &[TableName],
+        target: &TableName,
     ) -> Result<(), ConnectorError> {
         let Self { table, pipeline, .. } = self;
-        // A pipeline of another broker may have the same name.
-        let topics = context.ownership.broker().registry().ids();
-        if targets.is_empty() || self.committed.keys().any(|(id, _)| topics.contains(id)) {
+        let saved = String::from_utf8_lossy(&context.saved_state()).into_owned();
+        let former_schema = saved.strip_prefix(&format!("{target}\0"));
+        if former_schema == Some(&table.schema) {
             return Ok(());
         }
-        let ids = literal(&format!("{{{}}}", join(topics.iter().map(TopicId::to_string), ",")));
-        let of_pipeline = format!("WHERE pipeline = {}", literal(pipeline));
-        let tables = format!(
-            "SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE relname = '{OFFSETS_TABLE}'"
-        );
-        for [other] in connection.query(&tables)?.into_iter().map(texts) {
-            if has_row(connection, &format!("{other} {of_pipeline} AND topic_id = ANY({ids})"))? != Some(true) {
-                continue;
-            }
-            for target in targets {
-                if has_row(connection, &target.to_string())? != Some(false) {
-                    return Err(ConnectorError::fatal(format!(
-                        "the pipeline's offsets are in {other}, so it would write all records to {target} again; restore its \
-                         `schema`, or move the offsets: WITH moved AS (DELETE FROM {other} {of_pipeline} RETURNING *) INSERT INTO \
-                         {table} TABLE moved; to begin again, only delete them"
-                    )));
-                }
+        if let Some(schema) = former_schema {
+            let former = TableName { schema: schema.into(), ..table.clone() };
+            // A pipeline of another broker may have the same name.
+            let ids = join(context.ownership.state().topics.into_iter().map(|(_, id)| id.to_string()), ",");
+            let own = format!("WHERE pipeline = {} AND topic_id = ANY('{{{ids}}}')", literal(pipeline));
+            // A new role may be unable to read the former table, also after the move.
+            if has_row(connection, &format!("{former} {own}"))?.unwrap_or(self.committed.is_empty())
+                && has_row(connection, &target.to_string())? != Some(false)
+            {
+                return Err(ConnectorError::fatal(format!(
+                    "the pipeline's offsets are in {former}, so it would append its records to {target} again; restore its \
+                     `schema`, or move the offsets: DELETE FROM {table} {own}; WITH moved AS (DELETE FROM {former} {own} \
+                     RETURNING *) INSERT INTO {table} TABLE moved"
+                )));
             }
         }
-        Ok(())
+        context.save_state(format!("{target}\0{}", table.schema).as_bytes())
     }
 
     /// Adds the column that the tables of releases up to 0.1.3 lack. Returns the problem if the server refuses.
@@ -210,7 +208,7 @@ impl Offsets {
 
 /// Returns whether the text after a `FROM` selects a row, or `None` if the server refuses to tell. A missing table has no rows.
 fn has_row(connection: &mut Connection, from: &str) -> Result<Option<bool>, ConnectorError> {
-    match connection.query(&format!("SELECT FROM {from} LIMIT 1")) {
+    match connection.query(&format!("SET LOCAL lock_timeout = '10s'; SELECT FROM {from} LIMIT 1")) {
         Err(error) if error.code() == "42P01" => Ok(Some(false)),
         Err(error) if error.code().starts_with("42") => Ok(None),
         rows => Ok(Some(!rows?.is_empty())),

@@ -142,7 +142,7 @@ impl PostgresSink {
 
     /// Puts all tables in this schema, the sink's own too. By default those are in the first schema of the user's
     /// `search_path`. The offsets do not move: with another schema, the pipeline begins again at its start. It fails
-    /// instead if it would repeat the rows of a table that `append_to` or `rename_table` names, and says how to move the offsets.
+    /// instead if it would repeat the rows that it has appended to a table, and says how to move the offsets.
     #[must_use]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.naming.schema = Some(schema.into());
@@ -269,15 +269,6 @@ impl PostgresSink {
         Ok((connection, offsets, other.map_err(ConnectorError::fatal)?))
     }
 
-    /// Returns the targets that the options name, which need not move with the offsets. `implied` is from [`connect`](Self::connect).
-    fn named_targets(&self, implied: &TableName) -> Vec<TableName> {
-        if self.append_to.is_some() {
-            return vec![implied.clone()];
-        }
-        let qualified = self.naming.renames.targets().filter(|name| name.contains('.'));
-        qualified.filter_map(|name| Naming::parse(name, &implied.schema).ok()).collect()
-    }
-
     fn session(&mut self) -> Result<&mut Session, ConnectorError> {
         self.session.as_mut().ok_or_else(|| ConnectorError::fatal("the PostgreSQL sink is not open"))
     }
@@ -305,7 +296,9 @@ impl Sink for PostgresSink {
         }
         let mut offsets = Offsets::new(offsets_table, context.pipeline());
         let stored = offsets.load(&mut connection, context)?;
-        offsets.check_not_moved(&mut connection, context, &self.named_targets(&other_table))?;
+        if self.append_to.is_some() {
+            offsets.check_not_moved(&mut connection, context, &other_table)?;
+        }
         if let Some(switch) = switch.as_ref().filter(|_| self.retries_until.and_then(Deadline::left).is_none())
             && switch.has_happened(&mut connection)?
         {
