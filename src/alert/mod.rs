@@ -93,6 +93,14 @@ pub enum Alert {
         /// The sequence number of the discarded record.
         sequence: u64,
     },
+    /// Partitions were added to a topic that has the name of an [`IdempotentProducer`](crate::IdempotentProducer). If it resends an
+    /// earlier record, another partition may get that record and store it again.
+    ResendsMayDuplicate {
+        /// The topic's name.
+        topic: String,
+        /// One of the topic's producer names.
+        producer: String,
+    },
     /// A [queue](crate::Queue) needs attention. An outage raises this once. The causes are:
     ///
     /// - The queue cannot move waiting jobs out of their topic or fsync job IDs, or may not create or enlarge its
@@ -426,6 +434,11 @@ impl fmt::Display for Alert {
                 f,
                 "producer {producer:?} sent sequence number {sequence} to {partition} after an equal or higher one, with \
                  a record that was never stored; use one producer name per source, and increasing numbers"
+            ),
+            Self::ResendsMayDuplicate { topic, producer } => write!(
+                f,
+                "topic {topic:?} has new partitions, so earlier records that a named producer such as {producer:?} resends may be \
+                 stored twice; resend them only to their former partitions"
             ),
             Self::QueueProblem { queue, problem } => write!(f, "queue {queue:?}: {problem}"),
             Self::OffsetsExpired { group, partitions } => {

@@ -80,6 +80,21 @@ fn partition_for_asks_the_custom_partitioner() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn adding_partitions_under_a_named_producer_raises_an_alert() -> anyhow::Result<()> {
+    let broker = Broker::in_memory()?;
+    let (topic, mut alerts) = (broker.topic("t").create()?, broker.alerts()?);
+    topic.alter(|config| config.partitions = 2)?;
+    topic.producer_builder().build_idempotent("loader")?.produce(0, Record::new("v"))?;
+    topic.alter(|config| config.max_message_bytes = 4096)?;
+    assert_eq!(alerts.try_recv()?, None);
+    topic.alter(|config| config.partitions = 3)?;
+    assert!(
+        alerts.try_recv()?.is_some_and(|alert| alert.to_string().contains(r#""loader" resends may be stored twice"#))
+    );
+    Ok(())
+}
+
 fn false_duplicates(alerts: &mut headwater::memory::Consumer<Alert>) -> Vec<u64> {
     let sequence = |alert| if let Alert::FalseDuplicate { sequence, .. } = alert { Some(sequence) } else { None };
     std::iter::from_fn(|| alerts.try_recv().expect("no alert is lost")).filter_map(sequence).collect()

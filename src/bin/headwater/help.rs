@@ -95,7 +95,7 @@ JSON fields:
 Values of the field `alert`:
   Storage: partition_fenced, false_duplicate, atomic_batch_stalled, disk_budget_short, segment_repaired, \
   repair_overdue, log_truncated, corruption_found, wal_corrupt, file_rebuilt, segments_ignored, removal_failed, \
-  storage_warning.
+  storage_warning, resends_may_duplicate.
   Groups and queues: member_evicted, group_behind, group_caught_up, records_skipped, offsets_expired, \
   offsets_deleted, commit_beyond_end, queue_problem.
   Pipelines: pipeline_failed, pipeline_retrying, pipeline_warning, pipeline_recovered, dead_letter_written, \

@@ -3,11 +3,13 @@
 use std::fmt;
 use std::sync::{Arc, Weak};
 
+use crate::alert::Alert;
 use crate::batch::encoded_len;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Meter, QuotaKey, QuotaType};
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::context::BrokerContext;
@@ -265,8 +267,21 @@ impl Topic {
                 }
             };
             if is_altered {
+                if is_more && context.producer_ids.may_have_names() {
+                    self.warn_of_named_producers();
+                }
                 return Ok(());
             }
+        }
+    }
+
+    /// Raises an alert if added partitions may defeat a named producer's deduplication. A remote broker raises its own.
+    fn warn_of_named_producers(&self) {
+        let Inner { name, id, context, .. } = &*self.inner;
+        // A pipeline resends its records to their former partitions.
+        let is_affected = |producer: &String| !producer.starts_with(PIPELINE_GROUP_PREFIX);
+        if let Some(producer) = context.producer_ids.names(*id).unwrap_or_default().into_iter().find(is_affected) {
+            context.alerts.raise(Alert::ResendsMayDuplicate { topic: name.to_string(), producer });
         }
     }
 

@@ -58,6 +58,10 @@ impl ClusterProducerIds {
 }
 
 impl ProducerIdStore for ClusterProducerIds {
+    fn exists(&self) -> bool {
+        Changelog::exists(&self.registry, PRODUCERS_TOPIC)
+    }
+
     fn change(&self, change: &mut dyn FnMut(&Table) -> Result<Option<Edit>>) -> Result<()> {
         let mut slot = self.cached.lock();
         loop {

@@ -86,6 +86,9 @@ pub(crate) trait ProducerIdStore: Send + Sync + fmt::Debug {
     /// # Errors
     /// The error of `change`, in which case the table is unchanged, or [`Error::Timeout`] without a quorum.
     fn change(&self, change: &mut dyn FnMut(&Table) -> Result<Option<Edit>>) -> Result<()>;
+
+    /// Returns whether the table has been created. The first change does that.
+    fn exists(&self) -> bool;
 }
 
 impl ProducerIds {
@@ -150,6 +153,11 @@ impl ProducerIds {
     /// Fails if the table cannot be read.
     pub(crate) fn names(&self, topic: TopicId) -> Result<Vec<String>> {
         self.change(|table| Ok((None, table.names_of(topic).map(|(name, _)| name.clone()).collect())))
+    }
+
+    /// Returns `false` if there is no name for certain. In a cluster, asking for the names would create an internal topic.
+    pub(crate) fn may_have_names(&self) -> bool {
+        self.store.get().and_then(Weak::upgrade).is_none_or(|store| store.exists())
     }
 
     /// Durably deletes a name. An unknown one is written too, because an earlier attempt may have failed.

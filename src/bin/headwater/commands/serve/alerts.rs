@@ -100,6 +100,9 @@ impl From<Alert> for AlertJson {
                 Self { group: Some(group), ..Self::of_partition("commit_beyond_end", &partition) }
             }
             Alert::FalseDuplicate { partition, .. } => Self::of_partition("false_duplicate", &partition),
+            Alert::ResendsMayDuplicate { topic, .. } => {
+                Self { topic: Some(topic), ..Self::new("resends_may_duplicate") }
+            }
             Alert::QueueProblem { queue, .. } => Self { group: Some(queue), ..Self::new("queue_problem") },
             Alert::StorageWarning { .. } => Self::new("storage_warning"),
             Alert::WalCorrupt { .. } => Self::new("wal_corrupt"),
