@@ -206,12 +206,9 @@ fn repair_does_not_erase_a_row_that_is_not_committed_yet() {
     rig.deliver(snapshot());
     let mut session = rig.server().session("postgres");
     session.sql("BEGIN; INSERT INTO t VALUES (9)");
-    rig.send(snapshot());
-    let sink = rig.run();
-    crate::support::until("a lock that times out", || rig.server().log().contains("lock timeout"));
-    crate::support::until("the next wait", || rig.sql("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1");
+    assert_contains(&rig.problem(snapshot()), "may be adding rows");
     session.sql("COMMIT");
-    until_error(&sink, "at least 1 of its rows");
+    assert_contains(&rig.problem([]), "at least 1 of its rows");
     assert_eq!(rig.rows("t"), "1\n2\n9");
 }
 
