@@ -86,6 +86,11 @@ impl RpcClient {
         self.0.state.lock().detours = detours;
     }
 
+    /// Ends the detour to `node`, which has responded directly at `address`.
+    pub(crate) fn end_detour(&self, address: &str, node: u64) {
+        self.0.state.lock().detours.retain(|target, detour| target != address || detour.node != node);
+    }
+
     /// Returns whether `address` accepts a connection within `timeout`, which it also does for a paused process.
     pub(crate) async fn is_listening(&self, address: &str, timeout: Duration) -> bool {
         matches!(tokio::time::timeout(timeout, self.0.net.connect(address)).await, Ok(Ok(_)))

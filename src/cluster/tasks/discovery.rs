@@ -158,14 +158,18 @@ async fn probe_all(node: &Arc<Node>, addresses: SortedSet<String>) -> Responses 
         let (node, request) = (Arc::clone(node), request.clone());
         probes.spawn(async move {
             let response = node.peers().call_directly(&address, Lane::Control, encode(&request), INTERVAL).await;
-            let response = response.map_err(|error| error.source).and_then(|bytes| {
+            let response: Result<(NodeInfo, _), _> = response.map_err(|error| error.source).and_then(|bytes| {
                 // Older releases send no report.
                 let report = PeerReport { condition: Condition::Healthy, addresses: Vec::new() };
                 let decoded = decode(&bytes).or_else(|| Some((decode(&bytes)?, report)));
                 decoded.ok_or_else(|| io::Error::other("its response cannot be decoded").into())
             });
-            if response.as_ref().is_ok_and(|(info, _): &(NodeInfo, _)| info.address != address) {
-                node.peers().mark_alias(&address);
+            if let Ok((info, _)) = &response {
+                // The round may still wait for the very node through which the detour leads.
+                node.peers().end_detour(&address, info.node);
+                if info.address != address {
+                    node.peers().mark_alias(&address);
+                }
             }
             (address, response)
         });
