@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use headwater::connect::{CONTINUES_HEADER, OnBadRecord, Pipeline, PipelineState, SinkBuilder};
+use headwater::connect::{
+    CONTINUES_HEADER, ConnectorError, Context, OnBadRecord, Pipeline, PipelineState, Sink, SinkBuilder, SinkOffset,
+    SinkRecord,
+};
 use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{Acks, Broker, Record, Retention, Start, Timestamp, TopicName, TopicPartition};
@@ -86,19 +89,40 @@ fn sink_without_offsets_continues_at_its_group_after_a_close() {
     assert_eq!(sink.values(), ["A", "B"]);
 }
 
+/// A sink whose target has taken a commit, but responds only once the pipeline is stopping.
+struct SlowReply(FakeSink, Option<Context>);
+
+impl Sink for SlowReply {
+    fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
+        self.0.open(self.1.insert(context.clone()))
+    }
+
+    fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
+        self.0.write(records)
+    }
+
+    fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
+        self.0.commit(next)?;
+        if !self.0.values().is_empty() {
+            self.1.as_ref().expect("opened").wait(LONG);
+        }
+        Ok(())
+    }
+}
+
 #[tokio::test]
 async fn sink_repeats_nothing_after_an_async_close() {
     let (dir, sink) = (tempfile::tempdir().expect("a directory"), FakeSink::at_least_once());
-    let all = ["a", "b", "c", "d", "e"];
-    for (round, value) in all.into_iter().enumerate() {
-        let broker = Broker::open(dir.path()).expect("a broker");
-        send(&broker, "t", &[value]);
-        builder(&broker, &sink).start().expect("started");
-        until("the write", || sink.target().written > round);
-        broker.close_async().await.expect("closed");
-    }
-    assert_eq!(sink.target().written, all.len());
-    assert_eq!(sink.values(), all);
+    let broker = Broker::open(dir.path()).expect("a broker");
+    send(&broker, "t", &["a"]);
+    broker.sink("out", Start::Earliest, SlowReply(sink.clone(), None)).topics(["t"]).start().expect("started");
+    until("the commit", || !sink.values().is_empty());
+    broker.close_async().await.expect("closed");
+
+    let broker = Broker::open(dir.path()).expect("a broker");
+    let pipeline = broker.sink("out", Start::Earliest, sink.clone()).topics(["t"]).start().expect("started");
+    pipeline.wait_until_caught_up(LONG).expect("caught up");
+    assert_eq!(sink.values(), ["a"]);
 }
 
 #[tokio::test]
