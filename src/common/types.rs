@@ -67,6 +67,8 @@ impl TopicName {
     }
 }
 
+/// The start of the name of a pipeline's group. Its offsets never expire, so a stopped sink keeps its hold on retention.
+pub(crate) const PIPELINE_GROUP_PREFIX: &str = "__pipeline.";
 /// The internal topic of the redo log of atomic batches. The first batch that needs it creates it.
 pub(crate) const REDO_TOPIC: &str = "__headwater_atomic";
 /// The internal topic with the copies of parked jobs. In a cluster, a dot and the queue's name follow.

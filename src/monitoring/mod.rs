@@ -21,7 +21,6 @@ use crate::admin::queues::group_lag::{self, OpenPosition, Position, Reading};
 use crate::admin::queues::group_members::{GroupMember, GroupMembers, count_workers};
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::group::active::GroupView;
 use crate::broker::group::offsets::Offsets;
 use crate::broker::group::state_machine::GroupState;
@@ -34,7 +33,9 @@ use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
 use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
-use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::common::types::{
+    Offset, PIPELINE_GROUP_PREFIX, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition,
+};
 use crate::log::failure::LogFailure;
 use crate::memory;
 use crate::monitoring::cluster::ClusterSnapshot;

@@ -54,12 +54,9 @@ use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, TopicIdPartition, check_group_name};
+use crate::common::types::{Offset, PIPELINE_GROUP_PREFIX, TopicIdPartition, check_group_name};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timer;
-
-/// The start of the name of a pipeline's group. Its offsets never expire, so a stopped sink keeps its hold on retention.
-pub(crate) const PIPELINE_GROUP_PREFIX: &str = "__pipeline.";
 
 /// How long committed offsets are kept after their group was last active.
 #[derive(Clone, Copy, Debug)]

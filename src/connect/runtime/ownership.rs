@@ -7,13 +7,12 @@
 use std::sync::Arc;
 
 use crate::broker::Broker;
-use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::group::exclusive::ExclusiveGroup;
 use crate::broker::group::offsets::Commit;
 use crate::broker::pipeline_status::PipelineKind;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, TopicIdPartition};
+use crate::common::types::{Offset, PIPELINE_GROUP_PREFIX, TopicIdPartition};
 use crate::connect::runtime::fingerprint::Fingerprint;
 use crate::connect::runtime::state::{PipelineStore, SinkState, SourceState, StoredPipeline};
 use crate::platform::sync::plain::Mutex;

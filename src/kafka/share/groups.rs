@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::group::membership_record::Clients;
 use crate::broker::state_store::share_groups::{ShareGroupNames, ShareMembers};
 use crate::broker::state_store::table::Table;
 use crate::common::error::Result;
+use crate::common::types::PIPELINE_GROUP_PREFIX;
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::registry::ClientGroups;
 use crate::kafka::share::members::Members;

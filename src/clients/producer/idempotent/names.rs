@@ -1,11 +1,10 @@
 //! Listing and deleting the names of a topic's idempotent producers.
 
 use crate::broker::auth::resource::Operation;
-use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::partition::replication::Capability;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
-use crate::common::types::check_name;
+use crate::common::types::{PIPELINE_GROUP_PREFIX, check_name};
 
 impl Topic {
     /// Returns the names of this topic's [idempotent producers](crate::IdempotentProducer), sorted.
