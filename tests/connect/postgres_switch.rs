@@ -228,22 +228,78 @@ fn switch_is_remembered_without_an_orderly_stop() {
     }
 }
 
-#[test]
-#[ignore = "needs PostgreSQL"]
-fn late_change_does_not_hide_a_switch() {
-    let rig = Rig::new("CREATE TABLE t (id int PRIMARY KEY, v text)");
+/// Updates a row of the copy, runs `late` work in the old database, and expects that a truncate there leaves the row alone.
+fn assert_switch_outlasts(late: impl FnOnce(&Rig, &Pipeline)) {
+    assert_switch_is_noticed(|rig, sink| {
+        rig.copy("UPDATE t SET v = 'live'");
+        late(rig, sink);
+    });
+}
+
+/// Expects that a truncate in the old database leaves the row alone that `switch` has set to `live`.
+fn assert_switch_is_noticed(switch: impl FnOnce(&Rig, &Pipeline)) {
+    let rig = Rig::new("CREATE TABLE t (id int PRIMARY KEY CONSTRAINT positive CHECK (id > 0), v text)");
     let sink = rig.start(rig.sink());
-    let deliver = |statement: &str| {
+    for statement in ["INSERT INTO t VALUES (1, 'gone')", "TRUNCATE t", "INSERT INTO t VALUES (2, 'old')"] {
         rig.write(&[statement]);
-        rig.source.wait_until_caught_up(LONG).unwrap();
         until_ready(&sink);
-    };
-    ["INSERT INTO t VALUES (1, 'gone')", "TRUNCATE t", "INSERT INTO t VALUES (2, 'old')"].into_iter().for_each(deliver);
-    rig.copy("UPDATE t SET v = 'live'");
-    deliver("INSERT INTO t VALUES (3, 'late')");
+    }
+    switch(&rig, &sink);
+    until_ready(&sink);
     rig.write(&["TRUNCATE t"]);
     until_problem(&sink, &["may have switched"]);
-    assert_eq!(rig.copy("SELECT string_agg(v, ' ' ORDER BY id) FROM t"), "live late");
+    assert_eq!(rig.copy("SELECT v FROM t WHERE id = 2"), "live");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn late_changes_do_not_hide_a_switch() {
+    assert_switch_outlasts(|rig, sink| {
+        let (mut shop, mut copy) = (rig.server.session("shop"), rig.server.session("copy"));
+        for id in 3..300 {
+            shop.sql(&format!("INSERT INTO t VALUES ({id})"));
+            until("the row", || copy.sql("SELECT max(id) FROM t") == id.to_string());
+        }
+        until_ready(sink);
+        let pauses =
+            "SELECT sum(json_array_length(definition::json)) / 2 FROM headwater_definitions WHERE kind = 'pauses'";
+        assert!(rig.copy(pauses).parse::<u32>().unwrap() < 200, "no pause was forgotten");
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn switch_during_a_transaction_of_the_sink_is_noticed() {
+    for commits_first in [true, false] {
+        assert_switch_is_noticed(|rig, _| {
+            let (mut blocker, mut application) = (rig.server.session("copy"), rig.server.session("copy"));
+            blocker.sql("BEGIN; INSERT INTO t VALUES (3)");
+            rig.write(&["INSERT INTO t VALUES (3, 'late')"]);
+            until("the sink to wait", || application.sql("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1");
+            application.sql("BEGIN; UPDATE t SET v = 'live'");
+            if commits_first {
+                application.sql("COMMIT; BEGIN");
+            }
+            blocker.sql("ROLLBACK");
+            until("the row", || blocker.sql("SELECT max(id) FROM t") == "3");
+            application.sql("COMMIT");
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn late_definition_does_not_hide_a_switch() {
+    assert_switch_outlasts(|rig, _| {
+        rig.write(&["CREATE INDEX late ON t (v)"]);
+        until("the index", || rig.copy("SELECT to_regclass('late')") == "late");
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn late_row_that_a_definition_refuses_does_not_hide_a_switch() {
+    assert_switch_outlasts(|rig, _| rig.write(&["ALTER TABLE t DROP CONSTRAINT positive; INSERT INTO t VALUES (-1)"]));
 }
 
 #[test]

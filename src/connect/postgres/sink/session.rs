@@ -193,8 +193,10 @@ impl PostgresSink {
     ///
     /// - Rows wait while the sink builds an index.
     /// - At a restart, the sink scans its tables for rows that others have written since its last commit. Before a
-    ///   truncate, it also looks for rows that others have added, or have changed between its last 64 commits. If it finds one, it
+    ///   truncate, it also looks for rows that others have added or changed earlier. If it finds one, it
     ///   takes that for the switch, and [releases](crate::connect#the-owner-of-a-target-table) all of them.
+    /// - If the server has other transactions, the sink records their IDs for that, and scans its tables before it deletes that
+    ///   record. It does so after at most 16 commits for each MiB of the database, or after 262,144 commits if that is sooner.
     /// - A definition that cannot be copied, such as a foreign key to a table that is not captured, is a problem.
     /// - The sink drops what the source has dropped, if the sink has created it. It replaces a default, constraint or
     ///   index of the same name that differs from the source's, and leaves all others alone.
@@ -365,8 +367,11 @@ impl Sink for PostgresSink {
         }
         *is_in_transaction = false;
         offsets.commit(input.writer().finish()?, next)?;
-        if let Input::Changes(_, router) = input {
+        if let Input::Changes(changes, router) = input {
             router.committed();
+            if let Some(switch) = &mut changes.writer.switch {
+                switch.prune_pauses();
+            }
         }
         Ok(())
     }

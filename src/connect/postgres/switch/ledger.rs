@@ -12,8 +12,8 @@ pub(in crate::connect::postgres) const DEFINITIONS_COLUMNS: &str = "pipeline tex
 
 /// The `kind` of the [marker](crate::connect::postgres::switch::handover). Earlier releases ignore it.
 const MARKER: &str = "stop";
-/// The `kind` of the row with the pauses between the last commits, which they ignore too.
-const PAUSES: &str = "pauses";
+/// The `kind` of the rows with the [pauses](crate::connect::postgres::switch::pauses), which they ignore too.
+pub(super) const PAUSES: &str = "pauses";
 
 /// A definition that the sink has created. Its texts are only compared, and never run.
 pub(super) struct Entry {
@@ -24,6 +24,7 @@ pub(super) struct Entry {
 }
 
 /// One pipeline's part of the ledger. Each change is a statement, for the transaction that changes the definition.
+#[derive(Clone)]
 pub(super) struct Ledger {
     /// The table's quoted name, and the pipeline's name as a literal.
     pub(super) table: String,
@@ -40,7 +41,7 @@ impl Ledger {
         let (Self { table, pipeline }, names) = (self, of.iter().map(|it| literal(&it.target)).collect::<Vec<_>>());
         let of = (!of.is_empty()).then(|| format!("AND ARRAY[target, detail] && ARRAY[{}]", names.join(", ")));
         let rows = sql.query(&format!(
-            "SELECT kind, target, name, definition, detail, result FROM {table} WHERE pipeline = {pipeline} {}",
+            "SELECT kind, target, name, definition, detail, result FROM {table} WHERE pipeline = {pipeline} AND kind <> '{PAUSES}' {}",
             of.unwrap_or_default()
         ))?;
         let parse = |[kind, table, name, text, detail, result]: [String; 6]| {
@@ -72,25 +73,6 @@ impl Ledger {
              UPDATE {table} SET definition = txid_current() + ((xmin::text::int8 - txid_current()) & 4294967295) \
              WHERE (pipeline, kind) = ({pipeline}, '{MARKER}')",
             self.marker()
-        )
-    }
-
-    /// Returns the first transaction ID and the end of each stored pause, in order. A restore from a dump makes them void.
-    pub(super) fn pauses(&self, sql: &mut Connection) -> Result<Vec<u64>, PostgresError> {
-        let Self { table, pipeline } = self;
-        let query = format!(
-            "SELECT definition FROM {table} WHERE (pipeline, kind, detail) = ({pipeline}, '{PAUSES}', xmin::text)"
-        );
-        let [bounds] = texts(sql.query(&query)?.pop().unwrap_or_default());
-        Ok(serde_json::from_str(&bounds).unwrap_or_default())
-    }
-
-    /// Returns the statement that stores the pauses. It must not run in a subtransaction.
-    pub(super) fn set_pauses(&self, bounds: &[u64]) -> String {
-        let Self { table, pipeline } = self;
-        format!(
-            "INSERT INTO {table} VALUES ({pipeline}, '', '{PAUSES}', '', '{bounds:?}', txid_current() & 4294967295, '') \
-             ON CONFLICT (pipeline, target, kind, name) DO UPDATE SET definition = excluded.definition, detail = excluded.detail"
         )
     }
 

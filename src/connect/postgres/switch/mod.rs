@@ -7,6 +7,7 @@
 mod definition;
 mod catalog;
 mod ledger;
+mod pauses;
 mod reconcile;
 mod sequences;
 mod round;

@@ -12,6 +12,7 @@ use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::switch::catalog::{Catalog, FINGERPRINT};
 use crate::connect::postgres::switch::definition::{CopiedTable, Kind, qualified};
 use crate::connect::postgres::switch::ledger::Ledger;
+use crate::connect::postgres::switch::pauses::Pauses;
 use crate::connect::postgres::switch::reconcile::{Outcome, reconcile};
 use crate::connect::postgres::switch::sequences::Sequences;
 use crate::connect::runtime::context::Context;
@@ -35,10 +36,10 @@ const TARGET_SETTINGS: &str = "SET jit = off; SET lock_timeout = '3s'";
 pub(in crate::connect::postgres) struct Switch {
     source_config: PostgresConfig,
     target_config: PostgresConfig,
-    /// The quoted `schema` option of the sink, and the quoted names of `headwater_tables` and `headwater_offsets`.
+    /// The quoted `schema` option of the sink, and the quoted name of `headwater_tables`.
     schema: Option<String>,
     pub(super) registry: String,
-    pub(super) offsets: String,
+    pub(super) pauses: Pauses,
     pub(super) ledger: Ledger,
     pub(in crate::connect::postgres) context: Context,
     state: State,
@@ -56,6 +57,7 @@ struct State {
     next_round: Option<Deadline>,
     next_retry: Option<Deadline>,
     next_read: Option<Deadline>,
+    has_failed_to_prune: bool,
 }
 
 impl Switch {
@@ -69,8 +71,8 @@ impl Switch {
     ) -> Self {
         let (ledger, registry) = (Ledger::new(own_schema, context.pipeline()), qualified(own_schema, registry));
         let (schema, state) = (schema.map(identifier), State::default());
-        let offsets = qualified(own_schema, offsets);
-        let switch = Self { source_config, target_config, schema, registry, offsets, ledger, context, state };
+        let pauses = Pauses::new(ledger.clone(), qualified(own_schema, offsets));
+        let switch = Self { source_config, target_config, schema, registry, pauses, ledger, context, state };
         if !switch.is_caught_up() {
             switch.set_pending();
         }
@@ -80,6 +82,24 @@ impl Switch {
     /// Runs a round if one is due. Returns whether it has changed a definition.
     pub(in crate::connect::postgres) fn idle(&mut self) -> bool {
         !is_ahead(self.state.next_round) && self.run()
+    }
+
+    /// Forgets old pauses if that is due. Call it between transactions. After a failure they stay until the next attempt.
+    pub(in crate::connect::postgres) fn prune_pauses(&mut self) {
+        if !std::mem::take(&mut self.pauses.has_new_list) {
+            return;
+        }
+        let result = self.connect_to_target().and_then(|mut target| {
+            let tables = self.filled_tables(&mut target)?;
+            self.pauses.prune(&mut target, &tables)?;
+            self.state.target = Some(target);
+            Ok(())
+        });
+        let has_warned = std::mem::replace(&mut self.state.has_failed_to_prune, result.is_err());
+        if let Some(error) = result.err().filter(|_| !has_warned && !self.context.is_stopping()) {
+            let text = format!("{} grows until the sink can scan its tables for a switch: {error}", self.ledger.table);
+            self.context.control.warn([text]);
+        }
     }
 
     /// Runs a last round if the pipeline is stopping. The sink's connection must be closed.
@@ -185,7 +205,7 @@ impl Switch {
     fn round(&mut self, outcome: &mut Outcome) -> Result<Vec<String>, PostgresError> {
         let (source, mut target) = (self.connect_to_source()?, self.connect_to_target()?);
         let tables = self.tables(&mut target, None)?;
-        let Self { source_config, schema, ledger, state, .. } = self;
+        let Self { source_config, schema, ledger, pauses, state, .. } = self;
         let ((source, origin), target) = (state.source.insert(source), state.target.insert(target));
         let (tables, others): (Vec<_>, Vec<_>) =
             tables.into_iter().partition(|it| it.header.origin.as_ref() == Some(origin));
@@ -212,6 +232,7 @@ impl Switch {
                     "{source_config} has none of the copied tables; after a switch, stop the sink"
                 )]);
             }
+            pauses.store_current(target)?;
             // A new definition can rewrite the rows. But the marker must outlast an application's own migration of the target.
             let unmark = format!("DELETE FROM {}", ledger.marker());
             if state.known.as_ref().is_none_or(|(tables, [source, _])| (tables, source) != (&now.0, &now.1[0])) {

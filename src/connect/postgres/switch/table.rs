@@ -70,7 +70,7 @@ impl Switch {
     /// Makes a column an ordinary one with the type of the events, if the sink has made it anything else. It then ends the
     /// sink's transaction, and fails with a retry.
     pub(in crate::connect::postgres) fn release_column(
-        &self,
+        &mut self,
         sql: &mut Connection,
         name: &str,
         column: &str,
@@ -146,13 +146,14 @@ impl Switch {
     /// Rolls the sink's transaction back, and removes some of the definitions that the sink has added to tables or that
     /// refer to them. Returns the error that makes the sink deliver the transaction again.
     fn remove(
-        &self,
+        &mut self,
         sql: &mut Connection,
         tables: &[CopiedTable],
         cause: &dyn Display,
         is_chosen: impl Fn(&Id) -> bool,
     ) -> Result<(), ConnectorError> {
         sql.query("ROLLBACK; BEGIN")?;
+        self.note_pause(sql)?;
         let present = Catalog::read(sql, tables, false)?.with_sequences(sql, None)?.definitions;
         let (owned, none) = (self.ledger.read(sql, tables)?, Definition::default());
         let mut statements = Vec::new();
