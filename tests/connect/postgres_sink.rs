@@ -5,7 +5,9 @@ use std::net::TcpListener;
 use std::time::SystemTime;
 
 use headwater::connect::postgres::{PostgresConfig, PostgresSink};
-use headwater::connect::{CONTINUES_HEADER, ConnectorError, OnBadRecord, Pipeline, Secret, Sink, SinkBuilder};
+use headwater::connect::{
+    CONTINUES_HEADER, ConnectorError, Context, OnBadRecord, Pipeline, Secret, Sink, SinkBuilder, SinkOffset, SinkRecord,
+};
 use headwater::{Broker, OwnedRecord, Start};
 
 use crate::postgres_server::Server;
@@ -313,6 +315,48 @@ fn new_schema_does_not_repeat_the_rows_of_a_table_that_stays() {
     rig.sql("CREATE SCHEMA third; CREATE TABLE third.log AS SELECT 9 AS id");
     rig.deliver(rig.sink().schema("third").append_to("log"), []);
     assert_eq!([rig.sql("TABLE log"), rig.sql("TABLE third.log")], ["1\n2", "9\n1\n2"]);
+}
+
+/// Leaves a pipeline as 0.1.3 did, without a saved state.
+struct StateEraser;
+
+impl Sink for StateEraser {
+    fn connector(&self) -> &'static str {
+        "postgres"
+    }
+
+    fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
+        context.save_state(&[]).map(|()| None)
+    }
+
+    fn write(&mut self, _: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
+        Err(ConnectorError::fatal("all records are delivered"))
+    }
+
+    fn commit(&mut self, _: &[SinkOffset]) -> Result<(), ConnectorError> {
+        Ok(())
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn schema_that_changes_with_an_upgrade_does_not_repeat_the_rows() {
+    let rig = Rig::new("CREATE TABLE log (id int)");
+    let sink = |schema: &str| rig.sink().schema(schema).append_to("public.log");
+    let erase = || finish(&rig.broker.sink("copy", Start::Earliest, StateEraser).topics(["in"]).start().unwrap());
+    rig.deliver(sink("old"), [plain(r#"{"id":1}"#)]);
+    rig.sql("ALTER TABLE old.headwater_offsets DROP last_record");
+    erase();
+    let error = rig.failure(sink("new"));
+    rig.sql(&error[error.find("DELETE").unwrap()..]);
+    rig.deliver(sink("new"), [plain(r#"{"id":2}"#)]);
+    assert_eq!(rig.sql("TABLE log"), "1\n2");
+
+    erase();
+    assert_contains(&rig.failure(sink("third")), "reset the pipeline");
+    rig.pipeline(sink("third")).reset(Start::Offset(1)).unwrap();
+    rig.deliver(sink("third"), []);
+    assert_eq!(rig.sql("TABLE log"), "1\n2\n2");
 }
 
 // ── Change events ──

@@ -77,7 +77,7 @@ impl Offsets {
     }
 
     /// Fails if the pipeline has appended to `target` with its offsets in another schema, because it would repeat those rows. The
-    /// sink's saved state names both tables.
+    /// sink's saved state names both tables, except after an upgrade from 0.1.3 or earlier.
     pub(super) fn check_not_moved(
         &self,
         connection: &mut Connection,
@@ -86,27 +86,61 @@ impl Offsets {
     ) -> Result<(), ConnectorError> {
         let Self { table, pipeline, .. } = self;
         let saved = String::from_utf8_lossy(&context.saved_state()).into_owned();
-        let former_schema = saved.strip_prefix(&format!("{target}\0"));
-        if former_schema == Some(&table.schema) {
-            return Ok(());
-        }
-        if let Some(schema) = former_schema {
-            let former = TableName { schema: schema.into(), ..table.clone() };
-            // A pipeline of another broker may have the same name.
-            let ids = join(context.ownership.state().topics.into_iter().map(|(_, id)| id.to_string()), ",");
-            let own = format!("WHERE pipeline = {} AND topic_id = ANY('{{{ids}}}')", literal(pipeline));
-            // A new role may be unable to read the former table, also after the move.
-            if has_row(connection, &format!("{former} {own}"))?.unwrap_or(self.committed.is_empty())
-                && has_row(connection, &target.to_string())? != Some(false)
-            {
-                return Err(ConnectorError::fatal(format!(
-                    "the pipeline's offsets are in {former}, so it would append its records to {target} again; restore its \
-                     `schema`, or move the offsets: DELETE FROM {table} {own}; WITH moved AS (DELETE FROM {former} {own} \
-                     RETURNING *) INSERT INTO {table} TABLE moved"
-                )));
+        // A pipeline of another broker may have the same name.
+        let ids = join(context.ownership.state().topics.into_iter().map(|(_, id)| id.to_string()), ",");
+        let own = format!("WHERE pipeline = {} AND topic_id = ANY('{{{ids}}}')", literal(pipeline));
+        let move_from = |former: &TableName| {
+            format!(
+                "restore its `schema`, or move the offsets: DELETE FROM {table} {own}; WITH moved AS (DELETE FROM {former} {own} \
+                 RETURNING *) INSERT INTO {table} TABLE moved"
+            )
+        };
+        let problem = match saved.strip_prefix(&format!("{target}\0")) {
+            Some(schema) if schema == table.schema => return Ok(()),
+            Some(schema) => {
+                let former = TableName { schema: schema.into(), ..table.clone() };
+                // A new role may be unable to read the former table, also after the move.
+                let is_left = has_row(connection, &format!("{former} {own}"))?.unwrap_or(self.committed.is_empty());
+                is_left.then(|| format!("its offsets are in {former}; {}", move_from(&former)))
             }
+            None if saved.is_empty() && self.is_behind_group(context) => {
+                let others = self.other_tables(connection)?;
+                let names = join(others.iter().map(TableName::to_string), " or ");
+                others.first().map(|first| {
+                    format!(
+                        "{table} lacks its latest offsets, which may be in {names}; reset the pipeline if the table does not have \
+                         those records, and otherwise {}",
+                        move_from(first)
+                    )
+                })
+            }
+            None => None,
+        };
+        if let Some(problem) = problem
+            && has_row(connection, &target.to_string())? != Some(false)
+        {
+            return Err(ConnectorError::fatal(format!(
+                "the pipeline would append its records to {target} again, because {problem}"
+            )));
         }
         context.save_state(format!("{target}\0{}", table.schema).as_bytes())
+    }
+
+    /// Returns whether the pipeline has delivered records that this table does not know of. Its group commits after the target.
+    fn is_behind_group(&self, context: &Context) -> bool {
+        let state = context.ownership.state();
+        context.ownership.committed().into_iter().any(|(place, delivered)| {
+            let is_read = state.topics.values().any(|id| *id == place.0) && !state.sink.resets.contains(&place);
+            is_read && delivered > self.committed.get(&place).map_or(state.sink.start_of(place), |it| it.offset)
+        })
+    }
+
+    /// Lists the offset tables of other schemas. Reading them could run another role's code.
+    fn other_tables(&self, connection: &mut Connection) -> Result<Vec<TableName>, ConnectorError> {
+        let sql = "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
+                   WHERE relname = $1 AND relkind = 'r' AND nspname <> $2 ORDER BY pg_get_userbyid(relowner) <> current_user, 1 LIMIT 10";
+        let schemas = connection.query_with(sql, &[OFFSETS_TABLE, &self.table.schema])?.into_iter().map(texts);
+        Ok(schemas.map(|[schema]| TableName { schema, ..self.table.clone() }).collect())
     }
 
     /// Adds the column that the tables of releases up to 0.1.3 lack. Returns the problem if the server refuses.
