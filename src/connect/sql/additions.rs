@@ -95,9 +95,6 @@ impl Registry {
         else {
             return Ok(None);
         };
-        if !store.exclude_writers(table)? {
-            return Ok(Some("another session has a lock on it, and may be adding rows".into()));
-        }
         let erases = |what: String| {
             Some(format!(
                 "that would erase {what}, which someone else has added; remove that, or request a snapshot yourself to let the sink erase it"

@@ -193,6 +193,9 @@ impl Registry {
         if !self.take_over(store, route, entry)? {
             return Err(refusal(&entry.target, &route.source, entry.state.ownership).into());
         }
+        if entry.state.table_id.is_some() && !store.exclude_writers(&route.table)? {
+            return Err(String::from("another session has a lock on it, and may be adding rows").into());
+        }
         if !entry.state.answer(load.request)
             && let Some(cause) = self.endangered(store, route, entry, &load.columns)?
         {

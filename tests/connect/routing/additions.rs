@@ -31,6 +31,12 @@ fn snapshot() -> Vec<OwnedRecord> {
     t().announced([r#"{"id":1}"#, r#"{"id":2}"#])
 }
 
+fn requested_snapshot() -> Vec<OwnedRecord> {
+    let mut events = snapshot();
+    events[0].headers.last_mut().expect("a notice").1 = Some(r#"{"begin":"t","request":7}"#.into());
+    events
+}
+
 fn automatic_snapshot_erases_stale_rows_but_no_added_one(rig: &mut Rig) {
     let changes = || [t().insert(r#"{"id":3}"#), t().insert(r#"{"id":4}"#), t().delete(r#"{"id":1}"#)];
     rig.deliver(snapshot());
@@ -75,8 +81,7 @@ fn only_a_snapshot_that_the_user_requests_erases_added_rows(rig: &mut Rig) {
 }
 
 fn one_request_erases_only_once(rig: &mut Rig) {
-    let mut requested = snapshot();
-    requested[0].headers.last_mut().expect("a notice").1 = Some(r#"{"begin":"t","request":7}"#.into());
+    let requested = requested_snapshot();
     rig.deliver(snapshot());
     rig.sql("INSERT INTO t VALUES (8)");
     rig.deliver(requested.clone());
@@ -210,6 +215,38 @@ fn repair_does_not_erase_a_row_that_is_not_committed_yet() {
     session.sql("COMMIT");
     assert_contains(&rig.problem([]), "at least 1 of its rows");
     assert_eq!(rig.rows("t"), "1\n2\n9");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn requested_snapshot_waits_until_it_can_count_its_rows() {
+    let rig = Rig::postgres();
+    let single = || t().announced([r#"{"id":1}"#]);
+    rig.deliver(single());
+    let mut session = rig.server().session("postgres");
+    session.sql("BEGIN; LOCK t IN ROW EXCLUSIVE MODE");
+    assert_contains(&rig.problem(requested_snapshot()), "has a lock");
+    session.sql("COMMIT");
+    rig.deliver([]);
+    assert_eq!(rig.rows("t"), "1\n2");
+    rig.deliver(single());
+    assert_eq!(rig.rows("t"), "1");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn row_that_is_added_while_a_partition_leaves_is_someone_elses() {
+    let mut rig = Rig::postgres();
+    rig.replaced = vec!["t"];
+    rig.deliver(snapshot());
+    let mut session = rig.server().session("postgres");
+    session.sql("BEGIN; INSERT INTO t VALUES (9)");
+    let mut notice = t().insert(r#"{"id":3}"#);
+    notice.headers.push(("hw-table".into(), Some(r#"{"removed":[[{"column":"id","to":2}]]}"#.into())));
+    rig.deliver([notice]);
+    session.sql("COMMIT");
+    assert_contains(&rig.problem(snapshot()), "other rows than the sink has written");
+    assert_eq!(rig.rows("t"), "2\n3\n9");
 }
 
 fn copy_of_an_earlier_release_loses_no_row_unasked(rig: &mut Rig) {
