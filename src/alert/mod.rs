@@ -98,8 +98,8 @@ pub enum Alert {
     ResendsMayDuplicate {
         /// The topic's name.
         topic: String,
-        /// One of the topic's producer names.
-        producer: String,
+        /// One of the topic's producer names, or `None` if they cannot be read.
+        producer: Option<String>,
     },
     /// A [queue](crate::Queue) needs attention. An outage raises this once. The causes are:
     ///
@@ -437,8 +437,9 @@ impl fmt::Display for Alert {
             ),
             Self::ResendsMayDuplicate { topic, producer } => write!(
                 f,
-                "topic {topic:?} has new partitions, so earlier records that a named producer such as {producer:?} resends may be \
-                 stored twice; resend them only to their former partitions"
+                "topic {topic:?} has new partitions, so earlier records that a named producer{} resends may be stored twice; \
+                 resend them only to their former partitions",
+                producer.as_ref().map(|name| format!(" such as {name:?}")).unwrap_or_default()
             ),
             Self::QueueProblem { queue, problem } => write!(f, "queue {queue:?}: {problem}"),
             Self::OffsetsExpired { group, partitions } => {

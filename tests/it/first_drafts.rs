@@ -95,6 +95,18 @@ fn adding_partitions_under_a_named_producer_raises_an_alert() -> anyhow::Result<
     Ok(())
 }
 
+#[test]
+fn adding_partitions_raises_the_alert_if_the_producer_names_are_unreadable() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let broker = Broker::open(dir.path())?;
+    let (topic, mut alerts) = (broker.topic("t").create()?, broker.alerts()?);
+    std::fs::write(dir.path().join("producers"), "damaged")?;
+    topic.alter(|config| config.partitions = 2)?;
+    let mut raised = std::iter::from_fn(|| alerts.try_recv().unwrap());
+    assert!(raised.any(|alert| alert.to_string().contains("a named producer resends may be stored twice")));
+    Ok(())
+}
+
 fn false_duplicates(alerts: &mut headwater::memory::Consumer<Alert>) -> Vec<u64> {
     let sequence = |alert| if let Alert::FalseDuplicate { sequence, .. } = alert { Some(sequence) } else { None };
     std::iter::from_fn(|| alerts.try_recv().expect("no alert is lost")).filter_map(sequence).collect()

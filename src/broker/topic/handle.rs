@@ -279,9 +279,12 @@ impl Topic {
         let Inner { name, id, context, .. } = &*self.inner;
         // A pipeline resends its records to their former partitions.
         let is_affected = |producer: &String| !producer.starts_with(PIPELINE_GROUP_PREFIX);
-        if let Some(producer) = context.producer_ids.names(*id).unwrap_or_default().into_iter().find(is_affected) {
-            context.alerts.raise(Alert::ResendsMayDuplicate { topic: name.to_string(), producer });
-        }
+        let producer = match context.producer_ids.names(*id) {
+            Ok(names) if !names.iter().any(is_affected) => return,
+            Ok(names) => names.into_iter().find(is_affected),
+            Err(_) => None,
+        };
+        context.alerts.raise(Alert::ResendsMayDuplicate { topic: name.to_string(), producer });
     }
 
     /// Replaces the configuration with `after` if it still equals `before`. Returns whether it was replaced.
