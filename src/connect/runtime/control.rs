@@ -10,7 +10,7 @@ use crate::broker::pipeline_status::{PipelineState, PipelineStatus, ReportsStatu
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, PartitionId};
+use crate::common::types::{Offset, PartitionId, TopicIdPartition};
 use crate::connect::runtime::error::ConnectorError;
 use crate::platform::sync::plain::{Condvar, Mutex};
 use crate::platform::time::Deadline;
@@ -51,8 +51,8 @@ struct State {
     has_failed: bool,
     /// Whether the pipeline has had nothing to do at some time since it last failed.
     was_idle: bool,
-    /// Whether a sink has yet to pass the bad record at which it has failed. Progress elsewhere is no recovery.
-    is_blocked: bool,
+    /// The bad record at which a sink has failed, until it is passed. Progress elsewhere is no recovery.
+    blocked_at: Option<(TopicIdPartition, Offset)>,
     /// The number of calls of `wait_until_caught_up` so far.
     asked: u64,
     /// The number of those calls that are answered.
@@ -116,7 +116,7 @@ impl Control {
             has_ended: false,
             has_failed: false,
             was_idle: false,
-            is_blocked: false,
+            blocked_at: None,
             asked: 0,
             answered: 0,
             delivered: None,
@@ -328,7 +328,7 @@ impl Control {
     pub(in crate::connect) fn progressed(&self, records: u64, bytes: u64) {
         let mut state = self.state.lock();
         (state.status.records, state.status.bytes) = (state.status.records + records, state.status.bytes + bytes);
-        if state.is_blocked && state.status.state == PipelineState::Failed {
+        if state.blocked_at.is_some() && state.status.state == PipelineState::Failed {
             return;
         }
         let has_recovered = state.is_in_trouble() && state.warning.is_none();
@@ -340,9 +340,14 @@ impl Control {
         }
     }
 
-    /// Sets whether a sink has yet to pass the bad record at which it has failed.
-    pub(in crate::connect) fn set_blocked(&self, is_blocked: bool) {
-        self.state.lock().is_blocked = is_blocked;
+    /// Notes the bad record at which a sink has failed.
+    pub(in crate::connect) fn block_at(&self, place: TopicIdPartition, offset: Offset) {
+        self.state.lock().blocked_at = Some((place, offset));
+    }
+
+    /// Lets a sink recover if its bad record `is_passed`.
+    pub(in crate::connect) fn unblock_if(&self, is_passed: impl FnOnce(&TopicIdPartition, Offset) -> bool) {
+        self.state.lock().blocked_at.take_if(|(place, offset)| is_passed(place, *offset));
     }
 
     /// Returns the number of records that the pipeline has committed.

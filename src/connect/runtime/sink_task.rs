@@ -49,8 +49,6 @@ pub(in crate::connect) struct SinkTask {
     /// The partitions that end in the middle of a source transaction. Each is paused until its log grows.
     unfinished: Vec<Unfinished>,
     stalled: StalledTopics,
-    /// The bad record at which the sink has failed, until it is passed.
-    blocked_at: Option<(TopicIdPartition, Offset)>,
 }
 
 /// A partition that ends in the middle of a source transaction.
@@ -115,8 +113,7 @@ impl Task for SinkTask {
             let Some((at, message)) = context.rejects.take_stopped_by().filter(|_| outcome.is_err()) else {
                 return outcome;
             };
-            self.blocked_at = Some(((at.topic_id, at.partition), at.offset));
-            context.control.set_blocked(true);
+            context.control.block_at((at.topic_id, at.partition), at.offset);
             let earlier = bad.insert((at.topic_id, at.partition), (at.offset, message));
             if earlier.is_some_and(|(earlier, _)| earlier <= at.offset) {
                 return outcome;
@@ -128,7 +125,7 @@ impl Task for SinkTask {
 impl SinkTask {
     pub(in crate::connect) fn new(sink: Box<dyn Sink>, subscription: Subscription) -> Self {
         let (transforms, unfinished, stalled) = Default::default();
-        Self { sink, subscription, transforms, allows_data_loss: false, unfinished, stalled, blocked_at: None }
+        Self { sink, subscription, transforms, allows_data_loss: false, unfinished, stalled }
     }
 
     /// Leaves out `failed` for a while. Returns `false` if no other topic could go on instead.
@@ -564,11 +561,10 @@ impl Session<'_> {
     }
 
     /// Lets the pipeline recover if it has passed its bad record, or in any case if that `is_gone`.
-    fn unblock(&mut self, is_gone: bool) {
-        let is_passed = |(place, bad): &mut (_, Offset)| self.committed.get(place).is_none_or(|next| *next > *bad);
-        if self.task.blocked_at.take_if(|blocked| is_gone || is_passed(blocked)).is_some() {
-            self.context.control.set_blocked(false);
-        }
+    fn unblock(&self, is_gone: bool) {
+        self.context
+            .control
+            .unblock_if(|place, bad| is_gone || self.committed.get(place).is_none_or(|next| *next > bad));
     }
 
     fn publish_offsets(&self) {
