@@ -31,7 +31,7 @@ use crate::log::Workers;
 use crate::log::shared_log::SharedLog;
 use crate::log::shared_log::files::WalSpec;
 use crate::platform::blocking::Threads;
-use crate::platform::fs::adapter::{FsOptions, for_reading};
+use crate::platform::fs::adapter::{adapt, for_reading};
 use crate::platform::fs::{Disk, Fs, Simulated};
 use crate::platform::parallel::Parallel;
 use crate::platform::sync::AtomicBool;
@@ -79,7 +79,7 @@ impl Broker {
             is_node: false,
             is_in_memory: false,
             never_blocks: false,
-            fs_options: FsOptions::default(),
+            declines_stores: false,
             is_backup: false,
         }
     }
@@ -109,7 +109,8 @@ pub struct BrokerBuilder {
     /// Whether the broker will run as a cluster node.
     is_node: bool,
     is_in_memory: bool,
-    fs_options: FsOptions,
+    /// Whether nothing is stored through a memory map.
+    declines_stores: bool,
     /// Whether no call waits for a device or another host, so that async calls need no other thread.
     never_blocks: bool,
     /// Whether the directory is the empty target of a backup, which is marked as unfinished.
@@ -146,14 +147,14 @@ impl BrokerBuilder {
     /// `SIGBUS` on to it. With `false`, the broker writes only with system calls. That is as safe, but slower for small batches with
     /// [`Acks::Appended`](crate::Acks::Appended).
     pub fn signal_handler(mut self, is_allowed: bool) -> Self {
-        self.fs_options.declines_stores = !is_allowed;
+        self.declines_stores = !is_allowed;
         self
     }
 
     /// Keeps the topic list of a broker on another host in memory.
     #[cfg(feature = "client")]
     pub(crate) fn for_remote(self) -> Self {
-        Self { fs_options: FsOptions::default(), never_blocks: false, ..self.in_memory() }.max_topics(usize::MAX)
+        Self { declines_stores: false, never_blocks: false, ..self.in_memory() }.max_topics(usize::MAX)
     }
 
     pub(super) fn threads(&self) -> Threads {
@@ -382,8 +383,7 @@ impl BrokerBuilder {
     /// Sets up the broker that writes a cluster's backup into an empty directory on `fs`.
     pub(crate) fn for_backup(self, fs: Arc<dyn Fs>, min_free: Option<u64>) -> Self {
         // The application may have declined the signal handler.
-        let fs_options = FsOptions { declines_stores: true };
-        Self { fs, min_free, fs_options, is_backup: true, ..self }
+        Self { fs, min_free, declines_stores: true, is_backup: true, ..self }
     }
 
     /// Backs up the data directory like [`Broker::backup`], but without opening it. The directory is only read, so a
@@ -433,11 +433,11 @@ impl BrokerBuilder {
             guard,
             is_node,
             is_in_memory,
-            fs_options,
+            declines_stores,
             never_blocks,
             is_backup,
         } = self;
-        let fs = fs_options.apply(fs);
+        let fs = adapt(fs, declines_stores);
         let threads = if never_blocks || fs.never_blocks() { Threads::INLINE } else { Threads::ALLOWED };
         let dir = absolute_dir(&*fs, data_dir)?;
         if offsets_retention.time < housekeeping_interval.saturating_mul(16) {

@@ -17,38 +17,28 @@ use crate::platform::sync::plain::Mutex;
 const REMOVED: &str = ".removed-";
 const REPLACED: &str = ".replaced-";
 
-/// What a broker's builder has chosen about the use of its file system.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct FsOptions {
-    /// Whether nothing is stored through a memory map.
-    pub(crate) declines_stores: bool,
-}
-
 #[derive(Debug)]
 struct Adapter {
     inner: Arc<dyn Fs>,
-    options: FsOptions,
+    /// Whether nothing is stored through a memory map.
+    declines_stores: bool,
     /// The files that are set aside. The lock is held while one is replaced or gets its name back.
     set_aside: Mutex<SortedSet<PathBuf>>,
     /// Set once this broker has locked its directory. Until then, and in a reader, nothing that is set aside is renamed.
     has_lock: OnceLock<()>,
 }
 
-impl FsOptions {
-    /// Returns the file system that a broker with these options uses in place of `fs`.
-    pub(crate) fn apply(self, fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
-        match self.declines_stores || fs.keeps_mapped_files() {
-            true => {
-                Arc::new(Adapter { inner: fs, options: self, set_aside: Mutex::default(), has_lock: OnceLock::new() })
-            }
-            false => fs,
-        }
+/// Returns the file system that a broker uses in place of `fs`.
+pub(crate) fn adapt(fs: Arc<dyn Fs>, declines_stores: bool) -> Arc<dyn Fs> {
+    if !declines_stores && !fs.keeps_mapped_files() {
+        return fs;
     }
+    Arc::new(Adapter { inner: fs, declines_stores, set_aside: Mutex::default(), has_lock: OnceLock::new() })
 }
 
 /// Returns the file system with which to read a directory that a broker on `fs` writes, or has written.
 pub(crate) fn for_reading(fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
-    FsOptions::default().apply(fs)
+    adapt(fs, false)
 }
 
 impl Adapter {
@@ -201,7 +191,7 @@ impl Fs for Adapter {
     }
 
     fn has_unified_cache(&self) -> bool {
-        self.inner.has_unified_cache() && !self.options.declines_stores
+        self.inner.has_unified_cache() && !self.declines_stores
     }
 
     fn finish_removals(&self) -> Vec<PathBuf> {
