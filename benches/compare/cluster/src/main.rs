@@ -191,7 +191,12 @@ fn callers(options: &Options, dir: &Path) -> Result<()> {
 fn fail_over(ours: &mut headwater::Cluster, kills: usize) -> Result<()> {
     println!("\n## Failover under load\n");
     ours.start_background_load()?;
-    let mut gaps = (0..kills).map(|kill| ours.kill_leader(1 + kill % 2)).collect::<Result<Vec<_>>>()?;
+    let mut gaps = Vec::new();
+    for kill in 0..kills {
+        let gap = ours.kill_leader(1 + kill % 2)?;
+        eprintln!("kill {} of {kills}: {} ms", kill + 1, gap.as_millis());
+        gaps.push(gap);
+    }
     gaps.sort();
     let [median, p99, longest] = [50, 99, 100].map(|percent| gaps[(kills * percent).div_ceil(100) - 1].as_millis());
     println!(

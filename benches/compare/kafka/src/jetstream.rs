@@ -241,10 +241,12 @@ fn put_message(bytes: &mut Vec<u8>, stream: usize, reply: &std::fmt::Arguments<'
 
 /// Repeatedly reads a stream of `end` messages from its start until the time is up.
 pub(crate) fn consume(address: SocketAddr, stream: usize, end: u64, meter: &mut Meter) -> Result<()> {
+    let mut pass = 0;
     loop {
-        // Use a new connection for each pass, so that no late message from the previous pass can arrive.
+        // Each pass has its own connection and subject, so that no message of an earlier consumer can arrive.
+        pass += 1;
         let mut link = Link::new(address)?;
-        let (inbox, deliver) = (format!("_INBOX.{stream}"), format!("_DELIVER.{stream}"));
+        let (inbox, deliver) = (format!("_INBOX.{stream}"), format!("_DELIVER.{stream}.{pass}"));
         link.subscribe(&inbox)?;
         let config = format!(
             "{{\"stream_name\":\"S{stream}\",\"config\":{{\"deliver_subject\":\"{deliver}\",\"deliver_policy\":\"all\",\
@@ -261,6 +263,9 @@ pub(crate) fn consume(address: SocketAddr, stream: usize, end: u64, meter: &mut 
             } else if let Some(reply) = head.reply {
                 // Reply to the server's flow-control request.
                 link.send(format!("PUB {reply} 0\r\n\r\n").as_bytes())?;
+            } else {
+                // Idle heartbeats would keep the read timeout from ever passing.
+                return Err(format!("JetStream has stalled after {seen} of {end} messages").into());
             }
             if seen - noted == 100 || seen == end {
                 if !meter.add(seen - noted) {
