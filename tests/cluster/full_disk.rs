@@ -292,8 +292,10 @@ fn deletion_without_a_quorum_removes_nothing_from_a_full_node() {
     cluster.send(SMALL_DISK + (1 << 20)).expect("two nodes have space");
     until("a full disk", || status(&cluster.nodes[2]).is_short_of_space);
     let alone = cluster.nodes.pop().expect("the full node");
-    cluster.nodes.clear();
-    until("the others to be missed", || status(&alone).shards.iter().all(|shard| shard.in_sync.is_empty()));
+    // The last probes then show one healthy node, with which only the full disk would prevent a quorum.
+    cluster.nodes.pop();
+    std::thread::sleep(Duration::from_secs(4));
+    cluster.nodes.pop();
     assert_eq!(alone.delete_topic("logs").expect_err("there is no quorum").kind(), "timeout");
     let offsets = alone.topic("logs").open().expect("exists").offsets(0).expect("exists");
     assert!(offsets.start == 0 && offsets.end > 0, "{offsets:?}");

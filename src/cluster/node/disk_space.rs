@@ -193,7 +193,7 @@ impl DiskSpace<'_> {
     /// Returns whether this node, as the leader of `shard`, may append a command with `items` (SPACE-1). Entries that no
     /// majority can store would pile up with each retry, in front of the deletion that frees space.
     pub(crate) fn admits(self, shard: ShardId, items: &[Item]) -> bool {
-        let is_blocked = || self.count_voters(shard).is_some_and(|it| 2 * it.healthy <= it.all);
+        let is_blocked = || self.count_voters(shard, &[]).is_some_and(|it| 2 * it.healthy <= it.all);
         self.has_room(items.iter(), self.min_free())
             && !(is_blocked() && items.iter().any(|item| self.has_user_records(item)))
     }
@@ -209,7 +209,7 @@ impl DiskSpace<'_> {
 
     /// Returns whether so many voters of `shard` have a full disk that the others are no majority.
     pub(crate) fn is_shard_full(self, shard: ShardId) -> bool {
-        self.count_voters(shard).is_some_and(|it| 2 * it.full >= it.all)
+        self.count_voters(shard, &[]).is_some_and(|it| 2 * it.full >= it.all)
     }
 
     /// Returns whether `proposals` have users' records and `shard` [is full](Self::is_shard_full). If this node has space,
@@ -224,17 +224,19 @@ impl DiskSpace<'_> {
         false
     }
 
-    /// Returns whether `shard` can commit records again only once its full voters have freed space.
-    pub(crate) fn needs_space(self, shard: ShardId) -> bool {
-        self.count_voters(shard).is_some_and(|it| 2 * it.healthy <= it.all && 2 * (it.healthy + it.full) > it.all)
+    /// Returns whether `shard` can commit records again only once its full voters have freed space. The `silent` nodes have
+    /// stopped responding, whatever they last reported.
+    pub(crate) fn needs_space(self, shard: ShardId, silent: &[NodeId]) -> bool {
+        self.count_voters(shard, silent)
+            .is_some_and(|it| 2 * it.healthy <= it.all && 2 * (it.healthy + it.full) > it.all)
     }
 
-    /// Counts the voters of `shard` by condition. Returns `None` if none has a full disk.
-    fn count_voters(self, shard: ShardId) -> Option<VoterCounts> {
+    /// Counts the voters of `shard` by condition, which the `silent` ones lack. Returns `None` if none has a full disk.
+    fn count_voters(self, shard: ShardId, silent: &[NodeId]) -> Option<VoterCounts> {
         (self.is_full() || self.0.peer_table.has_any(Condition::Full)).then_some(())?;
         let (others, voters) = (self.0.peer_table.conditions(), self.0.shard_info(shard).voters);
         let of = |id: &NodeId| if self.0.is(*id) { Some(self.condition()) } else { others.get(id).copied() };
-        let count = |condition| voters.iter().filter(|id| of(id) == Some(condition)).count();
+        let count = |condition| voters.iter().filter(|id| !silent.contains(id) && of(id) == Some(condition)).count();
         let (full, healthy) = (count(Condition::Full), count(Condition::Healthy));
         (full > 0).then_some(VoterCounts { all: voters.len(), full, healthy })
     }

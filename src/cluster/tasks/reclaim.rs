@@ -148,23 +148,30 @@ impl Plan<'_> {
         // RECLAIM-3. The entry that is being applied, or the snapshot that is being installed, may have created a topic.
         let known = metadata.catalog().ids();
         let after = (metadata.applied().index() + 1).max(metadata.catalog().horizon().unwrap_or(0));
+        // The responses say nothing about the quorum for a later deletion.
+        let mut pending = self.node.deletions.list();
         let mut asking = JoinSet::new();
-        for (_, member) in self.node.members().into_iter().filter(|(id, _)| !self.node.is(*id)) {
+        for (id, member) in self.node.members().into_iter().filter(|(id, _)| !self.node.is(*id)) {
             let node = Arc::clone(self.node);
             asking.spawn(async move {
                 let request = Request::Deletions { after };
-                node.ask::<Result<Deletions, Fault>>(&member.address, Lane::LongPoll, &request, ATTEMPT_TIMEOUT).await
+                let response =
+                    node.ask::<Result<Deletions, Fault>>(&member.address, Lane::LongPoll, &request, ATTEMPT_TIMEOUT);
+                (id, response.await)
             });
         }
-        let mut pending = Vec::new();
-        for deletions in asking.join_all().await.into_iter().flatten().flatten() {
+        let mut silent = Vec::new();
+        for (id, response) in asking.join_all().await {
+            let Some(Ok(deletions)) = response else {
+                silent.push(id);
+                continue;
+            };
             pending.extend(deletions.pending);
             if let Some(topics) = deletions.topics.map(SortedSet::from_iter) {
                 known.iter().filter(|id| !topics.contains(&id.0)).for_each(|id| self.add_topic(*id));
             }
         }
-        pending.extend(self.node.deletions.list());
-        if self.node.shard_ids().any(|shard| DiskSpace(self.node).needs_space(shard)) {
+        if self.node.shard_ids().any(|shard| DiskSpace(self.node).needs_space(shard, &silent)) {
             blocking(|| pending.iter().for_each(|item| self.add_item(item))); // RECLAIM-2
         }
     }
