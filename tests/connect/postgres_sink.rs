@@ -309,7 +309,7 @@ fn new_schema_does_not_repeat_the_rows_of_a_table_that_stays() {
     let sink = |schema: &str| rig.sink().schema(schema).append_to("public.log");
     rig.deliver(sink("old"), [plain(r#"{"id":1}"#)]);
     let error = rig.failure(sink("new"));
-    rig.sql(&error[error.find("DELETE").unwrap()..]);
+    rig.sql(&error[error.find("WITH").unwrap()..]);
     rig.deliver(sink("new"), [plain(r#"{"id":2}"#)]);
     assert_contains(&rig.failure(sink("old")), "move the offsets");
     rig.sql("CREATE SCHEMA third; CREATE TABLE third.log AS SELECT 9 AS id");
@@ -348,7 +348,7 @@ fn schema_that_changes_with_an_upgrade_does_not_repeat_the_rows() {
     rig.sql("ALTER TABLE old.headwater_offsets DROP last_record");
     erase();
     let error = rig.failure(sink("new"));
-    rig.sql(&error[error.find("DELETE").unwrap()..]);
+    rig.sql(&error[error.find("WITH").unwrap()..]);
     rig.deliver(sink("new"), [plain(r#"{"id":2}"#)]);
     assert_eq!(rig.sql("TABLE log"), "1\n2");
 
@@ -357,6 +357,19 @@ fn schema_that_changes_with_an_upgrade_does_not_repeat_the_rows() {
     rig.pipeline(sink("third")).reset(Start::Offset(1)).unwrap();
     rig.deliver(sink("third"), []);
     assert_eq!(rig.sql("TABLE log"), "1\n2\n2");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn moving_offsets_from_an_unrelated_schema_keeps_the_current_ones() {
+    let rig = Rig::new("CREATE TABLE log (id int)");
+    rig.deliver(rig.sink().append_to("log"), [plain(r#"{"id":1}"#), plain(r#"{"id":2}"#)]);
+    rig.sql("CREATE SCHEMA other; CREATE TABLE other.headwater_offsets (LIKE headwater_offsets)");
+    rig.sql("DELETE FROM log WHERE id = 2; UPDATE headwater_offsets SET next_offset = 1, last_record = NULL");
+    finish(&rig.broker.sink("copy", Start::Earliest, StateEraser).topics(["in"]).start().unwrap());
+    let error = rig.failure(rig.sink().append_to("log"));
+    rig.sql(error.split_once("move the offsets:").unwrap().1);
+    assert_eq!(rig.sql("SELECT next_offset FROM headwater_offsets"), "1");
 }
 
 // ── Change events ──

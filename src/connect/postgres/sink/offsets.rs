@@ -89,10 +89,12 @@ impl Offsets {
         // A pipeline of another broker may have the same name.
         let ids = join(context.ownership.state().topics.into_iter().map(|(_, id)| id.to_string()), ",");
         let own = format!("WHERE pipeline = {} AND topic_id = ANY('{{{ids}}}')", literal(pipeline));
+        // The statement changes nothing if `former` has no offsets of the pipeline.
         let move_from = |former: &TableName| {
             format!(
-                "restore its `schema`, or move the offsets: DELETE FROM {table} {own}; WITH moved AS (DELETE FROM {former} {own} \
-                 RETURNING *) INSERT INTO {table} TABLE moved"
+                "restore its `schema`, or move the offsets: WITH moved AS (DELETE FROM {former} {own} RETURNING *) \
+                 INSERT INTO {table} TABLE moved ON CONFLICT (pipeline, topic_id, partition) \
+                 DO UPDATE SET next_offset = excluded.next_offset, last_record = excluded.last_record"
             )
         };
         let problem = match saved.strip_prefix(&format!("{target}\0")) {
@@ -108,8 +110,8 @@ impl Offsets {
                 let names = join(others.iter().map(TableName::to_string), " or ");
                 others.first().map(|first| {
                     format!(
-                        "{table} lacks its latest offsets, which may be in {names}; reset the pipeline if the table does not have \
-                         those records, and otherwise {}",
+                        "{table} lacks its latest offsets, which may be in {names}; reset the pipeline only if {target} has lost the \
+                         rows of those records too, as in a restore, and otherwise {}",
                         move_from(first)
                     )
                 })
