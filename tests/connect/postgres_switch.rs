@@ -246,45 +246,100 @@ fn assert_switch_is_noticed(switch: impl FnOnce(&Rig, &Pipeline)) {
     }
     switch(&rig, &sink);
     until_ready(&sink);
+    let ids = "SELECT id FROM t ORDER BY id";
+    let delivered = rig.server.sql("shop", ids);
     rig.write(&["TRUNCATE t"]);
     until_problem(&sink, &["may have switched"]);
+    assert_eq!(rig.copy(ids), delivered);
     assert_eq!(rig.copy("SELECT v FROM t WHERE id = 2"), "live");
+}
+
+/// Delivers so many transactions that the sink must forget some of the pauses between them.
+fn outlast_a_scan(rig: &Rig, sink: &Pipeline) {
+    let (mut shop, mut copy) = (rig.server.session("shop"), rig.server.session("copy"));
+    for id in 3..300 {
+        shop.sql(&format!("INSERT INTO t VALUES ({id})"));
+        until("the row", || copy.sql("SELECT max(id) FROM t") == id.to_string());
+    }
+    until_ready(sink);
+    let pauses = "SELECT sum(json_array_length(definition::json)) / 2 FROM headwater_definitions WHERE kind = 'pauses'";
+    assert!(rig.copy(pauses).parse::<u32>().expect("a number") < 200, "no pause was forgotten");
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn late_changes_do_not_hide_a_switch() {
-    assert_switch_outlasts(|rig, sink| {
-        let (mut shop, mut copy) = (rig.server.session("shop"), rig.server.session("copy"));
-        for id in 3..300 {
-            shop.sql(&format!("INSERT INTO t VALUES ({id})"));
-            until("the row", || copy.sql("SELECT max(id) FROM t") == id.to_string());
-        }
-        until_ready(sink);
-        let pauses =
-            "SELECT sum(json_array_length(definition::json)) / 2 FROM headwater_definitions WHERE kind = 'pauses'";
-        assert!(rig.copy(pauses).parse::<u32>().unwrap() < 200, "no pause was forgotten");
+    assert_switch_outlasts(outlast_a_scan);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn open_transaction_keeps_only_its_own_pauses() {
+    assert_switch_is_noticed(|rig, sink| {
+        let mut application = rig.server.session("copy");
+        application.sql("BEGIN; SELECT txid_current()");
+        outlast_a_scan(rig, sink);
+        application.sql("UPDATE t SET v = 'live' WHERE id = 2; COMMIT");
     });
+}
+
+/// Runs a transaction of the application that begins `during` one of the sink, and ends `after` it.
+fn overlap_a_commit(rig: &Rig, during: &str, after: &str) {
+    let (mut blocker, mut application) = (rig.server.session("copy"), rig.server.session("copy"));
+    blocker.sql("CREATE TABLE other (id int)");
+    blocker.sql("BEGIN; INSERT INTO t VALUES (3)");
+    rig.write(&["INSERT INTO t VALUES (3, 'late')"]);
+    until("the sink to wait", || application.sql("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1");
+    application.sql(&format!("BEGIN; {during}"));
+    blocker.sql("ROLLBACK");
+    until("the row", || blocker.sql("SELECT max(id) FROM t") == "3");
+    application.sql(&format!("{after}; COMMIT"));
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn switch_during_a_transaction_of_the_sink_is_noticed() {
-    for commits_first in [true, false] {
-        assert_switch_is_noticed(|rig, _| {
-            let (mut blocker, mut application) = (rig.server.session("copy"), rig.server.session("copy"));
-            blocker.sql("BEGIN; INSERT INTO t VALUES (3)");
-            rig.write(&["INSERT INTO t VALUES (3, 'late')"]);
-            until("the sink to wait", || application.sql("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1");
-            application.sql("BEGIN; UPDATE t SET v = 'live'");
-            if commits_first {
-                application.sql("COMMIT; BEGIN");
-            }
-            blocker.sql("ROLLBACK");
-            until("the row", || blocker.sql("SELECT max(id) FROM t") == "3");
-            application.sql("COMMIT");
-        });
+    for during in ["UPDATE t SET v = 'live'; COMMIT; BEGIN", "UPDATE t SET v = 'live'"] {
+        assert_switch_is_noticed(|rig, _| overlap_a_commit(rig, during, "SELECT 1"));
     }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn switch_in_a_savepoint_is_noticed() {
+    for (during, after) in [
+        ("SAVEPOINT s; UPDATE t SET v = 'live'; RELEASE s", "SELECT 1"),
+        ("SAVEPOINT s; INSERT INTO other VALUES (1)", "UPDATE t SET v = 'live' WHERE id = 2"),
+    ] {
+        assert_switch_is_noticed(|rig, _| overlap_a_commit(rig, during, after));
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn rewritten_table_and_writer_of_another_table_are_no_switch() {
+    let rig = Rig::new("CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1)");
+    let sink = rig.start(rig.sink());
+    rig.write(&["ALTER TABLE t ADD twice int GENERATED ALWAYS AS (2 * id) STORED"]);
+    until("the column", || rig.copy("SELECT count(*) FROM pg_attribute WHERE attgenerated = 's'") == "1");
+    until_ready(&sink);
+    overlap_a_commit(&rig, "SAVEPOINT s; INSERT INTO other VALUES (1); RELEASE s", "SELECT 1");
+    rig.write(&["TRUNCATE t"]);
+    until_ready(&sink);
+    assert_eq!(rig.copy("SELECT count(*) FROM t"), "0");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn switch_during_a_change_of_definitions_is_noticed() {
+    assert_switch_is_noticed(|rig, _| {
+        let mut application = rig.server.session("copy");
+        application.sql("BEGIN; LOCK t IN ROW EXCLUSIVE MODE");
+        rig.write(&["CREATE INDEX late ON t (v)"]);
+        until("the sink to wait", || application.sql("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1");
+        application.sql("UPDATE t SET v = 'live'; COMMIT");
+        until("the index", || rig.copy("SELECT to_regclass('late')") == "late");
+    });
 }
 
 #[test]

@@ -455,7 +455,7 @@ impl Store for Changes {
 
     fn has_new_foreign_rows(&mut self) -> Result<bool, ConnectorError> {
         self.writer.with_switch(|switch, connection| {
-            Ok(switch.has_happened(connection)? || switch.has_happened_earlier(connection)?)
+            Ok(switch.handover.has_happened(connection)? || switch.handover.has_happened_earlier(connection)?)
         })
     }
 

@@ -191,10 +191,12 @@ impl PostgresSink {
     /// status reports whatever is missing as a problem, so the target is ready if there is none and the lag is zero.
     /// The rows go on meanwhile: a definition that refuses a row is removed until the sink has caught up again.
     ///
-    /// - Rows wait while the sink builds an index.
+    /// - Rows wait while the sink builds an index or scans its tables.
     /// - At a restart, the sink scans its tables for rows that others have written since its last commit. Before a
     ///   truncate, it also looks for rows that others have added or changed earlier. If it finds one, it
-    ///   takes that for the switch, and [releases](crate::connect#the-owner-of-a-target-table) all of them.
+    ///   takes that for the switch, and [releases](crate::connect#the-owner-of-a-target-table) all of them. A row counts as the
+    ///   sink's again once a change of the source, or of a column's type, has rewritten it. A write that is open while the sink
+    ///   commits can count even if it is rolled back.
     /// - If the server has other transactions, the sink records their IDs for that, and scans its tables before it deletes that
     ///   record. It does so after at most 16 commits for each MiB of the database, or after 262,144 commits if that is sooner.
     /// - A definition that cannot be copied, such as a foreign key to a table that is not captured, is a problem.
@@ -302,7 +304,7 @@ impl Sink for PostgresSink {
             offsets.check_not_moved(&mut connection, context, &other_table)?;
         }
         if let Some(switch) = switch.as_ref().filter(|_| self.retries_until.and_then(Deadline::left).is_none())
-            && switch.has_happened(&mut connection)?
+            && switch.handover.has_happened(&mut connection)?
         {
             let topics = Vec::from_iter(stored.iter().map(|position| position.topic_id));
             release_tables(&mut connection, &self.naming, &other_table, context.pipeline(), &topics)?;
@@ -363,7 +365,7 @@ impl Sink for PostgresSink {
         let Session { offsets, input, is_in_transaction } = self.session()?.begin()?;
         if let Input::Changes(changes, router) = input {
             router.flush(changes)?;
-            changes.writer.with_switch(|switch, connection| Ok(switch.mark_commit(connection)?))?;
+            changes.writer.with_switch(|switch, connection| Ok(switch.handover.mark_commit(connection)?))?;
         }
         *is_in_transaction = false;
         offsets.commit(input.writer().finish()?, next)?;
@@ -383,7 +385,7 @@ impl Sink for PostgresSink {
                     router.forget_tables();
                 }
                 router.idle(changes, start)?;
-                changes.writer.with_switch(|switch, connection| Ok(switch.mark_idle(connection)?))?;
+                changes.writer.with_switch(|switch, connection| Ok(switch.handover.mark_idle(connection)?))?;
             }
             _ => return Ok(()),
         }
@@ -481,7 +483,7 @@ impl Session {
             let lock_timeout = if matches!(self.input, Input::Changes(..)) { LOCK_TIMEOUT } else { "0" };
             let setup = format!("{}; SET LOCAL lock_timeout = '{lock_timeout}'", self.input.writer().constraint_mode());
             self.offsets.begin(self.input.writer().drain()?, &setup)?;
-            self.input.writer().with_switch(|switch, connection| Ok(switch.note_pause(connection)?))?;
+            self.input.writer().with_switch(|switch, connection| Ok(switch.handover.note_pause(connection)?))?;
         }
         Ok(self)
     }

@@ -6,19 +6,61 @@
 
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
-use crate::connect::postgres::switch::pauses::is_written_in;
-use crate::connect::postgres::switch::round::Switch;
+use crate::connect::postgres::quote::literal;
+use crate::connect::postgres::switch::definition::qualified;
+use crate::connect::postgres::switch::ledger::Ledger;
+use crate::connect::postgres::switch::pauses::{Pauses, is_written_in};
 use crate::connect::sql::entry::{Entry, State};
 use crate::connect::sql::table_state::TableState;
 
-impl Switch {
+/// Lists the low 32 bits of the IDs with which other sessions can still write: those of transactions and of unreleased savepoints.
+const ACTIVE_IDS: &str = "SELECT transactionid FROM pg_locks \
+    WHERE locktype = 'transactionid' AND granted AND pid IS DISTINCT FROM pg_backend_pid()";
+/// Lists the tables to which open transactions of other sessions may have written.
+const LOCKED_BY_WRITERS: &str = "\
+    SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = ANY (ARRAY(\
+        SELECT relation FROM pg_locks WHERE mode = 'RowExclusiveLock' AND granted AND pid IS DISTINCT FROM pg_backend_pid() \
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())))";
+
+/// Tells the rows of one pipeline from those that others have written.
+pub(in crate::connect::postgres) struct Handover {
+    pub(super) pipeline: String,
+    /// The quoted name of `headwater_tables`.
+    pub(super) registry: String,
+    pub(super) ledger: Ledger,
+    pub(super) pauses: Pauses,
+}
+
+impl Handover {
     /// Moves the marker, as the last step of a transaction. A new subtransaction has a higher ID than all that have written rows.
     pub(in crate::connect::postgres) fn mark_commit(&mut self, sql: &mut Connection) -> Result<(), PostgresError> {
-        sql.query(&format!("SAVEPOINT headwater; {}; RELEASE headwater", self.ledger.mark()))?;
-        self.pauses.store_concurrent(sql)
+        let mark = format!("SAVEPOINT headwater; {}; RELEASE headwater; {ACTIVE_IDS}", self.ledger.mark());
+        let active = Vec::from_iter(sql.query(&mark)?.into_iter().map(texts).filter_map(|[id]| id.parse().ok()));
+        let has_other_writer = !active.is_empty() && self.has_other_writer(sql)?;
+        self.pauses.store_concurrent(sql, &active, has_other_writer)
     }
 
-    /// Moves the marker if the sink has removed it, or has changed a table's state outside a commit.
+    /// Returns whether an open transaction of another session may have written to one of the sink's tables.
+    fn has_other_writer(&self, sql: &mut Connection) -> Result<bool, PostgresError> {
+        let locked = sql.query(LOCKED_BY_WRITERS)?.into_iter().map(texts);
+        let locked = Vec::from_iter(locked.map(|[schema, table]| literal(&qualified(&schema, &table)))).join(", ");
+        Ok(!locked.is_empty() && !self.own_entries(sql, &format!("target IN ({locked})"))?.is_empty())
+    }
+
+    /// Runs statements in a transaction of their own, which moves the marker. The rows that they rewrite count as the sink's.
+    pub(super) fn transact(&mut self, sql: &mut Connection, statements: &str) -> Result<(), PostgresError> {
+        let result = sql.query(&format!("BEGIN; {statements}")).and_then(|_| {
+            self.note_pause(sql)?;
+            self.mark_commit(sql)?;
+            sql.query("COMMIT").map(drop)
+        });
+        if matches!(result, Err(PostgresError::Server { .. })) {
+            sql.query("ROLLBACK")?;
+        }
+        result
+    }
+
+    /// Moves the marker if there is none, or if the sink has changed a table's state outside a commit.
     pub(in crate::connect::postgres) fn mark_idle(&mut self, sql: &mut Connection) -> Result<(), PostgresError> {
         let current = format!(
             "SELECT FROM {} AND age(xmin) <= ALL (SELECT age(xmin) FROM {})",
@@ -26,14 +68,12 @@ impl Switch {
             self.registry
         );
         if sql.query(&current)?.is_empty() {
-            sql.query("BEGIN")?;
-            self.note_pause(sql)?;
-            sql.query(&format!("{}; COMMIT", self.ledger.mark()))?;
+            self.transact(sql, "")?;
         }
         Ok(())
     }
 
-    /// Stores the pause that ends now. Call it before a transaction writes.
+    /// Stores the pause that ends with the open transaction. Call it before that looks for a switch or moves the marker.
     pub(in crate::connect::postgres) fn note_pause(&mut self, sql: &mut Connection) -> Result<(), PostgresError> {
         self.pauses.store_current(sql)
     }
@@ -47,7 +87,7 @@ impl Switch {
             self.registry
         ))?;
         // Another pipeline writes the dead letters that are replayed.
-        let is_own = |it: &State| it.is_own() && it.pipeline == self.context.pipeline() && it.replayed_by.is_none();
+        let is_own = |it: &State| it.is_own() && it.pipeline == self.pipeline && it.replayed_by.is_none();
         Ok(rows.into_iter().map(texts).map(Entry::parse).filter(|entry| is_own(&entry.state)).collect())
     }
 

@@ -8,10 +8,10 @@ mod definition;
 mod catalog;
 mod ledger;
 mod pauses;
+mod handover;
 mod reconcile;
 mod sequences;
 mod round;
-mod handover;
 mod table;
 
 pub(super) use ledger::{DEFINITIONS_COLUMNS, DEFINITIONS_TABLE};

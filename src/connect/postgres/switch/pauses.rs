@@ -16,7 +16,7 @@ const LIST_LEN: usize = 64;
 const BYTES_PER_LIST: u64 = 4 << 20;
 /// The most full lists that wait for a scan. They take about 6 MB.
 const LISTS_MAX: u64 = 4096;
-/// How many of the latest pauses with rows are kept after a scan. One is enough to show a switch.
+/// How many of the latest pauses with rows are kept after a scan, and how many with open transactions. One is enough to show a switch.
 const KEPT_MAX: usize = 1024;
 const TABLES_PER_QUERY: usize = 100;
 
@@ -39,11 +39,13 @@ pub(super) struct Pauses {
     offsets: String,
     /// Whether a list has become full since the last [`prune`](Self::prune).
     pub(super) has_new_list: bool,
+    /// The number of full lists that may wait for a scan, as of the last look at the database's size, which visits all its files.
+    lists_limit: u64,
 }
 
 impl Pauses {
     pub(super) fn new(ledger: Ledger, offsets: String) -> Self {
-        Self { ledger, offsets, has_new_list: false }
+        Self { ledger, offsets, has_new_list: false, lists_limit: 0 }
     }
 
     /// Returns the IDs of the transactions since the marker, if there are any.
@@ -68,26 +70,33 @@ impl Pauses {
         Ok(sql.query(&commits)?.is_empty().then_some(ids))
     }
 
-    /// Stores the pause that ends now. Call it before the sink writes rows or removes the marker, and not in a subtransaction.
+    /// Stores the pause that ends with the open transaction. Call it before moving the marker, and not in a subtransaction.
     pub(super) fn store_current(&mut self, sql: &mut Connection) -> Result<(), PostgresError> {
         let Some(Range { start, end }) = self.since_marker(sql, "txid_current()")? else { return Ok(()) };
         self.store(sql, &[[start, end]])
     }
 
-    /// Stores the IDs that others have got during the sink's transaction. Call it after moving the marker.
-    pub(super) fn store_concurrent(&mut self, sql: &mut Connection) -> Result<(), PostgresError> {
-        // The server does not tell the sink's subtransactions from those of another open transaction.
+    /// Stores the IDs that others have got during the sink's transaction: the finished and the `active` ones. Call it after moving
+    /// the marker.
+    ///
+    /// The server does not tell the sink's released savepoints from those of another open transaction. They all count as the sink's,
+    /// unless one of its tables `has_other_writer`.
+    pub(super) fn store_concurrent(
+        &mut self,
+        sql: &mut Connection,
+        active: &[u64],
+        has_other_writer: bool,
+    ) -> Result<(), PostgresError> {
         let query = format!(
             "SELECT min(id), max(id) + 1 FROM (\
                  SELECT id, id - row_number() OVER (ORDER BY id) \
                  FROM generate_series(txid_current() + 1, (SELECT definition::int8 - 1 FROM {})) id \
-                 WHERE CASE WHEN id & 4294967295 IN (SELECT backend_xid::text::int8 FROM pg_stat_get_activity(NULL)) THEN true \
-                     ELSE txid_status(id) <> 'in progress' END\
+                 WHERE {has_other_writer} OR id & 4294967295 = ANY ({}) OR txid_status(id) <> 'in progress'\
              ) ids (id, run) GROUP BY run ORDER BY run",
-            self.ledger.marker()
+            self.ledger.marker(),
+            array(active)
         );
-        let rows = sql.query(&query)?.into_iter().map(texts);
-        let pauses = Vec::from_iter(rows.filter_map(|[start, end]| Some([start.parse().ok()?, end.parse().ok()?])));
+        let pauses = select_pauses(sql, &query)?;
         self.store(sql, &pauses)
     }
 
@@ -111,20 +120,22 @@ impl Pauses {
     }
 
     /// Scans `tables` if there are many full lists, and forgets the pauses that have left no row.
-    pub(super) fn prune(&self, sql: &mut Connection, tables: &[String]) -> Result<(), PostgresError> {
-        // The scan cannot see the rows of an open transaction.
-        let [horizon] =
-            texts(sql.query("SELECT txid_snapshot_xmin(txid_current_snapshot())")?.pop().unwrap_or_default());
-        let is_finished = format!("name <> '' AND name <= '{horizon:0>20}'");
-        let lists = self.lists(&is_finished);
-        let limit = format!("least(pg_database_size(current_database()) / {BYTES_PER_LIST}, {LISTS_MAX})");
-        if sql.query(&format!("SELECT FROM {lists} HAVING count(*) > {limit}"))?.is_empty() {
+    pub(super) fn prune(&mut self, sql: &mut Connection, tables: &[String]) -> Result<(), PostgresError> {
+        const IS_FULL: &str = "name <> ''";
+        let lists = self.lists(IS_FULL);
+        let count = number(sql, &format!("SELECT count(*) FROM {lists}"))?;
+        if count > self.lists_limit {
+            let size = number(sql, "SELECT pg_database_size(current_database())")?;
+            self.lists_limit = (size / BYTES_PER_LIST).min(LISTS_MAX);
+        }
+        if count <= self.lists_limit {
             return Ok(());
         }
-        let pauses = self.read(sql, &is_finished)?;
-        let kept = with_rows(sql, &pauses, tables)?;
-        sql.query(&format!("DELETE FROM {lists}; {}", self.archive(&kept[kept.len().saturating_sub(KEPT_MAX)..])))
-            .map(drop)
+        let pauses = self.read(sql, IS_FULL)?;
+        // The scan cannot see the rows of a transaction that is open when it starts.
+        let needed = [with_open_transactions(sql, &pauses)?, with_rows(sql, &pauses, tables)?];
+        let kept = SortedSet::from_iter(needed.iter().flat_map(|pauses| pauses.iter().rev().take(KEPT_MAX).copied()));
+        sql.query(&format!("DELETE FROM {lists}; {}", self.archive(&Vec::from_iter(kept)))).map(drop)
     }
 
     /// Returns the table and the condition that select some lists.
@@ -159,17 +170,43 @@ impl Pauses {
     }
 }
 
+fn number(sql: &mut Connection, query: &str) -> Result<u64, PostgresError> {
+    let [value] = texts(sql.query(query)?.pop().unwrap_or_default());
+    Ok(value.parse().unwrap_or_default())
+}
+
+fn select_pauses(sql: &mut Connection, query: &str) -> Result<Vec<Pause>, PostgresError> {
+    let rows = sql.query(query)?.into_iter().map(texts);
+    Ok(rows.filter_map(|[start, end]| Some([start.parse().ok()?, end.parse().ok()?])).collect())
+}
+
+/// Returns IDs as an SQL array.
+fn array(ids: &[u64]) -> String {
+    format!("'{{{}}}'::int8[]", format!("{ids:?}").trim_matches(['[', ']']))
+}
+
+/// Returns those of `pauses` that have the ID of an open transaction or of one of its subtransactions, in order.
+fn with_open_transactions(sql: &mut Connection, pauses: &[Pause]) -> Result<Vec<Pause>, PostgresError> {
+    let [starts, ends] = [0, 1].map(|side| array(&Vec::from_iter(pauses.iter().map(|pause| pause[side]))));
+    let query = format!(
+        "SELECT low, high FROM unnest({starts}, {ends}) pauses (low, high) WHERE 'in progress' IN (\
+             SELECT txid_status(generate_series(greatest(low, txid_snapshot_xmin(txid_current_snapshot())), high - 1))\
+         ) ORDER BY low"
+    );
+    select_pauses(sql, &query)
+}
+
 /// Returns those of the ordered `pauses` in which a row of `tables` was written.
 fn with_rows(sql: &mut Connection, pauses: &[Pause], tables: &[String]) -> Result<Vec<Pause>, PostgresError> {
     let Some([first, _]) = pauses.first() else { return Ok(Vec::new()) };
-    let bounds = format!("{:?}", pauses.as_flattened()).replace('[', "{").replace(']', "}");
+    let bounds = array(pauses.as_flattened());
     let mut found = SortedSet::new();
     for tables in tables.chunks(TABLES_PER_QUERY) {
         let rows = Vec::from_iter(tables.iter().map(|table| format!("SELECT xmin FROM {table}"))).join(" UNION ALL ");
         // `OFFSET 0` keeps the planner from copying the bounds for each table.
         let query = format!(
             "SELECT DISTINCT bucket / 2 FROM (\
-                 SELECT width_bucket({first} + ((id::text::int8 - {first}) & 4294967295), '{bounds}'::int8[]) \
+                 SELECT width_bucket({first} + ((id::text::int8 - {first}) & 4294967295), {bounds}) \
                  FROM ({rows} OFFSET 0) ids (id) OFFSET 0\
              ) buckets (bucket) WHERE bucket % 2 = 1"
         );

@@ -12,6 +12,7 @@ use crate::connect::postgres::switch::catalog::Catalog;
 use crate::connect::postgres::switch::definition::{
     CopiedTable, Definition, Definitions, Id, Kind, mentions, schema_of,
 };
+use crate::connect::postgres::switch::handover::Handover;
 use crate::connect::postgres::switch::ledger::{Entry, Ledger};
 
 /// A limit that only a target that keeps changing reaches. Each level of nested types takes two passes.
@@ -27,6 +28,7 @@ pub(super) struct Outcome {
 struct Pass<'a> {
     sql: &'a mut Connection,
     ledger: &'a Ledger,
+    handover: &'a mut Handover,
     tables: SortedMap<String, &'a CopiedTable>,
     wanted: &'a Definitions,
     present: Definitions,
@@ -39,6 +41,7 @@ struct Pass<'a> {
 pub(super) fn reconcile(
     sql: &mut Connection,
     ledger: &Ledger,
+    handover: &mut Handover,
     tables: &[CopiedTable],
     wanted: &Definitions,
     outcome: &mut Outcome,
@@ -50,7 +53,7 @@ pub(super) fn reconcile(
         sql.query("RESET search_path")?;
         let (owned, tables) =
             (ledger.read(sql, &[])?, tables.iter().map(|table| (table.target.clone(), table)).collect());
-        let mut pass = Pass { sql, ledger, tables, wanted, present, owned, outcome, has_changed: false };
+        let mut pass = Pass { sql, ledger, handover, tables, wanted, present, owned, outcome, has_changed: false };
         pass.update_ledger()?;
         let stages = [Pass::replace_types, Pass::create_types, Pass::convert_columns, Pass::remove, Pass::create];
         stages.into_iter().try_for_each(|stage| if pass.has_changed { Ok(()) } else { stage(&mut pass) })?;
@@ -125,8 +128,8 @@ impl<'a> Pass<'a> {
         if !id.table.is_empty() && self.outcome.problems.contains_key(id) {
             return Ok(false);
         }
-        match self.sql.query(statements) {
-            Ok(_) => {
+        match self.handover.transact(self.sql, statements) {
+            Ok(()) => {
                 self.outcome.problems.remove(id);
                 self.has_changed = true;
                 return Ok(true);

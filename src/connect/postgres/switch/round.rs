@@ -11,6 +11,7 @@ use crate::connect::postgres::identity::ORIGIN;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::switch::catalog::{Catalog, FINGERPRINT};
 use crate::connect::postgres::switch::definition::{CopiedTable, Kind, qualified};
+use crate::connect::postgres::switch::handover::Handover;
 use crate::connect::postgres::switch::ledger::Ledger;
 use crate::connect::postgres::switch::pauses::Pauses;
 use crate::connect::postgres::switch::reconcile::{Outcome, reconcile};
@@ -36,10 +37,9 @@ const TARGET_SETTINGS: &str = "SET jit = off; SET lock_timeout = '3s'";
 pub(in crate::connect::postgres) struct Switch {
     source_config: PostgresConfig,
     target_config: PostgresConfig,
-    /// The quoted `schema` option of the sink, and the quoted name of `headwater_tables`.
+    /// The quoted `schema` option of the sink.
     schema: Option<String>,
-    pub(super) registry: String,
-    pub(super) pauses: Pauses,
+    pub(in crate::connect::postgres) handover: Handover,
     pub(super) ledger: Ledger,
     pub(in crate::connect::postgres) context: Context,
     state: State,
@@ -72,7 +72,8 @@ impl Switch {
         let (ledger, registry) = (Ledger::new(own_schema, context.pipeline()), qualified(own_schema, registry));
         let (schema, state) = (schema.map(identifier), State::default());
         let pauses = Pauses::new(ledger.clone(), qualified(own_schema, offsets));
-        let switch = Self { source_config, target_config, schema, registry, pauses, ledger, context, state };
+        let handover = Handover { pipeline: context.pipeline().into(), registry, ledger: ledger.clone(), pauses };
+        let switch = Self { source_config, target_config, schema, handover, ledger, context, state };
         if !switch.is_caught_up() {
             switch.set_pending();
         }
@@ -86,12 +87,12 @@ impl Switch {
 
     /// Forgets old pauses if that is due. Call it between transactions. After a failure they stay until the next attempt.
     pub(in crate::connect::postgres) fn prune_pauses(&mut self) {
-        if !std::mem::take(&mut self.pauses.has_new_list) {
+        if !std::mem::take(&mut self.handover.pauses.has_new_list) {
             return;
         }
         let result = self.connect_to_target().and_then(|mut target| {
-            let tables = self.filled_tables(&mut target)?;
-            self.pauses.prune(&mut target, &tables)?;
+            let tables = self.handover.filled_tables(&mut target)?;
+            self.handover.pauses.prune(&mut target, &tables)?;
             self.state.target = Some(target);
             Ok(())
         });
@@ -113,7 +114,7 @@ impl Switch {
             return self.context.control.warn([text.into()]);
         }
         self.run();
-        if let Err(error) = self.connect_to_target().and_then(|mut target| self.mark_idle(&mut target)) {
+        if let Err(error) = self.connect_to_target().and_then(|mut target| self.handover.mark_idle(&mut target)) {
             let text = format!("cannot note the sink's stop in the target: {error}; after a switch, drop the sink");
             self.context.control.warn([text]);
         }
@@ -151,8 +152,10 @@ impl Switch {
     pub(super) fn tables(&self, sql: &mut Connection, target: Option<&str>) -> Result<Vec<CopiedTable>, PostgresError> {
         let condition =
             target.map_or("to_regclass(target) IS NOT NULL".into(), |it| format!("target = {}", literal(it)));
-        let rows =
-            sql.query(&format!("SELECT target, source, columns FROM {} WHERE {condition} ORDER BY 1", self.registry))?;
+        let rows = sql.query(&format!(
+            "SELECT target, source, columns FROM {} WHERE {condition} ORDER BY 1",
+            self.handover.registry
+        ))?;
         // An application may use the other tables, with its own definitions and sequence values.
         let entries = rows.into_iter().map(texts).map(Entry::parse).filter(|it| it.state.is_own());
         let own = entries.filter(|it| target.is_some() || ["", self.context.pipeline()].contains(&&*it.state.pipeline));
@@ -205,7 +208,7 @@ impl Switch {
     fn round(&mut self, outcome: &mut Outcome) -> Result<Vec<String>, PostgresError> {
         let (source, mut target) = (self.connect_to_source()?, self.connect_to_target()?);
         let tables = self.tables(&mut target, None)?;
-        let Self { source_config, schema, ledger, pauses, state, .. } = self;
+        let Self { source_config, schema, ledger, handover, state, .. } = self;
         let ((source, origin), target) = (state.source.insert(source), state.target.insert(target));
         let (tables, others): (Vec<_>, Vec<_>) =
             tables.into_iter().partition(|it| it.header.origin.as_ref() == Some(origin));
@@ -232,17 +235,11 @@ impl Switch {
                     "{source_config} has none of the copied tables; after a switch, stop the sink"
                 )]);
             }
-            pauses.store_current(target)?;
-            // A new definition can rewrite the rows. But the marker must outlast an application's own migration of the target.
-            let unmark = format!("DELETE FROM {}", ledger.marker());
-            if state.known.as_ref().is_none_or(|(tables, [source, _])| (tables, source) != (&now.0, &now.1[0])) {
-                target.query(&unmark)?;
+            // A restore from a dump, or a run without `schema_from`, has left the marker void.
+            if state.known.is_none() {
+                handover.transact(target, "")?;
             }
-            let result = reconcile(target, ledger, &now.0, &wanted.definitions, outcome);
-            if outcome.has_changed {
-                target.query(&unmark)?;
-            }
-            result?;
+            reconcile(target, ledger, handover, &now.0, &wanted.definitions, outcome)?;
             state.problems = wanted.problems.into_iter().chain(outcome.problems.values().cloned()).collect();
             state.sequences.replace(wanted.sequences);
             now.1[1] = single(target, FINGERPRINT)?;

@@ -153,7 +153,7 @@ impl Switch {
         is_chosen: impl Fn(&Id) -> bool,
     ) -> Result<(), ConnectorError> {
         sql.query("ROLLBACK; BEGIN")?;
-        self.note_pause(sql)?;
+        self.handover.note_pause(sql)?;
         let present = Catalog::read(sql, tables, false)?.with_sequences(sql, None)?.definitions;
         let (owned, none) = (self.ledger.read(sql, tables)?, Definition::default());
         let mut statements = Vec::new();
@@ -164,7 +164,7 @@ impl Switch {
             sql.query(&self.ledger.forget(id))?;
         }
         attempt_all(sql, statements)?;
-        self.mark_commit(sql)?;
+        self.handover.mark_commit(sql)?;
         let name = &tables[0].target;
         sql.query(&format!("{}; COMMIT", self.ledger.record(&Id::new(Kind::Refusal, name, ""), &none, "")))?;
         Err(again(name, cause))
