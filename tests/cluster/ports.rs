@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 /// A test may bind an address much later, or again after a restart. The ports are therefore below the ephemeral range,
 /// from which the OS assigns ports to outgoing connections and to listeners on port 0.
-const PORTS: Range<u64> = 10_000..32_000;
+const PORTS: Range<u64> = 10_000..28_000;
 const BLOCK_LEN: u64 = 50;
 
 /// Returns free loopback addresses that no other running test has received, in this process or in another.

@@ -48,10 +48,17 @@ def workspace():
 
 
 def free_port():
-    """Returns a port below the ephemeral range, which no outgoing connection takes while its server is down."""
+    """Returns a port below the ephemeral range, which no outgoing connection takes while its server is down.
+
+    The UDP port of the same number stays bound until the process ends, so that no other scenario chooses it meanwhile.
+    """
     while True:
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", random.randrange(20000, 30000))) as free:
-            return free.getsockname()[1]
+        # The Rust tests use the ports below these.
+        address = ("127.0.0.1", random.randrange(28000, 32768))
+        with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as claim, socket.create_server(address):
+            claim.bind(address)
+            claim.detach()
+            return address[1]
 
 
 class Postgres:

@@ -46,10 +46,7 @@ def serve(*options):
 
 
 def addresses(count):
-    ports = set()
-    while len(ports) < count:
-        ports.add(free_port())
-    return [f"127.0.0.1:{port}" for port in ports]
+    return [f"127.0.0.1:{free_port()}" for _ in range(count)]
 
 
 class Brokers:
