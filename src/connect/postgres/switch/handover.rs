@@ -14,12 +14,12 @@ use crate::connect::sql::entry::{Entry, State};
 use crate::connect::sql::table_state::TableState;
 
 /// Lists the low 32 bits of the IDs with which other sessions can still write: those of transactions and of unreleased savepoints.
-const ACTIVE_IDS: &str = "SELECT transactionid FROM pg_locks \
+const ACTIVE_IDS: &str = "SELECT transactionid FROM pg_lock_status() \
     WHERE locktype = 'transactionid' AND granted AND pid IS DISTINCT FROM pg_backend_pid()";
 /// Lists the tables to which open transactions of other sessions may have written.
 const LOCKED_BY_WRITERS: &str = "\
     SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = ANY (ARRAY(\
-        SELECT relation FROM pg_locks WHERE mode = 'RowExclusiveLock' AND granted AND pid IS DISTINCT FROM pg_backend_pid() \
+        SELECT relation FROM pg_lock_status() WHERE mode = 'RowExclusiveLock' AND granted AND pid IS DISTINCT FROM pg_backend_pid() \
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())))";
 
 /// Tells the rows of one pipeline from those that others have written.

@@ -62,7 +62,7 @@ impl Ledger {
 
     /// Returns the table and the condition that select the marker.
     pub(super) fn marker(&self) -> String {
-        format!("{} WHERE (pipeline, kind) = ({}, '{MARKER}')", self.table, self.pipeline)
+        format!("{} WHERE (pipeline, target, kind) = ({}, '', '{MARKER}')", self.table, self.pipeline)
     }
 
     /// Returns the statements that give the marker the ID of the transaction or subtransaction in which they run.
@@ -71,7 +71,7 @@ impl Ledger {
         format!(
             "DELETE FROM {}; INSERT INTO {table} VALUES ({pipeline}, '', '{MARKER}', '', '', '', ''); \
              UPDATE {table} SET definition = txid_current() + ((xmin::text::int8 - txid_current()) & 4294967295) \
-             WHERE (pipeline, kind) = ({pipeline}, '{MARKER}')",
+             WHERE (pipeline, target, kind) = ({pipeline}, '', '{MARKER}')",
             self.marker()
         )
     }
