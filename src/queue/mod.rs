@@ -577,7 +577,9 @@ impl Queue {
     }
 
     /// Returns the queue's current metrics. Takes time proportional to the number of jobs in its windows, and to the
-    /// number of records that were sent since the last take. In a cluster, a job that was just sent may not count yet.
+    /// number of records that were sent since the last take. In a cluster, a job that another node has just sent may not count
+    /// yet, but the queue's owner asks the partitions' leaders before it reports no unfinished job. That takes one request for each
+    /// shard, and one for each partition that the owner does not store.
     ///
     /// A remote handle asks its broker, and a node the queue's owner, which blocks. If that fails or there is no quorum, it raises
     /// [`Alert::QueueProblem`] and returns the previous metrics, with at least one ready or
@@ -605,10 +607,10 @@ impl Queue {
     ///
     /// # Errors
     /// On a remote broker, [`Error::Timeout`] if it does not respond, [`Error::Unsupported`] if it is not Headwater, or
-    /// [`Error::Closed`].
+    /// [`Error::Closed`]. On a node, [`Error::Timeout`] if no quorum confirms that the queue is empty.
     pub fn try_metrics(&self) -> Result<QueueMetrics> {
         match &self.backend {
-            Backend::Local(shared) => Ok(shared.metrics()),
+            Backend::Local(shared) => shared.confirmed_metrics(),
             Backend::Remote(remote) => remote.try_metrics(),
             Backend::Routed(route) => route.call(true, Self::try_metrics),
         }

@@ -648,6 +648,11 @@ impl Gauge {
 
     /// Returns the metrics, or `None` if the queue has closed. May read the log for the oldest record's timestamp.
     pub(crate) fn read(&self) -> Option<QueueMetrics> {
+        self.read_with(&mut || {})
+    }
+
+    /// Does [`read`](Self::read). If it finds no job, it calls `catch_up`, and counts the records that have arrived since it began.
+    pub(super) fn read_with(&self, catch_up: &mut dyn FnMut()) -> Option<QueueMetrics> {
         let mut metrics = QueueMetrics {
             delivered: self.counters.delivered.value(),
             acked: self.counters.acked.value(),
@@ -694,6 +699,7 @@ impl Gauge {
             // A job may have finished during the count, and have left another in a partition that was counted earlier.
             // Acquire: pairs with the Release in `Delivery::ack_with_batches`.
             metrics.in_flight = self.counters.pending_outputs.load(Ordering::Acquire) as u64;
+            catch_up();
             metrics.ready = ends().saturating_sub(ends_before);
         }
         metrics.oldest_age = oldest.map(|at| self.clock.since(at));

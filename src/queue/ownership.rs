@@ -9,6 +9,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::sync::Ordering;
 use crate::platform::time::Deadline;
+use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{LAST_WRITES_WAIT, OpenQueue};
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::shared::Shared;
@@ -51,6 +52,30 @@ impl Shared {
     pub(crate) fn catch_up(&self) -> Result<()> {
         self.follow_topics()?;
         self.queue.catch_up(&self.lines())
+    }
+
+    /// Returns the metrics. Before a node reports an empty queue, it blocks to ask for the jobs that others have just sent.
+    pub(crate) fn confirmed_metrics(&self) -> Result<QueueMetrics> {
+        // `take` reports a partition that cannot be opened.
+        let _ = self.follow_topics();
+        let mut confirmed = Ok(());
+        let metrics = self.queue.gauge().read_with(&mut || confirmed = self.learn_log_ends());
+        confirmed.map(|()| metrics.expect("this handle keeps the queue open"))
+    }
+
+    /// Blocks until a node knows the end offsets of the partitions, also of those that it does not store.
+    fn learn_log_ends(&self) -> Result<()> {
+        let knowledge = &self.queue.context.knowledge;
+        if !knowledge.is_of_node() {
+            return Ok(());
+        }
+        let lines = self.lines();
+        self.queue.catch_up(&lines)?;
+        knowledge.check_connected()?;
+        for proxy in lines.iter().filter_map(|line| line.partition().log().remote()) {
+            proxy.offset_of(Start::Latest)?;
+        }
+        Ok(())
     }
 
     /// Acks a job that an earlier owner or session has delivered, whoever holds it now. Returns `false` if it has died or was

@@ -782,9 +782,8 @@ impl Shared {
         Ok(())
     }
 
+    /// Returns the metrics as this broker knows them.
     pub(crate) fn metrics(&self) -> QueueMetrics {
-        // `take` reports a partition that cannot be opened.
-        let _ = self.follow_topics();
         self.queue.gauge().read().expect("this handle keeps the queue open")
     }
 

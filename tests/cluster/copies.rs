@@ -8,7 +8,7 @@ use headwater::{
     AtomicBatch, Broker, Delivery, JobAction, JobOptions, JobState, Queue, Record, Start, Timestamp, TopicPartition,
 };
 
-use crate::placement::{Machines, TIMEOUT};
+use crate::placement::{Machines, PARTITIONS, TIMEOUT};
 use crate::until;
 
 fn mailers(node: &Broker) -> headwater::Result<Queue> {
@@ -36,6 +36,39 @@ fn every_node_takes_and_steers_the_job_that_it_has_just_sent() -> Result<()> {
         assert_eq!(queue.try_metrics()?.unfinished(), 1);
         assert_eq!(queue.job(sent, JobAction::Cancel)?.map(|job| job.state), Some(JobState::Cancelled));
     }
+    Ok(())
+}
+
+#[test]
+fn no_node_calls_a_queue_empty_after_another_has_sent_a_job() -> Result<()> {
+    // Each node lacks some of the partitions.
+    let nodes = Machines::new().open_all(4);
+    nodes[0].topic("mails").partitions(PARTITIONS).create()?;
+    let queues = nodes.iter().map(mailers).collect::<Result<Vec<_>, _>>()?;
+    for (sender, node) in nodes.iter().enumerate() {
+        let mut producer = node.topic("mails").open()?.producer()?;
+        for (partition, queue) in (0..PARTITIONS).cycle().zip(queues.iter().cycle()).take(40) {
+            producer.produce(Record::new("ann").partition(partition))?;
+            assert_ne!(queue.try_metrics()?.unfinished(), 0, "node {sender}, partition {partition}");
+            queue.take(TIMEOUT)?.context("no job")?.ack()?;
+            assert_eq!(queue.try_metrics()?.unfinished(), 0);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn owner_without_a_quorum_cannot_confirm_that_its_queue_is_empty() -> Result<()> {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(3);
+    drop(nodes.remove(0));
+    let node = machines.open_as(0, machines.cluster(0).request_timeout(Duration::from_secs(5)));
+    until("the node to catch up", || node.topic("mails").open_or_create().is_ok());
+    let queue = mailers(&node)?;
+    assert_eq!(queue.try_metrics()?.unfinished(), 0);
+    drop(nodes);
+    std::thread::sleep(Duration::from_secs(8)); // until the node has stopped expecting a quorum
+    assert_eq!(queue.try_metrics().map(drop).map_err(|error| error.kind()), Err("timeout"));
     Ok(())
 }
 

@@ -212,13 +212,13 @@ impl WorkerSession {
         numbers.iter().copied().take(CALLS_MAX).collect()
     }
 
-    fn metrics(&self) -> WorkerAnswer {
-        let metrics @ QueueMetrics { failed, cancelled, is_paused, .. } = self.shared.metrics();
+    fn metrics(&self) -> Result<WorkerAnswer> {
+        let metrics @ QueueMetrics { failed, cancelled, is_paused, .. } = self.shared.confirmed_metrics()?;
         let values = Box::new(MetricValues::new(&metrics));
         // The answer may pass through another node.
         match self.knows_steering && self.shared.queue.context.role().supports(Capability::SteeredJobs) == Some(true) {
-            true => WorkerAnswer::AllMetrics { values, failed, cancelled, is_paused },
-            false => WorkerAnswer::Metrics(values),
+            true => Ok(WorkerAnswer::AllMetrics { values, failed, cancelled, is_paused }),
+            false => Ok(WorkerAnswer::Metrics(values)),
         }
     }
 
@@ -343,7 +343,7 @@ impl WorkerSession {
                     self.shared.redrive(*max, Redrive::InPlace, &self.caller).map(WorkerAnswer::Redriven)
                 }
                 WorkerCall::Metrics if self.is_catching_up() => Ok(WorkerAnswer::Postponed),
-                WorkerCall::Metrics => Ok(self.metrics()),
+                WorkerCall::Metrics => self.metrics(),
                 WorkerCall::CatchUp => self.shared.catch_up().map(|()| WorkerAnswer::Done),
                 WorkerCall::AckMoved(place, offset) => {
                     let is_acked = self.shared.ack_moved(*place, *offset);
