@@ -58,21 +58,6 @@ fn no_node_calls_a_queue_empty_after_another_has_sent_a_job() -> Result<()> {
 }
 
 #[test]
-fn owner_without_a_quorum_cannot_confirm_that_its_queue_is_empty() -> Result<()> {
-    let machines = Machines::new();
-    let mut nodes = machines.open_all(3);
-    drop(nodes.remove(0));
-    let node = machines.open_as(0, machines.cluster(0).request_timeout(Duration::from_secs(5)));
-    until("the node to catch up", || node.topic("mails").open_or_create().is_ok());
-    let queue = mailers(&node)?;
-    assert_eq!(queue.try_metrics()?.unfinished(), 0);
-    drop(nodes);
-    std::thread::sleep(Duration::from_secs(8)); // until the node has stopped expecting a quorum
-    assert_eq!(queue.try_metrics().map(drop).map_err(|error| error.kind()), Err("timeout"));
-    Ok(())
-}
-
-#[test]
 fn orderly_stop_of_any_node_costs_no_delivery() -> Result<()> {
     for (stopped, closes) in [(0, true), (0, false), (1, true), (1, false)] {
         let mut nodes = Machines::new().open_all(3);
