@@ -100,8 +100,9 @@
 //!
 //! A sink sets a table aside if other sinks of its broker copy that table's changes to the sink's source. Across brokers, it does so at
 //! the first change that returns. A change that a sink has written has the header `hw-lineage` when it is captured again, with a hash of
-//! each of its last 32 tables. In PostgreSQL that needs version 14, and the right to call `pg_logical_emit_message`. Without them, the sink
-//! raises an alert if its target is captured.
+//! each of its last 32 tables. The PostgreSQL sink marks its changes with `pg_logical_emit_message`. Before version 14, or if its user may not
+//! call that, it creates the table `headwater_lineage`, which everybody may read. Sources of such a database make a query for each batch of
+//! transactions. If the sink cannot write that table or a source cannot read it, it raises an alert.
 //! A clone of a database counts as that database. To copy into one, rename the table to its own schema and name.
 //!
 //! Dropping a sink releases its tables, because an application may have switched to them. A PostgreSQL sink with

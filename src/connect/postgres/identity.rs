@@ -6,6 +6,10 @@ use crate::connect::postgres::error::PostgresError;
 /// The prefix of the message with which a sink tells a source the [lineage](crate::connect::sql::cycle) of a table's next changes.
 /// Its content is the table's OID, a space and the lineage.
 pub(super) const LINEAGE_PREFIX: &str = "headwater.lineage";
+/// The table in which a sink that cannot write that message notes the lineage instead, and its columns. A row covers the changes of
+/// the table `target` up to the transaction `last_xid`, which has 64 bits. It holds only in the database `origin`, unless that is empty.
+pub(super) const LINEAGE_TABLE: &str = "headwater_lineage";
+pub(super) const LINEAGE_COLUMNS: &str = "target oid PRIMARY KEY, origin text, last_xid bigint, lineage text";
 /// The first version whose `pgoutput` can send messages.
 pub(super) const MESSAGES_VERSION: u32 = 14;
 

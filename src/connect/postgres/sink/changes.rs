@@ -110,10 +110,10 @@ impl Changes {
         Self {
             writer,
             naming,
+            lineage: LineageWriter::new(registry.clone(), origin.clone()),
             registry,
             role,
             origin,
-            lineage: LineageWriter::default(),
             truncated: Vec::new(),
             truncated_before_step: Vec::new(),
         }

@@ -1,11 +1,15 @@
 //! Passes the [lineage](crate::connect::sql::cycle) of copied changes to the sources that capture the target, as a message in the WAL.
+//! If the server is too old for that or the role may not write messages, the lineage goes into a table that everybody may read.
 
 use std::collections::HashSet;
 
 use crate::connect::postgres::connection::{Connection, texts};
-use crate::connect::postgres::identity::{LINEAGE_PREFIX, MESSAGES_VERSION};
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::identity::{LINEAGE_COLUMNS, LINEAGE_PREFIX, LINEAGE_TABLE, MESSAGES_VERSION};
 use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::sink::dependents::behind_view;
+use crate::connect::postgres::sink::table::TableName;
+use crate::connect::postgres::sink::target::is_race;
 use crate::connect::postgres::sink::writer::Writer;
 use crate::connect::runtime::error::ConnectorError;
 
@@ -18,18 +22,36 @@ const SLOTS: &str = "\
     UNION ALL SELECT '', false WHERE (SELECT count(*) FROM pg_publication) > (SELECT count(*) FROM pg_replication_slots \
         WHERE plugin = 'pgoutput' AND database = current_database()) AND current_setting('server_version_num')::int >= 160000";
 
-/// The writer of the messages.
-#[derive(Default)]
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+const UNDEFINED_TABLE: &str = "42P01";
+
+/// The writer of the messages, or of the rows that replace them.
 pub(super) struct LineageWriter {
+    /// The name of `headwater_tables`, whose schema gets the table.
+    registry: TableName,
+    origin: String,
     /// The last transaction that has looked for a source.
     transaction: Option<u64>,
     may_have_source: bool,
     /// The slots whose last known reader was another product. Debezium would publish each message, in a topic of its own.
     foreign_slots: HashSet<String>,
+    is_message_refused: bool,
     has_warned: bool,
 }
 
 impl LineageWriter {
+    pub(super) fn new(registry: TableName, origin: Option<String>) -> Self {
+        Self {
+            registry,
+            origin: origin.unwrap_or_default(),
+            transaction: None,
+            may_have_source: false,
+            foreign_slots: HashSet::new(),
+            is_message_refused: false,
+            has_warned: false,
+        }
+    }
+
     pub(super) fn write(&mut self, writer: &mut Writer, target: &str, lineage: &str) -> Result<(), ConnectorError> {
         if self.transaction.replace(writer.transaction()) != Some(writer.transaction()) {
             self.look_for_source(writer.drain()?)?;
@@ -37,23 +59,52 @@ impl LineageWriter {
         if !self.may_have_source {
             return Ok(());
         }
-        if writer.drain()?.server_version() < MESSAGES_VERSION {
-            self.warn(writer, &format!("that needs PostgreSQL {MESSAGES_VERSION}"));
-            return Ok(());
-        }
         let table = literal(&behind_view(writer.drain()?, target)?);
-        let result = writer.attempt(&format!(
-            "SELECT pg_logical_emit_message(true, '{LINEAGE_PREFIX}', coalesce(pg_partition_root(id), id)::oid || ' ' || {}) \
-             FROM to_regclass({table}) id",
-            literal(lineage)
-        ))?;
-        match result {
+        let oid = format!("(SELECT coalesce(pg_partition_root(id), id)::oid FROM to_regclass({table}) id)");
+        match self.mark(writer, &oid, &literal(lineage))? {
             Ok(()) => {}
             Err(error) if error.is_transient() => return Err(error.into()),
-            // A role that may not write messages still copies.
+            // A role that may write neither messages nor the table still copies.
             Err(error) => self.warn(writer, &error.to_string()),
         }
         Ok(())
+    }
+
+    /// Writes a message or a row. `oid` and `lineage` are SQL expressions.
+    fn mark(
+        &mut self,
+        writer: &mut Writer,
+        oid: &str,
+        lineage: &str,
+    ) -> Result<Result<(), PostgresError>, ConnectorError> {
+        if writer.drain()?.server_version() >= MESSAGES_VERSION && !self.is_message_refused {
+            match writer.attempt(&format!(
+                "SELECT pg_logical_emit_message(true, '{LINEAGE_PREFIX}', {oid} || ' ' || {lineage})"
+            ))? {
+                Err(error) if error.code() == INSUFFICIENT_PRIVILEGE => self.is_message_refused = true,
+                result => return Ok(result),
+            }
+        }
+        let table = TableName { table: LINEAGE_TABLE.into(), ..self.registry.clone() };
+        let upsert = format!(
+            "INSERT INTO {table} SELECT id, {}, txid_current(), {lineage} FROM {oid} AS found (id) WHERE id IS NOT NULL \
+             ON CONFLICT (target) DO UPDATE SET origin = excluded.origin, last_xid = excluded.last_xid, lineage = excluded.lineage",
+            literal(&self.origin)
+        );
+        match writer.attempt(&upsert)? {
+            Err(error) if error.code() == UNDEFINED_TABLE => {}
+            result => return Ok(result),
+        }
+        // A publication of all tables would take in the new one, and stop the subscribers that lack it.
+        let sql = "SELECT FROM pg_publication_tables WHERE schemaname = $1 AND tablename = $2 LIMIT 1";
+        let is_published = !writer.drain()?.query_with(sql, &[&self.registry.schema, &self.registry.table])?.is_empty();
+        let kind = if is_published { "UNLOGGED TABLE" } else { "TABLE" };
+        match writer
+            .attempt(&format!("CREATE {kind} {table} ({LINEAGE_COLUMNS}); GRANT SELECT ON {table} TO PUBLIC"))?
+        {
+            Err(error) if !is_race(&error) => Ok(Err(error)),
+            _ => writer.attempt(&upsert),
+        }
     }
 
     fn look_for_source(&mut self, connection: &mut Connection) -> Result<(), ConnectorError> {
@@ -72,8 +123,8 @@ impl LineageWriter {
     fn warn(&mut self, writer: &Writer, cause: &str) {
         if !std::mem::replace(&mut self.has_warned, true) {
             writer.context.control.warn([format!(
-                "changes of the target are captured again, and the sink cannot mark its own: {cause}; make sure that no other broker \
-                 copies them back to their source, because they would repeat for ever"
+                "changes of the target are captured again, and the sink cannot mark its own: {cause}; let its user create or write the \
+                 table {LINEAGE_TABLE}, or changes that another broker copies back to their source can repeat for ever"
             )]);
         }
     }

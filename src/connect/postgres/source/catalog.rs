@@ -6,6 +6,7 @@ use std::collections::{HashMap, HashSet};
 
 use crate::common::sorted::{CompactSort, SortedMap};
 use crate::connect::postgres::connection::{Connection, Row};
+use crate::connect::postgres::identity::LINEAGE_TABLE;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::{self, Attribute};
 use crate::connect::postgres::source::exclusion::{self, Excluded, Relative, Resolution};
@@ -19,8 +20,8 @@ use crate::connect::sql::naming::STAGING_PREFIX;
 use crate::connect::sql::table_state::ExclusionNotes;
 
 /// The tables in which a sink keeps its state. `schema.*` leaves them out, so that a copy can be the next source.
-pub(in crate::connect::postgres) const SINK_TABLES: [&str; 3] =
-    ["headwater_offsets", "headwater_tables", "headwater_definitions"];
+pub(in crate::connect::postgres) const SINK_TABLES: [&str; 4] =
+    ["headwater_offsets", "headwater_tables", "headwater_definitions", LINEAGE_TABLE];
 /// The built-in types whose text form, as a literal, compares with the column as the index does.
 const ORDERED_TYPES: [u32; 20] =
     [16, 17, 19, 20, 21, 23, 25, 26, 700, 701, 829, 869, 1042, 1043, 1082, 1083, 1114, 1184, 1700, 2950];

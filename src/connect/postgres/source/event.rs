@@ -103,8 +103,8 @@ pub(super) struct Encoder {
     topic_prefix: Option<String>,
     /// The fields of `source` up to the name of `ts_ms`.
     source: Vec<u8>,
-    /// The fields of the header that all tables share.
-    header: String,
+    /// The identity of the database.
+    pub(super) database: String,
     takes_snapshots: bool,
 
     /// The database's encoding, unless it is UTF-8. Rows are then converted before they are encoded, and checked after.
@@ -153,7 +153,7 @@ impl Encoder {
             types: Types::default(),
             topic_prefix: options.topic_per_table.then(|| out.topic().into()),
             source: format!(r#","source":{{"connector":"postgresql","name":{pipeline},"ts_ms":"#).into(),
-            header: format!(r#","origin":"postgresql:{system}:{}""#, database.parse::<u32>(0)?),
+            database: format!("postgresql:{system}:{}", database.parse::<u32>(0)?),
             takes_snapshots: options.snapshot == Snapshot::Initial,
             charset: Charset::of(sql)?,
             timestamp: Timestamp::default(),
@@ -182,8 +182,12 @@ impl Encoder {
         }
         let key_names: Vec<_> = key.iter().map(|&index| json(columns[index].name)).collect();
         let parents = name_list(parents.iter().map(|(_, name)| name));
-        let mut header =
-            format!(r#"{{"key":[{}],"columns":[{}]{}"#, key_names.join(","), described.join(","), self.header);
+        let mut header = format!(
+            r#"{{"key":[{}],"columns":[{}],"origin":"{}""#,
+            key_names.join(","),
+            described.join(","),
+            self.database
+        );
         let former = renames.table.map(|(name, lsn)| [name.schema, name.table, lsn.to_string()]);
         let optional = [
             (self.takes_snapshots && renames.columns.is_empty(), r#","snapshot":true"#.into()),

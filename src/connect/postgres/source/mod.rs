@@ -24,6 +24,7 @@ mod visibility;
 mod screen;
 mod watch;
 mod relation;
+mod lineage;
 mod stream;
 mod copy;
 mod snapshot;

@@ -10,6 +10,7 @@ use crate::connect::postgres::source::captured::Captured;
 use crate::connect::postgres::source::checkpoint::{Anchor, Phase, Progress, SlotClaim};
 use crate::connect::postgres::source::event::{Encoder, Origin};
 use crate::connect::postgres::source::history::{History, check_system};
+use crate::connect::postgres::source::lineage::{LINEAGE_BYTES_MAX, NotedLineages};
 use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, Message, decode, encode_status};
 use crate::connect::postgres::source::relation::Relation;
 use crate::connect::postgres::source::row::unexpected;
@@ -27,8 +28,6 @@ use crate::platform::time::Deadline;
 const POLL_MESSAGES_MAX: usize = 16_384;
 /// The number of messages after which a poll ends at the next commit, where it can return a checkpoint.
 const POLL_MESSAGES: usize = 2048;
-/// The longest lineage that is read. Any user of the database can write a message.
-const LINEAGE_BYTES_MAX: usize = 1024;
 /// The limit of a stream that does not pause.
 pub(super) const NO_LIMIT: Lsn = Lsn(u64::MAX);
 
@@ -69,6 +68,7 @@ struct Changes {
     described: Option<u32>,
     /// The buffers for the old and the new row, if the database is not in UTF-8.
     converted: [Vec<u8>; 2],
+    noted: NotedLineages,
 }
 
 struct Transaction {
@@ -93,6 +93,23 @@ impl Transaction {
         {
             self.lineages.insert(oid, lineage.into());
         }
+    }
+
+    /// Gives the event in `encoder` the lineage of this transaction's changes to a table.
+    #[inline]
+    fn add_lineage(
+        &self,
+        oid: u32,
+        noted: &mut NotedLineages,
+        watch: &mut Watch,
+        encoder: &mut Encoder,
+    ) -> Result<(), ConnectorError> {
+        let lineage = match self.lineages.get(&oid) {
+            Some(lineage) => Some(&**lineage),
+            None => noted.of(oid, self.origin.xid.unwrap_or_default(), &encoder.database, watch)?,
+        };
+        encoder.lineage.extend(lineage);
+        Ok(())
     }
 
     /// Returns the position of the next change. A change's own LSN is no position: it goes backwards between
@@ -247,7 +264,7 @@ impl Stream {
                             (transaction.next_position(), relation(&mut self.changes.relations, oid)?);
                         if let Some(prepared) = relation.prepare((oid, transaction.id), None, watch, encoder)? {
                             encoder.truncate(&prepared.layout, Origin { lsn, ..transaction.origin });
-                            encoder.lineage.extend(transaction.lineages.get(&oid).map(String::as_str));
+                            transaction.add_lineage(oid, &mut self.changes.noted, watch, encoder)?;
                             watch.note_refusal(oid, encoder.emit(out, &prepared.layout, position, (true, None))?);
                         }
                     }
@@ -361,7 +378,7 @@ impl Changes {
             watch.invalidate(oid, "a row with a large value got another key during its snapshot");
         }
         encoder.change(&prepared.layout, change, Origin { lsn, ..transaction.origin })?;
-        encoder.lineage.extend(transaction.lineages.get(&oid).map(String::as_str));
+        transaction.add_lineage(oid, &mut self.noted, watch, encoder)?;
         watch.note_refusal(oid, encoder.emit(out, &prepared.layout, position, (true, None))?);
         Ok(())
     }

@@ -3,9 +3,17 @@
 //! The server streams a transaction as soon as its commit is in the WAL. Queries see it a moment later, or only after a
 //! synchronous standby has confirmed it.
 
+use std::time::Duration;
+
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::source::row::{Fields, single, unexpected};
+use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
+use crate::platform::time::Deadline;
+
+/// How long, and at what interval, a read waits until queries see a transaction that the stream has delivered.
+const WAIT: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(10);
 
 /// The result of `pg_current_snapshot`, with transaction IDs of 32 bits as in the stream.
 #[derive(Default)]
@@ -17,8 +25,22 @@ pub(super) struct Visibility {
 
 impl Visibility {
     pub(super) fn read(sql: &mut Connection) -> Result<Self, ConnectorError> {
-        let row = single(sql.query("SELECT pg_current_snapshot()")?);
-        Self::parse(row.text(0)).ok_or_else(|| unexpected("a malformed snapshot"))
+        Self::from_text(single(sql.query("SELECT pg_current_snapshot()")?).text(0))
+    }
+
+    pub(super) fn from_text(text: &str) -> Result<Self, ConnectorError> {
+        Self::parse(text).ok_or_else(|| unexpected("a malformed snapshot"))
+    }
+
+    /// Blocks until queries see the transaction `xid`, but only for a few seconds. Returns the last result.
+    pub(super) fn wait_for(sql: &mut Connection, context: &Context, xid: u32) -> Result<Self, ConnectorError> {
+        let deadline = Deadline::after(WAIT);
+        loop {
+            let visibility = Self::read(sql)?;
+            if visibility.sees(xid) || deadline.left().is_none() || !context.wait(PAUSE) {
+                return Ok(visibility);
+            }
+        }
     }
 
     fn parse(text: &str) -> Option<Self> {

@@ -35,9 +35,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const LOCK_TIMEOUT: &str = "1500ms";
 /// The pause before a refused change of the publication is tried again.
 const PUBLISH_PAUSE: Duration = Duration::from_secs(3);
-/// How long, and at what interval, a read waits until queries see a transaction that the stream has delivered.
-const VISIBILITY_WAIT: Duration = Duration::from_secs(5);
-const VISIBILITY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The captured tables, and the connection for catalog queries.
 pub(super) struct Watch {
@@ -266,11 +263,7 @@ impl Watch {
         let xid = commit.transaction.map(|(xid, _)| xid).filter(|xid| self.awaited != Some(*xid));
         if let Some(xid) = xid.filter(|xid| !self.visibility.sees(*xid)) {
             self.awaited = Some(xid);
-            let deadline = Deadline::after(VISIBILITY_WAIT);
-            while !Visibility::read(&mut self.sql)?.sees(xid)
-                && deadline.left().is_some()
-                && self.context.wait(VISIBILITY_PAUSE)
-            {}
+            Visibility::wait_for(&mut self.sql, &self.context, xid)?;
         } else if self.lsn > commit.lsn {
             return Ok(());
         }
