@@ -31,7 +31,7 @@ mod redrive;
 pub(crate) mod suspects;
 mod active;
 pub(crate) mod shared;
-mod ownership;
+pub(crate) mod ownership;
 pub(crate) mod idle_taker;
 pub(crate) mod remote;
 pub(crate) mod delivery;
@@ -610,7 +610,7 @@ impl Queue {
     /// [`Error::Closed`]. On a node, [`Error::Timeout`] if no quorum confirms that the queue is empty.
     pub fn try_metrics(&self) -> Result<QueueMetrics> {
         match &self.backend {
-            Backend::Local(shared) => shared.confirmed_metrics(),
+            Backend::Local(shared) => shared.confirmed_metrics(ownership::IfLeaderless::Wait),
             Backend::Remote(remote) => remote.try_metrics(),
             Backend::Routed(route) => route.call(true, Self::try_metrics),
         }

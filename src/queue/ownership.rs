@@ -1,18 +1,32 @@
 //! What the node that has a queue open does because the queue can move: it checks that it is still the owner, hands its running
 //! jobs back, and accepts the acks of the previous owner's deliveries.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::partition::replication::Capability;
+use crate::broker::state_store::writer_fence::leader_end;
 use crate::broker::topic::knowledge::Freshness;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::sync::Ordering;
 use crate::platform::time::Deadline;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{LAST_WRITES_WAIT, OpenQueue};
 use crate::queue::partition::commit::CommitPolicy;
+use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::Shared;
+
+/// What confirming an empty queue does if the leader of a partition on other nodes does not respond.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum IfLeaderless {
+    /// Waits for a leader, up to the request timeout.
+    Wait,
+    /// Returns [`Error::Timeout`] after one attempt.
+    Fail,
+}
 
 impl OpenQueue {
     /// Ends this node's hold on the queue, although handles may remain. The running deliveries do not count, unless the queue
@@ -55,25 +69,41 @@ impl Shared {
     }
 
     /// Returns the metrics. Before a node reports an empty queue, it blocks to ask for the jobs that others have just sent.
-    pub(crate) fn confirmed_metrics(&self) -> Result<QueueMetrics> {
+    pub(crate) fn confirmed_metrics(&self, if_leaderless: IfLeaderless) -> Result<QueueMetrics> {
         // `take` reports a partition that cannot be opened.
         let _ = self.follow_topics();
-        let mut confirmed = Ok(());
-        let metrics = self.queue.gauge().read_with(&mut || confirmed = self.learn_log_ends());
-        confirmed.map(|()| metrics.expect("this handle keeps the queue open"))
+        loop {
+            let (lines, mut confirmed) = (self.lines(), Ok(()));
+            let metrics = self.queue.gauge().read_with(&mut || confirmed = self.learn_log_ends(&lines, if_leaderless));
+            let metrics = confirmed.map(|()| metrics.expect("this handle keeps the queue open"))?;
+            // The node may have just learned of a new partition.
+            let _ = self.follow_topics();
+            if metrics.unfinished() > 0 || Arc::ptr_eq(&lines, &self.lines()) {
+                return Ok(metrics);
+            }
+        }
     }
 
-    /// Blocks until a node knows the end offsets of the partitions, also of those that it does not store.
-    fn learn_log_ends(&self) -> Result<()> {
-        let knowledge = &self.queue.context.knowledge;
+    /// Blocks until a node knows the topics, and the end offsets of `lines`, also of those that it does not store.
+    fn learn_log_ends(&self, lines: &[Arc<QueuePartition>], if_leaderless: IfLeaderless) -> Result<()> {
+        let context = &self.queue.context;
+        let knowledge = &context.knowledge;
         if !knowledge.is_of_node() {
             return Ok(());
         }
-        let lines = self.lines();
-        self.queue.catch_up(&lines)?;
-        knowledge.check_connected()?;
-        for proxy in lines.iter().filter_map(|line| line.partition().log().remote()) {
-            proxy.offset_of(Start::Latest)?;
+        let shards = || lines.iter().map(|line| line.partition().shard());
+        knowledge.catch_up_if_connected(shards().chain([ShardKey::METADATA]))?;
+        if knowledge.freshness(shards()).is_cut_off() {
+            return Err(knowledge.timeout_error());
+        }
+        let leaders_answer = context.role().supports(Capability::LeaderAdmissions) == Some(true);
+        for partition in lines.iter().map(|line| line.partition()) {
+            let Some(proxy) = partition.log().remote() else { continue };
+            match leaders_answer.then(|| leader_end(partition)) {
+                Some(Some(end)) if end <= partition.log().end() => {}
+                Some(None) if if_leaderless == IfLeaderless::Fail => return Err(knowledge.timeout_error()),
+                _ => drop(proxy.offset_of(Start::Latest)?),
+            }
         }
         Ok(())
     }

@@ -23,6 +23,7 @@ use crate::queue::control::Redrive;
 use crate::queue::delivery::Delivery;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
+use crate::queue::ownership::IfLeaderless;
 use crate::queue::partition::take::Budget;
 use crate::queue::remote::call::Settlement;
 use crate::queue::shared::{Shared, Taker};
@@ -213,7 +214,12 @@ impl WorkerSession {
     }
 
     fn metrics(&self) -> Result<WorkerAnswer> {
-        let metrics @ QueueMetrics { failed, cancelled, is_paused, .. } = self.shared.confirmed_metrics()?;
+        // The session's takes share this lane, so the client waits for a leader and asks again.
+        let metrics @ QueueMetrics { failed, cancelled, is_paused, .. } =
+            match self.shared.confirmed_metrics(IfLeaderless::Fail) {
+                Err(Error::Timeout { .. }) => return Ok(WorkerAnswer::Postponed),
+                result => result?,
+            };
         let values = Box::new(MetricValues::new(&metrics));
         // The answer may pass through another node.
         match self.knows_steering && self.shared.queue.context.role().supports(Capability::SteeredJobs) == Some(true) {
