@@ -25,6 +25,7 @@ mod operation;
 mod failover;
 mod slow_link;
 mod scale;
+mod split_retry;
 mod remote;
 #[path = "../../../src/cluster/rpc/turmoil.rs"]
 mod turmoil;
