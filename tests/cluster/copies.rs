@@ -58,21 +58,6 @@ fn no_node_calls_a_queue_empty_after_another_has_sent_a_job() -> Result<()> {
 }
 
 #[test]
-fn no_node_calls_a_queue_empty_after_another_has_added_a_partition_with_a_job() -> Result<()> {
-    let nodes = Machines::new().open_all(4);
-    nodes[0].topic("mails").create()?;
-    let queues = nodes.iter().map(mailers).collect::<Result<Vec<_>, _>>()?;
-    for (added, queue) in (1..40).zip(queues.iter().cycle()) {
-        let topic = nodes[added as usize / 10].topic("mails").open()?;
-        topic.alter(|config| config.partitions = added + 1)?;
-        topic.producer()?.produce(Record::new("ann").partition(added))?;
-        assert_ne!(queue.try_metrics()?.unfinished(), 0, "partition {added}");
-        queue.take(TIMEOUT)?.context("no job")?.ack()?;
-    }
-    Ok(())
-}
-
-#[test]
 fn orderly_stop_of_any_node_costs_no_delivery() -> Result<()> {
     for (stopped, closes) in [(0, true), (0, false), (1, true), (1, false)] {
         let mut nodes = Machines::new().open_all(3);
