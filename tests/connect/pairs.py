@@ -26,7 +26,8 @@ COPIES = {"Once": range(1, 2), "At least once": range(1, 100)}
 
 def stated_results():
     section = MANUAL.read_text().split("## What each pair guarantees")[1].split("\n## ")[0]
-    rows = [line.split(" | ")[1:4] for line in section.splitlines() if line.startswith("| ")][1:]
+    table = next(block for block in section.split("\n\n") if block.startswith("| "))
+    rows = [line.split(" | ")[1:4] for line in table.splitlines() if line.startswith("| ")][1:]
     return {
         (source, sink): cell
         for sinks, cells in zip(ROWS, rows, strict=True)
