@@ -102,7 +102,8 @@
 //! the first change that returns. A change that a sink has written has the header `hw-lineage` when it is captured again, with a hash of
 //! each of its last 32 tables. The PostgreSQL sink marks its changes with `pg_logical_emit_message`. Before version 14, or if its user may not
 //! call that, it creates the table `headwater_lineage`, which everybody may read. Sources of such a database make a query for each batch of
-//! transactions. If the sink cannot write that table or a source cannot read it, it raises an alert.
+//! transactions, and wait for a commit that waits for a synchronous standby. If the sink may not write that table or a source may not
+//! read it, it raises an alert.
 //! A clone of a database counts as that database. To copy into one, rename the table to its own schema and name.
 //!
 //! Dropping a sink releases its tables, because an application may have switched to them. A PostgreSQL sink with

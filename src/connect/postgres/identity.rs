@@ -1,5 +1,7 @@
 //! The identity of a database, as change events have it in `origin`.
 
+use std::time::Duration;
+
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 
@@ -9,7 +11,10 @@ pub(super) const LINEAGE_PREFIX: &str = "headwater.lineage";
 /// The table in which a sink that cannot write that message notes the lineage instead, and its columns. A row covers the changes of
 /// the table `target` up to the transaction `last_xid`, which has 64 bits. It holds only in the database `origin`, unless that is empty.
 pub(super) const LINEAGE_TABLE: &str = "headwater_lineage";
-pub(super) const LINEAGE_COLUMNS: &str = "target oid PRIMARY KEY, origin text, last_xid bigint, lineage text";
+pub(super) const LINEAGE_COLUMNS: &str =
+    "target oid, origin text, last_xid bigint, lineage text, PRIMARY KEY (target, lineage)";
+/// How long a source relies on having found no such table. A sink waits as long between finding the table and writing to it.
+pub(super) const LINEAGE_LEASE: Duration = Duration::from_secs(1);
 /// The first version whose `pgoutput` can send messages.
 pub(super) const MESSAGES_VERSION: u32 = 14;
 

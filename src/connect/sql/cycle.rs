@@ -6,6 +6,7 @@
 //! A cycle through several brokers shows in a change's *lineage*: the hashes of the tables that it has been copied from. A sink passes
 //! that to the sources that capture its target, through the database, and they put it in a header.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
@@ -77,6 +78,36 @@ fn parse_lineage(header: &[u8]) -> impl Iterator<Item = u64> {
     str::from_utf8(header).unwrap_or_default().split(',').filter_map(|hash| u64::from_str_radix(hash, 16).ok())
 }
 
+fn format_lineage(hashes: impl Iterator<Item = u64>) -> String {
+    Vec::from_iter(hashes.take(LINEAGE_MAX).map(|hash| format!("{hash:016x}"))).join(",")
+}
+
+/// The lineages of one table's changes, in a database where sinks note only the ID of the last change with each lineage.
+///
+/// A change gets the tables of all lineages whose last change is not older, even if someone else has made it. That stops a cycle only
+/// a little sooner. Changes after the sinks' last one have no lineage, so they may go back to a sink's source after a switch.
+pub(crate) struct LineageRanges(Vec<(i64, String)>);
+
+impl LineageRanges {
+    /// Merges `notes`, each of which is the last ID and a lineage.
+    pub(crate) fn new(mut notes: Vec<(i64, String)>) -> Self {
+        notes.sort_unstable_by_key(|(last_id, _)| Reverse(*last_id));
+        let mut newer = "";
+        for (_, lineage) in &mut notes {
+            let mut seen = HashSet::new();
+            let hashes = parse_lineage(lineage.as_bytes()).chain(parse_lineage(newer.as_bytes()));
+            *lineage = format_lineage(hashes.filter(|hash| seen.insert(*hash)));
+            newer = lineage;
+        }
+        Self(notes)
+    }
+
+    pub(crate) fn of(&self, id: i64) -> Option<&str> {
+        let covering = self.0.partition_point(|(last_id, _)| *last_id >= id);
+        self.0[..covering].last().map(|(_, lineage)| &**lineage)
+    }
+}
+
 /// Returns the reason for setting `target` aside. `path` says how its changes return.
 fn refusal(target: &str, path: &str) -> String {
     format!(
@@ -95,7 +126,7 @@ pub(super) fn pass_lineage<S: Store>(
     let Entry { target, state, .. } = &route.entry;
     let Some(origin) = state.origin.clone() else { return Ok(()) };
     let hashes = [hash_of((origin, state.source_table.clone()))].into_iter().chain(parse_lineage(header));
-    store.pass_lineage(target, Vec::from_iter(hashes.take(LINEAGE_MAX).map(|hash| format!("{hash:016x}"))).join(","))
+    store.pass_lineage(target, format_lineage(hashes))
 }
 
 impl Registry {

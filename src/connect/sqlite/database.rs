@@ -7,7 +7,7 @@
 )]
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -91,7 +91,7 @@ pub(super) struct Database {
     wal: Option<(u64, u64)>,
     /// What a sink's open transaction has yet to store about each table that it has written.
     pub(super) tallies: HashMap<String, Tally>,
-    pub(super) lineages: HashMap<String, String>,
+    pub(super) lineages: HashSet<(String, String)>,
 }
 
 impl Database {
@@ -129,7 +129,7 @@ impl Database {
         if connection.is_readonly("main")? {
             return Err(Failure::Setup("the database is read-only; make the file and its directory writable".into()));
         }
-        Ok(Self { connection, path, file, wal: None, tallies: HashMap::new(), lineages: HashMap::new() })
+        Ok(Self { connection, path, file, wal: None, tallies: HashMap::new(), lineages: HashSet::new() })
     }
 
     /// Fails if the path no longer names the open file. SQLite would go on using a file that nobody else can see.

@@ -1,14 +1,14 @@
 //! Passes the [lineage](crate::connect::sql::cycle) of copied changes from a sink to the sources that capture its tables.
 //!
-//! The sink notes the ID of each source's last change when it commits. Earlier changes of the table get that lineage too, even if
-//! someone else has made them. That stops a cycle only a little sooner.
+//! When the sink commits, it notes the ID of each source's last change with each lineage that it has written.
 
 use std::collections::HashMap;
 
+use crate::connect::sql::cycle::LineageRanges;
 use crate::connect::sqlite::database::Database;
 
-/// The lineage of each table's changes up to an ID, by the table's name in lower case.
-pub(super) struct Lineages(HashMap<String, (i64, String)>);
+/// The lineages of each table's changes, by the table's name in lower case.
+pub(super) struct Lineages(HashMap<String, LineageRanges>);
 
 impl Lineages {
     /// Notes the lineages of the tables that the open transaction has written.
@@ -19,7 +19,7 @@ impl Lineages {
         }
         database.run(
             r#"CREATE TABLE IF NOT EXISTS "headwater:lineage" (
-                identity INTEGER, target TEXT, last_id INTEGER, lineage TEXT, PRIMARY KEY (identity, target))"#,
+                identity INTEGER, target TEXT, last_id INTEGER, lineage TEXT, PRIMARY KEY (identity, target, lineage))"#,
         )?;
         let mut insert = database.connection.prepare_cached(
             r#"INSERT OR REPLACE INTO "headwater:lineage"
@@ -36,15 +36,16 @@ impl Lineages {
         let mut query = database.connection.prepare_cached(
             r#"SELECT target, last_id, lineage FROM "headwater:lineage" JOIN headwater_sources USING (identity) WHERE outbox = ?"#,
         )?;
-        query
-            .query_map([outbox], |row| Ok((row.get(0)?, (row.get(1)?, row.get(2)?))))?
-            .collect::<Result<_, _>>()
-            .map(Self)
+        let mut notes = HashMap::<String, Vec<_>>::new();
+        let mut rows = query.query([outbox])?;
+        while let Some(row) = rows.next()? {
+            notes.entry(row.get(0)?).or_default().push((row.get(1)?, row.get(2)?));
+        }
+        Ok(Self(notes.into_iter().map(|(table, notes)| (table, LineageRanges::new(notes))).collect()))
     }
 
     /// Returns the lineage of a table's change.
     pub(super) fn of(&self, table: &str, id: i64) -> Option<&str> {
-        let (last_id, lineage) = self.0.get(&table.to_ascii_lowercase())?;
-        (id <= *last_id).then_some(lineage)
+        self.0.get(&table.to_ascii_lowercase())?.of(id)
     }
 }

@@ -313,10 +313,7 @@ impl Store for Database {
     }
 
     fn pass_lineage(&mut self, target: &str, lineage: String) -> Result<(), ConnectorError> {
-        let known = self.lineages.entry(target.into()).or_default();
-        if lineage.len() >= known.len() {
-            *known = lineage;
-        }
+        self.lineages.insert((target.into(), lineage));
         Ok(())
     }
 

@@ -5,9 +5,10 @@ use headwater::connect::postgres::{PostgresSink, PostgresSource};
 use headwater::connect::sqlite::{SqliteSink, SqliteSource};
 use headwater::{Broker, Start};
 
-use super::rig::{Rig, Table, assert_contains, finish};
+use super::lineage::REFUSE_MESSAGES;
+use super::rig::{Rig, assert_contains, finish};
 use crate::postgres_server::Server;
-use crate::support::{LONG, alerts_until, until, until_error};
+use crate::support::{LONG, until, until_error};
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
@@ -72,9 +73,6 @@ fn change_that_returns_through_other_brokers_is_not_applied() {
     }
 }
 
-/// Takes from all but superusers the right to write logical messages, so that a sink acts as on PostgreSQL 13.
-const REFUSE_MESSAGES: &str = "UPDATE pg_proc SET proacl = ARRAY[makeaclitem(proowner, proowner, 'EXECUTE', false)] WHERE proname = 'pg_logical_emit_message'";
-
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn cycle_of_sinks_without_messages_doubles_no_row() {
@@ -97,63 +95,4 @@ fn cycle_of_sinks_without_messages_doubles_no_row() {
     server.sql("a", "INSERT INTO t VALUES (1)");
     until_error(&back, "have come back");
     assert_eq!(["a", "b"].map(|database| server.sql(database, "TABLE t")), ["1", "1"]);
-}
-
-#[test]
-#[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn sink_without_messages_marks_no_later_change_and_adds_no_table_to_a_publication() {
-    let rig = Rig::postgres();
-    rig.sql(
-        "CREATE USER loader; GRANT CREATE ON SCHEMA public TO loader; CREATE PUBLICATION everything FOR ALL TABLES",
-    );
-    rig.sql("CREATE USER reader REPLICATION; GRANT CREATE ON DATABASE postgres TO reader");
-    rig.sql("CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO reader; GRANT ALL ON t TO loader");
-    rig.sql(REFUSE_MESSAGES);
-    let source = PostgresSource::new(rig.server().url_as("reader", "postgres").into()).tables(["t"]);
-    rig.broker.source("out", source).start().unwrap().wait_until_caught_up(LONG).unwrap();
-    let mut captured = rig.broker.topic("out").open().unwrap().consumer(Start::Earliest).build().unwrap();
-    let mut is_marked = |id: u32| loop {
-        let batch = captured.poll(LONG).unwrap().expect("the row is captured");
-        if let Some(event) =
-            batch.iter().find(|it| String::from_utf8_lossy(it.value()).contains(&format!(r#""id":{id}"#)))
-        {
-            break event.headers().any(|header| header.name == "hw-lineage");
-        }
-    };
-
-    rig.send(Table::captured("db.public.t", "*id integer").with("origin", "postgresql:1:1").announced([r#"{"id":1}"#]));
-    let sink = PostgresSink::new(rig.server().url_as("loader", "postgres"));
-    assert_eq!(finish(&rig.broker.sink("copy", Start::Earliest, sink).topics(["in"]).start().unwrap()), "");
-    assert!(is_marked(1));
-    rig.sql("INSERT INTO t VALUES (2)");
-    assert!(!is_marked(2));
-    assert_eq!(rig.sql("SELECT count(*) FROM pg_publication_tables WHERE tablename = 'headwater_lineage'"), "0");
-
-    // This is how the row looks in a dump that is restored on another server.
-    rig.sql(
-        "UPDATE headwater_lineage SET last_xid = last_xid + 1000, origin = 'postgresql:2:2'; INSERT INTO t VALUES (3)",
-    );
-    assert!(!is_marked(3));
-
-    let mut alerts = rig.broker.alerts().unwrap();
-    rig.sql("REVOKE SELECT ON headwater_lineage FROM PUBLIC; INSERT INTO t VALUES (4)");
-    alerts_until(&mut alerts, "cannot read public.headwater_lineage");
-    assert!(!is_marked(4));
-}
-
-#[test]
-#[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn sink_that_cannot_mark_its_changes_raises_an_alert() {
-    let rig = Rig::postgres();
-    rig.sql("SELECT pg_create_logical_replication_slot('shop', 'pgoutput')");
-    rig.sql("CREATE USER loader; GRANT CREATE ON SCHEMA public TO loader");
-    rig.sql(REFUSE_MESSAGES);
-    rig.sql("CREATE TABLE headwater_lineage (target oid PRIMARY KEY, origin text, last_xid bigint, lineage text)");
-    let table = Table::captured("db.public.t", "*id integer").with("origin", "postgresql:1:1");
-    rig.send(table.announced([r#"{"id":1}"#]));
-    let mut alerts = rig.broker.alerts().unwrap();
-    let sink = PostgresSink::new(rig.server().url_as("loader", "postgres"));
-    finish(&rig.broker.sink("copy", Start::Earliest, sink).topics(["in"]).start().unwrap());
-    alerts_until(&mut alerts, "cannot mark its own");
-    assert_eq!(rig.rows("t"), "1");
 }

@@ -30,4 +30,5 @@ mod ownership;
 mod migrations;
 mod additions;
 mod restores;
+mod lineage;
 mod cycles;

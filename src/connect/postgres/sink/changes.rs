@@ -106,17 +106,24 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    pub(super) fn new(writer: Writer, naming: Naming, registry: TableName, role: Role, origin: Option<String>) -> Self {
-        Self {
+    pub(super) fn new(
+        mut writer: Writer,
+        naming: Naming,
+        registry: TableName,
+        role: Role,
+        origin: Option<String>,
+    ) -> Result<Self, ConnectorError> {
+        let lineage = LineageWriter::open(writer.drain()?, &registry.schema, origin.clone())?;
+        Ok(Self {
             writer,
             naming,
-            lineage: LineageWriter::new(registry.clone(), origin.clone()),
+            lineage,
             registry,
             role,
             origin,
             truncated: Vec::new(),
             truncated_before_step: Vec::new(),
-        }
+        })
     }
 
     fn query<const N: usize>(&mut self, sql: &str, parameters: &[&str]) -> Result<Vec<[String; N]>, ConnectorError> {

@@ -5,13 +5,16 @@ use std::collections::HashSet;
 
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
-use crate::connect::postgres::identity::{LINEAGE_COLUMNS, LINEAGE_PREFIX, LINEAGE_TABLE, MESSAGES_VERSION};
+use crate::connect::postgres::identity::{
+    LINEAGE_COLUMNS, LINEAGE_LEASE, LINEAGE_PREFIX, LINEAGE_TABLE, MESSAGES_VERSION,
+};
 use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::sink::dependents::behind_view;
 use crate::connect::postgres::sink::table::TableName;
-use crate::connect::postgres::sink::target::is_race;
+use crate::connect::postgres::sink::target::{exists, is_race};
 use crate::connect::postgres::sink::writer::Writer;
 use crate::connect::runtime::error::ConnectorError;
+use crate::platform::time::Deadline;
 
 /// Lists the logical slots of this database, and whether another product reads each. That is NULL while it is unknown. A row without
 /// a name stands for a publication that has no slot here, because a standby may have it.
@@ -22,34 +25,78 @@ const SLOTS: &str = "\
     UNION ALL SELECT '', false WHERE (SELECT count(*) FROM pg_publication) > (SELECT count(*) FROM pg_replication_slots \
         WHERE plugin = 'pgoutput' AND database = current_database()) AND current_setting('server_version_num')::int >= 160000";
 
+/// Fails if the role may not write messages, and writes none.
+const PROBE: &str = "SELECT pg_logical_emit_message(true, '', '') LIMIT 0";
+
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 const UNDEFINED_TABLE: &str = "42P01";
 
+/// The way in which a connection passes lineages.
+#[derive(Clone, Copy)]
+enum Method {
+    Messages,
+    /// The table, which all sources know of by `known_at`.
+    Table {
+        known_at: Deadline,
+    },
+    /// The table, once someone else has created it.
+    MissingTable,
+}
+
+impl Method {
+    /// Chooses the method, and creates `table` if that needs it. Sources must see the table before the first commit that writes to it,
+    /// so call this outside a transaction.
+    fn prepare(connection: &mut Connection, table: &TableName) -> Result<Self, PostgresError> {
+        if connection.server_version() >= MESSAGES_VERSION {
+            match connection.query(PROBE) {
+                Ok(_) => return Ok(Self::Messages),
+                Err(error) if error.is_transient() => return Err(error),
+                Err(_) => {}
+            }
+        }
+        if !exists(connection, table)? {
+            match connection
+                .query(&format!("CREATE TABLE {table} ({LINEAGE_COLUMNS}); GRANT SELECT ON {table} TO PUBLIC"))
+            {
+                Err(error) if error.is_transient() => return Err(error),
+                Err(error) if !is_race(&error) => return Ok(Self::MissingTable),
+                _ => {}
+            }
+        }
+        Ok(Self::Table { known_at: Deadline::after(LINEAGE_LEASE) })
+    }
+}
+
 /// The writer of the messages, or of the rows that replace them.
 pub(super) struct LineageWriter {
-    /// The name of `headwater_tables`, whose schema gets the table.
-    registry: TableName,
+    method: Method,
+    table: TableName,
     origin: String,
     /// The last transaction that has looked for a source.
     transaction: Option<u64>,
     may_have_source: bool,
     /// The slots whose last known reader was another product. Debezium would publish each message, in a topic of its own.
     foreign_slots: HashSet<String>,
-    is_message_refused: bool,
     has_warned: bool,
 }
 
 impl LineageWriter {
-    pub(super) fn new(registry: TableName, origin: Option<String>) -> Self {
-        Self {
-            registry,
+    /// Prepares the database for a sink that has its own tables in `schema`. Call it outside a transaction.
+    pub(super) fn open(
+        connection: &mut Connection,
+        schema: &str,
+        origin: Option<String>,
+    ) -> Result<Self, PostgresError> {
+        let table = TableName { schema: schema.into(), table: LINEAGE_TABLE.into() };
+        Ok(Self {
+            method: Method::prepare(connection, &table)?,
+            table,
             origin: origin.unwrap_or_default(),
             transaction: None,
             may_have_source: false,
             foreign_slots: HashSet::new(),
-            is_message_refused: false,
             has_warned: false,
-        }
+        })
     }
 
     pub(super) fn write(&mut self, writer: &mut Writer, target: &str, lineage: &str) -> Result<(), ConnectorError> {
@@ -61,49 +108,47 @@ impl LineageWriter {
         }
         let table = literal(&behind_view(writer.drain()?, target)?);
         let oid = format!("(SELECT coalesce(pg_partition_root(id), id)::oid FROM to_regclass({table}) id)");
-        match self.mark(writer, &oid, &literal(lineage))? {
-            Ok(()) => {}
-            Err(error) if error.is_transient() => return Err(error.into()),
-            // A role that may write neither messages nor the table still copies.
-            Err(error) => self.warn(writer, &error.to_string()),
+        if let Method::Table { known_at } = self.method
+            && let Some(wait) = known_at.left()
+        {
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "a sink that is stopped still commits, so no event may end this wait"
+            )]
+            std::thread::sleep(wait);
         }
+        let Err(error) = writer.attempt(&self.statement(&oid, &literal(lineage)))? else { return Ok(()) };
+        let is_method_lost = match self.method {
+            Method::Messages => error.code() == INSUFFICIENT_PRIVILEGE && writer.attempt(PROBE)?.is_err(),
+            Method::Table { .. } => error.code() == UNDEFINED_TABLE && !exists(writer.drain()?, &self.table)?,
+            Method::MissingTable => false,
+        };
+        if is_method_lost {
+            return Err(ConnectorError::retry(format!(
+                "the sink can no longer mark its changes: {error}; it reconnects to set up {}",
+                self.table
+            )));
+        }
+        if error.is_transient() {
+            return Err(error.into());
+        }
+        // A role that may write neither messages nor the table still copies.
+        self.warn(writer, &error.to_string());
         Ok(())
     }
 
-    /// Writes a message or a row. `oid` and `lineage` are SQL expressions.
-    fn mark(
-        &mut self,
-        writer: &mut Writer,
-        oid: &str,
-        lineage: &str,
-    ) -> Result<Result<(), PostgresError>, ConnectorError> {
-        if writer.drain()?.server_version() >= MESSAGES_VERSION && !self.is_message_refused {
-            match writer.attempt(&format!(
-                "SELECT pg_logical_emit_message(true, '{LINEAGE_PREFIX}', {oid} || ' ' || {lineage})"
-            ))? {
-                Err(error) if error.code() == INSUFFICIENT_PRIVILEGE => self.is_message_refused = true,
-                result => return Ok(result),
+    /// Returns the statement that writes a message or a row. `oid` and `lineage` are SQL expressions.
+    fn statement(&self, oid: &str, lineage: &str) -> String {
+        match self.method {
+            Method::Messages => {
+                format!("SELECT pg_logical_emit_message(true, '{LINEAGE_PREFIX}', {oid} || ' ' || {lineage})")
             }
-        }
-        let table = TableName { table: LINEAGE_TABLE.into(), ..self.registry.clone() };
-        let upsert = format!(
-            "INSERT INTO {table} SELECT id, {}, txid_current(), {lineage} FROM {oid} AS found (id) WHERE id IS NOT NULL \
-             ON CONFLICT (target) DO UPDATE SET origin = excluded.origin, last_xid = excluded.last_xid, lineage = excluded.lineage",
-            literal(&self.origin)
-        );
-        match writer.attempt(&upsert)? {
-            Err(error) if error.code() == UNDEFINED_TABLE => {}
-            result => return Ok(result),
-        }
-        // A publication of all tables would take in the new one, and stop the subscribers that lack it.
-        let sql = "SELECT FROM pg_publication_tables WHERE schemaname = $1 AND tablename = $2 LIMIT 1";
-        let is_published = !writer.drain()?.query_with(sql, &[&self.registry.schema, &self.registry.table])?.is_empty();
-        let kind = if is_published { "UNLOGGED TABLE" } else { "TABLE" };
-        match writer
-            .attempt(&format!("CREATE {kind} {table} ({LINEAGE_COLUMNS}); GRANT SELECT ON {table} TO PUBLIC"))?
-        {
-            Err(error) if !is_race(&error) => Ok(Err(error)),
-            _ => writer.attempt(&upsert),
+            Method::Table { .. } | Method::MissingTable => format!(
+                "INSERT INTO {} SELECT id, {}, txid_current(), {lineage} FROM {oid} AS found (id) WHERE id IS NOT NULL \
+                 ON CONFLICT (target, lineage) DO UPDATE SET origin = excluded.origin, last_xid = excluded.last_xid",
+                self.table,
+                literal(&self.origin)
+            ),
         }
     }
 
@@ -124,7 +169,7 @@ impl LineageWriter {
         if !std::mem::replace(&mut self.has_warned, true) {
             writer.context.control.warn([format!(
                 "changes of the target are captured again, and the sink cannot mark its own: {cause}; let its user create or write the \
-                 table {LINEAGE_TABLE}, or changes that another broker copies back to their source can repeat for ever"
+                 table {LINEAGE_TABLE} and restart the pipeline, or changes that another broker copies back can repeat for ever"
             )]);
         }
     }

@@ -17,7 +17,7 @@ use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::{OFFSETS_COLUMNS, OFFSETS_TABLE, Offsets};
 use crate::connect::postgres::sink::staging::hide_existing;
 use crate::connect::postgres::sink::table::TableName;
-use crate::connect::postgres::sink::target::{Target, create_table, is_race};
+use crate::connect::postgres::sink::target::{Target, create_table, exists, is_race};
 use crate::connect::postgres::sink::writer::{LOCK_TIMEOUT, Writer};
 use crate::connect::postgres::switch::{DEFINITIONS_COLUMNS, DEFINITIONS_TABLE, Switch};
 use crate::connect::runtime::context::Context;
@@ -325,7 +325,7 @@ impl Sink for PostgresSink {
             };
             let role = Role { is_replica, is_chosen: self.is_replica.is_some() };
             let origin = origin_of(writer.drain()?)?;
-            let mut changes = Changes::new(writer, self.naming.clone(), other_table, role, origin);
+            let mut changes = Changes::new(writer, self.naming.clone(), other_table, role, origin)?;
             let router = Router::open(
                 &mut changes,
                 context,
@@ -487,10 +487,6 @@ impl Session {
         }
         Ok(self)
     }
-}
-
-fn exists(connection: &mut Connection, name: &TableName) -> Result<bool, PostgresError> {
-    Ok(!connection.query(&format!("SELECT WHERE {} IS NOT NULL", name.oid()))?.is_empty())
 }
 
 /// Creates one of the sink's own tables if it is missing.

@@ -27,6 +27,10 @@ impl From<PostgresError> for Problem {
     }
 }
 
+pub(super) fn exists(connection: &mut Connection, name: &TableName) -> Result<bool, PostgresError> {
+    Ok(!connection.query(&format!("SELECT WHERE {} IS NOT NULL", name.oid()))?.is_empty())
+}
+
 /// Returns the statements that create a table, and its schema if necessary.
 pub(super) fn create_table(
     connection: &mut Connection,

@@ -1,113 +1,131 @@
 //! Reads the [lineage](crate::connect::sql::cycle) of changes whose sink could not write it as a message.
 //!
-//! Such a sink notes its last transaction for each table. Earlier changes of the table get that lineage too, even if someone else has
-//! made them. That stops a cycle only a little sooner. Later changes have none, so they may go back to the sink's source after a switch.
+//! Such a sink notes its last transaction with each lineage in a table. While a database has one, the stream emits a transaction only
+//! once queries see it, and so see its notes.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::common::sorted::SortedMap;
 use crate::connect::postgres::connection::CopyRead;
 use crate::connect::postgres::error::PostgresError;
-use crate::connect::postgres::identity::{LINEAGE_TABLE, MESSAGES_VERSION};
+use crate::connect::postgres::identity::{LINEAGE_LEASE, LINEAGE_TABLE};
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::visibility::Visibility;
 use crate::connect::postgres::source::watch::Watch;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::cycle::LineageRanges;
 use crate::platform::time::Deadline;
 
-/// The longest lineage and the most tables that are read. Other users of the database can write lineages too.
+/// The longest lineage and the most rows that are read. Other users of the database can write lineages too.
 pub(super) const LINEAGE_BYTES_MAX: usize = 1024;
-const TABLES_MAX: usize = 65_536;
-/// The time after which a read is repeated, although no transaction has called for that.
-const READ_AGE_MAX: Duration = Duration::from_secs(10);
+const ROWS_MAX: usize = 65_536;
 /// The distance from the server's next transaction ID within which the stream's IDs of 32 bits can be compared.
 const XID_DISTANCE_MAX: u64 = 1 << 30;
+/// How long the stream may wait for a transaction before the status says so.
+const SLOW_COMMIT: Duration = Duration::from_secs(5);
 
-/// What the database says about its sinks.
-struct Survey {
-    visibility: Visibility,
-    next_xid: u64,
-    /// Whether some role cannot write messages.
-    lacks_messages: bool,
-    has_sink: bool,
-    /// The quoted names of the tables with lineages.
-    tables: Vec<String>,
-}
+/// The OID of a table, the last transaction that has changed it with a lineage, and that lineage.
+type Note = (u32, i64, String);
 
-impl Survey {
-    fn read(watch: &mut Watch) -> Result<Self, ConnectorError> {
-        // From version 17 on, the function has a fourth argument.
-        let row = single(watch.sql.query(&format!(
-            "SELECT now, pg_snapshot_xmax(now),
-                 has_function_privilege('public', coalesce(to_regprocedure('pg_logical_emit_message(bool, text, text)'),
-                     to_regprocedure('pg_logical_emit_message(bool, text, text, bool)')), 'EXECUTE'),
-                 EXISTS (SELECT FROM pg_class WHERE relname = 'headwater_tables'),
-                 (SELECT json_agg(oid::regclass) FROM pg_class WHERE relname = '{LINEAGE_TABLE}' AND relkind = 'r' AND relpersistence <> 't')
-             FROM pg_current_snapshot() now"
-        ))?);
-        Ok(Self {
-            visibility: Visibility::from_text(row.text(0))?,
-            next_xid: row.parse(1)?,
-            lacks_messages: watch.sql.server_version() < MESSAGES_VERSION || !row.flag(2),
-            has_sink: row.flag(3),
-            tables: row.list(4),
-        })
-    }
+/// The transactions for which the last read holds.
+#[derive(Default)]
+enum Coverage {
+    #[default]
+    Unread,
+    /// The database has no table of lineages, and no sink writes to a new one before this time.
+    Until(Deadline),
+    Visible(Visibility),
+    /// The next transaction is not visible yet. The status reports that from `report_at` on.
+    Awaiting {
+        xid: u32,
+        report_at: Deadline,
+    },
 }
 
 /// The rows of the sinks' tables, as of the last read.
 #[derive(Default)]
 pub(super) struct NotedLineages {
-    /// The last transaction and the lineage of each table.
-    rows: SortedMap<u32, (u64, String)>,
-    /// The transactions that the last read has seen. It is `None` if every sink writes messages.
-    visibility: Option<Visibility>,
-    expires: Option<Deadline>,
-    /// The last transaction that was asked about.
-    last_xid: Option<u32>,
+    tables: HashMap<u32, LineageRanges>,
+    coverage: Coverage,
+    /// The server's next transaction ID, with 64 bits.
+    next_xid: i64,
     has_warned: bool,
 }
 
 impl NotedLineages {
-    /// Returns the lineage of a change that the transaction `xid` has made to a table. `origin` is the database's identity.
+    /// Reads the notes of the transaction `xid`, unless the last read has done so. Returns `false` if queries do not see them yet.
+    /// `origin` is the database's identity.
+    pub(super) fn cover(&mut self, xid: u32, origin: &str, watch: &mut Watch) -> Result<bool, ConnectorError> {
+        match &self.coverage {
+            Coverage::Until(lease) if lease.left().is_some() => Ok(true),
+            Coverage::Visible(visibility) if visibility.sees(xid) => Ok(true),
+            _ => self.read(xid, origin, watch),
+        }
+    }
+
+    /// Returns the lineage of a change that the [covered](Self::cover) transaction `xid` has made to a table.
     #[inline]
-    pub(super) fn of(
-        &mut self,
-        oid: u32,
-        xid: u32,
-        origin: &str,
-        watch: &mut Watch,
-    ) -> Result<Option<&str>, ConnectorError> {
-        if self.last_xid.replace(xid) != Some(xid) && !self.covers(xid) {
-            self.read(xid, origin, watch)?;
-        }
-        let row = self.rows.get(&oid).filter(|(last, _)| xid.wrapping_sub(*last as u32).cast_signed() <= 0);
-        Ok(row.map(|(_, lineage)| &**lineage))
+    pub(super) fn of(&self, oid: u32, xid: u32) -> Option<&str> {
+        let distance = xid.wrapping_sub(self.next_xid as u32).cast_signed();
+        self.tables.get(&oid)?.of(self.next_xid.saturating_add(distance.into()))
     }
 
-    fn covers(&self, xid: u32) -> bool {
-        self.expires.and_then(Deadline::left).is_some() && self.visibility.as_ref().is_none_or(|seen| seen.sees(xid))
+    /// Returns a message if the stream has waited for a transaction for a while.
+    pub(super) fn problem(&self) -> Option<String> {
+        let Coverage::Awaiting { xid, report_at } = self.coverage else { return None };
+        report_at.left().is_none().then(|| {
+            format!(
+                "the source waits for the commit of the transaction {xid}, because {LINEAGE_TABLE} shows only then whether a sink \
+                 has written it; check that the server's synchronous standby responds"
+            )
+        })
     }
 
-    fn read(&mut self, xid: u32, origin: &str, watch: &mut Watch) -> Result<(), ConnectorError> {
-        let mut survey = Survey::read(watch)?;
-        if survey.lacks_messages && survey.has_sink && !survey.visibility.sees(xid) {
-            Visibility::wait_for(&mut watch.sql, &watch.context, xid)?;
-            survey = Survey::read(watch)?;
+    fn read(&mut self, xid: u32, origin: &str, watch: &mut Watch) -> Result<bool, ConnectorError> {
+        let lease = Deadline::after(LINEAGE_LEASE);
+        let row = single(watch.sql.query(&format!(
+            "SELECT now, pg_snapshot_xmax(now),
+                 (SELECT json_agg(oid::regclass) FROM pg_class WHERE relname = '{LINEAGE_TABLE}' AND relkind = 'r' AND relpersistence = 'p')
+             FROM pg_current_snapshot() now"
+        ))?);
+        let visibility = Visibility::from_text(row.text(0))?;
+        let names: Vec<String> = row.list(2);
+        if !names.is_empty() && !visibility.sees(xid) {
+            if !matches!(self.coverage, Coverage::Awaiting { .. }) {
+                self.coverage = Coverage::Awaiting { xid, report_at: Deadline::after(SLOW_COMMIT) };
+            }
+            return Ok(false);
         }
-        self.rows.clear();
-        for table in &survey.tables {
-            match self.read_table(table, origin, survey.next_xid, watch) {
-                Err(error @ PostgresError::Server { .. }) => self.warn(table, &error, watch),
+
+        self.next_xid = row.parse(1)?;
+        let mut notes = Vec::new();
+        for name in &names {
+            match self.read_table(name, origin, watch, &mut notes) {
+                Err(error) if error.is_transient() => {
+                    return Err(ConnectorError::retry(format!(
+                        "cannot read {name}, which tells a sink's changes from others: {error}"
+                    )));
+                }
+                Err(error @ PostgresError::Server { .. }) => self.warn(name, &error, watch),
                 result => result?,
             }
         }
-        self.visibility = survey.lacks_messages.then_some(survey.visibility);
-        self.expires = Some(Deadline::after(READ_AGE_MAX));
-        Ok(())
+        let mut tables = HashMap::<u32, Vec<_>>::new();
+        for (oid, last_xid, lineage) in notes {
+            tables.entry(oid).or_default().push((last_xid, lineage));
+        }
+        self.tables = tables.into_iter().map(|(oid, notes)| (oid, LineageRanges::new(notes))).collect();
+        self.coverage = if names.is_empty() { Coverage::Until(lease) } else { Coverage::Visible(visibility) };
+        Ok(true)
     }
 
-    fn read_table(&mut self, table: &str, own: &str, next_xid: u64, watch: &mut Watch) -> Result<(), PostgresError> {
+    fn read_table(
+        &self,
+        table: &str,
+        own: &str,
+        watch: &mut Watch,
+        notes: &mut Vec<Note>,
+    ) -> Result<(), PostgresError> {
         // Unlike a query, COPY runs no function of the table's owner. Both statements are one transaction, which ends the setting.
         watch.sql.start_copy(&format!(
             "SELECT set_config('lock_timeout', '1s', true); COPY {table} (target, origin, last_xid, lineage) TO STDOUT"
@@ -123,10 +141,10 @@ impl NotedLineages {
             // A dump that is restored elsewhere has the OIDs and the transactions of another database.
             if let Some((oid, origin, last_xid, lineage)) = parse_row(line)
                 && (origin.is_empty() || origin == own)
-                && last_xid.abs_diff(next_xid) < XID_DISTANCE_MAX
-                && self.rows.get(&oid).map_or(self.rows.len() < TABLES_MAX, |(known, _)| *known < last_xid)
+                && last_xid.abs_diff(self.next_xid) < XID_DISTANCE_MAX
+                && notes.len() < ROWS_MAX
             {
-                self.rows.insert(oid, (last_xid, lineage.into()));
+                notes.push((oid, last_xid, lineage.into()));
             }
         }
     }
@@ -141,7 +159,7 @@ impl NotedLineages {
     }
 }
 
-fn parse_row(line: &[u8]) -> Option<(u32, &str, u64, &str)> {
+fn parse_row(line: &[u8]) -> Option<(u32, &str, i64, &str)> {
     let mut fields = str::from_utf8(line).ok()?.trim_end().split('\t');
     let (oid, origin, last_xid) = (fields.next()?.parse().ok()?, fields.next()?, fields.next()?.parse().ok()?);
     Some((oid, origin, last_xid, fields.next().filter(|lineage| lineage.len() <= LINEAGE_BYTES_MAX)?))

@@ -275,7 +275,7 @@ impl Session {
         }
         context.set_retained_bytes(Slot::read_intact(sql, &self.progress.0)?.retained_bytes);
         context.control.set_problems("standby", slot::standby_problems(sql, &self.progress.0.slot)?);
-        let held_back = self.stream.as_ref().and_then(Stream::horizon_problem);
+        let held_back = self.stream.as_ref().and_then(Stream::wait_problem);
         context.control.set_problems("synchronous", synchronous::problem(sql)?.into_iter().chain(held_back));
         self.watch.poll()
     }

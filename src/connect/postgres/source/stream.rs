@@ -17,6 +17,7 @@ use crate::connect::postgres::source::row::unexpected;
 use crate::connect::postgres::source::slot::{self, Slot};
 use crate::connect::postgres::source::synchronous::Horizon;
 use crate::connect::postgres::source::table::Table;
+use crate::connect::postgres::source::visibility;
 use crate::connect::postgres::source::watch::Watch;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::emitter::Emitter;
@@ -37,7 +38,7 @@ pub(super) struct Stream {
     changes: Changes,
     history: History,
     transaction: Option<Transaction>,
-    /// The next transaction, if it has been read but must wait because of the limit.
+    /// The next transaction, if it has been read but must wait because of the limit or for its lineages.
     held: Option<Anchor>,
     /// The last transaction that was emitted.
     pub(super) anchor: Anchor,
@@ -97,19 +98,9 @@ impl Transaction {
 
     /// Gives the event in `encoder` the lineage of this transaction's changes to a table.
     #[inline]
-    fn add_lineage(
-        &self,
-        oid: u32,
-        noted: &mut NotedLineages,
-        watch: &mut Watch,
-        encoder: &mut Encoder,
-    ) -> Result<(), ConnectorError> {
-        let lineage = match self.lineages.get(&oid) {
-            Some(lineage) => Some(&**lineage),
-            None => noted.of(oid, self.origin.xid.unwrap_or_default(), &encoder.database, watch)?,
-        };
-        encoder.lineage.extend(lineage);
-        Ok(())
+    fn add_lineage(&self, oid: u32, noted: &NotedLineages, encoder: &mut Encoder) {
+        let from_message = self.lineages.get(&oid).map(String::as_str);
+        encoder.lineage.extend(from_message.or_else(|| noted.of(oid, self.origin.xid?)));
     }
 
     /// Returns the position of the next change. A change's own LSN is no position: it goes backwards between
@@ -202,10 +193,17 @@ impl Stream {
         mut wait: Duration,
     ) -> Result<(), ConnectorError> {
         for _ in 0..POLL_MESSAGES_MAX {
-            match self.held.take_if(|held| held.lsn < self.limit) {
-                Some(id) => self.begin(id, out)?,
-                None if self.held.is_some() => break,
-                None => {}
+            if self.is_held() {
+                break;
+            }
+            if let Some(id) = self.held {
+                let (xid, _) = id.transaction.unwrap_or_default();
+                if !self.changes.noted.cover(xid, &encoder.database, watch)? {
+                    watch.context.wait(wait.min(visibility::PAUSE));
+                    break;
+                }
+                self.held = None;
+                self.begin(id, out)?;
             }
             let data = match self.connection.read_copy(std::mem::take(&mut wait))? {
                 CopyRead::Data(data) => data,
@@ -264,7 +262,7 @@ impl Stream {
                             (transaction.next_position(), relation(&mut self.changes.relations, oid)?);
                         if let Some(prepared) = relation.prepare((oid, transaction.id), None, watch, encoder)? {
                             encoder.truncate(&prepared.layout, Origin { lsn, ..transaction.origin });
-                            transaction.add_lineage(oid, &mut self.changes.noted, watch, encoder)?;
+                            transaction.add_lineage(oid, &self.changes.noted, encoder);
                             watch.note_refusal(oid, encoder.emit(out, &prepared.layout, position, (true, None))?);
                         }
                     }
@@ -314,9 +312,9 @@ impl Stream {
         self.send_status(&watch.context, wants_reply)
     }
 
-    /// Returns a message if a transaction has held the slot back for a while.
-    pub(super) fn horizon_problem(&self) -> Option<String> {
-        self.horizon.problem(self.durable)
+    /// Returns a message if a transaction has held the stream or the slot back for a while.
+    pub(super) fn wait_problem(&self) -> Option<String> {
+        self.changes.noted.problem().or_else(|| self.horizon.problem(self.durable))
     }
 
     /// Repeats the durable LSN, which keeps the server from closing the connection. With `wants_reply`, the server must
@@ -378,7 +376,7 @@ impl Changes {
             watch.invalidate(oid, "a row with a large value got another key during its snapshot");
         }
         encoder.change(&prepared.layout, change, Origin { lsn, ..transaction.origin })?;
-        transaction.add_lineage(oid, &mut self.noted, watch, encoder)?;
+        transaction.add_lineage(oid, &self.noted, encoder);
         watch.note_refusal(oid, encoder.emit(out, &prepared.layout, position, (true, None))?);
         Ok(())
     }

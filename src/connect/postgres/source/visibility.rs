@@ -13,7 +13,7 @@ use crate::platform::time::Deadline;
 
 /// How long, and at what interval, a read waits until queries see a transaction that the stream has delivered.
 const WAIT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(10);
+pub(super) const PAUSE: Duration = Duration::from_millis(10);
 
 /// The result of `pg_current_snapshot`, with transaction IDs of 32 bits as in the stream.
 #[derive(Default)]
@@ -32,15 +32,11 @@ impl Visibility {
         Self::parse(text).ok_or_else(|| unexpected("a malformed snapshot"))
     }
 
-    /// Blocks until queries see the transaction `xid`, but only for a few seconds. Returns the last result.
-    pub(super) fn wait_for(sql: &mut Connection, context: &Context, xid: u32) -> Result<Self, ConnectorError> {
+    /// Blocks until queries see the transaction `xid`, but only for a few seconds.
+    pub(super) fn wait_for(sql: &mut Connection, context: &Context, xid: u32) -> Result<(), ConnectorError> {
         let deadline = Deadline::after(WAIT);
-        loop {
-            let visibility = Self::read(sql)?;
-            if visibility.sees(xid) || deadline.left().is_none() || !context.wait(PAUSE) {
-                return Ok(visibility);
-            }
-        }
+        while !Self::read(sql)?.sees(xid) && deadline.left().is_some() && context.wait(PAUSE) {}
+        Ok(())
     }
 
     fn parse(text: &str) -> Option<Self> {
