@@ -553,9 +553,14 @@ fn consumed_records_are_freed_after_restart_without_members() {
 #[test]
 fn consumed_active_segment_that_fills_budget_is_freed() {
     let dir = directory();
-    let broker = Broker::builder().data_dir(dir.path()).disk_budget(2 << 20).open().expect("a broker");
+    let open = || Broker::builder().data_dir(dir.path()).disk_budget(2 << 20).open().expect("a broker");
+    let broker = open();
     let topic = broker.topic("t").retention(Retention::forever().until_consumed()).create().expect("created");
     let end = spend_budget(&broker, &topic);
+    // The job that the last roll has queued could run after the commit, and would delete only the sealed segments.
+    close(broker);
+    let broker = open();
+    let topic = broker.topic("t").open().expect("opened");
     assert!(end * LARGE as u64 > 5 << 18, "only {end} records fitted");
     // The first commit ever: the offsets topic is created although the budget is spent.
     // It covers all records. After a smaller one, a background pass could end the shortage by deleting sealed segments.
