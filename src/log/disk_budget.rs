@@ -123,6 +123,11 @@ impl Budget {
         self.measured.load(Ordering::Relaxed).wrapping_add(self.taken.load(Ordering::Relaxed))
     }
 
+    /// Returns the bytes that are left, or `u64::MAX` without a limit.
+    pub(crate) fn left(&self) -> u64 {
+        self.limit.map_or(u64::MAX, |limit| limit.saturating_sub(self.used()))
+    }
+
     /// Records that an allocation of `bytes` was rejected for lack of disk space or budget.
     pub(crate) fn record_rejected(&self, bytes: u64) {
         // Relaxed: only a hint for status reports.

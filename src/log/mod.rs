@@ -456,8 +456,7 @@ impl Log {
 
     /// Returns the number of bytes that the disk and the disk budget still allow the broker to use.
     fn space_left(&self) -> u64 {
-        let budget = &self.spec.budget;
-        self.space_on_disk().min(budget.limit().map_or(u64::MAX, |limit| limit.saturating_sub(budget.used())))
+        self.space_on_disk().min(self.spec.budget.left())
     }
 
     /// Returns the free bytes of the disk beyond those that must stay free.

@@ -437,7 +437,7 @@ impl Segments {
     pub(crate) fn remove_files(&self, log: &Log, removed: &[SegmentEntry]) -> Freed {
         let mut freed = Freed::default();
         for piece in removed {
-            let bytes = self.bytes_of(log, piece);
+            let bytes = log.dense_bytes(piece.base).unwrap_or_else(|| self.bytes_of(log, piece));
             let remove = |name: FileName| log.spec.fs.remove(&name.path(&log.spec.dir));
             let _ = remove(FileName::Index(piece.base));
             match remove(FileName::Segment(piece.base)) {
@@ -548,13 +548,8 @@ impl Segments {
     /// number and any partial file.
     fn create_preallocated(&self, log: &Log, number: u64, bytes: u64, allocate: u64) -> Result<PreallocatedSegment> {
         let LogSpec { fs, dir, .. } = &log.spec;
-        let check_space = || {
-            // Without sparse files, the whole segment takes space at once.
-            if !fs.has_sparse_files(dir) {
-                log.check_min_free(bytes)?;
-            }
-            log.check_space(allocate)
-        };
+        // Without sparse files, the whole segment takes space at once.
+        let check_space = || log.check_space(if fs.has_sparse_files(dir) { allocate } else { bytes });
         // The space limits do not apply to an empty segment, because its predecessor can be deleted only once it
         // exists.
         let taken = (allocate > FIRST_FRAME).then(check_space).transpose();

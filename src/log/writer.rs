@@ -21,6 +21,7 @@ use crate::log::{Log, LogSpec};
 use crate::platform::fs::File;
 use crate::platform::sync::Ordering;
 use crate::storage::activity::writer::AppendSignal;
+use crate::storage::file_name::FileName;
 use crate::storage::frame;
 use crate::storage::guarded_store::check_signal_mask;
 use crate::storage::scanner::FrameScanner;
@@ -398,8 +399,9 @@ impl LogWriter {
         let full = settings.segment_bytes();
         let used = self.current.as_ref().map_or(0, SegmentWriter::position);
         // Without sparse files, the unused part of a segment takes space, and recovery reads it. So a segment has at most twice
-        // what its predecessor has used, and starts small again when the log is idle or the disk is nearly full.
-        let grown = || if len == 0 { 0 } else { (2 * used).min(log.space_on_disk() / 2) / PAGE * PAGE };
+        // what its predecessor has used, and starts small again when the log is idle or space is short.
+        let affordable = || (log.space_on_disk() / 2).min(log.spec.budget.left() / STEP_SHARE);
+        let grown = || if len == 0 { 0 } else { (2 * used).min(affordable()) / PAGE * PAGE };
         let usual = if fs.has_sparse_files(dir) { full } else { grown().max(SEGMENT_BYTES_MIN).min(full) };
         let spares = if usual == full { self.spares_wanted() } else { 0 };
         // A batch that is larger than a segment gets one that fits it (F-12).
@@ -585,7 +587,7 @@ impl Log {
         check().or_else(|error| self.spec.budget.retry_with_space(error, check))
     }
 
-    pub(super) fn check_min_free(&self, needed: u64) -> Result<()> {
+    fn check_min_free(&self, needed: u64) -> Result<()> {
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         if *min_free > 0 {
             let free = fs.free_space(dir).map_err(|e| io_error(self, "query the free space of", dir, e))?;
@@ -628,7 +630,14 @@ impl Log {
 
     /// Returns the disk space of the active segment.
     pub(crate) fn active_bytes(&self) -> u64 {
-        self.segments.active_bytes()
+        let whole = self.segments.base_of(self.end()).and_then(|base| self.dense_bytes(base));
+        whole.unwrap_or_else(|| self.segments.active_bytes())
+    }
+
+    /// Measures the segment at `base` if files are not sparse, where it takes more space than the writer has allocated.
+    pub(super) fn dense_bytes(&self, base: Offset) -> Option<u64> {
+        let LogSpec { fs, dir, .. } = &self.spec;
+        if fs.has_sparse_files(dir) { None } else { fs.allocated(&FileName::Segment(base).path(dir)).ok() }
     }
 
     /// Returns whether the disk budget is nearly used up, or the last allocation that failed for lack of disk space

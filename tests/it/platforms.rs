@@ -7,7 +7,9 @@ use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
 use headwater::{Alert, Broker, CleanupPolicy, Record, Retention, Timestamp, Topic};
 
-use crate::support::{SMALL, TEST_TIMEOUT, open_on, reader, segments, simulated_fs, unsynced_producer, values};
+use crate::support::{
+    SMALL, TEST_TIMEOUT, builder_on, close, open_on, reader, segments, simulated_fs, unsynced_producer, values,
+};
 
 fn used_bytes(fs: &Simulated) -> u64 {
     fs.files().iter().map(|path| fs.allocated(path).expect("it exists")).sum()
@@ -35,6 +37,42 @@ fn segments_grow_with_their_log_where_files_are_not_sparse() {
         assert!(count < 10 && used < 2 * 4_000_000, "{platform:?}: {count} segments, {used} bytes");
         assert_eq!(values(&open_on(&fs.kill()).topic("busy").open().expect("opened")).len(), 200);
     }
+}
+
+#[test]
+fn disk_budget_counts_whole_segments_where_files_are_not_sparse() -> anyhow::Result<()> {
+    for budget in [3 << 20, 5 << 20, 9 << 20] {
+        let fs = simulated_fs().like(Platform::Windows);
+        let broker = builder_on(&fs).disk_budget(budget).open()?;
+        let mut producer = unsynced_producer(&broker.topic("t").partitions(4).segment_bytes(16 << 20).create()?);
+        let is_sent = |number: &u32| {
+            broker.housekeep().expect("housekeeping succeeds");
+            producer.produce(Record::new(&[7; 10_000]).partition(number % 4)).is_ok()
+        };
+        let stored = 10_000 * (0..1000).take_while(is_sent).count() as u64;
+        // Indexes are counted only by the next pass.
+        assert!(used_bytes(&fs) <= budget + SMALL, "{} bytes in a budget of {budget}", used_bytes(&fs));
+        assert!(stored > budget * 3 / 4, "only {stored} bytes fit into {budget}");
+    }
+    Ok(())
+}
+
+#[test]
+fn disk_budget_frees_a_nearly_empty_segment_where_files_are_not_sparse() -> anyhow::Result<()> {
+    let fs = simulated_fs().like(Platform::Windows);
+    let broker = open_on(&fs);
+    let topic = broker.topic("t").segment_bytes(16 << 20).retention(Retention::days(7)).create()?;
+    while used_bytes(&fs) < 5 << 20 {
+        fill(&topic, 1);
+    }
+    close(broker);
+
+    let broker = builder_on(&fs).disk_budget(2 << 20).open()?;
+    let topic = broker.topic("t").open()?;
+    let report = broker.housekeep()?;
+    assert!(used_bytes(&fs) < 1 << 20 && report.bytes_deleted > 4 << 20, "{} bytes after {report:?}", used_bytes(&fs));
+    fill(&topic, 10);
+    Ok(())
 }
 
 /// F-79.
