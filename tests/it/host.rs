@@ -79,6 +79,10 @@ fn bus_error_does_not_end_a_sender_and_still_ends_others() {
         segment.set_len(0).expect("truncated");
         std::fs::File::create("data/activity").expect("truncated");
         println!("the send has returned {:?}", send());
+        // The kernel ends a program that faults with the signal blocked, but qemu repeats the fault for ever.
+        if std::env::var_os(IS_HOST).is_some_and(|mode| mode == "blocking") {
+            std::process::exit(0);
+        }
         segment.set_len(0).expect("truncated");
         return held.iter().for_each(|record| assert_eq!(record.value(), [7; 1000]));
     }
@@ -93,7 +97,7 @@ fn bus_error_does_not_end_a_sender_and_still_ends_others() {
     if Command::new("env").args(blocking).arg("true").status().is_ok_and(|status| status.success()) {
         let dir = directory();
         let mut env = Command::new("env");
-        env.args(blocking).arg(host.get_program()).args(host.get_args()).env(IS_HOST, "1").current_dir(&dir);
+        env.args(blocking).arg(host.get_program()).args(host.get_args()).env(IS_HOST, "blocking").current_dir(&dir);
         let output = env.output().expect("it starts");
         assert!(String::from_utf8_lossy(&output.stdout).contains("the send has returned"), "{output:?}");
     }
