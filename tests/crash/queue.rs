@@ -415,6 +415,10 @@ impl Session {
             job.may_be_duplicated = true;
             job.is_exact = false;
         }
+        // A job whose last delivery has ended is dead before it has a letter. It returns too, and its count starts again.
+        for job in self.model().jobs.iter_mut().filter(|job| job.deliveries >= DELIVERIES_MAX) {
+            job.is_exact = false;
+        }
         let sent = self.queue.redrive(u64::MAX).map_err(text)?;
         if sent == 0 {
             self.model().jobs = before;
