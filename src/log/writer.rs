@@ -112,7 +112,6 @@ impl LogWriter {
         let EncodedBatch { bytes, count, max_timestamp } = appending;
         self.check_writable()?;
         let now = self.log.spec.clock.now();
-        check_signal_mask(Some(now.0));
         if self.is_old(now) {
             self.roll_for_age(bytes.len())?;
         }
@@ -133,6 +132,7 @@ impl LogWriter {
         self.make_room_or_free_space(bytes.len())?;
         let Self { log, current, staging, .. } = self;
         let current = current.as_mut().expect("`make_room` provides an active segment");
+        current.check_guard(now);
         self.records_times = self.records_times || needs_append_time(&log.spec, bytes, max_timestamp, now);
         if self.records_times {
             log.segments.append_times().record(current.segment().base_offset()..span.end_offset, now);

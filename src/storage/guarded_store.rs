@@ -7,8 +7,10 @@
 //! only a hint for followers, and is left as it was.
 //!
 //! The handler is installed before the first store into a file. It keeps the flags and the mask of the one that was installed
-//! before, and passes every other SIGBUS on to that. If the application replaces it later, only this protection is lost. Other
+//! before, and passes every other SIGBUS on to that. If the application replaces it later, this protection is lost. Other
 //! systems store nothing through a map, and Linux on other processors does not have the protection.
+//!
+//! On XFS and btrfs a full disk raises SIGBUS too, so their segments are stored to only while the handler is in place.
 //!
 //! No handler runs on a thread that blocks SIGBUS, as those of a daemon with `sigwait` do. Such a thread leaves its stores to
 //! the kernel. Reading the signal mask takes a system call, so appends do that once for each tick of the clock.
@@ -20,11 +22,11 @@ pub(super) const PAYLOAD_MIN: usize = 16;
 #[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
 pub(crate) use guarded::check_signal_mask;
 #[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
-pub(super) use guarded::{increment_word, install_handler, is_guarded, store_frame, store_word};
+pub(super) use guarded::{has_handler, increment_word, install_handler, is_guarded, store_frame, store_word};
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri))))]
 pub(crate) use plain::check_signal_mask;
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri))))]
-pub(super) use plain::{increment_word, install_handler, is_guarded, store_frame, store_word};
+pub(super) use plain::{has_handler, increment_word, install_handler, is_guarded, store_frame, store_word};
 
 #[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
 mod guarded {
@@ -186,18 +188,26 @@ mod guarded {
     pub(in crate::storage) fn install_handler() {
         static INSTALL: Once = Once::new();
         INSTALL.call_once(|| {
-            // SAFETY: the struct has only integers and an optional pointer, for which zero is valid.
-            let mut action: libc::sigaction = unsafe { mem::zeroed() };
-            // SAFETY: without a new action, the call only fills in `action`.
-            if unsafe { libc::sigaction(libc::SIGBUS, ptr::null(), &raw mut action) } != 0 {
-                return;
-            }
+            let Some(mut action) = current_action() else { return };
             PREVIOUS.get_or_init(|| action);
             action.sa_sigaction = on_bus_error as *const () as usize;
             action.sa_flags = action.sa_flags & !libc::SA_RESETHAND | libc::SA_SIGINFO;
             // SAFETY: the handler has the signature that `SA_SIGINFO` calls for, and is async-signal-safe.
             unsafe { libc::sigaction(libc::SIGBUS, &raw const action, ptr::null_mut()) };
         });
+    }
+
+    /// Installs the handler if that has not been done, and returns whether it is still the one that the kernel calls.
+    pub(in crate::storage) fn has_handler() -> bool {
+        install_handler();
+        current_action().is_some_and(|action| action.sa_sigaction == on_bus_error as *const () as usize)
+    }
+
+    fn current_action() -> Option<libc::sigaction> {
+        // SAFETY: the struct has only integers and an optional pointer, for which zero is valid.
+        let mut action: libc::sigaction = unsafe { mem::zeroed() };
+        // SAFETY: without a new action, the call only fills in `action`.
+        (unsafe { libc::sigaction(libc::SIGBUS, ptr::null(), &raw mut action) } == 0).then_some(action)
     }
 
     /// # Safety
@@ -255,6 +265,10 @@ mod plain {
     use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
     pub(in crate::storage) fn install_handler() {}
+
+    pub(in crate::storage) fn has_handler() -> bool {
+        false
+    }
 
     pub(crate) fn check_signal_mask(_tick: Option<i64>) {}
 
@@ -325,5 +339,9 @@ mod tests {
         assert_eq!(action(), (libc::SIG_DFL, 0));
         super::install_handler();
         assert!(matches!(action(), (1.., 0)), "{:?}", action());
+        assert!(super::has_handler());
+        // SAFETY: the default action is valid.
+        unsafe { libc::signal(libc::SIGBUS, libc::SIG_DFL) };
+        assert!(!super::has_handler(), "the application has replaced the handler");
     }
 }

@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::platform::fs::checked::{Origin, vouch};
+use crate::platform::fs::file_system::{FileSystem, file_system};
 use crate::platform::fs::fork::{HeldLock, Process, check_not_inherited, is_locked_here};
 use crate::platform::fs::volume::{
     free_space, has_sparse_files, link_count, or_plain_fsync, retry_for, retry_interrupted, sync_dir, when_unshared,
@@ -278,24 +279,13 @@ impl File for DiskFile {
     }
 
     fn allocate(&self, range: Range<u64>) -> io::Result<()> {
-        self.owner.check_current()?;
-        if range.is_empty() {
-            return Ok(());
-        }
-        // Allocate the blocks before extending the file, so that a full disk leaves the length unchanged.
-        let has_blocks = try_allocate(&self.file, &range)?;
-        let len = self.len()?;
-        if len < range.end {
-            self.set_len(range.end)?;
-        }
-        if has_blocks {
-            return Ok(());
-        }
-        self.allocate_by_writing(range.clone()).or_else(|full| {
-            if len < range.end {
-                self.set_len(len)?;
-            }
-            Err(full)
+        self.allocate_or(range, |range| self.allocate_by_writing(range))
+    }
+
+    fn preallocate(&self, range: Range<u64>) -> io::Result<()> {
+        self.allocate_or(range, |range| match self.mapped_write_unit() {
+            Some(_) => self.allocate_by_writing(range),
+            None => Ok(()),
         })
     }
 
@@ -386,7 +376,12 @@ impl File for DiskFile {
     }
 
     fn mapped_write_unit(&self) -> Option<u64> {
-        file_system(&self.file).mapped_write_unit()
+        let file_system = file_system(&self.file);
+        file_system.store_unit().filter(|_| file_system.reserves_blocks())
+    }
+
+    fn guarded_write_unit(&self) -> Option<u64> {
+        file_system(&self.file).store_unit()
     }
 
     #[cfg(unix)]
@@ -454,6 +449,29 @@ impl DiskFile {
     #[cfg(not(target_os = "linux"))]
     fn set_direct(&self, _: bool) -> bool {
         false
+    }
+
+    /// Extends the file to cover `range`, and allocates its blocks. Calls `fallback` if there is no `fallocate`.
+    fn allocate_or(&self, range: Range<u64>, fallback: impl FnOnce(Range<u64>) -> io::Result<()>) -> io::Result<()> {
+        self.owner.check_current()?;
+        if range.is_empty() {
+            return Ok(());
+        }
+        // Allocate the blocks before extending the file, so that a full disk leaves the length unchanged.
+        let has_blocks = try_allocate(&self.file, &range)?;
+        let len = self.len()?;
+        if len < range.end {
+            self.set_len(range.end)?;
+        }
+        if has_blocks {
+            return Ok(());
+        }
+        fallback(range.clone()).or_else(|full| {
+            if len < range.end {
+                self.set_len(len)?;
+            }
+            Err(full)
+        })
     }
 
     /// Allocates blocks for a range within the file by writing, on systems that have no `fallocate`.
@@ -576,64 +594,6 @@ fn punch_hole(file: &std::fs::File, range: &Range<u64>) -> io::Result<bool> {
 #[cfg(not(target_os = "linux"))]
 fn punch_hole(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
     Ok(false)
-}
-
-/// The type of a file system, classified by whether a write to allocated space can need more space.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the file system type is detected only on Linux"))]
-enum FileSystem {
-    /// ext2, ext3 or ext4, which overwrite blocks in place, also as the upper layer of overlayfs.
-    Ext,
-    /// tmpfs, where an allocated page is the storage itself.
-    Tmpfs,
-    /// Any other file system, where overwriting allocated space may need a new block. btrfs, ZFS, bcachefs and F2FS are
-    /// copy-on-write. XFS copies a block that is shared with another file, which a plain `cp` can cause at any time.
-    /// With FUSE, network file systems and other overlays, the underlying file system is unknown.
-    Other,
-}
-
-impl FileSystem {
-    fn mapped_write_unit(self) -> Option<u64> {
-        // Since Linux 6.16 ext4 caches files in large folios, and the first store into a folio needs blocks for all of
-        // it. A folio is at most a huge page, and at most 2,048 blocks.
-        const LARGEST_FOLIO: u64 = if cfg!(target_arch = "x86_64") { 2 << 20 } else { 8 << 20 };
-        match self {
-            Self::Ext => Some(LARGEST_FOLIO),
-            Self::Tmpfs => Some(1),
-            Self::Other => None,
-        }
-    }
-}
-
-#[cfg(target_os = "linux")]
-fn file_system(file: &std::fs::File) -> FileSystem {
-    // The magic numbers of statfs(2).
-    match retry_interrupted(|| rustix::fs::fstatfs(file)).map(|stat| stat.f_type) {
-        Ok(0xEF53) => FileSystem::Ext,
-        Ok(0x0102_1994) => FileSystem::Tmpfs,
-        Ok(0x794C_7630) if has_size_limit_of_ext4(file) => FileSystem::Ext,
-        _ => FileSystem::Other,
-    }
-}
-
-/// Returns whether the largest possible size of `file` is that of ext4 with its usual blocks of 4 KiB.
-///
-/// overlayfs hides the type of the file system that stores a file, and a container cannot see its upper directory.
-/// But it passes a seek on to that file system. The others that it can use have other limits: XFS, btrfs, ZFS and tmpfs
-/// allow 8 EiB, and F2FS less than 4 TiB.
-#[cfg(target_os = "linux")]
-fn has_size_limit_of_ext4(file: &std::fs::File) -> bool {
-    use rustix::fs::{SeekFrom, seek};
-    const LIMIT: u64 = (1 << 44) - 4096;
-    // A 32-bit kernel has this limit for every file system. Moving the cursor is harmless, because all I/O is positional.
-    cfg!(target_pointer_width = "64")
-        && seek(file, SeekFrom::Start(LIMIT)).is_ok()
-        && seek(file, SeekFrom::Start(LIMIT + 1)) == Err(rustix::io::Errno::INVAL)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn file_system(_: &std::fs::File) -> FileSystem {
-    FileSystem::Other
 }
 
 #[cfg(target_os = "linux")]

@@ -17,6 +17,8 @@ pub(crate) mod checked;
 pub(crate) mod fork;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps `std::fs`")]
 mod volume;
+#[allow(clippy::disallowed_types, reason = "this module wraps `std::fs`")]
+mod file_system;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps `std::fs`")]
 pub mod disk;
 pub mod simulated;
@@ -175,6 +177,11 @@ pub trait File: Send + Sync + fmt::Debug {
     /// The range must not be written concurrently, because platforms without `fallocate` overwrite zero blocks with
     /// zeros.
     fn allocate(&self, range: Range<u64>) -> io::Result<()>;
+    /// Allocates like [`allocate`](Self::allocate), but may only extend the file if the blocks would have to be written and
+    /// the file has no [`mapped_write_unit`](Self::mapped_write_unit). The default calls `allocate`.
+    fn preallocate(&self, range: Range<u64>) -> io::Result<()> {
+        self.allocate(range)
+    }
     /// Makes the range read as zeros, without changing the file's length. Holes stay unallocated, and allocated blocks
     /// may be freed, so [`allocate`](Self::allocate) the range again before writing to it.
     ///
@@ -219,10 +226,15 @@ pub trait File: Send + Sync + fmt::Debug {
     /// of the file. Otherwise a full disk kills the process with SIGBUS.
     ///
     /// The default is `None`, which means that allocating does not guarantee space, as on copy-on-write file systems.
-    /// Such a file is written only with [`write_at`](Self::write_at), and any write or fsync may fail with
-    /// `StorageFull`.
+    /// Any write or fsync of such a file may fail with `StorageFull`. Unless it has a
+    /// [`guarded_write_unit`](Self::guarded_write_unit), it is written only with [`write_at`](Self::write_at).
     fn mapped_write_unit(&self) -> Option<u64> {
         None
+    }
+    /// Returns the [`mapped_write_unit`](Self::mapped_write_unit) for a writer that catches SIGBUS. Unlike that method, it
+    /// does not promise that allocated blocks can be written. The default calls `mapped_write_unit`.
+    fn guarded_write_unit(&self) -> Option<u64> {
+        self.mapped_write_unit()
     }
     /// Returns two numbers that distinguish this file from all other existing ones, such as its device and inode. The
     /// default returns `None`, and a file that is reopened by its path is then assumed to be the same.

@@ -72,8 +72,8 @@ pub(crate) struct SegmentFile {
 struct Writable {
     cache: FileCache,
     file: CachedFile,
-    /// The file's [`mapped_write_unit`](File::mapped_write_unit).
-    unit: Option<u64>,
+    /// Whether the file has a [`mapped_write_unit`](File::mapped_write_unit).
+    reserves_blocks: bool,
     /// The process that opened the file. A forked child must not consume its parent's write errors.
     process: Process,
 }
@@ -133,9 +133,9 @@ impl SegmentFile {
 
     /// Adds `file`, which is open for writing, so that the segment can be fsynced.
     pub(super) fn writable(self, cache: FileCache, file: Arc<dyn File>) -> Self {
-        let unit = file.mapped_write_unit();
+        let reserves_blocks = file.mapped_write_unit().is_some();
         let file = cache.adopt(Arc::clone(&self.path), file);
-        Self { writable: Some(Writable { cache, file, unit, process: Process::current() }), ..self }
+        Self { writable: Some(Writable { cache, file, reserves_blocks, process: Process::current() }), ..self }
     }
 
     /// Makes this the active segment, whose frames end at byte `position`. Its first `synced` bytes need no fsync.
@@ -238,15 +238,10 @@ impl SegmentFile {
         self.writable.as_ref().ok_or_else(|| io::Error::other("the segment is not open for writing"))
     }
 
-    /// Returns the file's [`mapped_write_unit`](File::mapped_write_unit).
-    pub(super) fn mapped_write_unit(&self) -> Option<u64> {
-        self.writable.as_ref()?.unit
-    }
-
     /// Returns whether the file is open for writing, and its file system guarantees that writes to allocated blocks
     /// cannot fail on a full disk.
     pub(crate) fn reserves_blocks(&self) -> bool {
-        self.mapped_write_unit().is_some()
+        self.writable.as_ref().is_some_and(|writable| writable.reserves_blocks)
     }
 
     /// Returns a map with all batches that were appended before the call.

@@ -4,8 +4,8 @@
 //! has exclusive use of the [`SegmentWriter`](writer::SegmentWriter).
 //!
 //! Small batches are stored through the map and large ones are written with `write_at`; both go to
-//! the same page cache. If the platform has no unified page cache, or a store could hit a full disk, all batches use
-//! `write_at`.
+//! the same page cache. If the platform has no unified page cache, or a store could hit a full disk and kill the process,
+//! all batches use `write_at`.
 
 pub(crate) mod header;
 pub(crate) mod preallocated;

@@ -33,7 +33,7 @@ impl PreallocatedSegment {
             file.set_len(bytes)?;
         }
         let allocate = allocate.clamp(FIRST_FRAME + HEAD_LEN, bytes);
-        file.allocate(0..allocate)?;
+        file.preallocate(0..allocate)?;
         Ok(Self { path, file: Some(file), bytes, allocated: allocate })
     }
 

@@ -7,13 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch::HEADER_LEN;
-use crate::common::types::Offset;
+use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::File;
 use crate::platform::fs::cache::{Descriptor, FileCache};
 use crate::platform::fs::fork::Process;
 use crate::platform::sync::Ordering;
 use crate::storage::file_name::FileName;
 use crate::storage::frame::{self, FrameLocation, HEAD_LEN, Head, Kind};
+use crate::storage::guarded_store::{check_signal_mask, has_handler};
 use crate::storage::index::Index;
 use crate::storage::segment::file::{Appended, SegmentFile};
 use crate::storage::segment::header::Header;
@@ -47,16 +48,19 @@ thread_local! {
 #[derive(Debug)]
 pub(crate) struct SegmentWriter {
     segment: Arc<SegmentFile>,
-    /// The file's [`mapped_write_unit`](File::mapped_write_unit), or `None` if all writes must use `write_at` instead
+    /// The file's [`guarded_write_unit`](File::guarded_write_unit), or `None` if all writes must use `write_at` instead
     /// of the memory map.
     store_unit: Option<u64>,
+    /// Whether a store through the map survives a full disk, because the blocks are reserved or SIGBUS is caught.
+    survives_full_disk: bool,
+    /// The tick of the clock at which the handler for SIGBUS was last checked.
+    handler_checked_at: Option<Timestamp>,
     /// The process that opened the segment. A forked child must not write through the memory map.
     owner: Process,
     /// The end of the bytes that a failed write may have left after the last frame.
     residue_end: Option<u64>,
     position: u64,
-    /// The number of bytes at the start of the segment file that have allocated disk blocks. A write through the memory
-    /// map below this position cannot hit a full disk.
+    /// The number of bytes at the start of the segment file that have allocated disk blocks.
     allocated: u64,
     /// The byte position up to which prefaulting has been requested, or zeros have been written.
     prepared: u64,
@@ -115,12 +119,14 @@ impl SegmentWriter {
 
     fn new(cache: FileCache, segment: SegmentFile, file: Arc<dyn File>, position: u64, allocated: u64) -> Self {
         let has_unified_cache = cache.fs().has_unified_cache();
+        let unit = if seeded_bug!("stores_without_reservation") { Some(1) } else { file.guarded_write_unit() };
         let segment = Arc::new(segment.writable(cache, file));
         segment.grow_to(allocated);
-        let unit = if seeded_bug!("stores_without_reservation") { Some(1) } else { segment.mapped_write_unit() };
         Self {
-            segment,
             store_unit: unit.filter(|_| has_unified_cache),
+            survives_full_disk: segment.reserves_blocks(),
+            handler_checked_at: None,
+            segment,
             owner: Process::current(),
             residue_end: None,
             position,
@@ -145,6 +151,16 @@ impl SegmentWriter {
     /// Returns the number of bytes at the start of the segment file that have allocated disk blocks.
     pub(crate) fn allocated(&self) -> u64 {
         self.allocated
+    }
+
+    /// Finds out, once for each `tick` of the clock, whether a store that faults would reach our handler for SIGBUS. The
+    /// application may replace the handler at any time, and must then not die of a full disk.
+    pub(crate) fn check_guard(&mut self, tick: Timestamp) {
+        check_signal_mask(Some(tick.0));
+        let needs_handler = self.store_unit.is_some() && !self.segment.reserves_blocks();
+        if needs_handler && self.handler_checked_at.replace(tick) != Some(tick) {
+            self.survives_full_disk = has_handler();
+        }
     }
 
     /// Returns whether a background thread should [prefault](SegmentFile::make_ready) the next `ahead` bytes of the
@@ -177,7 +193,7 @@ impl SegmentWriter {
     /// Errors are ignored, because the appends will report them.
     pub(crate) fn write_zeros(&mut self, ahead: u64) {
         // A copy-on-write file system would not reuse the blocks.
-        if self.is_prepared(ahead) || self.store_unit.is_none() {
+        if self.is_prepared(ahead) || self.store_unit.is_none() || !self.segment.reserves_blocks() {
             return;
         }
         let start = self.prepared.max(self.position).next_multiple_of(PAGE);
@@ -216,11 +232,10 @@ impl SegmentWriter {
         (needed > self.allocated).then_some(self.allocated..needed)
     }
 
-    /// Allocates disk blocks for a byte range of the segment file, so that a write through the memory map cannot hit a
-    /// full disk.
+    /// Allocates disk blocks for a byte range of the segment file.
     pub(crate) fn reserve(&mut self, range: Range<u64>) -> io::Result<()> {
         let end = range.end;
-        self.segment.descriptor()?.file.allocate(range)?;
+        self.segment.descriptor()?.file.preallocate(range)?;
         self.allocated = self.allocated.max(end);
         self.segment.grow_to(self.allocated);
         Ok(())
@@ -327,12 +342,13 @@ impl SegmentWriter {
         self.segment.map().inspect_err(|_| self.unmapped_until = self.position + UNMAPPED_BYTES).is_ok()
     }
 
-    /// Returns whether bytes up to `end` can be written through the memory map without the risk of hitting a full disk.
+    /// Returns whether bytes up to `end` can be written through the memory map without the risk of dying of a full disk.
     /// Returns `false` in a forked child, which then uses `write_at` and gets an error from the file.
     #[inline]
     fn can_store(&self, end: u64) -> bool {
         let is_whole = self.allocated == self.segment.header.bytes;
-        self.owner.is_current() && self.store_unit.is_some_and(|unit| is_whole || end <= self.allocated & !(unit - 1))
+        let is_allocated = |unit: u64| is_whole || end <= self.allocated & !(unit - 1);
+        self.owner.is_current() && self.survives_full_disk && self.store_unit.is_some_and(is_allocated)
     }
 
     /// Rolls back an append of `len` bytes, or a seal, that ran out of space partway through.
@@ -378,7 +394,7 @@ impl SegmentWriter {
 
 /// Returns the byte position up to which a segment is allocated once it needs blocks up to byte `needed`. The allocation
 /// doubles, so a small log uses little disk space and a busy one rarely allocates. It ends at a multiple of its step,
-/// because stores through the map need whole [units](File::mapped_write_unit).
+/// because stores through the map need whole [units](File::guarded_write_unit).
 pub(crate) fn allocation_end(needed: u64) -> u64 {
     needed.next_power_of_two().min(needed.next_multiple_of(STEP_MAX))
 }
