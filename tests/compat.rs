@@ -131,10 +131,13 @@ fn directory_is_locked_while_broker_is_open() {
         line.trim().parse::<u32>().expect("F-2: a process id");
 
         let broker = open(&directory);
-        assert_eq!(says(), format!("{:<11}\n", std::process::id()), "F-2");
+        let process = format!("{:<11}\n", std::process::id());
+        assert!(says().starts_with(&process) && says().len() == 12 + 3 * 65, "F-2: {:?}", says());
+        assert_eq!(says().trim().parse(), Ok(std::process::id()), "F-2: earlier releases parse the whole file");
         let refusal = Broker::open(directory.path()).expect_err("F-2: only one broker may open a directory");
         assert!(matches!(refusal, Error::Locked { holder: Some(pid), .. } if pid == std::process::id()), "{refusal}");
         drop(broker);
+        assert_eq!(says(), process, "F-2: the tokens are removed");
         fs::remove_file(directory.path().join("LOCK")).expect("removed");
         drop(open(&directory));
     }

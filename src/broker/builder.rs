@@ -81,6 +81,7 @@ impl Broker {
             never_blocks: false,
             declines_stores: false,
             is_backup: false,
+            may_take_over: true,
         }
     }
 }
@@ -115,6 +116,7 @@ pub struct BrokerBuilder {
     never_blocks: bool,
     /// Whether the directory is the empty target of a backup, which is marked as unfinished.
     is_backup: bool,
+    may_take_over: bool,
 }
 
 impl BrokerBuilder {
@@ -380,6 +382,12 @@ impl BrokerBuilder {
         self
     }
 
+    /// Makes `open` fail where it would fence a broker that the lock does not exclude, and that may still be running.
+    #[doc(hidden)]
+    pub fn without_takeover(self) -> Self {
+        Self { may_take_over: false, ..self }
+    }
+
     /// Sets up the broker that writes a cluster's backup into an empty directory on `fs`.
     pub(crate) fn for_backup(self, fs: Arc<dyn Fs>, min_free: Option<u64>) -> Self {
         // The application may have declined the signal handler.
@@ -436,6 +444,7 @@ impl BrokerBuilder {
             declines_stores,
             never_blocks,
             is_backup,
+            may_take_over,
         } = self;
         let fs = adapt(fs, declines_stores);
         let threads = if never_blocks || fs.never_blocks() { Threads::INLINE } else { Threads::ALLOWED };
@@ -462,7 +471,7 @@ impl BrokerBuilder {
         }
         fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
         crate::storage::mmap::watch_forks();
-        let lock = lock(&*fs, &dir)?;
+        let lock = lock(&*fs, &dir, may_take_over)?;
         let meta =
             if is_backup { MetadataStore::open(Arc::clone(&fs), dir.clone()) } else { data_dir::check(&fs, &dir) }?;
         let topics = dir.join(TOPICS);
@@ -590,10 +599,10 @@ fn absolute_dir(fs: &dyn Fs, dir: Option<PathBuf>) -> Result<PathBuf> {
     if dir.is_absolute() { Ok(dir) } else { fs.resolve(&dir).map_err(|e| Error::io("resolve", &dir, e)) }
 }
 
-/// Locks the data directory. The operating system releases the lock when the process exits.
-fn lock(fs: &dyn Fs, dir: &Path) -> Result<Arc<dyn crate::platform::fs::File>> {
+/// Locks the data directory and takes its lease. The operating system releases the lock when the process exits.
+fn lock(fs: &dyn Fs, dir: &Path, may_take_over: bool) -> Result<Arc<dyn crate::platform::fs::File>> {
     let path = dir.join(LOCK);
-    let file = match fs.lock(&path) {
+    let file = match fs.lock(&path).and_then(|file| file.take_lease(dir, may_take_over).map(|()| file)) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             return Err(Error::Locked { path: dir.into(), holder: holder(fs, &path) });

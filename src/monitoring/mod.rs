@@ -40,6 +40,7 @@ use crate::log::failure::LogFailure;
 use crate::memory;
 use crate::monitoring::cluster::ClusterSnapshot;
 use crate::platform::fs::has_lost_name;
+use crate::platform::fs::lease::{Permit, TAKEN_OVER};
 use crate::queue::builder;
 use crate::queue::metrics::QueueMetrics;
 
@@ -126,6 +127,9 @@ pub enum NotReadyReason {
     },
     /// Another program has deleted, moved or replaced the data directory or its lock file. A second broker could open that path.
     DirectoryLost,
+    /// Another broker has opened the data directory, on a volume whose file locks do not reach every process. This broker
+    /// changes no file any more, and should be closed.
+    TakenOver,
 }
 
 impl fmt::Display for NotReadyReason {
@@ -140,6 +144,7 @@ impl fmt::Display for NotReadyReason {
                 "another program has deleted, moved or replaced the data directory or its file LOCK; put it back, or stop the \
                  broker and run `headwater verify`",
             ),
+            Self::TakenOver => f.write_str(TAKEN_OVER),
             Self::DiskFull { wanted_bytes } => {
                 write!(f, "not enough disk space for the last request of {wanted_bytes} bytes")
             }
@@ -469,7 +474,10 @@ impl Broker {
         let is_lost = is_locked
             && context.fs.is_native()
             && has_lost_name(&*context.fs, context.lock_id, &context.dir.join(LOCK));
-        let local = is_lost.then_some(NotReadyReason::DirectoryLost).into_iter().chain(opening).chain(fenced);
+        let lost = is_lost.then_some(NotReadyReason::DirectoryLost);
+        let is_taken_over = is_locked && Permit::of(&context.dir).is_lost();
+        let taken_over = is_taken_over.then_some(NotReadyReason::TakenOver);
+        let local = lost.into_iter().chain(taken_over).chain(opening).chain(fenced);
         local.chain(refused).chain(full).chain(alone).chain(behind).chain(unreachable).collect()
     }
 

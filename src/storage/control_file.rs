@@ -15,7 +15,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
 use crate::platform::fs::checked::CheckedRegion;
-use crate::platform::fs::fork::Process;
+use crate::platform::fs::lease::Permit;
 use crate::platform::fs::{File, Fs};
 use crate::storage::file_name::CONTROL;
 use crate::storage::guarded_store::check_signal_mask;
@@ -213,8 +213,9 @@ pub(crate) struct ControlFile {
     pub(crate) has_producers: bool,
     /// The number of writes since the last fsync.
     writes: u32,
-    /// A map of a busy file until its next fsync, and the process that may store through it.
-    map: Option<(MapWriter, Process)>,
+    /// A map of a busy file until its next fsync.
+    map: Option<MapWriter>,
+    permit: Permit,
 }
 
 #[derive(Debug)]
@@ -246,7 +247,15 @@ impl ControlFile {
         }
         let has_producers = newest.is_some_and(|slot| slot.has_producers);
         Ok((
-            Self { file: Handle::Open(file), owner, newest, has_producers, writes: 0, map: None },
+            Self {
+                file: Handle::Open(file),
+                owner,
+                newest,
+                has_producers,
+                writes: 0,
+                map: None,
+                permit: Permit::of(&path),
+            },
             newest.map(|slot| slot.control),
         ))
     }
@@ -288,10 +297,10 @@ impl ControlFile {
         let has_producers = self.has_producers;
         let slot = control.encode(sequence, self.owner, has_producers);
         let at = (sequence % 2) * SLOT_LEN;
-        let map = self.map.as_mut().filter(|(_, process)| process.is_current());
+        let map = self.map.as_mut().filter(|_| self.permit.check().is_ok());
         check_signal_mask(None);
         let is_stored =
-            map.zip(slot.split_first_chunk()).is_some_and(|((map, _), (head, rest))| map.store_frame(at, *head, rest));
+            map.zip(slot.split_first_chunk()).is_some_and(|(map, (head, rest))| map.store_frame(at, *head, rest));
         if !is_stored {
             self.descriptor()?.file.write_at(&slot, at)?;
         }
@@ -310,7 +319,7 @@ impl ControlFile {
             && file.mapped_write_unit().is_some()
             && let Ok(region) = CheckedRegion::map(&*file, 2 * SLOT_LEN as usize)
         {
-            self.map = Some((Arc::new(Map::new(region, 0)).writer(), Process::current()));
+            self.map = Some(Arc::new(Map::new(region, 0)).writer());
         }
     }
 

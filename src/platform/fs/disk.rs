@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use crate::platform::fs::checked::{Origin, vouch};
 use crate::platform::fs::file_system::{FileSystem, file_system};
-use crate::platform::fs::fork::{HeldLock, Process, check_not_inherited, is_locked_here};
+use crate::platform::fs::fork::{HeldLock, is_locked_here};
+use crate::platform::fs::lease::{HeldLease, Permit};
 use crate::platform::fs::volume::{
     free_space, has_sparse_files, link_count, or_plain_fsync, retry_for, retry_interrupted, sync_dir, when_unshared,
 };
@@ -39,14 +40,15 @@ pub struct Disk;
 
 impl Fs for Disk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        check_not_inherited(path)?;
+        let permit = Permit::to_change(path)?;
         let file = open(OpenOptions::new().read(true).write(true).create_new(true), path)?;
-        Ok(Arc::new(DiskFile::new(file, Access::ReadWrite)))
+        Ok(Arc::new(DiskFile { permit, ..DiskFile::new(file, Access::ReadWrite) }))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        check_not_inherited(path)?;
-        Ok(Arc::new(DiskFile::new(open(OpenOptions::new().read(true).write(true), path)?, Access::ReadWrite)))
+        let permit = Permit::to_change(path)?;
+        let file = open(OpenOptions::new().read(true).write(true), path)?;
+        Ok(Arc::new(DiskFile { permit, ..DiskFile::new(file, Access::ReadWrite) }))
     }
 
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -54,18 +56,18 @@ impl Fs for Disk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        check_not_inherited(to)?;
+        Permit::to_change(to)?;
         when_unshared(|| std::fs::rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        check_not_inherited(path)?;
+        Permit::to_change(path)?;
         when_unshared(|| std::fs::remove_file(path))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         // Allow an existing directory, so that a forked child that opens its own broker gets as far as taking the lock.
-        check_not_inherited(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
+        Permit::to_change(path).map(drop).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
         let mut builder = std::fs::DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, OWNER_ONLY_MODE);
@@ -84,14 +86,14 @@ impl Fs for Disk {
         if parent.is_none_or(|parent| parent.mode() & SHARED_BITS != SHARED_BITS) || path.is_dir() {
             return self.create_dir(path);
         }
-        check_not_inherited(path)?;
+        Permit::to_change(path)?;
         // The directory inherits the set-group-ID bit. systemd's `RestrictSUIDSGID` refuses a mode that has it.
         let mode = OWNER_ONLY_MODE | SHARED_BITS & if cfg!(target_os = "linux") { 0o777 } else { 0o7777 };
         when_unshared(|| std::fs::DirBuilder::new().mode(mode).recursive(true).create(path))
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        check_not_inherited(path)?;
+        Permit::to_change(path)?;
         when_unshared(|| std::fs::remove_dir_all(path))
     }
 
@@ -106,7 +108,8 @@ impl Fs for Disk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        sync_dir(path).map(drop)
+        sync_dir(path)?;
+        Permit::of(path).confirm()
     }
 
     fn can_sync_dir(&self, path: &Path) -> bool {
@@ -213,10 +216,12 @@ impl Fs for Disk {
 struct DiskFile {
     file: std::fs::File,
     access: Access,
-    /// The process that opened the file. A forked child inherits the descriptor, but may not modify the file.
-    owner: Process,
+    /// A forked child and a fenced broker have the descriptor too, but may not modify the file.
+    permit: Permit,
     /// Whether the file is open for direct I/O.
     is_direct: AtomicBool,
+    /// The lease of a lock file. It is dropped before the lock.
+    lease: OnceLock<HeldLease>,
     _lock: Option<HeldLock>,
 }
 
@@ -257,7 +262,7 @@ impl File for DiskFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.owner.check_current()?;
+        self.permit.check()?;
         self.file.set_len(len)
     }
 
@@ -273,7 +278,7 @@ impl File for DiskFile {
     }
 
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.owner.check_current()?;
+        self.permit.check()?;
         // Relaxed: the file has one writer at a time.
         if self.is_direct.load(Ordering::Relaxed) { self.write_direct(bytes, at) } else { self.write_all_at(bytes, at) }
     }
@@ -290,7 +295,7 @@ impl File for DiskFile {
     }
 
     fn zero(&self, range: Range<u64>) -> io::Result<()> {
-        self.owner.check_current()?;
+        self.permit.check()?;
         let len = self.len()?;
         let range = range.start.min(len)..range.end.min(len);
         let block = BLOCK_BYTES as u64;
@@ -304,9 +309,10 @@ impl File for DiskFile {
 
     fn sync_data(&self) -> io::Result<()> {
         // The kernel reports a write error once per open file, so a forked child must not consume its parent's error.
-        self.owner.check_current()?;
+        self.permit.check()?;
         // fdatasync on Linux, F_FULLFSYNC on Apple's systems, FlushFileBuffers on Windows.
-        or_plain_fsync(&self.file, self.file.sync_data())
+        or_plain_fsync(&self.file, self.file.sync_data())?;
+        self.permit.confirm()
     }
 
     #[cfg(target_os = "linux")]
@@ -393,11 +399,40 @@ impl File for DiskFile {
     fn is_unlinked(&self) -> bool {
         link_count(&self.file) == Some(0)
     }
+
+    fn take_lease(&self, dir: &Path, may_take_over: bool) -> io::Result<()> {
+        let is_shared = file_system(&self.file) == FileSystem::Shared;
+        let file = self.file.try_clone()?;
+        #[cfg(unix)]
+        let file = renumber_from(file, 3)?;
+        let file = Self::new(file, Access::ReadWrite);
+        // The cache of such a mount would hide another broker's token. Not every one of them allows direct I/O of a few bytes.
+        if is_shared && file.set_direct(true) && file.read_at(&mut [0], 1).is_err() {
+            file.set_direct(false);
+        }
+        let token = random_u64() | 1;
+        let lease = HeldLease::take(Box::new(file), dir, token, self.lock_scope(is_shared), may_take_over)?;
+        self.lease.set(lease).map_err(|_| io::ErrorKind::AlreadyExists.into())
+    }
 }
 
 impl DiskFile {
     fn new(file: std::fs::File, access: Access) -> Self {
-        Self { file, access, owner: Process::current(), is_direct: AtomicBool::new(false), _lock: None }
+        let permit = Permit::without_lease();
+        Self { file, access, permit, is_direct: AtomicBool::new(false), lease: OnceLock::new(), _lock: None }
+    }
+
+    /// Returns a number that another process also gets only if its lock of this file and ours exclude each other.
+    fn lock_scope(&self, is_shared: bool) -> u64 {
+        // Another open file has the lock, so this succeeds only where locks exclude nobody.
+        if cfg!(unix) && self.file.try_lock().is_ok() {
+            return random_u64() | 1;
+        }
+        // One kernel at a time mounts a local file system, and all of its processes see the lock.
+        if !is_shared {
+            return 0;
+        }
+        self.id().map_or_else(random_u64, |(mount, _)| boot_id() as u64 ^ mount << 1) | 1
     }
 
     fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
@@ -453,7 +488,7 @@ impl DiskFile {
 
     /// Extends the file to cover `range`, and allocates its blocks. Calls `fallback` if there is no `fallocate`.
     fn allocate_or(&self, range: Range<u64>, fallback: impl FnOnce(Range<u64>) -> io::Result<()>) -> io::Result<()> {
-        self.owner.check_current()?;
+        self.permit.check()?;
         if range.is_empty() {
             return Ok(());
         }

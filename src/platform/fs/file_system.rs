@@ -15,8 +15,11 @@ pub(super) enum FileSystem {
     Xfs,
     /// btrfs, which copies every block that is overwritten.
     Btrfs,
+    /// FUSE, 9P as in gVisor, or a network file system. It shows files that other mounts can reach too, and may keep its locks
+    /// and its cache to itself.
+    Shared,
     /// Any other file system. ZFS, bcachefs and F2FS are copy-on-write, and ZFS keeps mapped pages apart from its own cache.
-    /// With FUSE, network file systems and other overlays, the underlying file system is unknown.
+    /// With other overlays, the underlying file system is unknown.
     Other,
 }
 
@@ -34,7 +37,7 @@ impl FileSystem {
         match self {
             Self::Ext | Self::Xfs | Self::Btrfs => Some(LARGEST_FOLIO),
             Self::Tmpfs => Some(1),
-            Self::Other => None,
+            Self::Shared | Self::Other => None,
         }
     }
 }
@@ -48,6 +51,8 @@ pub(super) fn file_system(file: &std::fs::File) -> FileSystem {
         Ok(0x5846_5342) => FileSystem::Xfs,
         Ok(0x9123_683E) => FileSystem::Btrfs,
         Ok(0x794C_7630) if has_size_limit_of_ext4(file) => FileSystem::Ext,
+        // FUSE and virtiofs, 9P, NFS, two versions of SMB, and the shared folders of VirtualBox.
+        Ok(0x6573_5546 | 0x0102_1997 | 0x6969 | 0xFF53_4D42 | 0xFE53_4D42 | 0x786F_4256) => FileSystem::Shared,
         _ => FileSystem::Other,
     }
 }

@@ -56,6 +56,11 @@ impl Process {
         Self(FORKS.load(Ordering::Relaxed))
     }
 
+    /// Returns the number of forks between the original process and this one.
+    pub(super) fn depth(self) -> u64 {
+        self.0
+    }
+
     /// Returns whether the caller runs in the process that created this token, and not in a forked child.
     pub(crate) fn is_current(self) -> bool {
         self == Self::current()

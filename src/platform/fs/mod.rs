@@ -15,6 +15,8 @@
 pub(crate) mod words;
 pub(crate) mod checked;
 pub(crate) mod fork;
+#[allow(clippy::disallowed_methods, reason = "nothing can signal a wait for a process that shares only a file")]
+pub(crate) mod lease;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps `std::fs`")]
 mod volume;
 #[allow(clippy::disallowed_types, reason = "this module wraps `std::fs`")]
@@ -244,6 +246,13 @@ pub trait File: Send + Sync + fmt::Debug {
     /// Returns whether the file system reports that no directory has the file any more. The default returns `false`.
     fn is_unlinked(&self) -> bool {
         false
+    }
+    /// Guards `dir` against a broker that this lock does not exclude, until the file is dropped. Call it once, on a file from
+    /// [`Fs::lock`]. Fails with `WouldBlock` if such a broker is writing. If one may be running, fences it, or fails with
+    /// `ResourceBusy` unless `may_take_over`. The default does nothing.
+    #[doc(hidden)]
+    fn take_lease(&self, _dir: &Path, _may_take_over: bool) -> io::Result<()> {
+        Ok(())
     }
 }
 
