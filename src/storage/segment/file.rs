@@ -19,6 +19,7 @@ use std::sync::{Arc, Weak};
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
 use crate::platform::fs::fork::Process;
+use crate::platform::fs::lease::Permit;
 use crate::platform::fs::pool::{Evict, Usage};
 use crate::platform::fs::{File, Fs, check_not_deleted, is_zeros};
 use crate::platform::sync::plain::{Mutex, RwLock};
@@ -358,7 +359,8 @@ impl SegmentFile {
             }
             if let Some(map) = stand_in.filter(|_| writable.process.is_current()) {
                 // On Linux, `msync` is an `fdatasync` of the mapped range through the map's own open file.
-                return map.flush();
+                map.flush()?;
+                return Permit::of(self.path()).confirm();
             }
         }
         let Descriptor { file, since } = open.map_or_else(|| self.descriptor(), Ok)?;
