@@ -10,7 +10,7 @@ use crate::batch::HEADER_LEN;
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::File;
 use crate::platform::fs::cache::{Descriptor, FileCache};
-use crate::platform::fs::fork::Process;
+use crate::platform::fs::lease::Permit;
 use crate::platform::sync::Ordering;
 use crate::storage::file_name::FileName;
 use crate::storage::frame::{self, FrameLocation, HEAD_LEN, Head, Kind};
@@ -55,8 +55,8 @@ pub(crate) struct SegmentWriter {
     survives_full_disk: bool,
     /// The tick of the clock at which the handler for SIGBUS was last checked.
     handler_checked_at: Option<Timestamp>,
-    /// The process that opened the segment. A forked child must not write through the memory map.
-    owner: Process,
+    /// A forked child and a fenced broker must not write through the memory map.
+    permit: Permit,
     /// The end of the bytes that a failed write may have left after the last frame.
     residue_end: Option<u64>,
     position: u64,
@@ -126,8 +126,8 @@ impl SegmentWriter {
             store_unit: unit.filter(|_| has_unified_cache),
             survives_full_disk: segment.reserves_blocks(),
             handler_checked_at: None,
+            permit: Permit::of(segment.path()),
             segment,
-            owner: Process::current(),
             residue_end: None,
             position,
             allocated,
@@ -343,12 +343,12 @@ impl SegmentWriter {
     }
 
     /// Returns whether bytes up to `end` can be written through the memory map without the risk of dying of a full disk.
-    /// Returns `false` in a forked child, which then uses `write_at` and gets an error from the file.
+    /// Returns `false` in a forked child or a fenced broker, which then uses `write_at` and gets an error from the file.
     #[inline]
     fn can_store(&self, end: u64) -> bool {
         let is_whole = self.allocated == self.segment.header.bytes;
         let is_allocated = |unit: u64| is_whole || end <= self.allocated & !(unit - 1);
-        self.owner.is_current() && self.survives_full_disk && self.store_unit.is_some_and(is_allocated)
+        self.survives_full_disk && self.store_unit.is_some_and(is_allocated) && self.permit.check().is_ok()
     }
 
     /// Rolls back an append of `len` bytes, or a seal, that ran out of space partway through.
