@@ -87,6 +87,19 @@ pub(crate) fn without_housekeeping(builder: BrokerBuilder) -> BrokerBuilder {
 
 impl Target {
     pub(crate) fn open(&self, missing: IfMissing) -> Result<Box<dyn Backend>, Failure> {
+        self.open_with(missing, |builder| builder)
+    }
+
+    /// Opens the target for a command that only reads, and must not fence a broker that the directory's lock does not exclude.
+    pub(crate) fn open_to_inspect(&self) -> Result<Box<dyn Backend>, Failure> {
+        self.open_with(IfMissing::Fail, BrokerBuilder::without_takeover)
+    }
+
+    fn open_with(
+        &self,
+        missing: IfMissing,
+        adjust: fn(BrokerBuilder) -> BrokerBuilder,
+    ) -> Result<Box<dyn Backend>, Failure> {
         if let Some(address) = &self.broker {
             if self.storage.is_given() {
                 let words = "--on-damage and --min-free-bytes apply to a directory; pass them to `headwater serve`, or with --dir";
@@ -97,7 +110,7 @@ impl Target {
         }
         let dir = self.directory(missing)?;
         warn_if_foreign(&dir);
-        let mut builder = self.storage.builder(&dir);
+        let mut builder = adjust(self.storage.builder(&dir));
         if missing == IfMissing::Fail {
             builder = without_housekeeping(builder);
         }
@@ -111,7 +124,7 @@ impl Target {
     pub(crate) fn open_to_read(&self, topics: &[TopicName]) -> Result<Box<dyn ReadBackend>, Failure> {
         let policy = self.storage.on_corruption();
         if self.broker.is_some() || policy == OnCorruption::Quarantine {
-            return Ok(self.open(IfMissing::Fail)?);
+            return Ok(self.open_to_inspect()?);
         }
         let dir = self.directory(IfMissing::Fail)?;
         if policy == OnCorruption::Skip {
@@ -164,9 +177,9 @@ impl Target {
         Ok(Box::new(FollowedDirectory::new(follower, policy == OnCorruption::Skip)))
     }
 
-    /// Opens a broker on `dir`, or returns `None` if the directory is in use, is a cluster node's, is read-only or has no locks.
+    /// Opens a broker on `dir`, or returns `None` if the directory may be in use, is a cluster node's, is read-only or has no locks.
     fn open_if_available(&self, dir: &Path) -> Result<Option<Box<dyn Backend>>, Failure> {
-        match without_housekeeping(self.storage.builder(dir)).open() {
+        match without_housekeeping(self.storage.builder(dir)).without_takeover().open() {
             Err(Error::Locked { .. } | Error::MemberDirectory { .. } | Error::Io { what: "lock", .. }) => Ok(None),
             Err(Error::Io { source, .. }) if matches!(source.kind(), PermissionDenied | ReadOnlyFilesystem) => Ok(None),
             opened => Ok(Some(Box::new(Embedded::new(opened.inspect(|_| warn_if_foreign(dir))?)?))),

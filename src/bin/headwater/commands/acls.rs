@@ -223,7 +223,7 @@ pub(crate) fn acls(options: &WithTarget<Command>, output: &mut Output) -> Result
     let tell = |acls: &[Acl], output: &mut Output| output.table(&acls.iter().map(AclRow::from).collect::<Vec<_>>());
     match &options.command {
         Command::List { principal, resources } => {
-            let mut store = options.target.open(missing)?;
+            let mut store = options.target.open_to_inspect()?;
             let mut listed = store.acls()?;
             let named = resources.named();
             listed.retain(|acl| {

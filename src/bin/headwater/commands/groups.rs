@@ -234,6 +234,7 @@ pub(crate) fn groups(options: &WithTarget<Command>, output: &mut Output) -> Resu
                 return output.table(&describe_files(&mut files, &Vec::from_iter(groups.iter().chain(group)))?);
             }
         },
+        Command::List => options.target.open_to_inspect()?,
         _ => options.target.open(IfMissing::Fail)?,
     };
     match &options.command {

@@ -143,6 +143,7 @@ fn states(allowed: &'static [JobStatus]) -> impl TypedValueParser<Value = JobSta
 pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
     let mut store = match options.command {
         Command::List | Command::Describe { .. } | Command::Peek { .. } => options.target.open_or_read_files()?,
+        Command::Show(_) => Opened::Broker(options.target.open_to_inspect()?),
         _ => Opened::Broker(options.target.open(IfMissing::Fail)?),
     };
     match &options.command {

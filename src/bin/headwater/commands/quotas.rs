@@ -132,7 +132,7 @@ pub(crate) fn quotas(options: &WithTarget<Command>, output: &mut Output) -> Resu
     let missing = if matches!(options.command, Command::Set { .. }) { IfMissing::Create } else { IfMissing::Fail };
     match &options.command {
         Command::List => {
-            let mut store = options.target.open(missing)?;
+            let mut store = options.target.open_to_inspect()?;
             let listed: Vec<QuotaRow> =
                 store.quotas()?.iter().map(|(entity, quota)| QuotaRow::new(entity, quota)).collect();
             output.table(&listed)?;

@@ -106,7 +106,10 @@ struct Aborted<'a> {
 }
 
 pub(crate) fn transactions(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
-    let mut store = options.target.open(IfMissing::Fail)?;
+    let mut store = match options.command {
+        Command::List { .. } | Command::Describe { .. } => options.target.open_to_inspect()?,
+        Command::Abort { .. } => options.target.open(IfMissing::Fail)?,
+    };
     match &options.command {
         Command::List { open } => {
             let is_unfinished = |state: &str| state == "Ongoing" || state.starts_with("Prepare");

@@ -80,7 +80,7 @@ struct Changed<'a> {
 pub(crate) fn users(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
     match &options.command {
         Command::List => {
-            let mut store = options.target.open(IfMissing::Fail)?;
+            let mut store = options.target.open_to_inspect()?;
             output.table(&store.users()?.into_iter().map(UserRow::from).collect::<Vec<_>>())?;
             store.close()
         }

@@ -167,7 +167,9 @@ impl<'a> Sender<'a> {
         if self.options.target.is_missing() {
             return Ok(of_new_topic);
         }
-        let store = self.store.insert(self.options.target.open(IfMissing::Create)?);
+        let target = &self.options.target;
+        let store = if self.options.dry_run { target.open_to_inspect() } else { target.open(IfMissing::Create) }?;
+        let store = self.store.insert(store);
         match store.partitions(self.topic) {
             Err(Failure::Error { kind: "unknown_topic", .. }) => return Ok(of_new_topic),
             partitions => self.partitions = Some(partitions?),

@@ -85,16 +85,17 @@ impl Directory {
             return Err(Failure::new(Exit::NotFound, "not_a_data_directory", message));
         }
         warn_if_foreign(&self.dir);
-        let broker =
-            self.node.open(without_housekeeping(self.storage.builder(&self.dir))).map_err(|failure| match failure {
-                Failure::Error { kind: kind @ "member_directory", exit, .. } => {
-                    let dir = self.dir.display();
-                    let message =
-                        format!("{dir} belongs to a stopped cluster node; add the cluster options of its `serve`");
-                    Failure::new(exit, kind, message)
-                }
-                failure => failure,
-            })?;
+        // Where locks do not reach every process, a running `serve` looks like none.
+        let builder = without_housekeeping(self.storage.builder(&self.dir)).without_takeover();
+        let broker = self.node.open(builder).map_err(|failure| match failure {
+            Failure::Error { kind: kind @ "member_directory", exit, .. } => {
+                let dir = self.dir.display();
+                let message =
+                    format!("{dir} belongs to a stopped cluster node; add the cluster options of its `serve`");
+                Failure::new(exit, kind, message)
+            }
+            failure => failure,
+        })?;
         let _warnings = Warnings(broker.alerts()?);
         let result = work(&broker);
         let closed = broker.close(CLOSE_TIMEOUT);

@@ -51,7 +51,7 @@ impl Health {
         self.is_disk_full = is_disk_full;
 
         let refusal = problems.iter().find(|problem| matches!(problem, NotReadyReason::Refused { .. }));
-        let loss = problems.iter().find(|problem| **problem == NotReadyReason::DirectoryLost);
+        let loss = problems.iter().find(|problem| is_loss(problem));
         for (fault, is_reported) in [(refusal, &mut self.is_refusing), (loss, &mut self.is_lost)] {
             if let Some(fault) = fault.filter(|_| !*is_reported) {
                 print_stderr(format_args!("not ready, because {}", escape_control_chars(&fault.to_string())));
@@ -75,4 +75,9 @@ impl Health {
             self.status = status;
         }
     }
+}
+
+/// Returns whether `problem` means that the data directory no longer belongs to this broker.
+pub(super) fn is_loss(problem: &NotReadyReason) -> bool {
+    matches!(problem, NotReadyReason::DirectoryLost | NotReadyReason::TakenOver)
 }

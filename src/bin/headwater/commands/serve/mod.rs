@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use headwater::{Broker, BrokerBuilder, MetricsListener, NotReadyReason, Principal, TopicConfig};
+use headwater::{Broker, BrokerBuilder, MetricsListener, Principal, TopicConfig};
 use serde::Serialize;
 
 use crate::args::node::NodeOptions;
@@ -201,10 +201,10 @@ fn run(options: &Serve, manager: &ServiceManager, is_json: bool) -> Result<(), F
         let start = || options.dir.as_deref().zip(definitions).map(start).transpose();
         let mut pipelines = manager.extend_during(Duration::MAX, start)?;
         supervise(options, &broker, manager, &mut stop, &ports.kafka, pipelines.as_mut());
-        let is_lost = broker.readiness_problems().is_ok_and(|all| all.contains(&NotReadyReason::DirectoryLost));
+        let loss = broker.readiness_problems().unwrap_or_default().into_iter().find(health::is_loss);
         let closed = manager.extend_during(within, || shut_down(broker, ports, pipelines, within));
-        if is_lost {
-            return Err(Failure::new(Exit::Failed, "io", NotReadyReason::DirectoryLost.to_string()));
+        if let Some(loss) = loss {
+            return Err(Failure::new(Exit::Failed, "io", loss.to_string()));
         }
         closed
     };
