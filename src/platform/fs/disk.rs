@@ -317,8 +317,15 @@ impl File for DiskFile {
 
     #[cfg(target_os = "linux")]
     fn start_write_back(&self, range: Range<u64>) {
-        if !range.is_empty() {
-            crate::platform::write_back::start(std::os::fd::AsFd::as_fd(&self.file), range);
+        use crate::platform::write_back;
+        if range.is_empty() {
+            return;
+        }
+        let file = std::os::fd::AsFd::as_fd(&self.file);
+        if super::file_system::is_on_overlay(&self.file) {
+            write_back::start_on_overlay(file, range);
+        } else {
+            write_back::start(file, range);
         }
     }
 

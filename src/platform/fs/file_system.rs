@@ -3,6 +3,10 @@
 #[cfg(target_os = "linux")]
 use crate::platform::fs::volume::retry_interrupted;
 
+/// The magic number of overlayfs.
+#[cfg(target_os = "linux")]
+const OVERLAY: u32 = 0x794C_7630;
+
 /// The type of a file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the file system type is detected only on Linux"))]
@@ -50,7 +54,7 @@ pub(super) fn file_system(file: &std::fs::File) -> FileSystem {
         Ok(0x0102_1994) => FileSystem::Tmpfs,
         Ok(0x5846_5342) => FileSystem::Xfs,
         Ok(0x9123_683E) => FileSystem::Btrfs,
-        Ok(0x794C_7630) if has_size_limit_of_ext4(file) => FileSystem::Ext,
+        Ok(OVERLAY) if has_size_limit_of_ext4(file) => FileSystem::Ext,
         // FUSE and virtiofs, 9P, NFS, two versions of SMB, and the shared folders of VirtualBox.
         Ok(0x6573_5546 | 0x0102_1997 | 0x6969 | 0xFF53_4D42 | 0xFE53_4D42 | 0x786F_4256) => FileSystem::Shared,
         _ => FileSystem::Other,
@@ -60,6 +64,12 @@ pub(super) fn file_system(file: &std::fs::File) -> FileSystem {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn file_system(_: &std::fs::File) -> FileSystem {
     FileSystem::Other
+}
+
+/// Returns whether `file` is on overlayfs, whatever stores it.
+#[cfg(target_os = "linux")]
+pub(super) fn is_on_overlay(file: &std::fs::File) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(|stat| stat.f_type as u32 == OVERLAY)
 }
 
 /// Returns whether the largest possible size of `file` is that of ext4 with its usual blocks of 4 KiB.
