@@ -58,4 +58,6 @@ mod subscription;
 mod ticket;
 mod timers;
 mod topic;
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod volumes;
 mod waiting;
