@@ -6,6 +6,9 @@
 //! Each round measures both sides, which take turns to go first, and a ratio compares the two sides of one round. The
 //! modules describe their rows. `--scale` multiplies the amount of work. Files are created under `HEADWATER_BENCH_DIR` or
 //! Cargo's target directory, which must not be a tmpfs. The benchmark needs Linux, and the row `java` a JDK.
+//!
+//! `beside-release` compares rows with a release. It uses `--list`, which prints the rows that have a rate or a latency, and
+//! `HEADWATER_BENCH_SAMPLES`, which adds the unrounded figures of each round.
 
 use std::time::Duration;
 
@@ -17,10 +20,12 @@ use crate::rounds::{Options, remove, spread};
 
 mod append;
 mod bytes;
+#[cfg(feature = "channel")]
 mod channel;
 mod daemon;
 #[path = "../common/fill.rs"]
 mod fill;
+mod group;
 mod idle;
 mod java;
 #[path = "../common/log.rs"]
@@ -48,9 +53,10 @@ type Row = (&'static str, &'static str, &'static str, &'static str, fn(&Options)
 const MAPPED: &str = "a mapped file with CRC-32C";
 const DISK: &str = "the disk's fastest synced write";
 const LEAST: &str = "the least code";
+#[cfg(feature = "channel")]
 const CHANNELS: &str = "the fastest of three channels";
 
-const ROWS: [Row; 30] = [
+const ROWS: &[Row] = &[
     ("loop", "Poll a backlog, read every byte, commit", MAPPED, "M/s", replay::with_commits),
     ("pipeline", "`send_nowait`, fsync, consume and commit", "`write` and one fsync", "M/s", pipeline::compare),
     ("append", "Single sends to the page cache", "khata-rs with checksums", "M/s", append::compare),
@@ -71,13 +77,18 @@ const ROWS: [Row; 30] = [
     ("java", "Java producer, `acks=all`", "`acks=1`", "MB/s", java::compare),
     ("latency", "p99 to a blocking reader at 20,000/s", "crossbeam-channel", "µs", threads::latency),
     ("memory", "Memory topic, 1 to 1", "rtrb, spinning", "M/s", threads::memory),
+    ("group", "Memory topic, 2 producers to 2 members of a group", "crossbeam-channel", "M/s", group::compare),
     ("idle32", "A value each millisecond to one of 32 threads", "crossbeam-channel", "k/CPU s", waiting::idle_threads),
     ("idle1000", "A value each millisecond to 1,000 tasks", "tokio's broadcast", "k/CPU s", waiting::idle_tasks),
     ("tasks4", "Memory queue, 4 tasks to 1", "tokio's mpsc", "M/s", |options| waiting::busy_tasks(options, 4)),
     ("tasks2000", "Memory queue, 2,000 tasks to 1", "tokio's mpsc", "M/s", |it| waiting::busy_tasks(it, 2000)),
+    #[cfg(feature = "channel")]
     ("channel11", "Memory channel, 1 to 1", CHANNELS, "M/s", |options| channel::memory(options, 1, 1)),
+    #[cfg(feature = "channel")]
     ("channel41", "Memory channel, 4 to 1", CHANNELS, "M/s", |options| channel::memory(options, 4, 1)),
+    #[cfg(feature = "channel")]
     ("channel44", "Memory channel, 4 to 4", CHANNELS, "M/s", |options| channel::memory(options, 4, 4)),
+    #[cfg(feature = "channel")]
     ("buffer", "Durable channel, 4 to 4", "a producer and a queue", "k/s", channel::durable),
     ("cluster", "Fsynced batches of 100, three nodes", "one standalone broker", "k/s", daemon::cluster),
     ("tail", "Tailing a file into a topic", "copying the file, with one fsync", "M/s", daemon::tail),
@@ -87,10 +98,17 @@ fn main() {
     if std::env::var_os(idle::CHILD).is_some() {
         return idle::print();
     }
-    let options = Options::parse(&[&ROWS.map(|row| row.0)[..], &["bytes", "idle"]].concat(), &["--scale"]);
+    let names = Vec::from_iter(ROWS.iter().map(|row| row.0));
+    if std::env::args().any(|word| word == "--list") {
+        return println!("{}", names.join("\n"));
+    }
+    let options = Options::parse(&[&names[..], &["bytes", "idle"]].concat(), &["--scale"]);
     println!("| Row | Work | Headwater | Against | Baseline | Ratio |\n|---|---|--:|---|--:|--:|");
-    for (name, work, against, unit, measure) in ROWS.into_iter().filter(|row| options.wants(row.0)) {
+    for (name, work, against, unit, measure) in ROWS.iter().filter(|row| options.wants(row.0)) {
         let rounds = measure(&options);
+        if std::env::var_os("HEADWATER_BENCH_SAMPLES").is_some() {
+            rounds.iter().for_each(|(ours, theirs)| println!("sample {ours} {theirs} {unit}"));
+        }
         let ours = spread(1, rounds.iter().map(|round| round.0));
         let theirs = spread(1, rounds.iter().map(|round| round.1));
         let ratio = spread(2, rounds.iter().map(|round| round.0 / round.1));

@@ -53,7 +53,9 @@ pub(crate) fn idle_threads(options: &Options) -> Rounds {
     let ours = || {
         let queue = queue();
         let mut producer = queue.producer().expect("closed");
-        run(count, [(); 32].map(|()| queue.consumer()), move |value| producer.send(value).expect("closed"))
+        // Consumers are iterators only since 0.1.4, and this code is also built against earlier releases.
+        let consumers = [(); 32].map(|()| queue.consumer()).map(|mut it| std::iter::from_fn(move || it.take().ok()));
+        run(count, consumers, move |value| producer.send(value).expect("closed"))
     };
     let crossbeam = || {
         let (sender, receiver) = crossbeam_channel::bounded(CAPACITY);
