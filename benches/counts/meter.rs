@@ -102,7 +102,7 @@ fn callgrind(request: u64) {
         );
     }
     #[cfg(not(target_arch = "x86_64"))]
-    unimplemented!("the client request {arguments:?} is written only for x86-64");
+    panic!("the client request {arguments:?} needs x86-64");
 }
 
 fn count(counter: &AtomicU64) {
