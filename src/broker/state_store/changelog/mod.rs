@@ -321,7 +321,7 @@ impl Changelog {
     /// # Errors
     /// Any append error. If the changes span several batches, some of them may already be in the log.
     pub(crate) fn append(&self, changes: impl IntoIterator<Item = Change>) -> Result<Offset> {
-        self.append_where(None, changes)
+        self.append_where(None, &mut changes.into_iter())
     }
 
     /// Appends changes like [`append`](Self::append). In a cluster they wait up to `delay` for the next append, so that they
@@ -373,7 +373,7 @@ impl Changelog {
     /// [`Error::UnexpectedOffset`] if another node appended first. [`Error::Timeout`] without a quorum; the changes may
     /// still be committed. Otherwise the errors of [`append`](Self::append).
     pub(crate) fn append_at(&self, at: Offset, changes: impl IntoIterator<Item = Change>) -> Result<Offset> {
-        self.append_where(Some(at), changes)
+        self.append_where(Some(at), &mut changes.into_iter())
     }
 
     /// Makes `batches` ready for [`append_with`](Self::append_with). On a standalone broker this blocks for an fsync, so
@@ -447,12 +447,12 @@ impl Changelog {
         Ok(end)
     }
 
-    fn append_where(&self, at: Option<Offset>, changes: impl IntoIterator<Item = Change>) -> Result<Offset> {
+    fn append_where(&self, at: Option<Offset>, changes: &mut dyn Iterator<Item = Change>) -> Result<Offset> {
         let mut builder = self.builder.lock();
         builder.clear(); // discard what a failed append left
         let now = self.clock.now();
         let mut waiting = self.deferred.as_ref().map(|deferred| deferred.lock());
-        let mut changes = changes.into_iter().peekable();
+        let mut changes = changes.peekable();
         let waiting_changes = waiting.as_mut().filter(|_| changes.peek().is_some()).map(|waiting| waiting.take());
         let waiting_changes = waiting_changes.unwrap_or_default();
         if !waiting_changes.is_empty() {
