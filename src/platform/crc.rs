@@ -95,13 +95,17 @@ fn crc32_by_library(words: [u64; 6]) -> u32 {
 mod x86 {
     use std::arch::x86_64::{
         __m128i, _MM_HINT_T0, _mm_and_si128, _mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si32,
-        _mm_cvtsi128_si64, _mm_prefetch, _mm_srli_si128, _mm_xor_si128,
+        _mm_cvtsi128_si64, _mm_prefetch, _mm_set_epi64x, _mm_srli_si128, _mm_xor_si128,
     };
 
     use super::{CASTAGNOLI, COVERED_LEN, times_power_of_x};
+    use crate::platform::sync::{Ordering, StaticFlag};
 
-    /// The number of words up to which one chain of instructions is faster than three.
+    /// The number of words up to which [`add_few_words`] is faster than [`add_many_words`].
     const SHORT_WORDS_MAX: usize = 32;
+
+    /// The number of words in each of the last two chains of [`add_few_words`].
+    const SHORT_CHAIN_WORDS: usize = 6;
 
     /// The most steps of 32 bytes that each of the three chains takes before they are combined.
     const STEPS_MAX: usize = 32;
@@ -115,9 +119,23 @@ mod x86 {
     /// The quotient of x^64 and the polynomial of CRC-32, with the bits reversed.
     const QUOTIENT: u64 = 0x1_F701_1641;
 
+    /// Whether the processor is known to have both features. One flag is cheaper to check than the standard library's two.
+    static IS_DETECTED: StaticFlag = StaticFlag::new(false);
+
     #[inline(always)]
     pub(super) fn is_available() -> bool {
-        is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq")
+        // Relaxed: the flag orders no other memory.
+        IS_DETECTED.load(Ordering::Relaxed) || detect()
+    }
+
+    #[cold]
+    fn detect() -> bool {
+        let is_available = is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq");
+        if is_available {
+            // Relaxed: see `is_available`.
+            IS_DETECTED.store(true, Ordering::Relaxed);
+        }
+        is_available
     }
 
     #[target_feature(enable = "sse4.2,pclmulqdq")]
@@ -136,8 +154,26 @@ mod x86 {
         // state that they do not use up carries over.
         let bits = 8 * odd.len() as u32;
         let state = _mm_crc32_u64(0, (first ^ INITIAL) << 1 << (63 - bits)) ^ (INITIAL >> bits);
-        let state = if words.len() <= SHORT_WORDS_MAX { add_words(state, words) } else { add_many_words(state, words) };
+        let state =
+            if words.len() <= SHORT_WORDS_MAX { add_few_words(state, words) } else { add_many_words(state, words) };
         !state as u32
+    }
+
+    /// Does what [`add_words`] does, with three chains as in [`add_many_words`] if there are enough words. Two of them have a
+    /// fixed length. Nothing else can overlap with the checksum of a single send, so its latency counts.
+    #[inline]
+    #[target_feature(enable = "sse4.2,pclmulqdq")]
+    fn add_few_words(state: u64, words: &[[u8; 8]]) -> u64 {
+        const fn past(chains: usize) -> u64 {
+            times_power_of_x(ONE, 64 * SHORT_CHAIN_WORDS * chains - 33, CASTAGNOLI) as u64
+        }
+        let Some((first, rest)) = words.split_last_chunk::<{ 2 * SHORT_CHAIN_WORDS }>() else {
+            return add_words(state, words);
+        };
+        let (second, third) = rest.split_at(SHORT_CHAIN_WORDS);
+        let first = times(vector(add_words(state, first)), const { past(2) });
+        let second = times(vector(add_words(0, second)), const { past(1) });
+        _mm_crc32_u64(0, _mm_cvtsi128_si64(_mm_xor_si128(first, second)).cast_unsigned()) ^ add_words(0, third)
     }
 
     #[inline]
@@ -202,18 +238,25 @@ mod x86 {
         const fn followed_by(bytes: usize) -> u64 {
             power_of_x(8 * bytes + 31)
         }
-        const POWERS: [u64; 6] = [
+        const POWERS: [u64; 5] = [
             followed_by(COVERED_LEN - 8),
             followed_by(COVERED_LEN - 16),
             followed_by(COVERED_LEN - 24),
             followed_by(COVERED_LEN - 32),
             followed_by(COVERED_LEN - 40),
-            followed_by(0),
         ];
 
         let low_times = |value: __m128i, factor: u64| times(_mm_and_si128(value, vector(0xFFFF_FFFF)), factor);
-        let words = [a ^ 0xFFFF_FFFF, b, c, d, e, f << (8 * (48 - COVERED_LEN))];
-        let sum = (0..6).fold(vector(0), |sum, at| _mm_xor_si128(sum, times(vector(words[at]), POWERS[at])));
+        // Two words share a register, and so do their powers.
+        let pair = |low: u64, high: u64| _mm_set_epi64x(high.cast_signed(), low.cast_signed());
+        let products = |words: __m128i, at: usize| {
+            let powers = pair(POWERS[at], POWERS[at + 1]);
+            _mm_xor_si128(_mm_clmulepi64_si128::<0>(words, powers), _mm_clmulepi64_si128::<0x11>(words, powers))
+        };
+        let first = _mm_xor_si128(products(pair(a ^ 0xFFFF_FFFF, b), 0), products(pair(c, d), 2));
+        // The power of the last word is 1.
+        let last = _mm_xor_si128(times(vector(e), POWERS[4]), vector(f << (8 * (48 - COVERED_LEN))));
+        let sum = _mm_xor_si128(first, last);
         let folded = _mm_xor_si128(low_times(sum, const { power_of_x(63) }), _mm_srli_si128::<4>(sum));
         let multiple = low_times(low_times(folded, QUOTIENT), u64::from(POLYNOMIAL) << 1 | 1);
         !_mm_cvtsi128_si32(_mm_srli_si128::<4>(_mm_xor_si128(folded, multiple))).cast_unsigned()

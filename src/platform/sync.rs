@@ -14,6 +14,9 @@ pub(crate) const IS_MODEL: bool = cfg!(any(loom, shuttle));
 
 /// A counter for a `static`, which loom's atomics cannot be. Models do not see it, so it must not order other accesses.
 pub(crate) type StaticCounter = std::sync::atomic::AtomicUsize;
+/// A flag for a `static`, with the same restriction.
+#[cfg(all(target_arch = "x86_64", not(miri)))]
+pub(crate) type StaticFlag = std::sync::atomic::AtomicBool;
 
 #[cfg(not(any(loom, shuttle)))]
 mod imp {
