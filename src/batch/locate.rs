@@ -88,31 +88,31 @@ impl BatchView<'_> {
         on_record: impl Fn(&u8) + Copy,
     ) -> Result<Progress, BatchError> {
         let (header, bytes) = (self.header(), self.bytes());
-        let (base_timestamp, timestamp_mask) = match header.timestamp_type() {
-            TimestampType::CreateTime => (header.base_timestamp.0, -1),
-            TimestampType::LogAppendTime => (header.max_timestamp.0, 0),
-        };
         // A record has at least 7 bytes, so a false count cannot cause a large allocation.
         let count = wanted.max.min(progress.left as usize).min(bytes.len() / 7 + 1);
         found.reserve(count);
         let short = ShortRecords {
             batch: bytes,
-            shift: wanted.shift,
+            shift: wanted.shift as u32,
             base_offset: header.base_offset,
-            last_delta: header.last_offset_delta.unsigned_abs().into(),
-            base_timestamp,
-            timestamp_mask,
+            base_timestamp: header.base_timestamp.0,
         };
         let found_max = found.len() + count;
         while found.len() < found_max && progress.left > 0 {
             if header.compression() == Compression::None && header.base_offset + progress.next_delta >= wanted.from {
-                // For a batch of one record, a call would cost as much as the work.
-                match count {
-                    1 => _ = short.locate_one::<false>(&mut progress, found, on_record),
-                    _ => short.locate::<false>(&mut progress, found, found_max, on_record),
-                }
+                let before = found.len();
+                let mut after = short.locate::<false>(progress, found, found_max, on_record);
                 if found.len() < found_max {
-                    short.locate::<true>(&mut progress, found, found_max, on_record);
+                    after = short.locate::<true>(after, found, found_max, on_record);
+                }
+                // The deltas rise, so all are within the batch if the last one is.
+                if after.next_delta <= u64::from(header.last_offset_delta.unsigned_abs()) + 1 {
+                    progress = after;
+                } else {
+                    found.truncate(before);
+                }
+                if header.timestamp_type() == TimestampType::LogAppendTime {
+                    found[before..].iter_mut().for_each(|record| record.timestamp = header.max_timestamp);
                 }
             }
             if found.len() < found_max {
@@ -128,19 +128,21 @@ impl BatchView<'_> {
     }
 }
 
-/// Locates the record of a [single-record](header::is_single_record) batch at position `shift` of a buffer. Returns `None`,
-/// with `found` unchanged, if that needs the general decoder.
+/// Locates the record of a [single-record](header::is_single_record) batch at position `shift` of a buffer. Returns `None` if
+/// that needs the general decoder.
 #[inline(always)]
-pub(crate) fn locate_single(batch: &[u8], offset: Offset, shift: usize, found: &mut Vec<RecordLocation>) -> Option<()> {
+pub(crate) fn locate_single(batch: &[u8], offset: Offset, shift: usize) -> Option<RecordLocation> {
     let base_timestamp = i64::from_be_bytes(header::field(batch.first_chunk()?, BASE_TIMESTAMP_AT));
-    let short = ShortRecords { batch, shift, base_offset: offset, last_delta: 0, base_timestamp, timestamp_mask: -1 };
-    let mut progress = Progress { position: HEADER_LEN, left: 1, next_delta: 0 };
-    short.locate_one::<true>(&mut progress, found, |_| ())?;
-    if progress.position < batch.len() {
-        found.pop();
+    let short = ShortRecords { batch, shift: shift as u32, base_offset: offset, base_timestamp };
+    let head: &[u8; 7] = batch.get(HEADER_LEN..)?.first_chunk()?;
+    let (length, next) = short_varint(head, 0)?;
+    // The attributes are ignored. Every producer gives the first record's timestamp and offset to its batch.
+    if head[next + 1..next + 3] != [0, 0] || length != 2 * (batch.len() - HEADER_LEN - next) {
         return None;
     }
-    Some(())
+    let (key_length, next) = short_varint(head, next + 3)?;
+    let (key, value) = short.locate_fields::<true>(key_length, HEADER_LEN + next, batch.len())?;
+    Some(RecordLocation { offset, timestamp: Timestamp(base_timestamp), key, value, end: short.shifted(batch.len()) })
 }
 
 /// Locates the `wanted` records of the batch `bytes` with the general decoder.
@@ -171,80 +173,92 @@ fn locate_general(
 struct ShortRecords<'a> {
     batch: &'a [u8],
     /// The position of the batch in the buffer to which the locations refer.
-    shift: usize,
+    shift: u32,
     base_offset: Offset,
-    last_delta: u64,
     base_timestamp: i64,
-    /// All ones if the records' timestamp deltas count, and otherwise zero.
-    timestamp_mask: i64,
 }
 
 impl ShortRecords<'_> {
-    /// Locates records until `found` has `found_max` entries or [`locate_one`](Self::locate_one) declines.
+    /// Locates the records after `progress` until `found` has `found_max` entries or [`locate_one`](Self::locate_one) declines,
+    /// and returns the progress after them. The caller must check the last offset, and apply `LogAppendTime`.
     ///
     /// This is a function of its own, and without `HEADERS` it calls none, so that its state stays in registers.
     #[inline(never)]
     fn locate<const HEADERS: bool>(
-        self,
-        progress: &mut Progress,
+        &self,
+        progress: Progress,
         found: &mut Vec<RecordLocation>,
         found_max: usize,
         on_record: impl Fn(&u8) + Copy,
-    ) {
-        let mut local = *progress;
-        while found.len() < found_max
-            && local.left > 0
-            && self.locate_one::<HEADERS>(&mut local, found, on_record).is_some()
-        {}
-        *progress = local;
+    ) -> Progress {
+        let Progress { mut position, left, mut next_delta } = progress;
+        let before = found.len();
+        // The capacity was reserved. Making it the limit shows the compiler that `push` calls nothing.
+        let limit = found_max.min(before.saturating_add(left as usize)).min(found.capacity());
+        while found.len() < limit
+            && let Some(record) = self.locate_one::<HEADERS>(&mut position, &mut next_delta, on_record)
+        {
+            found.push(record);
+        }
+        Progress { position, left: left - (found.len() - before) as u32, next_delta }
     }
 
-    /// Locates the record at `progress` if it is well-formed and no varint before its headers takes more than two bytes.
-    /// Without `HEADERS`, also declines a record that has headers.
+    /// Locates the record at `position` and moves past it, if it is well-formed and no varint before its headers takes more than
+    /// two bytes. Without `HEADERS`, also declines a record that has headers.
     #[inline(always)]
     fn locate_one<const HEADERS: bool>(
         &self,
-        progress: &mut Progress,
-        found: &mut Vec<RecordLocation>,
+        position: &mut usize,
+        next_delta: &mut u64,
         on_record: impl Fn(&u8),
-    ) -> Option<()> {
-        // One bounds check covers the attributes and four varints.
-        let at = progress.position;
-        let head: &[u8; 9] = self.batch.get(at..)?.first_chunk()?;
+    ) -> Option<RecordLocation> {
+        // One bounds check covers the attributes and four varints. The cast shows the compiler that no sum overflows.
+        let at = *position as u32 as usize;
+        let head: &[u8; 9] = self.batch.get(at..at + 9)?.first_chunk()?;
         let (length, next) = short_varint(head, 0)?;
         let end = at + next + length / 2;
         let (timestamp_delta, next) = short_varint(head, next + 1)?;
         let (offset_delta, next) = short_varint(head, next)?;
         let delta = offset_delta as u64 / 2;
         // The lowest bit of a zigzag varint is its sign.
-        if (length | offset_delta) & 1 != 0 || delta < progress.next_delta || delta > self.last_delta {
+        if (length | offset_delta) & 1 != 0 || delta < *next_delta {
             return None;
         }
         let (key_length, next) = short_varint(head, next)?;
-        let (key, key_end) = field(key_length, at + next, self.shift)?;
+        let (key, value) = self.locate_fields::<HEADERS>(key_length, at + next, end)?;
+        on_record(&head[0]);
+        *position = end;
+        *next_delta = delta + 1;
+        let timestamp = Timestamp(self.base_timestamp.wrapping_add(unzigzag(timestamp_delta as u64)));
+        Some(RecordLocation { offset: self.base_offset + delta, timestamp, key, value, end: self.shifted(end) })
+    }
+
+    /// Locates the key at `at`, which has the zigzag-encoded `key_length`, and the value after it. Declines unless valid headers
+    /// follow up to `end`.
+    #[inline(always)]
+    fn locate_fields<const HEADERS: bool>(&self, key_length: usize, at: usize, end: usize) -> Option<(Field, Field)> {
+        let (key, key_end) = self.field(key_length, at)?;
         let (value_length, next) = short_varint(self.batch.get(key_end..key_end + 2)?, 0)?;
-        let (value, value_end) = field(value_length, key_end + next, self.shift)?;
+        let (value, value_end) = self.field(value_length, key_end + next)?;
         // Positions only grow, so a record whose headers end where it does contains all its fields.
         let has_no_headers = value_end + 1 == end && *self.batch.get(value_end)? == 0;
-        if !(has_no_headers || HEADERS && are_headers_valid(self.batch.get(value_end..end)?)) {
-            return None;
+        (has_no_headers || HEADERS && are_headers_valid(self.batch.get(value_end..end)?)).then_some((key, value))
+    }
+
+    /// Returns the key or value at `at` that has the zigzag-encoded `length`, and the position after it.
+    #[inline(always)]
+    fn field(&self, length: usize, at: usize) -> Option<(Field, usize)> {
+        if length & 1 == 0 {
+            let end = at + length / 2;
+            return Some((Field { start: self.shifted(at), end: self.shifted(end) }, end));
         }
-        let timestamp =
-            Timestamp(self.base_timestamp.wrapping_add(unzigzag(timestamp_delta as u64) & self.timestamp_mask));
-        // The capacity was reserved. Checking it here shows the compiler that `push` calls nothing.
-        if found.len() == found.capacity() {
-            return None;
-        }
-        found.push(RecordLocation {
-            offset: self.base_offset + delta,
-            timestamp,
-            key,
-            value,
-            end: (self.shift + end) as u32,
-        });
-        on_record(&head[0]);
-        *progress = Progress { position: end, left: progress.left - 1, next_delta: delta + 1 };
-        Some(())
+        (length == 1).then_some((Field { start: NULL, end: self.shifted(at) }, at))
+    }
+
+    /// Converts a position in the batch to one in the buffer.
+    #[inline(always)]
+    fn shifted(&self, at: usize) -> u32 {
+        self.shift + at as u32
     }
 }
 
@@ -257,14 +271,4 @@ fn short_varint(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     }
     let high = usize::from(*bytes.get(at + 1)?);
     (high < 0x80).then_some((low - 0x80 + (high << 7), at + 2))
-}
-
-/// Returns the key or value at `at` that has the zigzag-encoded `length`, moved by `shift`, and the position after it.
-#[inline(always)]
-fn field(length: usize, at: usize, shift: usize) -> Option<(Field, usize)> {
-    if length & 1 == 0 {
-        let end = at + length / 2;
-        return Some((Field { start: (shift + at) as u32, end: (shift + end) as u32 }, end));
-    }
-    (length == 1).then_some((Field { start: NULL, end: (shift + at) as u32 }, at))
 }

@@ -17,7 +17,7 @@ use crate::storage::mmap::prefetch;
 pub(super) const PREFETCH_AHEAD: usize = 2 << 10;
 
 /// The frames after a fetched batch, and how far they have been read.
-#[derive(Clone)]
+#[cfg_attr(test, derive(Clone))]
 pub(crate) struct Following<'a> {
     /// The fetched batch's buffer, and the position in the segment at which it starts.
     pub(crate) buffer: &'a [u8],
@@ -65,41 +65,72 @@ impl<'a> Following<'a> {
     /// This does what [`next_if`](Self::next_if) and [`BatchView::locate`] would do, without decoding the whole header.
     #[inline]
     pub(crate) fn locate_singles(&mut self, max: usize, bytes_max: usize, found: &mut Vec<RecordLocation>) -> usize {
-        accelerated(
+        let end = self.offsets.end.min(self.offsets.start.saturating_add(max as u64));
+        let mut bytes = 0;
+        if self.verified.contains(&self.next.position) {
+            bytes = self.locate_verified_singles(end, bytes_max, found);
+        }
+        let (buffer, bytes_max) = (self.buffer, bytes_max.saturating_sub(bytes));
+        let more = accelerated(
             #[inline(always)]
-            || {
-                let mut local = self.clone();
-                let mut bytes = 0;
-                local.offsets.end = local.offsets.end.min(local.offsets.start.saturating_add(max as u64));
-                while bytes < bytes_max
-                    && let Some(len) = local.locate_single(found)
-                {
-                    bytes += len;
-                }
-                self.offsets.start = local.offsets.start;
-                self.next = local.next;
-                self.passed = local.passed;
-                bytes
-            },
-        )
+            || self.locate_singles_in::<true>(buffer, end, bytes_max, found),
+        );
+        bytes + more
     }
 
+    /// Locates the single records before offset `end` whose frames have been verified already.
+    #[inline(never)]
+    fn locate_verified_singles(&mut self, end: Offset, bytes_max: usize, found: &mut Vec<RecordLocation>) -> usize {
+        let verified = self.buffer.get(..(self.verified.end - self.buffer_at) as usize).unwrap_or(self.buffer);
+        self.locate_singles_in::<false>(verified, end, bytes_max, found)
+    }
+
+    /// Locates the single records before offset `end` whose frames are within `buffer`, which is a prefix of this reader's.
+    /// Without `VERIFIES`, it trusts their tags and checksums.
     #[inline(always)]
-    fn locate_single(&mut self, found: &mut Vec<RecordLocation>) -> Option<usize> {
-        let (rest, at) = self.rest()?;
-        let head = Head::read(self.next, *rest.first_chunk()?)?;
-        let batch = rest[HEAD_LEN as usize..].get(..head.len as usize)?;
-        let is_intact = || self.verified.contains(&self.next.position) || head.has_checksums_of(self.next, batch);
-        if !is_single_record(batch, self.offsets.start) || !is_intact() {
-            return None;
+    fn locate_singles_in<const VERIFIES: bool>(
+        &mut self,
+        buffer: &[u8],
+        end: Offset,
+        bytes_max: usize,
+        found: &mut Vec<RecordLocation>,
+    ) -> usize {
+        // The loop changes only local variables, which stay in registers.
+        let mut at = (self.next.position - self.buffer_at) as usize;
+        let mut offset = self.offsets.start;
+        let mut bytes = 0;
+        let mut last_len = 0;
+        while offset < end && bytes < bytes_max {
+            let Some(rest) = buffer.get(at..) else { break };
+            let Some((head, batch)) = frame::split_claimed_batch(rest) else { break };
+            if !is_single_record(batch, offset) {
+                break;
+            }
+            if VERIFIES {
+                let place = FrameLocation { position: self.buffer_at + at as u64, ..self.next };
+                let Some(head) = Head::read(place, *head) else { break };
+                if !head.has_checksums_of(place, batch) {
+                    break;
+                }
+            }
+            let Some(record) = locate_single(batch, offset, at + HEAD_LEN as usize) else { break };
+            // A reader near the end of the log would take cache lines from the appender.
+            if !VERIFIES || rest.len() > 2 * PREFETCH_AHEAD {
+                [0, 128].into_iter().for_each(|more| prefetch(&head[0], PREFETCH_AHEAD + more));
+            }
+            found.push(record);
+            last_len = frame::end_of(0, batch.len() as u64);
+            at += last_len as usize;
+            offset += 1;
+            bytes += batch.len();
         }
-        // A reader near the end of the log would take cache lines from the appender.
-        if rest.len() > 2 * PREFETCH_AHEAD {
-            [0, 128].into_iter().for_each(|more| prefetch(&rest[0], PREFETCH_AHEAD + more));
+        if bytes > 0 {
+            let position = self.buffer_at + at as u64;
+            self.offsets.start = offset;
+            self.next.position = position;
+            self.passed = Some(position - last_len);
         }
-        locate_single(batch, self.offsets.start, at, found)?;
-        self.pass(self.offsets.start + 1, head.end(self.next.position));
-        Some(batch.len())
+        bytes
     }
 
     /// Returns the bytes from the next frame on if that claims to be a batch, and the batch's position in the buffer.

@@ -4,22 +4,30 @@
 //! That work is more than half of a replay's time. All of it is optional. A reader that gets there first verifies the frames
 //! itself, and one that touches an unmapped page takes a page fault as usual. The thread stops at an invalid frame, and
 //! leaves the report to the reader.
+//!
+//! A fast reader catches up with the thread. If both then worked on the same step, they would do everything twice, and contend
+//! for the lock of its page table. So the thread leaves the reader's step and the next one to the reader, and goes on after
+//! them. That divides the work by the speed of the two.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::log::following::PREFETCH_AHEAD;
 use crate::platform::crc::accelerated;
-use crate::platform::sync::{AtomicU64, Ordering};
+use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::storage::frame::{FrameLocation, HEAD_LEN, Head, Kind};
+use crate::storage::frame::{ALIGN, FrameLocation, HEAD_LEN, Head, Kind, claims_batch};
 use crate::storage::mmap::{Map, prefetch};
 
-/// The number of bytes that are mapped or unmapped at a time. It is a multiple of every page size.
+/// The number of bytes that are mapped or unmapped at a time. It is a multiple of every page size, and what one page table
+/// covers on x86-64.
 const STEP: u64 = 2 << 20;
-/// The number of bytes that the thread verifies before it tells the reader.
-const VERIFY_STEP: u64 = 64 << 10;
+/// The distance from the start of the reader's step within which the thread begins no step, in bytes.
+const READERS_SHARE: u64 = 2 * STEP;
+/// The distance from the start of the reader's step up to which the thread works, in bytes.
+const LEAD: u64 = 4 * STEP;
 /// The time for which a reader relies on the thread's checks. A page that has left the page cache since then comes from the
 /// disk again, and may be corrupt.
 const VERIFIED_FOR: Duration = Duration::from_millis(200);
@@ -35,17 +43,35 @@ pub(crate) struct ReadAhead {
     /// The start of the bytes that have not been unmapped, and the end of those that have been requested.
     window: Range<u64>,
     verification: Option<Arc<Verification>>,
+    /// The verified frames that the reader was among at the last call.
+    verified: Option<VerifiedFrames>,
 }
 
-/// The progress of a reader, and of the thread that verifies frames ahead of it. Both positions only grow.
+/// Consecutive frames with valid checksums.
+#[derive(Clone, Debug)]
+struct VerifiedFrames {
+    bytes: Range<u64>,
+    expires: Deadline,
+}
+
+/// What a reader shares with the thread that verifies frames ahead of it.
 #[derive(Debug)]
 struct Verification {
     generation: u64,
-    /// The position of the reader's next frame. The thread skips the frames before it.
-    reader: AtomicU64,
-    /// The position up to which the frames from `reader` on have valid checksums.
-    end: AtomicU64,
-    expires: Deadline,
+    /// No other lock is taken while this one is held.
+    progress: Mutex<Progress>,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    /// The position of the reader's next frame.
+    reader: u64,
+    /// The frames that the thread has verified and the reader has not passed, in order.
+    verified: VecDeque<VerifiedFrames>,
+    /// The bytes from the first frame that the thread has not verified to the end of the last step that it has done.
+    unfinished: Option<Range<u64>>,
+    /// Whether the thread has met the end of the segment's data, or an invalid frame.
+    has_stopped: bool,
 }
 
 /// Work for the read-ahead thread. It does not keep the segment mapped.
@@ -54,9 +80,16 @@ pub(crate) struct ReadAheadJob {
     map: Weak<Map>,
     ahead: Range<u64>,
     behind: Range<u64>,
-    /// A frame before `ahead`, if that range may reach past the end of the log.
-    frame: Option<FrameLocation>,
-    verification: Weak<Verification>,
+    backlog: Backlog,
+}
+
+/// The kind of bytes that a job prepares.
+#[derive(Debug)]
+enum Backlog {
+    /// Committed bytes, which the thread also verifies.
+    Committed(Weak<Verification>),
+    /// Bytes after this frame that may reach past the end of the log. The reader verifies its own copies of them.
+    Unsynced(FrameLocation),
 }
 
 impl ReadAhead {
@@ -69,119 +102,172 @@ impl ReadAhead {
 
     /// Works like [`advance`](Self::advance) for a reader that still needs what it has read since that was last called.
     pub(crate) fn advance_holding(&mut self, map: &Arc<Map>, frame: FrameLocation) -> Option<ReadAheadJob> {
-        self.advance_below(map, frame, map.committed())
+        let step = self.move_to(map, frame.position)?;
+        // A reader that takes much at a time will do so again, and leaves the thread time to prepare that.
+        let lead = LEAD.max(READERS_SHARE + step - self.held_from / STEP * STEP);
+        let (ahead, behind) = self.move_window(step, lead, map.committed())?;
+        let verification = self.verification.get_or_insert_with(|| {
+            let progress = Progress { reader: frame.position, ..Progress::default() };
+            Arc::new(Verification { generation: frame.generation, progress: Mutex::new(progress) })
+        });
+        let backlog = Backlog::Committed(Arc::downgrade(verification));
+        Some(ReadAheadJob { map: Arc::downgrade(map), ahead, behind, backlog })
     }
 
     /// Works like [`advance`](Self::advance) for a reader with a backlog above the committed position of a
     /// [followed](Map::followed) map. Only the frames tell where that backlog ends.
     pub(crate) fn advance_unsynced(&mut self, map: &Arc<Map>, frame: FrameLocation) -> Option<ReadAheadJob> {
         self.held_from = frame.position;
-        let job = self.advance_below(map, frame, map.len())?;
-        // The reader verifies its own copies of these frames.
-        Some(ReadAheadJob { frame: Some(frame), verification: Weak::new(), ..job })
+        let step = self.move_to(map, frame.position)?;
+        let (ahead, behind) = self.move_window(step, 2 * STEP, map.len())?;
+        Some(ReadAheadJob { map: Arc::downgrade(map), ahead, behind, backlog: Backlog::Unsynced(frame) })
     }
 
-    /// Returns the byte range of `map` in which the frames that the reader has still to read have valid checksums.
+    /// Returns the byte range of `map` in which the frames that the reader has still to read have valid checksums. It is empty,
+    /// or starts at the position of the last advance.
     #[inline]
     pub(crate) fn verified(&self, map: &Arc<Map>) -> Range<u64> {
-        let is_current = |it: &&Arc<Verification>| self.map.as_ptr() == Arc::as_ptr(map) && it.expires.left().is_some();
-        // Relaxed: the frames are immutable, and the reader has seen them published.
-        self.verification.as_ref().filter(is_current).map_or(0..0, |it| self.position..it.end.load(Ordering::Relaxed))
+        let is_current = |it: &&VerifiedFrames| self.map.as_ptr() == Arc::as_ptr(map) && it.expires.left().is_some();
+        self.verified.as_ref().filter(is_current).map_or(0..0, |it| self.position..it.bytes.end)
     }
 
-    fn advance_below(&mut self, map: &Arc<Map>, frame: FrameLocation, end: u64) -> Option<ReadAheadJob> {
-        let FrameLocation { generation, position } = frame;
+    /// Notes the reader's position. Returns the start of its step if it has come there by reading in order.
+    fn move_to(&mut self, map: &Arc<Map>, position: u64) -> Option<u64> {
         let step = position / STEP * STEP;
         let last = std::mem::replace(&mut self.position, position);
-        let is_sequential = position >= last && step <= last + 2 * STEP;
-        if self.map.as_ptr() != Arc::as_ptr(map) || !is_sequential {
-            self.map = Arc::downgrade(map);
-            self.held_from = position;
-            self.window = step..step;
-            self.verification = None;
-            return None;
+        let is_same_map = self.map.as_ptr() == Arc::as_ptr(map);
+        if !is_same_map || position < last || step > last + 2 * STEP {
+            let continues_replay = !is_same_map && step == 0 && !self.window.is_empty();
+            *self =
+                Self { map: Arc::downgrade(map), position, held_from: position, window: step..step, ..Self::default() };
+            return continues_replay.then_some(step);
         }
-        // Relaxed: an older position only makes the thread verify more.
-        self.verification.iter().for_each(|it| it.reader.store(position, Ordering::Relaxed));
-        if step <= last {
-            return None;
-        }
-        // A reader that takes much at a time will do so again, and leaves the thread time to prepare that.
-        let held_from = self.held_from / STEP * STEP;
-        let ahead = self.window.end.max(step + STEP)..end.min(step + 2 * STEP + (step - held_from));
+        self.verified = self.verification.as_ref().and_then(|it| it.progress.lock().move_reader(position));
+        (step > last).then_some(step)
+    }
+
+    /// Extends the window to `lead` bytes after `step`, but not beyond `end`. Returns the bytes to map and those to unmap, or
+    /// `None` if the end is near.
+    fn move_window(&mut self, step: u64, lead: u64, end: u64) -> Option<(Range<u64>, Range<u64>)> {
         if end <= step + STEP {
             return None;
         }
+        let held_from = self.held_from / STEP * STEP;
+        let ahead = self.window.end.max(step + STEP)..end.min(step + lead);
         let behind = self.window.start..held_from;
         self.window = held_from..ahead.end.max(ahead.start);
-        self.verification.take_if(|it| it.expires.left().is_none());
-        let verification = Arc::downgrade(self.verification.get_or_insert_with(|| {
-            let reader = AtomicU64::new(position);
-            let end = AtomicU64::new(position);
-            Arc::new(Verification { generation, reader, end, expires: Deadline::after(VERIFIED_FOR) })
-        }));
-        Some(ReadAheadJob { map: Arc::downgrade(map), ahead, behind, frame: None, verification })
+        Some((ahead, behind))
+    }
+}
+
+impl Progress {
+    /// Notes that the reader is at `position`, and returns the verified frames from there on.
+    fn move_reader(&mut self, position: u64) -> Option<VerifiedFrames> {
+        self.reader = position;
+        while self.verified.pop_front_if(|frames| frames.bytes.end <= position).is_some() {}
+        let mut frames = self.verified.front().filter(|frames| frames.bytes.start <= position)?.clone();
+        // The later frames expire later.
+        if let Some(next) = self.verified.get(1).filter(|next| next.bytes.start == frames.bytes.end) {
+            frames.bytes.end = next.bytes.end;
+        }
+        Some(frames)
     }
 }
 
 impl ReadAheadJob {
     pub(crate) fn run(self) {
-        if let Some(map) = self.map.upgrade() {
-            let end = self.frame.map_or(self.ahead.end, |frame| written_end(&map, frame, self.ahead.end));
-            let verification = self.verification.upgrade();
-            // The thread must read only pages that it has mapped, or a bad sector that no reader reaches would raise SIGBUS.
-            let start = verification.as_ref().map_or(u64::MAX, |it| it.next()).min(self.ahead.start);
-            if start < end
-                && map.populate_for_reading(start..end)
-                && let Some(verification) = verification
-            {
-                accelerated(
-                    #[inline(always)]
-                    || verification.extend(&map, end),
-                );
+        let Some(map) = self.map.upgrade() else { return };
+        let Range { mut start, end } = self.ahead;
+        match self.backlog {
+            Backlog::Committed(verification) => {
+                while start < end
+                    && let Some(verification) = verification.upgrade()
+                {
+                    let step_end = end.min(start / STEP * STEP + STEP);
+                    verification.prepare(&map, start..step_end);
+                    start = step_end;
+                }
             }
-            if !self.behind.is_empty() {
-                map.release(self.behind);
+            Backlog::Unsynced(frame) => {
+                let end = written_end(&map, frame, end);
+                if start < end {
+                    map.populate_for_reading(start..end);
+                }
             }
+        }
+        if !self.behind.is_empty() {
+            map.release(self.behind);
         }
     }
 }
 
 impl Verification {
-    /// Returns the position of the first frame that neither the thread nor the reader has verified.
-    fn next(&self) -> u64 {
-        // Relaxed (both): see `ReadAhead::verified` and `ReadAhead::advance_below`.
-        self.end.load(Ordering::Relaxed).max(self.reader.load(Ordering::Relaxed))
-    }
-
-    /// Verifies the committed frames of `map` that end by `limit`, up to the first that is not an intact batch.
-    #[inline(always)]
-    fn extend(&self, map: &Map, limit: u64) {
-        let bytes = map.slice(0..map.committed().min(limit));
-        loop {
-            let mut position = self.next();
-            let stop = position + VERIFY_STEP;
-            while position < stop
-                && let Some(end) = intact_end(FrameLocation { generation: self.generation, position }, bytes)
-            {
-                position = end;
-            }
-            // Relaxed: see `ReadAhead::verified`.
-            self.end.store(position, Ordering::Relaxed);
-            if position < stop {
+    /// Maps `step`, which is committed, and verifies the frames that end in it. Does nothing if the reader is about to.
+    fn prepare(&self, map: &Map, step: Range<u64>) {
+        let first_frame = {
+            let progress = self.progress.lock();
+            if progress.has_stopped || step.start < progress.reader / STEP * STEP + READERS_SHARE {
                 return;
             }
+            progress.unfinished.as_ref().filter(|it| it.end == step.start).map(|it| it.start)
+        };
+        let expires = Deadline::after(VERIFIED_FOR);
+        // The thread must read only pages that it has mapped, or a bad sector that no reader reaches would raise SIGBUS.
+        if !map.populate_for_reading(first_frame.unwrap_or(step.start)..step.end) {
+            return;
         }
+        let bytes = map.slice(0..step.end);
+        let Some(start) = first_frame.or_else(|| self.find_frame(bytes, step.start)) else { return };
+        let (end, stop) = accelerated(
+            #[inline(always)]
+            || {
+                let mut position = start;
+                loop {
+                    match intact_end(FrameLocation { generation: self.generation, position }, bytes) {
+                        Ok(end) => position = end,
+                        Err(stop) => return (position, stop),
+                    }
+                }
+            },
+        );
+        let mut progress = self.progress.lock();
+        progress.verified.push_back(VerifiedFrames { bytes: start..end, expires });
+        progress.unfinished = Some(end.min(step.end)..step.end);
+        progress.has_stopped = stop == Stop::Invalid;
     }
+
+    /// Returns the position of the first intact frame of a segment's `bytes` from `from` on. As in the search after a corrupt
+    /// frame, the checksum of a head covers its position and the generation, so no part of a record passes for one.
+    fn find_frame(&self, bytes: &[u8], from: u64) -> Option<u64> {
+        (from.next_multiple_of(ALIGN)..bytes.len() as u64).step_by(ALIGN as usize).find(|&position| {
+            claims_batch(&bytes[position as usize..])
+                && intact_end(FrameLocation { generation: self.generation, position }, bytes).is_ok()
+        })
+    }
+}
+
+/// The reason why a frame cannot be verified.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stop {
+    /// It does not end within the bytes.
+    Incomplete,
+    /// It is a pad, or corrupt.
+    Invalid,
 }
 
 /// Returns the end of the frame at `place` in a segment's `bytes`, if it is a batch with valid checksums.
 #[inline(always)]
-fn intact_end(place: FrameLocation, bytes: &[u8]) -> Option<u64> {
-    let (head, rest) = bytes.get(place.position as usize..)?.split_first_chunk()?;
-    [0, 128].into_iter().for_each(|more| prefetch(&head[0], PREFETCH_AHEAD + more));
-    let head = Head::read(place, *head).filter(|head| head.kind == Kind::Batch)?;
-    head.has_checksums_of(place, rest.get(..head.len as usize)?).then(|| head.end(place.position))
+fn intact_end(place: FrameLocation, bytes: &[u8]) -> Result<u64, Stop> {
+    let Some((head, rest)) = bytes.get(place.position as usize..).and_then(<[u8]>::split_first_chunk) else {
+        return Err(Stop::Incomplete);
+    };
+    for more in [0, 128] {
+        prefetch(&head[0], PREFETCH_AHEAD + more);
+    }
+    // Passing the head through a `Result` would store it in pieces, and stall the load that follows.
+    let Some(head @ Head { kind: Kind::Batch, .. }) = Head::read(place, *head) else { return Err(Stop::Invalid) };
+    let Some(batch) = rest.get(..head.len as usize) else { return Err(Stop::Incomplete) };
+    if head.has_checksums_of(place, batch) { Ok(head.end(place.position)) } else { Err(Stop::Invalid) }
 }
 
 /// Returns the position after the batches from `frame` on, or `limit` if they reach it.
@@ -203,63 +289,111 @@ mod tests {
     use super::*;
     use crate::platform::fs::checked::CheckedRegion;
 
+    fn at(position: u64) -> FrameLocation {
+        FrameLocation { generation: 7, position }
+    }
+
     #[test]
     fn only_a_sequential_reader_with_a_backlog_causes_read_ahead() {
         let len = 7 * STEP + 8;
         let [map, other] = [(); 2].map(|()| Arc::new(Map::new(CheckedRegion::zeroed(len as usize), len)));
         let mut reader = ReadAhead::default();
-        let mut advance = |map, position| {
-            reader.advance(map, FrameLocation { generation: 7, position }).map(|job| (job.behind, job.ahead))
-        };
+        let mut advance = |map, position| reader.advance(map, at(position)).map(|job| (job.behind, job.ahead));
         assert_eq!(advance(&map, 4096), None, "the first read");
         assert_eq!(advance(&map, STEP - 8), None, "the same step");
-        assert_eq!(advance(&map, STEP + 8), Some((0..STEP, 2 * STEP..3 * STEP)));
+        assert_eq!(advance(&map, STEP + 8), Some((0..STEP, 2 * STEP..5 * STEP)));
         assert_eq!(advance(&map, 8), None, "a seek back");
         assert_eq!(advance(&map, 4 * STEP), None, "a seek forward");
         assert_eq!(advance(&other, 5 * STEP), None, "another segment");
         assert_eq!(advance(&other, 6 * STEP), Some((5 * STEP..6 * STEP, 7 * STEP..len)));
         assert_eq!(advance(&other, 7 * STEP), None, "the end is near");
+        assert_eq!(advance(&map, 4096), Some((0..0, STEP..4 * STEP)), "the next segment of a replay");
+    }
+
+    /// The length of the frames of [`frames`]. Each step ends inside one.
+    const FRAME: u64 = 100_008;
+
+    /// Returns a map of ten steps with frames, of which the one with the number `corrupt` has a wrong byte.
+    fn frames(corrupt: Option<u64>) -> Arc<Map> {
+        let map = Arc::new(Map::new(CheckedRegion::zeroed(10 * STEP as usize), 0));
+        let mut writer = map.writer();
+        let mut batch = vec![0; (FRAME - HEAD_LEN) as usize];
+        crate::batch::header::reseal(&mut batch);
+        for number in 0..10 * STEP / FRAME {
+            batch[1000] = u8::from(Some(number) == corrupt);
+            let place = at(number * FRAME);
+            let head = Head::new(place, Kind::Batch, batch.len() as u32, &batch).encode(place);
+            assert!(writer.store_frame(place.position, head, &batch));
+        }
+        writer.commit(10 * STEP / FRAME * FRAME);
+        map
+    }
+
+    /// Reads all frames, and runs each job once the reader is `delay` frames further. Returns the numbers of the frames that
+    /// the reader would not verify itself.
+    fn trusted_frames(map: &Arc<Map>, delay: u64) -> Vec<u64> {
+        let mut reader = ReadAhead::default();
+        let mut jobs = VecDeque::new();
+        let mut trusted = Vec::new();
+        for number in 0..map.committed() / FRAME {
+            jobs.extend(reader.advance(map, at(number * FRAME)).map(|job| (number + delay, job)));
+            while let Some((_, job)) = jobs.pop_front_if(|(due, _)| *due <= number) {
+                job.run();
+            }
+            trusted.extend(reader.verified(map).contains(&(number * FRAME)).then_some(number));
+        }
+        trusted
     }
 
     #[test]
-    fn verified_range_ends_at_a_corrupt_frame_and_holds_only_for_a_sequential_reader_in_time() {
-        const FRAME: u64 = 64 << 10;
-        const CORRUPT: u64 = 2 * STEP + 5 * FRAME;
-        let map = Arc::new(Map::new(CheckedRegion::zeroed(4 * STEP as usize), 0));
-        let mut writer = map.writer();
-        let at = |position| FrameLocation { generation: 7, position };
-        let mut batch = vec![0; (FRAME - HEAD_LEN) as usize];
-        crate::batch::header::reseal(&mut batch);
-        for position in (0..4 * STEP).step_by(FRAME as usize) {
-            batch[1000] = u8::from(position == CORRUPT);
-            let head = Head::new(at(position), Kind::Batch, batch.len() as u32, &batch).encode(at(position));
-            assert!(writer.store_frame(position, head, &batch));
+    fn thread_leaves_the_next_step_to_the_reader_and_verifies_the_rest() {
+        let map = frames(None);
+        let from_step = |step: u64| Vec::from_iter((step * STEP).div_ceil(FRAME)..map.committed() / FRAME);
+        // A slow machine can only make frames expire.
+        for (delay, first_step) in [(0, 3), (STEP / FRAME + 2, 4)] {
+            let (trusted, expected) = (trusted_frames(&map, delay), from_step(first_step));
+            assert!(trusted.iter().all(|number| expected.contains(number)), "{trusted:?}");
+            assert!(!trusted.is_empty());
         }
-        writer.commit(4 * STEP);
-        let verified_until = |expires| {
+        assert_eq!(trusted_frames(&map, 3 * STEP / FRAME), [0; 0], "the thread is always too late");
+    }
+
+    #[test]
+    fn corrupt_frame_is_never_trusted() {
+        // In the thread's first step, across the end of that, and in a later one.
+        for corrupt in [3 * STEP / FRAME + 1, 3 * STEP / FRAME + 2, 4 * STEP / FRAME, 6 * STEP / FRAME + 5] {
+            let map = frames(Some(corrupt));
+            for delay in [0, STEP / FRAME + 2] {
+                assert!(!trusted_frames(&map, delay).contains(&corrupt), "frame {corrupt}, delay {delay}");
+            }
+        }
+    }
+
+    #[test]
+    fn verified_frames_hold_only_for_a_sequential_reader_in_time() {
+        let map = frames(None);
+        let first = (3 * STEP).next_multiple_of(FRAME);
+        let reader_among_verified = |expires| {
             let mut reader = ReadAhead::default();
             reader.advance(&map, at(0));
-            let generation = 7;
-            let [position, end] = [0, 0].map(AtomicU64::new);
-            reader.verification = Some(Arc::new(Verification { generation, reader: position, end, expires }));
-            reader.verification.iter().for_each(|it| it.extend(&map, STEP));
+            reader.advance(&map, at(STEP.next_multiple_of(FRAME))).expect("a backlog").run();
+            let verification = reader.verification.as_ref().expect("a job has run");
+            verification.progress.lock().verified.iter_mut().for_each(|frames| frames.expires = expires);
+            reader.advance(&map, at(first));
             reader
         };
-        let mut reader = verified_until(Deadline::never());
-        assert_eq!(reader.verified(&map), 0..STEP);
-        reader.advance(&map, at(STEP + FRAME)).expect("a backlog").run();
-        assert_eq!(reader.verified(&map), STEP + FRAME..CORRUPT);
+        let mut reader = reader_among_verified(Deadline::never());
+        assert_eq!(reader.verified(&map), first..5 * STEP / FRAME * FRAME);
         assert_eq!(reader.verified(&Arc::new(Map::new(CheckedRegion::zeroed(0), 0))), 0..0, "another map");
-        reader.advance(&map, at(STEP));
+        reader.advance(&map, at(first - FRAME));
         assert_eq!(reader.verified(&map), 0..0, "the thread has skipped this frame");
-        assert_eq!(verified_until(Deadline::after(Duration::ZERO)).verified(&map), 0..0, "too long ago");
+        assert_eq!(reader_among_verified(Deadline::after(Duration::ZERO)).verified(&map), 0..0, "too long ago");
     }
 
     #[test]
     fn unsynced_backlog_ends_at_a_pad_or_at_the_first_unwritten_frame() {
         let map = Arc::new(Map::new(CheckedRegion::zeroed(4096), 0));
         let mut writer = map.writer();
-        let at = |position| FrameLocation { generation: 7, position };
         let mut write = |position, kind, len| {
             let head = Head::new(at(position), kind, len, &[0; 104]).encode(at(position));
             assert!(writer.store_frame(position, head, &[0; 104]));

@@ -63,6 +63,17 @@ pub(crate) fn claims_batch(bytes: &[u8]) -> bool {
     bytes.first_chunk().is_some_and(|low| Kind::of(u32::from_le_bytes(*low)) == Some(Kind::Batch))
 }
 
+/// Returns the head and the payload of what claims to be a batch frame at the start of `bytes`. This verifies nothing.
+#[inline(always)]
+pub(crate) fn split_claimed_batch(bytes: &[u8]) -> Option<(&[u8; HEAD_LEN as usize], &[u8])> {
+    let (head, rest) = bytes.split_first_chunk()?;
+    let len = u32::from_le_bytes(*head.first_chunk()?) ^ Kind::Batch.bits();
+    if len > LEN_MAX {
+        return None;
+    }
+    Some((head, rest.get(..len as usize)?))
+}
+
 /// The location of a frame in a segment file. The frame's head holds a tag and a CRC that are computed from the
 /// location, so the frame is invalid anywhere else.
 #[derive(Clone, Copy, Debug)]
@@ -100,7 +111,7 @@ pub(crate) struct Head {
 impl Head {
     /// Creates the head of a frame at `place` for `payload`. For a pad frame, `len` is the padding length and `payload`
     /// is ignored.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn new(place: FrameLocation, kind: Kind, len: u32, payload: &[u8]) -> Self {
         assert!(len <= LEN_MAX, "a frame of {len} bytes exceeds the maximum length ({LEN_MAX})");
         let head = Self { kind, len, crc: 0, flags: 0 };

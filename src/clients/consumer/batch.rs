@@ -172,6 +172,11 @@ impl<'a> Iterator for Records<'a> {
     fn size_hint(&self) -> (usize, Option<usize>) {
         self.0.size_hint()
     }
+
+    #[inline]
+    fn fold<B, F: FnMut(B, ConsumerRecord<'a>) -> B>(self, init: B, add: F) -> B {
+        self.0.fold(init, add)
+    }
 }
 
 impl ExactSizeIterator for Records<'_> {}
@@ -256,5 +261,18 @@ impl<'a, F: Runs> Iterator for RunRecords<'a, F> {
     #[inline]
     fn size_hint(&self) -> (usize, Option<usize>) {
         (self.left, Some(self.left))
+    }
+
+    // With a loop for each run, `for_each` and `sum` keep nothing but a pointer from one record to the next.
+    #[inline]
+    fn fold<B, G: FnMut(B, ConsumerRecord<'a>) -> B>(self, init: B, mut add: G) -> B {
+        let later = (self.next_run..).map_while(|index| self.fetcher.run_at(index));
+        let mut sum = init;
+        for CurrentRun { records, buffer, topic, partition } in self.run.into_iter().chain(later) {
+            for location in records {
+                sum = add(sum, ConsumerRecord { record: location.view(buffer), topic, partition });
+            }
+        }
+        sum
     }
 }
