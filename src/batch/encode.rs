@@ -9,6 +9,7 @@ use crate::batch::header::{
     HEADER_LEN, LAST_OFFSET_DELTA_AT, LEADER_EPOCH_AT, LENGTH_EXCLUDES, MAGIC, MAGIC_AT, MAX_TIMESTAMP_AT,
     PRODUCER_EPOCH_AT, PRODUCER_ID_AT, RECORDS_COUNT_AT, crc_of, put_field,
 };
+use crate::batch::single::ShortRecord;
 use crate::batch::varint;
 use crate::common::record::{Header, Record};
 use crate::common::types::Timestamp;
@@ -70,6 +71,13 @@ impl BatchBuilder {
         let (deltas, body_len) = self.make_room(record, 0, now)?;
         self.end = put_record(&mut self.buffer, self.end, record, deltas, body_len, 0);
         Ok(deltas.offset.unsigned_abs())
+    }
+
+    /// Returns a batch of `record` alone, without a producer ID. It overwrites the builder's records, so the builder must be
+    /// [cleared](Self::clear) before it gets another.
+    #[inline(always)]
+    pub(crate) fn encode_short(&mut self, record: ShortRecord<'_>, timestamp: Timestamp) -> &mut [u8] {
+        record.encode(timestamp, &mut self.buffer)
     }
 
     /// Adds a record without a key, as [`push`](Self::push) does. `headers` is the result of [`encode_headers`].

@@ -7,6 +7,7 @@ use crate::batch::rewrite::Compressor;
 use crate::common::config::{SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MIN, TimestampType, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Timestamp, TopicName};
+use crate::platform::counter::ChangeCount;
 use crate::platform::sync::plain::RwLock;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Clock;
@@ -80,6 +81,7 @@ pub(crate) struct Settings {
     /// 1 if the topic does not keep the producer's codec, otherwise 0.
     has_codec: AtomicU64,
     min_in_sync: AtomicU64,
+    changes: ChangeCount,
     sizer: Option<Arc<SegmentSizer>>,
 }
 
@@ -100,6 +102,7 @@ impl Settings {
             ages_from_append: AtomicU64::new(0),
             has_codec: AtomicU64::new(0),
             min_in_sync: AtomicU64::new(0),
+            changes: ChangeCount::new(),
             sizer: None,
         };
         settings.alter(config);
@@ -142,6 +145,13 @@ impl Settings {
         set(&self.has_codec, u64::from(Compressor::of(&config).is_some()));
         set(&self.min_in_sync, u64::from(config.min_insync_replicas));
         *self.config.write() = config;
+        self.changes.record();
+    }
+
+    /// Returns how often the configuration has been replaced.
+    #[inline(always)]
+    pub(super) fn changes(&self) -> u64 {
+        self.changes.value()
     }
 
     /// Returns the file size of the next segment, in bytes.
@@ -197,7 +207,13 @@ impl Settings {
     /// Returns the compressor for the topic's `compression.type`, or `None` if it keeps the producer's codec.
     #[inline]
     pub(crate) fn compressor(&self) -> Option<Compressor> {
-        if get(&self.has_codec) == 0 { None } else { Compressor::of(&self.config.read()) }
+        if self.has_codec() { Compressor::of(&self.config.read()) } else { None }
+    }
+
+    /// Returns whether the topic has a [`compressor`](Self::compressor).
+    #[inline]
+    pub(crate) fn has_codec(&self) -> bool {
+        get(&self.has_codec) != 0
     }
 
     /// Returns the topic's `min.insync.replicas`.

@@ -21,6 +21,7 @@ use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::sync_retry::{self, SyncRetry};
 use crate::log::waiting_tasks::WaitingTasks;
 use crate::log::{Log, LogSpec};
+use crate::platform::counter::ChangeCount;
 use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Ordering};
@@ -42,6 +43,8 @@ pub(crate) struct Flush {
     flushed: AtomicU64,
     failure: OnceLock<LogFailure>,
     retry: SyncRetry,
+    /// Counts the changes of the four fields above.
+    changes: ChangeCount,
     /// The part of the log that needs an fsync. The lock is never held during I/O, and may be taken under that of `group`.
     state: Mutex<State>,
     group: GroupCommit,
@@ -154,6 +157,7 @@ impl Flush {
             flushed: AtomicU64::new(durable.offset),
             failure: OnceLock::new(),
             retry: SyncRetry::default(),
+            changes: ChangeCount::new(),
             state: Mutex::new(State { durable, ..State::default() }),
             group: GroupCommit::default(),
             tasks: WaitingTasks::default(),
@@ -203,6 +207,13 @@ impl Flush {
         }
         // Release: pairs with the Acquire in `durable`.
         self.durable.fetch_max(end.offset, Ordering::Release);
+        self.changes.record();
+    }
+
+    /// Returns a number that grows after each fsync, whether or not it succeeds, and after a failure or the deletion.
+    #[inline(always)]
+    pub(super) fn changes(&self) -> u64 {
+        self.changes.value()
     }
 
     /// Returns the frames that the shared write-ahead log would have to copy, or `None` if a copy of frames is not
@@ -324,6 +335,12 @@ impl Flush {
         state.needs_dir_sync = true;
     }
 
+    /// Returns whether a delayed background flush is pending that will cover the records published so far.
+    #[inline(always)]
+    pub(super) fn is_scheduled(&self) -> bool {
+        is_raised(&self.is_scheduled, self.schedule_barrier)
+    }
+
     /// Marks a delayed background flush as scheduled. Returns `true` if none was pending, in which case the caller must
     /// submit the job.
     #[inline]
@@ -346,7 +363,7 @@ impl Flush {
         };
         // Relaxed: ordered by the barrier.
         flag.store(false, Ordering::Relaxed);
-        // Pairs with the light barrier in `raise`. This thread clears the flag and then reads the log end offset. An
+        // Pairs with the light barrier in `is_raised`. This thread clears the flag and then reads the log end offset. An
         // appender publishes its batch and then reads the flag. So either the appender sees the cleared flag, or this
         // flush sees the batch.
         barrier.heavy();
@@ -432,6 +449,7 @@ impl Flush {
         }));
         // Release: pairs with the Acquire in `flushed`.
         self.flushed.store(end, Ordering::Release);
+        self.changes.record();
         let retired = self.retire(&segments);
         for segment in &retired {
             segment.retire(&*log.spec.fs);
@@ -465,6 +483,7 @@ impl Flush {
         self.state.lock().needs_dir_sync |= has_new_name;
         let error = log.space_error("sync", &log.spec.dir, error, 0);
         self.retry.record_failure(error.clone());
+        self.changes.record();
         error
     }
 
@@ -714,6 +733,7 @@ impl Flush {
     /// Marks the log as deleted: rejects further appends, stops all writes and wakes every waiter.
     pub(crate) fn mark_deleted(&self) {
         self.failure.get_or_init(|| LogFailure::Deleted);
+        self.changes.record();
         self.abandon();
         self.group.wake_all();
         self.wake_all_waiters();
@@ -731,6 +751,7 @@ impl Flush {
         let durable_end = self.durable();
         let reason = source.to_string();
         let is_first = self.failure.set(LogFailure::Failed { durable_end, source: Arc::new(source) }).is_ok();
+        self.changes.record();
         let fence = self.failure.get().expect("the failure was set by this thread or another");
         {
             // Record the failure so that the next open does not trust the page cache. An error is ignored here: the
@@ -770,11 +791,16 @@ pub(super) fn record_losses(log: &Log) -> Result<()> {
 /// Sets `flag` and returns whether it was clear before.
 #[inline]
 fn raise(flag: &AtomicBool, barrier: Barrier) -> bool {
+    // Relaxed: ordered by the barrier. The load before it avoids writing the cache line when the flag is already set.
+    !is_raised(flag, barrier) && !flag.swap(true, Ordering::Relaxed)
+}
+
+#[inline(always)]
+fn is_raised(flag: &AtomicBool, barrier: Barrier) -> bool {
     // Pairs with the heavy barrier in `begin_background`.
     barrier.light();
-    // Relaxed (both): ordered by the barrier. The load avoids writing the cache line when the flag is already set, which
-    // is the common case.
-    !flag.load(Ordering::Relaxed) && !flag.swap(true, Ordering::Relaxed)
+    // Relaxed: ordered by the barrier.
+    flag.load(Ordering::Relaxed)
 }
 
 fn sync(log: &Log, segments: &[Arc<SegmentFile>], has_new_name: bool) -> io::Result<()> {

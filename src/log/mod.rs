@@ -42,6 +42,7 @@ pub(crate) mod sync_many;
 mod sync_threads;
 pub(crate) mod until_durable;
 mod write_pattern;
+mod append_window;
 pub(crate) mod staging;
 pub(crate) mod writer;
 pub(crate) mod epoch_history;
@@ -804,6 +805,12 @@ impl Log {
         &self.flush
     }
 
+    /// Returns a number that grows after each change of the settings, each fsync, a failure and the deletion (WINDOW-3).
+    #[inline(always)]
+    fn changes(&self) -> u64 {
+        self.spec.settings.changes() + self.flush.changes()
+    }
+
     /// Returns the reason why the log rejects appends, if it has failed or was deleted.
     pub(crate) fn failure(&self) -> Option<&LogFailure> {
         self.flush.failure()
@@ -855,10 +862,14 @@ impl Log {
     }
 
     /// Schedules a background fsync after the topic's flush interval, if it has one.
+    #[inline(always)]
     pub(crate) fn schedule_flush(self: &Arc<Self>) {
-        self.schedule_flush_after(self.spec.settings.flush_interval());
+        if !self.flush.is_scheduled() {
+            self.schedule_flush_after(self.spec.settings.flush_interval());
+        }
     }
 
+    #[inline(never)]
     fn schedule_flush_after(self: &Arc<Self>, interval: Option<Duration>) {
         if let Some(interval) = interval
             && self.spec.fs.allows_threads()
@@ -930,7 +941,7 @@ impl Log {
     }
 
     /// Makes the records below `end` visible. `now` is the time of the append.
-    #[inline]
+    #[inline(always)]
     fn publish(&self, end: Offset, now: Timestamp) {
         self.coming_end.store(end, Ordering::Relaxed); // Relaxed: ordered by the notification's barrier.
         self.publishing.notify_all();

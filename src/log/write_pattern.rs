@@ -78,20 +78,26 @@ impl Workload {
             self.flushed = flushed;
             self.bytes_since = 0;
         }
-        self.bytes_total += bytes;
-        self.bytes_since += bytes;
+        self.add(bytes);
         // The fsync after a roll is a direct one, and must not end the stream of a busy log that uses the shared log.
         // Frequent fsyncs for `flush.messages` or `flush.ms` must.
-        let is_shared = || {
-            self.small_syncs_left == 0
-                && self.rate >= BUSY_RATE
-                && self.bytes_per_sync >= STREAM_BYTES / 4
-                && flush.uses_shared_log()
-        };
-        if self.bytes_since >= STREAM_BYTES || is_shared() {
-            self.small_syncs_left = SMALL_SYNCS + 1; // the next fsync is not a small one
+        let is_shared = self.small_syncs_left == 0
+            && self.rate >= BUSY_RATE
+            && self.bytes_per_sync >= STREAM_BYTES / 4
+            && flush.uses_shared_log();
+        if is_shared {
+            self.small_syncs_left = SMALL_SYNCS + 1;
         }
         if self.small_syncs_left > 0 { WritePattern::Stream } else { WritePattern::Synced }
+    }
+
+    /// Adds `bytes` to the appends since the last fsync that [`record`](Self::record) has seen.
+    pub(super) fn add(&mut self, bytes: u64) {
+        self.bytes_total += bytes;
+        self.bytes_since += bytes;
+        if self.bytes_since >= STREAM_BYTES {
+            self.small_syncs_left = SMALL_SYNCS + 1; // the next fsync is not a small one
+        }
     }
 
     /// Returns whether the log has kept up a stream of about 2 MB/s or more.

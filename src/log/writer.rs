@@ -13,6 +13,7 @@ use crate::common::config::SEGMENT_BYTES_MIN;
 use crate::common::error::{Error, Result, is_full, is_not_started};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 use crate::log::append_times::needs_append_time;
+use crate::log::append_window::{AppendWindow, WINDOW_BYTES};
 use crate::log::disk_budget::{BudgetExceeded, Reservation};
 use crate::log::failure::io_error;
 use crate::log::staging::{Fit, Location, SharedBatch, StagedSync, Staging, StagingOwner};
@@ -36,6 +37,9 @@ const FLUSH_BYTES: u64 = 32 << 20;
 /// The batch size below which the concurrent senders of one partition use the shared log. That saves each of them a system
 /// call, but writes the batch twice.
 const SHARED_BATCH_BYTES: usize = 2 << 10;
+/// The same where blocks are overwritten in place, as on ext4. There an fsync of a segment also commits the journal, which takes
+/// a second flush of the disk, and one of the shared log does not. Kafka's Java producer sends batches of 16 KiB.
+const SHARED_BATCH_BYTES_IN_PLACE: usize = 32 << 10;
 /// The number of bytes by which a segment's disk allocation grows once the disk budget is nearly used up.
 const SMALL_STEP_BYTES: u64 = 256 << 10;
 /// The first allocation of a segment of an internal topic, in bytes. It lets consumers commit for a while after the disk
@@ -65,6 +69,9 @@ pub(crate) struct LogWriter {
     bytes_unflushed: u64,
     records_unflushed: u64,
     workload: Workload,
+    window: AppendWindow,
+    /// The batch size below which the shared log gains on the active segment's file system.
+    shared_batch_bytes: usize,
     staging: Option<Box<Staging>>,
 }
 
@@ -99,6 +106,8 @@ impl LogWriter {
             bytes_unflushed: 0,
             records_unflushed: 0,
             workload,
+            window: AppendWindow::default(),
+            shared_batch_bytes: SHARED_BATCH_BYTES,
             staging: None,
         }
     }
@@ -110,6 +119,8 @@ impl LogWriter {
     /// [`Error::Fenced`]: this or an earlier write failed, and no later one will succeed.
     pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
         let EncodedBatch { bytes, count, max_timestamp } = appending;
+        self.close_window();
+        let changes = self.log.changes();
         self.check_writable()?;
         let now = self.log.spec.clock.now();
         if self.is_old(now) {
@@ -157,13 +168,77 @@ impl LogWriter {
         if let Some(range) = current.take_finished(bytes.len()) {
             log.write_back_soon(current.segment(), range);
         }
+        self.shared_batch_bytes =
+            if current.segment().reserves_blocks() { SHARED_BATCH_BYTES_IN_PLACE } else { SHARED_BATCH_BYTES };
         self.begun.get_or_insert(now);
-        self.end = span.end_offset;
-        // Relaxed: only a hint for the choice of an fsync.
-        self.log.has_small_batches.store(bytes.len() < SHARED_BATCH_BYTES, Ordering::Relaxed);
-        self.log.publish(self.end, now);
+        self.publish(span.end_offset, bytes.len(), now);
         self.ask_for_flush(bytes.len() as u64, count);
+        if pace == WritePattern::Stream {
+            self.window = AppendWindow::open(self.window_end(now), now, changes);
+        }
         Ok(base_offset)
+    }
+
+    /// Appends a batch like [`append`](Self::append) if it is inside the [window](AppendWindow). Returns `None`, and has
+    /// appended nothing, if it is not. `now` is the time at which the caller has just encoded the batch.
+    #[inline(always)]
+    pub(crate) fn append_in_window(&mut self, batch: &mut EncodedBatch<'_>, now: Timestamp) -> Option<Offset> {
+        let Self { log, current, window, .. } = self;
+        let current = current.as_mut()?;
+        let len = batch.bytes.len();
+        if !window.admits(frame::end_of(current.position(), len as u64), now, log.changes())
+            || batch.max_timestamp != now && needs_append_time(&log.spec, batch.bytes, batch.max_timestamp, now)
+            // A tick of a manual clock can outlast the lease of the directory.
+            || log.spec.clock.is_manual() && !current.is_permitted()
+        {
+            return None;
+        }
+        let base_offset = self.end;
+        let end_offset = base_offset + u64::from(batch.count);
+        batch::patch(batch.bytes, base_offset, log.spec.leader_epoch);
+        if !current.try_store(batch.bytes, Span { base_offset, end_offset, max_timestamp: batch.max_timestamp }, now) {
+            return None;
+        }
+        window.record(len);
+        self.records_unflushed += u64::from(batch.count);
+        self.publish(end_offset, len, now);
+        self.log.schedule_flush();
+        Some(base_offset)
+    }
+
+    /// Returns the byte position up to which a stream of batches needs no decision, or 0 if each of them needs one.
+    fn window_end(&self, now: Timestamp) -> u64 {
+        let settings = self.log.settings();
+        let has_work_per_batch = self.log.is_replica()
+            || self.staging.is_some()
+            || self.is_old(now)
+            || self.records_times
+            || needs_append_time(&self.log.spec, &[], now, now)
+            || settings.stamps_append_time()
+            || settings.flush_messages().is_some()
+            || self.log.flush.uses_shared_log();
+        let Some(current) = self.current.as_ref().filter(|_| !has_work_per_batch) else { return 0 };
+        let store_end = if seeded_bug!("window_outlasts_blocks") { u64::MAX } else { current.store_end() };
+        store_end.min(current.position() + WINDOW_BYTES.min(FLUSH_BYTES - self.bytes_unflushed))
+    }
+
+    /// Makes the next batch take a full append (WINDOW-4).
+    pub(crate) fn close_window(&mut self) {
+        if seeded_bug!("window_not_closed") {
+            return;
+        }
+        let bytes = self.window.close();
+        self.workload.add(bytes);
+        self.bytes_unflushed += bytes;
+    }
+
+    /// Makes the records below `end` visible. The last batch of them has `len` bytes.
+    #[inline(always)]
+    fn publish(&mut self, end: Offset, len: usize, now: Timestamp) {
+        self.end = end;
+        // Relaxed: only a hint for the choice of an fsync.
+        self.log.has_small_batches.store(len < self.shared_batch_bytes, Ordering::Relaxed);
+        self.log.publish(end, now);
     }
 
     /// Writes the records of `batch` where they belong if `ahead` bytes of frames are appended first, and tells `owner` the
@@ -389,6 +464,7 @@ impl LogWriter {
     /// failure leaves all records unchanged.
     #[cold]
     fn roll(&mut self, len: usize) -> Result<()> {
+        self.close_window();
         self.unstage()?;
         check_signal_mask(None);
         let log = &self.log;

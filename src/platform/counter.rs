@@ -1,4 +1,4 @@
-//! Monotonic counters for metrics, built on relaxed atomics.
+//! Monotonic counters, for metrics and for noticing changes.
 
 use crate::platform::sync::{AtomicU64, Ordering};
 
@@ -27,5 +27,28 @@ impl Counter {
     pub(crate) fn value(&self) -> u64 {
         // Relaxed: the counter does not synchronize any other memory.
         self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The number of changes of some state. What a thread has derived from that state holds until the number differs from the
+/// one that it read beforehand.
+#[derive(Debug)]
+pub(crate) struct ChangeCount(AtomicU64);
+
+impl ChangeCount {
+    pub(crate) fn new() -> Self {
+        Self(AtomicU64::new(0))
+    }
+
+    /// Counts a change that has been made.
+    pub(crate) fn record(&self) {
+        // Release: pairs with the Acquire in `value`.
+        self.0.fetch_add(1, Ordering::Release);
+    }
+
+    #[inline(always)]
+    pub(crate) fn value(&self) -> u64 {
+        // Acquire: pairs with the Release in `record`, so the counted changes are visible.
+        self.0.load(Ordering::Acquire)
     }
 }

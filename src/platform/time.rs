@@ -191,7 +191,8 @@ impl Clock {
 #[inline]
 fn system_now() -> Timestamp {
     let (seconds, nanoseconds) = crate::platform::system_clock::realtime_coarse();
-    Timestamp(seconds.saturating_mul(1_000).saturating_add(nanoseconds / 1_000_000))
+    // The kernel keeps the time in 64 bits of nanoseconds, so this cannot overflow.
+    Timestamp(seconds * 1_000 + i64::from(nanoseconds as u32 / 1_000_000))
 }
 
 #[cfg(not(all(target_os = "linux", target_pointer_width = "64")))]

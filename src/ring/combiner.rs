@@ -103,12 +103,15 @@ impl<W: Writer> Combiner<W> {
     ///
     /// Earlier submissions are this thread's own, and those of every call that returned before this one began. `f` must
     /// not call this combiner, because the lock is not reentrant.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn with<R>(&self, f: impl FnOnce(&mut W) -> R) -> R {
         let mut panics = FirstPanic::default();
         let mut state = self.lock_announced();
         state.catch_up(&mut panics);
-        let result = panics.run(|| f(&mut state.writer));
+        let result = panics.run(
+            #[inline(always)]
+            || f(&mut state.writer),
+        );
         panics.run(|| state.writer.end_run());
         let is_relieved = self.has_announced_waiter(&state);
         drop(state);
@@ -153,9 +156,11 @@ impl<W: Writer> Combiner<W> {
     /// lock.
     #[inline]
     fn lock_announced(&self) -> MutexGuard<'_, CombinerState<W>> {
-        if let Some(state) = self.state.try_lock() {
-            return state;
-        }
+        self.state.try_lock().unwrap_or_else(|| self.wait_for_lock())
+    }
+
+    #[cold]
+    fn wait_for_lock(&self) -> MutexGuard<'_, CombinerState<W>> {
         // The counter is only read while the lock is held. The lock orders every earlier decrement before that read, so
         // a counted thread has yet to acquire the lock and will check the queue.
         // Relaxed is therefore enough, here and below: read-modify-write operations keep the count exact.
@@ -170,7 +175,7 @@ impl<W: Writer> Combiner<W> {
     /// Returns whether another thread is waiting for the lock. The guard argument proves that the caller holds the
     /// lock.
     fn has_announced_waiter(&self, _holding: &MutexGuard<'_, CombinerState<W>>) -> bool {
-        // Relaxed: ordered by the lock, as explained in `lock_announced`.
+        // Relaxed: ordered by the lock, as explained in `wait_for_lock`.
         self.announced.load(Ordering::Relaxed) > 0
     }
 
@@ -204,7 +209,7 @@ impl<W: Writer> Combiner<W> {
 
     /// Checks for items that were submitted while this thread was releasing the combiner lock. Takes the lock again and
     /// returns its guard if there is such an item and no other thread has the lock.
-    #[inline]
+    #[inline(always)]
     fn recheck_queue(&self) -> Option<MutexGuard<'_, CombinerState<W>>> {
         if is_seeded(Bug::CombinerLeavesUnseen) {
             return None;
@@ -240,6 +245,13 @@ impl<W: Writer> CombinerState<W> {
     /// write cannot overtake them.
     #[inline]
     fn catch_up(&mut self, panics: &mut FirstPanic) {
+        if self.drain.has_claims() {
+            self.write_claimed(panics);
+        }
+    }
+
+    #[inline(never)]
+    fn write_claimed(&mut self, panics: &mut FirstPanic) {
         let end = self.drain.claimed_end();
         // Continue after a panic. That item is lost, but the remaining items must still precede the next write.
         while panics

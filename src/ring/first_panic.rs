@@ -9,7 +9,7 @@ pub(crate) struct FirstPanic(Option<Box<dyn Any + Send>>);
 
 impl FirstPanic {
     /// Runs `step` and returns its result, or `None` if it panicked. The first such panic is stored for `resume`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn run<R>(&mut self, step: impl FnOnce() -> R) -> Option<R> {
         // The caller is responsible for unwind safety: later steps see any state that this step leaves half updated.
         match catch_unwind(AssertUnwindSafe(step)) {
@@ -28,14 +28,17 @@ impl FirstPanic {
 
     /// Resumes the stored panic, if any. If the thread is already unwinding, the payload is leaked instead, because a
     /// second panic would abort the process.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn resume(self) {
-        match self.0 {
-            Some(panic) if std::thread::panicking() => std::mem::forget(panic),
-            Some(panic) => resume_unwind(panic),
-            None => {}
+        if let Some(panic) = self.0 {
+            resume_or_leak(panic);
         }
     }
+}
+
+#[cold]
+fn resume_or_leak(panic: Box<dyn Any + Send>) {
+    if std::thread::panicking() { std::mem::forget(panic) } else { resume_unwind(panic) }
 }
 
 #[cfg(all(test, not(loom), not(shuttle)))]

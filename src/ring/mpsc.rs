@@ -99,6 +99,7 @@ impl<T> Queue<T> {
     /// The head position may already be claimed, and later positions may be published. Those values only become
     /// reachable when the head is published, so every producer must make sure that the queue is drained after its push.
     /// Across threads, the result is only as current as the caller's fences make it.
+    #[inline(always)]
     pub(crate) fn is_empty(&self) -> bool {
         // Relaxed: a stale head points to a slot whose stamp belongs to a later lap, so the queue looks empty. That
         // only happens if another thread is draining the queue or has drained it.
@@ -163,6 +164,12 @@ impl<T> Drain<T> {
     pub(crate) fn claimed_end(&self) -> u64 {
         // Relaxed: by coherence, the load sees this thread's own claims and all claims that happen before it.
         self.queue.tail.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a value before the [`claimed_end`](Self::claimed_end) has not been popped.
+    #[inline]
+    pub(crate) fn has_claims(&self) -> bool {
+        self.head < self.claimed_end()
     }
 
     /// Pops the next value, or returns `None` if all values before the queue position `end` have been popped. `end`

@@ -42,16 +42,22 @@ mod guarded {
     /// The action that SIGBUS had before.
     static PREVIOUS: OnceLock<libc::sigaction> = OnceLock::new();
 
+    /// A tick that no clock shows.
+    const NO_TICK: i64 = i64::MIN;
+
     thread_local! {
-        /// The tick at which this thread last read its signal mask, and whether that let SIGBUS through.
-        static MASK: Cell<(Option<i64>, Option<bool>)> = const { Cell::new((None, None)) };
+        /// The tick at which this thread last read its signal mask.
+        static CHECKED_AT: Cell<i64> = const { Cell::new(NO_TICK) };
+        /// Whether that mask let SIGBUS through, or `None` if the thread has not read it.
+        static IS_ALLOWED: Cell<Option<bool>> = const { Cell::new(None) };
     }
 
     /// Reads this thread's signal mask, unless it has done so at the same `tick` of a clock.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_signal_mask(tick: Option<i64>) {
-        if tick.is_none() || MASK.get().0 != tick {
-            MASK.set((tick, Some(allows_bus_error())));
+        if tick != Some(CHECKED_AT.get()) {
+            CHECKED_AT.set(tick.unwrap_or(NO_TICK));
+            IS_ALLOWED.set(Some(allows_bus_error()));
         }
     }
 
@@ -66,9 +72,9 @@ mod guarded {
     }
 
     /// Returns whether a fault would reach the handler, according to this thread's last [`check_signal_mask`].
-    #[inline]
+    #[inline(always)]
     pub(in crate::storage) fn is_guarded() -> bool {
-        MASK.get().1.unwrap_or_else(allows_bus_error)
+        IS_ALLOWED.get().unwrap_or_else(allows_bus_error)
     }
 
     /// Stores `value` in `word`, with at least release ordering. An unguarded thread only changes the word.

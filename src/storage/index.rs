@@ -45,28 +45,35 @@ pub(crate) struct Index {
     latest: Timestamp,
     /// The byte position after the last indexed frame.
     end: u64,
+    /// The byte position from which the next frame gets an entry.
+    next_entry_at: u64,
 }
 
 impl Default for Index {
     fn default() -> Self {
-        Self { entries: Vec::new(), latest: Timestamp(i64::MIN), end: 0 }
+        Self { entries: Vec::new(), latest: Timestamp(i64::MIN), end: 0, next_entry_at: 0 }
     }
 }
 
 impl Index {
     /// Adds a frame to the index. Frames must be added in order and without gaps. A frame that is already indexed is
     /// ignored.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn add_frame(&mut self, frame: Frame) {
         if frame.position < self.end {
             return;
         }
-        if self.entries.last().is_none_or(|last| frame.position >= last.position + INTERVAL) {
-            let Frame { base_offset: offset, position, .. } = frame;
-            self.entries.push(Entry { offset, position, latest_before: self.latest });
+        if frame.position >= self.next_entry_at {
+            self.add_entry(frame.base_offset, frame.position);
         }
         self.latest = self.latest.max(frame.max_timestamp);
         self.end = frame.end;
+    }
+
+    #[inline(never)]
+    fn add_entry(&mut self, offset: Offset, position: u64) {
+        self.entries.push(Entry { offset, position, latest_before: self.latest });
+        self.next_entry_at = position + INTERVAL;
     }
 
     /// Returns the byte position after the last indexed frame, or 0 if the index is empty.
@@ -134,7 +141,8 @@ impl Index {
         let rises =
             entries.windows(2).all(|pair| pair[0].offset < pair[1].offset && pair[0].position < pair[1].position);
         // Index files belong to sealed segments, so `end` is set to make the index ignore further frames.
-        rises.then_some(Self { entries, latest: Timestamp(number(&head[16..]).cast_signed()), end: u64::MAX })
+        let latest = Timestamp(number(&head[16..]).cast_signed());
+        rises.then_some(Self { entries, latest, end: u64::MAX, next_entry_at: u64::MAX })
     }
 }
 

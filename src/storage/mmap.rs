@@ -240,7 +240,7 @@ impl Map {
         // Relaxed: the flag orders no other memory; the swap only has to be atomic.
         let taken = self.has_writer.swap(true, Ordering::Relaxed);
         assert!(!taken, "the map already has a writer (MMAP-2)");
-        MapWriter { map: Arc::clone(self), needs_handler: self.is_backed_by_file() }
+        MapWriter { map: Arc::clone(self), is_ready_file: false }
     }
 
     /// Returns whether an access can fail, because the pages are those of a real file.
@@ -352,8 +352,8 @@ impl Map {
 #[derive(Debug)]
 pub(crate) struct MapWriter {
     map: Arc<Map>,
-    /// Whether the handler for SIGBUS must be installed before the next store.
-    needs_handler: bool,
+    /// Whether the map is known to be that of a writable file, and the handler for SIGBUS has been installed for it.
+    is_ready_file: bool,
 }
 
 impl MapWriter {
@@ -364,20 +364,23 @@ impl MapWriter {
     /// # Panics
     /// Panics if the frame is not between the committed position and the end of the map, if `at` is not a multiple of 8,
     /// or if the payload is shorter than any batch.
-    #[inline]
+    #[inline(always)]
     #[must_use]
     pub(crate) fn store_frame(&mut self, at: u64, head: [u8; HEAD_LEN as usize], payload: &[u8]) -> bool {
         self.check(at, head.len() + payload.len());
-        assert!(at.is_multiple_of(8) && payload.len() >= PAYLOAD_MIN, "a payload of {} bytes at {at}", payload.len());
-        if !matches!(self.map.origin, Origin::Disk { is_writable: true } | Origin::Private) {
-            return self.store_atomically(at, head, payload);
+        if !at.is_multiple_of(8) || payload.len() < PAYLOAD_MIN {
+            self.out_of_bounds(at, payload.len());
         }
-        if !matches!(self.map.origin, Origin::Private) && !guarded_store::is_guarded() {
-            return false;
-        }
-        if self.needs_handler {
-            guarded_store::install_handler();
-            self.needs_handler = false;
+        match self.map.origin {
+            _ if self.is_ready_file && guarded_store::is_guarded() => {}
+            Origin::Private => {}
+            Origin::Disk { is_writable: true } if guarded_store::is_guarded() => {
+                if self.map.is_backed_by_file() {
+                    guarded_store::install_handler();
+                }
+                self.is_ready_file = true;
+            }
+            _ => return self.store_atomically(at, head, payload),
         }
         let [word, tail]: [u64; 2] = bytemuck::cast(head);
         // SAFETY: `check` has shown that `at` lies within the region (MMAP-1).
@@ -411,22 +414,31 @@ impl MapWriter {
     }
 
     /// Advances the committed position to `end`. The bytes below it become readable and must never change again.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn commit(&mut self, end: u64) {
         // Relaxed: only this writer stores it.
         let committed = self.map.committed.load(Ordering::Relaxed);
-        assert!(committed <= end && end <= self.map.len, "commit to {end} after {committed}, of {}", self.map.len);
+        if !(committed <= end && end <= self.map.len) {
+            self.out_of_bounds(end, 0);
+        }
         // Release: pairs with the Acquire in `Map::committed`.
         self.map.committed.store(end, Ordering::Release);
     }
 
-    #[inline]
+    #[inline(always)]
     fn check(&self, at: u64, len: usize) {
         // Relaxed: only this writer stores it.
         let committed = self.map.committed.load(Ordering::Relaxed);
         let end = at.checked_add(len as u64);
-        let fits = at >= committed && end.is_some_and(|end| end <= self.map.len);
-        assert!(fits, "store of {len} bytes at {at}: the map is committed to {committed} of {}", self.map.len);
+        if !(at >= committed && end.is_some_and(|end| end <= self.map.len)) {
+            self.out_of_bounds(at, len);
+        }
+    }
+
+    /// Panics. An `assert!` would have every append put the arguments of its message on the stack.
+    #[cold]
+    fn out_of_bounds(&self, at: u64, len: usize) -> ! {
+        panic!("{len} bytes at {at} of a map that is committed to {} of {}", self.map.committed(), self.map.len)
     }
 }
 

@@ -54,6 +54,7 @@ mod scale;
 mod segment;
 mod service;
 mod skips;
+mod streaming;
 mod subscription;
 mod ticket;
 mod timers;

@@ -7,7 +7,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::appender::Appender;
 use crate::common::error::{Error, Result};
-use crate::common::types::Offset;
+use crate::common::types::{Offset, Timestamp};
 use crate::log::writer::EncodedBatch;
 use crate::platform::time::Deadline;
 
@@ -121,6 +121,33 @@ impl Partition {
         started
     }
 
+    /// Starts an append like [`start_append`](Self::start_append), for a batch without a producer ID that was encoded at `now`.
+    /// This is the fast path of a stream of small batches.
+    ///
+    /// # Errors
+    /// The errors of `start_append`.
+    #[inline(always)]
+    pub(crate) fn start_plain_append(&self, mut batch: EncodedBatch<'_>, now: Timestamp) -> Result<Append> {
+        if self.is_replicated() || self.settings().has_codec() {
+            return self.start_append_out_of_line(batch);
+        }
+        self.log.wake_followers_early();
+        let appended = self.appender.with(
+            #[inline(always)]
+            |appender| match appender.append_in_window(&mut batch, now) {
+                Some(base) => Ok(base),
+                None => append_fully(appender, None, batch.encoded()),
+            },
+        );
+        self.notify_waiters_inline();
+        appended.map(Append::Done).map_err(|error| *error)
+    }
+
+    #[inline(never)]
+    fn start_append_out_of_line(&self, batch: EncodedBatch<'_>) -> Result<Append> {
+        self.start_append(batch, None)
+    }
+
     /// Appends a batch like [`start_append`](Self::start_append) and waits for its base offset, but wakes nobody. This is
     /// for internal topics, whose writers hold locks and on which no consumer waits.
     pub(crate) fn append(&self, batch: EncodedBatch<'_>) -> Result<Offset> {
@@ -182,10 +209,18 @@ impl Partition {
         let mut compressed = self.compress(batch.bytes);
         let batch = EncodedBatch { bytes: compressed.as_deref_mut().unwrap_or(batch.bytes), ..batch };
         self.log().wake_followers_early();
-        // With a boxed error, the result fits into registers on its way out of the combiner.
-        let append = |appender: &mut Appender| appender.append_at(expected, batch).map_err(Box::new);
-        self.appender.with(append).map_err(|error| *error)
+        self.appender.with(|appender| append_fully(appender, expected, batch)).map_err(|error| *error)
     }
+}
+
+/// Appends a batch with all checks. With a boxed error, the result fits into registers on its way out of the combiner.
+#[inline(never)]
+fn append_fully(
+    appender: &mut Appender,
+    expected: Option<Offset>,
+    batch: EncodedBatch<'_>,
+) -> Result<Offset, Box<Error>> {
+    appender.append_at(expected, batch).map_err(Box::new)
 }
 
 fn reserve_committed(appender: &mut Appender, len: usize) -> Result<()> {

@@ -101,6 +101,24 @@ impl Appender {
         }
     }
 
+    /// Appends a batch that has no producer ID and was encoded at `now`, if the log needs no decision for it. Returns `None`,
+    /// and has appended nothing, otherwise.
+    #[inline(always)]
+    pub(crate) fn append_in_window(&mut self, batch: &mut EncodedBatch<'_>, now: Timestamp) -> Option<Offset> {
+        debug_assert!(!has_producer(batch.bytes), "a batch with a producer ID needs a sequence check");
+        let base = self.writer.append_in_window(batch, now)?;
+        self.count_batch(batch.count, batch.bytes.len());
+        Some(base)
+    }
+
+    #[inline(always)]
+    fn count_batch(&self, records: u32, len: usize) {
+        // The append lock makes this the counters' only writer.
+        self.shared.batches.add_exclusive(1);
+        self.shared.records.add_exclusive(u64::from(records));
+        self.shared.bytes.add_exclusive(len as u64);
+    }
+
     #[cold]
     fn unexpected(&self, expected: Offset) -> Error {
         Error::UnexpectedOffset { partition: self.log.partition().clone(), expected, end: self.end() }
@@ -146,10 +164,7 @@ impl Appender {
             self.stamp(&mut appending);
         }
         let base = self.writer.append(appending)?;
-        // The append lock makes this the counters' only writer.
-        self.shared.batches.add_exclusive(1);
-        self.shared.records.add_exclusive(u64::from(count));
-        self.shared.bytes.add_exclusive(len as u64);
+        self.count_batch(count, len);
         if self.producers.is_used {
             self.producers.snapshot_on_roll(self.writer.segment());
         }

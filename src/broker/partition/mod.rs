@@ -34,6 +34,7 @@ use crate::common::error::{Corruption, Error, Result};
 use crate::common::metrics::PartitionMetrics;
 use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, Timestamp, TopicPartition};
+use crate::log::config::Settings;
 use crate::log::failure::LogFailure;
 use crate::log::isolation::index::TransactionIndex;
 use crate::log::proxy::ProxyLog;
@@ -178,6 +179,12 @@ impl Partition {
     #[inline]
     pub(crate) fn log(&self) -> &Arc<Log> {
         self.log.current()
+    }
+
+    /// Returns the topic's current configuration, which all logs of the partition share.
+    #[inline]
+    pub(crate) fn settings(&self) -> &Settings {
+        self.log.settings()
     }
 
     /// Returns the log in this node's data directory, even while readers fetch the partition from other nodes through
@@ -465,13 +472,27 @@ impl Partition {
     ///
     /// A waker is user code and may even send to this partition, so no lock may be held. Every thread that has held the
     /// append lock must call this afterwards.
+    #[inline(never)]
     fn notify_waiters(&self) {
+        self.notify_waiters_inline();
+    }
+
+    #[inline(always)]
+    fn notify_waiters_inline(&self) {
         self.wake_readers();
+        // Popping from an empty queue would cost a fence.
+        if self.snapshots.is_due() || !self.shared.unnotified.is_empty() {
+            self.finish_appends();
+        }
+    }
+
+    /// Writes the producer snapshots that are due, and wakes the send futures of completed batches.
+    #[inline(never)]
+    fn finish_appends(&self) {
         if self.snapshots.is_due() && self.snapshots.has_writable(self.log().flush().durable()) {
             let (snapshots, durable) = (Arc::clone(&self.snapshots), self.log().flush().durable());
             run_or_defer(move || snapshots.write_due(durable));
         }
-        // Popping from an empty queue would cost a fence.
         while !self.shared.unnotified.is_empty()
             && let Some(completion) = self.shared.unnotified.pop()
         {
@@ -481,7 +502,7 @@ impl Partition {
 
     /// Wakes the readers, because more records may be readable: after a repair, say, or the end of a transaction. A waker
     /// is user code, so no lock may be held.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn wake_readers(&self) {
         if !self.shared.appended.is_idle() {
             self.shared.appended.notify(self.count_unannounced());
@@ -629,6 +650,7 @@ impl Partition {
         self.submit_pending_batches();
         self.with_appender(|appender| {
             appender.is_closed = true;
+            appender.writer.close_window();
             // After a failure, the next start saves and clears the staged batches.
             let _ = appender.writer.unstage();
         });
@@ -692,6 +714,7 @@ mod tests {
 
     use super::*;
     use crate::batch::BatchBuilder;
+    use crate::broker::partition::append::Appendable;
     use crate::common::config::TopicConfig;
     use crate::common::record::Record;
     use crate::ring::Waiting;
@@ -708,6 +731,19 @@ mod tests {
     fn partition() -> Arc<Partition> {
         Partition::open(LogSpec::in_memory(TopicConfig::default()), Clock::manual(Timestamp(0)), &Role::Standalone)
             .expect("opened")
+    }
+
+    /// A producer's own check of the broker comes before the append lock, so it cannot keep out a send that races with the close.
+    #[test]
+    fn stopped_partition_refuses_the_next_batch_of_a_stream() {
+        let partition = partition();
+        let mut builder = BatchBuilder::new();
+        builder.push(&Record::new("v"), Timestamp(0)).expect("taken");
+        let mut send = || partition.start_plain_append((&mut builder).encoded(), Timestamp(0)).map(drop);
+        (0..3).for_each(|_| send().expect("appended"));
+        partition.stop();
+        assert!(matches!(send(), Err(Error::Closed { .. })));
+        assert_eq!(partition.log().end(), 3);
     }
 
     #[test]

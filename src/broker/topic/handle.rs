@@ -466,14 +466,14 @@ impl Topic {
     }
 
     /// Checks that a record from an in-process producer fits the disk budget and [is valid](Self::check_content).
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_budget(|| encoded_len(record))?;
         self.check_content(record)
     }
 
     /// Checks that a record has a timestamp within the topic's limits, and a key if the topic is compacted.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_content(&self, record: &Record<'_>) -> Result<()> {
         if let Some(timestamp) = record.timestamp
             && let Some(window) = self.inner.settings.timestamp_window(&self.context().clock)
@@ -483,8 +483,13 @@ impl Topic {
         if record.key.is_some() || !self.inner.settings.compacts() {
             return Ok(());
         }
+        Err(self.missing_key())
+    }
+
+    #[cold]
+    fn missing_key(&self) -> Error {
         let what = format!("a record without a key, in {}, which is a compacted topic; set a key", self.name());
-        Err(Error::InvalidRecord { what })
+        Error::InvalidRecord { what }
     }
 
     /// Returns an error if the broker is closed or the topic has been deleted.

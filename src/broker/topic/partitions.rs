@@ -109,8 +109,13 @@ impl Partitions {
     ///
     /// # Errors
     /// [`Error::UnknownPartition`], or the error from opening the partition. The next call tries again.
-    #[inline]
+    #[inline(always)]
     pub(super) fn get(&self, number: PartitionId) -> Result<&Arc<Partition>> {
+        self.slots.get(number).and_then(|slot| slot.partition.get()).map_or_else(|| self.get_unopened(number), Ok)
+    }
+
+    #[cold]
+    fn get_unopened(&self, number: PartitionId) -> Result<&Arc<Partition>> {
         let slot = self.slots.get(number).ok_or_else(|| Error::UnknownPartition {
             topic: self.name.to_string(),
             partition: number,

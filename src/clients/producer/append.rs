@@ -25,7 +25,7 @@ pub(super) fn wait_for_all<'p>(acks: Acks, ends: impl IntoIterator<Item = (&'p P
 /// Returns the current `max_message_bytes` of the partition's topic.
 #[inline]
 pub(super) fn batch_bytes_max(partition: &Partition) -> usize {
-    partition.log().settings().max_message_bytes()
+    partition.settings().max_message_bytes()
 }
 
 /// Rejects a batch of `size` bytes if it exceeds `limit`.

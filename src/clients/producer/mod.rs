@@ -17,12 +17,13 @@ pub use idempotent::{IdempotentProducer, SendOutcome};
 pub use partitioner::{KeyPartitioner, Partitioner};
 pub use send_future::SendFuture;
 
+use crate::batch::single::ShortRecord;
 use crate::batch::{BatchBuilder, HEADER_LEN, encoded_len};
 use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::Operation;
 use crate::broker::partition::Partition;
-use crate::broker::partition::append::Append;
+use crate::broker::partition::append::{Append, Appendable};
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::partitions::FirstAppend;
 use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected};
@@ -32,6 +33,7 @@ use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Record, SendError};
 use crate::common::types::{Offset, PartitionId, Timestamp};
+use crate::log::writer::EncodedBatch;
 use crate::platform::blocking::BlockingTask;
 use crate::platform::time::Deadline;
 
@@ -253,11 +255,7 @@ impl Producer {
     ///   of space or file descriptors.
     #[inline]
     pub fn send<'a>(&mut self, record: Record<'a>) -> Result<RecordMetadata, SendError<'a>> {
-        let sent = self.try_send(&record);
-        if record.key.is_none() && record.partition.is_none() {
-            self.advance_sticky_partition();
-        }
-        sent.map_err(|error| SendError::new(record, error))
+        self.try_send(&record).map_err(|error| SendError::new(record, error))
     }
 
     /// Sends one record like [`send`](Self::send), but returns a plain [`Error`] that does not borrow the record. `?`
@@ -277,7 +275,7 @@ impl Producer {
     /// The causes that [`send`](Self::send) lists.
     #[inline]
     pub fn produce(&mut self, record: Record<'_>) -> Result<RecordMetadata> {
-        Ok(self.send(record)?)
+        self.try_send(&record)
     }
 
     /// Adds a record to the current batch like [`send_nowait`](Self::send_nowait), but returns a plain [`Error`], as
@@ -293,14 +291,26 @@ impl Producer {
     fn try_send(&mut self, record: &Record<'_>) -> Result<RecordMetadata> {
         self.join_cancelled_send();
         let id = self.choose_partition(record)?;
+        if record.key.is_none() && record.partition.is_none() {
+            self.advance_sticky_partition();
+        }
         self.charge_quota(std::slice::from_ref(record))?;
         let partition = self.topic.partition(id)?;
-        check_record_size(partition, batch_bytes_max(partition), encoded_len(record))?;
+        let limit = batch_bytes_max(partition);
+        let short = ShortRecord::within(record, limit);
+        if short.is_none() {
+            check_record_size(partition, limit, encoded_len(record))?;
+        }
         partition.check_in_sync(self.collecting.acks)?;
         self.submit_buffered(id);
-        self.builder.clear();
-        self.builder.push(record, self.collecting.clock.now()).map_err(invalid)?;
-        let offset = partition.start_append(&mut self.builder, None)?.wait_for_ack(partition)?;
+        let now = self.collecting.clock.now();
+        let max_timestamp = record.timestamp.unwrap_or(now);
+        let bytes = match short {
+            Some(short) => self.builder.encode_short(short, max_timestamp),
+            None => encode_alone(&mut self.builder, record, now)?,
+        };
+        let append = partition.start_plain_append(EncodedBatch { bytes, count: 1, max_timestamp }, now)?;
+        let offset = append.wait_for_ack(partition)?;
         partition.wait_for(self.collecting.acks, offset + 1)?;
         Ok(RecordMetadata { partition: id, offset })
     }
@@ -585,11 +595,13 @@ impl Producer {
     }
 
     /// Returns the sticky partition or, if that has no leader, the next one that has.
-    #[inline]
+    #[inline(always)]
     fn sticky_partition(&self) -> PartitionId {
-        if !self.is_remote {
-            return self.sticky;
-        }
+        if self.is_remote { self.sticky_partition_with_leader() } else { self.sticky }
+    }
+
+    #[inline(never)]
+    fn sticky_partition_with_leader(&self) -> PartitionId {
         let has_leader = |id: &PartitionId| {
             self.topic.partition(*id).is_ok_and(|it| it.replicated().is_some_and(|it| it.others.has_leader()))
         };
@@ -627,6 +639,14 @@ impl Producer {
             accumulator.submit_partition(id);
         }
     }
+}
+
+/// Returns a batch of `record` alone.
+#[inline(never)]
+fn encode_alone<'b>(builder: &'b mut BatchBuilder, record: &Record<'_>, now: Timestamp) -> Result<&'b mut [u8]> {
+    builder.clear();
+    builder.push(record, now).map_err(invalid)?;
+    Ok(builder.seal())
 }
 
 /// Returns the first sticky partition of a producer or a clone. It is random, so that short-lived ones spread their records.
@@ -680,7 +700,8 @@ impl<'a> Batches<'a, '_> {
             // A batch must not follow one that was rejected, or a retry would reorder the records.
             self.finish_from(others)?;
             let (batch, rest) = routes.split_at(builder.count() as usize);
-            self.started.push((partition, batch, partition.start_append(&mut *builder, None)?));
+            let append = partition.start_plain_append((&mut *builder).encoded(), self.now)?;
+            self.started.push((partition, batch, append));
             routes = rest;
         }
         Ok(())

@@ -78,6 +78,8 @@ pub(super) fn partition_for(
     record: &Record<'_>,
 ) -> Result<Option<PartitionId>> {
     match record.partition {
+        // Counting the partitions would be most of the default partitioner's work for such a record.
+        None if partitioner.is_none() && record.key.is_none() => Ok(None),
         None => call_partitioner(partitioner, topic.name(), record, topic.partition_count()),
         explicit => Ok(explicit),
     }

@@ -18,7 +18,7 @@ use crate::broker::Broker;
 use crate::broker::auth::acl::Acl;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::common::config::{CleanupPolicy, OpenMode, Start, TopicConfig};
+use crate::common::config::{Acks, CleanupPolicy, OpenMode, Start, TopicConfig};
 use crate::common::record::Record;
 use crate::common::types::{Timestamp, TopicId, TopicName};
 use crate::log::isolation::IsolationLevel;
@@ -200,6 +200,23 @@ fn is_abort(batch: &[u8]) -> bool {
 
 const ALL: i8 = 0;
 pub(super) const COMMITTED: i8 = 1;
+
+#[test]
+fn stream_of_plain_records_keeps_its_place_among_transactions() {
+    let broker = Broker::builder().in_memory().clock(Clock::manual(Timestamp(1_000))).open().expect("opens");
+    let topic = broker.topic("t").create().expect("created");
+    let mut producer = topic.producer_builder().acks(Acks::Appended).build().expect("a producer");
+    let mut stream = |values: [&str; 2]| values.map(|value| producer.produce(Record::new(value)).expect("sent").offset);
+    let session = RequestContext::for_test(&broker);
+    let mut loader = Loader::begin(&session);
+    assert_eq!(stream(["a", "b"]), [0, 1]);
+    assert_eq!((loader.add(&session), loader.send(&session, &["no"])), (0, 0));
+    assert_eq!(stream(["c", "d"]), [3, 4]);
+    assert_eq!(read(&session, COMMITTED), ["a", "b"]);
+    assert_eq!(loader.end(&session, false), 0);
+    assert_eq!(stream(["e", "f"]), [6, 7]);
+    assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "d", "e", "f"]);
+}
 
 #[test]
 fn read_committed_sees_committed_and_never_aborted_records() {

@@ -294,6 +294,12 @@ impl Permit {
         self.lease.as_ref().map_or(Ok(()), |lease| lease.check())
     }
 
+    /// Returns whether the caller is a forked child of the process that got the permit.
+    #[inline]
+    pub(crate) fn is_inherited(&self) -> bool {
+        !self.process.is_current()
+    }
+
     /// Fails unless the directory still belongs to this broker. Call this after an fsync (LEASE-2).
     pub(crate) fn confirm(&self) -> io::Result<()> {
         self.process.check_current()?;

@@ -268,6 +268,24 @@ impl SegmentWriter {
         Ok(())
     }
 
+    /// Appends a batch like [`append`](Self::append) if it can be stored through the map, and returns whether it has. Its
+    /// frame must end by the [`store_end`](Self::store_end). Some thread must have called [`check_guard`](Self::check_guard)
+    /// and [`is_permitted`](Self::is_permitted) during this `tick`.
+    #[inline(always)]
+    pub(crate) fn try_store(&mut self, batch: &[u8], span: Span, tick: Timestamp) -> bool {
+        if !(HEADER_LEN..WRITE_FROM).contains(&batch.len()) || self.permit.is_inherited() {
+            return false;
+        }
+        check_signal_mask(Some(tick.0));
+        let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
+        let head = Head::new(place, Kind::Batch, batch.len() as u32, batch);
+        let is_stored = self.store(place, head, batch, span);
+        if is_stored {
+            self.position = head.end(place.position);
+        }
+        is_stored
+    }
+
     /// Writes the records of `batch` to where they belong if its frame starts at `position`, beyond the end of the segment.
     /// Readers and recovery ignore them, because the frame has no head. The blocks must be reserved.
     pub(crate) fn write_body(&mut self, position: u64, batch: &[u8]) -> io::Result<()> {
@@ -304,7 +322,7 @@ impl SegmentWriter {
 
     /// Stores a frame through the map and publishes it. Returns `false` if the segment has no writable map, or if the
     /// kernel cannot provide a page. A `write_at` then finds out why.
-    #[inline]
+    #[inline(always)]
     fn store(&self, place: FrameLocation, head: Head, batch: &[u8], span: Span) -> bool {
         let mut appended = self.segment.appended.write();
         let Some((_, map)) = &mut appended.map else { return false };
@@ -346,9 +364,24 @@ impl SegmentWriter {
     /// Returns `false` in a forked child or a fenced broker, which then uses `write_at` and gets an error from the file.
     #[inline]
     fn can_store(&self, end: u64) -> bool {
-        let is_whole = self.allocated == self.segment.header.bytes;
-        let is_allocated = |unit: u64| is_whole || end <= self.allocated & !(unit - 1);
-        self.survives_full_disk && self.store_unit.is_some_and(is_allocated) && self.permit.check().is_ok()
+        end <= self.store_end() && self.is_permitted()
+    }
+
+    /// Returns whether this process may still write the segment. The answer holds for one tick of the system clock (LEASE-1).
+    #[inline(never)]
+    pub(crate) fn is_permitted(&self) -> bool {
+        self.permit.check().is_ok()
+    }
+
+    /// Returns the byte position up to which frames can be stored through the map without a further allocation.
+    #[inline]
+    pub(crate) fn store_end(&self) -> u64 {
+        match self.store_unit.filter(|_| self.survives_full_disk) {
+            None => 0,
+            Some(_) if self.allocated == self.segment.header.bytes => self.allocated,
+            // The head of a pad frame must fit after them.
+            Some(unit) => (self.allocated & !(unit - 1)).min(self.allocated - HEAD_LEN),
+        }
     }
 
     /// Rolls back an append of `len` bytes, or a seal, that ran out of space partway through.
