@@ -146,8 +146,9 @@ impl BrokerBuilder {
     ///
     /// Small batches are stored through a memory map, where a failing disk raises that signal. The handler turns it into an
     /// error. It is installed before the first such store, keeps the flags of the application's handler, and passes every other
-    /// `SIGBUS` on to it. With `false`, the broker writes only with system calls. That is as safe, but slower for small batches with
-    /// [`Acks::Appended`](crate::Acks::Appended).
+    /// `SIGBUS` on to it. On XFS and btrfs a full disk raises the signal too, so there the broker uses the map only while its handler
+    /// is the installed one. With `false`, the broker writes only with system calls. That is as safe, but slower for small
+    /// batches with [`Acks::Appended`](crate::Acks::Appended).
     pub fn signal_handler(mut self, is_allowed: bool) -> Self {
         self.declines_stores = !is_allowed;
         self
