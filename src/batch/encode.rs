@@ -305,6 +305,7 @@ fn as_i32(len: usize) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::batch::single::PAYLOAD_MAX;
 
     /// The expected bytes, derived from Kafka's format description and not from this encoder. The CRC comes from an
     /// independent bitwise CRC-32C implementation.
@@ -393,6 +394,28 @@ mod tests {
             assert!(matches!(refused, BatchError::TooLarge { size } if size > BATCH_LEN_MAX), "{refused}");
         }
         assert_eq!(batch.seal(), GOLDEN);
+    }
+
+    #[test]
+    fn short_record_is_encoded_as_the_builder_does() {
+        let bytes = Vec::from_iter((0..=PAYLOAD_MAX).map(|at| at as u8 | 1));
+        // A varint grows at 64, which the record's own length reaches a few bytes before its value's does.
+        let lens = || (0..140).chain([1000, PAYLOAD_MAX]);
+        let mut buffer = Vec::new();
+        for key in lens().map(|len| Some(&bytes[..len])).chain([None]) {
+            for value in lens().map(|len| &bytes[..len]) {
+                let record = Record { key, ..Record::new(value) };
+                let Some(short) = ShortRecord::within(&record, usize::MAX) else {
+                    assert!(key.map_or(0, <[u8]>::len) + value.len() > PAYLOAD_MAX);
+                    continue;
+                };
+                let timestamp = Timestamp(1_700_000_000_000 - ((value.len() as i64) << 40));
+                let mut builder = BatchBuilder::new();
+                builder.push(&record, timestamp).expect("it fits");
+                assert_eq!(short.encode(timestamp, &mut buffer), builder.seal());
+                assert!(ShortRecord::within(&record, encoded_len(&record) - 1).is_none());
+            }
+        }
     }
 
     #[test]

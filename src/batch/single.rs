@@ -11,7 +11,7 @@ use crate::common::record::Record;
 use crate::common::types::Timestamp;
 
 /// The most bytes in the key and the value of a short record together.
-const PAYLOAD_MAX: usize = 4000;
+pub(super) const PAYLOAD_MAX: usize = 4000;
 /// An upper bound on what [`encoded_len`](super::encoded_len) adds to them.
 const OVERHEAD_MAX: usize = HEADER_LEN + 32;
 /// The length of a record's attributes, timestamp delta and offset delta, which are all zero.
@@ -121,29 +121,6 @@ impl ShortVarint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::encode::{BatchBuilder, encoded_len};
-
-    #[test]
-    fn short_record_is_encoded_as_the_builder_does() {
-        let bytes = Vec::from_iter((0..=PAYLOAD_MAX).map(|at| at as u8 | 1));
-        // A varint grows at 64, which the record's own length reaches a few bytes before its value's does.
-        let lens = || (0..140).chain([1000, PAYLOAD_MAX]);
-        let mut buffer = Vec::new();
-        for key in lens().map(|len| Some(&bytes[..len])).chain([None]) {
-            for value in lens().map(|len| &bytes[..len]) {
-                let record = Record { key, ..Record::new(value) };
-                let Some(short) = ShortRecord::within(&record, usize::MAX) else {
-                    assert!(key.map_or(0, <[u8]>::len) + value.len() > PAYLOAD_MAX);
-                    continue;
-                };
-                let timestamp = Timestamp(1_700_000_000_000 - ((value.len() as i64) << 40));
-                let mut builder = BatchBuilder::new();
-                builder.push(&record, timestamp).expect("it fits");
-                assert_eq!(short.encode(timestamp, &mut buffer), builder.seal());
-                assert!(ShortRecord::within(&record, encoded_len(&record) - 1).is_none());
-            }
-        }
-    }
 
     #[test]
     fn headers_and_tombstones_are_left_to_the_builder() {
