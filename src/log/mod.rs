@@ -869,6 +869,14 @@ impl Log {
         }
     }
 
+    /// Applies a changed flush interval to the records that wait for their fsync.
+    pub(crate) fn reschedule_flush(self: &Arc<Self>) {
+        self.flush.begin_background(FlushReason::Scheduled);
+        if self.flush.flushed() < self.end() {
+            self.schedule_flush();
+        }
+    }
+
     #[inline(never)]
     fn schedule_flush_after(self: &Arc<Self>, interval: Option<Duration>) {
         if let Some(interval) = interval

@@ -307,6 +307,9 @@ impl Topic {
             added.into_iter().for_each(|added| partitions.add(added));
             settings.alter(Arc::clone(&after));
         }
+        if before.flush_interval != after.flush_interval {
+            partitions.iter().flatten().for_each(|partition| partition.log().reschedule_flush());
+        }
         context.maintenance.expect_work(&after);
         context.notify_topics_changed();
         Ok(true)
