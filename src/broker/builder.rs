@@ -25,6 +25,7 @@ use crate::broker::topic::data_dir::{self, LOCK, TOPICS};
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::broker::topic::registry::{Policy, Registry};
+use crate::broker::topic::takeover;
 use crate::common::config::{COMPACTION_MEMORY_DEFAULT, OnCorruption, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::log::Workers;
@@ -472,7 +473,8 @@ impl BrokerBuilder {
         }
         fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
         crate::storage::mmap::watch_forks();
-        let lock = lock(&*fs, &dir, may_take_over)?;
+        let (lock, is_takeover) = lock(&*fs, &dir, may_take_over)?;
+        let takeover_warning = is_takeover.then(|| takeover::detach_files(&*fs, &dir)).flatten();
         let meta =
             if is_backup { MetadataStore::open(Arc::clone(&fs), dir.clone()) } else { data_dir::check(&fs, &dir) }?;
         let topics = dir.join(TOPICS);
@@ -499,6 +501,9 @@ impl BrokerBuilder {
         let watcher: Weak<QuotaManager> = Arc::downgrade(&limiter);
         clock.watch(watcher);
         let (alerts, partitions) = (Arc::new(Alerts::new()), meta.partition_counts());
+        if let Some(warning) = takeover_warning {
+            alerts.raise_and_retain(warning);
+        }
         if !fs.can_sync_dir(&dir) {
             let reason = "the directory cannot be fsynced, so a power loss can take new files with their acknowledged \
                           records; use a local file system";
@@ -600,11 +605,12 @@ fn absolute_dir(fs: &dyn Fs, dir: Option<PathBuf>) -> Result<PathBuf> {
     if dir.is_absolute() { Ok(dir) } else { fs.resolve(&dir).map_err(|e| Error::io("resolve", &dir, e)) }
 }
 
-/// Locks the data directory and takes its lease. The operating system releases the lock when the process exits.
-fn lock(fs: &dyn Fs, dir: &Path, may_take_over: bool) -> Result<Arc<dyn crate::platform::fs::File>> {
+/// Locks the data directory and takes its lease. The operating system releases the lock when the process exits. Also returns
+/// whether a broker that may be alive was fenced.
+fn lock(fs: &dyn Fs, dir: &Path, may_take_over: bool) -> Result<(Arc<dyn crate::platform::fs::File>, bool)> {
     let path = dir.join(LOCK);
-    let file = match fs.lock(&path).and_then(|file| file.take_lease(dir, may_take_over).map(|()| file)) {
-        Ok(file) => file,
+    let (is_takeover, file) = match fs.lock(&path).and_then(|file| Ok((file.take_lease(&path, may_take_over)?, file))) {
+        Ok(taken) => taken,
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             return Err(Error::Locked { path: dir.into(), holder: holder(fs, &path) });
         }
@@ -613,7 +619,7 @@ fn lock(fs: &dyn Fs, dir: &Path, may_take_over: bool) -> Result<Arc<dyn crate::p
     // The process ID only improves the error that a second broker gets, so a failed write is ignored.
     let line = format!("{:<11}\n", std::process::id());
     let _ = file.write_at(line.as_bytes(), 0);
-    Ok(file)
+    Ok((file, is_takeover))
 }
 
 /// Returns the ID of the process that has locked the data directory, as recorded in the lock file at `path`.

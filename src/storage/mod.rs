@@ -8,8 +8,8 @@
 //! - **There are two write paths**, which use the same page cache. Streams of small batches go through the memory map.
 //!   Large batches, and those whose segment is fsynced often, use `pwrite`. A store dirties a whole folio, and
 //!   faults again after each fsync.
-//! - **The map is written only on tmpfs, ext4, and overlayfs over ext4.** Allocation reserves blocks there, so a full
-//!   disk never raises SIGBUS. A failing disk does, and `guarded_store` turns that store into a `pwrite`, which returns
+//! - **The map is written only on the file systems that `platform::fs::file_system` names.** A store raises SIGBUS on a
+//!   failing disk, and on XFS and btrfs also on a full one. `guarded_store` turns that store into a `pwrite`, which returns
 //!   the error.
 //! - **A torn tail is cleared by zeroing**, not by a new generation, because the tags of all earlier frames depend on
 //!   the generation.
@@ -26,6 +26,7 @@ pub(crate) mod control_file;
 pub(crate) mod segment;
 pub(crate) mod losses;
 pub(crate) mod scanner;
+pub(crate) mod takeover;
 pub(crate) mod quarantine;
 pub(crate) mod truncation;
 pub(crate) mod shared_log;

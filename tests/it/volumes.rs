@@ -129,6 +129,44 @@ fn fenced_broker_stores_nothing_through_its_map() {
 }
 
 #[test]
+fn write_of_a_paused_broker_does_not_reach_its_successor() {
+    let dir = directory();
+    let mut paused = Sandbox::start(dir.path());
+    assert_eq!([paused.run("open"), paused.run("old")], ["ok", "ok"]);
+    // These descriptors stand for those through which a paused broker makes its last write.
+    let is_written = |path: &PathBuf| {
+        let is_of_log = path.starts_with(dir.path().join("topics")) && path.extension().is_none_or(|it| it == "log");
+        is_of_log || path.ends_with("meta")
+    };
+    drop(paused);
+    let open = |path| std::fs::File::options().write(true).open(path).expect("opened");
+    let stale = Vec::from_iter(checksums(dir.path()).into_keys().filter(is_written).map(open));
+    assert!(stale.len() >= 3, "{stale:?}");
+
+    let broker = open_dir(dir.path());
+    send(&broker, "new").expect("sent");
+    close(broker);
+    for mut file in stale {
+        file.write_all(&[0xFF; 16 << 10]).expect("written");
+    }
+    assert_eq!(values(&small_topic(&open_dir(dir.path()), "t")), ["old", "new"]);
+}
+
+#[test]
+fn deleted_lock_file_admits_no_second_broker() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    std::fs::remove_file(dir.path().join("LOCK")).expect("removed");
+    assert!(matches!(Broker::open(dir.path()), Err(Error::Locked { .. })));
+    close(broker);
+
+    // As under `flock DIR COMMAND`.
+    let wrapper = std::fs::File::open(dir.path()).expect("opened");
+    wrapper.try_lock().expect("the broker has released the directory");
+    close(open_dir(dir.path()));
+}
+
+#[test]
 fn fsync_fails_as_soon_as_the_token_is_gone() {
     let dir = directory();
     let _broker = open_dir(dir.path());

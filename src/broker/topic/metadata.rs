@@ -28,7 +28,7 @@ use crate::storage::activity::writer::has_activity_file;
 
 pub(crate) use crate::broker::topic::meta_format::{Entry, META};
 
-const META_NEW: &str = "meta.new";
+pub(super) const META_NEW: &str = "meta.new";
 /// Name of an empty file that is created once the `meta` file (the topic list) is durable, so that a later loss of
 /// `meta` is detected.
 pub(crate) const INITIALIZED: &str = "initialized";

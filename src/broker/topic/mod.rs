@@ -10,5 +10,6 @@ pub(crate) mod context;
 pub(crate) mod partitions;
 pub(crate) mod handle;
 pub(crate) mod data_dir;
+pub(crate) mod takeover;
 pub(crate) mod registry;
 pub(crate) mod builder;

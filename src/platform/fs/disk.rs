@@ -220,8 +220,8 @@ struct DiskFile {
     permit: Permit,
     /// Whether the file is open for direct I/O.
     is_direct: AtomicBool,
-    /// The lease of a lock file. It is dropped before the lock.
-    lease: OnceLock<HeldLease>,
+    /// The lease of a lock file, and the lock of its directory. They are dropped before the file's lock.
+    lease: OnceLock<(HeldLease, Option<HeldLock>)>,
     _lock: Option<HeldLock>,
 }
 
@@ -407,7 +407,9 @@ impl File for DiskFile {
         link_count(&self.file) == Some(0)
     }
 
-    fn take_lease(&self, dir: &Path, may_take_over: bool) -> io::Result<()> {
+    fn take_lease(&self, path: &Path, may_take_over: bool) -> io::Result<bool> {
+        let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+        let dir_lock = lock_dir(dir, path)?;
         let is_shared = file_system(&self.file) == FileSystem::Shared;
         let file = self.file.try_clone()?;
         #[cfg(unix)]
@@ -419,8 +421,25 @@ impl File for DiskFile {
         }
         let token = random_u64() | 1;
         let lease = HeldLease::take(Box::new(file), dir, token, self.lock_scope(is_shared), may_take_over)?;
-        self.lease.set(lease).map_err(|_| io::ErrorKind::AlreadyExists.into())
+        let is_takeover = lease.is_takeover;
+        self.lease.set((lease, dir_lock)).map(|()| is_takeover).map_err(|_| io::ErrorKind::AlreadyExists.into())
     }
+}
+
+/// Locks a data directory itself, which excludes a second broker even if someone deletes the lock file. Returns `None` if
+/// the directory cannot be locked.
+///
+/// A broker keeps a shared lock. So an exclusive one is that of another program, such as `flock DIR COMMAND`, and refuses nobody.
+fn lock_dir(dir: &Path, lock_path: &Path) -> io::Result<Option<HeldLock>> {
+    let Some(file) = cfg!(unix).then(|| open(OpenOptions::new().read(true), dir).ok()).flatten() else {
+        return Ok(None);
+    };
+    let is_locked = matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock));
+    if file.try_lock_shared().is_err() {
+        return Ok(None);
+    }
+    let held = HeldLock::register(file, lock_path)?;
+    if is_locked { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(Some(held)) }
 }
 
 impl DiskFile {

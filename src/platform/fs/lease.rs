@@ -15,7 +15,8 @@
 //! writing answers it, and the newcomer is refused. Only a holder that stays silent is fenced.
 //!
 //! No file system offers a conditional write. A thread that stalls for all of `TAKEOVER_WAIT` between its check and its write
-//! therefore still makes that write, although LEASE-2 keeps it from being acknowledged as durable.
+//! therefore still makes that write. LEASE-2 keeps it from being acknowledged as durable, and `storage::takeover` from reaching
+//! the successor's files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -161,6 +162,8 @@ fn leases() -> &'static RwLock<Vec<Arc<Lease>>> {
 pub(super) struct HeldLease {
     lease: Arc<Lease>,
     owner: Process,
+    /// Whether a holder that may be alive was fenced.
+    pub(super) is_takeover: bool,
 }
 
 impl HeldLease {
@@ -179,7 +182,7 @@ impl HeldLease {
         if is_held_here(&*file)? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let token = negotiate(&*file, token, scope, may_take_over)?;
+        let (token, is_takeover) = negotiate(&*file, token, scope, may_take_over)?;
         let lease = Arc::new(Lease {
             dir: dir.into(),
             token,
@@ -188,7 +191,7 @@ impl HeldLease {
             is_lost: AtomicBool::new(false),
         });
         leases().write().push(Arc::clone(&lease));
-        Ok(Self { lease, owner: Process::current() })
+        Ok(Self { lease, owner: Process::current(), is_takeover })
     }
 }
 
@@ -201,8 +204,8 @@ fn is_held_here(file: &dyn File) -> io::Result<bool> {
     Ok(id.is_some() && id == file.id())
 }
 
-/// Becomes the holder, and returns the token that the file has from now on.
-fn negotiate(file: &dyn File, mut token: u64, scope: u64, may_take_over: bool) -> io::Result<u64> {
+/// Becomes the holder, and returns the token that the file has from now on, and whether it has fenced another holder.
+fn negotiate(file: &dyn File, mut token: u64, scope: u64, may_take_over: bool) -> io::Result<(u64, bool)> {
     let read_holder = || match Tokens::read(file)? {
         found if found.may_have_live_holder(scope) && !may_take_over => Err(io::Error::new(
             io::ErrorKind::ResourceBusy,
@@ -238,7 +241,7 @@ fn negotiate(file: &dyn File, mut token: u64, scope: u64, may_take_over: bool) -
             return Err(io::ErrorKind::WouldBlock.into());
         }
     }
-    Ok(token)
+    Ok((token, is_takeover))
 }
 
 impl Drop for HeldLease {

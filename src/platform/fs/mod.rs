@@ -247,12 +247,12 @@ pub trait File: Send + Sync + fmt::Debug {
     fn is_unlinked(&self) -> bool {
         false
     }
-    /// Guards `dir` against a broker that this lock does not exclude, until the file is dropped. Call it once, on a file from
-    /// [`Fs::lock`]. Fails with `WouldBlock` if such a broker is writing. If one may be running, fences it, or fails with
-    /// `ResourceBusy` unless `may_take_over`. The default does nothing.
+    /// Guards the directory of `path` against a broker that this lock does not exclude, until the file is dropped. Call it once,
+    /// on the file that [`Fs::lock`] has returned for `path`. Fails with `WouldBlock` if such a broker is writing. If one may be
+    /// running, fences it and returns `true`, or fails with `ResourceBusy` unless `may_take_over`. The default does nothing.
     #[doc(hidden)]
-    fn take_lease(&self, _dir: &Path, _may_take_over: bool) -> io::Result<()> {
-        Ok(())
+    fn take_lease(&self, _path: &Path, _may_take_over: bool) -> io::Result<bool> {
+        Ok(false)
     }
 }
 
