@@ -206,11 +206,11 @@ fn stream_is_fsynced_again_after_each_flush_interval() {
 #[test]
 fn shorter_flush_interval_applies_to_records_that_wait() {
     for before in [None, Some(Duration::from_secs(3600))] {
-        let mut stream = Stream::start_on(simulated_fs().with_threads(), |builder| builder);
-        stream.topic.alter(|config| config.flush_interval = before).expect("altered");
-        stream.send_many(20);
-        stream.topic.alter(|config| config.flush_interval = Some(Duration::from_millis(1))).expect("altered");
-        wait_until("the records are fsynced", || stream.topic.metrics()[0].durable_end == stream.sent as u64);
+        let broker = open_on(&simulated_fs().with_threads());
+        let topic = broker.topic("t").flush_interval(before).create().expect("a topic");
+        unsynced_producer(&topic).produce(Record::new("waits")).expect("sent");
+        topic.alter(|config| config.flush_interval = Some(Duration::from_millis(1))).expect("altered");
+        wait_until("the record is fsynced", || topic.metrics()[0].durable_end == 1);
     }
 }
 
