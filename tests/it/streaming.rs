@@ -204,6 +204,15 @@ fn stream_is_fsynced_again_after_each_flush_interval() {
 }
 
 #[test]
+fn stream_without_a_flush_interval_is_fsynced_after_32_mib() {
+    let broker = builder_on(&simulated_fs()).clock(Clock::manual(NOW)).open().expect("a broker");
+    let topic = broker.topic("t").flush_interval(None).create().expect("a topic");
+    let mut producer = unsynced_producer(&topic);
+    (0..8_500).for_each(|_| _ = producer.produce(Record::new(&[7; 4000])).expect("sent"));
+    assert!(topic.metrics()[0].durable_end > 8_000);
+}
+
+#[test]
 fn shorter_flush_interval_applies_to_records_that_wait() {
     for before in [None, Some(Duration::from_secs(3600))] {
         let broker = open_on(&simulated_fs().with_threads());

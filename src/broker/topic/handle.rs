@@ -308,7 +308,7 @@ impl Topic {
             settings.alter(Arc::clone(&after));
         }
         if before.flush_interval != after.flush_interval {
-            partitions.iter().flatten().for_each(|partition| partition.log().reschedule_flush());
+            partitions.iter().flatten().for_each(|partition| partition.local_log().reschedule_flush());
         }
         context.maintenance.expect_work(&after);
         context.notify_topics_changed();
