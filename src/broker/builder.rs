@@ -473,12 +473,17 @@ impl BrokerBuilder {
         }
         fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
         crate::storage::mmap::watch_forks();
-        let (lock, is_takeover) = lock(&*fs, &dir, may_take_over)?;
-        let takeover_warning = is_takeover.then(|| takeover::detach_files(&*fs, &dir)).flatten();
+        let mut takeover_warning = None;
+        let mut on_takeover = || takeover_warning = takeover::detach_files(&fs, &dir);
+        let lock = lock(&*fs, &dir, may_take_over.then_some(&mut on_takeover))?;
         let meta =
             if is_backup { MetadataStore::open(Arc::clone(&fs), dir.clone()) } else { data_dir::check(&fs, &dir) }?;
         let topics = dir.join(TOPICS);
         fs.create_subdir(&topics).map_err(|e| Error::io("create", &topics, e))?;
+        lock.lock_sibling(&topics).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => Error::Locked { path: dir.clone(), holder: None },
+            _ => Error::io("lock", &topics, error),
+        })?;
         if !is_node {
             meta.begin_leader_epoch(clock.now());
         }
@@ -605,12 +610,11 @@ fn absolute_dir(fs: &dyn Fs, dir: Option<PathBuf>) -> Result<PathBuf> {
     if dir.is_absolute() { Ok(dir) } else { fs.resolve(&dir).map_err(|e| Error::io("resolve", &dir, e)) }
 }
 
-/// Locks the data directory and takes its lease. The operating system releases the lock when the process exits. Also returns
-/// whether a broker that may be alive was fenced.
-fn lock(fs: &dyn Fs, dir: &Path, may_take_over: bool) -> Result<(Arc<dyn crate::platform::fs::File>, bool)> {
+/// Locks the data directory and takes its lease. The operating system releases the lock when the process exits.
+fn lock(fs: &dyn Fs, dir: &Path, on_takeover: Option<&mut dyn FnMut()>) -> Result<Arc<dyn crate::platform::fs::File>> {
     let path = dir.join(LOCK);
-    let (is_takeover, file) = match fs.lock(&path).and_then(|file| Ok((file.take_lease(&path, may_take_over)?, file))) {
-        Ok(taken) => taken,
+    let file = match fs.lock(&path).and_then(|file| file.take_lease(dir, on_takeover).map(|()| file)) {
+        Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             return Err(Error::Locked { path: dir.into(), holder: holder(fs, &path) });
         }
@@ -619,7 +623,7 @@ fn lock(fs: &dyn Fs, dir: &Path, may_take_over: bool) -> Result<(Arc<dyn crate::
     // The process ID only improves the error that a second broker gets, so a failed write is ignored.
     let line = format!("{:<11}\n", std::process::id());
     let _ = file.write_at(line.as_bytes(), 0);
-    Ok((file, is_takeover))
+    Ok(file)
 }
 
 /// Returns the ID of the process that has locked the data directory, as recorded in the lock file at `path`.

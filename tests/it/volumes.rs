@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
@@ -36,6 +37,7 @@ fn sandboxed_process() {
         let outcome = match command.as_str() {
             "open" => builder.clone().open().map(|opened| broker = Some(opened)),
             "inspect" => builder.clone().without_takeover().open().map(close),
+            "spread" => send_through_shared_log(broker.as_ref().expect("open")),
             value => send(broker.as_ref().expect("open"), value),
         };
         println!("\noutcome {}", outcome.map_or_else(|error| error.kind(), |()| "ok"));
@@ -44,6 +46,19 @@ fn sandboxed_process() {
 
 fn send(broker: &Broker, value: &str) -> Result<(), Error> {
     small_topic(broker, "t").producer()?.produce(Record::new(value)).map(drop)
+}
+
+fn send_through_shared_log(broker: &Broker) -> Result<(), Error> {
+    let mut producer = broker.topic("wide").partitions(2).create()?.producer()?;
+    while !broker_has_shared_log() {
+        producer.send_batch(&[0, 1].map(|at| Record::new("v").partition(at)))?;
+    }
+    Ok(())
+}
+
+fn broker_has_shared_log() -> bool {
+    let dir = PathBuf::from(std::env::var_os("HEADWATER_TEST_DIR").expect("set by the parent"));
+    Disk.list(&dir).expect("listed").iter().any(|name| name.ends_with(".redo"))
 }
 
 /// A process that runs [`sandboxed_process`]. Dropping it kills the process.
@@ -132,11 +147,11 @@ fn fenced_broker_stores_nothing_through_its_map() {
 fn write_of_a_paused_broker_does_not_reach_its_successor() {
     let dir = directory();
     let mut paused = Sandbox::start(dir.path());
-    assert_eq!([paused.run("open"), paused.run("old")], ["ok", "ok"]);
+    assert_eq!(["open", "old", "spread"].map(|command| paused.run(command)), ["ok"; 3]);
     // These descriptors stand for those through which a paused broker makes its last write.
     let is_written = |path: &PathBuf| {
         let is_of_log = path.starts_with(dir.path().join("topics")) && path.extension().is_none_or(|it| it == "log");
-        is_of_log || path.ends_with("meta")
+        is_of_log || path.ends_with("meta") || path.extension().is_some_and(|it| it == "redo")
     };
     drop(paused);
     let open = |path| std::fs::File::options().write(true).open(path).expect("opened");
@@ -144,6 +159,7 @@ fn write_of_a_paused_broker_does_not_reach_its_successor() {
     assert!(stale.len() >= 3, "{stale:?}");
 
     let broker = open_dir(dir.path());
+    assert!(stale.iter().all(|file| file.metadata().expect("its metadata").nlink() == 0), "a file is still shared");
     send(&broker, "new").expect("sent");
     close(broker);
     for mut file in stale {
@@ -159,11 +175,29 @@ fn deleted_lock_file_admits_no_second_broker() {
     std::fs::remove_file(dir.path().join("LOCK")).expect("removed");
     assert!(matches!(Broker::open(dir.path()), Err(Error::Locked { .. })));
     close(broker);
-
-    // As under `flock DIR COMMAND`.
-    let wrapper = std::fs::File::open(dir.path()).expect("opened");
-    wrapper.try_lock().expect("the broker has released the directory");
     close(open_dir(dir.path()));
+}
+
+#[test]
+fn other_programs_may_lock_the_directory() {
+    let dir = directory();
+    let other = std::fs::File::open(dir.path()).expect("opened");
+    other.try_lock_shared().expect("locked");
+    let _broker = open_dir(dir.path());
+    other.try_lock().expect("the broker does not lock the directory itself");
+}
+
+#[test]
+fn interrupted_takeover_is_repeated() {
+    let dir = directory();
+    assert_eq!(Sandbox::start(dir.path()).run("open"), "ok");
+    let path = dir.path().join("LOCK");
+    let mut interrupted = Vec::new();
+    let mut on_takeover = || interrupted = std::fs::read(&path).expect("read");
+    Disk.lock(&path).and_then(|lock| lock.take_lease(dir.path(), Some(&mut on_takeover))).expect("taken over");
+    std::fs::write(&path, interrupted).expect("left as by a crash");
+    let error = Disk.lock(&path).and_then(|lock| lock.take_lease(dir.path(), None)).expect_err("still a takeover");
+    assert_eq!(error.kind(), std::io::ErrorKind::ResourceBusy);
 }
 
 #[test]
@@ -174,6 +208,8 @@ fn fsync_fails_as_soon_as_the_token_is_gone() {
     let tokens = std::fs::read(&lock).expect("read");
     file.sync_data().expect("the lease is held");
     std::fs::write(&lock, "").expect("emptied");
+    file.sync_data().expect("a shell's redirection is no takeover");
+    std::fs::write(&lock, &tokens[..12]).expect("left as by a successor that has closed");
     file.sync_data().expect_err("the lease is lost");
     std::fs::write(&lock, tokens).expect("restored");
     file.sync_data().expect_err("it stays lost");

@@ -220,8 +220,10 @@ struct DiskFile {
     permit: Permit,
     /// Whether the file is open for direct I/O.
     is_direct: AtomicBool,
-    /// The lease of a lock file, and the lock of its directory. They are dropped before the file's lock.
-    lease: OnceLock<(HeldLease, Option<HeldLock>)>,
+    /// The lease of a lock file. It is dropped before the locks.
+    lease: OnceLock<HeldLease>,
+    #[cfg_attr(not(unix), allow(dead_code, reason = "only Unix locks a directory"))]
+    sibling_lock: OnceLock<HeldLock>,
     _lock: Option<HeldLock>,
 }
 
@@ -407,9 +409,7 @@ impl File for DiskFile {
         link_count(&self.file) == Some(0)
     }
 
-    fn take_lease(&self, path: &Path, may_take_over: bool) -> io::Result<bool> {
-        let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-        let dir_lock = lock_dir(dir, path)?;
+    fn take_lease(&self, dir: &Path, on_takeover: Option<&mut dyn FnMut()>) -> io::Result<()> {
         let is_shared = file_system(&self.file) == FileSystem::Shared;
         let file = self.file.try_clone()?;
         #[cfg(unix)]
@@ -420,32 +420,38 @@ impl File for DiskFile {
             file.set_direct(false);
         }
         let token = random_u64() | 1;
-        let lease = HeldLease::take(Box::new(file), dir, token, self.lock_scope(is_shared), may_take_over)?;
-        let is_takeover = lease.is_takeover;
-        self.lease.set((lease, dir_lock)).map(|()| is_takeover).map_err(|_| io::ErrorKind::AlreadyExists.into())
+        let lease = HeldLease::take(Box::new(file), dir, token, self.lock_scope(is_shared), on_takeover)?;
+        self.lease.set(lease).map_err(|_| io::ErrorKind::AlreadyExists.into())
     }
-}
 
-/// Locks a data directory itself, which excludes a second broker even if someone deletes the lock file. Returns `None` if
-/// the directory cannot be locked.
-///
-/// A broker keeps a shared lock. So an exclusive one is that of another program, such as `flock DIR COMMAND`, and refuses nobody.
-fn lock_dir(dir: &Path, lock_path: &Path) -> io::Result<Option<HeldLock>> {
-    let Some(file) = cfg!(unix).then(|| open(OpenOptions::new().read(true), dir).ok()).flatten() else {
-        return Ok(None);
-    };
-    let is_locked = matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock));
-    if file.try_lock_shared().is_err() {
-        return Ok(None);
+    #[cfg(unix)]
+    fn lock_sibling(&self, dir: &Path) -> io::Result<()> {
+        let Ok(file) = open(OpenOptions::new().read(true), dir) else { return Ok(()) };
+        // A broker keeps a shared lock. An exclusive one is that of a program such as systemd-tmpfiles, and refuses nobody.
+        let is_locked = matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock));
+        if file.try_lock_shared().is_err() {
+            return Ok(());
+        }
+        let lock = HeldLock::register(file, dir)?;
+        if is_locked {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        self.sibling_lock.set(lock).map_err(|_| io::ErrorKind::AlreadyExists.into())
     }
-    let held = HeldLock::register(file, lock_path)?;
-    if is_locked { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(Some(held)) }
 }
 
 impl DiskFile {
     fn new(file: std::fs::File, access: Access) -> Self {
         let permit = Permit::without_lease();
-        Self { file, access, permit, is_direct: AtomicBool::new(false), lease: OnceLock::new(), _lock: None }
+        Self {
+            file,
+            access,
+            permit,
+            is_direct: AtomicBool::new(false),
+            lease: OnceLock::new(),
+            sibling_lock: OnceLock::new(),
+            _lock: None,
+        }
     }
 
     /// Returns a number that another process also gets only if its lock of this file and ours exclude each other.
@@ -454,9 +460,10 @@ impl DiskFile {
         if cfg!(unix) && self.file.try_lock().is_ok() {
             return random_u64() | 1;
         }
-        // One kernel at a time mounts a local file system, and all of its processes see the lock.
+        // One kernel at a time mounts a local file system, and all of its processes see the lock. Those of a virtual machine on a
+        // Mac or on Windows do not, whatever type the mount has there.
         if !is_shared {
-            return 0;
+            return if cfg!(target_os = "linux") { 0 } else { 2 };
         }
         self.id().map_or_else(random_u64, |(mount, _)| boot_id() as u64 ^ mount << 1) | 1
     }

@@ -55,8 +55,10 @@ pub(super) fn file_system(file: &std::fs::File) -> FileSystem {
         Ok(0x5846_5342) => FileSystem::Xfs,
         Ok(0x9123_683E) => FileSystem::Btrfs,
         Ok(OVERLAY) if has_size_limit_of_ext4(file) => FileSystem::Ext,
-        // FUSE and virtiofs, 9P, NFS, two versions of SMB, and the shared folders of VirtualBox.
-        Ok(0x6573_5546 | 0x0102_1997 | 0x6969 | 0xFF53_4D42 | 0xFE53_4D42 | 0x786F_4256) => FileSystem::Shared,
+        // FUSE and virtiofs, 9P, NFS, and three versions of SMB.
+        Ok(0x6573_5546 | 0x0102_1997 | 0x6969 | 0x517B | 0xFF53_4D42 | 0xFE53_4D42) => FileSystem::Shared,
+        // The shared folders of VirtualBox and of Docker Desktop, CephFS and Lustre.
+        Ok(0x786F_4256 | 0x6A65_6A63 | 0x00C3_6400 | 0x0BD0_0BD0) => FileSystem::Shared,
         _ => FileSystem::Other,
     }
 }

@@ -21,7 +21,7 @@ static FORKS: AtomicU64 = AtomicU64::new(0);
 static LOCKS: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
 
 struct Entry {
-    /// The path of a data directory's lock file.
+    /// The path of the locked file or subdirectory of a data directory.
     path: PathBuf,
     /// A unique ID of this lock. Two locks can have the same path if the directory was replaced after the first was
     /// taken.
@@ -107,8 +107,8 @@ impl HeldLock {
     /// Takes over `file`, which was opened at `path` and is locked, so that a forked child closes its copy of the descriptor.
     pub(super) fn register(file: std::fs::File, path: &Path) -> io::Result<Self> {
         let mut locks = locks()?;
-        // An ancestor that had the lock has released it.
-        locks.retain(|entry| entry.file.is_some() || entry.path != path);
+        // An ancestor that had the data directory has released it.
+        locks.retain(|entry| entry.file.is_some() || entry.path.parent() != path.parent());
         let id = locks.last().map_or(0, |last| last.id + 1);
         locks.push(Entry { path: path.into(), id, file: Some(file) });
         Ok(Self { id, owner: Process::current() })

@@ -122,12 +122,13 @@ impl Lease {
         let Some(file) = file.as_deref() else { return Ok(()) };
         let now = Clock::system().now();
         let found = Tokens::read(file)?;
-        if found.holder != self.token {
+        // No broker empties the file, but a shell does that tests the lock with `flock -n 9 9>LOCK`.
+        if found.holder != self.token && file.len()? > 0 {
             // Relaxed: see `is_within_term`.
             self.is_lost.store(true, Ordering::Relaxed);
             return Err(taken_over());
         }
-        if found.challenger != self.token {
+        if found.holder == self.token && found.challenger != self.token {
             // Without an answer the newcomer takes over, which is safe too.
             let _ = file.write_at(&encode(self.token), CHALLENGER_AT);
         }
@@ -139,7 +140,8 @@ impl Lease {
 
 /// What a fenced broker reports.
 pub(crate) const TAKEN_OVER: &str = "another broker has taken over the data directory, because file locks on this volume do \
-                                     not reach every process; close this broker, and run only one on the directory";
+                                     not reach every process, or a program has overwritten LOCK; close this broker, and \
+                                     run only one on the directory";
 
 fn taken_over() -> io::Error {
     io::Error::other(TAKEN_OVER)
@@ -162,27 +164,25 @@ fn leases() -> &'static RwLock<Vec<Arc<Lease>>> {
 pub(super) struct HeldLease {
     lease: Arc<Lease>,
     owner: Process,
-    /// Whether a holder that may be alive was fenced.
-    pub(super) is_takeover: bool,
 }
 
 impl HeldLease {
     /// Writes `token`, which is not 0, to the lock file of `dir`. The caller has locked that file in `scope`.
     ///
     /// # Errors
-    /// `WouldBlock` if another broker has answered or was quicker. `ResourceBusy` if another broker may be running, unless
-    /// `may_take_over`.
+    /// `WouldBlock` if another broker has answered or was quicker. `ResourceBusy` if another broker may be running and
+    /// `on_takeover` is `None`. Otherwise that is called once the other broker is fenced.
     pub(super) fn take(
         file: Box<dyn File>,
         dir: &Path,
         token: u64,
         scope: u64,
-        may_take_over: bool,
+        on_takeover: Option<&mut dyn FnMut()>,
     ) -> io::Result<Self> {
         if is_held_here(&*file)? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let (token, is_takeover) = negotiate(&*file, token, scope, may_take_over)?;
+        let (token, is_takeover) = negotiate(&*file, token, scope, on_takeover.is_some())?;
         let lease = Arc::new(Lease {
             dir: dir.into(),
             token,
@@ -191,7 +191,16 @@ impl HeldLease {
             is_lost: AtomicBool::new(false),
         });
         leases().write().push(Arc::clone(&lease));
-        Ok(Self { lease, owner: Process::current(), is_takeover })
+        let held = Self { lease, owner: Process::current() };
+        if let Some(on_takeover) = on_takeover.filter(|_| is_takeover) {
+            on_takeover();
+            held.lease.confirm()?;
+            if let Some(file) = held.lease.file.read().as_deref().filter(|_| token != 0) {
+                // After a failure the next broker repeats the takeover.
+                let _ = file.write_at(&encode(scope), HOLDER_AT + LINE_LEN as u64);
+            }
+        }
+        Ok(held)
     }
 }
 
@@ -228,10 +237,12 @@ fn negotiate(file: &dyn File, mut token: u64, scope: u64, may_take_over: bool) -
         }
     }
     let challenge = token;
+    // Nobody shares the scope of an unfinished takeover, so the next broker repeats one that was interrupted.
+    let scope = if is_takeover { token } else { scope };
     if file.write_at([encode(token), encode(scope)].as_flattened(), HOLDER_AT).is_err() {
-        // A full disk must still open, so keep what the file has. Emptying it fences a holder, and needs no space.
+        // A full disk must still open, so keep what the file has. Cutting it fences a holder, and needs no space.
         if is_takeover {
-            file.set_len(0)?;
+            file.set_len(HOLDER_AT)?;
         }
         token = Tokens::read(file)?.holder;
     }

@@ -247,12 +247,18 @@ pub trait File: Send + Sync + fmt::Debug {
     fn is_unlinked(&self) -> bool {
         false
     }
-    /// Guards the directory of `path` against a broker that this lock does not exclude, until the file is dropped. Call it once,
-    /// on the file that [`Fs::lock`] has returned for `path`. Fails with `WouldBlock` if such a broker is writing. If one may be
-    /// running, fences it and returns `true`, or fails with `ResourceBusy` unless `may_take_over`. The default does nothing.
+    /// Guards `dir` against a broker that this lock does not exclude, until the file is dropped. Call it once, on a file from
+    /// [`Fs::lock`]. Fails with `WouldBlock` if such a broker is writing. If one may be running, fences it and calls
+    /// `on_takeover`, or fails with `ResourceBusy` if that is `None`. The default does nothing.
     #[doc(hidden)]
-    fn take_lease(&self, _path: &Path, _may_take_over: bool) -> io::Result<bool> {
-        Ok(false)
+    fn take_lease(&self, _dir: &Path, _on_takeover: Option<&mut dyn FnMut()>) -> io::Result<()> {
+        Ok(())
+    }
+    /// Extends the lock of a file from [`Fs::lock`] to the directory `dir` beside it, so that it outlasts a deletion of the
+    /// file. Fails with `WouldBlock` if another broker has done so. Does nothing if `dir` cannot be locked, and by default.
+    #[doc(hidden)]
+    fn lock_sibling(&self, _dir: &Path) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -123,9 +123,9 @@ pub(super) fn or_plain_fsync(_: &std::fs::File, synced: io::Result<()>) -> io::R
 
 #[cfg(target_os = "linux")]
 pub(super) fn has_sparse_files(dir: &Path) -> bool {
-    // The magic numbers of FAT and exFAT, as on memory cards, and of 9P, FUSE and SMB, through which a container sees the
-    // directories of a Mac or of Windows.
-    const DENSE: [u32; 6] = [0x4D44, 0x2011_BAB0, 0x0102_1997, 0x6573_5546, 0xFF53_4D42, 0xFE53_4D42];
+    // The magic numbers of FAT and exFAT, as on memory cards, and of 9P, FUSE, SMB and Docker Desktop's mounts, through which a
+    // container sees the directories of a Mac or of Windows.
+    const DENSE: [u32; 7] = [0x4D44, 0x2011_BAB0, 0x0102_1997, 0x6573_5546, 0xFF53_4D42, 0xFE53_4D42, 0x6A65_6A63];
     !rustix::fs::statfs(dir).is_ok_and(|stat| DENSE.contains(&(stat.f_type as u32)))
 }
 

@@ -42,7 +42,7 @@ impl Name {
     }
 
     /// Returns `None` unless `name` is that of a file of the shared log.
-    pub(super) fn parse(name: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         let (digits, extension) = name.strip_prefix("wal-")?.split_once('.')?;
         let parsed = Self { number: digits.parse().ok()?, predates_list: extension == "log" };
         (parsed.path(Path::new("")).as_os_str() == name).then_some(parsed)
