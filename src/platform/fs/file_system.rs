@@ -19,10 +19,10 @@ pub(super) enum FileSystem {
     Xfs,
     /// btrfs, which copies every block that is overwritten.
     Btrfs,
-    /// FUSE, 9P as in gVisor, or a network file system. It shows files that other mounts can reach too, and may keep its locks
-    /// and its cache to itself.
+    /// Any type that is not known to be local, such as FUSE, gVisor's 9P, Docker Desktop's mounts or NFS. It may show files that
+    /// other mounts can reach too, and keep its locks and its cache to itself.
     Shared,
-    /// Any other file system. ZFS, bcachefs and F2FS are copy-on-write, and ZFS keeps mapped pages apart from its own cache.
+    /// Another local file system. ZFS, bcachefs and F2FS are copy-on-write, and ZFS keeps mapped pages apart from its own cache.
     /// With other overlays, the underlying file system is unknown.
     Other,
 }
@@ -55,11 +55,11 @@ pub(super) fn file_system(file: &std::fs::File) -> FileSystem {
         Ok(0x5846_5342) => FileSystem::Xfs,
         Ok(0x9123_683E) => FileSystem::Btrfs,
         Ok(OVERLAY) if has_size_limit_of_ext4(file) => FileSystem::Ext,
-        // FUSE and virtiofs, 9P, NFS, and three versions of SMB.
-        Ok(0x6573_5546 | 0x0102_1997 | 0x6969 | 0x517B | 0xFF53_4D42 | 0xFE53_4D42) => FileSystem::Shared,
-        // The shared folders of VirtualBox and of Docker Desktop, CephFS and Lustre.
-        Ok(0x786F_4256 | 0x6A65_6A63 | 0x00C3_6400 | 0x0BD0_0BD0) => FileSystem::Shared,
-        _ => FileSystem::Other,
+        // ZFS, bcachefs, F2FS and other overlays.
+        Ok(0x2FC1_2FC1 | 0xCA45_1A4E | 0xF2F5_2010 | OVERLAY) => FileSystem::Other,
+        // FAT, exFAT, NTFS, ramfs, UBIFS, JFFS2 and eCryptfs.
+        Ok(0x4D44 | 0x2011_BAB0 | 0x7366_746E | 0x8584_58F6 | 0x2405_1905 | 0x72B6 | 0xF15F) => FileSystem::Other,
+        _ => FileSystem::Shared,
     }
 }
 
