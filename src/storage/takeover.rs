@@ -29,7 +29,7 @@ pub(crate) fn detach(fs: &dyn Fs, dir: &Path, owner: Owner) -> Result<()> {
             Some(FileName::Segment(base)) => last = last.max(Some(base)),
             // The next step needs the name of an unfinished compaction output, which recovery would remove anyway.
             Some(unused @ (FileName::Preallocated(_) | FileName::Cleaned(_))) => {
-                fs.remove(&unused.path(dir)).map_err(|e| Error::io("remove", &unused.path(dir), e))?;
+                fs.remove(&unused.path(dir)).map_err(|e| Error::io("remove", unused.path(dir), e))?;
             }
             _ => {}
         }
