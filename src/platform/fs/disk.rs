@@ -427,15 +427,7 @@ impl File for DiskFile {
     #[cfg(unix)]
     fn lock_sibling(&self, dir: &Path) -> io::Result<()> {
         let Ok(file) = open(OpenOptions::new().read(true), dir) else { return Ok(()) };
-        // A broker keeps a shared lock. An exclusive one is that of a program such as systemd-tmpfiles, and refuses nobody.
-        let is_locked = matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock));
-        if file.try_lock_shared().is_err() {
-            return Ok(());
-        }
-        let lock = HeldLock::register(file, dir)?;
-        if is_locked {
-            return Err(io::ErrorKind::WouldBlock.into());
-        }
+        let Some(lock) = HeldLock::lock_dir(file, dir)? else { return Ok(()) };
         self.sibling_lock.set(lock).map_err(|_| io::ErrorKind::AlreadyExists.into())
     }
 }

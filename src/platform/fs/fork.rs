@@ -113,6 +113,19 @@ impl HeldLock {
         locks.push(Entry { path: path.into(), id, file: Some(file) });
         Ok(Self { id, owner: Process::current() })
     }
+
+    /// Locks the directory `file`, which was opened at `path`. Fails with `WouldBlock` if another broker has locked it, and
+    /// returns `None` if it cannot be locked for another reason.
+    #[cfg(unix)]
+    pub(super) fn lock_dir(file: std::fs::File, path: &Path) -> io::Result<Option<Self>> {
+        // A broker keeps a shared lock. An exclusive one is that of a program such as systemd-tmpfiles, and refuses nobody.
+        let is_locked = matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock));
+        if file.try_lock_shared().is_err() {
+            return Ok(None);
+        }
+        let lock = Self::register(file, path)?;
+        if is_locked { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(Some(lock)) }
+    }
 }
 
 impl Drop for HeldLock {
