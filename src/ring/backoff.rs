@@ -14,8 +14,9 @@ pub(crate) struct SpinBackoff {
     /// Number of spins for the next wait. It is halved when spinning fails, because the notifying thread is then
     /// probably waiting for this core.
     spins: u32,
-    /// Number of waits in a row that outlasted `LONG_WAIT_NS`, among those that outlasted their spins.
-    long_waits: u8,
+    /// Whether the last wait that outlasted its spins also outlasted `LONG_WAIT_NS`. The next one then parks without
+    /// yielding. Either events are rare, or the machine is so busy that each yield costs a time slice.
+    was_long: bool,
 }
 
 impl SpinBackoff {
@@ -30,13 +31,9 @@ impl SpinBackoff {
     const AWAKE_MAX: Duration = Duration::from_micros(50);
     /// The length of a wait that yielding could not have shortened, with a wide margin for the wake-up.
     const LONG_WAIT_NS: u64 = 250_000;
-    /// After this many long waits, a thread parks without yielding. Either events are rare, or the machine is so busy that each
-    /// yield costs a time slice. A few say little: with more threads than cores, a busy stream has one whenever a peer keeps
-    /// the core.
-    const LONG_WAITS: u8 = 8;
 
     pub(crate) fn new(strategy: WaitStrategy) -> Self {
-        Self { strategy, spins: Self::SPINS_MAX, long_waits: 0 }
+        Self { strategy, spins: Self::SPINS_MAX, was_long: false }
     }
 
     /// Returns whether the strategy allows giving the core to another thread.
@@ -91,8 +88,7 @@ impl SpinBackoff {
         deadline.left()?;
         let since = Stopwatch::start();
         let answer = self.poll_after_spinning(deadline, &mut ready).or_else(|| sleep(ready));
-        let was_long = since.elapsed_ns() > Self::LONG_WAIT_NS;
-        self.long_waits = if was_long { self.long_waits.saturating_add(1) } else { 0 };
+        self.was_long = since.elapsed_ns() > Self::LONG_WAIT_NS;
         answer
     }
 
@@ -105,7 +101,7 @@ impl SpinBackoff {
         match self.strategy {
             WaitStrategy::BusySpin => poll_until(deadline, ready, || spin(16)),
             WaitStrategy::Yield => poll_until(deadline, ready, yield_now),
-            WaitStrategy::Park if self.long_waits >= Self::LONG_WAITS => None,
+            WaitStrategy::Park if self.was_long => None,
             WaitStrategy::Park => Self::poll_yielding(deadline, ready),
         }
     }
