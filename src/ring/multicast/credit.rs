@@ -35,7 +35,7 @@ impl<T> Ring<T> {
     }
 
     /// Makes the first attempt of a writer that can wait. Returns `None` if it has to.
-    #[inline]
+    #[inline(always)]
     pub(super) fn credit_at_once(&self, ask: u64) -> Option<Result<u64, PushError>> {
         self.poll_in_turn(&self.writer_turn(), 1, ask)
     }

@@ -208,6 +208,7 @@ impl<T> Ring<T> {
     }
 
     #[cold]
+    #[inline(never)]
     fn grant_after_refresh(&self, request: CreditRequest) -> Option<u64> {
         let need = request.need + request.leave;
         let mut removed = Vec::new();
