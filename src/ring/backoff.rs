@@ -14,9 +14,8 @@ pub(crate) struct SpinBackoff {
     /// Number of spins for the next wait. It is halved when spinning fails, because the notifying thread is then
     /// probably waiting for this core.
     spins: u32,
-    /// Whether the last wait that outlasted its spins also outlasted `LONG_WAIT_NS`. The next one then parks without
-    /// yielding. Either events are rare, or the machine is so busy that each yield costs a time slice.
-    was_long: bool,
+    /// Number of waits in a row that parked and outlasted `LONG_WAIT_NS`, among those that outlasted their spins.
+    long_waits: u8,
 }
 
 impl SpinBackoff {
@@ -31,9 +30,13 @@ impl SpinBackoff {
     const AWAKE_MAX: Duration = Duration::from_micros(50);
     /// The length of a wait that yielding could not have shortened, with a wide margin for the wake-up.
     const LONG_WAIT_NS: u64 = 250_000;
+    /// After this many long waits, events count as rare, and a thread parks without yielding. A few say little: with more
+    /// threads than cores, a busy stream has one whenever a peer keeps the core.
+    const LONG_WAITS: u8 = 4;
 
     pub(crate) fn new(strategy: WaitStrategy) -> Self {
-        Self { strategy, spins: Self::SPINS_MAX, was_long: false }
+        // Nothing shows yet that the stream is busy, so one long wait is enough.
+        Self { strategy, spins: Self::SPINS_MAX, long_waits: Self::LONG_WAITS - 1 }
     }
 
     /// Returns whether the strategy allows giving the core to another thread.
@@ -87,8 +90,13 @@ impl SpinBackoff {
     ) -> Option<R> {
         deadline.left()?;
         let since = Stopwatch::start();
-        let answer = self.poll_after_spinning(deadline, &mut ready).or_else(|| sleep(ready));
-        self.was_long = since.elapsed_ns() > Self::LONG_WAIT_NS;
+        if let Some(answer) = self.poll_after_spinning(deadline, &mut ready) {
+            self.long_waits = 0;
+            return Some(answer);
+        }
+        let answer = sleep(ready);
+        let was_long = since.elapsed_ns() > Self::LONG_WAIT_NS;
+        self.long_waits = if was_long { self.long_waits.saturating_add(1) } else { 0 };
         answer
     }
 
@@ -101,7 +109,7 @@ impl SpinBackoff {
         match self.strategy {
             WaitStrategy::BusySpin => poll_until(deadline, ready, || spin(16)),
             WaitStrategy::Yield => poll_until(deadline, ready, yield_now),
-            WaitStrategy::Park if self.was_long => None,
+            WaitStrategy::Park if self.long_waits >= Self::LONG_WAITS => None,
             WaitStrategy::Park => Self::poll_yielding(deadline, ready),
         }
     }
