@@ -16,6 +16,7 @@
 //! - **Followers borrow from the map only below the recovery point.** Above it, they copy a frame and then check it.
 //! - **Partitions share bounded caches of descriptors and maps**, so an idle partition has neither.
 
+mod file_copy;
 pub(crate) mod file_name;
 pub(crate) mod frame;
 pub(crate) mod guarded_store;

@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::common::error::{Error, Result};
@@ -10,6 +9,7 @@ use crate::common::sorted::SortedSet;
 use crate::common::types::TopicPartition;
 use crate::platform::fs::{File, Fs};
 use crate::platform::sync::plain::Mutex;
+use crate::storage::file_copy::copy_ranges;
 use crate::storage::scanner::data_ranges;
 use crate::storage::segment::FIRST_FRAME;
 
@@ -95,23 +95,9 @@ impl Quarantine {
 /// Copies the first page of `from` and its bytes from `position` onwards into a sparse file of the same length, and
 /// fsyncs it.
 fn copy_sparse(from: &dyn File, to: &dyn File, position: u64) -> io::Result<()> {
-    const PIECE: u64 = 1 << 20;
-    let len = from.len()?;
-    to.set_len(len)?;
-    for part in [0..FIRST_FRAME, position.max(FIRST_FRAME)..len] {
-        for Range { mut start, end } in data_ranges(from, part)? {
-            let mut piece = vec![0; PIECE.min(end - start) as usize];
-            while start < end {
-                let piece = &mut piece[..PIECE.min(end - start) as usize];
-                if from.read_at(piece, start)? < piece.len() {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-                to.write_at(piece, start)?;
-                start += piece.len() as u64;
-            }
-        }
-    }
-    to.sync_data()
+    let mut ranges = data_ranges(from, 0..FIRST_FRAME)?;
+    ranges.extend(data_ranges(from, position.max(FIRST_FRAME)..from.len()?)?);
+    copy_ranges(from, to, &ranges)
 }
 
 #[cfg(test)]

@@ -9,10 +9,12 @@ use std::path::Path;
 use crate::common::error::{Error, Result};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::{Control, Owner, ShutdownState};
+use crate::storage::file_copy::copy_ranges;
 use crate::storage::file_name::{CONTROL, FileName};
 use crate::storage::scanner::data_ranges;
 
-const CHUNK_LEN: u64 = 256 << 10;
+/// The bytes at the start of a file that are copied even if they are zeros.
+const DENSE_LEN: u64 = 256 << 10;
 
 /// Replaces the last segment and the control file in `dir` by copies, and removes the preallocated segments. Does nothing if
 /// the log was closed cleanly. Call it before recovery.
@@ -50,19 +52,8 @@ pub(crate) fn replace_by_copy(fs: &dyn Fs, path: &Path, temporary: &Path) -> io:
 fn copy(fs: &dyn Fs, from: &Path, to: &Path) -> io::Result<()> {
     let (from, to) = (fs.open_read(from)?, fs.create(to)?);
     let len = from.len()?;
-    to.set_len(len)?;
     // A segment stays sparse. A control file keeps its blocks, so that it can be written on a full disk.
-    let mut ranges = data_ranges(&*from, len.min(CHUNK_LEN)..len)?;
-    ranges.push(0..len.min(CHUNK_LEN));
-    let mut buffer = vec![0; CHUNK_LEN as usize];
-    for range in ranges {
-        for at in range.clone().step_by(CHUNK_LEN as usize) {
-            let chunk = &mut buffer[..CHUNK_LEN.min(range.end - at) as usize];
-            if from.read_at(chunk, at)? < chunk.len() {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            to.write_at(chunk, at)?;
-        }
-    }
-    to.sync_data()
+    let mut ranges = data_ranges(&*from, len.min(DENSE_LEN)..len)?;
+    ranges.push(0..len.min(DENSE_LEN));
+    copy_ranges(&*from, &*to, &ranges)
 }
