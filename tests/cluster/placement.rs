@@ -439,6 +439,29 @@ fn node_with_failed_fsync_stays_out_until_reopened() {
 }
 
 #[test]
+fn shorter_flush_interval_reaches_the_logs_of_all_replicas() {
+    let machines = Machines::new();
+    let nodes = machines.open_all(3);
+    let topic = nodes[0].topic("orders").flush_interval(Duration::from_secs(3600)).create().expect("created");
+    topic.producer().expect("a producer").send(Record::new("first")).expect("sent");
+    let all_stored =
+        || nodes.iter().all(|node| node.topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 1));
+    until("every replica to store the record", all_stored);
+    let synced = [0, 1, 2].map(|at| {
+        let is_synced = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
+        let seen = is_synced.clone();
+        machines.disks[at].on_operation(move |_, operation| {
+            if operation.kind == OpKind::SyncData && operation.path.starts_with("/data/topics") {
+                seen.store(true, std::sync::atomic::Ordering::Relaxed);
+            }
+        });
+        is_synced
+    });
+    topic.alter(|config| config.flush_interval = Some(Duration::from_millis(1))).expect("altered");
+    until("every replica to fsync", || synced.iter().all(|it| it.load(std::sync::atomic::Ordering::Relaxed)));
+}
+
+#[test]
 fn leader_steps_down_after_background_fsync_failure() {
     let machines = Machines::new();
     let nodes = machines.open_all(3);

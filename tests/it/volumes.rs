@@ -201,6 +201,19 @@ fn interrupted_takeover_is_repeated() {
 }
 
 #[test]
+fn takeover_leaves_a_directory_that_it_cannot_read() {
+    let dir = directory();
+    let mut paused = Sandbox::start(dir.path());
+    assert_eq!(["open", "old"].map(|command| paused.run(command)), ["ok"; 2]);
+    drop(paused);
+    std::fs::write(dir.path().join("meta"), [0xFF; 4096]).expect("overwritten");
+    let inodes = || Vec::from_iter(checksums(dir.path()).into_keys().map(|it| it.metadata().expect("there").ino()));
+    let before = inodes();
+    Broker::open(dir.path()).expect_err("the list of topics is unreadable");
+    assert_eq!(inodes(), before);
+}
+
+#[test]
 fn fsync_fails_as_soon_as_the_token_is_gone() {
     let dir = directory();
     let _broker = open_dir(dir.path());

@@ -426,7 +426,7 @@ impl File for DiskFile {
 
     #[cfg(unix)]
     fn lock_sibling(&self, dir: &Path) -> io::Result<()> {
-        let Ok(file) = open(OpenOptions::new().read(true), dir) else { return Ok(()) };
+        let file = open(OpenOptions::new().read(true), dir)?;
         let Some(lock) = HeldLock::lock_dir(file, dir)? else { return Ok(()) };
         self.sibling_lock.set(lock).map_err(|_| io::ErrorKind::AlreadyExists.into())
     }

@@ -48,17 +48,26 @@ impl FileSystem {
 
 #[cfg(target_os = "linux")]
 pub(super) fn file_system(file: &std::fs::File) -> FileSystem {
-    // The magic numbers of statfs(2). The field is signed on some targets.
+    // The field is signed on some targets.
     match retry_interrupted(|| rustix::fs::fstatfs(file)).map(|stat| stat.f_type as u32) {
-        Ok(0xEF53) => FileSystem::Ext,
-        Ok(0x0102_1994) => FileSystem::Tmpfs,
-        Ok(0x5846_5342) => FileSystem::Xfs,
-        Ok(0x9123_683E) => FileSystem::Btrfs,
         Ok(OVERLAY) if has_size_limit_of_ext4(file) => FileSystem::Ext,
-        // ZFS, bcachefs, F2FS and other overlays.
-        Ok(0x2FC1_2FC1 | 0xCA45_1A4E | 0xF2F5_2010 | OVERLAY) => FileSystem::Other,
+        Ok(magic) => with_magic(magic),
+        Err(_) => FileSystem::Shared,
+    }
+}
+
+/// Returns the file system that has this magic number in statfs(2).
+#[cfg(target_os = "linux")]
+fn with_magic(magic: u32) -> FileSystem {
+    match magic {
+        0xEF53 => FileSystem::Ext,
+        0x0102_1994 => FileSystem::Tmpfs,
+        0x5846_5342 => FileSystem::Xfs,
+        0x9123_683E => FileSystem::Btrfs,
+        // ZFS, bcachefs, F2FS and overlays.
+        0x2FC1_2FC1 | 0xCA45_1A4E | 0xF2F5_2010 | OVERLAY => FileSystem::Other,
         // FAT, exFAT, NTFS, ramfs, UBIFS, JFFS2 and eCryptfs.
-        Ok(0x4D44 | 0x2011_BAB0 | 0x7366_746E | 0x8584_58F6 | 0x2405_1905 | 0x72B6 | 0xF15F) => FileSystem::Other,
+        0x4D44 | 0x2011_BAB0 | 0x7366_746E | 0x8584_58F6 | 0x2405_1905 | 0x72B6 | 0xF15F => FileSystem::Other,
         _ => FileSystem::Shared,
     }
 }
@@ -87,4 +96,17 @@ fn has_size_limit_of_ext4(file: &std::fs::File) -> bool {
     cfg!(target_pointer_width = "64")
         && seek(file, SeekFrom::Start(LIMIT)).is_ok()
         && seek(file, SeekFrom::Start(LIMIT + 1)) == Err(rustix::io::Errno::INVAL)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_system_that_is_not_known_to_be_local_is_shared() {
+        // FUSE, NFS, 9P, CephFS, Lustre, and a type that does not exist.
+        for magic in [0x6573_5546, 0x6969, 0x0102_1997, 0x00C3_6400, 0x0BD0_0BD0, 1] {
+            assert_eq!(with_magic(magic), FileSystem::Shared, "{magic:#x}");
+        }
+    }
 }
