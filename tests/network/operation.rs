@@ -36,14 +36,16 @@ fn clients_stay_on_the_kind_of_listener_through_which_they_have_connected() {
 #[test]
 fn client_that_keeps_asking_the_wrong_node_is_disconnected() {
     let nodes = cluster::open();
-    let leader = Metadata::ask_of(nodes[0].0.addr(), "orders").expect("metadata").leader;
-    let wrong = nodes.iter().map(|(listener, _)| listener.addr()).find(|at| Some(*at) != leader).expect("a follower");
-    let mut socket = TcpStream::connect(wrong).expect("connected");
+    // Leadership can move at any time, so the client asks every node.
+    let mut sockets = Vec::from_iter(nodes.iter().map(|node| TcpStream::connect(node.0.addr()).expect("connected")));
     let request = crate::client::frame(FETCH, 4, 1, &fetch_v4("orders", 0, Duration::ZERO));
-    wait_until("the node to close the connection", || {
+    let mut closed = None;
+    wait_until("a follower to close the connection", || {
         std::thread::sleep(Duration::from_millis(100));
-        socket.write_all(&request).is_err()
+        closed = sockets.iter_mut().position(|socket| socket.write_all(&request).is_err());
+        closed.is_some()
     });
+    let wrong = nodes[closed.expect("a follower")].0.addr();
     Client::connect(wrong).check_served();
 }
 
