@@ -205,7 +205,7 @@ mod stream {
 
     impl<T> State<T> {
         pub(super) fn new() -> Self {
-            Self { pacer: Pacer::New, ring_wait: None, take: Mutex::new(None), has_ended: false }
+            Self { pacer: Pacer::for_stream(), ring_wait: None, take: Mutex::new(None), has_ended: false }
         }
     }
 

@@ -12,7 +12,6 @@ use crate::channel::error::SendError;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::config::{Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::Error;
-use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
 use crate::queue::backlog::{Backlog, Measurement, Usage};
 use crate::queue::shared::Shared;
@@ -83,7 +82,7 @@ impl SizeLimit {
                 turn.arm(cx.waker());
                 self.try_admit(size, &turn)
             });
-            track(admitted.map_or(Poll::Pending, Poll::Ready))
+            admitted.map_or(Poll::Pending, Poll::Ready)
         })
         .await;
         turn.leave(|| true);

@@ -93,7 +93,12 @@ impl<T> ConsumerBuilder<T> {
     pub fn join(self) -> Consumer<T> {
         let Self { channel, joining, prefetch } = self;
         let reader = channel.ring.reader(&joining, channel.wait);
-        Consumer { reader, prefetch: (prefetch as u64).max(1), pacer: Pacer::New, channel: channel.for_consumer() }
+        Consumer {
+            reader,
+            prefetch: (prefetch as u64).max(1),
+            pacer: Pacer::for_stream(),
+            channel: channel.for_consumer(),
+        }
     }
 }
 

@@ -27,7 +27,12 @@ impl<T> Queue<T> {
     pub fn consumer_with_prefetch(&self, values: usize) -> QueueConsumer<T> {
         let joining = JoinOptions { group: None, start: Start::Oldest, is_lossy: false };
         let reader = self.0.ring.reader(&joining, self.0.wait);
-        QueueConsumer { reader, prefetch: (values as u64).max(1), pacer: Pacer::New, channel: self.0.for_consumer() }
+        QueueConsumer {
+            reader,
+            prefetch: (values as u64).max(1),
+            pacer: Pacer::for_stream(),
+            channel: self.0.for_consumer(),
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
-use crate::platform::cooperative::{cooperate, has_waker, runs_tasks, track};
+use crate::platform::cooperative::{cooperate, has_waker, runs_tasks};
 use crate::platform::fs::Fs;
 use crate::platform::fs::fork::Process;
 use crate::platform::runtime_thread::assert_may_block;
@@ -244,7 +244,7 @@ impl<R> BlockingTask<R> {
         // Cloning and dropping a waker run user code, so both happen outside the lock.
         let waker = Some(cx.waker().clone());
         let (result, _previous_waker) = std::mem::replace(&mut *self.0.state.lock(), (None, waker));
-        track(result.map_or(Poll::Pending, Poll::Ready))
+        result.map_or(Poll::Pending, Poll::Ready)
     }
 }
 

@@ -80,7 +80,7 @@ use crate::common::error::Result;
 use crate::common::types::check_group_name;
 use crate::log::isolation::TransactionCoordinator;
 use crate::log::until_durable::until_all_durable;
-use crate::platform::cooperative::track;
+use crate::platform::cooperative::charge_fetch;
 use crate::platform::time::Deadline;
 use crate::queue::access::Access;
 use crate::queue::idle_taker::{IdleTaker, Wake};
@@ -531,6 +531,7 @@ impl Queue {
             shared.threads().cooperate(Self::until_durable(shared)).await?;
             let jobs = shared.take_now_async(max, lock).await?;
             if !jobs.is_empty() || max == 0 {
+                charge_fetch();
                 return Ok(self.hand_out(shared, jobs));
             }
             let mut waiting = idle.other_waits();
@@ -542,7 +543,7 @@ impl Queue {
                 }
                 watched = Some(idle.arm(&mut waiting, cx.waker()));
                 shared.wake_at_next_tick();
-                if shared.has_work() { Poll::Ready(()) } else { track(Poll::Pending) }
+                if shared.has_work() { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
         }

@@ -9,14 +9,14 @@ use headwater::{Acks, Broker, OnFull, Record, Start, codec::Utf8};
 
 use crate::support::{backlog, run};
 
-/// The number of records in a backlog. With `work` for each, a fair loop sees about this many ticks.
-const BACKLOG: u64 = 60;
+/// The number of records in a backlog. With `work` for each, a fair loop sees a tick for every 128.
+pub(crate) const BACKLOG: u64 = 1_500;
 const TICKS: u64 = 5;
 
-/// Keeps the thread busy for at least one time slice.
-fn work() {
+/// Keeps the thread busy, so that a thread's budget of calls lasts for more than a tick.
+pub(crate) fn work() {
     let started = Instant::now();
-    while started.elapsed() < Duration::from_millis(1) {
+    while started.elapsed() < Duration::from_micros(20) {
         std::hint::spin_loop();
     }
 }
@@ -59,6 +59,20 @@ fn timer_keeps_firing_while_consumers_drain_a_backlog() {
 
         let member = broker.consumer("g", Start::Earliest).topics(["t"]).commit_acks(Acks::Appended).build()?;
         assert_fair!(member.commit_offsets_async(member.positions()).await?);
+        Ok(())
+    });
+}
+
+#[test]
+fn timer_keeps_firing_while_a_slow_consumer_drains_a_short_backlog() {
+    run(async {
+        let (_broker, topic) = backlog(1, 60).await?;
+        let (mut consumer, ticks) = (topic.consumer(Start::Earliest).max_poll_records(1).build()?, start_timer());
+        for _ in 0..60 {
+            assert_eq!(consumer.poll_async().await?.len(), 1);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        assert!(ticks.load(Ordering::SeqCst) >= TICKS);
         Ok(())
     });
 }
@@ -109,7 +123,7 @@ fn timer_keeps_firing_while_workers_drain_a_queue() {
 fn timer_keeps_firing_while_memory_topics_and_queues_are_ready() {
     run(async {
         let broker = Broker::in_memory()?;
-        let topic = broker.memory_topic::<u64>("t").on_full(OnFull::Reject).create()?;
+        let topic = broker.memory_topic::<u64>("t").capacity(1 << 14).on_full(OnFull::Reject).create()?;
         let (mut consumer, mut producer, mut values) = (topic.consumer(), topic.producer()?, Vec::new());
         producer.send_slice(&[0; 2 * BACKLOG as usize]).expect("capacity");
         assert_fair!(consumer.recv_async().await?);
@@ -120,7 +134,7 @@ fn timer_keeps_firing_while_memory_topics_and_queues_are_ready() {
         assert_fair!(producer.reserve_async().await?);
         assert_fair!((producer.send(1)?, consumer.poll_async(|_| ()).await?));
 
-        let queue = broker.memory_queue::<u64>("q").create()?;
+        let queue = broker.memory_queue::<u64>("q").capacity(1 << 14).create()?;
         queue.producer()?.send_slice(&[0; 2 * BACKLOG as usize]).expect("capacity");
         let mut worker = queue.consumer();
         assert_fair!(worker.take_async().await?);
@@ -140,7 +154,10 @@ fn timer_keeps_firing_while_streams_are_ready() {
         let mut jobs = broker.queue("q").topic("t").build()?.stream();
         assert_fair!(jobs.next().await.expect("a job")?);
 
-        let (topic, queue) = (broker.memory_topic::<u64>("m").create()?, broker.memory_queue::<u64>("w").create()?);
+        let (topic, queue) = (
+            broker.memory_topic::<u64>("m").capacity(1 << 14).create()?,
+            broker.memory_queue::<u64>("w").capacity(1 << 14).create()?,
+        );
         let (mut values, mut tasks) = (topic.consumer(), queue.consumer());
         for mut producer in [topic.producer()?, queue.producer()?] {
             producer.send_slice(&[0; BACKLOG as usize]).expect("capacity");
@@ -166,7 +183,7 @@ fn busy_tasks_all_make_progress() {
                         work();
                         rounds += 1;
                         started.fetch_add(u64::from(rounds == 5), Ordering::SeqCst);
-                        assert!(rounds < 1_000, "another task is starved");
+                        assert!(rounds < 10_000, "another task is starved");
                     }
                     anyhow::Ok(())
                 })
@@ -209,7 +226,7 @@ fn now_or_never_sees_the_records_and_jobs_of_new_handles() {
 
 /// Returns a consumer with `BACKLOG` values, and a handle that has not been stopped.
 fn values_and_stop() -> anyhow::Result<(headwater::memory::QueueConsumer<u64>, headwater::StopHandle)> {
-    let queue = Broker::in_memory()?.memory_queue("values").create()?;
+    let queue = Broker::in_memory()?.memory_queue("values").capacity(1 << 14).create()?;
     queue.producer()?.send_batch(&mut Vec::from_iter(0..BACKLOG))?;
     Ok((queue.consumer(), headwater::StopHandle::new()))
 }

@@ -15,7 +15,7 @@ use crate::common::config::Start;
 use crate::common::error::Result;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::blocking::{Threads, finish};
-use crate::platform::cooperative::track;
+use crate::platform::cooperative::charge_fetch;
 use crate::ring::{Waiting, arm_all};
 
 /// The result of a blocking step of an assignment update.
@@ -50,7 +50,7 @@ impl Consumer {
     /// on any async runtime.
     ///
     /// This method is cancel-safe: the positions advance only when a batch is returned. During a backlog it
-    /// yields to the executor about once per millisecond, so timers and other tasks keep running.
+    /// yields to the executor every few polls, so timers and other tasks keep running.
     ///
     /// # Errors
     /// Returns the same errors as [`poll`](Self::poll).
@@ -64,6 +64,7 @@ impl Consumer {
                 continue;
             }
             if self.fetch()? {
+                charge_fetch();
                 break;
             }
             self.wait_async().await;
@@ -87,6 +88,7 @@ impl Consumer {
                 return Ok(change);
             }
             if self.fetch()? {
+                charge_fetch();
                 break;
             }
             self.wait_async().await;
@@ -176,7 +178,7 @@ impl Consumer {
             if let Some((limiter, left)) = self.fetcher.throttled() {
                 self.fetcher.wake_after(left, limiter);
             }
-            if self.fetcher.is_ready() || self.has_changes() { Poll::Ready(()) } else { track(Poll::Pending) }
+            if self.fetcher.is_ready() || self.has_changes() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
         // The wait may have ended at once, and the fetch may still find nothing.

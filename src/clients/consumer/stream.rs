@@ -84,7 +84,14 @@ impl Consumer {
         let (has_group, threads) = (committer.is_some(), self.threads);
         let progress = Arc::new(Mutex::new(Progress { committer, ..Progress::default() }));
         let next_poll = Some(next_poll(self, Arc::clone(&progress)));
-        ConsumerStream { buffered: Vec::new().into_iter(), next_poll, progress, has_group, threads, pacer: Pacer::New }
+        ConsumerStream {
+            buffered: Vec::new().into_iter(),
+            next_poll,
+            progress,
+            has_group,
+            threads,
+            pacer: Pacer::for_stream(),
+        }
     }
 }
 

@@ -18,7 +18,7 @@ use crate::common::config::{Start, WaitStrategy};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicPartition};
 use crate::log::isolation::IsolationLevel;
-use crate::platform::cooperative::{Pacer, track};
+use crate::platform::cooperative::{Pacer, charge_fetch};
 use crate::platform::time::Deadline;
 
 /// The settings that a builder collects.
@@ -101,7 +101,7 @@ impl FollowerConsumer {
         let watch = Watch::new(Arc::clone(follower.catalog().fs()), follower.path(), wait_strategy);
         let mut fetcher = Fetcher::new(limits);
         let assignment = Assignment::new(follower, subscription, (start, bookmark), isolation_level, &mut fetcher)?;
-        let mut consumer = Self { assignment, fetcher, watch, must_recheck: true, pacer: Pacer::New };
+        let mut consumer = Self { assignment, fetcher, watch, must_recheck: true, pacer: Pacer::for_stream() };
         consumer.watch_partitions();
         Ok(consumer)
     }
@@ -166,9 +166,10 @@ impl FollowerConsumer {
         loop {
             ready!(self.pacer.poll_proceed(cx));
             if self.fetch()? {
+                charge_fetch();
                 return Poll::Ready(Ok(()));
             }
-            ready!(track(self.watch.poll_wait(cx, Deadline::never())));
+            ready!(self.watch.poll_wait(cx, Deadline::never()));
         }
     }
 

@@ -48,7 +48,12 @@ impl FollowerConsumer {
     /// Converts this consumer into a stream of owned records that starts at the current positions; see
     /// [`FollowerStream`]. Requires the `stream` feature.
     pub fn into_stream(self) -> FollowerStream {
-        FollowerStream { consumer: self, buffered: Vec::new().into_iter(), has_ended: false, pacer: Pacer::New }
+        FollowerStream {
+            consumer: self,
+            buffered: Vec::new().into_iter(),
+            has_ended: false,
+            pacer: Pacer::for_stream(),
+        }
     }
 }
 

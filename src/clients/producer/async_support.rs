@@ -10,7 +10,6 @@ use crate::common::config::OnThrottle;
 use crate::common::error::Result;
 use crate::common::record::{OwnedRecord, Record};
 use crate::common::types::{PartitionId, Timestamp};
-use crate::platform::cooperative::track;
 use crate::ring::Waiting;
 
 /// Waits until the quota of a producer to `topic` admits more records. Does not wait if `on_throttle` is `Refuse`.
@@ -32,7 +31,7 @@ pub(super) async fn until_unthrottled(topic: &Topic, meter: &mut Meter, on_throt
         topic.check_open()?;
         // Without a timer, the next notification wakes the task instead.
         topic.context().wake_timer.after(left, &limiter);
-        track(Poll::Pending)
+        Poll::Pending
     })
     .await
 }

@@ -16,7 +16,7 @@ use crate::common::error::Error;
 use crate::common::record::DeliveryError;
 use crate::common::types::Offset;
 use crate::log::until_durable::{UntilDurable, until_durable};
-use crate::platform::cooperative::{poll_thread, track};
+use crate::platform::cooperative::Pacer;
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, Waiting};
 
@@ -39,6 +39,8 @@ pub struct SendFuture {
 
 /// The registrations that wake a future when its batch has been appended to the log, and when it is durable.
 struct Waits {
+    /// `None` once the future need not yield any more.
+    pacer: Option<Pacer>,
     appended: Waiting<CompletionNotify>,
     durable: Option<UntilDurable>,
 }
@@ -114,21 +116,22 @@ impl Future for SendFuture {
 
     /// Polls for the acknowledgement. Dropping a pending future does not cancel the send, and unregisters its waker.
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.waits.is_none() && self.receipt.threads.are_allowed() {
-            // The record is sent even if a stop signal wins, so the future need not remember its pause.
-            ready!(poll_thread(cx));
-        }
-        track(self.get_mut().poll_acknowledged(cx))
+        self.get_mut().poll_acknowledged(cx)
     }
 }
 
 impl SendFuture {
     fn poll_acknowledged(&mut self, cx: &mut Context<'_>) -> Poll<Result<Offset, DeliveryError>> {
         let Self { receipt, index, waits } = self;
-        let Waits { appended, durable } = &mut **waits.get_or_insert_with(|| {
+        let Waits { pacer, appended, durable } = &mut **waits.get_or_insert_with(|| {
             receipt.submit_and_request_sync();
-            Box::new(Waits { appended: Waiting::new(CompletionNotify(Arc::clone(&receipt.completion))), durable: None })
+            let appended = Waiting::new(CompletionNotify(Arc::clone(&receipt.completion)));
+            Box::new(Waits { pacer: receipt.threads.are_allowed().then(Pacer::for_call), appended, durable: None })
         });
+        if let Some(first_poll) = pacer {
+            ready!(first_poll.poll_proceed(cx));
+            *pacer = None;
+        }
         let offset = match appended.poll_ready(cx, || receipt.completion.outcome(*index)) {
             Poll::Ready(Ok(offset)) => offset,
             Poll::Ready(Err(refused)) => return Poll::Ready(Err(refused)),

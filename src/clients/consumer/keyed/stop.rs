@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::platform::cooperative::after_paused_calls;
+use crate::platform::cooperative::join_pause;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::ring::Notify;
 
@@ -37,7 +37,8 @@ impl StopHandle {
     /// In a biased `select!`, a new call stays pending while an earlier branch only [yields](crate::docs::services#fairness-and-blocking) to the executor. So a
     /// loop that has it as its last branch drains a memory channel first. It does not wait for a disk or another host.
     pub async fn stopped(&self) {
-        after_paused_calls(self.0.notify.until(|| self.is_stopped().then_some(()))).await;
+        join_pause().await;
+        self.0.notify.until(|| self.is_stopped().then_some(())).await;
     }
 
     /// Returns the notifier that `stop` signals to wake a waiting `ForEachKey::run`.
