@@ -8,6 +8,7 @@ use crate::broker::topic::handle::Topic;
 use crate::channel::durable::{DurableReceiver, DurableSender};
 use crate::channel::receiver::{self, Receiver};
 use crate::channel::sender::{self, Sender};
+use crate::channel::sink::Sink;
 use crate::channel::size_limit::{MAX_BYTES_MIN, SizeLimit, check_topic, segment_bytes};
 use crate::channel::source::Source;
 use crate::clients::consumer::keyed::stop::StopHandle;
@@ -15,7 +16,8 @@ use crate::common::codec::Codec;
 use crate::common::config::{Acks, Retention, SEGMENT_BYTES_DEFAULT};
 use crate::common::error::{Error, Result};
 use crate::queue::QueueBuilder;
-use crate::ring::multicast::{CAPACITY_MAX, shared_queue};
+use crate::ring::mpmc;
+use crate::ring::multicast::CAPACITY_MAX;
 
 /// Creates a channel in memory that is full at exactly `capacity` values. It needs no broker and no codec.
 ///
@@ -39,8 +41,19 @@ pub fn try_bounded<T>(capacity: usize) -> Result<(Sender<T>, Receiver<T>)> {
         return Err(invalid(format!("1 to {CAPACITY_MAX} values are allowed")));
     }
     let no_memory = || invalid("there is no memory for this many values; use a smaller capacity".into());
-    let (writer, reader) = shared_queue(capacity).ok_or_else(no_memory)?;
-    Ok((Sender(sender::Flavor::Memory(Arc::new(writer))), Receiver::new(receiver::Flavor::Memory(Arc::new(reader)))))
+    mpmc::bounded(capacity).map(halves).ok_or_else(no_memory)
+}
+
+/// Creates a channel in memory that is never full, so a send never waits. It frees its memory as its values are received.
+///
+/// Only the process's memory limits the backlog. Prefer [`bounded`] wherever a sender can be faster than its receivers.
+pub fn unbounded<T>() -> (Sender<T>, Receiver<T>) {
+    halves(mpmc::unbounded())
+}
+
+#[inline]
+fn halves<T>((writer, reader): (mpmc::Writer<T>, mpmc::Reader<T>)) -> (Sender<T>, Receiver<T>) {
+    (Sender(sender::Flavor::Memory(writer)), Receiver::new(receiver::Flavor::Memory(reader)))
 }
 
 impl Broker {
@@ -113,7 +126,7 @@ impl<T> ChannelBuilder<T> {
     ///   [`QueueBuilder::build`].
     pub fn open(self) -> Result<(Sender<T>, Receiver<T>)> {
         let topic = self.topic()?;
-        let receiver = self.receiver()?;
+        let receiver = self.receiver(topic.clone())?;
         Ok((self.sender(&topic)?, receiver))
     }
 
@@ -137,8 +150,7 @@ impl<T> ChannelBuilder<T> {
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_receiver(self) -> Result<Receiver<T>> {
-        self.topic()?;
-        self.receiver()
+        self.receiver(self.topic()?)
     }
 
     /// Checks that a caller that is about to create the topic may also [register the queue](Self::register_queue).
@@ -197,13 +209,16 @@ impl<T> ChannelBuilder<T> {
             }
             None => None,
         };
-        let sender = DurableSender::new(self.broker.clone(), Arc::clone(&self.codec), limit, producer);
+        let sender = DurableSender {
+            bytes: Box::new(Sink::new(self.broker.clone(), limit, producer)),
+            codec: Arc::clone(&self.codec),
+        };
         Ok(Sender(sender::Flavor::Durable(Box::new(sender))))
     }
 
-    fn receiver(&self) -> Result<Receiver<T>> {
-        let source = Source::new(self.queue.clone().build()?, self.stop.clone(), self.broker.clone());
-        let receiver = DurableReceiver { source: Arc::new(source), codec: Arc::clone(&self.codec) };
+    fn receiver(&self, topic: Topic) -> Result<Receiver<T>> {
+        let source = Source::new(self.queue.clone().build()?, topic, self.stop.clone(), self.broker.clone());
+        let receiver = DurableReceiver::new(Arc::new(source), Arc::clone(&self.codec));
         Ok(Receiver::new(receiver::Flavor::Durable(Arc::new(receiver))))
     }
 }

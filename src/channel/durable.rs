@@ -1,148 +1,167 @@
-//! The two halves of a durable channel: a producer and a queue, each with the codec.
+//! The two halves of a durable channel: the codec, and the transport of the encoded values.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::Broker;
 use crate::channel::error::{RecvError, SendError};
 use crate::channel::received::Received;
-use crate::channel::size_limit::{SizeLimit, rejected};
-use crate::channel::source::Source;
-use crate::clients::producer::Producer;
+use crate::channel::transport::{ByteSender, Deliveries, DeliverySource, Sent, Taken, Waiter, rejected};
 use crate::clients::typed::consumer::decode_failed;
 use crate::clients::typed::producer::encode_failed;
 use crate::common::codec::{Codec, encode_checked};
-use crate::common::error::{Error, Result};
-use crate::common::record::Record;
+use crate::common::error::Error;
 use crate::platform::sync::plain::Mutex;
-use crate::queue::Delivery;
 
 pub(super) struct DurableSender<T> {
-    /// Keeps the broker's housekeeping running, which deletes the acked values.
-    broker: Broker,
-    codec: Arc<dyn Codec<T>>,
-    limit: Option<SizeLimit>,
-    /// The producer that is cloned when `idle` is empty.
-    template: Producer,
-    /// The producers that no send is using. The last one is used next, because it keeps a later send from overtaking one that
-    /// was cancelled.
-    idle: Mutex<Vec<Producer>>,
+    pub(super) bytes: Box<dyn ByteSender>,
+    pub(super) codec: Arc<dyn Codec<T>>,
 }
 
 impl<T> DurableSender<T> {
-    pub(super) fn new(broker: Broker, codec: Arc<dyn Codec<T>>, limit: Option<SizeLimit>, template: Producer) -> Self {
-        Self { broker, codec, limit, template, idle: Mutex::default() }
-    }
-
-    pub(super) fn check_open(&self) -> Result<()> {
-        self.template.topic().check_open()
-    }
-
-    pub(super) fn lag(&self) -> Result<u64> {
-        let topic = self.template.topic();
-        let offsets = self.broker.group(topic.name().as_str()).offsets()?;
-        let lags = offsets.iter().filter(|it| it.partition.topic == *topic.name()).map(|it| it.lag());
-        let what =
-            "the channel's lag is unknown: it needs a Headwater broker on which a receiver has opened the channel";
-        lags.reduce(|sum, lag| sum + lag).ok_or_else(|| Error::Unsupported { what: what.into() })
-    }
-
-    pub(super) async fn until_closed(&self) {
-        let Ok(partition) = self.template.topic().partition(0) else { return };
-        partition.visibility_notify(Default::default()).until(|| self.check_open().err()).await;
-    }
-
-    pub(super) fn encode(&self, value: &T) -> Result<Vec<u8>, SendError<()>> {
-        self.check_open().map_err(rejected)?;
+    pub(super) fn encode(&self, value: &T) -> Sent<Vec<u8>> {
+        self.bytes.check_open().map_err(rejected)?;
         let mut bytes = Vec::new();
         // Unlike the readers of a topic, the receivers have the same type and codec.
         let encoded = encode_checked(&*self.codec, value, &mut bytes, |bytes| self.codec.decode(bytes).map(drop));
-        encoded.map_err(|error| rejected(encode_failed::<T>(self.template.topic().name(), &error)))?;
+        encoded.map_err(|error| rejected(encode_failed::<T>(self.bytes.topic(), &error)))?;
         Ok(bytes)
     }
 
     #[inline(never)]
-    pub(super) fn send(&self, value: &T, timeout: Duration) -> Result<(), SendError<()>> {
-        let bytes = self.encode(value)?;
-        let _admission = self.limit.as_ref().map(|limit| limit.admit(bytes.len(), timeout)).transpose()?;
-        self.lease().producer().produce(record(&bytes)).map(drop).map_err(|error| self.failed(error))
+    pub(super) fn send(&self, value: &T, timeout: Duration) -> Sent {
+        self.send_encoded(&[self.encode(value)?], timeout)
     }
 
-    pub(super) async fn send_async(&self, bytes: Vec<u8>) -> Result<(), SendError<()>> {
-        let _admission = match &self.limit {
-            Some(limit) => Some(limit.admit_async(bytes.len()).await?),
-            None => None,
-        };
-        self.lease().producer().send_async(record(&bytes)).await.map(drop).map_err(|error| self.failed(error))
+    fn send_encoded(&self, values: &[Vec<u8>], timeout: Duration) -> Sent {
+        let _room = self.bytes.admit(values, timeout)?;
+        self.bytes.store(values)
     }
 
-    fn lease(&self) -> Lease<'_, T> {
-        Lease { sender: self, producer: self.idle.lock().pop() }
+    pub(super) async fn send_encoded_async(&self, values: &[Vec<u8>]) -> Sent {
+        let _room = self.bytes.admit_async(values).await?;
+        self.bytes.store_async(values).await
     }
 
-    /// Converts the error of a producer.
-    fn failed(&self, error: Error) -> SendError<()> {
-        // A remote client retries, so a denial can follow an attempt whose response was lost.
-        let is_denied =
-            matches!(error, Error::Denied { .. } | Error::NoQuota { .. }) && !self.broker.role().is_remote();
-        if is_denied || error.is_invalid_input() {
-            rejected(error)
-        } else {
-            SendError::Unconfirmed((), Box::new(error))
+    pub(super) fn send_batch(&self, values: &mut Vec<T>) -> Sent {
+        let mut batch = Batch::new(self, values);
+        while let Some(part) = batch.next_part() {
+            let sent = self.send_encoded(part, Duration::MAX);
+            batch.note(sent)?;
         }
+        batch.finish()
+    }
+
+    pub(super) async fn send_batch_async(&self, values: &mut Vec<T>) -> Sent {
+        let mut batch = Batch::new(self, values);
+        while let Some(part) = batch.next_part() {
+            let sent = self.send_encoded_async(part).await;
+            batch.note(sent)?;
+        }
+        batch.finish()
     }
 }
 
-/// Returns the record for an encoded value. It names a partition, so that the order holds if the topic has several.
-fn record(bytes: &[u8]) -> Record<'_> {
-    Record::new(bytes).partition(0)
+/// The progress of a batch. It is sent whole, unless that is rejected. Then it is sent in halves, up to the value at fault.
+struct Batch<'a, T> {
+    /// The values that are not known to be stored.
+    values: &'a mut Vec<T>,
+    /// The bytes of those before the first that cannot be encoded.
+    encoded: Vec<Vec<u8>>,
+    encoding: Sent,
+    part_len: usize,
+}
+
+impl<'a, T> Batch<'a, T> {
+    fn new(sender: &DurableSender<T>, values: &'a mut Vec<T>) -> Self {
+        let mut encoded = Vec::with_capacity(values.len());
+        let encoding = values.iter().try_for_each(|value| sender.encode(value).map(|bytes| encoded.push(bytes)));
+        Self { values, part_len: encoded.len(), encoded, encoding }
+    }
+
+    fn next_part(&mut self) -> Option<&[Vec<u8>]> {
+        self.part_len = self.part_len.min(self.encoded.len());
+        (self.part_len > 0).then(|| &self.encoded[..self.part_len])
+    }
+
+    fn note(&mut self, sent: Sent) -> Sent {
+        match sent {
+            Ok(()) => {
+                self.encoded.drain(..self.part_len);
+                self.values.drain(..self.part_len);
+            }
+            Err(SendError::Rejected(..)) if self.part_len > 1 => self.part_len /= 2,
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Sent {
+        self.encoding
+    }
 }
 
 impl<T> Clone for DurableSender<T> {
     fn clone(&self) -> Self {
-        Self::new(self.broker.clone(), Arc::clone(&self.codec), self.limit.clone(), self.template.clone())
-    }
-}
-
-/// The producer of one send. It goes back to its sender even if the send is cancelled.
-struct Lease<'a, T> {
-    sender: &'a DurableSender<T>,
-    producer: Option<Producer>,
-}
-
-impl<T> Lease<'_, T> {
-    fn producer(&mut self) -> &mut Producer {
-        self.producer.get_or_insert_with(|| self.sender.template.clone())
-    }
-}
-
-impl<T> Drop for Lease<'_, T> {
-    fn drop(&mut self) {
-        self.sender.idle.lock().extend(self.producer.take());
+        Self { bytes: self.bytes.duplicate(), codec: Arc::clone(&self.codec) }
     }
 }
 
 pub(super) struct DurableReceiver<T> {
-    pub(super) source: Arc<Source>,
-    pub(super) codec: Arc<dyn Codec<T>>,
+    pub(super) source: Arc<dyn DeliverySource>,
+    codec: Arc<dyn Codec<T>>,
+    /// The error for a value that a batch has left out. The next batch returns it.
+    left_out: Mutex<Option<Error>>,
 }
 
 impl<T> DurableReceiver<T> {
-    #[inline(never)]
-    pub(super) fn recv(&self, timeout: Duration) -> Result<Option<Received<T>>, RecvError> {
-        self.source.take(timeout)?.map(|delivery| self.decode(delivery)).transpose()
+    pub(super) fn new(source: Arc<dyn DeliverySource>, codec: Arc<dyn Codec<T>>) -> Self {
+        Self { source, codec, left_out: Mutex::new(None) }
     }
 
-    /// Decodes a value. If that fails, the queue delivers it again after its backoff.
-    pub(super) fn decode(&self, delivery: Delivery) -> Result<Received<T>, RecvError> {
-        delivery.report_if_at_risk();
-        match self.codec.decode(delivery.record().value()) {
-            Ok(value) => Ok(Received::from_queue(value, delivery)),
-            Err(cause) => {
-                let error = decode_failed::<T>(delivery.topic(), delivery.partition(), delivery.offset(), &cause);
-                drop(delivery.with_error(&error));
-                Err(RecvError::Failed(Box::new(error)))
-            }
+    #[inline(never)]
+    pub(super) fn recv(&self, timeout: Duration) -> Result<Option<Received<T>>, RecvError> {
+        self.source.take(1, timeout).map(|taken| self.decode_one(taken)).transpose()
+    }
+
+    pub(super) fn recv_batch(&self, max: usize, timeout: Duration) -> Result<Option<Received<Vec<T>>>, RecvError> {
+        self.report_left_out()?;
+        self.source.take(max, timeout).map(|taken| self.decode_batch(taken)).transpose()
+    }
+
+    pub(super) async fn recv_batch_async(&self, max: usize) -> Result<Received<Vec<T>>, RecvError> {
+        self.report_left_out()?;
+        self.decode_batch(Arc::clone(&self.source).take_async(max, Waiter::Call).await)
+    }
+
+    fn report_left_out(&self) -> Result<(), RecvError> {
+        self.left_out.lock().take().map_or(Ok(()), |error| Err(RecvError::Failed(Box::new(error))))
+    }
+
+    pub(super) fn decode_one(&self, taken: Taken) -> Result<Received<T>, RecvError> {
+        let mut deliveries = taken?;
+        let mut decoded = None;
+        match self.decode(&mut *deliveries, |value| decoded = Some(value)) {
+            Some(error) => Err(RecvError::Failed(Box::new(error))),
+            None => Ok(Received::from_queue(decoded.expect("a take returns a delivery"), deliveries)),
         }
+    }
+
+    fn decode_batch(&self, taken: Taken) -> Result<Received<Vec<T>>, RecvError> {
+        let mut deliveries = taken?;
+        let mut values = Vec::new();
+        match self.decode(&mut *deliveries, |value| values.push(value)) {
+            Some(error) if values.is_empty() => return Err(RecvError::Failed(Box::new(error))),
+            Some(error) => _ = self.left_out.lock().get_or_insert(error),
+            None => {}
+        }
+        Ok(Received::from_queue(values, deliveries))
+    }
+
+    /// Passes the values that can be decoded to `keep`, and returns the first error.
+    fn decode(&self, deliveries: &mut dyn Deliveries, mut keep: impl FnMut(T)) -> Option<Error> {
+        deliveries.decode(&mut |it| {
+            let decoded = self.codec.decode(it.bytes);
+            decoded.map(&mut keep).map_err(|cause| decode_failed::<T>(it.topic, it.partition, it.offset, &cause))
+        })
     }
 }

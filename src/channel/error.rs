@@ -10,7 +10,7 @@ pub enum SendError<T> {
     /// The channel is full, and the call could not wait or has timed out. The value was not sent.
     #[error("the channel is full; retry after its receivers catch up")]
     Full(T),
-    /// The receivers of a memory channel are gone, the broker is closed, or a [stop](super::ChannelBuilder::until) has ended
+    /// The receivers of a memory channel are gone or have closed it, the broker is closed, or a [stop](super::ChannelBuilder::until) has ended
     /// the wait for room. The value was not sent.
     #[error("the channel is closed and accepts no more values")]
     Closed(T),
@@ -66,8 +66,8 @@ impl<T> From<SendError<T>> for Error {
 /// The reason why a receiver got no value.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RecvError {
-    /// A memory channel is empty and its senders are gone, or a durable one was [stopped](super::ChannelBuilder::until) or its
-    /// broker closed.
+    /// A memory channel is empty and its senders are gone or it was closed. Or a durable one was closed or
+    /// [stopped](super::ChannelBuilder::until), or its broker closed.
     #[error("the channel is closed")]
     Closed,
     /// A durable channel cannot deliver or decode the next value. The value stays in the channel, and later calls can succeed.

@@ -1,6 +1,6 @@
 //! One channel for memory, a directory and other hosts. The [manual](crate::docs::channels) has a page on it.
 //!
-//! [`bounded`] creates a channel in memory, and [`Broker::channel`](crate::Broker::channel) opens a durable one. Both return a
+//! [`bounded`] and [`unbounded`] create a channel in memory, and [`Broker::channel`](crate::Broker::channel) opens a durable one. All return a
 //! [`Sender`] and a [`Receiver`], so the code that uses them is the same.
 //!
 //! ```
@@ -20,17 +20,21 @@
 //! ```
 
 mod error;
+mod transport;
 mod received;
 mod size_limit;
+mod sink;
 mod source;
 mod durable;
+mod permit;
 mod sender;
 mod receiver;
 mod builder;
 mod select;
 
-pub use builder::{ChannelBuilder, bounded, try_bounded};
+pub use builder::{ChannelBuilder, bounded, try_bounded, unbounded};
 pub use error::{RecvError, SendError};
+pub use permit::Permit;
 pub use received::{Receipt, Received};
 pub use receiver::{Iter, Receiver};
 pub use select::Select;

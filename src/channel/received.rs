@@ -2,18 +2,20 @@
 
 use std::ops::{Deref, DerefMut};
 
+use crate::channel::transport::Deliveries;
 use crate::common::error::Result;
-use crate::queue::Delivery;
 
-/// A value from a [`Receiver`](super::Receiver). It dereferences to the value.
+/// A value from a [`Receiver`](super::Receiver), or the `Vec` of a batch. It dereferences to that.
 ///
 /// Call [`ack`](Self::ack) when the value has been processed. If this is dropped first, a durable channel delivers the value
 /// again, and a memory channel does not.
 #[derive(Debug)]
 #[must_use = "a durable channel delivers the value again unless it is acked"]
+// In a `Result`, the error then overlaps the receipt and not the value, which the compiler would copy in unaligned pieces.
+#[repr(C)]
 pub struct Received<T> {
-    value: T,
     receipt: Receipt,
+    value: T,
 }
 
 impl<T> Received<T> {
@@ -22,18 +24,21 @@ impl<T> Received<T> {
         Self { value, receipt: Receipt(None) }
     }
 
-    pub(super) fn from_queue(value: T, delivery: Delivery) -> Self {
-        Self { value, receipt: Receipt(Some(Box::new(delivery))) }
+    pub(super) fn from_queue(value: T, deliveries: Box<dyn Deliveries>) -> Self {
+        Self { value, receipt: Receipt(Some(deliveries)) }
     }
 
     /// Removes the value from the channel for good, and returns it. A durable channel blocks until the ack is as durable as
     /// its [`acks`](super::ChannelBuilder::acks) require.
     ///
     /// # Errors
-    /// Those of [`Delivery::ack`]. A memory channel has none.
-    #[inline]
+    /// Those of [`Delivery::ack`](crate::Delivery::ack). A memory channel has none.
+    #[inline(always)]
     pub fn ack(self) -> Result<T> {
-        self.receipt.ack().map(|()| self.value)
+        if let Some(deliveries) = self.receipt.0 {
+            deliveries.ack()?;
+        }
+        Ok(self.value)
     }
 
     /// Async form of [`ack`](Self::ack). If the future is cancelled, the ack may or may not be recorded.
@@ -64,19 +69,34 @@ impl<T> DerefMut for Received<T> {
     }
 }
 
-/// The right to ack a value, from [`Received::into_parts`].
+/// The right to ack a value or a batch, from [`Received::into_parts`].
 #[derive(Debug)]
 #[must_use = "a durable channel delivers the value again unless it is acked"]
-pub struct Receipt(Option<Box<Delivery>>);
+pub struct Receipt(Option<Box<dyn Deliveries>>);
 
 impl Receipt {
+    /// Splits the receipt of a batch, to ack a part of it. This one keeps the first `at` values, and the result has the rest.
+    ///
+    /// ```
+    /// # let (sender, receiver) = headwater::Broker::in_memory()?.channel("lines", headwater::codec::Utf8).open()?;
+    /// sender.send_batch(&mut vec!["done".to_owned(), "failed".to_owned()])?;
+    /// let (lines, mut receipt) = receiver.recv_batch(100)?.into_parts();
+    /// let done = lines.iter().take_while(|line| *line == "done").count();
+    /// drop(receipt.split_off(done)); // a durable channel delivers the rest again
+    /// receipt.ack()?;
+    /// # anyhow::Ok(())
+    /// ```
+    pub fn split_off(&mut self, at: usize) -> Self {
+        Self(self.0.as_mut().map(|deliveries| deliveries.split_off(at)))
+    }
+
     /// Acks the value like [`Received::ack`].
     ///
     /// # Errors
     /// As that method.
     #[inline]
     pub fn ack(self) -> Result<()> {
-        self.0.map_or(Ok(()), |delivery| delivery.ack())
+        self.0.map_or(Ok(()), Deliveries::ack)
     }
 
     /// Acks the value like [`Received::ack_async`].
@@ -85,8 +105,7 @@ impl Receipt {
     /// As that method.
     pub async fn ack_async(self) -> Result<()> {
         match self.0 {
-            // The box keeps this future small for a memory channel.
-            Some(delivery) => Box::pin(delivery.ack_async()).await,
+            Some(deliveries) => deliveries.ack_async().await,
             None => Ok(()),
         }
     }

@@ -1,17 +1,17 @@
 //! The receiving half of a channel.
 
 use std::fmt;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::channel::durable::DurableReceiver;
 use crate::channel::error::RecvError;
 use crate::channel::received::Received;
+use crate::channel::transport::Waiter;
 use crate::common::error::{Error, Result};
-use crate::platform::cooperative::cooperate;
-use crate::queue::idle_taker::Wake;
-use crate::ring::multicast::{ReadError, SharedReader};
+use crate::platform::cooperative::within_budget;
+use crate::platform::time::Deadline;
+use crate::ring::mpmc::{Closed, Next, Reader};
 
 /// The receiving half of a [channel](crate::channel). Threads and tasks can share one, or have a clone each. Each value goes
 /// to one of them.
@@ -21,11 +21,11 @@ use crate::ring::multicast::{ReadError, SharedReader};
 pub struct Receiver<T> {
     flavor: Flavor<T>,
     #[cfg(feature = "stream")]
-    stream: stream::State<T>,
+    stream: stream::State,
 }
 
 pub(super) enum Flavor<T> {
-    Memory(Arc<SharedReader<T>>),
+    Memory(Reader<T>),
     Durable(Arc<DurableReceiver<T>>),
 }
 
@@ -43,16 +43,27 @@ impl<T> Receiver<T> {
     /// # Errors
     /// [`RecvError::Closed`] at the end of the channel. A durable channel also has the errors of
     /// [`Queue::take`](crate::Queue::take), and [`Error::Codec`] for a value that it cannot decode.
-    #[inline]
+    #[inline(always)]
     pub fn recv(&self) -> Result<Received<T>, RecvError> {
-        Ok(self.recv_timeout(Duration::MAX)?.expect("a wait without a deadline cannot time out"))
+        match self.next_in_ring() {
+            Some(next) => Ok(Received::from_memory(next.take())),
+            None => self.recv_slowly(Duration::MAX).map(|it| it.expect("a wait without a deadline cannot time out")),
+        }
+    }
+
+    #[inline(always)]
+    fn next_in_ring(&self) -> Option<Next<'_, T>> {
+        match &self.flavor {
+            Flavor::Memory(reader) => reader.next(),
+            Flavor::Durable(_) => None,
+        }
     }
 
     /// Returns the next value, or `None` if the channel is empty. A durable channel can block for its disk or its broker.
     ///
     /// # Errors
     /// As [`recv`](Self::recv).
-    #[inline]
+    #[inline(always)]
     pub fn try_recv(&self) -> Result<Option<Received<T>>, RecvError> {
         self.recv_timeout(Duration::ZERO)
     }
@@ -61,12 +72,29 @@ impl<T> Receiver<T> {
     ///
     /// # Errors
     /// As [`recv`](Self::recv).
-    #[inline]
+    #[inline(always)]
     pub fn recv_timeout(&self, timeout: Duration) -> Result<Option<Received<T>>, RecvError> {
+        match self.next_in_ring() {
+            Some(next) => Ok(Some(Received::from_memory(next.take()))),
+            None => self.recv_slowly(timeout),
+        }
+    }
+
+    #[inline(never)]
+    fn recv_slowly(&self, timeout: Duration) -> Result<Option<Received<T>>, RecvError> {
         match &self.flavor {
             Flavor::Memory(reader) => reader.take(timeout).map(from_ring).transpose(),
             Flavor::Durable(receiver) => receiver.recv(timeout),
         }
+    }
+
+    /// Blocks until `deadline` and returns the next value, or `None` if none arrives in time. A value that is ready is returned
+    /// even after the deadline. In async code, use your runtime's timeout around [`recv_async`](Self::recv_async).
+    ///
+    /// # Errors
+    /// As [`recv`](Self::recv).
+    pub fn recv_deadline(&self, deadline: Instant) -> Result<Option<Received<T>>, RecvError> {
+        self.recv_timeout(Deadline::at(deadline).left().unwrap_or_default())
     }
 
     /// Async form of [`recv`](Self::recv), for any runtime. This is cancel-safe: dropping the future loses no value.
@@ -77,12 +105,77 @@ impl<T> Receiver<T> {
     /// # Errors
     /// As [`recv`](Self::recv).
     pub async fn recv_async(&self) -> Result<Received<T>, RecvError> {
+        if let Some(next) = within_budget(|| self.next_in_ring()) {
+            return Ok(Received::from_memory(next.take()));
+        }
+        self.recv_slowly_async().await
+    }
+
+    async fn recv_slowly_async(&self) -> Result<Received<T>, RecvError> {
         match &self.flavor {
-            Flavor::Memory(reader) => from_ring(cooperate(pin!(reader.take_async())).await),
-            // The box keeps this future small for a memory channel.
+            Flavor::Memory(reader) => from_ring(reader.taking().await),
             Flavor::Durable(receiver) => {
-                receiver.decode(Box::pin(Arc::clone(&receiver.source).take_async(Wake::InTurn)).await?)
+                receiver.decode_one(Arc::clone(&receiver.source).take_async(1, Waiter::Call).await)
             }
+        }
+    }
+
+    /// Blocks until a value is available, and returns it with those that need no further wait, at most `max` in all. With a
+    /// `max` of 0, it returns an empty batch at once.
+    ///
+    /// One [`ack`](Received::ack) acks the whole batch, with one fsync. [`Receipt::split_off`](super::Receipt::split_off) allows
+    /// acking a part.
+    ///
+    /// # Errors
+    /// As [`recv`](Self::recv). A batch leaves out a value that cannot be decoded, and the next call for a batch has its error.
+    pub fn recv_batch(&self, max: usize) -> Result<Received<Vec<T>>, RecvError> {
+        Ok(self.recv_batch_timeout(max, Duration::MAX)?.expect("a wait without a deadline cannot time out"))
+    }
+
+    /// Returns a batch like [`recv_batch`](Self::recv_batch), or `None` if no value arrives within `timeout`.
+    ///
+    /// # Errors
+    /// As that method.
+    pub fn recv_batch_timeout(&self, max: usize, timeout: Duration) -> Result<Option<Received<Vec<T>>>, RecvError> {
+        match &self.flavor {
+            _ if max == 0 => Ok(Some(Received::from_memory(Vec::new()))),
+            Flavor::Memory(reader) => {
+                let batch = reader.take(timeout).map(|taken| taken.map(|first| reader.take_more(first, max)));
+                batch.map(from_ring).transpose()
+            }
+            Flavor::Durable(receiver) => receiver.recv_batch(max, timeout),
+        }
+    }
+
+    /// Async form of [`recv_batch`](Self::recv_batch). This is cancel-safe, like [`recv_async`](Self::recv_async).
+    ///
+    /// # Errors
+    /// As [`recv_batch`](Self::recv_batch).
+    pub async fn recv_batch_async(&self, max: usize) -> Result<Received<Vec<T>>, RecvError> {
+        match &self.flavor {
+            _ if max == 0 => Ok(Received::from_memory(Vec::new())),
+            Flavor::Memory(reader) => from_ring(reader.taking().await.map(|first| reader.take_more(first, max))),
+            Flavor::Durable(receiver) => receiver.recv_batch_async(max).await,
+        }
+    }
+
+    /// Closes the channel for this receiver and its clones, so that their loops end without losing a value.
+    ///
+    /// In memory, every later send fails, and the receivers end after the values that are in the channel. The receivers of a
+    /// durable channel end at once. Its values wait on disk, so its senders go on.
+    pub fn close(&self) {
+        match &self.flavor {
+            Flavor::Memory(reader) => reader.close(),
+            Flavor::Durable(receiver) => receiver.source.close(),
+        }
+    }
+
+    /// Returns whether no more values can arrive. A memory channel was [closed](Self::close) or has no senders, but can still have
+    /// values. A durable one was closed or stopped, or has lost its broker or its topic.
+    pub fn is_closed(&self) -> bool {
+        match &self.flavor {
+            Flavor::Memory(reader) => reader.is_closed(),
+            Flavor::Durable(receiver) => receiver.source.is_closed(),
         }
     }
 
@@ -91,10 +184,10 @@ impl<T> Receiver<T> {
         self.clone().into_iter()
     }
 
-    /// Returns the number of values that fill a memory channel, or `None` for a durable one.
+    /// Returns the number of values that fill a memory channel, or `None` for an unbounded or a durable one.
     pub fn capacity(&self) -> Option<u64> {
         match &self.flavor {
-            Flavor::Memory(reader) => Some(reader.capacity()),
+            Flavor::Memory(reader) => reader.capacity(),
             Flavor::Durable(_) => None,
         }
     }
@@ -107,15 +200,22 @@ impl<T> Receiver<T> {
     pub fn lag(&self) -> Result<u64> {
         match &self.flavor {
             Flavor::Memory(reader) => Ok(reader.len()),
-            Flavor::Durable(receiver) => Ok(receiver.source.queue.try_metrics()?.unfinished()),
+            Flavor::Durable(receiver) => receiver.source.lag(),
         }
+    }
+
+    /// Returns whether the [`lag`](Self::lag) is 0.
+    ///
+    /// # Errors
+    /// As that method.
+    pub fn is_empty(&self) -> Result<bool> {
+        Ok(self.lag()? == 0)
     }
 }
 
-/// Converts the result of a ring that never skips a value.
 #[inline]
-fn from_ring<T>(taken: Result<T, ReadError>) -> Result<Received<T>, RecvError> {
-    taken.map(Received::from_memory).map_err(|_| RecvError::Closed)
+fn from_ring<T>(taken: Result<T, Closed>) -> Result<Received<T>, RecvError> {
+    taken.map(Received::from_memory).map_err(|Closed| RecvError::Closed)
 }
 
 /// Converts a result into an item of an iterator or a stream, and sets `has_ended` if it is the last.
@@ -132,7 +232,7 @@ fn item<T>(received: Result<T, RecvError>, has_ended: &mut bool) -> Option<Resul
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
         Self::new(match &self.flavor {
-            Flavor::Memory(reader) => Flavor::Memory(Arc::clone(reader)),
+            Flavor::Memory(reader) => Flavor::Memory(reader.clone()),
             Flavor::Durable(receiver) => Flavor::Durable(Arc::clone(receiver)),
         })
     }
@@ -188,24 +288,32 @@ mod stream {
 
     use futures_util::future::BoxFuture;
 
-    use super::{Flavor, Received, Receiver, RecvError, Wake, from_ring, item};
-    use crate::platform::cooperative::Pacer;
+    use super::{Flavor, Received, Receiver, RecvError, Waiter, from_ring, item};
+    use crate::channel::transport::Taken;
     use crate::platform::sync::plain::Mutex;
-    use crate::queue::Delivery;
-    use crate::ring::multicast::StreamWait;
+    use crate::ring::mpmc::StreamWait;
 
     /// What a receiver keeps between two polls.
-    pub(super) struct State<T> {
-        pacer: Pacer,
-        ring_wait: Option<StreamWait<T>>,
+    pub(super) struct State {
+        ring_wait: StreamWait,
         /// The pending take of a durable channel. The mutex is never locked: it makes the receiver `Sync`.
-        take: Mutex<Option<BoxFuture<'static, Result<Delivery, RecvError>>>>,
+        take: Mutex<Option<BoxFuture<'static, Taken>>>,
         has_ended: bool,
     }
 
-    impl<T> State<T> {
+    impl State {
+        #[inline]
         pub(super) fn new() -> Self {
-            Self { pacer: Pacer::for_stream(), ring_wait: None, take: Mutex::new(None), has_ended: false }
+            Self { ring_wait: StreamWait::new(), take: Mutex::new(None), has_ended: false }
+        }
+    }
+
+    impl<T> Drop for Receiver<T> {
+        #[inline]
+        fn drop(&mut self) {
+            if let Flavor::Memory(reader) = &self.flavor {
+                self.stream.ring_wait.cancel(reader);
+            }
         }
     }
 
@@ -216,15 +324,13 @@ mod stream {
             let Self { flavor, stream } = self.get_mut();
             let received = match flavor {
                 _ if stream.has_ended => Err(RecvError::Closed),
-                Flavor::Memory(reader) => {
-                    from_ring(ready!(stream.pacer.poll(cx, |cx| reader.poll_take(cx, &mut stream.ring_wait))))
-                }
+                Flavor::Memory(reader) => from_ring(ready!(stream.ring_wait.poll(reader, cx))),
                 Flavor::Durable(receiver) => {
                     let take = stream.take.get_mut();
-                    let start = || Box::pin(Arc::clone(&receiver.source).take_async(Wake::Always)) as _;
+                    let start = || Arc::clone(&receiver.source).take_async(1, Waiter::Stream);
                     let taken = ready!(take.get_or_insert_with(start).as_mut().poll(cx));
                     *take = None;
-                    taken.and_then(|delivery| receiver.decode(delivery))
+                    receiver.decode_one(taken)
                 }
             };
             Poll::Ready(item(received, &mut stream.has_ended))

@@ -1,15 +1,18 @@
 //! The sending half of a channel.
 
+use std::collections::VecDeque;
 use std::fmt;
-use std::pin::pin;
-use std::sync::Arc;
+use std::future::poll_fn;
 use std::time::Duration;
 
 use crate::channel::durable::DurableSender;
 use crate::channel::error::SendError;
+use crate::channel::permit::{self, Permit};
+use crate::channel::transport::rejected;
 use crate::common::error::Error;
-use crate::platform::cooperative::cooperate;
-use crate::ring::multicast::{PushError, Reservation, SharedWriter};
+use crate::platform::cooperative::within_budget;
+use crate::ring::mpmc::{Closed, Vacancy, Writer};
+use crate::ring::multicast::PushError;
 
 /// The sending half of a [channel](crate::channel). Threads and tasks can share one, or have a clone each.
 ///
@@ -18,7 +21,7 @@ use crate::ring::multicast::{PushError, Reservation, SharedWriter};
 pub struct Sender<T>(pub(super) Flavor<T>);
 
 pub(super) enum Flavor<T> {
-    Memory(Arc<SharedWriter<T>>),
+    Memory(Writer<T>),
     Durable(Box<DurableSender<T>>),
 }
 
@@ -27,17 +30,18 @@ impl<T> Sender<T> {
     ///
     /// # Errors
     /// [`SendError`] has the value, and says whether it may have been sent. A memory channel fails only if all its receivers
-    /// are gone.
-    #[inline]
+    /// are gone, or one has closed it.
+    #[inline(always)]
     pub fn send(&self, value: T) -> Result<(), SendError<T>> {
         self.send_timeout(value, Duration::MAX)
     }
 
-    /// Sends a value unless the channel is full. A durable channel still blocks until the value is stored.
+    /// Sends a value unless the channel is full, ahead of the senders that wait in line. A durable channel still blocks until
+    /// the value is stored.
     ///
     /// # Errors
     /// [`SendError::Full`], and those of [`send`](Self::send).
-    #[inline]
+    #[inline(always)]
     pub fn try_send(&self, value: T) -> Result<(), SendError<T>> {
         self.send_timeout(value, Duration::ZERO)
     }
@@ -46,30 +50,155 @@ impl<T> Sender<T> {
     ///
     /// # Errors
     /// [`SendError::Full`] after the timeout, and those of [`send`](Self::send).
-    #[inline]
+    #[inline(always)]
     pub fn send_timeout(&self, value: T, timeout: Duration) -> Result<(), SendError<T>> {
+        let Some(vacancy) = self.vacancy() else { return self.send_slowly(value, timeout) };
+        vacancy.put(value);
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn vacancy(&self) -> Option<Vacancy<'_, T>> {
         match &self.0 {
-            Flavor::Memory(writer) => put(writer.reserve(timeout), value),
+            Flavor::Memory(writer) => writer.vacancy(),
+            Flavor::Durable(_) => None,
+        }
+    }
+
+    #[inline(never)]
+    fn send_slowly(&self, value: T, timeout: Duration) -> Result<(), SendError<T>> {
+        match &self.0 {
+            Flavor::Memory(writer) => writer.send(value, timeout).map_err(not_sent),
             Flavor::Durable(sender) => sender.send(&value, timeout).map_err(|error| error.map(|()| value)),
         }
     }
 
     /// Async form of [`send`](Self::send), for any runtime.
     ///
-    /// If the future is cancelled, the value is dropped. A memory channel has not sent it, and a durable one may have.
+    /// If the future is cancelled, the value is dropped. A memory channel has not sent it, and a durable one may have. A
+    /// pending call that you keep without polling it can keep one free slot from the other waiting senders.
     ///
     /// # Errors
     /// As [`send`](Self::send).
     pub async fn send_async(&self, value: T) -> Result<(), SendError<T>> {
+        if let Some(vacancy) = within_budget(|| self.vacancy()) {
+            vacancy.put(value);
+            return Ok(());
+        }
+        self.send_slowly_async(value).await
+    }
+
+    async fn send_slowly_async(&self, value: T) -> Result<(), SendError<T>> {
         match &self.0 {
-            Flavor::Memory(writer) => put(cooperate(pin!(writer.reserve_async())).await, value),
+            Flavor::Memory(writer) => {
+                let mut value = Some(value);
+                let mut sending = writer.sending();
+                let sent = poll_fn(|cx| sending.poll(cx, || value.take().expect("a value is sent once"))).await;
+                sent.map_err(|Closed| SendError::Closed(value.expect("a failed send keeps its value")))
+            }
             Flavor::Durable(sender) => {
                 let encoded = sender.encode(&value);
                 // The box keeps this future small for a memory channel.
-                let sent = Box::pin(async { sender.send_async(encoded?).await }).await;
+                let sent = Box::pin(async { sender.send_encoded_async(&[encoded?]).await }).await;
                 sent.map_err(|error| error.map(|()| value))
             }
         }
+    }
+
+    /// Sends all `values` in order, and removes each from the vector once it is sent. Blocks while the channel is full.
+    ///
+    /// A durable channel stores them with one fsync. Its size limit treats them as one value, so they can exceed it. Values of
+    /// other senders can come between them.
+    ///
+    /// ```
+    /// let (sender, receiver) = headwater::channel::bounded(16);
+    /// sender.send_batch(&mut vec![1, 2, 3])?;
+    /// assert_eq!(receiver.recv_batch(2)?.ack()?, [1, 2]);
+    /// # anyhow::Ok(())
+    /// ```
+    ///
+    /// # Errors
+    /// As [`send`](Self::send). The values that are left in the vector were not sent, except that any of them may have been after
+    /// [`SendError::Unconfirmed`]. After [`SendError::Rejected`], the first of them is the rejected one.
+    pub fn send_batch(&self, values: &mut Vec<T>) -> Result<(), SendError<()>> {
+        let writer = match &self.0 {
+            Flavor::Memory(writer) => writer,
+            Flavor::Durable(sender) => return sender.send_batch(values),
+        };
+        let mut unsent = Unsent::new(values);
+        while let Some(value) = unsent.values.pop_front() {
+            let sent = writer.send(value, Duration::MAX);
+            sent.map_err(|error| not_sent(error).map(|value| unsent.values.push_front(value)))?;
+            writer.send_more(&mut unsent.values);
+        }
+        Ok(())
+    }
+
+    /// Async form of [`send_batch`](Self::send_batch).
+    ///
+    /// If the future is cancelled, the vector has the values that are left. A memory channel has not sent them, and a durable one
+    /// may have.
+    ///
+    /// # Errors
+    /// As [`send_batch`](Self::send_batch).
+    pub async fn send_batch_async(&self, values: &mut Vec<T>) -> Result<(), SendError<()>> {
+        let writer = match &self.0 {
+            Flavor::Memory(writer) => writer,
+            Flavor::Durable(sender) => return sender.send_batch_async(values).await,
+        };
+        let mut unsent = Unsent::new(values);
+        let mut sending = writer.sending();
+        while !unsent.values.is_empty() {
+            let sent = poll_fn(|cx| sending.poll(cx, || unsent.values.pop_front().expect("a value is left"))).await;
+            sent.map_err(|Closed| SendError::Closed(()))?;
+            writer.send_more(&mut unsent.values);
+        }
+        Ok(())
+    }
+
+    /// Reserves room for one value, and blocks while the channel is full.
+    ///
+    /// A permit takes one slot of a memory channel. Under the size limit of a durable one, it counts as an empty value.
+    ///
+    /// # Errors
+    /// As [`send`](Self::send), but never [`SendError::Unconfirmed`].
+    pub fn reserve(&self) -> Result<Permit<'_, T>, SendError<()>> {
+        Ok(Permit(match &self.0 {
+            Flavor::Memory(writer) => permit::Flavor::Memory(writer.reserve().map_err(|Closed| SendError::Closed(()))?),
+            Flavor::Durable(sender) => {
+                sender.bytes.check_open().map_err(rejected)?;
+                permit::Flavor::Durable(sender, sender.bytes.admit(&[], Duration::MAX)?)
+            }
+        }))
+    }
+
+    /// Async form of [`reserve`](Self::reserve). This is cancel-safe, so a `select!` can wait for room without losing a value.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// # let (sender, _receiver) = headwater::channel::bounded(16);
+    /// let order = "paid 19.90".to_owned();
+    /// tokio::select! {
+    ///     permit = sender.reserve_async() => permit?.send_async(order).await?,
+    ///     () = tokio::time::sleep(std::time::Duration::from_secs(1)) => println!("not sent: {order}"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`reserve`](Self::reserve).
+    pub async fn reserve_async(&self) -> Result<Permit<'_, T>, SendError<()>> {
+        Ok(Permit(match &self.0 {
+            Flavor::Memory(writer) => {
+                permit::Flavor::Memory(writer.reserve_async().await.map_err(|Closed| SendError::Closed(()))?)
+            }
+            Flavor::Durable(sender) => {
+                sender.bytes.check_open().map_err(rejected)?;
+                permit::Flavor::Durable(sender, sender.bytes.admit_async(&[]).await?)
+            }
+        }))
     }
 
     /// Returns the number of values in the channel, like [`Receiver::lag`](super::Receiver::lag).
@@ -80,51 +209,75 @@ impl<T> Sender<T> {
     #[doc(alias = "len")]
     pub fn lag(&self) -> Result<u64, Error> {
         match &self.0 {
-            // The two ends are read one after the other.
-            Flavor::Memory(writer) => Ok(writer.ring().depth().min(writer.ring().capacity())),
-            Flavor::Durable(sender) => sender.lag(),
+            Flavor::Memory(writer) => Ok(writer.len()),
+            Flavor::Durable(sender) => sender.bytes.lag(),
         }
     }
 
-    /// Returns the number of values that fill a memory channel, or `None` for a durable one.
+    /// Returns whether the [`lag`](Self::lag) is 0.
+    ///
+    /// # Errors
+    /// As that method.
+    pub fn is_empty(&self) -> Result<bool, Error> {
+        Ok(self.lag()? == 0)
+    }
+
+    /// Returns the number of values that fill a memory channel, or `None` for an unbounded or a durable one.
     pub fn capacity(&self) -> Option<u64> {
         match &self.0 {
-            Flavor::Memory(writer) => Some(writer.ring().capacity()),
+            Flavor::Memory(writer) => writer.capacity(),
             Flavor::Durable(_) => None,
         }
     }
 
-    /// Returns whether every send fails from now on: the receivers of a memory channel are gone, or a durable one has lost its
-    /// broker or its topic.
+    /// Returns whether every send fails from now on: the receivers of a memory channel are gone or have closed it, or a durable
+    /// one has lost its broker or its topic.
     pub fn is_closed(&self) -> bool {
         match &self.0 {
-            Flavor::Memory(writer) => writer.ring().is_closed(),
-            Flavor::Durable(sender) => sender.check_open().is_err(),
+            Flavor::Memory(writer) => writer.is_closed(),
+            Flavor::Durable(sender) => sender.bytes.check_open().is_err(),
         }
     }
 
     /// Waits until the channel [is closed](Self::is_closed). This is cancel-safe.
     pub async fn closed(&self) {
         match &self.0 {
-            Flavor::Memory(writer) => writer.ring().until_closed().await,
-            Flavor::Durable(sender) => sender.until_closed().await,
+            Flavor::Memory(writer) => writer.until_closed().await,
+            Flavor::Durable(sender) => sender.bytes.until_closed().await,
         }
     }
 }
 
-#[inline]
-fn put<T>(reserved: Result<Reservation<'_, T>, PushError>, value: T) -> Result<(), SendError<T>> {
-    match reserved {
-        Ok(slot) => slot.put(value).map_err(SendError::Closed),
-        Err(PushError::Full) => Err(SendError::Full(value)),
-        Err(PushError::Closed) => Err(SendError::Closed(value)),
+#[cold]
+fn not_sent<T>((error, value): (PushError, T)) -> SendError<T> {
+    match error {
+        PushError::Full => SendError::Full(value),
+        PushError::Closed => SendError::Closed(value),
+    }
+}
+
+/// The values of a batch that are left to send. They go back into the caller's vector, however the call ends.
+struct Unsent<'a, T> {
+    values: VecDeque<T>,
+    origin: &'a mut Vec<T>,
+}
+
+impl<'a, T> Unsent<'a, T> {
+    fn new(origin: &'a mut Vec<T>) -> Self {
+        Self { values: std::mem::take(origin).into(), origin }
+    }
+}
+
+impl<T> Drop for Unsent<'_, T> {
+    fn drop(&mut self) {
+        *self.origin = std::mem::take(&mut self.values).into();
     }
 }
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
         Self(match &self.0 {
-            Flavor::Memory(writer) => Flavor::Memory(Arc::clone(writer)),
+            Flavor::Memory(writer) => Flavor::Memory(writer.clone()),
             Flavor::Durable(sender) => Flavor::Durable(sender.clone()),
         })
     }

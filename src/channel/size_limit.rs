@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::channel::error::SendError;
+use crate::channel::transport::rejected;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::config::{Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::Error;
@@ -56,31 +57,31 @@ pub(super) struct Admission<'a> {
 type Admitted<'a> = Result<Admission<'a>, SendError<()>>;
 
 impl SizeLimit {
-    /// Admits a value of `size` bytes, and blocks for up to `timeout` while the channel is full.
-    pub(super) fn admit(&self, size: usize, timeout: Duration) -> Admitted<'_> {
+    /// Admits a send of `bytes`, and blocks for up to `timeout` while the channel is full.
+    pub(super) fn admit(&self, bytes: u64, timeout: Duration) -> Admitted<'_> {
         let deadline = Deadline::after(timeout);
         let mut turn = self.turn();
-        let mut admitted = self.try_admit(size, &turn);
+        let mut admitted = self.try_admit(bytes, &turn);
         // A thread does not rely on the timer, which a manual clock or a simulated disk can stop.
         while admitted.is_none() && deadline.left().is_some() {
             let mut stop = Waiting::new(self.stop.notifier());
             stop.arm(&thread_waker());
             admitted =
-                turn.sleep(deadline.earlier(Deadline::after(RECHECK_INTERVAL)), |turn| self.try_admit(size, turn));
+                turn.sleep(deadline.earlier(Deadline::after(RECHECK_INTERVAL)), |turn| self.try_admit(bytes, turn));
         }
         turn.leave(|| true);
         admitted.unwrap_or(Err(SendError::Full(())))
     }
 
-    /// Waits asynchronously until it can admit a value of `size` bytes. This is cancel-safe.
-    pub(super) async fn admit_async(&self, size: usize) -> Admitted<'_> {
+    /// Waits asynchronously until it can admit a send of `bytes`. This is cancel-safe.
+    pub(super) async fn admit_async(&self, bytes: u64) -> Admitted<'_> {
         let mut turn = self.turn();
         let mut stop = Waiting::new(self.stop.notifier());
         let admitted = poll_fn(|cx| {
-            let admitted = self.try_admit(size, &turn).or_else(|| {
+            let admitted = self.try_admit(bytes, &turn).or_else(|| {
                 stop.arm(cx.waker());
                 turn.arm(cx.waker());
-                self.try_admit(size, &turn)
+                self.try_admit(bytes, &turn)
             });
             admitted.map_or(Poll::Pending, Poll::Ready)
         })
@@ -98,8 +99,7 @@ impl SizeLimit {
     }
 
     /// Returns `None` if the sender has to wait.
-    fn try_admit(&self, size: usize, turn: &Turn<&Notify>) -> Option<Admitted<'_>> {
-        let bytes = (size + RECORD_OVERHEAD) as u64;
+    fn try_admit(&self, bytes: u64, turn: &Turn<&Notify>) -> Option<Admitted<'_>> {
         let mut usage = self.backlog().usage.lock();
         // A sender that gives way must not be the one that fills the channel.
         let left_to_others = if turn.must_give_way() { bytes } else { 0 };
@@ -147,9 +147,9 @@ impl SizeLimit {
 /// An upper bound on the bytes that the log adds to a value: the headers of its frame, batch and record.
 const RECORD_OVERHEAD: usize = 128;
 
-/// Converts an error that has occurred before the value was appended.
-pub(super) fn rejected(error: Error) -> SendError<()> {
-    if error.is_closed() { SendError::Closed(()) } else { SendError::Rejected((), Box::new(error)) }
+/// Returns an upper bound on the bytes that `values` take in the log. A permit, which has no value yet, counts as an empty one.
+pub(super) fn stored_size(values: &[Vec<u8>]) -> u64 {
+    (values.iter().map(Vec::len).sum::<usize>() + values.len().max(1) * RECORD_OVERHEAD) as u64
 }
 
 impl Drop for Admission<'_> {

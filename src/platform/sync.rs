@@ -152,6 +152,15 @@ pub(crate) fn spin(count: u32) {
     }
 }
 
+/// Runs a SeqCst fence in the models, and nothing otherwise. Loom treats SeqCst loads and stores as Acquire and Release, so code
+/// that relies on their total order calls this between its store and its load.
+#[inline(always)]
+pub(crate) fn seq_cst_for_models() {
+    if IS_MODEL {
+        fence(Ordering::SeqCst); // SeqCst: pairs with itself.
+    }
+}
+
 /// An asymmetric SeqCst fence. Hot paths call [`light`](Self::light), and slow paths, such as a thread that is about to
 /// sleep, call [`heavy`](Self::heavy).
 ///

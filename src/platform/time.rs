@@ -239,6 +239,10 @@ impl Deadline {
         Self(Instant::now().checked_add(timeout))
     }
 
+    pub(crate) fn at(instant: Instant) -> Self {
+        Self(Some(instant))
+    }
+
     /// Returns a deadline that never expires.
     pub(crate) fn never() -> Self {
         Self(None)

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::common::config::WaitStrategy;
 use crate::platform::runtime_thread::assert_may_block;
-use crate::platform::sync::{IS_MODEL, Mutex, spin, yield_now};
+use crate::platform::sync::plain::AtomicU32;
+use crate::platform::sync::{IS_MODEL, Ordering, spin, yield_now};
 use crate::platform::time::{Deadline, Stopwatch};
 
 /// Adaptive policy for how long a waiter spins and yields before it parks.
@@ -14,6 +15,8 @@ pub(crate) struct SpinBackoff {
     /// Number of spins for the next wait. It is halved when spinning fails, because the notifying thread is then
     /// probably waiting for this core.
     spins: u32,
+    /// Number of waits that have spun in vain. It wraps around.
+    failures: u8,
     /// Number of waits in a row that parked and outlasted `LONG_WAIT_NS`, among those that outlasted their spins.
     long_waits: u8,
 }
@@ -22,6 +25,8 @@ impl SpinBackoff {
     /// Maximum number of spins before yielding, which takes about 4 µs.
     const SPINS_MAX: u32 = 100;
     const SPINS_MIN: u32 = 4;
+    /// A wait spins in full again after so many failures. A few spins alone would never show that more of them are enough.
+    const RETRY_INTERVAL: u8 = 64;
     /// Maximum number of times that a waiting thread yields to the scheduler before it parks. It parks earlier if
     /// `AWAKE_MAX` or its deadline passes.
     const YIELDS: u32 = 100;
@@ -34,9 +39,10 @@ impl SpinBackoff {
     /// threads than cores, a busy stream has one whenever a peer keeps the core.
     const LONG_WAITS: u8 = 4;
 
+    #[inline]
     pub(crate) fn new(strategy: WaitStrategy) -> Self {
         // Nothing shows yet that the stream is busy, so one long wait is enough.
-        Self { strategy, spins: Self::SPINS_MAX, long_waits: Self::LONG_WAITS - 1 }
+        Self { strategy, spins: Self::SPINS_MAX, failures: 0, long_waits: Self::LONG_WAITS - 1 }
     }
 
     /// Returns whether the strategy allows giving the core to another thread.
@@ -65,7 +71,9 @@ impl SpinBackoff {
                 return Some(answer);
             }
         }
-        self.spins = (self.spins / 2).max(Self::SPINS_MIN);
+        self.failures = self.failures.wrapping_add(1);
+        let tries_again = self.failures.is_multiple_of(Self::RETRY_INTERVAL);
+        self.spins = if tries_again { Self::SPINS_MAX } else { (self.spins / 2).max(Self::SPINS_MIN) };
         None
     }
 
@@ -129,21 +137,32 @@ impl SpinBackoff {
     }
 }
 
-/// A backoff that learns from the waits of all threads that share a handle.
-pub(crate) struct SharedBackoff(Mutex<SpinBackoff>);
+/// A backoff that learns from the waits of all threads that share a handle. Concurrent waits can overwrite what others have learnt.
+pub(crate) struct SharedBackoff(AtomicU32);
 
 impl SharedBackoff {
     pub(crate) fn with<R>(&self, wait: impl FnOnce(&mut SpinBackoff) -> R) -> R {
-        let mut backoff = self.0.lock().clone();
+        let before = self.0.load(Ordering::Relaxed); // Relaxed: the backoff only affects speed.
+        let [spins, failures, long_waits, _] = before.to_le_bytes();
+        let mut backoff = SpinBackoff { strategy: WaitStrategy::Park, spins: spins.into(), failures, long_waits };
         let result = wait(&mut backoff);
-        *self.0.lock() = backoff;
+        if Self::pack(&backoff) != before {
+            self.0.store(Self::pack(&backoff), Ordering::Relaxed); // Relaxed: as above.
+        }
         result
+    }
+
+    #[inline]
+    fn pack(backoff: &SpinBackoff) -> u32 {
+        // The cast cannot truncate: `SPINS_MAX` is small.
+        u32::from_le_bytes([backoff.spins as u8, backoff.failures, backoff.long_waits, 0])
     }
 }
 
 impl Default for SharedBackoff {
+    #[inline]
     fn default() -> Self {
-        Self(Mutex::new(SpinBackoff::new(WaitStrategy::Park)))
+        Self(AtomicU32::new(Self::pack(&SpinBackoff::new(WaitStrategy::Park))))
     }
 }
 

@@ -36,6 +36,15 @@ impl FirstPanic {
     }
 }
 
+/// Drops every value, even if a destructor panics, and then resumes the first panic.
+pub(super) fn drop_all<T>(values: impl IntoIterator<Item = T>) {
+    let mut panics = FirstPanic::default();
+    for value in values {
+        panics.run(|| drop(value));
+    }
+    panics.resume();
+}
+
 #[cold]
 fn resume_or_leak(panic: Box<dyn Any + Send>) {
     if std::thread::panicking() { std::mem::forget(panic) } else { resume_unwind(panic) }

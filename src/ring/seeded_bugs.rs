@@ -89,6 +89,14 @@ pub(crate) enum Bug {
     /// Deliberate bug: a thread that takes back a reader group's prefetched values omits the fence between announcing
     /// its request and loading the readers' positions.
     RingRecallsUnfenced,
+    /// Deliberate bug: a channel's writer marks its slot as full with a Relaxed store instead of a Release store.
+    ChannelPublishesRelaxed,
+    /// Deliberate bug: a channel's waiter sleeps after a look at its slot, without comparing the two ends.
+    ChannelSleepsAfterAQuickLook,
+    /// Deliberate bug: a channel's waiter that leaves its line wakes nobody for the items that remain.
+    ChannelWaiterLeavesSilently,
+    /// Deliberate bug: closing a channel does not wake its readers.
+    ChannelClosesSilently,
 }
 
 /// Returns whether the running model has enabled the given bug. Always `false` outside the loom and shuttle tests.
@@ -131,7 +139,7 @@ mod planting {
 
     #[cfg(loom)]
     impl Bug {
-        pub(crate) const ALL: [Self; 31] = [
+        pub(crate) const ALL: [Self; 35] = [
             Self::QueueClaimsWithoutRoom,
             Self::QueuePublishesRelaxed,
             Self::CombinerLeavesUnseen,
@@ -163,6 +171,10 @@ mod planting {
             Self::RingResumesUnasked,
             Self::RingRestsUnasked,
             Self::RingRecallsUnfenced,
+            Self::ChannelPublishesRelaxed,
+            Self::ChannelSleepsAfterAQuickLook,
+            Self::ChannelWaiterLeavesSilently,
+            Self::ChannelClosesSilently,
         ];
     }
 }

@@ -311,6 +311,21 @@ mod process {
     }
 
     #[test]
+    fn unbounded_channel_frees_the_memory_of_a_burst() {
+        if !is_limited("unbounded_channel_frees_the_memory_of_a_burst", "-n 64") {
+            return;
+        }
+        let before = resident_bytes();
+        let channels = [(); 5].map(|()| headwater::channel::unbounded());
+        for (sender, receiver) in &channels {
+            (0..32 << 10).for_each(|_| sender.send([1_u8; 1024]).expect("sent"));
+            while receiver.try_recv().expect("open").is_some() {}
+        }
+        // The allocator may keep the memory of one burst for the next.
+        assert!(resident_bytes().saturating_sub(before) < 64 << 20);
+    }
+
+    #[test]
     fn brokers_of_one_process_share_a_quarter_of_its_descriptors() {
         if !is_limited("brokers_of_one_process_share_a_quarter_of_its_descriptors", "-n 64") {
             return;

@@ -13,6 +13,7 @@ mod backlog;
 mod backup;
 mod broker;
 mod channel;
+mod channel_calls;
 mod closing;
 mod codec;
 mod compaction;

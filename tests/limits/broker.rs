@@ -233,6 +233,28 @@ fn memory_settings() {
             }
             Ok(())
         }),
+        row("Receiver::recv_batch, Receiver::recv_batch_timeout, Receiver::recv_batch_async, Receipt::split_off", Works, Works, |level| {
+            let durable = Broker::in_memory()?.channel("c", headwater::codec::Bytes).open()?;
+            for (sender, receiver) in [channel::bounded(2), channel::unbounded(), durable] {
+                let mut count = 0;
+                for form in 0..3 {
+                    sender.send(vec![form])?;
+                    let batch = match form {
+                        0 => Some(receiver.recv_batch(Value::at(level))?),
+                        1 => receiver.recv_batch_timeout(Value::at(level), Value::at(level))?,
+                        _ => Some(block_on(receiver.recv_batch_async(Value::at(level)))?),
+                    };
+                    if let Some((values, mut receipt)) = batch.map(|batch| batch.into_parts()) {
+                        receipt.split_off(Value::at(level)).ack()?;
+                        receipt.ack()?;
+                        count += values.len();
+                    }
+                    count += receiver.try_recv()?.map(|value| value.ack()).transpose()?.iter().count();
+                }
+                ensure!(count == 3 && receiver.is_empty()?);
+            }
+            Ok(())
+        }),
         row("QueueConsumer::take_timeout, QueueConsumer::take_batch, QueueConsumer::take_batch_async", Works, Works, move |level| {
             let (queue, mut values) = (queue()?, Vec::new());
             let (mut consumer, mut producer) = (queue.consumer(), queue.producer()?);

@@ -18,6 +18,7 @@ mod platform {
     pub(crate) mod system_clock;
     pub(crate) mod time;
     pub(crate) mod counter;
+    pub(crate) mod cooperative;
 }
 #[path = "../../src/ring/mod.rs"]
 mod ring;

@@ -78,6 +78,21 @@ fn timer_keeps_firing_while_a_slow_consumer_drains_a_short_backlog() {
 }
 
 #[test]
+fn timer_keeps_firing_while_a_channel_is_ready() {
+    run(async {
+        let (sender, receiver) = headwater::channel::bounded(1 << 14);
+        assert_fair!(sender.send_async(1).await?);
+        assert_fair!(sender.send_batch_async(&mut vec![1; 5]).await?);
+        assert_fair!(sender.reserve_async().await?);
+        assert_fair!(receiver.recv_async().await?);
+        assert_fair!(receiver.recv_batch_async(1).await?);
+        let (_open, empty) = headwater::channel::bounded::<u8>(1);
+        assert_fair!(tokio::select! { biased; _ = empty.recv_async() => {}, _ = receiver.recv_async() => {} });
+        Ok(())
+    });
+}
+
+#[test]
 fn timer_keeps_firing_while_a_task_selects_over_two_backlogs() {
     run(async {
         let (_broker, topic) = backlog(1, BACKLOG).await?;

@@ -5,6 +5,7 @@ mod cluster;
 mod fairness;
 mod forms;
 mod paused;
+mod priority;
 #[cfg(feature = "stream")]
 mod streams;
 mod support;

@@ -96,7 +96,6 @@ mod credit;
 mod batch_input;
 mod writer;
 mod reader;
-mod shared;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -106,8 +105,5 @@ pub(crate) use credit::PushError;
 pub(crate) use groups::{JoinOptions, Start};
 pub(crate) use reader::{ReadError, Reader};
 pub(crate) use ring::Ring;
-#[cfg(feature = "stream")]
-pub(crate) use shared::StreamWait;
-pub(crate) use shared::{Reservation, SharedReader, SharedWriter, shared_queue};
 pub(crate) use slots::Layout;
 pub(crate) use writer::Writer;

@@ -103,9 +103,6 @@ enum OnContention {
 const RUN_MAX: u64 = 256;
 /// Maximum of `Run::delay`, about a microsecond.
 const DELAY_MAX: u64 = 32;
-/// Number of spins that outlast a send of a `SharedWriter` whose cache lines the reader has just taken. With fewer for each
-/// value, the delay would never grow, and both would stay at half their speed.
-const SHARED_SEND_SPINS: u32 = 32;
 /// A reader that finds at least `capacity / BACKLOG_DIVISOR` values is far enough behind the writers to need no delay.
 const BACKLOG_DIVISOR: u64 = 4;
 /// Number of spin-loop hints for which a reader backs off after another reader in its group won the race to claim the
@@ -173,22 +170,6 @@ impl<T> Reader<T> {
         }
         cold_path();
         self.wait_slow(max, timeout)
-    }
-
-    /// Checks for a value like [`ready`](Self::ready), but keeps its distance from a fast writer, as a blocking read does.
-    #[inline(always)]
-    pub(super) fn ready_after_delay(&mut self) -> Option<Result<(), ReadError>> {
-        if self.run.has_next(&self.ring) {
-            return Some(Ok(()));
-        }
-        self.backoff.delay(self.run.delay * SHARED_SEND_SPINS);
-        self.ready_if_published()
-    }
-
-    /// Checks for a value like [`ready`](Self::ready), but never waits for a writer to publish an earlier one.
-    #[inline]
-    pub(super) fn ready_if_published(&mut self) -> Option<Result<(), ReadError>> {
-        if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.run.refill(&self.ring, 1, OnContention::Spin) }
     }
 
     /// Resumes a member's prefetched run, without the cost of setting up a wait.
@@ -288,19 +269,6 @@ impl<T> Reader<T> {
     pub(crate) fn take(&mut self) -> T {
         let value = self.move_out();
         self.run.advance_member(&self.ring, 1);
-        value
-    }
-
-    /// Takes a value like [`take`](Self::take), but wakes nobody. The queue must never have another member, and the caller
-    /// must notify the writers.
-    #[inline(always)]
-    pub(super) fn take_silently(&mut self) -> T {
-        let value = self.move_out();
-        if self.run.next == self.run.end {
-            self.run.prefetch.release(Run::progress_ordering());
-        } else {
-            self.run.prefetch.pause(self.run.next, Run::progress_ordering());
-        }
         value
     }
 

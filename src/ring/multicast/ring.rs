@@ -8,7 +8,7 @@ use crossbeam::utils::CachePadded;
 use crate::common::config::OnFull;
 use crate::platform::counter::Counter;
 use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Mutex, MutexGuard, Ordering};
-use crate::ring::first_panic::FirstPanic;
+use crate::ring::first_panic::{FirstPanic, drop_all};
 use crate::ring::multicast::cache_hint::Access;
 use crate::ring::multicast::config::{DropPolicy, RingConfig};
 use crate::ring::multicast::groups::{GroupState, Groups};
@@ -447,15 +447,6 @@ const DROP_DIVISOR: u64 = 16;
 const GATE_DIVISOR: u64 = 4;
 /// A writer that reserves single slots prefetches this many, this far ahead. For its own slot, a prefetch would be too late.
 const WARM_AHEAD: u64 = 16;
-
-/// Drops every value, even if a destructor panics, and then resumes the first panic.
-pub(super) fn drop_all<T>(values: impl IntoIterator<Item = T>) {
-    let mut panics = FirstPanic::default();
-    for value in values {
-        panics.run(|| drop(value));
-    }
-    panics.resume();
-}
 
 impl<T> Drop for Ring<T> {
     fn drop(&mut self) {

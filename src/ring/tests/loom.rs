@@ -21,9 +21,9 @@ use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::combiner::{Combiner, Writer};
 use crate::ring::mpsc::Queue;
-use crate::ring::multicast;
 use crate::ring::notify::{Notify, Waiting};
 use crate::ring::seeded_bugs::{Bug, plant};
+use crate::ring::{mpmc, multicast};
 
 const PREEMPTIONS: usize = 3;
 
@@ -300,7 +300,10 @@ fn models_against(bug: Bug) -> Vec<Twin> {
             return vec![(notifier_and_two_waiters, "deadlock"), (reader_of_marked_sources, "deadlock")];
         }
         Bug::NotifyForgetsEpoch => (notifier_waiter_and_a_dropped_future, "deadlock"),
-        ring => return multicast::tests::loom::models_against(ring),
+        other => match mpmc::tests::loom::models_against(other) {
+            Some(model) => model,
+            None => return multicast::tests::loom::models_against(other),
+        },
     };
     vec![model]
 }

@@ -15,6 +15,7 @@ use crate::support::{TEST_TIMEOUT, wait_until};
 anywhere! {
     separate_halves_pass_values_in_order,
     dropped_value_is_delivered_again,
+    batch_is_acked_in_part_and_ends_at_a_rejected_value,
     cancelled_receive_keeps_the_order,
     size_limit_is_refused_unless_it_is_enforced,
     sender_that_cannot_register_the_queue_creates_no_topic,
@@ -37,6 +38,23 @@ fn separate_halves_pass_values_in_order(site: &Site) -> Result<()> {
     assert!(receiver.recv_timeout(Duration::from_millis(10))?.is_none());
     stop.stop();
     assert!(matches!(receiver.recv(), Err(RecvError::Closed)));
+    Ok(())
+}
+
+fn batch_is_acked_in_part_and_ends_at_a_rejected_value(site: &Site) -> Result<()> {
+    let (sender, receiver) = site.broker.channel("c", Utf8).open()?;
+    let mut values = vec!["a".into(), "b".into(), "c".into(), "x".repeat(2 << 20)];
+    assert!(matches!(sender.send_batch(&mut values), Err(SendError::Rejected(..))) && values.len() == 1);
+    let mut acked = Vec::new();
+    while acked.len() < 3 {
+        let (batch, mut receipt) = receiver.recv_batch_timeout(9, TEST_TIMEOUT)?.context("no batch")?.into_parts();
+        drop(receipt.split_off(2));
+        receipt.ack()?;
+        acked.extend(batch.into_iter().take(2));
+    }
+    assert_eq!(acked, ["a", "b", "c"]);
+    receiver.close();
+    assert!(matches!(receiver.recv_batch(9), Err(RecvError::Closed)));
     Ok(())
 }
 

@@ -19,7 +19,6 @@ use crate::ring::multicast::credit::PushError;
 use crate::ring::multicast::groups::{JoinOptions, Start};
 use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;
-use crate::ring::multicast::shared::shared_queue;
 use crate::ring::multicast::slots::Layout;
 use crate::ring::multicast::writer::Writer;
 use crate::ring::seeded_bugs::Bug;
@@ -592,7 +591,7 @@ fn prefetched_value_is_read_once_after_close() {
 // ── Waiting in line ──
 
 /// A task that the model polls by hand. It never parks, so a lost wake-up shows as an unfinished task.
-struct Task<R> {
+pub(in crate::ring) struct Task<R> {
     future: Pin<Box<dyn Future<Output = R> + Send>>,
     is_woken: Arc<WakeFlag>,
     output: Option<R>,
@@ -608,7 +607,7 @@ impl Wake for WakeFlag {
 
 impl<R> Task<R> {
     /// Polls `future` once.
-    fn start(future: impl Future<Output = R> + Send + 'static) -> Self {
+    pub(in crate::ring) fn start(future: impl Future<Output = R> + Send + 'static) -> Self {
         Self { future: Box::pin(future), is_woken: Arc::new(WakeFlag(AtomicBool::new(true))), output: None }.step()
     }
 
@@ -624,7 +623,11 @@ impl<R> Task<R> {
         self
     }
 
-    fn finish(self) -> R {
+    pub(in crate::ring) fn is_done(&self) -> bool {
+        self.output.is_some()
+    }
+
+    pub(in crate::ring) fn finish(self) -> R {
         self.step().output.expect("the task was never woken")
     }
 }
@@ -717,39 +720,6 @@ fn cancelled_waiter_passes_its_turn_on() {
 #[test]
 fn close_wakes_the_whole_line() {
     explore_within(2, "line: close, three writers", 1_000, close_and_three_writers_in_line);
-}
-
-/// The last sender of a channel sends a value and leaves, while one receiver waits in line and another arrives.
-#[test]
-fn shared_readers_get_the_last_value_and_the_end() {
-    explore_within(2, "channel: last writer, two readers", 100, || {
-        let (writer, reader) = shared_queue(1).expect("a small queue");
-        let reader = Arc::new(reader);
-        let [first, second] = [Arc::clone(&reader), reader].map(|reader| async move { reader.take_async().await.ok() });
-        let first = Task::start(first);
-        let writing = spawn(move || writer.reserve(Duration::ZERO).expect("a free slot").put(7));
-        let reading = spawn(move || [Task::start(second), first.step()]);
-        assert_eq!(join(writing), Ok(()));
-        assert_eq!(sorted(join(reading).into_iter().filter_map(Task::finish)), [7], "every item once");
-    });
-}
-
-/// A sender polls once for a value, while another may have claimed an earlier slot without publishing it.
-#[test]
-fn shared_reader_sees_a_value_whose_send_has_returned() {
-    explore_within(2, "channel: two writers, one poll", 5, || {
-        let (writer, reader) = shared_queue(2).expect("a small queue");
-        let writer = Arc::new(writer);
-        let send = move || assert_eq!(writer.reserve(Duration::ZERO).expect("a free slot").put(7), Ok(()));
-        let other = spawn(send.clone());
-        let polling = spawn(move || {
-            send();
-            assert!(pin!(reader.take_async()).poll(&mut Context::from_waker(Waker::noop())).is_ready());
-            (send, reader)
-        });
-        join(other);
-        drop(join(polling));
-    });
 }
 
 // ── Mutants ──

@@ -1,0 +1,159 @@
+//! How one call waits for a value or for a free slot, on a thread or in a task.
+
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use crate::platform::time::Deadline;
+use crate::ring::mpmc::state::{End, State};
+use crate::ring::mpmc::waiters::{Ticket, Waiters};
+use crate::ring::notify::{park, thread_waker};
+use crate::ring::seeded_bugs::{Bug, is_seeded};
+use crate::ring::wakers::WakerKey;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Writers,
+    Readers,
+}
+
+/// How hard a call tries to get an item.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Look {
+    /// It may miss an item, because it reads only its own end and its slot.
+    Quick,
+    /// It compares the two positions, and waits for a caller that is inside the slot.
+    Exact,
+}
+
+/// One attempt of a waiting call.
+#[derive(Clone, Copy)]
+pub(super) struct Attempt {
+    pub(super) look: Look,
+    /// Whether the last item belongs to a waiter that was woken earlier. That keeps a writer from starving. Readers ignore it,
+    /// so that a value never waits for a future that is not polled while another reader asks for it.
+    pub(super) gives_way: bool,
+}
+
+/// A call's place in line, which it takes when it first has to sleep. Dropping it cancels the wait.
+///
+/// Leaving the line runs wakers, so a writer must fill its slot first (MPMC-1).
+pub(super) struct Place<'a> {
+    state: &'a State,
+    side: Side,
+    ticket: Option<Ticket>,
+}
+
+impl<'a> Place<'a> {
+    #[inline(always)]
+    pub(super) fn new(state: &'a State, side: Side) -> Self {
+        Self { state, side, ticket: None }
+    }
+
+    #[inline(always)]
+    fn waiters(&self) -> &'a Waiters {
+        if self.side == Side::Writers { &self.state.writers } else { &self.state.readers }
+    }
+
+    fn end(&self) -> &'a End {
+        if self.side == Side::Writers { &self.state.tail } else { &self.state.head }
+    }
+
+    #[inline(always)]
+    pub(super) fn attempt(&self, look: Look) -> Attempt {
+        Attempt { look, gives_way: self.side == Side::Writers && self.waiters().must_give_way(self.ticket) }
+    }
+
+    /// Returns whether the call has had to sleep.
+    #[inline(always)]
+    pub(super) fn has_slept(&self) -> bool {
+        self.ticket.is_some()
+    }
+
+    /// Makes an attempt, and arranges for `waker` to be woken if that fails.
+    pub(super) fn poll<R>(&mut self, waker: &Waker, attempt: impl Fn(Attempt) -> Option<R>) -> Poll<R> {
+        self.poll_as(waker, false, attempt).map_or(Poll::Pending, Poll::Ready)
+    }
+
+    #[inline]
+    fn poll_as<R>(&mut self, waker: &Waker, is_thread: bool, attempt: impl Fn(Attempt) -> Option<R>) -> Option<R> {
+        attempt(self.attempt(Look::Quick)).or_else(|| {
+            let (ticket, previous_waker) = self.waiters().sleep(self.ticket, waker, is_thread);
+            self.ticket = Some(ticket);
+            drop(previous_waker);
+            attempt(self.attempt(if is_seeded(Bug::ChannelSleepsAfterAQuickLook) { Look::Quick } else { Look::Exact }))
+        })
+    }
+
+    /// Blocks until an attempt succeeds, or for `timeout`.
+    pub(super) fn block<R>(&mut self, timeout: Duration, attempt: impl Fn(Attempt) -> Option<R>) -> Option<R> {
+        let deadline = if timeout == Duration::MAX { Deadline::never() } else { Deadline::after(timeout) };
+        let backoff = &self.end().backoff;
+        let waiters = self.waiters();
+        let is_writer = self.side == Side::Writers;
+        let newcomer = || Attempt { look: Look::Quick, gives_way: is_writer && waiters.must_give_way(None) };
+        let sleep = |_| self.sleep(deadline, &attempt);
+        let answer = backoff.with(|backoff| backoff.wait(deadline, || attempt(newcomer()), sleep));
+        answer.or_else(|| attempt(self.attempt(Look::Exact)))
+    }
+
+    fn sleep<R>(&mut self, deadline: Deadline, attempt: impl Fn(Attempt) -> Option<R>) -> Option<R> {
+        let waker = thread_waker();
+        loop {
+            if let Some(answer) = self.poll_as(&waker, true, &attempt) {
+                return Some(answer);
+            }
+            park(deadline.left()?);
+        }
+    }
+
+    /// Ends the wait of a call that has got its item.
+    #[inline(always)]
+    pub(super) fn finish(&mut self) {
+        if let Some(ticket) = self.ticket.take() {
+            self.leave(ticket, true);
+        }
+    }
+
+    fn leave(&self, ticket: Ticket, is_done: bool) {
+        self.waiters().leave(ticket, is_done, || match self.side {
+            _ if is_seeded(Bug::ChannelWaiterLeavesSilently) => 0,
+            Side::Writers => self.state.room(),
+            Side::Readers => self.state.len(),
+        });
+    }
+}
+
+impl Drop for Place<'_> {
+    #[inline(always)]
+    fn drop(&mut self) {
+        if let Some(ticket) = self.ticket {
+            self.leave(ticket, false);
+        }
+    }
+}
+
+/// The registration of a stream or of a wait for the close, which have no place in line.
+#[derive(Default)]
+pub(super) struct Watch(Option<WakerKey>);
+
+impl Watch {
+    /// Returns the result of `look`, and arranges for `waker` to be woken if there is none.
+    pub(super) fn poll<R>(
+        &mut self,
+        waiters: &Waiters,
+        waker: &Waker,
+        mut look: impl FnMut(Look) -> Option<R>,
+    ) -> Poll<R> {
+        let answer = look(Look::Quick).or_else(|| {
+            self.0 = Some(waiters.watch(self.0, waker));
+            look(Look::Exact)
+        });
+        answer.map_or(Poll::Pending, Poll::Ready)
+    }
+
+    pub(super) fn cancel(&mut self, waiters: &Waiters) {
+        if let Some(key) = self.0.take() {
+            waiters.unwatch(key);
+        }
+    }
+}

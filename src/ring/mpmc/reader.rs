@@ -1,0 +1,215 @@
+//! The end of a queue that receives.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use crate::platform::cooperative::Pacer;
+use crate::platform::sync::Ordering;
+use crate::ring::first_panic::drop_all;
+use crate::ring::mpmc::place::{Look, Place, Side};
+use crate::ring::mpmc::position::{FULL, STEP};
+use crate::ring::mpmc::slots::Claim;
+use crate::ring::mpmc::state::{State, step_aside};
+use crate::ring::mpmc::{Buffer, Closed, Queue};
+
+/// A handle of the end that receives. Dropping the last one closes the queue, and drops the values in it.
+pub(crate) struct Reader<T>(pub(super) Arc<Queue<T>>);
+
+/// A value that this thread has claimed. Writers wait until it is taken (MPMC-1).
+#[must_use]
+pub(crate) struct Next<'a, T>(&'a State, Claim<'a, T, FULL>);
+
+impl<T> Next<'_, T> {
+    #[inline(always)]
+    pub(crate) fn take(self) -> T {
+        let value = self.1.take();
+        self.0.writers.notify(1);
+        value
+    }
+}
+
+impl<T> Reader<T> {
+    /// Makes the first attempt of a receive, which is small enough to be inlined. It can fail although the queue has values.
+    #[inline(always)]
+    pub(crate) fn next(&self) -> Option<Next<'_, T>> {
+        let Queue { state, buffer: Buffer::Ring(slots), .. } = &*self.0 else { return None };
+        slots.claim_once(&state.head).map(|claim| Next(state, claim))
+    }
+
+    /// Takes the next value, and blocks for up to `timeout` while the queue is empty. Returns `None` only if every value whose
+    /// send had returned is gone.
+    #[inline]
+    pub(crate) fn take(&self, timeout: Duration) -> Option<Result<T, Closed>> {
+        let queue = &*self.0;
+        if timeout.is_zero() {
+            return queue.try_take(Look::Exact);
+        }
+        if let Some(value) = queue.take_or_linger() {
+            return Some(Ok(value));
+        }
+        let mut place = Place::new(&queue.state, Side::Readers);
+        let taken = place.block(timeout, |attempt| queue.try_take(attempt.look))?;
+        place.finish();
+        Some(taken)
+    }
+
+    /// Waits asynchronously for the next value. This is cancel-safe.
+    #[inline]
+    pub(crate) fn taking(&self) -> Taking<'_, T> {
+        Taking { queue: &self.0, place: Place::new(&self.0.state, Side::Readers), pacer: Pacer::for_call() }
+    }
+
+    /// Returns `first` and the values that can be taken without a wait, at most `max` in all.
+    pub(crate) fn take_more(&self, first: T, max: usize) -> Vec<T> {
+        let Queue { state, buffer, .. } = &*self.0;
+        // The allocator is user code, so it runs before the slots are claimed (MPMC-1).
+        let more = (max - 1).min(usize::try_from(state.len()).unwrap_or(usize::MAX));
+        let mut values = Vec::with_capacity(1 + more);
+        values.push(first);
+        match buffer {
+            Buffer::Ring(slots) => {
+                values.extend(slots.claim_many::<FULL>(&state.head, more).map(Claim::take));
+                state.writers.notify(values.len() as u64 - 1);
+            }
+            Buffer::List(_) => values.extend(std::iter::from_fn(|| self.0.take_at_once()).take(more)),
+        }
+        values
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.0.state.len()
+    }
+
+    pub(crate) fn capacity(&self) -> Option<u64> {
+        self.0.state.capacity
+    }
+
+    /// Makes every later send fail. The values in the queue can still be taken.
+    pub(crate) fn close(&self) {
+        self.0.state.close();
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.state.is_closed()
+    }
+}
+
+/// An async receive of one value.
+pub(crate) struct Taking<'a, T> {
+    queue: &'a Queue<T>,
+    place: Place<'a>,
+    pacer: Pacer,
+}
+
+impl<T> Future for Taking<'_, T> {
+    type Output = Result<T, Closed>;
+
+    #[inline]
+    fn poll(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { queue, place, pacer } = self.get_mut();
+        pacer.poll(cx, |cx| {
+            let first = if place.has_slept() { None } else { queue.take_or_linger() };
+            let taken = match first {
+                Some(value) => Ok(value),
+                None => ready!(place.poll(cx.waker(), |attempt| queue.try_take(attempt.look))),
+            };
+            place.finish();
+            Poll::Ready(taken)
+        })
+    }
+}
+
+impl<T> Queue<T> {
+    #[inline(always)]
+    fn take_at_once(&self) -> Option<T> {
+        match &self.buffer {
+            Buffer::Ring(slots) => slots.claim(&self.state.head).map(|claim| Next(&self.state, claim).take()),
+            Buffer::List(list) => list.pop().inspect(|_| self.state.head.add(STEP)),
+        }
+    }
+
+    /// Makes a quick attempt, and lingers if the queue is empty.
+    #[inline]
+    fn take_or_linger(&self) -> Option<T> {
+        let State { head, capacity, .. } = &self.state;
+        self.take_at_once().or_else(|| {
+            head.linger(capacity.unwrap_or(u64::MAX), || match &self.buffer {
+                Buffer::Ring(slots) => slots.has_two::<FULL>(head),
+                Buffer::List(_) => self.state.len() > 1,
+            });
+            self.take_at_once()
+        })
+    }
+
+    /// Returns `None` if the queue is empty and open.
+    fn try_take(&self, look: Look) -> Option<Result<T, Closed>> {
+        loop {
+            if let Some(value) = self.take_at_once() {
+                return Some(Ok(value));
+            }
+            if look == Look::Quick && !self.state.seems_closed() {
+                return None;
+            }
+            // Once the queue is closed, its length can only fall (MPMC-3).
+            let is_closed = self.state.is_closed();
+            if self.state.len() == 0 {
+                return is_closed.then_some(Err(Closed));
+            }
+            step_aside();
+        }
+    }
+}
+
+/// What a stream keeps between its polls. Every value wakes it, because it may never be polled again.
+#[cfg(feature = "stream")]
+pub(crate) struct StreamWait {
+    watch: super::place::Watch,
+    pacer: Pacer,
+}
+
+#[cfg(feature = "stream")]
+impl StreamWait {
+    pub(crate) fn new() -> Self {
+        Self { watch: super::place::Watch::default(), pacer: Pacer::for_stream() }
+    }
+
+    /// Polls for the next value. All calls must pass the same reader.
+    #[inline]
+    pub(crate) fn poll<T>(&mut self, reader: &Reader<T>, cx: &mut Context<'_>) -> Poll<Result<T, Closed>> {
+        let queue = &*reader.0;
+        self.pacer.poll(cx, |cx| {
+            let taken = match queue.take_or_linger() {
+                Some(value) => Ok(value),
+                None => ready!(self.watch.poll(&queue.state.readers, cx.waker(), |look| queue.try_take(look))),
+            };
+            self.watch.cancel(&queue.state.readers);
+            Poll::Ready(taken)
+        })
+    }
+
+    pub(crate) fn cancel<T>(&mut self, reader: &Reader<T>) {
+        self.watch.cancel(&reader.0.state.readers);
+    }
+}
+
+impl<T> Clone for Reader<T> {
+    fn clone(&self) -> Self {
+        // Relaxed: this handle keeps the count above 0. The `Arc` aborts before the count can overflow.
+        self.0.state.reader_handles.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<T> Drop for Reader<T> {
+    #[inline]
+    fn drop(&mut self) {
+        // AcqRel: pairs with itself, so that the receives of all handles precede the close.
+        if self.0.state.reader_handles.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.0.state.close();
+            if self.0.state.len() > 0 {
+                drop_all(std::iter::from_fn(|| self.0.try_take(Look::Exact)?.ok()));
+            }
+        }
+    }
+}

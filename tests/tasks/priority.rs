@@ -1,0 +1,97 @@
+//! Tests that a yield to the executor changes neither the order of a biased `select!` nor an occasional call.
+
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use headwater::StopHandle;
+use headwater::channel::{self, Receiver};
+
+use crate::fairness::{BACKLOG, work};
+
+fn filled(count: u64) -> Receiver<u64> {
+    let (sender, receiver) = channel::unbounded();
+    sender.send_batch(&mut Vec::from_iter(0..count)).expect("an open channel");
+    receiver
+}
+
+/// Starts a task whose calls are always ready, so that it starts pauses of its own.
+fn start_busy_task() {
+    tokio::spawn(async {
+        let (sender, receiver) = channel::bounded(1);
+        while sender.send_async(()).await.is_ok() && receiver.recv_async().await.is_ok() {
+            work();
+        }
+    });
+}
+
+#[tokio::test]
+async fn later_branch_never_overtakes_a_channel_that_has_values() {
+    for _busy_tasks in 0..3 {
+        let (high, low) = (filled(BACKLOG), filled(1));
+        for _ in 0..BACKLOG {
+            tokio::select! { biased; _ = high.recv_async() => work(), _ = low.recv_async() => panic!("overtaken") }
+        }
+        start_busy_task();
+    }
+}
+
+#[cfg(feature = "stream")]
+#[tokio::test]
+async fn later_stream_never_overtakes_one_that_has_values() {
+    for _busy_tasks in 0..3 {
+        let (mut high, mut low) = (filled(BACKLOG), filled(1));
+        for _ in 0..BACKLOG {
+            tokio::select! { biased; _ = high.next() => work(), _ = low.next() => panic!("overtaken") }
+        }
+        start_busy_task();
+    }
+}
+
+#[cfg(feature = "stream")]
+#[tokio::test]
+async fn busy_streams_in_separate_tasks_take_turns() {
+    let receivers = [(); 3].map(|()| filled(BACKLOG));
+    let tasks = receivers.clone().map(|receiver| tokio::spawn(receiver.for_each(|_| async { work() })));
+    futures_util::future::select_all(tasks).await.0.expect("no panic");
+    assert!(receivers.iter().all(|receiver| receiver.lag().is_ok_and(|lag| lag < BACKLOG / 2)));
+}
+
+#[tokio::test]
+async fn stop_waits_for_merged_streams() {
+    for members in [1, 2, 3, 10] {
+        let member = |_| stream::unfold(filled(BACKLOG / members), async |it| Some((it.recv_async().await.ok()?, it)));
+        let (mut merged, stop) = (stream::select_all((0..members).map(member).map(Box::pin)), StopHandle::new());
+        stop.stop();
+        for _ in 0..BACKLOG / members * members {
+            tokio::select! { biased; _ = merged.next() => work(), () = stop.stopped() => panic!("{members} members") }
+        }
+    }
+}
+
+#[tokio::test]
+async fn sleep_between_sends_is_no_work() {
+    let (sender, _receiver) = channel::bounded(100);
+    for value in 0..50 {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        tokio::select! { biased; _ = sender.send_async(value) => {}, () = async {} => panic!("send {value} has yielded") }
+    }
+}
+
+#[tokio::test]
+async fn calls_that_are_cancelled_after_one_poll_get_their_values() {
+    let values = filled(BACKLOG);
+    for _ in 0..2 * BACKLOG {
+        tokio::select! { biased; _ = values.recv_async() => work(), () = async {} => {} }
+    }
+    assert_eq!(values.lag().ok(), Some(0));
+}
+
+#[tokio::test]
+async fn call_that_has_yielded_and_is_never_polled_again_stops_no_other() {
+    let values = filled(BACKLOG);
+    let _abandoned = loop {
+        let mut call = Box::pin(values.recv_async());
+        tokio::select! { biased; _ = &mut call => work(), () = async {} => break call }
+    };
+    assert!(values.recv_async().await.is_ok());
+}
