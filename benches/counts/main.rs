@@ -4,6 +4,9 @@
 //! counts the steady state and not the creation of files and threads.
 
 use std::hint::black_box;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use headwater::{Acks, Broker, Consumer, Record, Start, Topic, channel};
@@ -36,7 +39,11 @@ fn main() -> Result {
         "queue-ack" => take_and_ack(&broker, &topic),
         "memory-topic" => memory_topic(&broker),
         "memory-group" => memory_group(&broker),
-        "memory-channel" => memory_channel(),
+        "memory-channel" => memory_channel(channel::bounded(CAPACITY)),
+        "channel-async" => channel_async(),
+        "channel-batch" => channel_batch(),
+        "channel-unbounded" => memory_channel(channel::unbounded()),
+        "channel-create" => channel_create(),
         #[cfg(feature = "network")]
         "produce" => produce::run(&broker, &topic),
         _ => Err(format!("this build has no case {case}").into()),
@@ -171,11 +178,53 @@ fn memory_group(broker: &Broker) -> Result {
     Ok(())
 }
 
-fn memory_channel() -> Result {
-    let (sender, receiver) = channel::bounded(CAPACITY);
+fn memory_channel((sender, receiver): (channel::Sender<u64>, channel::Receiver<u64>)) -> Result {
     pass_pairs(
         |value| (value..value + 2).for_each(|value| sender.send(value).expect("closed")),
         |value| (value..value + 2).for_each(|value| assert!(*receiver.recv().expect("closed") == value)),
     );
+    Ok(())
+}
+
+fn channel_async() -> Result {
+    /// A waker with data. A call with a no-op waker skips the budget of its thread.
+    struct Task;
+    #[allow(clippy::manual_noop_waker, reason = "see above")]
+    impl Wake for Task {
+        fn wake(self: Arc<Self>) {}
+    }
+    fn finish<F: Future>(future: F, waker: &Waker) -> F::Output {
+        let mut future = pin!(future);
+        loop {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(waker)) {
+                return output;
+            }
+        }
+    }
+    let (sender, receiver) = channel::bounded(CAPACITY);
+    let waker = Waker::from(Arc::new(Task));
+    let send = |value| finish(sender.send_async(value), &waker).expect("closed");
+    let receive = |value| assert!(*finish(receiver.recv_async(), &waker).expect("closed") == value);
+    pass_pairs(|value| (value..value + 2).for_each(send), |value| (value..value + 2).for_each(receive));
+    Ok(())
+}
+
+fn channel_batch() -> Result {
+    let (sender, receiver) = channel::bounded(CAPACITY);
+    let mut values = Vec::new();
+    repeat(1, 1000, || {
+        values.extend(0..BATCH as u64);
+        sender.send_batch(&mut values).expect("closed");
+        assert!(receiver.recv_batch(BATCH).expect("closed").len() == BATCH);
+    });
+    Ok(())
+}
+
+fn channel_create() -> Result {
+    repeat(1, 10_000, || {
+        let (sender, receiver) = channel::bounded(1);
+        sender.send(1_u64).expect("closed");
+        assert!(*receiver.recv().expect("closed") == 1);
+    });
     Ok(())
 }

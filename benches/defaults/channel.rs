@@ -1,82 +1,220 @@
-//! The channel between threads.
+//! The memory channel, with values of 32 B and a capacity of 1,024 unless a row names others.
 //!
-//! - `channel11`, `channel41` and `channel44`: one or four senders pass `u64` values to one or four receivers, through a
-//!   capacity of 1,024. The baseline is the fastest of crossbeam-channel, flume and, for one receiver, tokio's mpsc in tasks.
-//! - `buffer`: four senders and four receivers use a durable channel with a size limit, and ack each value.
+//! The baseline is the fastest peer of each round. Threads use crossbeam-channel, flume, kanal and crossfire. Tasks use the
+//! last three and tokio's mpsc, on two threads of tokio. `HEADWATER_BENCH_SAMPLES` prints the figure of each peer.
 
+use std::hint::black_box;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use headwater::codec::Bytes;
-use headwater::{Broker, Record, channel};
-
-use crate::log::scratch_dir;
+use crate::channel_peers::{Async, Blocking, Crossbeam, Crossfire, Flume, Headwater, Kanal, Tokio, Unbounded};
 use crate::rounds::{Options, per_second};
-use crate::waiting::tokio_mpsc;
-use crate::{Rounds, VALUE_BYTES, close, scaled};
+use crate::waiting::{idle_threads_with, runtime};
+use crate::{Rounds, scaled};
 
-const CAPACITY: usize = 1024;
+pub(crate) const CAPACITY: usize = 1024;
 
-/// The number of threads on each side, and of the values that pass between them.
+/// Returns the highest figure of `$work::<PEER>$arguments`.
+macro_rules! fastest {
+    ($work:ident $arguments:tt, $($peer:ty),+) => {
+        highest(&[$((stringify!($peer), $work::<$peer, _> $arguments)),+])
+    };
+}
+
+fn highest(figures: &[(&str, f64)]) -> f64 {
+    if std::env::var_os("HEADWATER_BENCH_SAMPLES").is_some() {
+        println!("peers {figures:.2?}");
+    }
+    figures.iter().map(|(_, figure)| *figure).fold(0.0, f64::max)
+}
+
+/// The work of a row: the threads or tasks on each side, and values of `N` words.
 #[derive(Clone, Copy)]
-struct Load {
+pub(crate) struct Load<const N: usize> {
     senders: u64,
     receivers: u64,
+    capacity: usize,
     values: u64,
 }
 
-impl Load {
-    /// Gives each thread a clone of `send` or `receive`, and returns the values per second.
-    fn run(self, send: impl FnMut(u64) + Clone + Send, receive: impl FnMut(u64) + Clone + Send) -> f64 {
-        let start = Instant::now();
-        thread::scope(|scope| {
-            for send in (0..self.senders).map(|_| send.clone()) {
-                scope.spawn(move || (0..self.values / self.senders).for_each(send));
-            }
-            for receive in (0..self.receivers).map(|_| receive.clone()) {
-                scope.spawn(move || (0..self.values / self.receivers).for_each(receive));
+impl<const N: usize> Load<N> {
+    fn new(options: &Options, senders: u64, receivers: u64, capacity: usize) -> Self {
+        let values = if capacity < 16 { 2e5 } else { 3e6 };
+        let each = scaled(options, values / (senders * receivers) as f64);
+        Self { senders, receivers, capacity, values: each * senders * receivers }
+    }
+
+    fn rate(self, start: Instant) -> f64 {
+        per_second(self.values, start.elapsed()) / 1e6
+    }
+}
+
+fn pass<C: Blocking<N>, const N: usize>(load: Load<N>) -> f64 {
+    let (sender, receiver) = C::create(load.capacity);
+    let start = Instant::now();
+    let sum: u64 = thread::scope(|scope| {
+        for sender in (0..load.senders).map(|_| sender.clone()) {
+            scope.spawn(move || (0..load.values / load.senders).for_each(|_| C::send(&sender, [1; N])));
+        }
+        let receivers = Vec::from_iter((0..load.receivers).map(|_| receiver.clone()).map(|receiver| {
+            scope.spawn(move || (0..load.values / load.receivers).map(|_| C::recv(&receiver)[N - 1]).sum::<u64>())
+        }));
+        receivers.into_iter().flat_map(|thread| thread.join()).sum()
+    });
+    assert_eq!(sum, load.values, "a value was lost");
+    load.rate(start)
+}
+
+pub(crate) fn threads<const N: usize>(options: &Options, senders: u64, receivers: u64, capacity: usize) -> Rounds {
+    let load = Load::<N>::new(options, senders, receivers, capacity);
+    options.interleave(
+        || pass::<Headwater, N>(load),
+        || match capacity {
+            // With more threads than cores, crossfire can spin for minutes at this capacity.
+            1 => fastest!(pass(load), Crossbeam, Flume, Kanal),
+            _ => fastest!(pass(load), Crossbeam, Flume, Kanal, Crossfire),
+        },
+    )
+}
+
+#[cfg(feature = "unbounded")]
+pub(crate) fn unbounded(options: &Options) -> Rounds {
+    let load = Load::<4>::new(options, 4, 1, usize::MAX);
+    options.interleave(
+        || pass::<Unbounded<Headwater>, 4>(load),
+        || fastest!(pass(load), Unbounded<Crossbeam>, Unbounded<Flume>, Unbounded<Kanal>, Unbounded<Crossfire>),
+    )
+}
+
+/// Defines a row that compares `$work` on the blocking channels.
+macro_rules! blocking_row {
+    ($row:ident, $work:ident, $values:expr) => {
+        pub(crate) fn $row(options: &Options) -> Rounds {
+            let load = Load::<4> { senders: 1, receivers: 1, capacity: CAPACITY, values: scaled(options, $values) };
+            options.interleave(
+                || $work::<Headwater, 4>(load),
+                || fastest!($work(load), Crossbeam, Flume, Kanal, Crossfire),
+            )
+        }
+    };
+}
+
+blocking_row!(replies, ask_and_answer, 1e5);
+blocking_row!(alone, send_and_receive, 3e6);
+blocking_row!(creation, use_once, 2e5);
+blocking_row!(mailboxes, count_mailboxes, 1e4);
+
+fn ask_and_answer<C: Blocking<N>, const N: usize>(load: Load<N>) -> f64 {
+    let (ask, asked) = C::create(load.capacity);
+    let (answer, answered) = C::create(load.capacity);
+    let start = Instant::now();
+    thread::scope(|scope| {
+        scope.spawn(move || (0..load.values).for_each(|_| C::send(&answer, C::recv(&asked))));
+        for _ in 0..load.values {
+            C::send(&ask, [1; N]);
+            black_box(C::recv(&answered));
+        }
+    });
+    load.rate(start)
+}
+
+fn send_and_receive<C: Blocking<N>, const N: usize>(load: Load<N>) -> f64 {
+    let (sender, receiver) = C::create(load.capacity);
+    let start = Instant::now();
+    for _ in 0..load.values {
+        C::send(&sender, [1; N]);
+        black_box(C::recv(&receiver));
+    }
+    load.rate(start)
+}
+
+fn use_once<C: Blocking<N>, const N: usize>(load: Load<N>) -> f64 {
+    let start = Instant::now();
+    for _ in 0..load.values {
+        let (sender, receiver) = C::create(1);
+        C::send(&sender, [1; N]);
+        black_box(C::recv(&receiver));
+    }
+    load.rate(start)
+}
+
+/// Returns how many channels of 16 values fit into 1 MB of heap, once each has been full.
+fn count_mailboxes<C: Blocking<N>, const N: usize>(load: Load<N>) -> f64 {
+    #[allow(unsafe_code, reason = "a counting allocator would slow down the other rows")]
+    // SAFETY: the function takes no arguments, and only reads the allocator's counters.
+    let heap_bytes = || unsafe { libc::mallinfo2() }.uordblks;
+    let mut mailboxes = Vec::with_capacity(load.values as usize);
+    let before = heap_bytes();
+    for _ in 0..load.values {
+        let (sender, receiver) = C::create(16);
+        (0..16).for_each(|_| C::send(&sender, [1; N]));
+        (0..16).for_each(|_| _ = black_box(C::recv(&receiver)));
+        mailboxes.push((sender, receiver));
+    }
+    1e6 * load.values as f64 / (heap_bytes() - before).max(1) as f64
+}
+
+pub(crate) fn tasks(options: &Options, senders: u64, capacity: usize) -> Rounds {
+    let load = Load::<4>::new(options, senders, 1, capacity);
+    options.interleave(|| gather::<Headwater, 4>(load), || fastest!(gather(load), Tokio, Flume, Kanal, Crossfire))
+}
+
+fn gather<C: Async, const N: usize>(load: Load<N>) -> f64 {
+    let runtime = runtime();
+    let (sender, mut receiver) = C::create(load.capacity);
+    let start = Instant::now();
+    for sender in (0..load.senders).map(|_| sender.clone()) {
+        runtime.spawn(async move {
+            for _ in 0..load.values / load.senders {
+                C::send(&sender, [1; 4]).await;
             }
         });
-        per_second(self.values, start.elapsed())
     }
+    let receiving = runtime.spawn(async move {
+        let mut sum = 0;
+        for _ in 0..load.values {
+            sum += C::recv(&mut receiver).await[3];
+        }
+        sum
+    });
+    assert_eq!(runtime.block_on(receiving).ok(), Some(load.values), "a value was lost");
+    load.rate(start)
 }
 
-pub(crate) fn memory(options: &Options, senders: u64, receivers: u64) -> Rounds {
-    let load = Load { senders, receivers, values: 4 * scaled(options, 1e6) };
-    macro_rules! run {
-        ($halves:expr) => {{
-            let (sender, receiver) = $halves;
-            load.run(move |value| sender.send(value).expect("closed"), move |_| _ = receiver.recv().expect("closed"))
-                / 1e6
-        }};
-    }
-    let best = || {
-        let tokio = if receivers == 1 { tokio_mpsc(senders, load.values / senders) } else { 0.0 };
-        run!(crossbeam_channel::bounded(CAPACITY)).max(run!(flume::bounded(CAPACITY))).max(tokio)
-    };
-    options.interleave(|| run!(channel::bounded(CAPACITY)), best)
+pub(crate) fn actors(options: &Options) -> Rounds {
+    let load = Load::<4> { senders: 1000, receivers: 1000, capacity: 128, values: 1000 * scaled(options, 1e3) };
+    options.interleave(|| circle::<Headwater, 4>(load), || fastest!(circle(load), Tokio, Flume, Kanal, Crossfire))
 }
 
-pub(crate) fn durable(options: &Options) -> Rounds {
-    let load = Load { senders: 4, receivers: 4, values: 4 * scaled(options, 4e3) };
-    let on_disk = |run: &dyn Fn(&Broker) -> headwater::Result<f64>| {
-        let dir = scratch_dir();
-        let broker = Broker::open(dir.path()).expect("cannot open the broker");
-        let rate = run(&broker).expect("cannot open the topic or the queue");
-        close(broker, dir);
-        rate / 1e3
+/// Each actor passes what it receives to the next, and every tenth starts with a value.
+fn circle<C: Async, const N: usize>(load: Load<N>) -> f64 {
+    let runtime = runtime();
+    let (mut senders, receivers): (Vec<_>, Vec<_>) = (0..load.senders).map(|_| C::create(load.capacity)).unzip();
+    senders.rotate_left(1);
+    let start = Instant::now();
+    let actors = Vec::from_iter(receivers.into_iter().zip(senders).enumerate().map(|(at, (mut inbox, next))| {
+        runtime.spawn(async move {
+            if at % 10 == 0 {
+                C::send(&next, [1; 4]).await;
+            }
+            for _ in 0..load.values / load.senders {
+                let value = C::recv(&mut inbox).await;
+                C::send(&next, value).await;
+            }
+            (inbox, next)
+        })
+    }));
+    let ended = Vec::from_iter(actors.into_iter().map(|actor| runtime.block_on(actor).expect("an actor has panicked")));
+    let rate = load.rate(start);
+    drop(ended);
+    rate
+}
+
+pub(crate) fn idle(options: &Options) -> Rounds {
+    let count = scaled(options, 2e3);
+    let ours = || {
+        let (sender, receiver) = headwater::channel::bounded(CAPACITY);
+        idle_threads_with(count, [(); 32].map(|()| receiver.clone()), move |value| sender.send(value).expect("closed"))
     };
-    let ours = |broker: &Broker| {
-        let (sender, receiver) = broker.channel("values", Bytes).max_bytes(1 << 30).open()?;
-        let send = move |_| sender.send(vec![1; VALUE_BYTES]).expect("send failed");
-        Ok(load.run(send, move |_| drop(receiver.recv().expect("closed").ack().expect("ack failed"))))
-    };
-    let direct = |broker: &Broker| {
-        let mut producer = broker.topic("values").create()?.producer()?;
-        let queue = broker.queue("values").topic("values").build()?;
-        let send = move |_| _ = producer.produce(Record::new(&[1; VALUE_BYTES])).expect("send failed");
-        Ok(load
-            .run(send, move |_| queue.take(Duration::MAX).expect("closed").expect("no job").ack().expect("ack failed")))
-    };
-    options.interleave(|| on_disk(&ours), || on_disk(&direct))
+    options.interleave(ours, || crate::waiting::idle_crossbeam(count))
 }

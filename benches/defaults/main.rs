@@ -15,13 +15,21 @@ use std::time::Duration;
 use headwater::Broker;
 use tempfile::TempDir;
 
+#[cfg(feature = "channel")]
+use crate::channel::CAPACITY;
 use crate::neighbour::Stream;
 use crate::rounds::{Options, remove, spread};
 
 mod append;
+#[cfg(feature = "channel")]
+mod buffer;
 mod bytes;
 #[cfg(feature = "channel")]
+#[cfg_attr(not(feature = "unbounded"), allow(unused_imports))]
 mod channel;
+#[cfg(feature = "channel")]
+#[cfg_attr(not(feature = "unbounded"), allow(dead_code))]
+mod channel_peers;
 mod daemon;
 #[path = "../common/fill.rs"]
 mod fill;
@@ -54,7 +62,7 @@ const MAPPED: &str = "a mapped file with CRC-32C";
 const DISK: &str = "the disk's fastest synced write";
 const LEAST: &str = "the least code";
 #[cfg(feature = "channel")]
-const CHANNELS: &str = "the fastest of three channels";
+const CHANNELS: &str = "the fastest of four channels";
 
 const ROWS: &[Row] = &[
     ("loop", "Poll a backlog, read every byte, commit", MAPPED, "M/s", replay::with_commits),
@@ -83,13 +91,47 @@ const ROWS: &[Row] = &[
     ("tasks4", "Memory queue, 4 tasks to 1", "tokio's mpsc", "M/s", |options| waiting::busy_tasks(options, 4)),
     ("tasks2000", "Memory queue, 2,000 tasks to 1", "tokio's mpsc", "M/s", |it| waiting::busy_tasks(it, 2000)),
     #[cfg(feature = "channel")]
-    ("channel11", "Memory channel, 1 to 1", CHANNELS, "M/s", |options| channel::memory(options, 1, 1)),
+    ("channel11", "Channel, 1 thread to 1", CHANNELS, "M/s", |it| channel::threads::<4>(it, 1, 1, CAPACITY)),
     #[cfg(feature = "channel")]
-    ("channel41", "Memory channel, 4 to 1", CHANNELS, "M/s", |options| channel::memory(options, 4, 1)),
+    ("channel41", "Channel, 4 threads to 1", CHANNELS, "M/s", |it| channel::threads::<4>(it, 4, 1, CAPACITY)),
     #[cfg(feature = "channel")]
-    ("channel44", "Memory channel, 4 to 4", CHANNELS, "M/s", |options| channel::memory(options, 4, 4)),
+    ("channel44", "Channel, 4 threads to 4", CHANNELS, "M/s", |it| channel::threads::<4>(it, 4, 4, CAPACITY)),
     #[cfg(feature = "channel")]
-    ("buffer", "Durable channel, 4 to 4", "a producer and a queue", "k/s", channel::durable),
+    ("channel-tight", "Channel, 4 threads to 4, capacity 1", CHANNELS, "M/s", |it| channel::threads::<4>(it, 4, 4, 1)),
+    #[cfg(feature = "channel")]
+    ("channel-small", "Channel, 2 threads to 2, 8 B, capacity 100", CHANNELS, "M/s", |it| {
+        channel::threads::<1>(it, 2, 2, 100)
+    }),
+    #[cfg(feature = "channel")]
+    ("channel-large", "Channel, 16 threads to 2, 256 B, capacity 10,000", CHANNELS, "M/s", |it| {
+        channel::threads::<32>(it, 16, 2, 10_000)
+    }),
+    #[cfg(feature = "channel")]
+    ("channel-reply", "Channel, a request and its reply", CHANNELS, "M/s", channel::replies),
+    #[cfg(feature = "channel")]
+    ("channel-alone", "Channel, send and receive on one thread", CHANNELS, "M/s", channel::alone),
+    #[cfg(feature = "channel")]
+    ("channel-tasks", "Channel, 4 tasks to 1", CHANNELS, "M/s", |it| channel::tasks(it, 4, CAPACITY)),
+    #[cfg(feature = "channel")]
+    ("channel-crowd", "Channel, 100 tasks to 1, capacity 8", CHANNELS, "M/s", |it| channel::tasks(it, 100, 8)),
+    #[cfg(feature = "channel")]
+    ("channel-actors", "Channel, a circle of 1,000 actors", CHANNELS, "M/s", channel::actors),
+    #[cfg(feature = "channel")]
+    ("channel-create", "Channel, create, use once and drop", CHANNELS, "M/s", channel::creation),
+    #[cfg(feature = "channel")]
+    ("channel-mailboxes", "Channel, mailboxes of 16", CHANNELS, "per MB", channel::mailboxes),
+    #[cfg(feature = "unbounded")]
+    ("channel-unbounded", "Unbounded channel, 4 threads to 1", CHANNELS, "M/s", channel::unbounded),
+    #[cfg(feature = "channel")]
+    (
+        "channel-idle",
+        "Channel, a value each millisecond to one of 32 threads",
+        "crossbeam-channel",
+        "k/CPU s",
+        channel::idle,
+    ),
+    #[cfg(feature = "channel")]
+    ("buffer", "Durable channel, 4 to 4", "a producer and a queue", "k/s", buffer::durable),
     ("cluster", "Fsynced batches of 100, three nodes", "one standalone broker", "k/s", daemon::cluster),
     ("tail", "Tailing a file into a topic", "copying the file, with one fsync", "M/s", daemon::tail),
 ];

@@ -23,7 +23,7 @@ fn queue() -> Queue<u64> {
     broker.memory_queue("values").capacity(CAPACITY).close_after_producers().create().expect("cannot create the queue")
 }
 
-fn runtime() -> Runtime {
+pub(crate) fn runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(2).build().expect("cannot start tokio")
 }
 
@@ -40,28 +40,31 @@ fn trickle(count: u64, mut send: impl FnMut(u64)) -> f64 {
     per_second(count, cpu_time() - start) / 1e3
 }
 
+/// Sends `count` values slowly to 32 threads, and returns the thousands for each second of CPU time.
+pub(crate) fn idle_threads_with<I: IntoIterator + Send>(count: u64, receivers: [I; 32], send: impl FnMut(u64)) -> f64 {
+    thread::scope(|scope| {
+        let threads = receivers.map(|values| scope.spawn(|| values.into_iter().count() as u64));
+        let rate = trickle(count, send);
+        assert_eq!(threads.into_iter().flat_map(|thread| thread.join()).sum::<u64>(), count, "a value was lost");
+        rate
+    })
+}
+
+pub(crate) fn idle_crossbeam(count: u64) -> f64 {
+    let (sender, receiver) = crossbeam_channel::bounded(CAPACITY);
+    idle_threads_with(count, [(); 32].map(|()| receiver.clone()), move |value| sender.send(value).expect("closed"))
+}
+
 pub(crate) fn idle_threads(options: &Options) -> Rounds {
-    fn run<I: IntoIterator + Send>(count: u64, receivers: [I; 32], send: impl FnMut(u64)) -> f64 {
-        thread::scope(|scope| {
-            let threads = receivers.map(|values| scope.spawn(|| values.into_iter().count() as u64));
-            let rate = trickle(count, send);
-            assert_eq!(threads.into_iter().flat_map(|thread| thread.join()).sum::<u64>(), count, "a value was lost");
-            rate
-        })
-    }
     let count = scaled(options, 2e3);
     let ours = || {
         let queue = queue();
         let mut producer = queue.producer().expect("closed");
         // Consumers are iterators only since 0.1.4, and this code is also built against earlier releases.
         let consumers = [(); 32].map(|()| queue.consumer()).map(|mut it| std::iter::from_fn(move || it.take().ok()));
-        run(count, consumers, move |value| producer.send(value).expect("closed"))
+        idle_threads_with(count, consumers, move |value| producer.send(value).expect("closed"))
     };
-    let crossbeam = || {
-        let (sender, receiver) = crossbeam_channel::bounded(CAPACITY);
-        run(count, [(); 32].map(|()| receiver.clone()), move |value| sender.send(value).expect("closed"))
-    };
-    options.interleave(ours, crossbeam)
+    options.interleave(ours, || idle_crossbeam(count))
 }
 
 pub(crate) fn idle_tasks(options: &Options) -> Rounds {
@@ -109,7 +112,7 @@ pub(crate) fn busy_tasks(options: &Options, senders: u64) -> Rounds {
 }
 
 /// Passes `each` values from each of `senders` tasks through tokio's channel, and returns the millions per second.
-pub(crate) fn tokio_mpsc(senders: u64, each: u64) -> f64 {
+fn tokio_mpsc(senders: u64, each: u64) -> f64 {
     let (sender, mut receiver) = mpsc::channel(CAPACITY);
     let send = || {
         let sender = sender.clone();
