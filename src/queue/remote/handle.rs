@@ -43,7 +43,6 @@ pub(crate) struct RemoteQueue {
 }
 
 struct StartedTake {
-    max: usize,
     lock: Duration,
     pending: Arc<Pending>,
 }
@@ -52,6 +51,7 @@ struct StartedTake {
 struct Taking<'a> {
     queue: &'a Arc<RemoteQueue>,
     take: Option<StartedTake>,
+    max: usize,
     /// Whether an earlier caller has started the take, so that its lack of jobs says nothing about the present.
     is_adopted: bool,
 }
@@ -60,9 +60,17 @@ impl Taking<'_> {
     /// Returns the answer once it has arrived. It is `Ok(None)` if the caller has to take again.
     fn answer(&mut self) -> Option<Result<Option<Vec<RemoteJob>>>> {
         let answer = self.take.as_ref()?.pending.take()?;
-        self.take = None;
+        let take = self.take.take()?;
         Some(match answer {
-            Ok(Answer::Jobs(jobs)) if !jobs.is_empty() => Ok(Some(jobs)),
+            Ok(Answer::Jobs(mut jobs)) if !jobs.is_empty() => {
+                // An earlier caller may have asked for more. The next take gets the rest, so that no later job overtakes it.
+                if jobs.len() > self.max {
+                    take.pending.complete(Ok(Answer::Jobs(jobs.split_off(self.max))));
+                    self.queue.abandoned.lock().insert(0, take);
+                    self.queue.timer.after(ABANDONED_KEPT, self.queue);
+                }
+                Ok(Some(jobs))
+            }
             _ if self.is_adopted => Ok(None),
             answer => answer.map(|_| Some(Vec::new())),
         })
@@ -141,11 +149,11 @@ impl RemoteQueue {
     }
 
     fn start_take(self: &Arc<Self>, max: usize, lock: Duration) -> (Taking<'_>, Arc<Pending>) {
-        let adopted = self.abandoned.lock().extract_if(.., |take| take.max <= max && take.lock == lock).next();
+        let adopted = self.abandoned.lock().extract_if(.., |take| take.lock == lock).next();
         let is_adopted = adopted.is_some();
-        let take = adopted.unwrap_or_else(|| StartedTake { max, lock, pending: self.start(Call::Take { max, lock }) });
+        let take = adopted.unwrap_or_else(|| StartedTake { lock, pending: self.start(Call::Take { max, lock }) });
         let pending = Arc::clone(&take.pending);
-        (Taking { queue: self, take: Some(take), is_adopted }, pending)
+        (Taking { queue: self, take: Some(take), max, is_adopted }, pending)
     }
 
     /// Returns a watch that is not complete yet, or has only just completed.

@@ -17,6 +17,7 @@ anywhere! {
     dropped_value_is_delivered_again,
     batch_is_acked_in_part_and_ends_at_a_rejected_value,
     cancelled_receive_keeps_the_order,
+    cancelled_batch_keeps_the_order_for_smaller_receives,
     size_limit_is_refused_unless_it_is_enforced,
     sender_that_cannot_register_the_queue_creates_no_topic,
 }
@@ -82,6 +83,20 @@ fn cancelled_receive_keeps_the_order(site: &Site) -> Result<()> {
         values.push(receiver.recv_timeout(TEST_TIMEOUT)?.context("no value has arrived")?.ack()?);
     }
     assert_eq!(values, ["0", "1", "2", "3", "4"]);
+    Ok(())
+}
+
+fn cancelled_batch_keeps_the_order_for_smaller_receives(site: &Site) -> Result<()> {
+    let (sender, receiver) = site.broker.channel("c", Utf8).open()?;
+    let expected = Vec::from_iter((0..20).map(|value| value.to_string()));
+    sender.send_batch(&mut expected.clone())?;
+    wait_until("the values", || receiver.lag().is_ok_and(|lag| lag == 20));
+    let first = Select::biased().on(receiver.recv_batch_async(10), Some).on(async {}, |()| None).wait();
+    let mut values = first.map_or(Ok(Vec::new()), |batch| batch?.ack())?;
+    while values.len() < 20 {
+        values.extend(receiver.recv_batch_timeout(3, TEST_TIMEOUT)?.context("no value has arrived")?.ack()?);
+    }
+    assert_eq!(values, expected);
     Ok(())
 }
 
