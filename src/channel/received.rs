@@ -12,6 +12,7 @@ use crate::common::error::Result;
 #[derive(Debug)]
 #[must_use = "a durable channel delivers the value again unless it is acked"]
 // In a `Result`, the error then overlaps the receipt and not the value, which the compiler would copy in unaligned pieces.
+// The receipt is therefore dropped first.
 #[repr(C)]
 pub struct Received<T> {
     receipt: Receipt,

@@ -286,25 +286,22 @@ mod stream {
     use std::sync::Arc;
     use std::task::{Context, Poll, ready};
 
-    use futures_util::future::BoxFuture;
-
     use super::{Flavor, Received, Receiver, RecvError, Waiter, from_ring, item};
-    use crate::channel::transport::Taken;
-    use crate::platform::sync::plain::Mutex;
+    use crate::channel::transport::{BoxFuture, Taken};
     use crate::ring::mpmc::StreamWait;
 
     /// What a receiver keeps between two polls.
     pub(super) struct State {
         ring_wait: StreamWait,
-        /// The pending take of a durable channel. The mutex is never locked: it makes the receiver `Sync`.
-        take: Mutex<Option<BoxFuture<'static, Taken>>>,
+        /// The pending take of a durable channel.
+        take: Option<BoxFuture<'static, Taken>>,
         has_ended: bool,
     }
 
     impl State {
         #[inline]
         pub(super) fn new() -> Self {
-            Self { ring_wait: StreamWait::new(), take: Mutex::new(None), has_ended: false }
+            Self { ring_wait: StreamWait::new(), take: None, has_ended: false }
         }
     }
 
@@ -326,7 +323,7 @@ mod stream {
                 _ if stream.has_ended => Err(RecvError::Closed),
                 Flavor::Memory(reader) => from_ring(ready!(stream.ring_wait.poll(reader, cx))),
                 Flavor::Durable(receiver) => {
-                    let take = stream.take.get_mut();
+                    let take = &mut stream.take;
                     let start = || Arc::clone(&receiver.source).take_async(1, Waiter::Stream);
                     let taken = ready!(take.get_or_insert_with(start).as_mut().poll(cx));
                     *take = None;

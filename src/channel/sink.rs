@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-
 use crate::broker::Broker;
 use crate::channel::error::SendError;
 use crate::channel::size_limit::{SizeLimit, stored_size};
-use crate::channel::transport::{ByteSender, Room, Sent, rejected};
+use crate::channel::transport::{BoxFuture, ByteSender, Room, Sent, rejected};
 use crate::clients::producer::{Producer, SendBatchError};
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;

@@ -4,12 +4,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Either, select};
+use futures_util::future::{Either, select};
 
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
 use crate::channel::error::RecvError;
-use crate::channel::transport::{Deliveries, DeliverySource, Encoded, Taken, Waiter};
+use crate::channel::transport::{BoxFuture, Deliveries, DeliverySource, Encoded, Taken, Waiter};
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::platform::time::Deadline;

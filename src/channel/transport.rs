@@ -2,14 +2,16 @@
 //! memory channels links no broker.
 
 use std::fmt::Debug;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-
-use futures_util::future::BoxFuture;
 
 use crate::channel::error::{RecvError, SendError};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicName};
+
+/// A future in a box. It is `Sync`, because the channel's own futures have to be.
+pub(super) type BoxFuture<'a, R> = Pin<Box<dyn Future<Output = R> + Send + Sync + 'a>>;
 
 /// The outcome of a send. The caller adds the value to an error.
 pub(super) type Sent<R = ()> = Result<R, SendError<()>>;

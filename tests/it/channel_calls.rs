@@ -203,3 +203,19 @@ fn first_sender_in_line_keeps_a_slot_although_others_run_before_it() -> Result<(
     assert!(second.is_woken());
     Ok(())
 }
+
+#[test]
+fn futures_are_send_and_sync() -> Result<()> {
+    fn finish<F: Future + Send + Sync>(future: F) -> F::Output {
+        block_on(future)
+    }
+    let (sender, receiver) = channel::bounded(4);
+    finish(sender.send_async(1))?;
+    finish(finish(sender.reserve_async())?.send_async(2))?;
+    finish(sender.send_batch_async(&mut vec![3]))?;
+    assert_eq!(finish(finish(receiver.recv_async())?.ack_async())?, 1);
+    finish(finish(receiver.recv_batch_async(9))?.into_parts().1.ack_async())?;
+    receiver.close();
+    finish(sender.closed());
+    Ok(())
+}

@@ -139,7 +139,7 @@ impl Waiters {
         })
     }
 
-    /// Removes a waiter. If it was woken, wakes others for those of the `items` that it may have kept them from.
+    /// Removes a waiter, and wakes others for those of the `items` that it may have kept them from.
     pub(super) fn leave(&self, ticket: Ticket, is_done: bool, items: impl FnOnce() -> u64) {
         let (unused_waker, has_sleepers, woken) = self.update(|line| {
             let removed = line.find(ticket).ok().and_then(|at| line.sleeping.remove(at));
@@ -148,7 +148,8 @@ impl Waiters {
             }
             (removed, !line.sleeping.is_empty(), line.woken)
         });
-        if has_sleepers && unused_waker.is_none() {
+        // A thread can be back in line, and still owe the wake-ups that it has held back.
+        if has_sleepers && (unused_waker.is_none() || ticket.is_thread) {
             // A future that is done has used the only item for which it stood. The items of the other woken ones are not free.
             let spoken_for = if is_done && !ticket.is_thread { u64::from(woken) } else { 0 };
             match items().saturating_sub(spoken_for) {

@@ -40,12 +40,10 @@ impl<T> Ring<T> {
         self.poll_in_turn(&self.writer_turn(), 1, ask)
     }
 
-    /// Blocks until it has reserved from 1 to `ask` slots, and returns their number. `burst` is the number of values that
-    /// the writer is likely to send in a row.
+    /// Blocks until it has reserved from 1 to `ask` slots, and returns their number.
     pub(super) fn wait_for_credit(
         &self,
         ask: u64,
-        burst: u64,
         backoff: &mut SpinBackoff,
         deadline: Deadline,
     ) -> Result<u64, PushError> {
@@ -53,7 +51,7 @@ impl<T> Ring<T> {
         // First spin for several free slots, so that the writer does not return here for every slot that a reader
         // frees. Accept a single slot before parking. Otherwise the writer could sleep although a slot is free, while
         // the readers wait for its next value.
-        let preferred = burst.min(self.capacity() / PREFERRED_DIVISOR).max(1);
+        let preferred = ask.min(self.capacity() / PREFERRED_DIVISOR).max(1);
         // Each poll takes a cache line away from the readers, so leave them time to free several slots. The cast cannot
         // truncate: `POLL_INTERVAL_MAX` is small.
         let interval = preferred.min(POLL_INTERVAL_MAX) as u32;

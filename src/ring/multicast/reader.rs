@@ -822,7 +822,7 @@ impl<T> Drop for Reader<T> {
 }
 
 /// An owning pointer to the `Notify` that wakes a ring's readers.
-pub(super) struct ReaderNotify<T>(pub(super) Arc<Ring<T>>);
+struct ReaderNotify<T>(Arc<Ring<T>>);
 
 impl<T> Deref for ReaderNotify<T> {
     type Target = Notify;

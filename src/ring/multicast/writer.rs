@@ -70,7 +70,7 @@ impl<T> Ring<T> {
 
 /// All writers together keep at most about `capacity / CREDIT_DIVISOR` slots reserved but unused.
 const CREDIT_DIVISOR: u64 = 16;
-pub(super) const CREDIT_MAX: u64 = 64;
+const CREDIT_MAX: u64 = 64;
 /// A single writer could reserve the whole ring. It reserves less because each grant also warms the cache for the slots.
 const SINGLE_CREDIT_MAX: u64 = 256;
 
@@ -128,7 +128,7 @@ impl<T> Writer<T> {
     #[inline(never)]
     fn reserve_slow(&mut self, ask: u64, deadline: Deadline) -> Result<(), PushError> {
         let ask = ask.max(self.credit_batch);
-        let wait = || self.ring.wait_for_credit(ask, ask, &mut self.backoff, deadline);
+        let wait = || self.ring.wait_for_credit(ask, &mut self.backoff, deadline);
         self.credit_end += self.ring.credit_at_once(ask).unwrap_or_else(wait)?;
         Ok(())
     }
@@ -274,7 +274,7 @@ impl<T> Ring<T> {
     /// # Safety
     /// The caller must spend one unit of credit, and the ring must allow several writers.
     #[inline(always)]
-    pub(super) unsafe fn claim_and_publish(&self, value: T) -> (u64, Option<T>) {
+    unsafe fn claim_and_publish(&self, value: T) -> (u64, Option<T>) {
         // AcqRel: pairs with the other writers' claims, so this writer sees the gate that they saw when they took
         // their credit. The parent module explains why a claim can rely on another writer's credit.
         let position = self.tail.fetch_add(1, Ordering::AcqRel);
@@ -287,7 +287,7 @@ impl<T> Ring<T> {
     /// # Safety
     /// The caller must have published `position`, and must call this only once for it.
     #[inline(always)]
-    pub(super) unsafe fn finish_put(&self, position: u64) -> Result<(), T> {
+    unsafe fn finish_put(&self, position: u64) -> Result<(), T> {
         if self.is_undisturbed() || self.announce(position) {
             return Ok(());
         }

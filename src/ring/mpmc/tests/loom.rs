@@ -80,6 +80,27 @@ fn writer_and_two_readers() {
     assert_eq!(taken, [Some(1), Some(2)]);
 }
 
+/// A thread that is woken in vain can find a value just after it has gone back into line.
+fn writer_that_takes_its_own_value_and_two_readers() {
+    let (writer, reader) = ring(3);
+    let other = reader.clone();
+    let reading = spawn(move || take(&other));
+    let writing = spawn(move || {
+        let task = taking(&reader);
+        assert!(send(&writer, 1));
+        let _taken = reader.take(Duration::ZERO);
+        assert!(send(&writer, 2) && send(&writer, 3));
+        (task, writer)
+    });
+    let (task, _writer) = join(writing);
+    assert!(join(reading).is_some() && task.finish().is_ok());
+}
+
+#[test]
+fn thread_that_was_woken_in_vain_still_wakes_the_next_waiter() {
+    without_pauses(|| explore_within(4, "channel: thief", 100, writer_that_takes_its_own_value_and_two_readers));
+}
+
 #[test]
 fn each_value_arrives_once_and_no_waiter_is_forgotten() {
     explore("channel: two writers, reader", 100, two_writers_and_a_reader_of_one_slot);
