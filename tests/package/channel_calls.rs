@@ -1,4 +1,4 @@
-//! A program that has only memory channels. `run` checks what it links.
+//! A program that uses the other calls of memory channels. `run` checks what it links.
 
 use headwater::channel::{self, Select};
 
