@@ -49,12 +49,14 @@ impl Sink {
     }
 }
 
+// The async methods are `inline`, so that only a program with a durable channel compiles their futures.
 impl ByteSender for Sink {
     fn admit(&self, values: &[Vec<u8>], timeout: Duration) -> Sent<Room<'_>> {
         let Some(limit) = &self.limit else { return Ok(None) };
         Ok(Some(Box::new(limit.admit(stored_size(values), timeout)?)))
     }
 
+    #[inline]
     fn admit_async<'a>(&'a self, values: &[Vec<u8>]) -> BoxFuture<'a, Sent<Room<'a>>> {
         let bytes = stored_size(values);
         Box::pin(async move {
@@ -71,6 +73,7 @@ impl ByteSender for Sink {
         }
     }
 
+    #[inline]
     fn store_async<'a>(&'a self, values: &'a [Vec<u8>]) -> BoxFuture<'a, Sent> {
         Box::pin(async move {
             let mut lease = self.lease();
@@ -98,6 +101,7 @@ impl ByteSender for Sink {
         self.template.topic().check_open()
     }
 
+    #[inline]
     fn until_closed(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Ok(partition) = self.template.topic().partition(0) else { return };

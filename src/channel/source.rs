@@ -41,6 +41,7 @@ impl Source {
     }
 }
 
+// The async methods are `inline`, so that only a program with a durable channel compiles their futures.
 impl DeliverySource for Source {
     fn take(&self, max: usize, timeout: Duration) -> Option<Taken> {
         match self.queue.take_until(max, WHILE_HELD, Deadline::after(timeout), &[&self.stop, &self.closed]) {
@@ -50,6 +51,7 @@ impl DeliverySource for Source {
         }
     }
 
+    #[inline]
     fn take_async(self: Arc<Self>, max: usize, waiter: Waiter) -> BoxFuture<'static, Taken> {
         let wake = match waiter {
             Waiter::Call => Wake::InTurn,
@@ -122,6 +124,7 @@ impl Deliveries for Jobs {
         }
     }
 
+    #[inline]
     fn ack_async(self: Box<Self>) -> BoxFuture<'static, Result<()>> {
         let Self { mut jobs, queue } = *self;
         match (queue, jobs.len()) {
