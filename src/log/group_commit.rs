@@ -72,17 +72,35 @@ impl GroupCommit {
         outcome: impl Fn() -> Option<T>,
         lead: impl FnOnce() -> L,
     ) -> Turn<T, L> {
+        let mut done = None;
+        let mut is_done = || {
+            done = outcome();
+            done.is_some()
+        };
+        let Some(served) = self.wait_to_lead(&mut is_done) else {
+            return Turn::Done(done.expect("only an outcome ends the wait of a follower"));
+        };
+        let _leading = LeaderGuard(self);
+        let begun = clock.uptime();
+        let led = lead();
+        self.note_round(served, clock.uptime().saturating_sub(begun));
+        Turn::Led(led)
+    }
+
+    /// Returns the number of waiters that this thread serves as their leader, or `None` once `is_done`. With `dyn`, all callers
+    /// share one copy.
+    fn wait_to_lead(&self, is_done: &mut dyn FnMut() -> bool) -> Option<usize> {
         let mut state = self.state.lock();
         let mut is_counted = false;
         let mut is_due = false;
         loop {
-            if let Some(outcome) = outcome() {
+            if is_done() {
                 if is_due {
                     // The others rely on this timekeeper, so one of them must take over.
                     state.has_timekeeper = false;
                     self.wake(state);
                 }
-                return Turn::Done(outcome);
+                return None;
             }
             state.waiting += usize::from(!std::mem::replace(&mut is_counted, true));
             if !state.has_leader && (is_due || state.waiting >= state.expected_waiters) {
@@ -94,24 +112,22 @@ impl GroupCommit {
             }
             self.sleep(state, None);
             // Usually the wait is over, and all woken threads would contend for the lock.
-            if let Some(outcome) = outcome() {
-                return Turn::Done(outcome);
+            if is_done() {
+                return None;
             }
             state = self.state.lock();
         }
         state.has_leader = true;
         state.has_timekeeper = false;
         state.round += 1;
-        let served = std::mem::take(&mut state.waiting);
-        drop(state);
-        let _leading = LeaderGuard(self);
-        let begun = clock.uptime();
-        let led = lead();
-        let took = clock.uptime().saturating_sub(begun);
+        Some(std::mem::take(&mut state.waiting))
+    }
+
+    /// Sets how many waiters the next leader expects, and how long it waits for them.
+    fn note_round(&self, served: usize, took: Duration) {
         let mut state = self.state.lock();
         state.expected_waiters = served + state.waiting;
         state.gather_timeout = GATHERING_MAX.min(took / 2);
-        Turn::Led(led)
     }
 
     /// Counts a task that waits for the next fsync. The caller must make sure that a thread joins the group.

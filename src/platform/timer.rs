@@ -6,13 +6,13 @@
 //!
 //! The targets of one timer run one after another. A target that does I/O therefore needs a timer of its own.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
+use crate::common::sorted::SortedMap;
 use crate::platform::blocking::Threads;
 use crate::platform::fs::fork::Process;
 use crate::platform::sync::plain::Mutex;
@@ -86,9 +86,9 @@ type Slot = (Duration, u64);
 
 #[derive(Default)]
 struct Schedule {
-    targets: BTreeMap<Slot, Weak<dyn Timed>>,
+    targets: SortedMap<Slot, Weak<dyn Timed>>,
     /// The slot of each target, by address. The `Weak` in `targets` keeps the address from being reused.
-    slots: BTreeMap<usize, Slot>,
+    slots: SortedMap<usize, Slot>,
     serial: u64,
     /// The timer's thread and the process that started it. A forked child must start its own.
     thread: Option<(Process, Thread)>,

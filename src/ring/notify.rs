@@ -341,10 +341,19 @@ pub(crate) fn wait_any_with<R>(
     deadline: Deadline,
     mut ready: impl FnMut() -> Option<R>,
 ) -> Option<R> {
-    if let Some(answer) = ready() {
-        return Some(answer);
+    let mut answer = ready();
+    if answer.is_none() {
+        block(backoff, notifies, deadline, &mut || {
+            answer = ready();
+            answer.is_some()
+        });
     }
-    backoff.wait(deadline, ready, |ready| sleep(notifies, deadline, ready))
+    answer
+}
+
+/// Waits until `is_ready` or the deadline. With `dyn`, all callers share one copy of the spinning and parking.
+fn block(backoff: &mut SpinBackoff, notifies: &[&Notify], deadline: Deadline, is_ready: &mut dyn FnMut() -> bool) {
+    backoff.wait(deadline, || is_ready().then_some(()), |ready| sleep(notifies, deadline, ready));
 }
 
 fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
