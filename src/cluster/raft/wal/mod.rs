@@ -134,8 +134,6 @@ struct State {
     batch: BatchBuilder,
     /// A reusable buffer for one encoded record.
     encoded: Vec<u8>,
-    /// Whether entries were purged or moved since old segments were last deleted.
-    has_garbage: bool,
     shards: SortedMap<ShardId, Shard>,
     ages: RecordAges,
     clock: Clock,
@@ -203,16 +201,7 @@ impl Wal {
             remote: None,
         })?;
         let ((shards, ages), batch, clock) = (read(&log)?, BatchBuilder::new(), context.clock.clone());
-        let state = Mutex::new(State {
-            writer,
-            batch,
-            encoded: Vec::new(),
-            has_garbage: true,
-            shards,
-            ages,
-            clock,
-            offers: Vec::new(),
-        });
+        let state = Mutex::new(State { writer, batch, encoded: Vec::new(), shards, ages, clock, offers: Vec::new() });
         let synced = Arc::downgrade(&log);
         // An error either fails the log, which wakes the waiters, or the flush thread retries until the fsync succeeds.
         let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end).inspect_err(|_| log.request_flush())));
@@ -471,7 +460,7 @@ impl Wal {
         let mut state = self.state.lock();
         if !self.log.is_short_of_space() || state.writer.reserve(BATCH_BYTES).is_ok() {
             let now = state.clock.now();
-            state.has_garbage |= state.writer.roll_if_old(now, Some(Offset::MAX))?;
+            state.writer.roll_if_old(now, Some(Offset::MAX))?;
         }
         Ok(())
     }
@@ -493,19 +482,17 @@ impl Wal {
         self.log.size().0 > SEGMENTS
     }
 
-    /// Returns whether [`delete_old_segments`](Self::delete_old_segments) may find something to delete.
+    /// Returns whether [`delete_old_segments`](Self::delete_old_segments) may find something to delete. To be quick, this
+    /// looks only at the first entry of each shard.
     pub(crate) fn has_garbage(&self) -> bool {
-        self.state.lock().has_garbage
+        let state = self.state.lock();
+        let first = state.shards.values().filter_map(|shard| Some(shard.entries.front()?.at)).min();
+        self.log.has_segment_between(self.log.start(), first.unwrap_or(self.log.end()))
     }
 
     /// Deletes the oldest segments that contain no live entries. This is not part of [`purge`](Self::purge), because the
     /// shard that purges commits nothing meanwhile, and deleting a large file takes tens of milliseconds.
     pub(crate) fn delete_old_segments(&self) -> Result<()> {
-        self.state.lock().has_garbage = false;
-        self.trim().inspect_err(|_| self.state.lock().has_garbage = true)
-    }
-
-    fn trim(&self) -> Result<()> {
         let (oldest, end) = {
             let mut state = self.state.lock();
             let oldest = state.shards.values().filter_map(Shard::oldest).min();
@@ -569,7 +556,6 @@ impl State {
         self.batch.clear();
         let base = appended?;
         for (at, (shard, note)) in (base..).zip(waiting.drain(..)) {
-            self.has_garbage |= matches!(note, WalRecord::Purged(_) | WalRecord::Moved(_));
             if let (Some(entry), Some(segment)) = (note.entry(), self.writer.segment())
                 && time_of_records(entry).is_some()
             {
@@ -745,17 +731,31 @@ mod tests {
         assert_eq!(wal.extent(0), Extent::default());
     }
 
+    fn entry_of(index: u64, bytes: usize) -> Entry {
+        let batch = vec![index as u8; bytes].into();
+        let items = vec![Item::Append { place: (7, 0), expected: None, count: 1, max_timestamp: 0, batch }];
+        let origin = RequestId { node: 1, incarnation: 1, number: index };
+        Entry { log_id: id(index), payload: EntryPayload::Normal(Command { origin, at: 0, after: 0, items }) }
+    }
+
+    #[test]
+    fn segment_that_is_sealed_after_its_last_purge_is_deleted() {
+        let broker = Broker::in_memory().expect("opened");
+        let wal = Wal::open(broker.registry().context(), true, 1 << 20).expect("opened");
+        wal.append(1, [entry_of(0, 600 << 10)]).expect("appended");
+        wal.purge(1, id(0)).and_then(|()| wal.delete_old_segments()).expect("purged");
+        assert!(!wal.has_garbage());
+        wal.append(1, [entry_of(1, 600 << 10)]).expect("appended");
+        assert_eq!((wal.log.size().0, wal.has_garbage()), (2, true));
+        wal.delete_old_segments().expect("deleted");
+        assert_eq!((wal.log.size().0, wal.has_garbage()), (1, false));
+    }
+
     #[test]
     fn entries_evicted_from_cache_are_read_from_disk() {
         let broker = Broker::in_memory().expect("opened");
         let wal = Wal::open(broker.registry().context(), true, 4 << 20).expect("opened");
-        let entry = |index: u64| {
-            let batch = vec![index as u8; RECENT_BYTES / 4].into();
-            let items = vec![Item::Append { place: (7, 0), expected: None, count: 1, max_timestamp: 0, batch }];
-            let origin = RequestId { node: 1, incarnation: 1, number: index };
-            Entry { log_id: id(index), payload: EntryPayload::Normal(Command { origin, at: 0, after: 0, items }) }
-        };
-        let entries: Vec<Entry> = (0..6).map(entry).collect();
+        let entries: Vec<Entry> = (0..6).map(|index| entry_of(index, RECENT_BYTES / 4)).collect();
         wal.append(1, entries.iter().cloned()).expect("appended");
         assert!(wal.state.lock().shards[&1].recent < entries.len());
         assert!(wal.read(1, 0..9, usize::MAX).expect("read") == entries);
