@@ -1,11 +1,14 @@
 //! Cooperative scheduling: makes a task yield to its executor even if its async calls are always ready.
 //!
 //! Each thread counts the calls that complete on it. After [`BUDGET`] of them, the next call starts a pause, and is its leader.
-//! During a pause, every new call on the thread returns `Pending` and wakes its task. Only the leader ends the pause. It comes
-//! first in its `select!`, so no later branch can overtake an earlier one that has a value.
+//! During a pause, every new call on the thread returns `Pending` and wakes its task. The leader ends the pause. It comes first
+//! in its `select!`, so a later new call cannot overtake an earlier one that has a value.
 //!
 //! Two more rules keep every call from starving. A call that has already sat through a pause leads the next one, so busy tasks
-//! take turns. And a pause also ends if its leader is cancelled, or is no longer polled on this thread.
+//! take turns. And a pause also ends if one of its calls is cancelled, or if its leader is no longer polled on this thread.
+//!
+//! Only an executor knows which calls belong to one task. Merged streams hide their task's waker, so a stream in a later branch
+//! looks like another task, and gets its turn.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -23,8 +26,8 @@ const FETCH_COST: u32 = 32;
 const PAUSE_POLLS: u32 = 64;
 /// The least time between two pauses, which limits their cost. A pause that has lasted this long needs no further polls.
 const INTERVAL_NS: u64 = 1_000_000;
-/// The polls of another call, without one of the leader, after which the leader counts as gone. One is not enough, because
-/// merged streams poll only two of their members each time.
+/// The polls of one call, while the leader's turn comes no closer, after which the leader counts as gone. One is not enough,
+/// because merged streams can poll a member twice in a row.
 const LEADER_PATIENCE: u32 = 8;
 
 /// The source of the numbers of pauses. They are unique in the process, because a task can move to another thread.
@@ -36,6 +39,9 @@ struct Pause {
     polls: u32,
     /// The value of `polls` at the leader's last poll.
     leader_poll: u32,
+    /// The value of `polls` when a call last had its first poll since the leader's. Merged streams poll only two members each
+    /// time, so the leader's turn can be far off.
+    advance_poll: u32,
     has_changed_leader: bool,
     /// The data of the waker that has yielded last.
     last_waker: *const (),
@@ -60,8 +66,8 @@ pub(crate) struct Pacer {
 #[derive(Clone, Copy, Debug)]
 enum Progress {
     New,
-    /// The call has yielded in this `pause`, last as its poll number `poll`, and `repeats` times since the leader has. It has
-    /// led the pause at that poll if `has_led`.
+    /// The call has yielded in this `pause`, last as its poll number `poll`, and `repeats` times since the pause has advanced.
+    /// It has led the pause at that poll if `has_led`.
     Paused {
         pause: usize,
         poll: u32,
@@ -109,10 +115,12 @@ impl Pacer {
         let Some(mut pause) = PAUSE.get().or_else(start_pause) else { return Poll::Ready(()) };
         let mut leads = pause.polls == 0;
         let mut repeated = 0;
+        let mut advances = true;
         match self.progress {
             Progress::Paused { pause: number, poll, repeats, .. } if number == pause.number => {
                 leads = poll == pause.leader_poll;
-                repeated = if poll > pause.leader_poll { repeats + 1 } else { 0 };
+                advances = poll <= pause.leader_poll;
+                repeated = if !advances && poll >= pause.advance_poll { repeats + 1 } else { 0 };
                 if repeated >= LEADER_PATIENCE || (leads && (pause.polls >= PAUSE_POLLS || is_interval_over())) {
                     end_pause();
                     return Poll::Ready(());
@@ -135,6 +143,9 @@ impl Pacer {
         pause.last_waker = waker.data();
         if leads {
             pause.leader_poll = pause.polls;
+        }
+        if advances {
+            pause.advance_poll = pause.polls;
         }
         PAUSE.set(Some(pause));
         self.progress = Progress::Paused { pause: pause.number, poll: pause.polls, repeats: repeated, has_led: leads };
@@ -164,7 +175,14 @@ fn start_pause() -> Option<Pause> {
     }
     SINCE.set(Some(Stopwatch::start()));
     let number = PAUSES.fetch_add(1, Ordering::Relaxed); // Relaxed: the number only has to be unique.
-    Some(Pause { number, polls: 0, leader_poll: 0, has_changed_leader: false, last_waker: std::ptr::null() })
+    Some(Pause {
+        number,
+        polls: 0,
+        leader_poll: 0,
+        advance_poll: 0,
+        has_changed_leader: false,
+        last_waker: std::ptr::null(),
+    })
 }
 
 fn end_pause() {

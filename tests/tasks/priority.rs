@@ -58,7 +58,7 @@ async fn busy_streams_in_separate_tasks_take_turns() {
 
 #[tokio::test]
 async fn stop_waits_for_merged_streams() {
-    for members in [1, 2, 3, 10] {
+    for members in [1, 2, 3, 10, 100, 1000] {
         let member = |_| stream::unfold(filled(BACKLOG / members), async |it| Some((it.recv_async().await.ok()?, it)));
         let (mut merged, stop) = (stream::select_all((0..members).map(member).map(Box::pin)), StopHandle::new());
         stop.stop();
