@@ -3,12 +3,17 @@
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use crate::platform::sync::{IS_MODEL, spin};
 use crate::platform::time::Deadline;
 use crate::ring::mpmc::state::{End, State};
 use crate::ring::mpmc::waiters::{Ticket, Waiters};
 use crate::ring::notify::{park, thread_waker};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 use crate::ring::wakers::WakerKey;
+
+/// How long a sending task that is polled again in vain steps aside if it finds the line in use. Its thread would otherwise poll
+/// one such task after another, and take the line away from the thread that moves the values.
+const CROWD_SPINS: u32 = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
@@ -77,6 +82,10 @@ impl<'a> Place<'a> {
     #[inline]
     fn poll_as<R>(&mut self, waker: &Waker, is_thread: bool, attempt: impl Fn(Attempt) -> Option<R>) -> Option<R> {
         attempt(self.attempt(Look::Quick)).or_else(|| {
+            let is_sending_task = self.side == Side::Writers && !is_thread;
+            if is_sending_task && self.has_slept() && !IS_MODEL && self.waiters().is_in_use() {
+                spin(CROWD_SPINS);
+            }
             let (ticket, previous_waker) = self.waiters().sleep(self.ticket, waker, is_thread);
             self.ticket = Some(ticket);
             drop(previous_waker);
@@ -88,11 +97,9 @@ impl<'a> Place<'a> {
     pub(super) fn block<R>(&mut self, timeout: Duration, attempt: impl Fn(Attempt) -> Option<R>) -> Option<R> {
         let deadline = if timeout == Duration::MAX { Deadline::never() } else { Deadline::after(timeout) };
         let backoff = &self.end().backoff;
-        let waiters = self.waiters();
-        let is_writer = self.side == Side::Writers;
-        let newcomer = || Attempt { look: Look::Quick, gives_way: is_writer && waiters.must_give_way(None) };
+        let newcomer = Self::new(self.state, self.side);
         let sleep = |_| self.sleep(deadline, &attempt);
-        let answer = backoff.with(|backoff| backoff.wait(deadline, || attempt(newcomer()), sleep));
+        let answer = backoff.with(|backoff| backoff.wait(deadline, || attempt(newcomer.attempt(Look::Quick)), sleep));
         answer.or_else(|| attempt(self.attempt(Look::Exact)))
     }
 

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::task::Waker;
 
-use crate::platform::sync::{AtomicU8, AtomicU64, IS_MODEL, Mutex, Ordering, seq_cst_for_models, spin};
+use crate::platform::sync::{AtomicU8, AtomicU64, Mutex, Ordering, seq_cst_for_models};
 use crate::ring::notify::wake_each;
 use crate::ring::wakers::{WakerKey, WakerSlab};
 
@@ -17,9 +17,6 @@ use crate::ring::wakers::{WakerKey, WakerSlab};
 const WANTS_ITEM: u8 = 1;
 /// The bit of the signal that says that a close has someone to wake.
 const WANTS_CLOSE: u8 = 2;
-/// How long a sending task that was woken in vain steps aside if it finds the line in use. Its thread would otherwise poll one
-/// such task after another, and take the line away from the thread that moves the values.
-const CROWD_SPINS: u32 = 1024;
 
 #[repr(C)]
 pub(super) struct Waiters {
@@ -103,6 +100,11 @@ impl Waiters {
         owed_to != 0 && ticket.is_none_or(|ticket| ticket.number > owed_to)
     }
 
+    /// Returns whether another thread is changing the line.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.line.try_lock().is_none()
+    }
+
     /// Changes the line. `change` must return the wakers that it removes.
     fn update<R>(&self, change: impl FnOnce(&mut Line) -> R) -> R {
         let mut line = self.line.lock();
@@ -124,10 +126,6 @@ impl Waiters {
     /// Lets a waiter sleep, at the end of the line unless it has a ticket. It must then look for an item again.
     pub(super) fn sleep(&self, ticket: Option<Ticket>, waker: &Waker, is_thread: bool) -> (Ticket, Option<Waker>) {
         let waker = waker.clone();
-        let is_writer_task_again = ticket.is_some() && !is_thread && !self.shows_items;
-        if is_writer_task_again && !IS_MODEL && self.line.try_lock().is_none() {
-            spin(CROWD_SPINS);
-        }
         self.update(|line| {
             let Some(ticket) = ticket else {
                 line.last_ticket += 1;
