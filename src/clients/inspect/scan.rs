@@ -34,7 +34,7 @@ impl<'a> PartitionScan<'a> {
         callback: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
         let mut view = PartitionView::open(dir)?.with_wal(wal);
-        if view.bounds.shutdown == Shutdown::Failed {
+        if view.bounds.shutdown.has_lost_cache() {
             // The page cache can hold records whose fsync has failed. Recovery reads the disk, so this scan must too.
             for (_, path) in view.segments()?.range(view.bounds.point.segment..) {
                 // The scan reports a file that cannot be opened.

@@ -159,7 +159,8 @@ impl Inspected {
     /// Checks that inspection foretold what recovery found.
     pub(super) fn compare(&self, app: &App, recovered: &Contents) -> Result<(), String> {
         if self.contents != *recovered {
-            return Err(format!("inspection found {:?}, but recovery {recovered:?}", self.contents));
+            let ended = Vec::from_iter(app.topics.values().flat_map(Topic::recovery).map(|it| (it.ended, &it.torn)));
+            return Err(format!("inspection found {:?}, but recovery {recovered:?} after {ended:?}", self.contents));
         }
         let is_whole =
             |(kind, at): &&(Kind, usize)| app.topics[kind].recovery().nth(*at).is_some_and(|r| r.torn.is_none());
