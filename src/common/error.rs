@@ -101,7 +101,7 @@ pub enum Error {
         partition: TopicPartition,
     },
     /// Another broker has locked the data directory. A [`Follower`](crate::Follower) can still read it.
-    #[error("{} is in use by another broker{}; close that broker first, or use another directory; to read it beside that broker, use `Follower::open`", path.display(), describe_lock_holder(*holder))]
+    #[error("{} is in use by another broker{}; within one process, open it once and use clones of that `Broker` for all topics, queues and channels; otherwise close that broker first, or use another directory; to read it beside that broker, use `Follower::open`", path.display(), describe_lock_holder(*holder))]
     Locked {
         /// The locked data directory.
         path: PathBuf,
