@@ -13,9 +13,10 @@ use crate::channel::size_limit::{MAX_BYTES_MIN, SizeLimit, check_topic, segment_
 use crate::channel::source::Source;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::codec::Codec;
-use crate::common::config::{Acks, Retention, SEGMENT_BYTES_DEFAULT};
+use crate::common::config::{Acks, Retention};
 use crate::common::error::{Error, Result};
 use crate::queue::QueueBuilder;
+use crate::queue::builder::IN_FLIGHT_MAX;
 use crate::ring::mpmc;
 use crate::ring::multicast::CAPACITY_MAX;
 
@@ -97,9 +98,12 @@ impl<T> ChannelBuilder<T> {
     /// Makes the channel full once its backlog takes this many bytes, at least 2 MiB. By default, it is never full.
     ///
     /// The backlog reaches from the oldest value without an ack to the newest, with about 100 bytes of headers for each. The
-    /// last value can exceed the limit. Only the senders from this builder wait, and only a standalone broker in this process
-    /// supports a limit. The topic must have and keep [`Retention::UNTIL_CONSUMED`]. If it has the default segment size, it gets
-    /// segments of an eighth of the limit, and at least 2 MiB.
+    /// last value can exceed the limit. Acked values count while another consumer group has yet to read them, because retention
+    /// keeps them for it; [`Alert::QueueProblem`](crate::Alert::QueueProblem) names a group that fills the channel so.
+    ///
+    /// Only the senders from this builder wait, and only a standalone broker in this process
+    /// supports a limit. The topic must have and keep [`Retention::UNTIL_CONSUMED`]. Its segments shrink to an eighth of the
+    /// limit, or to 2 MiB if that is more.
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = Some(bytes);
         self
@@ -185,8 +189,8 @@ impl<T> ChannelBuilder<T> {
         let segment_bytes = segment_bytes(bytes);
         let topic = topic.segment_bytes(segment_bytes).open_or_create()?;
         check_topic(&topic.config(), bytes)?;
-        // A receiver without a limit may have created the topic.
-        if topic.config().segment_bytes == SEGMENT_BYTES_DEFAULT && segment_bytes < SEGMENT_BYTES_DEFAULT {
+        // The topic may have been created with a higher limit, or by a receiver without one.
+        if topic.config().segment_bytes > segment_bytes {
             topic.alter(|config| config.segment_bytes = segment_bytes)?;
         }
         Ok(topic)

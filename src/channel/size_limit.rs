@@ -1,6 +1,6 @@
 //! The size limit of a durable channel, at which its senders wait in line.
 //!
-//! Senders measure the queue's backlog, so the limit has no state that a restart or another producer could outdate. A send
+//! Senders measure what retention has to keep, for the queue or for another group, so the limit has no state that a restart or another producer could outdate. A send
 //! is admitted while the backlog is below the limit, whatever its own size. A large value therefore never waits for ever.
 
 use std::future::poll_fn;
@@ -11,10 +11,12 @@ use std::time::Duration;
 use crate::channel::error::SendError;
 use crate::channel::transport::rejected;
 use crate::clients::consumer::keyed::stop::StopHandle;
-use crate::common::config::{Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
+use crate::common::config::{PAGE, Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::Error;
+use crate::common::types::Offset;
 use crate::platform::time::Deadline;
 use crate::queue::backlog::{Backlog, Measurement, Usage};
+use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::Shared;
 use crate::ring::{Line, Notify, Turn, Waiting, thread_waker};
 
@@ -109,9 +111,14 @@ impl SizeLimit {
             usage.sending += bytes;
         }
         let has_filled_segment = self.segments_appended(&usage) != segments;
+        let problem = matches!(has_room, Ok(false)).then(|| self.blame_other_group(&mut usage)).flatten();
         drop(usage);
+        if let Some(problem) = problem {
+            self.queue.queue.report_problem(problem);
+        }
         // Otherwise the acked values of a whole housekeeping interval would stay on disk.
         if has_filled_segment {
+            self.roll_large_segments();
             self.queue.hurry_retention();
         }
         match has_room {
@@ -138,9 +145,44 @@ impl SizeLimit {
         }
         // The topic's settings can change while the channel is open.
         lines.iter().try_for_each(|line| check_topic(&line.partition().log().settings().config(), self.bytes))?;
-        let stored = lines.iter().map(|line| line.census().backlog_bytes()).sum::<Result<_, _>>()?;
+        let kept = |line: &QueuePartition| self.slowest_other(line).map_or(Offset::MAX, |(_, offset)| offset);
+        let stored = lines.iter().map(|line| line.census().backlog_bytes(kept(line))).sum::<Result<_, _>>()?;
         usage.measured = Some(Measurement { stored, appended });
         Ok(stored < bytes)
+    }
+
+    fn slowest_other(&self, line: &QueuePartition) -> Option<(Arc<str>, Offset)> {
+        self.queue.queue.membership.local_offsets()?.slowest_other(line.partition(), self.queue.name())
+    }
+
+    /// Returns the text of an alert if another group keeps most of a full channel on disk. It names each group once, unless
+    /// another is named in between.
+    fn blame_other_group(&self, usage: &mut Usage) -> Option<String> {
+        self.queue.lines().iter().find_map(|line| {
+            let (group, offset) = self.slowest_other(line).filter(|(group, _)| usage.reported.as_ref() != Some(group))?;
+            let acked = line.census().backlog_bytes(offset).ok()?.saturating_sub(line.census().backlog_bytes(Offset::MAX).ok()?);
+            if acked < self.bytes / 2 {
+                return None;
+            }
+            let problem = format!(
+                "its senders wait at `max_bytes`, because the group {group:?} has read {} only up to offset {offset} and so keeps \
+                 {acked} bytes of acked values on disk; let that group catch up, or delete it",
+                line.partition().name()
+            );
+            usage.reported = Some(group);
+            Some(problem)
+        })
+    }
+
+    /// Seals the segments that were started under a higher limit, or without one.
+    fn roll_large_segments(&self) {
+        let max = segment_bytes(self.bytes).next_multiple_of(PAGE);
+        for partition in self.queue.lines().iter().map(|line| line.partition()) {
+            if partition.log().flush().last_segment().is_some_and(|active| active.header().bytes > max) {
+                // After a failure, the next segment's worth of values tries again.
+                let _ = partition.roll_without_sync(self.queue.queue.context.clock.now(), Some(Offset::MAX));
+            }
+        }
     }
 }
 

@@ -20,6 +20,8 @@ pub(crate) struct Usage {
     /// The bytes of the sends that were admitted and have not returned.
     pub(crate) sending: u64,
     pub(crate) measured: Option<Measurement>,
+    /// The group that an alert has named for filling the backlog.
+    pub(crate) reported: Option<Arc<str>>,
 }
 
 /// The size of a backlog at one moment.

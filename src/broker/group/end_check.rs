@@ -68,13 +68,14 @@ impl EndCheck {
         self.state.lock().reported.retain(|key, offset| is_current(key, *offset));
     }
 
-    /// Returns whether retention may take the records before a committed `offset` as consumed. It may not if the offset
+    /// Returns the offset before which retention may take the records as consumed: the committed `offset`, or 0 if that
     /// is beyond the log end, or was when it was reported. Without a local replica, this may block to ask for the end.
-    pub(crate) fn shows_consumed(&self, key: &Key, partition: &Partition, offset: Offset) -> bool {
+    pub(crate) fn consumed(&self, key: &Key, partition: &Partition, offset: Offset) -> Offset {
         if partition.log().remote().is_some() {
             self.ask_end_below(partition, offset);
         }
-        offset <= partition.log().end() && self.state.lock().reported.get(key) != Some(&offset)
+        let is_shown = offset <= partition.log().end() && self.state.lock().reported.get(key) != Some(&offset);
+        if is_shown { offset } else { 0 }
     }
 
     /// Returns whether the committed `offset` of `group` is known to be beyond the log end. Does not block.

@@ -49,6 +49,11 @@ impl ExclusiveGroup {
         }
     }
 
+    /// Returns the committed offsets of all groups, unless another node may coordinate them.
+    pub(crate) fn local_offsets(&self) -> Option<&Offsets> {
+        if let Self::Local(reserved) = self { Some(reserved.offsets()) } else { None }
+    }
+
     /// Returns all committed offsets of the group. In a cluster they come from a local cache, which was filled when the
     /// group was reserved.
     pub(crate) fn committed(&self) -> Vec<CommittedPosition> {

@@ -35,6 +35,12 @@ impl<V> GroupMap<V> {
         })
     }
 
+    /// Returns the entries of one partition, sorted by group.
+    pub(super) fn of_partition(&self, place: TopicIdPartition) -> impl Iterator<Item = (&Key, &V)> {
+        let from = self.entries.range(Key::new(place.0, place.1, "")..);
+        from.take_while(move |(key, _)| (key.topic, key.partition) == place)
+    }
+
     pub(super) fn keys_of(&self, group: &str) -> Vec<Key> {
         self.of_group(group).map(|(key, _)| key.clone()).collect()
     }

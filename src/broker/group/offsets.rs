@@ -407,6 +407,19 @@ impl Offsets {
         theirs.map(|(key, committed)| (key.topic, key.partition, committed.clone())).collect()
     }
 
+    /// Returns the group other than `own` that [holds back](Self::min_committed) retention in `partition` the most, and its offset.
+    pub(crate) fn slowest_other(&self, partition: &Partition, own: &str) -> Option<(Arc<str>, Offset)> {
+        let commits = {
+            let table = self.store.table.lock();
+            let others =
+                table.commits.of_partition(partition.log().partition_key()).filter(|(key, _)| *key.group != *own);
+            Vec::from_iter(others.map(|(key, it)| (key.clone(), it.offset)))
+        };
+        let consumed =
+            |(key, offset): (Key, _)| (Arc::clone(&key.group), self.end_check.consumed(&key, partition, offset));
+        commits.into_iter().map(consumed).min_by_key(|(_, offset)| *offset)
+    }
+
     /// Returns the lowest committed offset of any group, for each partition with commits.
     ///
     /// In partitions with `until_consumed` retention, this first advances committed offsets past transaction markers
@@ -433,8 +446,7 @@ impl Offsets {
         let mut passed = SortedMap::new();
         for (key, offset) in commits {
             let place = (key.topic, key.partition);
-            let is_shown = waiting.get(&place).is_none_or(|it| self.end_check.shows_consumed(&key, it, offset));
-            let consumed = if is_shown { offset } else { 0 };
+            let consumed = waiting.get(&place).map_or(offset, |it| self.end_check.consumed(&key, it, offset));
             let least = passed.entry(place).or_insert(consumed);
             *least = consumed.min(*least);
         }

@@ -615,15 +615,19 @@ impl Partition {
     /// The errors of [`LogWriter::append`].
     pub(crate) fn roll_if_old(&self, now: Timestamp, expired: Option<Offset>) -> Result<bool> {
         let log = self.local_log();
-        let rolled = self.with_appender(|appender| match appender.is_closed {
-            true => Ok(false),
-            false => appender.writer.roll_if_old(now, expired),
-        });
-        let has_rolled = rolled?;
+        let has_rolled = self.roll_without_sync(now, expired)?;
         if has_rolled {
             log.flush().sync_sealed(&log)?;
         }
         Ok(has_rolled)
+    }
+
+    /// Rolls the log like [`roll_if_old`](Self::roll_if_old), and leaves the fsync to a later flush.
+    pub(crate) fn roll_without_sync(&self, now: Timestamp, expired: Option<Offset>) -> Result<bool> {
+        self.with_appender(|appender| match appender.is_closed {
+            true => Ok(false),
+            false => appender.writer.roll_if_old(now, expired),
+        })
     }
 
     /// Shuts the partition down because its topic was deleted: fails pending batches, rejects further appends, stops

@@ -39,10 +39,11 @@ impl Census<'_> {
         self.read_row(|row| row.unparked_in(&offsets) + row.parked.len() as u64)
     }
 
-    /// Returns the size of the log from the first record that the queue needs, and of the copies of earlier jobs.
-    pub(crate) fn backlog_bytes(&self) -> Result<u64> {
+    /// Returns the size of the log from the first record that the queue needs, or from `kept` if that is earlier. The copies of
+    /// earlier jobs count too.
+    pub(crate) fn backlog_bytes(&self, kept: Offset) -> Result<u64> {
         self.topic().check_open()?;
-        let first = self.jobs.lock().first_needed();
+        let first = self.jobs.lock().first_needed().min(kept);
         Ok(self.partition().log().stored_bytes_from(first) + self.read_row(|row| row.chunks) * CHUNK_BYTES as u64)
     }
 
