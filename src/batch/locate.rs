@@ -38,6 +38,25 @@ const NULL: u32 = u32::MAX;
 const GENERAL_RUN: usize = 16;
 
 impl RecordLocation {
+    /// Returns the location of a record of which only the offset is known. It needs no buffer.
+    pub(crate) fn empty(offset: Offset) -> Self {
+        let null = Field { start: NULL, end: 0 };
+        Self { offset, timestamp: Timestamp(0), key: null, value: null, end: 0 }
+    }
+
+    /// Returns `false` only if the record has no headers. Their count then takes at most one byte.
+    #[inline]
+    pub(crate) fn may_have_headers(&self) -> bool {
+        self.end - self.value.end > 1
+    }
+
+    /// Returns the size of the record's key, value and headers.
+    #[inline]
+    pub(crate) fn payload_len(&self) -> usize {
+        let len = |field: Field| field.end.saturating_sub(field.start);
+        (len(self.key) + len(self.value) + (self.end - self.value.end)) as usize
+    }
+
     /// Returns the record, given the buffer in which it was located.
     #[inline]
     pub(crate) fn view<'a>(&self, buffer: &'a [u8]) -> RecordView<'a> {

@@ -66,6 +66,7 @@ impl Broker {
             codec: Arc::new(codec),
             acks: Acks::default(),
             max_bytes: None,
+            unsynced_acks_max: None,
             stop: StopHandle::new(),
             queue: self.queue(name).topic(name),
         }
@@ -83,6 +84,7 @@ pub struct ChannelBuilder<T> {
     codec: Arc<dyn Codec<T>>,
     acks: Acks,
     max_bytes: Option<u64>,
+    unsynced_acks_max: Option<usize>,
     stop: StopHandle,
     queue: QueueBuilder,
 }
@@ -92,6 +94,24 @@ impl<T> ChannelBuilder<T> {
     pub fn acks(mut self, acks: Acks) -> Self {
         self.acks = acks;
         self.queue = self.queue.ack_durability(acks);
+        self
+    }
+
+    /// Lets an ack return before it is durable, so that a loop that acks each value does not wait for an fsync each time. Sends
+    /// stay as durable as [`acks`](Self::acks) says.
+    ///
+    /// A crash then loses no value, but can repeat up to `max_repeats` that the receivers of this builder had acked. An ack waits
+    /// while more would be at risk, and so 0 changes nothing. On a remote broker, an ack can return the error of an earlier one.
+    ///
+    /// ```
+    /// # let broker = headwater::Broker::in_memory()?;
+    /// let (sender, receiver) = broker.channel("logs", headwater::codec::Utf8).background_acks(1000).open()?;
+    /// sender.send("started".to_owned())?;
+    /// assert_eq!(receiver.recv()?.ack()?, "started");
+    /// # anyhow::Ok(())
+    /// ```
+    pub fn background_acks(mut self, max_repeats: usize) -> Self {
+        self.unsynced_acks_max = (max_repeats > 0).then_some(max_repeats);
         self
     }
 
@@ -221,7 +241,12 @@ impl<T> ChannelBuilder<T> {
     }
 
     fn receiver(&self, topic: Topic) -> Result<Receiver<T>> {
-        let source = Source::new(self.queue.clone().build()?, topic, self.stop.clone(), self.broker.clone());
+        let mut queue = self.queue.clone();
+        let max_in_flight = queue.max_in_flight;
+        queue.max_in_flight.get_or_insert(IN_FLIGHT_MAX);
+        queue.is_channel = true;
+        queue.unsynced_acks_max = self.unsynced_acks_max;
+        let source = Source::new(queue.build()?, topic, self.stop.clone(), max_in_flight, self.broker.clone());
         let receiver = DurableReceiver::new(Arc::new(source), Arc::clone(&self.codec));
         Ok(Receiver::new(receiver::Flavor::Durable(Arc::new(receiver))))
     }

@@ -109,7 +109,7 @@ impl<T> Clone for DurableSender<T> {
 pub(super) struct DurableReceiver<T> {
     pub(super) source: Arc<dyn DeliverySource>,
     codec: Arc<dyn Codec<T>>,
-    /// The error for a value that a batch has left out. The next batch returns it.
+    /// The error for a value that a batch has left out. The next receive returns it.
     left_out: Mutex<Option<Error>>,
 }
 
@@ -120,6 +120,7 @@ impl<T> DurableReceiver<T> {
 
     #[inline(never)]
     pub(super) fn recv(&self, timeout: Duration) -> Result<Option<Received<T>>, RecvError> {
+        self.report_left_out()?;
         self.source.take(1, timeout).map(|taken| self.decode_one(taken)).transpose()
     }
 
@@ -133,7 +134,7 @@ impl<T> DurableReceiver<T> {
         self.decode_batch(Arc::clone(&self.source).take_async(max, Waiter::Call).await)
     }
 
-    fn report_left_out(&self) -> Result<(), RecvError> {
+    pub(super) fn report_left_out(&self) -> Result<(), RecvError> {
         self.left_out.lock().take().map_or(Ok(()), |error| Err(RecvError::Failed(Box::new(error))))
     }
 
@@ -148,7 +149,7 @@ impl<T> DurableReceiver<T> {
 
     fn decode_batch(&self, taken: Taken) -> Result<Received<Vec<T>>, RecvError> {
         let mut deliveries = taken?;
-        let mut values = Vec::new();
+        let mut values = Vec::with_capacity(deliveries.len());
         match self.decode(&mut *deliveries, |value| values.push(value)) {
             Some(error) if values.is_empty() => return Err(RecvError::Failed(Box::new(error))),
             Some(error) => _ = self.left_out.lock().get_or_insert(error),

@@ -30,7 +30,7 @@ impl<T> Received<T> {
     }
 
     /// Removes the value from the channel for good, and returns it. A durable channel blocks until the ack is as durable as
-    /// its [`acks`](super::ChannelBuilder::acks) require.
+    /// its [`acks`](super::ChannelBuilder::acks) require, unless it has [`background_acks`](super::ChannelBuilder::background_acks).
     ///
     /// # Errors
     /// Those of [`Delivery::ack`](crate::Delivery::ack). A memory channel has none.

@@ -115,6 +115,7 @@ impl<T> Receiver<T> {
         match &self.flavor {
             Flavor::Memory(reader) => from_ring(reader.taking().await),
             Flavor::Durable(receiver) => {
+                receiver.report_left_out()?;
                 receiver.decode_one(Arc::clone(&receiver.source).take_async(1, Waiter::Call).await)
             }
         }
@@ -323,6 +324,9 @@ mod stream {
                 _ if stream.has_ended => Err(RecvError::Closed),
                 Flavor::Memory(reader) => from_ring(ready!(stream.ring_wait.poll(reader, cx))),
                 Flavor::Durable(receiver) => {
+                    if let Err(error) = receiver.report_left_out() {
+                        return Poll::Ready(Some(Err(error)));
+                    }
                     let take = &mut stream.take;
                     let start = || Arc::clone(&receiver.source).take_async(1, Waiter::Stream);
                     let taken = ready!(take.get_or_insert_with(start).as_mut().poll(cx));

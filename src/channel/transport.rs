@@ -66,6 +66,7 @@ pub(super) struct Encoded<'a> {
 
 /// Deliveries that are acked together. Those that are dropped come again.
 pub(super) trait Deliveries: Debug + Send + Sync {
+    fn len(&self) -> usize;
     /// Passes each value to `decode`, and drops those for which it fails. Returns the first of its errors.
     fn decode(&mut self, decode: &mut dyn FnMut(Encoded<'_>) -> Result<()>) -> Option<Error>;
     /// Removes and returns the deliveries from index `at` on.

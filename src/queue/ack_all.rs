@@ -7,8 +7,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::queue::delivery::{Delivery, Origin};
 use crate::queue::partition::state::{DeliveryId, frees_id};
-use crate::queue::remote::call::{Call, Pending, Settlement};
-use crate::queue::remote::handle::RemoteQueue;
+use crate::queue::remote::handle::{RemoteQueue, SentAck};
 use crate::queue::shared::Shared;
 use crate::queue::{Backend, Queue};
 
@@ -56,11 +55,9 @@ impl Queue {
                 shared.wait_for_async(end).await?;
             }
             Backend::Remote(remote) => {
-                let answers = start_acks(remote, &mut jobs);
-                for (job, answer) in jobs.iter().zip(answers) {
-                    let Origin::Remote(origin) = &job.origin else { continue };
-                    let answer = answer.until_answered().await;
-                    problem = problem.or(origin.outcome(answer).err());
+                for ack in start_acks(remote, &mut jobs) {
+                    let outcome = ack.until_answered(remote).await;
+                    problem = problem.or(outcome.err());
                 }
             }
         }
@@ -112,9 +109,12 @@ impl Source {
                 }
             }
             Self::Remote(remote) => {
-                for (index, answer) in start_acks(remote, jobs).into_iter().enumerate() {
-                    let Origin::Remote(origin) = &jobs[index].origin else { continue };
-                    failed.extend(origin.outcome(answer.wait()).err().map(|error| (index, error)));
+                for (index, ack) in start_acks(remote, jobs).into_iter().enumerate() {
+                    failed.extend(ack.wait(remote).err().map(|error| (index, error)));
+                }
+                // In the background, the answers are those of earlier acks.
+                if let Some((_, error)) = failed.first().filter(|_| remote.settings.unsynced_acks_max.is_some()) {
+                    failed = (0..jobs.len()).map(|index| (index, error.clone())).collect();
                 }
             }
         }
@@ -148,8 +148,9 @@ pub(crate) fn append_acks(shared: &Shared, jobs: &mut [Delivery], mut fail: impl
                 let mut expired = expired.into_iter().peekable();
                 for (index, job) in jobs {
                     job.set_settled();
-                    if expired.next_if_eq(&job.taken.id()).is_some() {
-                        fail(index, line.expired(job.offset()));
+                    let own = std::iter::from_fn(|| expired.next_if(|it| job.taken.id().includes(*it)));
+                    if let Some(offset) = own.map(|it| it.offset).min() {
+                        fail(index, line.expired(offset));
                     }
                 }
             }
@@ -159,11 +160,11 @@ pub(crate) fn append_acks(shared: &Shared, jobs: &mut [Delivery], mut fail: impl
     noted_to
 }
 
-/// Sends the acks of `jobs`, which come from `remote`, and returns their pending answers.
-fn start_acks(remote: &RemoteQueue, jobs: &mut [Delivery]) -> Vec<Arc<Pending>> {
+/// Sends the acks of `jobs`, which come from `remote`, and returns those that the caller has to wait for.
+fn start_acks(remote: &RemoteQueue, jobs: &mut [Delivery]) -> Vec<SentAck> {
     jobs.iter_mut().for_each(Delivery::set_settled);
-    remote.start_all(jobs.iter().filter_map(|job| match &job.origin {
-        Origin::Remote(origin) => Some(Call::Settle(origin.key, Settlement::Ack)),
+    remote.start_acks(jobs.iter().filter_map(|job| match &job.origin {
+        Origin::Remote(origin) => Some(origin.place()),
         Origin::Local { .. } => None,
     }))
 }

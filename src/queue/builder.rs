@@ -31,7 +31,7 @@ use crate::ring::Notify;
 /// The delay between two attempts to reserve the name of a queue that is being closed.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Upper limit for `max_in_flight`.
-const IN_FLIGHT_MAX: usize = 1_000_000;
+pub(crate) const IN_FLIGHT_MAX: usize = 1_000_000;
 pub(crate) const VISIBILITY_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
 /// Builder for a [`Queue`](crate::Queue).
@@ -71,7 +71,9 @@ pub struct QueueBuilder {
     visibility_timeout: Duration,
     backoff: Backoff,
     ack_acks: Acks,
-    max_in_flight: Option<usize>,
+    pub(crate) max_in_flight: Option<usize>,
+    pub(crate) is_channel: bool,
+    pub(crate) unsynced_acks_max: Option<usize>,
 }
 
 /// Registry of a broker's open work queues, and the shared store for their acks and delivery counts.
@@ -310,6 +312,8 @@ impl QueueBuilder {
             backoff: Backoff::default(),
             ack_acks: Acks::default(),
             max_in_flight: None,
+            is_channel: false,
+            unsynced_acks_max: None,
         }
     }
 
@@ -455,8 +459,14 @@ impl QueueBuilder {
             dead_letter,
             visibility_timeout: self.visibility_timeout,
             backoff: self.backoff,
-            ack_acks: self.ack_acks,
+            // Acks in the background have to become durable too.
+            ack_acks: match self.ack_acks {
+                Acks::Appended if self.unsynced_acks_max.is_some() => Acks::Synced,
+                acks => acks,
+            },
             max_in_flight: self.max_in_flight,
+            is_channel: self.is_channel,
+            unsynced_acks_max: self.unsynced_acks_max,
         })
     }
 

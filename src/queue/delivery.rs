@@ -16,9 +16,10 @@ use crate::platform::blocking::Threads;
 use crate::platform::time::Deadline;
 use crate::queue::partition::state::{QueuePartition, Taken, frees_id};
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
-use crate::queue::remote::handle::RemoteQueue;
+use crate::queue::remote::handle::{RemoteQueue, SentAck};
 use crate::queue::shared::{Job, Shared};
 use crate::queue::store::failure::{Reason, shorten};
+use crate::queue::store::job_record::JobRecord;
 
 /// The time for which a worker or a channel locks a job. The lock ends with the delivery, which cannot outlive the process. A
 /// remote lock also ends with its session.
@@ -68,6 +69,7 @@ pub(super) trait AckRoute: Send + Sync {
 }
 
 /// What an ack needs if the queue moves while the job runs.
+#[derive(Clone)]
 pub(super) struct Detour {
     route: Arc<dyn AckRoute>,
     place: TopicIdPartition,
@@ -94,10 +96,16 @@ impl RemoteOrigin {
     }
 
     /// Converts the broker's answer to a settlement of this delivery.
-    pub(super) fn outcome(&self, answer: Result<Answer>) -> Result<()> {
-        let Answer::Expired = answer? else { return Ok(()) };
-        let (queue, partition) = (self.queue.name.clone(), self.partition.clone());
-        Err(Error::DeliveryExpired { queue, partition, offset: self.offset })
+    fn outcome(&self, answer: Result<Answer>) -> Result<()> {
+        self.queue.outcome(answer, &self.partition, self.offset)
+    }
+
+    pub(super) fn place(&self) -> (DeliveryKey, TopicPartition, Offset) {
+        (self.key, self.partition.clone(), self.offset)
+    }
+
+    fn start_ack(&self) -> Option<SentAck> {
+        self.queue.start_acks([self.place()]).pop()
     }
 
     pub(super) fn settle(&self, settlement: Settlement) -> Result<()> {
@@ -130,7 +138,7 @@ impl Delivery {
         record.detach();
         let is_last = queue.settings.delivery_limit().is_some_and(|max| delivery >= max);
         let origin = RemoteOrigin { queue: Arc::clone(queue), key, partition, offset: record.offset() };
-        let taken = Taken { record, delivery, since: Duration::ZERO, is_last, cancellation };
+        let taken = Taken { record, count: 1, run: Vec::new(), delivery, since: Duration::ZERO, is_last, cancellation };
         Self { origin: Origin::Remote(Box::new(origin)), taken, error: None, is_settled: false, detour: None }
     }
 
@@ -150,6 +158,29 @@ impl Delivery {
             Origin::Local { line, .. } => line.partition().name(),
             Origin::Remote(remote) => &remote.partition,
         }
+    }
+
+    /// Returns the number of jobs. Only a channel gets a delivery of several.
+    pub(crate) fn count(&self) -> usize {
+        self.taken.count
+    }
+
+    /// Passes each job's record to `read`. A run can be read only once, and then keeps no segment mapped.
+    pub(crate) fn read_records(&mut self, mut read: impl FnMut(&TopicPartition, &JobRecord)) {
+        let run = std::mem::take(&mut self.taken.run);
+        let records = if run.is_empty() { std::slice::from_ref(&self.taken.record) } else { &run };
+        records.iter().for_each(|record| read(self.topic_partition(), record));
+    }
+
+    /// Removes and returns the jobs from index `at` on, which must be inside a run that has been read.
+    pub(crate) fn split_off(&mut self, at: usize) -> Self {
+        let Origin::Local { shared, line } = &self.origin else { unreachable!("a remote delivery has one job") };
+        let record = JobRecord::absent(self.offset() + at as u64);
+        let later = Taken { record, count: self.count() - at, run: Vec::new(), cancellation: None, ..self.taken };
+        self.taken.count = at;
+        let mut later = Self::new(shared, Job { line: Arc::clone(line), taken: later });
+        later.detour = self.detour.clone();
+        later
     }
 
     /// Returns the error's text for a broker in another process.
@@ -228,12 +259,18 @@ impl Delivery {
         };
         let detour = self.detour.as_ref().filter(|it| it.was_told.get().is_none() && is_lost());
         let Some((detour, deadline)) = detour.zip(deadline) else { return Err(error) };
-        if detour.route.ack_moved(detour.place, self.offset(), deadline)? {
+        let mut expired = None;
+        for offset in self.taken.id().offsets() {
+            if !detour.route.ack_moved(detour.place, offset, deadline)? {
+                expired = expired.or(Some(offset));
+            }
+        }
+        let Some(offset) = expired else {
             self.is_settled = true;
             return Ok(());
-        }
+        };
         let (queue, partition) = (self.queue_name().into(), self.topic_partition().clone());
-        Err(Error::DeliveryExpired { queue, partition, offset: self.offset() })
+        Err(Error::DeliveryExpired { queue, partition, offset })
     }
 
     /// Drops the duplicates that were sent while this job ran, if its ack is going to free its ID. Blocks.
@@ -295,7 +332,10 @@ impl Delivery {
                 self.is_settled = true;
                 shared.wait_for(end)
             }
-            Origin::Remote(remote) => remote.settle(Settlement::Ack).map(|()| self.is_settled = true),
+            Origin::Remote(remote) => {
+                self.is_settled = true;
+                remote.start_ack().map_or(Ok(()), |ack| ack.wait(&remote.queue))
+            }
         }
     }
 
@@ -327,8 +367,8 @@ impl Delivery {
             Origin::Remote(remote) => {
                 // If this future is cancelled, the drop must not overtake the ack.
                 self.is_settled = true;
-                let answer = remote.start(Settlement::Ack).until_answered().await;
-                remote.outcome(answer)
+                let Some(ack) = remote.start_ack() else { return Ok(()) };
+                ack.until_answered(&remote.queue).await
             }
         }
     }
@@ -555,7 +595,7 @@ impl Drop for Delivery {
         match &self.origin {
             Origin::Local { shared, line } => {
                 if !self.is_settled {
-                    shared.drop_job(line, self.taken.id(), self.error.as_deref());
+                    self.taken.id().jobs().for_each(|job| shared.drop_job(line, job, self.error.as_deref()));
                 }
                 shared.isolation.note_delivery_end();
             }

@@ -30,6 +30,7 @@ mod resend;
 mod redrive;
 pub(crate) mod suspects;
 mod active;
+mod unsynced_acks;
 pub(crate) mod shared;
 pub(crate) mod ownership;
 pub(crate) mod idle_taker;
@@ -512,7 +513,7 @@ impl Queue {
             Backend::Remote(remote) => loop {
                 self.permit.check()?;
                 match self.throttle_time(Access::Work)? {
-                    Duration::ZERO => return self.hand_out_remote(remote, remote.take_async(max, lock).await?),
+                    Duration::ZERO => return self.hand_out_remote(remote, remote.take_async(max, lock, wake).await?),
                     throttle => remote.pause(throttle.min(THROTTLE_CHECK)).await,
                 }
             },
@@ -565,7 +566,7 @@ impl Queue {
     /// Charges the quota for `jobs`, and makes them deliveries.
     fn hand_out(&self, shared: &Arc<Shared>, jobs: Vec<shared::Job>) -> Vec<Delivery> {
         let deliver = |job: shared::Job| {
-            Access::Work.charge(self.context(), self.broker.caller(), job.line.topic().name(), job.taken.record.size());
+            Access::Work.charge(self.context(), self.broker.caller(), job.line.topic().name(), job.taken.size());
             Delivery::new(shared, job)
         };
         jobs.into_iter().map(deliver).collect()

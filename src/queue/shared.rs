@@ -37,6 +37,7 @@ use crate::queue::partition::state_machine::RetryOutcome;
 use crate::queue::partition::take::{Budget, Recipient, by_priority};
 use crate::queue::store::failure::Reason;
 use crate::queue::suspects::{Isolation, Turn};
+use crate::queue::unsynced_acks::UnsyncedAcks;
 use crate::queue::wishes::{DELIVERIES_DEFAULT, Wish};
 use crate::ring::{Notify, SharedBackoff, Waiting};
 
@@ -61,6 +62,10 @@ pub(crate) struct Settings {
     pub(crate) backoff: Backoff,
     pub(crate) ack_acks: Acks,
     pub(crate) max_in_flight: Option<usize>,
+    /// Whether the handle is a [channel's](Recipient::Channel).
+    pub(crate) is_channel: bool,
+    /// The number of jobs whose acks may still have to become durable when their calls have returned.
+    pub(crate) unsynced_acks_max: Option<usize>,
 }
 
 impl Settings {
@@ -100,6 +105,7 @@ pub(crate) struct Shared {
     pub(super) handles: Arc<()>,
     /// Set once a take has prepared the queue's state topic for appends.
     is_prepared: Arc<OnceLock<()>>,
+    unsynced_acks: Option<UnsyncedAcks>,
 }
 
 /// Gives the defaults of one handle or session a say in the queue's rules, from its first take until it is dropped.
@@ -250,6 +256,7 @@ impl Shared {
             watchdog: Watchdog::new(&queue.context.wake_timer, move || changed.notify_all()),
             handles: Arc::default(),
             is_prepared: Arc::default(),
+            unsynced_acks: settings.unsynced_acks_max.map(UnsyncedAcks::new),
             settings,
             queue,
             caller,
@@ -438,7 +445,8 @@ impl Shared {
         for is_first in [true, false].into_iter().filter(|_| budget.records > 0) {
             match isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
                 Turn::Others if is_first => {
-                    jobs = self.take_in_order(&lines, budget, lock, &mut problem, blocking, isolation.recipient())
+                    let recipient = if self.settings.is_channel { Recipient::Channel } else { isolation.recipient() };
+                    jobs = self.take_in_order(&lines, budget, lock, &mut problem, blocking, recipient)
                 }
                 Turn::Others | Turn::Wait => break,
                 Turn::Suspect((line, taken)) => {
@@ -474,7 +482,7 @@ impl Shared {
         if lines.len() > 1 {
             self.partitions.rest_idle();
         }
-        self.queue.counters.delivered.add(jobs.len() as u64);
+        self.queue.counters.delivered.add(jobs.iter().map(|job| job.taken.count as u64).sum());
         match problem {
             Some(error) if jobs.is_empty() => Err(error),
             _ => Ok(jobs),
@@ -623,7 +631,7 @@ impl Shared {
     /// [`Error::DeliveryExpired`], or any error from the changelog append.
     pub(crate) fn ack(&self, line: &QueuePartition, answered: DeliveryId) -> Result<Offset> {
         let (end, expired) = self.ack_partition(line, &[answered])?;
-        if expired.is_empty() { Ok(end) } else { Err(line.expired(answered.offset)) }
+        expired.first().map_or(Ok(end), |job| Err(line.expired(job.offset)))
     }
 
     /// Acks the deliveries in `answers`, which belong to the partition `line`, without an fsync. Returns the offset up
@@ -642,8 +650,10 @@ impl Shared {
         if has_made_room {
             self.queue.changed.notify_all();
         }
-        self.queue.backlog.shrunk.notify(answers.len() as u64);
-        Ok((end, expired))
+        let count = answers.iter().map(|answer| answer.count).sum();
+        self.queue.backlog.shrunk.notify(count as u64);
+        let changelog = self.queue.table.changelog();
+        Ok((self.unsynced_acks.as_ref().map_or(end, |acks| acks.add(changelog, end, count)), expired))
     }
 
     /// Blocks until the acks written to the queue's internal state topic before offset `end` are as durable as

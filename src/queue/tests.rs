@@ -1,12 +1,13 @@
 //! Model test that compares the job state machine with a simple list, over random calls, clock advances and crashes.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::common::types::{Offset, Timestamp};
-use crate::queue::partition::state_machine::{RetryOutcome, State};
+use crate::queue::partition::state_machine::{Arrival, RetryOutcome, State};
 use crate::queue::store::failure::Reason;
 use crate::queue::store::parked::RetryDelay;
 use crate::queue::store::state_record::{Attempts, PersistedState, StateUpdate};
@@ -16,13 +17,17 @@ const VISIBILITY: u64 = 10;
 
 #[derive(Clone, Debug)]
 enum Call {
-    /// Admits the next record, appending one to the log if all have been read.
+    /// Admits the next records, appending to the log if all have been read.
     Admit {
         skip: u64,
+        count: usize,
     },
     Take {
         max: usize,
+        in_runs: bool,
     },
+    /// Acks the held jobs from a past delivery on, as far as they are one run.
+    AckRun(usize, usize),
     /// Acks a past delivery, counted back from the latest. The delivery may have expired.
     Ack(usize),
     Retry(usize, u64),
@@ -41,8 +46,9 @@ enum Call {
 
 fn calls() -> impl Strategy<Value = Call> {
     prop_oneof![
-        5 => (0..3_u64).prop_map(|skip| Call::Admit { skip }),
-        8 => (1..4_usize).prop_map(|max| Call::Take { max }),
+        5 => (0..3_u64, 1..6_usize).prop_map(|(skip, count)| Call::Admit { skip, count }),
+        8 => (1..6_usize, any::<bool>()).prop_map(|(max, in_runs)| Call::Take { max, in_runs }),
+        3 => (0..6_usize, 1..5_usize).prop_map(|(at, most)| Call::AckRun(at, most)),
         5 => (0..6_usize).prop_map(Call::Ack),
         3 => (0..6_usize, 0..20_u64).prop_map(|(at, delay)| Call::Retry(at, delay)),
         2 => (0..6_usize).prop_map(Call::Drop),
@@ -142,8 +148,13 @@ impl Harness {
 
     fn call(&mut self, call: &Call) {
         match call {
-            Call::Admit { skip } => self.admit(*skip),
-            Call::Take { max } => self.take(*max),
+            Call::Admit { skip, count } => self.admit(*skip, *count),
+            Call::Take { max, in_runs } => self.take(*max, *in_runs),
+            Call::AckRun(at, most) => {
+                if let Some(run) = self.held(*at).and_then(|first| self.state.first_run((first..).take(*most))) {
+                    self.end_run(run);
+                }
+            }
             Call::Ack(at) => {
                 if let Some(offset) = self.held(*at) {
                     self.end(offset);
@@ -184,15 +195,20 @@ impl Harness {
         }
     }
 
-    fn admit(&mut self, skip: u64) {
-        let unread = self.log.iter().copied().find(|offset| *offset >= self.state.next());
-        let offset = unread.unwrap_or_else(|| {
-            let offset = self.log.last().map_or(0, |last| last + 1) + skip;
-            self.log.push(offset);
-            offset
-        });
-        self.state.advance_to(offset);
-        self.state.admit(offset, offset, Timestamp(self.wall), self.time(), Timestamp(self.wall));
+    fn admit(&mut self, skip: u64, count: usize) {
+        if self.log.last().is_none_or(|last| *last < self.state.next()) {
+            let first = self.log.last().map_or(0, |last| last + 1) + skip;
+            self.log.extend((first..).take(count));
+        }
+        let unread = Vec::from_iter(self.log.iter().copied().filter(|offset| *offset >= self.state.next()).take(count));
+        let wall = Timestamp(self.wall);
+        let arrival = |&offset: &Offset| Arrival { offset, record: offset, sent: wall, has_options: offset % 11 == 0 };
+        self.state.advance_to(unread[0]);
+        self.state.admit(unread.iter().map(arrival), self.time(), wall, |_| ());
+        unread.into_iter().for_each(|offset| self.admit_to_model(offset));
+    }
+
+    fn admit_to_model(&mut self, offset: Offset) {
         if self.done.contains(&offset) {
             return;
         }
@@ -208,15 +224,22 @@ impl Harness {
         self.jobs.push(Job { offset, deliveries, wait, rest });
     }
 
-    fn take(&mut self, max: usize) {
+    fn take(&mut self, max: usize, in_runs: bool) {
         self.tick();
-        let taken: Vec<(Offset, u32)> = self.state.ready().take(max).map(|(rank, next)| (rank.offset, next)).collect();
+        let taken: Vec<(Offset, u32)> =
+            self.state.ready().take(max).map(|job| (job.rank.offset, job.delivery)).collect();
         let oldest = self.jobs.iter().filter(|job| job.wait == Wait::Taker).take(max);
         let expected: Vec<(Offset, u32)> = oldest.map(|job| (job.offset, job.deliveries + 1)).collect();
         assert_eq!(taken, expected, "the oldest jobs that are ready");
+        let offsets = Vec::from_iter(taken.iter().map(|(offset, _)| *offset));
+        for part in offsets.chunks(if in_runs { max } else { 1 }) {
+            for run in Vec::from_iter(self.state.runs(part)) {
+                let lock = self.time()..self.until(VISIBILITY);
+                assert!(self.state.take(run.clone(), lock, None).iter().copied().eq(run));
+            }
+        }
         for (offset, deliveries) in taken {
             self.note(StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None }));
-            self.state.take(offset, self.time()..self.until(VISIBILITY), None);
             let until = self.now + VISIBILITY;
             let job = self.job(offset);
             (job.deliveries, job.wait) = (deliveries, Wait::Worker(until));
@@ -227,10 +250,14 @@ impl Harness {
     }
 
     fn end(&mut self, offset: Offset) {
-        self.note(StateUpdate::Done(offset..offset + 1));
-        self.state.finish(offset);
-        self.jobs.retain(|job| job.offset != offset);
-        self.done.push(offset);
+        self.end_run(offset..offset + 1);
+    }
+
+    fn end_run(&mut self, run: Range<Offset>) {
+        self.note(StateUpdate::Done(run.clone()));
+        assert!(self.state.finish_run(run.clone()).into_iter().eq(run.clone()));
+        self.jobs.retain(|job| !run.contains(&job.offset));
+        self.done.extend(run);
     }
 
     fn give_back(&mut self, offset: Offset, delay: u64) {
@@ -271,22 +298,26 @@ impl Harness {
         let prefix = self.jobs.first().map_or(self.state.next(), |job| job.offset);
         assert_eq!(self.state.first_unfinished(), prefix);
         assert_eq!(self.state.len(), self.jobs.len());
+        for job in &self.jobs {
+            assert_eq!(self.state.job(job.offset), Some((&job.offset, job.deliveries)));
+        }
         let count = self.state.count();
         let waits = |is_so: fn(&Wait) -> bool| self.jobs.iter().filter(|job| is_so(&job.wait)).count() as u64;
         assert_eq!(count.taken, waits(|wait| matches!(wait, Wait::Worker(_))));
         assert_eq!(count.failed, waits(|wait| matches!(wait, Wait::DeadLetter(_))));
         assert_eq!(count.delayed, waits(|wait| matches!(wait, Wait::Time(_))));
         assert_eq!(count.ready, waits(|wait| matches!(wait, Wait::Taker)));
+        assert_eq!(self.state.ready_len() as u64, count.ready);
     }
 
     /// Drains the queue, and checks that every record is finished exactly once.
     fn finish(mut self) {
         for _ in 0..self.log.len() * 50 {
             if self.log.iter().any(|offset| *offset >= self.state.next()) {
-                self.admit(0);
+                self.admit(0, 1);
             }
             self.now += 5;
-            self.take(9);
+            self.take(9, true);
             while !self.deliveries.is_empty() {
                 self.held(0).into_iter().for_each(|offset| self.end(offset));
                 self.deliveries.pop();

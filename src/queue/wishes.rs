@@ -10,9 +10,8 @@ use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, AtomicUsize, Ordering};
 use crate::queue::partition::dead_letter::DeadLetters;
-use crate::queue::partition::state::Rules;
+use crate::queue::partition::state::{IN_FLIGHT_DEFAULT, Rules};
 
-pub(crate) const IN_FLIGHT_DEFAULT: usize = 10_000;
 /// Default `max_deliveries` of a queue that has a dead-letter topic.
 pub(crate) const DELIVERIES_DEFAULT: u32 = 5;
 

@@ -14,6 +14,7 @@ mod backup;
 mod broker;
 mod channel;
 mod channel_calls;
+mod channel_limits;
 mod closing;
 mod codec;
 mod compaction;

@@ -224,6 +224,11 @@ fn memory_settings() {
         row("ChannelBuilder::max_bytes", Fails("max_bytes"), Works, |v| {
             Ok(Broker::in_memory()?.channel("c", headwater::codec::Bytes).max_bytes(v).open_sender()?.send(vec![1])?)
         }),
+        row("ChannelBuilder::background_acks", Works, Works, |v| {
+            let (sender, receiver) = Broker::in_memory()?.channel("c", headwater::codec::Bytes).background_acks(v).open()?;
+            sender.send(vec![1])?;
+            Ok(receiver.recv()?.ack().map(drop)?)
+        }),
         row("Sender::send_timeout, Receiver::recv_timeout, Select::wait_timeout", Works, Works, |v| {
             let durable = Broker::in_memory()?.channel("c", headwater::codec::Bytes).max_bytes(1 << 30).open()?;
             for (sender, receiver) in [channel::bounded(2), durable] {

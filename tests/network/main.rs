@@ -23,6 +23,7 @@ mod anywhere;
 mod all_or_nothing;
 #[cfg(all(feature = "cli", unix))]
 mod backup;
+mod channel_model;
 mod client;
 #[cfg(feature = "cli")]
 mod cli;

@@ -24,8 +24,8 @@ use crate::queue::builder::QueueRegistry;
 use crate::queue::catch_up::Control;
 use crate::queue::control::Redrive;
 use crate::queue::job_info::{JobAction, JobFilter, JobInfo, JobKey, Steering};
+use crate::queue::partition::run::Holder;
 use crate::queue::partition::state::Rules;
-use crate::queue::partition::state_machine::Holder;
 use crate::queue::store::state_store::{QUEUE_TOPIC, worker_settings};
 
 /// Returns the names of the queues and share groups that the caller may `Describe`, sorted.

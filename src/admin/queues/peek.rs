@@ -13,7 +13,7 @@ use crate::queue::Queue;
 use crate::queue::access::Access;
 use crate::queue::builder::QueueRegistry;
 use crate::queue::job_info::{JobFilter, JobInfo, Steering};
-use crate::queue::partition::state_machine::Holder;
+use crate::queue::partition::run::Holder;
 use crate::queue::store::state_store::topic_of;
 
 impl Queue {

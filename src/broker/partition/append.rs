@@ -127,20 +127,33 @@ impl Partition {
     /// # Errors
     /// The errors of `start_append`.
     #[inline(always)]
-    pub(crate) fn start_plain_append(&self, mut batch: EncodedBatch<'_>, now: Timestamp) -> Result<Append> {
+    pub(crate) fn start_plain_append(&self, batch: EncodedBatch<'_>, now: Timestamp) -> Result<Append> {
         if self.is_replicated() || self.settings().has_codec() {
             return self.start_append_out_of_line(batch);
         }
+        let appended = self.append_plain_locally(batch, now);
+        self.notify_waiters_inline();
+        appended.map(Append::Done).map_err(|error| *error)
+    }
+
+    #[inline(always)]
+    fn append_plain_locally(&self, mut batch: EncodedBatch<'_>, now: Timestamp) -> Result<Offset, Box<Error>> {
         self.log.wake_followers_early();
-        let appended = self.appender.with(
+        self.appender.with(
             #[inline(always)]
             |appender| match appender.append_in_window(&mut batch, now) {
                 Some(base) => Ok(base),
                 None => append_fully(appender, None, batch.encoded()),
             },
-        );
-        self.notify_waiters_inline();
-        appended.map(Append::Done).map_err(|error| *error)
+        )
+    }
+
+    /// Appends a batch like [`append`](Self::append), on the fast path of [`start_plain_append`](Self::start_plain_append).
+    pub(crate) fn append_plain(&self, batch: EncodedBatch<'_>, now: Timestamp) -> Result<Offset> {
+        if self.is_replicated() || self.settings().has_codec() {
+            return self.append(batch);
+        }
+        self.append_plain_locally(batch, now).map_err(|error| *error)
     }
 
     #[inline(never)]

@@ -161,7 +161,7 @@ impl<S: MarkerSource> PartitionReader<S> {
     /// Appends the locations of the records in the batches that follow `last` in its buffer, for as long as whole batches
     /// fit in `room` and need no special handling. Advances the position past them, and returns the size of the batches.
     #[inline(never)]
-    fn read_following(
+    pub(crate) fn read_following(
         &mut self,
         last: &Fetched<BodyOf<S>>,
         visible: Offset,

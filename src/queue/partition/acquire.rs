@@ -9,9 +9,9 @@ use std::time::Duration;
 use crate::common::config::group::GroupConfig;
 use crate::common::error::Result;
 use crate::common::types::Offset;
-use crate::queue::partition::reader::DELETED;
+use crate::queue::partition::reader::Reach;
+use crate::queue::partition::run::Holder;
 use crate::queue::partition::state::{Blocking, QueuePartition, Rules, Taken, frees_id};
-use crate::queue::partition::state_machine::Holder;
 use crate::queue::partition::take::{Budget, Recipient, select};
 use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::failure::Reason;
@@ -102,7 +102,7 @@ impl ShareLocks<'_> {
     fn load(&self, budget: &Budget) -> Result<()> {
         let mut enough_at = None;
         loop {
-            self.skip_deleted()?;
+            self.dispatch().skip_deleted(self.lock_and_tick().0)?;
             let is_inside_batch = self.reader.lock().is_inside_batch();
             let wanted = if is_inside_batch && !budget.is_exact { usize::MAX } else { budget.records };
             let has_enough = {
@@ -111,26 +111,10 @@ impl ShareLocks<'_> {
                 let mut has_enough_bytes = || !is_inside_batch && jobs.has_read(budget.bytes, &mut enough_at);
                 jobs.room() == 0 || jobs.state.has_ready(wanted) || has_enough_bytes()
             };
-            if has_enough || !self.intake().read_more(wanted, Blocking::Allowed)? {
+            if has_enough || !self.intake().read_more(wanted, Blocking::Allowed, Reach::OneBatch)? {
                 return Ok(());
             }
         }
-    }
-
-    /// Drops the ready jobs that are before the log start, as Kafka does. Workers get them, because they are loaded.
-    fn skip_deleted(&self) -> Result<()> {
-        let start = self.partition().log().start();
-        let (mut jobs, _) = self.lock_and_tick();
-        if matches!(jobs.rules, Rules::Workers { .. }) {
-            return Ok(());
-        }
-        let ready = jobs.state.ready().map(|(rank, _)| rank.offset).filter(|offset| jobs.state.is_in_order(*offset));
-        let deleted: Vec<Offset> = ready.take_while(|offset| *offset < start).collect();
-        let Some(first) = deleted.first() else { return Ok(()) };
-        self.finish(&mut jobs, &deleted, None)?;
-        drop(jobs);
-        self.report_skip(*first..start, deleted.len() as u64, DELETED);
-        Ok(())
     }
 
     /// Applies all of `acknowledgements` or none. Finished offsets before the window are ignored. With the settings of

@@ -4,8 +4,9 @@ use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::queue::partition::loader::Loaded;
+use crate::queue::partition::run::Holder;
 use crate::queue::partition::state::QueuePartition;
-use crate::queue::partition::state_machine::{Count, Holder};
+use crate::queue::partition::state_machine::Count;
 use crate::queue::store::job_store::CHUNK_BYTES;
 use crate::queue::store::stored_state::Row;
 

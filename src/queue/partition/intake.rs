@@ -15,8 +15,9 @@ use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::commit::IDS_SYNC_DELAY;
 use crate::queue::partition::dead_letter::removing;
 use crate::queue::partition::letter_mark::LetterMark;
-use crate::queue::partition::reader::{Read, Reader, wait_for_arrival};
+use crate::queue::partition::reader::{Reach, Read, Reader, wait_for_arrival};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
+use crate::queue::partition::state_machine::Arrival;
 use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::{Claim, JobIds};
@@ -51,7 +52,7 @@ part! {
 impl Intake<'_> {
     /// Reads more records from the log, unless another worker has made `wanted` jobs ready in the meantime. Returns
     /// whether the caller should check for ready jobs again.
-    pub(in crate::queue) fn read_more(&self, wanted: usize, blocking: Blocking) -> Result<bool> {
+    pub(in crate::queue) fn read_more(&self, wanted: usize, blocking: Blocking, reach: Reach) -> Result<bool> {
         let mut reader = self.reader.lock();
         let room = {
             let jobs = self.jobs.lock();
@@ -69,7 +70,7 @@ impl Intake<'_> {
             log.sync_to(log.end())?;
         }
         let before = reader.position();
-        let read = reader.read(room.min(READ_MAX));
+        let read = reader.read_with(room.min(READ_MAX), reach);
         for (offsets, reason) in reader.take_skipped() {
             let mut jobs = self.jobs.lock();
             // A parked job reports the loss of its record itself, and has none if it was copied.
@@ -83,7 +84,6 @@ impl Intake<'_> {
         let mut jobs = self.jobs.lock();
         // Options are stored for good, so those of a transaction must wait for its outcome, also for a share group that
         // reads uncommitted records.
-        let has_options = |record: &JobRecord| JobHeaders::parse(&record.view()) != Ok(JobHeaders::default());
         if !reader.is_read_committed()
             && records.first().is_some_and(JobRecord::is_transactional)
             && records.iter().any(has_options)
@@ -130,17 +130,19 @@ impl Intake<'_> {
                 records.retain(|record| row.parked.get(record.offset()).is_none());
             }
         });
-        let (now, wall, mut alert) = (self.clock.uptime(), self.clock.now(), None);
-        let timers = jobs.state.timer_count();
-        for record in records {
-            let (offset, sent, invalid) =
-                (record.offset(), record.timestamp(), JobHeaders::parse(&record.view()).err());
-            let ready = jobs.state.ready_len();
-            let size = record.size();
-            jobs.state.admit(offset, record, sent, now, wall);
-            jobs.read_bytes += ((jobs.state.ready_len() - ready) * size) as u64;
-            let Some(invalid) = invalid.filter(|_| jobs.state.is_in_order(offset)) else { continue };
-            if !jobs.fail_invalid(offset, &invalid) {
+        let mut invalid_jobs = Vec::new();
+        let arrivals = records.into_iter().map(|record| {
+            let has_options = has_options(&record);
+            if has_options && let Err(invalid) = JobHeaders::parse(&record.view()) {
+                invalid_jobs.push((record.offset(), invalid));
+            }
+            Arrival { offset: record.offset(), sent: record.timestamp(), has_options, record }
+        });
+        let (now, timers) = (self.clock.uptime(), jobs.state.timer_count());
+        jobs.state.admit(arrivals, now, self.clock.now(), |record| jobs.read_bytes += record.size() as u64);
+        let mut alert = None;
+        for (offset, invalid) in invalid_jobs {
+            if jobs.state.is_in_order(offset) && !jobs.fail_invalid(offset, &invalid) {
                 let partition = self.partition().name();
                 alert = Some(format!("the job at offset {offset} of {partition} runs without its options: {invalid}"));
             }
@@ -176,7 +178,7 @@ impl Intake<'_> {
         let end = end.min(scanned.saturating_add(most));
         while scanned < end && reader.bytes_read().wrapping_sub(bytes_before) < SCAN_BYTES_MAX {
             reader.seek(scanned);
-            let applied = reader.read(READ_MAX).and_then(|Read { records, position }| {
+            let applied = reader.read_with(READ_MAX, Reach::Headers).and_then(|Read { records, position }| {
                 let mut jobs = self.jobs.lock();
                 self.apply_options(&mut jobs, &records, position, false)
                     .map(|is_applied| (jobs.scanned, jobs.parking.paused_until().filter(|_| !is_applied)))
@@ -304,6 +306,7 @@ impl Intake<'_> {
             return Ok(!jobs.is_closed);
         }
         let new = records[records.partition_point(|record| record.offset() < jobs.scanned)..].iter();
+        let new = new.filter(|record| record.may_have_headers());
         self.end_dead_jobs(jobs, new.clone())?;
         let options = new.filter_map(|record| Some((record, JobHeaders::parse(&record.view()).ok()?)));
         let options = options
@@ -444,6 +447,11 @@ impl Intake<'_> {
 pub(in crate::queue) fn state_limit_error(limit: usize, topic: &TopicName) -> Error {
     let cause = format!("the queue has that many waiting jobs and job IDs for {topic}; purge some, or raise the limit");
     Error::InvalidConfig { setting: "queue_state_limit", value: limit.to_string(), limit: cause }
+}
+
+/// Returns whether `record` has job options, valid or not.
+fn has_options(record: &JobRecord) -> bool {
+    record.may_have_headers() && JobHeaders::parse(&record.view()) != Ok(JobHeaders::default())
 }
 
 /// Returns the offset of the first record that a read has returned, or the maximum if it has none.

@@ -9,7 +9,7 @@ use crate::common::types::Offset;
 use crate::queue::job_info::JobState;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::loader::Loader;
-use crate::queue::partition::reader::{Read, Reader, wait_for_arrival};
+use crate::queue::partition::reader::{Reach, Read, Reader, wait_for_arrival};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
 use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::job_ids::JobId;
@@ -66,7 +66,7 @@ impl Purge<'_> {
             // Takes need the reader too, so this holds its lock only to check it.
             let mut first_position = None;
             let has_arrived = || self.reader.lock().poll_arrival(end, &mut first_position);
-            if !self.intake().read_more(usize::MAX, Blocking::Allowed)?
+            if !self.intake().read_more(usize::MAX, Blocking::Allowed, Reach::OneBatch)?
                 && !wait_for_arrival(self.partition(), has_arrived)?
                 && self.jobs.lock().state.next() == next
             {
@@ -136,7 +136,7 @@ impl Jobs {
     fn in_state(&self, state: JobState, end: Offset) -> Vec<Offset> {
         let (window, schedule) = (&self.state, &self.parking.schedule);
         let mut offsets = match state {
-            JobState::Ready => Vec::from_iter(window.ready().map(|(rank, _)| rank.offset).chain(schedule.ready())),
+            JobState::Ready => Vec::from_iter(window.ready().map(|job| job.rank.offset).chain(schedule.ready())),
             JobState::Waiting => Vec::from_iter(window.delayed().map(|(offset, _)| offset).chain(schedule.waiting())),
             JobState::Dead => self.dead(),
             JobState::Running | JobState::Finished | JobState::Cancelled => Vec::new(),

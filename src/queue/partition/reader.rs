@@ -35,6 +35,20 @@ pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The alert reason for jobs that are skipped because they are before the log start.
 pub(crate) const DELETED: &str = "they were deleted before the queue delivered them";
 
+/// The size of the batches that a read takes beyond its first.
+const FOLLOWING_BYTES_MAX: usize = 256 << 10;
+
+/// What a read returns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    /// The records of one batch.
+    OneBatch,
+    /// Also those of the small batches that follow it, if they need no decision. They do not know their batches.
+    Following,
+    /// Those of the same records that have headers.
+    Headers,
+}
+
 /// The records that one `Reader::read` call returned, and the offset at which reading continues.
 pub(crate) struct Read {
     pub(crate) records: Vec<JobRecord>,
@@ -132,6 +146,11 @@ impl Reader {
     /// # Errors
     /// As [`Cursor::next`]. The position is then at the first unread record.
     pub(crate) fn read(&mut self, max: usize) -> Result<Read> {
+        self.read_with(max, Reach::OneBatch)
+    }
+
+    /// Passes up to `max` durable records like [`read`](Self::read), and returns those within `reach`.
+    pub(crate) fn read_with(&mut self, max: usize, reach: Reach) -> Result<Read> {
         let (log, is_new_batch) = (self.partition.log(), !self.is_inside_batch());
         let (position, start) = (self.position(), log.start());
         if is_new_batch && position < start {
@@ -139,8 +158,17 @@ impl Reader {
             self.reader.seek(start);
         }
         self.found.clear();
-        let fetched =
-            self.reader.read_batch(log.durable_end(), Limits { records: max, bytes: usize::MAX }, &mut self.found);
+        let end = log.durable_end();
+        let fetched = self.reader.read_batch(end, Limits { records: max, bytes: usize::MAX }, &mut self.found);
+        let in_first_batch = self.found.len();
+        if let Ok(Some(first)) = &fetched
+            && reach != Reach::OneBatch
+            && self.is_read_committed()
+        {
+            let room = Limits { records: max - in_first_batch, bytes: FOLLOWING_BYTES_MAX };
+            let following_bytes = self.reader.read_following(first, end, room, &mut self.found);
+            self.bytes_read = self.bytes_read.wrapping_add(following_bytes);
+        }
         self.reader.shed();
         let corrupt =
             if self.is_counted { self.reader.take_skipped(&self.partition) } else { self.reader.take_corrupt() };
@@ -149,18 +177,23 @@ impl Reader {
         let stored_bytes = self.reader.take_bytes_read();
         let records = match fetched {
             // Retention deleted the records during the fetch.
-            Err(Error::OffsetOutOfRange { .. }) if self.position() < log.start() => return self.read(max),
+            Err(Error::OffsetOutOfRange { .. }) if self.position() < log.start() => return self.read_with(max, reach),
             // Retention deleted them on another node. The next call starts at the new log start.
             Err(Error::OffsetOutOfRange { first, .. }) if self.position() < first => Vec::new(),
             Err(error) => return Err(error),
             Ok(None) => Vec::new(),
             Ok(Some(fetched)) => {
+                self.partition.count_read(if self.is_counted { stored_bytes } else { 0 });
                 if is_new_batch {
-                    self.partition.count_read(if self.is_counted { stored_bytes } else { 0 });
                     self.bytes_read = self.bytes_read.wrapping_add(fetched.len());
                 }
                 let fetched = Arc::new(fetched);
-                self.found.iter().map(|location| JobRecord::new(&fetched, *location)).collect()
+                let is_wanted = |location: &&RecordLocation| reach != Reach::Headers || location.may_have_headers();
+                let (first, following) = self.found.split_at(in_first_batch);
+                let mut records = Vec::with_capacity(if reach == Reach::Headers { 0 } else { self.found.len() });
+                records.extend(first.iter().filter(is_wanted).map(|it| JobRecord::new(&fetched, *it)));
+                records.extend(following.iter().filter(is_wanted).map(|it| JobRecord::following(&fetched, *it)));
+                records
             }
         };
         Ok(Read { records, position: self.position() })

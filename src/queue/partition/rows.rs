@@ -81,7 +81,7 @@ impl Rows<'_> {
                         Loaded::Gone(_) if job.copy() != copy => jobs.parking.unload(&job),
                         Loaded::Gone(reason) => {
                             self.table.append(self.row, &[StateUpdate::Unparked(job.offset)])?;
-                            jobs.forget(job.offset);
+                            jobs.forget(job.offset..job.offset + 1);
                             return Ok(reason.filter(|_| !job.has_lost_its_ack(jobs.committed)));
                         }
                     }
@@ -228,7 +228,7 @@ impl Jobs {
     /// before it leave of `bytes`.
     fn pick_parked(&mut self, wanted: usize, mut bytes: usize, floor: i8) -> Vec<(Rank, usize)> {
         let (wanted, Self { state, parking, .. }) = (wanted.min(self.deliverable()), self);
-        let ready = state.ready().map(|(rank, _)| rank).filter(|rank| !state.suspects().contains(&rank.offset));
+        let ready = state.ready().map(|job| job.rank).filter(|rank| !state.suspects().contains(&rank.offset));
         let (mut ready, mut picked) = (ready.peekable(), Vec::new());
         for _ in 0..wanted {
             let Some(first) = parking.schedule.first_ready().filter(|rank| rank.priority() >= floor) else { break };

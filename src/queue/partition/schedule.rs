@@ -25,6 +25,10 @@ impl Rank {
         Self { order: (i64::from(!priority) << 56) + (due.0.clamp(-DUE_MAX, DUE_MAX) + DUE_MAX), offset }
     }
 
+    pub(crate) fn with_offset(self, offset: Offset) -> Self {
+        Self { offset, ..self }
+    }
+
     pub(crate) fn priority(self) -> i8 {
         !((self.order >> 56) as i8)
     }

@@ -1,13 +1,15 @@
 //! The outcomes of a delivery in one partition: ack, retry, release and reject.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::queue::partition::commit::CommitPolicy;
+use crate::queue::partition::run::Phase;
 use crate::queue::partition::state::{DeliveryId, Jobs, LONG_RUN, LONG_RUN_BYTES, QueuePartition};
-use crate::queue::partition::state_machine::{Phase, RetryOutcome};
+use crate::queue::partition::state_machine::RetryOutcome;
 use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
@@ -19,7 +21,7 @@ pub(crate) struct Acked {
     pub(crate) end: Offset,
     /// The number of jobs that the acks have finished.
     pub(crate) finished: usize,
-    /// The deliveries that had timed out and could no longer be acked.
+    /// The deliveries of single jobs that had timed out and could no longer be acked.
     pub(crate) expired: Vec<DeliveryId>,
     /// Whether the acks brought the partition's number of unfinished jobs back below `max_in_flight`.
     pub(crate) has_made_room: bool,
@@ -70,9 +72,16 @@ impl Outcomes<'_> {
         let (mut jobs, now) = self.lock_and_tick();
         self.check_not_abandoned(&jobs)?;
         let was_full = jobs.room() == 0;
-        let (accepted, mut expired): (Vec<DeliveryId>, Vec<DeliveryId>) =
-            answers.iter().partition(|answer| self.accepts_ack(&mut jobs, answer, now));
-        let mut offsets = Vec::from_iter(accepted.iter().map(|answer| answer.offset));
+        let (mut offsets, mut expired) = (Vec::new(), Vec::new());
+        for answer in answers {
+            if jobs.holds(*answer, now) && jobs.state.is_one_run(&answer.offsets()) {
+                offsets.extend(answer.offsets());
+                continue;
+            }
+            for job in answer.jobs() {
+                if self.accepts_ack(&mut jobs, &job, now) { offsets.push(job.offset) } else { expired.push(job) }
+            }
+        }
         // Two deliveries of one job can both be late.
         offsets.sort_unstable();
         offsets.dedup();
@@ -304,11 +313,11 @@ impl Jobs {
     /// Returns the updates that finish the jobs at `offsets`.
     pub(in crate::queue) fn finishing(&self, offsets: &[Offset], ending: Option<Ending>) -> Vec<StateUpdate> {
         let mut updates = Vec::new();
-        for &offset in offsets {
+        for Range { start, end } in self.state.runs(offsets) {
             match updates.last_mut() {
-                _ if ending.is_none() && !self.state.is_in_order(offset) => updates.push(StateUpdate::Unparked(offset)),
-                Some(StateUpdate::Done(range) | StateUpdate::Ended(range, _)) if range.end == offset => range.end += 1,
-                _ => updates.push(StateUpdate::done(offset..offset + 1, ending)),
+                _ if ending.is_none() && !self.state.is_in_order(start) => updates.push(StateUpdate::Unparked(start)),
+                Some(StateUpdate::Done(range) | StateUpdate::Ended(range, _)) if range.end == start => range.end = end,
+                _ => updates.push(StateUpdate::done(start..end, ending)),
             }
         }
         updates
@@ -316,20 +325,24 @@ impl Jobs {
 
     /// Removes the jobs at `offsets` from memory, once the updates that [finish](Self::finishing) them are stored.
     /// `scheduled` has the former entries of those that were parked and not loaded.
-    pub(in crate::queue) fn remove_finished(&mut self, offsets: &[Offset], scheduled: &[ParkedJob]) {
+    pub(in crate::queue) fn remove_finished(&mut self, mut offsets: &[Offset], scheduled: &[ParkedJob]) {
         scheduled.iter().for_each(|job| self.parking.remove(job));
-        offsets.iter().for_each(|offset| self.forget(*offset));
+        while let Some(run) = self.state.first_run(offsets.iter().copied()) {
+            offsets = &offsets[(run.end - run.start) as usize..];
+            self.forget(run);
+        }
     }
 
-    /// Removes a finished job that is not in the schedule from memory.
-    pub(in crate::queue) fn forget(&mut self, offset: Offset) {
-        if !self.state.is_in_order(offset) {
-            self.parking.release_record(offset);
-            self.state.mark_done(offset);
+    /// Removes a finished job that is not in the schedule, or jobs of one run, from memory.
+    pub(in crate::queue) fn forget(&mut self, run: Range<Offset>) {
+        let is_in_order = self.state.is_in_order(run.start);
+        if !is_in_order {
+            self.parking.release_record(run.start);
+            self.state.mark_done(run.start);
         }
-        if let Some((record, _)) = self.state.job(offset) {
-            self.state.count_finished(record.size() + RECORD_OVERHEAD_BYTES);
-            self.state.finish(offset);
+        if is_in_order || self.state.job(run.start).is_some() {
+            let records = self.state.finish_run(run);
+            self.state.count_finished(records.iter().map(|record| record.size() + RECORD_OVERHEAD_BYTES).sum());
         }
     }
 }

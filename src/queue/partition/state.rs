@@ -25,7 +25,8 @@ use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::parking::Parking;
 use crate::queue::partition::reader::{DELETED, Reader};
-use crate::queue::partition::state_machine::{Holder, State};
+use crate::queue::partition::run::Holder;
+use crate::queue::partition::state_machine::State;
 use crate::queue::partition::watched::{Guard, Idle, Watched};
 use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::Failure;
@@ -37,6 +38,7 @@ use crate::queue::store::state_store::Table;
 use crate::queue::store::stored_state::{Row, RowId};
 use crate::ring::Notify;
 
+pub(crate) const IN_FLIGHT_DEFAULT: usize = 10_000;
 /// A running job is parked once it has run for this long, and this many bytes of later jobs have finished.
 pub(super) const LONG_RUN: Duration = Duration::from_secs(1);
 pub(super) const LONG_RUN_BYTES: u64 = 64 << 10;
@@ -111,6 +113,8 @@ pub(in crate::queue) struct Jobs {
     /// Whether the queue has closed. A reader of its metrics may still have this partition, and must change nothing.
     pub(in crate::queue) is_closed: bool,
     pub(in crate::queue) is_paused: bool,
+    /// Whether an alert has said that the partition is at its `max_in_flight`.
+    pub(super) has_reported_full: bool,
     /// Whether the workers were told that their deliveries have ended.
     pub(super) is_abandoned: bool,
     /// The jobs that the ack of an earlier owner's delivery has finished while a worker held them. Its ack succeeds too.
@@ -147,9 +151,14 @@ pub(crate) struct QueuePartitionSpec {
     pub(crate) changed: Arc<Notify>,
 }
 
-/// A job that was delivered to a worker.
+/// A job that was delivered to a worker, or a run of jobs that was delivered to a channel.
 pub(crate) struct Taken {
+    /// The job's record. A run has only its first offset here.
     pub(crate) record: JobRecord,
+    /// The number of jobs.
+    pub(crate) count: usize,
+    /// The records of a run, until its receiver has read them.
+    pub(crate) run: Vec<JobRecord>,
     /// The job's delivery count, including this delivery. The count also distinguishes this delivery from other
     /// deliveries of the same job.
     pub(crate) delivery: u32,
@@ -157,29 +166,53 @@ pub(crate) struct Taken {
     pub(crate) since: Duration,
     /// Whether the job becomes a dead letter if this delivery fails, by the limit at the time of the delivery.
     pub(crate) is_last: bool,
-    /// Used when the job is cancelled. Share consumers have none.
+    /// Used when the job is cancelled. Share consumers and runs have none.
     pub(crate) cancellation: Option<StopHandle>,
 }
 
 impl Taken {
     pub(crate) fn id(&self) -> DeliveryId {
-        DeliveryId { offset: self.record.offset(), delivery: self.delivery, since: self.since, is_last: self.is_last }
+        let Self { count, delivery, since, is_last, .. } = *self;
+        DeliveryId { offset: self.record.offset(), count, delivery, since, is_last }
+    }
+
+    /// Returns the size of the records.
+    pub(crate) fn size(&self) -> usize {
+        self.record.size() + self.run.iter().map(JobRecord::size).sum::<usize>()
     }
 }
 
-/// Identifies one delivery of a job within a partition.
+/// Identifies one delivery of a job, or of a run of jobs, within a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct DeliveryId {
     pub(crate) offset: Offset,
+    /// The number of jobs. Only an ack takes more than one.
+    pub(crate) count: usize,
     pub(crate) delivery: u32,
     /// The broker's uptime at the delivery.
     pub(crate) since: Duration,
     pub(crate) is_last: bool,
 }
 
+impl DeliveryId {
+    pub(crate) fn offsets(self) -> Range<Offset> {
+        self.offset..self.offset + self.count as u64
+    }
+
+    /// Returns the delivery of each job.
+    pub(crate) fn jobs(self) -> impl Iterator<Item = Self> {
+        self.offsets().map(move |offset| Self { offset, count: 1, ..self })
+    }
+
+    /// Returns whether the delivery of `job` is a part of this one.
+    pub(crate) fn includes(self, job: Self) -> bool {
+        self.offsets().contains(&job.offset) && (self.delivery, self.since) == (job.delivery, job.since)
+    }
+}
+
 /// Returns whether the job of `record` has an ID that is unique only until the job has finished.
 pub(crate) fn frees_id(record: &JobRecord) -> bool {
-    JobHeaders::parse(&record.view()).is_ok_and(|options| options.until_finished)
+    record.may_have_headers() && JobHeaders::parse(&record.view()).is_ok_and(|options| options.until_finished)
 }
 
 impl QueuePartition {
@@ -248,6 +281,7 @@ impl QueuePartition {
                 scanned,
                 scanned_at: Timestamp(i64::MIN),
                 is_closed: false,
+                has_reported_full: false,
                 is_abandoned: false,
                 forestalled: SortedSet::new(),
                 has_had_consumer: false,
@@ -444,8 +478,8 @@ impl QueuePartition {
 
     /// Returns the entries of the parked jobs among `offsets` that are not in the window.
     pub(in crate::queue) fn scheduled(&self, jobs: &Jobs, offsets: &[Offset]) -> Vec<ParkedJob> {
-        let outside = offsets.iter().filter(|offset| jobs.state.job(**offset).is_none());
-        outside.filter_map(|offset| self.read_row(|row| row.parked.get(*offset))).collect()
+        let outside = jobs.state.runs(offsets).map(|run| run.start).filter(|offset| jobs.state.job(*offset).is_none());
+        outside.filter_map(|offset| self.read_row(|row| row.parked.get(offset))).collect()
     }
 
     /// Returns the ID of the job of `record`, if it has one.
@@ -481,16 +515,12 @@ impl Jobs {
     /// Returns whether the ready jobs that were read in the order of the log exceed `bytes`. The calls of one take share `enough_at`,
     /// so that only the first has to add up those jobs.
     pub(super) fn has_read(&self, bytes: usize, enough_at: &mut Option<u64>) -> bool {
-        let is_counted = |offset: &Offset| self.state.is_in_order(*offset) && !self.state.suspects().contains(offset);
-        let ready = self.state.ready().map(|(rank, _)| rank.offset).filter(is_counted);
-        let missing = || (bytes as u64).saturating_add(1).saturating_sub(ready.map(|at| self.size_of(at) as u64).sum());
+        let is_counted = |offset| self.state.is_in_order(offset) && !self.state.suspects().contains(&offset);
+        let ready = self.state.ready().filter(|job| is_counted(job.rank.offset));
+        let missing =
+            || (bytes as u64).saturating_add(1).saturating_sub(ready.map(|job| job.record.size() as u64).sum());
         self.read_bytes >= *enough_at.get_or_insert_with(|| self.read_bytes.saturating_add(missing()))
             && self.state.has_ready(1)
-    }
-
-    /// Returns the size of the window's job at `offset`, or 0 if there is none.
-    pub(super) fn size_of(&self, offset: Offset) -> usize {
-        self.state.job(offset).map_or(0, |(record, _)| record.size())
     }
 
     /// Returns how many more jobs may be read from the log before `max_in_flight` is reached.

@@ -20,12 +20,13 @@
 //!
 //! The caller passes in the time, which must come from a monotonic clock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::types::{Offset, Timestamp};
+use crate::queue::partition::run::{Holder, Phase, PhaseIndex, Process, Run};
 use crate::queue::partition::schedule::Rank;
 use crate::queue::store::failure::Reason;
 use crate::queue::store::parked::ParkedJob;
@@ -48,108 +49,33 @@ pub(crate) struct State<R> {
     /// The acks and delivery counts that were on disk when the queue was opened. They are applied to each record as it
     /// is read from the log, so they matter only for offsets from `next` on.
     saved: PersistedState,
-    /// The jobs that were read in the order of the log.
-    jobs: BTreeMap<Offset, Job<R>>,
+    /// The [runs](super::run) of the jobs that were read in the order of the log, by their last offsets.
+    jobs: BTreeMap<Offset, Run<R>>,
     /// The parked jobs that are loaded for delivery. They keep their entries in the queue's state.
-    loaded: BTreeMap<Offset, Job<R>>,
+    loaded: BTreeMap<Offset, Run<R>>,
+    /// The number of jobs in both maps.
+    len: usize,
     phase_index: PhaseIndex,
     expired: u64,
     /// The number of attempts to write a dead letter.
     letter_attempts: u64,
 }
 
-/// The offsets of unfinished jobs, in three sets: ready for delivery, waiting for a timeout or delay, and due for the
-/// dead-letter topic. The sets make the next due job quick to find. Each job is in at most one set (invariant QUEUE-2).
-#[derive(Debug, Default)]
-struct PhaseIndex {
-    ready: BTreeSet<Rank>,
-    /// The ready jobs whose latest delivery a crash has interrupted, unless that was their first of several.
-    suspects: BTreeSet<Offset>,
-    timers: BTreeSet<(Duration, Offset)>,
-    failed: BTreeSet<Offset>,
+/// A record that has been read from the log.
+pub(crate) struct Arrival<R> {
+    pub(crate) offset: Offset,
+    pub(crate) record: R,
+    pub(crate) sent: Timestamp,
+    /// Whether the record has job options, valid or not.
+    pub(crate) has_options: bool,
 }
 
-/// A work queue job that has been read from the log, and is not yet acked or dead-lettered.
-#[derive(Debug)]
-struct Job<R> {
-    record: R,
-    deliveries: u32,
-    phase: Phase,
-    /// The share group member that got the latest delivery, or `None` for an in-process worker.
-    holder: Option<Holder>,
-    /// The process of the worker that got the latest delivery.
-    process: Process,
-    rank: Rank,
-    /// The uptime at the latest delivery, and the state's `finished_bytes` at that time.
-    since: Duration,
-    finished_before: u64,
-    /// Tells the worker that got the latest delivery that the job is cancelled.
-    cancellation: Option<StopHandle>,
-    /// Whether the latest delivery was made before the queue was opened, and has no outcome.
-    is_interrupted: bool,
-    /// The text for the job's dead letter.
-    error: Option<Box<str>>,
-}
-
-impl<R> Job<R> {
-    fn new(record: R, rank: Rank, deliveries: u32, phase: Phase, is_interrupted: bool) -> Self {
-        let (holder, since, finished_before, cancellation, error) = Default::default();
-        let process = Process::BROKER;
-        Self {
-            record,
-            deliveries,
-            phase,
-            holder,
-            process,
-            rank,
-            since,
-            finished_before,
-            cancellation,
-            is_interrupted,
-            error,
-        }
-    }
-
-    /// Returns the phase of a job that is found to have no delivery left: after a crash, or because the limit was lowered.
-    fn used_up(&self) -> Phase {
-        Phase::Failed { reason: if self.is_interrupted { Reason::Interrupted } else { Reason::Retried }, due: None }
-    }
-}
-
-/// Identifies a share group member, which names its jobs by offset alone.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Holder(pub(crate) u64);
-
-/// Identifies a process with workers: the broker's own, or a remote client.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Process(pub(crate) u32);
-
-impl Process {
-    pub(crate) const BROKER: Self = Self(0);
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Phase {
-    Ready,
-    /// A worker holds the job until its visibility timeout ends at `until` (broker uptime).
-    Taken {
-        until: Duration,
-    },
-    /// Waiting for a retry. The job becomes ready at `due`.
-    Delayed {
-        due: Duration,
-    },
-    /// Waiting to be written to the dead-letter topic: immediately, or at `due` after a failed write.
-    Failed {
-        reason: Reason,
-        due: Option<Duration>,
-    },
-    /// A thread is writing the job to the dead-letter topic, so no other thread may do so.
-    DeadLettering {
-        reason: Reason,
-        /// Tells this death from the next one, if the job is redriven meanwhile.
-        attempt: u64,
-    },
+/// A job that can be delivered.
+pub(crate) struct ReadyJob<'a, R> {
+    pub(crate) rank: Rank,
+    /// The delivery count that its next delivery will have.
+    pub(crate) delivery: u32,
+    pub(crate) record: &'a R,
 }
 
 /// The outcome of retrying a job: it is either redelivered or dead-lettered.
@@ -186,6 +112,7 @@ impl<R> State<R> {
             saved,
             jobs: BTreeMap::new(),
             loaded: BTreeMap::new(),
+            len: 0,
             phase_index: PhaseIndex::default(),
             expired: 0,
             letter_attempts: 0,
@@ -223,39 +150,66 @@ impl<R> State<R> {
     /// Returns the offset of the oldest unfinished job that is not parked, or the next offset to read from the log if
     /// there is no such job. All earlier offsets are finished or parked.
     pub(crate) fn first_unfinished(&self) -> Offset {
-        self.jobs.first_key_value().map_or(self.next, |(offset, _)| *offset)
+        self.jobs.first_key_value().map_or(self.next, |(_, run)| run.offsets().start)
     }
 
     /// Returns the number of jobs in the window.
     pub(crate) fn len(&self) -> usize {
-        self.jobs.len() + self.loaded.len()
+        self.len
     }
 
-    /// Adds a record from the log as a job, unless the job was finished before the queue was opened. `now` (broker
-    /// uptime) and `wall` (wall-clock time) are used to resume a stored retry delay.
+    /// Adds records from the log as jobs, except those that were finished before the queue was opened. `now` (broker uptime) and
+    /// `wall` (wall-clock time) are used to resume a stored retry delay. `on_ready` gets the records of the jobs that are ready.
     ///
-    /// The job is due since it was `sent`, but not before the jobs with lower offsets, whatever its producer's clock says.
-    pub(crate) fn admit(&mut self, offset: Offset, record: R, sent: Timestamp, now: Duration, wall: Timestamp) {
-        assert!(offset >= self.next, "offset {offset} was admitted out of order; the next offset is {}", self.next);
-        self.next = offset + 1;
-        if self.saved.is_done(offset) {
-            return;
+    /// A job is due since it was sent, but not before the jobs with lower offsets, whatever its producer's clock says.
+    pub(crate) fn admit(
+        &mut self,
+        arrivals: impl IntoIterator<Item = Arrival<R>>,
+        now: Duration,
+        wall: Timestamp,
+        mut on_ready: impl FnMut(&R),
+    ) {
+        let mut open: Option<Run<R>> = None;
+        let has_history = !self.saved.is_fresh_from(self.next);
+        for Arrival { offset, record, sent, has_options } in arrivals {
+            assert!(offset >= self.next, "offset {offset} was admitted out of order; the next offset is {}", self.next);
+            self.next = offset + 1;
+            if has_history && self.saved.is_done(offset) {
+                continue;
+            }
+            self.next_due = self.next_due.max(sent.min(wall));
+            let rank = Rank::new(0, self.next_due, offset);
+            let attempts = if has_history { self.saved.attempts(offset) } else { None };
+            let is_plain = !has_options && attempts.is_none();
+            match open.as_mut().filter(|run| is_plain && run.is_plain && run.rank.with_offset(run.last() + 1) == rank) {
+                Some(run) => {
+                    run.records.push_back(record);
+                    run.rank = rank;
+                }
+                None => {
+                    let run = Run { is_plain, ..resumed(record, rank, attempts, now, wall) };
+                    if let Some(closed) = open.replace(run) {
+                        self.add_in_order(closed, &mut on_ready);
+                    }
+                }
+            }
         }
-        let Attempts { deliveries, retry_delay } =
-            self.saved.attempts(offset).unwrap_or(Attempts { deliveries: 0, retry_delay: None });
-        let left = retry_delay.map_or(Duration::ZERO, |delay| delay.left(wall));
-        let is_interrupted = deliveries > 0 && retry_delay.is_none();
-        let phase = if left.is_zero() { Phase::Ready } else { Phase::Delayed { due: now.saturating_add(left) } };
-        self.next_due = self.next_due.max(sent.min(wall));
-        let job = self
-            .index(offset, Job::new(record, Rank::new(0, self.next_due, offset), deliveries, phase, is_interrupted));
-        self.jobs.insert(offset, job);
+        if let Some(run) = open {
+            self.add_in_order(run, &mut on_ready);
+        }
+    }
+
+    fn add_in_order(&mut self, run: Run<R>, on_ready: impl FnMut(&R)) {
+        let run = self.index(run);
+        if run.phase == Phase::Ready {
+            run.records.iter().for_each(on_ready);
+        }
+        self.jobs.insert(run.last(), run);
     }
 
     /// Adds a parked job that is due, with its record.
     pub(crate) fn load(&mut self, parked: &ParkedJob, rank: Rank, record: R) {
-        let job =
-            self.index(parked.offset, Job::new(record, rank, parked.deliveries, Phase::Ready, parked.is_delivered));
+        let job = self.index(Run::new(record, rank, parked.deliveries, Phase::Ready, parked.is_delivered));
         self.loaded.insert(parked.offset, job);
     }
 
@@ -275,30 +229,60 @@ impl<R> State<R> {
     /// Returns the first jobs in the order of the log, as far as they are running and `bytes` of others have finished
     /// meanwhile. Each comes with the uptime at its delivery.
     pub(crate) fn overtaken(&self, bytes: u64) -> impl Iterator<Item = (Offset, Duration)> {
-        self.jobs.iter().map_while(move |(offset, job)| {
-            let is_running = matches!(job.phase, Phase::Taken { .. });
-            (is_running && self.finished_bytes - job.finished_before >= bytes).then_some((*offset, job.since))
-        })
+        let is_overtaken = move |run: &&Run<R>| {
+            matches!(run.phase, Phase::Taken { .. }) && self.finished_bytes - run.finished_before >= bytes
+        };
+        self.jobs.values().take_while(is_overtaken).flat_map(|run| run.offsets().map(|offset| (offset, run.since)))
     }
 
     /// Notes that the job at `offset` has been parked while it stays in the window, and returns its record.
     pub(crate) fn turn_into_loaded(&mut self, offset: Offset) -> &mut R {
-        let job = self.jobs.remove(&offset).unwrap_or_else(|| no_job(offset));
-        &mut self.loaded.entry(offset).or_insert(job).record
+        let job = self.remove(offset..offset + 1);
+        self.phase_index.enter(&job, self.deliveries_max);
+        &mut self.loaded.entry(offset).or_insert(job).records[0]
     }
 
-    /// Enters a new job into the phase index, as failed if its stored count has reached the delivery limit.
-    fn index(&mut self, offset: Offset, mut job: Job<R>) -> Job<R> {
-        if job.deliveries >= self.deliveries_max && !self.is_lenient {
-            job.phase = job.used_up();
+    /// Enters a new run into the phase index, as failed if its stored count has reached the delivery limit.
+    fn index(&mut self, mut run: Run<R>) -> Run<R> {
+        if run.deliveries >= self.deliveries_max && !self.is_lenient {
+            run.phase = run.used_up();
         }
-        self.phase_index.enter(offset, &job, self.deliveries_max);
-        job
+        self.phase_index.enter(&run, self.deliveries_max);
+        self.len += run.records.len();
+        run
     }
 
     /// Returns whether the job at `offset` was read in the order of the log, and so is not parked.
     pub(crate) fn is_in_order(&self, offset: Offset) -> bool {
-        self.jobs.contains_key(&offset)
+        self.in_order(offset).is_some()
+    }
+
+    /// Returns the leading `offsets` that follow each other within one run. That is at least the first, even if it is no job.
+    pub(crate) fn first_run(&self, offsets: impl IntoIterator<Item = Offset>) -> Option<Range<Offset>> {
+        let mut offsets = offsets.into_iter().peekable();
+        let first = offsets.next()?;
+        let last = offsets.peek().and_then(|_| self.in_order(first)).map_or(first, Run::last);
+        let later = offsets.zip(first + 1..=last).take_while(|(offset, expected)| offset == expected);
+        Some(first..first + 1 + later.count() as u64)
+    }
+
+    /// Divides `offsets` into [runs](Self::first_run).
+    pub(crate) fn runs(&self, mut offsets: &[Offset]) -> impl Iterator<Item = Range<Offset>> {
+        std::iter::from_fn(move || {
+            let run = self.first_run(offsets.iter().copied())?;
+            offsets = &offsets[(run.end - run.start) as usize..];
+            Some(run)
+        })
+    }
+
+    /// Returns whether the jobs at `offsets` are all in one run.
+    pub(crate) fn is_one_run(&self, offsets: &Range<Offset>) -> bool {
+        self.get(offsets.start).is_some_and(|run| offsets.end - 1 <= run.last())
+    }
+
+    /// Returns whether the job at `offset` has no options, and has not been delivered.
+    pub(crate) fn is_plain(&self, offset: Offset) -> bool {
+        self.in_order(offset).is_some_and(|run| run.is_plain)
     }
 
     /// Advances the next offset to read from the log to `offset`. The log must have no unread records before `offset`.
@@ -338,11 +322,13 @@ impl<R> State<R> {
         self.phase_index.failed.first().map(|_| Duration::ZERO).or_else(timer)
     }
 
-    /// Returns the ready jobs in the order of delivery, each with the delivery count that its next delivery will have.
-    pub(crate) fn ready(&self) -> impl Iterator<Item = (Rank, u32)> {
-        let next =
-            |rank: &Rank| self.get(rank.offset).unwrap_or_else(|| no_job(rank.offset)).deliveries.saturating_add(1);
-        self.phase_index.ready.iter().map(move |rank| (*rank, next(rank)))
+    /// Returns the ready jobs in the order of delivery.
+    pub(crate) fn ready(&self) -> impl Iterator<Item = ReadyJob<'_, R>> {
+        self.phase_index.ready.iter().map(|rank| self.run(rank.offset)).flat_map(|run| {
+            let delivery = run.deliveries.saturating_add(1);
+            let job = move |(offset, record)| ReadyJob { rank: run.rank.with_offset(offset), delivery, record };
+            run.offsets().zip(&run.records).map(job)
+        })
     }
 
     /// Returns the ready jobs that may have crashed the process.
@@ -353,26 +339,32 @@ impl<R> State<R> {
     /// Returns whether at least `wanted` ready jobs come before every unread record without a priority. Suspects do not
     /// count, because they may have to wait.
     pub(crate) fn has_ready(&self, wanted: usize) -> bool {
-        let PhaseIndex { ready, suspects, .. } = &self.phase_index;
-        let (needed, unread) = (wanted.saturating_add(suspects.len()), Rank::new(0, self.next_due, self.next));
-        ready.len() >= needed && (self.loaded.is_empty() || ready.range(..unread).take(needed).count() == needed)
+        let (needed, unread) = (wanted.saturating_add(self.suspects().len()), Rank::new(0, self.next_due, self.next));
+        let earlier = || self.ready().take_while(|job| job.rank < unread).take(needed).count();
+        self.ready_len() >= needed && (self.loaded.is_empty() || earlier() == needed)
     }
 
     /// Returns the number of ready jobs.
     pub(crate) fn ready_len(&self) -> usize {
-        self.phase_index.ready.len()
+        self.phase_index.ready_jobs
     }
 
-    /// Marks a ready job as held by a worker for the uptimes `lock`, and returns its record.
-    pub(crate) fn take(&mut self, offset: Offset, lock: Range<Duration>, cancellation: Option<StopHandle>) -> &mut R {
-        debug_assert_eq!(self.phase(offset), Phase::Ready, "offset {offset} must be ready to be taken");
-        self.delivered_end = self.delivered_end.max(offset + 1);
+    /// Marks ready jobs of one run as held by a worker for the uptimes `lock`, and returns their records.
+    pub(crate) fn take(
+        &mut self,
+        offsets: Range<Offset>,
+        lock: Range<Duration>,
+        cancellation: Option<StopHandle>,
+    ) -> &mut VecDeque<R> {
+        debug_assert_eq!(self.phase(offsets.start), Phase::Ready, "offsets {offsets:?} must be ready to be taken");
+        self.delivered_end = self.delivered_end.max(offsets.end);
         let finished_bytes = self.finished_bytes;
-        let job = self.enter(offset, Phase::Taken { until: lock.end });
-        (job.since, job.finished_before, job.cancellation) = (lock.start, finished_bytes, cancellation);
-        (job.holder, job.process, job.is_interrupted, job.error) = (None, Process::BROKER, false, None);
-        job.deliveries = job.deliveries.saturating_add(1);
-        &mut job.record
+        let run = self.enter_all(offsets, Phase::Taken { until: lock.end });
+        (run.since, run.finished_before, run.cancellation) = (lock.start, finished_bytes, cancellation);
+        (run.holder, run.process, run.is_interrupted, run.error) = (None, Process::BROKER, false, None);
+        run.deliveries = run.deliveries.saturating_add(1);
+        run.is_plain = false;
+        &mut run.records
     }
 
     /// Returns the uptime at the latest delivery of the job at `offset`.
@@ -381,7 +373,7 @@ impl<R> State<R> {
     }
 
     pub(crate) fn rank(&self, offset: Offset) -> Option<Rank> {
-        self.get(offset).map(|job| job.rank)
+        self.get(offset).map(|run| run.rank.with_offset(offset))
     }
 
     pub(super) fn phase_of(&self, offset: Offset) -> Option<Phase> {
@@ -429,8 +421,14 @@ impl<R> State<R> {
 
     /// Removes a job that is finished or parked.
     pub(crate) fn finish(&mut self, offset: Offset) {
-        let job = self.jobs.remove(&offset).or_else(|| self.loaded.remove(&offset)).unwrap_or_else(|| no_job(offset));
-        self.phase_index.leave(offset, &job);
+        self.finish_run(offset..offset + 1);
+    }
+
+    /// Removes finished jobs of one run, and returns their records.
+    pub(crate) fn finish_run(&mut self, offsets: Range<Offset>) -> VecDeque<R> {
+        let records = self.remove(offsets).records;
+        self.len -= records.len();
+        records
     }
 
     /// Takes back the delivery of a held job without counting it, and schedules the next one at `due`.
@@ -484,15 +482,15 @@ impl<R> State<R> {
 
     /// Returns a job's record and delivery count.
     pub(crate) fn job(&self, offset: Offset) -> Option<(&R, u32)> {
-        self.get(offset).map(|job| (&job.record, job.deliveries))
+        self.get(offset).map(|run| (&run.records[(offset - run.offsets().start) as usize], run.deliveries))
     }
 
     /// Returns the record of the oldest unfinished job that is not parked.
     pub(crate) fn oldest(&self) -> Option<&R> {
-        self.jobs.values().next().map(|job| &job.record)
+        self.jobs.values().next()?.records.front()
     }
 
-    /// Returns the number of jobs that are held, or wait for a retry or another attempt at their dead letter.
+    /// Returns the number of runs that are held, or wait for a retry or another attempt at their dead letter.
     pub(crate) fn timer_count(&self) -> usize {
         self.phase_index.timers.len()
     }
@@ -505,8 +503,9 @@ impl<R> State<R> {
 
     /// Returns the jobs that workers or share group members hold, each with the member.
     pub(crate) fn taken(&self) -> impl Iterator<Item = (Offset, Option<Holder>)> {
-        let jobs = self.phase_index.timers.iter().filter_map(|(_, offset)| Some((*offset, self.get(*offset)?)));
-        jobs.filter(|(_, job)| matches!(job.phase, Phase::Taken { .. })).map(|(offset, job)| (offset, job.holder))
+        let runs = self.phase_index.timers.iter().map(|(_, last)| self.run(*last));
+        let held = runs.filter(|run| matches!(run.phase, Phase::Taken { .. }));
+        held.flat_map(|run| run.offsets().map(|offset| (offset, run.holder)))
     }
 
     /// Returns whether a worker of `process` holds a job.
@@ -520,19 +519,20 @@ impl<R> State<R> {
         self.get_mut(offset).process = process;
     }
 
-    /// Counts the jobs that are ready, held by a worker, delayed or failed. Takes time linear in the number of jobs.
+    /// Counts the jobs that are ready, held by a worker, delayed or failed. Takes time linear in the number of runs.
     pub(crate) fn count(&self) -> Count {
-        let jobs = self.jobs.len() as u64;
-        let done = self.next - self.first_unfinished() - jobs;
+        let in_order = (self.len - self.loaded.len()) as u64;
+        let done = self.next - self.first_unfinished() - in_order;
         let done_beyond = done + self.saved.done_beyond();
         let mut count = Count { done_beyond, expired: self.expired, ..Count::default() };
-        for job in self.jobs.values().chain(self.loaded.values()) {
-            match job.phase {
-                Phase::Ready => count.ready += 1,
-                Phase::Taken { .. } => count.taken += 1,
-                Phase::Delayed { .. } => count.delayed += 1,
-                Phase::Failed { .. } | Phase::DeadLettering { .. } => count.failed += 1,
-            }
+        for run in self.jobs.values().chain(self.loaded.values()) {
+            let counter = match run.phase {
+                Phase::Ready => &mut count.ready,
+                Phase::Taken { .. } => &mut count.taken,
+                Phase::Delayed { .. } => &mut count.delayed,
+                Phase::Failed { .. } | Phase::DeadLettering { .. } => &mut count.failed,
+            };
+            *counter += run.records.len() as u64;
         }
         count
     }
@@ -541,15 +541,15 @@ impl<R> State<R> {
     /// reopened. `None` means that there is no limit and no dead-letter topic, so failed jobs become ready again.
     pub(crate) fn set_worker_limit(&mut self, limit: Option<u32>) {
         (self.deliveries_max, self.is_lenient) = (limit.unwrap_or(u32::MAX), false);
-        let changed = self.jobs.iter().chain(&self.loaded).filter_map(|(offset, job)| match job.phase {
-            Phase::Failed { .. } if limit.is_none() => Some((*offset, Phase::Ready)),
-            Phase::Ready if job.deliveries >= self.deliveries_max => Some((*offset, job.used_up())),
+        let changed = self.jobs.values().chain(self.loaded.values()).filter_map(|run| match run.phase {
+            Phase::Failed { .. } if limit.is_none() => Some((run.offsets(), Phase::Ready)),
+            Phase::Ready if run.deliveries >= self.deliveries_max => Some((run.offsets(), run.used_up())),
             // Whether the job is a suspect depends on the limit.
-            Phase::Ready => Some((*offset, Phase::Ready)),
+            Phase::Ready => Some((run.offsets(), Phase::Ready)),
             _ => None,
         });
-        for (offset, phase) in changed.collect::<Vec<_>>() {
-            self.enter(offset, phase);
+        for (offsets, phase) in changed.collect::<Vec<_>>() {
+            self.enter_all(offsets, phase);
         }
     }
 
@@ -575,7 +575,7 @@ impl<R> State<R> {
 
     /// Returns the records of all unfinished jobs.
     pub(crate) fn records(&self) -> impl Iterator<Item = &R> {
-        self.jobs.values().map(|job| &job.record)
+        self.jobs.values().flat_map(|run| &run.records)
     }
 
     /// Returns the offsets of the failed jobs that are due for the dead-letter topic, oldest first.
@@ -585,7 +585,7 @@ impl<R> State<R> {
 
     /// Returns the offsets of all jobs in the window that have failed for good. Takes time linear in the number of jobs.
     pub(crate) fn dead(&self) -> impl Iterator<Item = Offset> {
-        let is_dead = |job: &Job<R>| matches!(job.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
+        let is_dead = |job: &Run<R>| matches!(job.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
         self.jobs.iter().chain(&self.loaded).filter(move |(_, job)| is_dead(job)).map(|(offset, _)| *offset)
     }
 
@@ -603,7 +603,7 @@ impl<R> State<R> {
     /// since. Call [`tick`](Self::tick) first.
     pub(crate) fn late_holder(&self, offset: Offset) -> Option<Holder> {
         let is_late =
-            |job: &&Job<R>| matches!(job.phase, Phase::Ready | Phase::Failed { reason: Reason::TimedOut, .. });
+            |job: &&Run<R>| matches!(job.phase, Phase::Ready | Phase::Failed { reason: Reason::TimedOut, .. });
         self.get(offset).filter(is_late)?.holder
     }
 
@@ -634,69 +634,88 @@ impl<R> State<R> {
         self.get(offset).is_some_and(|job| job.deliveries >= self.deliveries_max)
     }
 
-    fn get(&self, offset: Offset) -> Option<&Job<R>> {
-        self.jobs.get(&offset).or_else(|| self.loaded.get(&offset))
+    fn in_order(&self, offset: Offset) -> Option<&Run<R>> {
+        // Most calls are about the oldest jobs.
+        let first = self.jobs.first_key_value().filter(|(last, _)| offset <= **last);
+        let (_, run) = first.or_else(|| self.jobs.range(offset..).next())?;
+        (run.offsets().start <= offset).then_some(run)
     }
 
-    fn get_mut(&mut self, offset: Offset) -> &mut Job<R> {
+    /// Returns the run that has the job at `offset`.
+    fn get(&self, offset: Offset) -> Option<&Run<R>> {
+        self.in_order(offset).or_else(|| self.loaded.get(&offset))
+    }
+
+    fn run(&self, offset: Offset) -> &Run<R> {
+        self.get(offset).unwrap_or_else(|| no_job(offset))
+    }
+
+    /// Returns the job at `offset` as a run of its own.
+    fn get_mut(&mut self, offset: Offset) -> &mut Run<R> {
+        let run = self.run(offset);
+        if run.records.len() > 1 {
+            return self.enter(offset, run.phase);
+        }
         self.jobs.get_mut(&offset).or_else(|| self.loaded.get_mut(&offset)).unwrap_or_else(|| no_job(offset))
     }
 
     fn phase(&self, offset: Offset) -> Phase {
-        self.get(offset).unwrap_or_else(|| no_job(offset)).phase
+        self.run(offset).phase
     }
 
     /// Sets the phase (ready, taken, delayed and so on) of the job at `offset`, and updates `phase_index` to match
     /// (invariant QUEUE-2).
-    fn enter(&mut self, offset: Offset, phase: Phase) -> &mut Job<R> {
-        let job = self.jobs.get_mut(&offset).or_else(|| self.loaded.get_mut(&offset)).unwrap_or_else(|| no_job(offset));
-        self.phase_index.leave(offset, job);
-        job.phase = phase;
-        self.phase_index.enter(offset, job, self.deliveries_max);
-        job
+    fn enter(&mut self, offset: Offset, phase: Phase) -> &mut Run<R> {
+        self.enter_all(offset..offset + 1, phase)
     }
+
+    /// Does [`enter`](Self::enter) for jobs of one run.
+    fn enter_all(&mut self, offsets: Range<Offset>, phase: Phase) -> &mut Run<R> {
+        if self.run(offsets.start).offsets() != offsets {
+            let run = Run { phase, ..self.remove(offsets) };
+            self.phase_index.enter(&run, self.deliveries_max);
+            return self.jobs.entry(run.last()).or_insert(run);
+        }
+        let last = offsets.end - 1;
+        let run = self.jobs.get_mut(&last).or_else(|| self.loaded.get_mut(&last)).unwrap_or_else(|| no_job(last));
+        self.phase_index.leave(run);
+        run.phase = phase;
+        self.phase_index.enter(run, self.deliveries_max);
+        run
+    }
+
+    /// Takes jobs of one run out of the maps and the index. The rest of that run stays.
+    fn remove(&mut self, offsets: Range<Offset>) -> Run<R> {
+        let Self { jobs, loaded, phase_index, .. } = self;
+        let last = offsets.end - 1;
+        let mut run = match jobs.range_mut(last..).next().filter(|(_, run)| run.offsets().start <= last) {
+            Some((_, run)) if run.last() > last => phase_index.split_before(run, offsets.end),
+            _ => {
+                let run = jobs.remove(&last).or_else(|| loaded.remove(&last)).unwrap_or_else(|| no_job(last));
+                phase_index.leave(&run);
+                run
+            }
+        };
+        assert!(run.offsets().start <= offsets.start, "offsets {offsets:?} reach beyond their run {:?}", run.offsets());
+        if run.offsets().start < offsets.start {
+            let front = run.split_before(offsets.start);
+            phase_index.enter(&front, self.deliveries_max);
+            jobs.insert(front.last(), front);
+        }
+        run
+    }
+}
+
+/// Returns a job with the delivery count and the retry delay that were stored for it.
+fn resumed<R>(record: R, rank: Rank, stored: Option<Attempts>, now: Duration, wall: Timestamp) -> Run<R> {
+    let Attempts { deliveries, retry_delay } = stored.unwrap_or(Attempts { deliveries: 0, retry_delay: None });
+    let left = retry_delay.map_or(Duration::ZERO, |delay| delay.left(wall));
+    let phase = if left.is_zero() { Phase::Ready } else { Phase::Delayed { due: now.saturating_add(left) } };
+    Run::new(record, rank, deliveries, phase, deliveries > 0 && retry_delay.is_none())
 }
 
 fn no_job<T>(offset: Offset) -> T {
     panic!("no job at offset {offset}")
-}
-
-impl PhaseIndex {
-    fn enter<R>(&mut self, offset: Offset, job: &Job<R>, deliveries_max: u32) {
-        match job.phase {
-            Phase::Ready => {
-                self.ready.insert(job.rank);
-                // One crash alone makes no suspects, unless it leaves only one delivery.
-                let tolerated = deliveries_max.saturating_sub(1).min(2);
-                if job.is_interrupted && job.deliveries >= tolerated && deliveries_max < u32::MAX {
-                    self.suspects.insert(offset);
-                }
-            }
-            Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Failed { due: Some(time), .. } => {
-                self.timers.insert((time, offset));
-            }
-            Phase::Failed { due: None, .. } => {
-                self.failed.insert(offset);
-            }
-            Phase::DeadLettering { .. } => {}
-        }
-    }
-
-    fn leave<R>(&mut self, offset: Offset, job: &Job<R>) {
-        match job.phase {
-            Phase::Ready => {
-                self.ready.remove(&job.rank);
-                self.suspects.remove(&offset);
-            }
-            Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Failed { due: Some(time), .. } => {
-                self.timers.remove(&(time, offset));
-            }
-            Phase::Failed { due: None, .. } => {
-                self.failed.remove(&offset);
-            }
-            Phase::DeadLettering { .. } => {}
-        }
-    }
 }
 
 #[cfg(test)]
@@ -715,6 +734,8 @@ impl<R> State<R> {
                 Phase::DeadLettering { .. } => (false, 0, false),
             };
             assert_eq!(places, expected, "offset {offset} is {:?}", job.phase);
+            assert_eq!(*offset, job.last());
+            assert!(job.records.len() == 1 || matches!(job.phase, Phase::Ready | Phase::Taken { .. }), "run {offset}");
             assert!(*offset < self.next, "offset {offset} is a job beyond {}", self.next);
         }
         let known = ready.len() + timers.len() + doomed.len();

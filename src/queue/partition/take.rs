@@ -12,10 +12,12 @@ use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
-use crate::queue::partition::reader::wants_sync;
-use crate::queue::partition::state::{Blocking, Jobs, QueuePartition, Taken};
-use crate::queue::partition::state_machine::Holder;
+use crate::queue::partition::reader::{DELETED, Reach, wants_sync};
+use crate::queue::partition::run::Holder;
+use crate::queue::partition::state::{Blocking, IN_FLIGHT_DEFAULT, Jobs, QueuePartition, Rules, Taken};
+use crate::queue::partition::state_machine::ReadyJob;
 use crate::queue::partition::watched::Guard;
+use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
 
 /// The interval at which a waiting worker checks whether its node is still cut off.
@@ -26,6 +28,8 @@ const CUT_OFF_CHECK: Duration = Duration::from_millis(50);
 pub(crate) enum Recipient {
     /// A worker in this process, or any worker if the job is a suspect.
     Worker,
+    /// A channel's receiver in this process. It gets plain jobs in runs, and cannot ask for their delivery counts.
+    Channel,
     /// A worker in another process.
     RemoteWorker,
     ShareConsumer(Holder),
@@ -162,7 +166,7 @@ impl<'a> Dispatch<'a> {
     /// if there is no other job.
     fn top_priority(&self) -> Option<i8> {
         let (jobs, _) = self.lock_and_tick();
-        let ready = || jobs.state.ready().map(|(rank, _)| rank);
+        let ready = || jobs.state.ready().map(|job| job.rank);
         let loaded = ready().find(|rank| !jobs.state.suspects().contains(&rank.offset));
         let first = loaded.into_iter().chain(jobs.parking.schedule.first_ready()).min();
         first.or_else(|| ready().next()).map(|rank| rank.priority())
@@ -186,7 +190,8 @@ impl<'a> Dispatch<'a> {
         let (mut problem, mut floor, mut start) = (None, floor, None);
         let mut enough_at = None;
         let locked = loop {
-            let (mut jobs, now) = self.lock_and_tick();
+            let (jobs, now) = self.lock_and_tick();
+            let Some(mut jobs) = self.skip_deleted(jobs)? else { continue };
             self.outcomes().park_stragglers(&mut jobs, now);
             if !self.may_deliver(&jobs) {
                 return Ok(Vec::new());
@@ -205,7 +210,7 @@ impl<'a> Dispatch<'a> {
             // The jobs that are already loaded are delivered before an error is reported.
             if !self
                 .intake()
-                .read_more(budget.records, blocking)
+                .read_more(budget.records, blocking, Reach::Following)
                 .unwrap_or_else(|error| problem.replace(error).is_some())
             {
                 break None;
@@ -231,10 +236,39 @@ impl<'a> Dispatch<'a> {
         Ok(taken)
     }
 
-    /// Raises an alert if a job that keeps failing holds up an ordered partition: at its fourth delivery, its eighth, and so on.
-    pub(super) fn report_if_blocked(&self, jobs: Guard<'_, Jobs>, taken: &[Taken]) {
-        let keeps_order = jobs.parking.keeps_order;
+    /// Drops the ready jobs that are before the log start, as Kafka does. Workers still get those of a batch that they have
+    /// begun. Returns the lock if there were none.
+    pub(super) fn skip_deleted<'j>(&self, mut jobs: Guard<'j, Jobs>) -> Result<Option<Guard<'j, Jobs>>> {
+        let start = self.partition().log().start();
+        if jobs.state.first_unfinished() >= start {
+            return Ok(Some(jobs));
+        }
+        let is_share_group = matches!(jobs.rules, Rules::Share { .. });
+        let in_order = jobs.state.ready().filter(|job| jobs.state.is_in_order(job.rank.offset));
+        let deleted = in_order.take_while(|job| job.rank.offset < start);
+        let deleted = deleted.filter(|job| is_share_group || job.record.is_read_ahead());
+        let deleted = Vec::from_iter(deleted.map(|job| job.rank.offset));
+        let Some(&first) = deleted.first() else { return Ok(Some(jobs)) };
+        self.finish(&mut jobs, &deleted, None)?;
         drop(jobs);
+        self.report_skip(first..start, deleted.len() as u64, DELETED);
+        Ok(None)
+    }
+
+    /// Raises an alert if a job that keeps failing holds up an ordered partition: at its fourth delivery, its eighth, and so on.
+    /// Also raises one when a take first finds nothing because of a `max_in_flight` that nobody has chosen to be low.
+    pub(super) fn report_if_blocked(&self, mut jobs: Guard<'_, Jobs>, taken: &[Taken]) {
+        let (keeps_order, limit) = (jobs.parking.keeps_order, jobs.max_in_flight());
+        let is_full = taken.is_empty() && limit >= IN_FLIGHT_DEFAULT && jobs.deliverable() == 0;
+        let is_newly_full = is_full && !std::mem::replace(&mut jobs.has_reported_full, true);
+        drop(jobs);
+        if is_newly_full {
+            let problem = format!(
+                "{limit} jobs of {} are held, which is the lowest `max_in_flight` of its handles; takes wait for an ack",
+                self.partition().name()
+            );
+            self.topic().context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
+        }
         if let [job] = taken
             && keeps_order
             && job.delivery >= 4
@@ -287,9 +321,40 @@ impl<'a> Dispatch<'a> {
         if chosen.is_empty() || !self.may_deliver(jobs) {
             return problem.map_or(Ok(Vec::new()), Err);
         }
+        let parts = divide(jobs, &chosen, recipient);
+        // Without a delivery limit, nothing depends on the first count of a channel's value.
+        if jobs.state.deliveries_max() < u32::MAX || !parts.iter().all(|part| part.is_run) {
+            self.store_counts(jobs, &chosen, recipient)?;
+        }
+        let holder = if let Recipient::ShareConsumer(holder) = recipient { Some(holder) } else { None };
+        let deliveries_max = jobs.state.deliveries_max();
+        let taken = parts.into_iter().map(|Part { offsets, delivery, is_run }| {
+            let (first, last) = (offsets.start, offsets.end - 1);
+            let is_worker = holder.is_none() && !is_run;
+            // A worker whose delivery has timed out may still run, and must learn of a cancellation too.
+            let cancellation = is_worker.then(|| jobs.state.cancellation(first).unwrap_or_default());
+            let records = jobs.state.take(offsets, lock.clone(), cancellation.clone());
+            // A worker may keep its job for hours. A share consumer is sent the stored batch, and a channel decodes it at once.
+            if is_worker {
+                records[0].detach();
+            }
+            let (record, run) = match is_run {
+                true => (JobRecord::absent(first), Vec::from_iter(records.iter().cloned())),
+                false => (records[0].clone(), Vec::new()),
+            };
+            let is_last = delivery >= deliveries_max;
+            let taken = Taken { record, count: records.len(), run, delivery, since: lock.start, is_last, cancellation };
+            holder.into_iter().for_each(|holder| jobs.state.set_holder(first, holder));
+            jobs.parking.count_delivery(last, taken.size());
+            taken
+        });
+        Ok(taken.collect())
+    }
+
+    fn store_counts(&self, jobs: &Jobs, chosen: &[(Offset, u32)], recipient: Recipient) -> Result<()> {
         let tried = |offset, deliveries| StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None });
         // A job cannot crash this process from another one, so its first count need not be stored before it runs.
-        let may_wait = recipient != Recipient::Worker
+        let may_wait = matches!(recipient, Recipient::RemoteWorker | Recipient::ShareConsumer(_))
             && chosen.iter().all(|(offset, deliveries)| *deliveries == 1 && jobs.state.is_in_order(*offset))
             && self
                 .topic()
@@ -310,22 +375,28 @@ impl<'a> Dispatch<'a> {
                 chosen.iter().map(count).collect()
             })?;
         }
-        let holder = if let Recipient::ShareConsumer(holder) = recipient { Some(holder) } else { None };
-        let taken = chosen.into_iter().map(|(offset, delivery)| {
-            // A worker whose delivery has timed out may still run, and must learn of a cancellation too.
-            let cancellation = holder.is_none().then(|| jobs.state.cancellation(offset).unwrap_or_default());
-            let record = jobs.state.take(offset, lock.clone(), cancellation.clone());
-            // A worker may keep its job for hours. A share consumer is sent the stored batch instead.
-            if holder.is_none() {
-                record.detach();
-            }
-            let record = record.clone();
-            holder.into_iter().for_each(|holder| jobs.state.set_holder(offset, holder));
-            jobs.parking.count_delivery(offset, record.view().value().len());
-            Taken { record, delivery, since: lock.start, is_last: jobs.state.is_used_up(offset), cancellation }
-        });
-        Ok(taken.collect())
+        Ok(())
     }
+}
+
+/// The jobs of one [`Taken`].
+struct Part {
+    offsets: Range<Offset>,
+    delivery: u32,
+    is_run: bool,
+}
+
+/// Divides the `chosen` jobs into the runs and the single jobs that `recipient` gets.
+fn divide(jobs: &Jobs, mut chosen: &[(Offset, u32)], recipient: Recipient) -> Vec<Part> {
+    let mut parts = Vec::new();
+    while let [(first, delivery), ..] = *chosen {
+        let is_run = recipient == Recipient::Channel && jobs.state.is_plain(first);
+        let run = is_run.then(|| jobs.state.first_run(chosen.iter().map(|(offset, _)| *offset)));
+        let offsets = run.flatten().unwrap_or(first..first + 1);
+        chosen = &chosen[(offsets.end - first) as usize..];
+        parts.push(Part { offsets, delivery, is_run });
+    }
+    parts
 }
 
 /// Chooses the first ready jobs that fit into `budget` and have at least the priority `floor`. Workers get no suspects.
@@ -346,9 +417,9 @@ pub(in crate::queue) fn select(
     let limit = state.deliveries_max();
     let shrink_after = limit.div_ceil(2).max(2);
     let (mut chosen, mut count_max, mut batch) = (Vec::new(), None, None);
-    let ready = state.ready().take_while(|(rank, _)| rank.priority() >= floor);
-    for (rank, delivery) in ready.filter(|(rank, _)| is_eligible(rank.offset)).take(jobs.deliverable()) {
-        let (record, _) = state.job(rank.offset).expect("a ready job exists");
+    let ready = state.ready().take_while(|job| job.rank.priority() >= floor);
+    for ReadyJob { rank, delivery, record } in ready.filter(|job| is_eligible(job.rank.offset)).take(jobs.deliverable())
+    {
         let is_new_batch = batch != Some(record.batch_offsets().start);
         // Only as many parked jobs were loaded as the budget asked for, and the rest of a batch must not overtake the others.
         let is_outranked = || jobs.parking.schedule.first_ready().is_some_and(|first| first < rank);

@@ -2,8 +2,9 @@
 //!
 //! A take never waits on the broker. It asks for the jobs that are ready, and if there are none, it waits for a *watch*,
 //! which has no effect on the queue. So only a take that is cancelled within its round trip can leave jobs behind. The
-//! next take gets those, or they are released.
+//! next take gets those, or they are released. It also gets those of a stream that has not been polled again.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,12 +14,13 @@ use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::TopicName;
+use crate::common::types::{Offset, TopicName, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
+use crate::queue::idle_taker::Wake;
 use crate::queue::metrics::QueueMetrics;
-use crate::queue::remote::call::{Answer, Call, Pending, QueueLink, RemoteJob};
+use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, QueueLink, RemoteJob, Settlement};
 use crate::queue::shared::Settings;
 use crate::ring::wait_any;
 
@@ -35,6 +37,10 @@ pub(crate) struct RemoteQueue {
     watch: Mutex<Weak<Pending>>,
     /// The takes whose callers have gone. Lock order: before the link's state and a `Pending`.
     abandoned: Mutex<Vec<StartedTake>>,
+    /// The takes for which streams wait, and which any other take can adopt. No other lock is taken while this one is held.
+    lent: Mutex<Vec<StartedTake>>,
+    /// The latest acks in the background, for which no call has had to wait. Lock order: as `abandoned`.
+    unsynced_acks: Mutex<VecDeque<SentAck>>,
     /// The last metrics that the broker has sent.
     pub(in crate::queue) metrics: Mutex<QueueMetrics>,
     timer: Timer,
@@ -74,6 +80,46 @@ impl Taking<'_> {
             _ if self.is_adopted => Ok(None),
             answer => answer.map(|_| Some(Vec::new())),
         })
+    }
+}
+
+impl Taking<'_> {
+    /// Waits for the answer on behalf of a stream, which may not be polled again for long. Another take can adopt this one
+    /// meanwhile, so that no later job overtakes its jobs. Returns whether it is still this stream's.
+    async fn lend_until_answered(&mut self, pending: &Arc<Pending>) -> bool {
+        /// Takes the take back, also if the stream is dropped.
+        struct Loan<'a, 'q>(&'a mut Taking<'q>, &'a Arc<Pending>);
+
+        impl Drop for Loan<'_, '_> {
+            fn drop(&mut self) {
+                self.0.take = self.0.queue.lent.lock().extract_if(.., |take| Arc::ptr_eq(&take.pending, self.1)).next();
+            }
+        }
+
+        let queue = self.queue;
+        queue.lent.lock().extend(self.take.take());
+        let loan = Loan(self, pending);
+        let is_lent = || queue.lent.lock().iter().any(|take| Arc::ptr_eq(&take.pending, pending));
+        pending.arrived.until(|| (pending.is_complete() || !is_lent()).then_some(())).await;
+        drop(loan);
+        self.take.is_some()
+    }
+}
+
+/// An ack that has been submitted.
+pub(in crate::queue) struct SentAck {
+    pending: Arc<Pending>,
+    partition: TopicPartition,
+    offset: Offset,
+}
+
+impl SentAck {
+    pub(in crate::queue) fn wait(self, queue: &RemoteQueue) -> Result<()> {
+        queue.outcome(self.pending.wait(), &self.partition, self.offset)
+    }
+
+    pub(in crate::queue) async fn until_answered(self, queue: &RemoteQueue) -> Result<()> {
+        queue.outcome(self.pending.until_answered().await, &self.partition, self.offset)
     }
 }
 
@@ -130,8 +176,8 @@ impl RemoteQueue {
         caller: Caller,
     ) -> Self {
         let timer = context.timers.create("headwater-queue", &Clock::system());
-        let (watch, abandoned, metrics) = Default::default();
-        Self { name, settings, context, link, watch, abandoned, metrics, timer, caller }
+        let (watch, abandoned, lent, unsynced_acks, metrics) = Default::default();
+        Self { name, settings, context, link, watch, abandoned, lent, unsynced_acks, metrics, timer, caller }
     }
 
     pub(in crate::queue) fn start(&self, call: Call) -> Arc<Pending> {
@@ -140,16 +186,44 @@ impl RemoteQueue {
         pending
     }
 
-    /// Starts several calls, which the link can then send in one request.
-    pub(in crate::queue) fn start_all(&self, calls: impl Iterator<Item = Call>) -> Vec<Arc<Pending>> {
-        let calls = Vec::from_iter(calls.map(|call| (call, Pending::new())));
-        let pending = calls.iter().map(|(_, pending)| Arc::clone(pending)).collect();
+    /// Starts the acks of `jobs`, which the link can send in one request. Returns the acks that the caller has to wait for: its
+    /// own, or with acks in the background, the oldest ones beyond their limit.
+    pub(in crate::queue) fn start_acks(
+        &self,
+        jobs: impl IntoIterator<Item = (DeliveryKey, TopicPartition, Offset)>,
+    ) -> Vec<SentAck> {
+        let start = |(key, partition, offset)| {
+            let ack = SentAck { pending: Pending::new(), partition, offset };
+            ((Call::Settle(key, Settlement::Ack), Arc::clone(&ack.pending)), ack)
+        };
+        let (calls, acks) = jobs.into_iter().map(start).unzip();
+        let Some(max) = self.settings.unsynced_acks_max else {
+            self.link.submit(calls);
+            return acks;
+        };
+        // The lock keeps the acks in the order in which they are answered.
+        let mut unsynced = self.unsynced_acks.lock();
         self.link.submit(calls);
-        pending
+        unsynced.extend(acks);
+        let excess = unsynced.len().saturating_sub(max);
+        unsynced.drain(..excess).collect()
     }
 
-    fn start_take(self: &Arc<Self>, max: usize, lock: Duration) -> (Taking<'_>, Arc<Pending>) {
-        let adopted = self.abandoned.lock().extract_if(.., |take| take.lock == lock).next();
+    /// Converts the broker's answer to a settlement of the job at `offset`.
+    pub(in crate::queue) fn outcome(
+        &self,
+        answer: Result<Answer>,
+        partition: &TopicPartition,
+        offset: Offset,
+    ) -> Result<()> {
+        let Answer::Expired = answer? else { return Ok(()) };
+        Err(Error::DeliveryExpired { queue: self.name.clone(), partition: partition.clone(), offset })
+    }
+
+    fn start_take(self: &Arc<Self>, max: usize, lock: Duration, wake: Wake) -> (Taking<'_>, Arc<Pending>) {
+        let adopt = |takes: &Mutex<Vec<StartedTake>>| takes.lock().extract_if(.., |take| take.lock == lock).next();
+        // Streams that adopted each other's takes might never finish one.
+        let adopted = adopt(&self.abandoned).or_else(|| (wake == Wake::InTurn).then(|| adopt(&self.lent))?);
         let is_adopted = adopted.is_some();
         let take = adopted.unwrap_or_else(|| StartedTake { lock, pending: self.start(Call::Take { max, lock }) });
         let pending = Arc::clone(&take.pending);
@@ -185,7 +259,7 @@ impl RemoteQueue {
         };
         self.context.check_open()?;
         while max > 0 && !is_stopped() {
-            let (mut taking, pending) = self.start_take(max, lock);
+            let (mut taking, pending) = self.start_take(max, lock, Wake::InTurn);
             wait(&pending, Deadline::never());
             let Some(jobs) = taking.answer().transpose()?.flatten() else { continue };
             if !jobs.is_empty() || deadline.left().is_none() || !wait(&self.watch(), deadline) {
@@ -196,13 +270,21 @@ impl RemoteQueue {
     }
 
     /// Takes up to `max` jobs for the time `lock`, and waits for at least one. Cancel-safe.
-    pub(in crate::queue) async fn take_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<RemoteJob>> {
+    pub(in crate::queue) async fn take_async(
+        self: &Arc<Self>,
+        max: usize,
+        lock: Duration,
+        wake: Wake,
+    ) -> Result<Vec<RemoteJob>> {
         self.context.check_open()?;
         if max == 0 {
             return Ok(Vec::new());
         }
         loop {
-            let (mut taking, pending) = self.start_take(max, lock);
+            let (mut taking, pending) = self.start_take(max, lock, wake);
+            if wake == Wake::Always && !taking.lend_until_answered(&pending).await {
+                continue;
+            }
             match pending.arrived.until(|| taking.answer()).await? {
                 Some(jobs) if jobs.is_empty() => {
                     let watch = self.watch();

@@ -82,6 +82,16 @@ impl Endings {
     }
 
     pub(super) fn insert(&mut self, mut jobs: Range<Offset>, mut ending: Ending) {
+        // Jobs that finish in order only extend the last run.
+        if let Some(mut last) = self.0.last_entry()
+            && let (end, previous) = last.get_mut()
+            && *end == jobs.start
+            && previous.outcome == ending.outcome
+        {
+            *end = jobs.end;
+            previous.minute = previous.minute.max(ending.minute);
+            return;
+        }
         self.remove(jobs.clone());
         if let Some(&(end, next)) = self.0.get(&jobs.end).filter(|(_, next)| next.outcome == ending.outcome) {
             self.0.remove(&jobs.end);

@@ -22,14 +22,28 @@ pub(crate) struct JobRecord {
 enum Buffer {
     /// The record's batch, shared with its other records. It keeps its segment mapped, or its decompressed bytes in memory.
     Batch(Arc<Fetched>),
+    /// An earlier batch, whose buffer goes on to this record. The record is not transactional.
+    Following(Arc<Fetched>),
     /// A copy of only this record.
     Own { bytes: Arc<[u8]>, is_transactional: bool },
+    /// Only the offset is known.
+    Absent,
 }
 
 impl JobRecord {
     /// Creates a handle to the record that was located at `location` in the bytes of `fetched`.
     pub(crate) fn new(fetched: &Arc<Fetched>, location: RecordLocation) -> Self {
         Self { buffer: Buffer::Batch(Arc::clone(fetched)), location }
+    }
+
+    /// Creates a handle to a record in a batch that follows `first` in its buffer.
+    pub(crate) fn following(first: &Arc<Fetched>, location: RecordLocation) -> Self {
+        Self { buffer: Buffer::Following(Arc::clone(first)), location }
+    }
+
+    /// Creates a handle that has only an offset, and so keeps nothing on disk or in memory.
+    pub(crate) fn absent(offset: Offset) -> Self {
+        Self { buffer: Buffer::Absent, location: RecordLocation::empty(offset) }
     }
 
     /// Creates a handle to the first record of the uncompressed batch in `bytes`, or returns `None` if that is invalid.
@@ -42,22 +56,35 @@ impl JobRecord {
 
     /// Copies the record out of its batch, so that it keeps no other record on disk or in memory.
     pub(crate) fn detach(&mut self) {
-        if let Buffer::Batch(fetched) = &self.buffer {
-            let (location, bytes) = self.location.extract(fetched.bytes());
-            let buffer = Buffer::Own { bytes: bytes.into(), is_transactional: is_transactional(fetched) };
+        if let Buffer::Batch(fetched) | Buffer::Following(fetched) = &self.buffer {
+            let (location, bytes) = self.location.extract(fetched.buffer());
+            let buffer = Buffer::Own { bytes: bytes.into(), is_transactional: self.is_transactional() };
             *self = Self { buffer, location };
         }
     }
 
-    pub(crate) fn is_detached(&self) -> bool {
-        matches!(self.buffer, Buffer::Own { .. })
+    /// Returns whether the record was read only because its batch follows another.
+    pub(crate) fn is_read_ahead(&self) -> bool {
+        matches!(self.buffer, Buffer::Following(_))
     }
 
+    /// Returns whether the record has no [stored batch](Self::stored_batch).
+    pub(crate) fn is_detached(&self) -> bool {
+        !matches!(self.buffer, Buffer::Batch(_))
+    }
+
+    #[inline]
     pub(crate) fn view(&self) -> RecordView<'_> {
         self.location.view(match &self.buffer {
-            Buffer::Batch(fetched) => fetched.bytes(),
+            Buffer::Batch(fetched) | Buffer::Following(fetched) => fetched.buffer(),
             Buffer::Own { bytes, .. } => bytes,
+            Buffer::Absent => &[],
         })
+    }
+
+    /// Returns `false` only if the record has no headers.
+    pub(crate) fn may_have_headers(&self) -> bool {
+        self.location.may_have_headers()
     }
 
     pub(crate) fn offset(&self) -> Offset {
@@ -70,15 +97,14 @@ impl JobRecord {
 
     /// Returns the size of the record's key, value and headers.
     pub(crate) fn size(&self) -> usize {
-        let view = self.view();
-        view.key().map_or(0, <[u8]>::len) + view.value().len() + view.headers.len()
+        self.location.payload_len()
     }
 
     /// Returns the offsets of the record's batch.
     pub(crate) fn batch_offsets(&self) -> Range<Offset> {
         match &self.buffer {
             Buffer::Batch(fetched) => fetched.offsets.clone(),
-            Buffer::Own { .. } => self.offset()..self.offset() + 1,
+            _ => self.offset()..self.offset() + 1,
         }
     }
 
@@ -101,6 +127,7 @@ impl JobRecord {
         match &self.buffer {
             Buffer::Batch(fetched) => is_transactional(fetched),
             Buffer::Own { is_transactional, .. } => *is_transactional,
+            Buffer::Following(_) | Buffer::Absent => false,
         }
     }
 }

@@ -175,6 +175,11 @@ impl PersistedState {
         offset < self.base || self.done.contains(offset)
     }
 
+    /// Returns whether no job from `offset` on is known to be delivered or finished.
+    pub(crate) fn is_fresh_from(&self, offset: Offset) -> bool {
+        offset >= self.base && self.done.first_from(offset).is_none() && self.attempts.range(offset..).next().is_none()
+    }
+
     /// Returns a job's delivery count and retry delay, or `None` if it was never delivered or is finished.
     pub(crate) fn attempts(&self, offset: Offset) -> Option<Attempts> {
         self.attempts.get(&offset).copied()
@@ -221,9 +226,11 @@ impl PersistedState {
     }
 
     fn add_done(&mut self, range: Range<Offset>) {
+        if range.start <= self.base {
+            return self.advance_base(range.end);
+        }
         self.attempts.extract_if(range.clone(), |_, _| true).for_each(drop);
         self.done.insert(range);
-        self.advance_base(self.base);
     }
 
     /// Advances `base` to the first unfinished offset from `offset` on, and drops what is stored about earlier jobs.

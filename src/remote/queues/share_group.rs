@@ -17,12 +17,12 @@ use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::backoff::Backoff;
-use crate::queue::builder::VISIBILITY_TIMEOUT_DEFAULT;
+use crate::queue::builder::{IN_FLIGHT_MAX, VISIBILITY_TIMEOUT_DEFAULT};
 use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
+use crate::queue::partition::state::IN_FLIGHT_DEFAULT;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, QueueLink, RemoteJob, Settlement};
 use crate::queue::shared::Settings;
-use crate::queue::wishes::IN_FLIGHT_DEFAULT;
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
 use crate::remote::client::share::{Acknowledge, AcquiredRecord, RecordLock, ShareMember};
@@ -87,10 +87,14 @@ fn unsupported(what: &str) -> Error {
 
 fn check_settings(settings: &Settings) -> Result<()> {
     let has_own_backoff = ![Backoff::default(), Backoff::fixed(Duration::ZERO)].contains(&settings.backoff);
+    let default_in_flight = if settings.is_channel { IN_FLIGHT_MAX } else { IN_FLIGHT_DEFAULT };
     let own = [
         (settings.dead_letter.is_some(), "a queue with a `dead_letter` topic"),
         (settings.visibility_timeout != VISIBILITY_TIMEOUT_DEFAULT, "a queue with a `visibility_timeout`"),
-        (settings.max_in_flight.is_some_and(|jobs| jobs != IN_FLIGHT_DEFAULT), "a queue with `max_in_flight`"),
+        (
+            settings.max_in_flight.is_some_and(|jobs| ![default_in_flight, IN_FLIGHT_DEFAULT].contains(&jobs)),
+            "a queue with `max_in_flight`",
+        ),
         (has_own_backoff, "a queue with a `backoff`"),
     ];
     own.iter().find(|(is_set, _)| *is_set).map_or(Ok(()), |(_, what)| Err(unsupported(what)))

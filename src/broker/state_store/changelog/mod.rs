@@ -507,7 +507,7 @@ impl Changelog {
             (Role::Follower(_), None) => {
                 return Err(Error::NotCoordinator { what: self.partition.name().topic.to_string() });
             }
-            (Role::Standalone, _) => self.partition.append(appending)? + u64::from(count),
+            (Role::Standalone, _) => self.partition.append_plain(appending, max_timestamp)? + u64::from(count),
             (Role::Writer(claim), _) => claim.append(appending.bytes.to_vec(), count, max_timestamp)?,
         };
         builder.clear();

@@ -1,0 +1,191 @@
+//! The entries of a partition's window, and their index by phase.
+//!
+//! An entry is a *run*: consecutive jobs in the same state. Plain jobs are read, taken and acked as whole runs. Anything else that
+//! happens to a job first splits it off, so a longer run is always ready for its first delivery, or in it.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::common::types::Offset;
+use crate::queue::partition::schedule::Rank;
+use crate::queue::store::failure::Reason;
+
+/// Identifies a share group member, which names its jobs by offset alone.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Holder(pub(crate) u64);
+
+/// Identifies a process with workers: the broker's own, or a remote client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Process(pub(crate) u32);
+
+impl Process {
+    pub(crate) const BROKER: Self = Self(0);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Phase {
+    Ready,
+    /// A worker holds the job until its visibility timeout ends at `until` (broker uptime).
+    Taken {
+        until: Duration,
+    },
+    /// Waiting for a retry. The job becomes ready at `due`.
+    Delayed {
+        due: Duration,
+    },
+    /// Waiting to be written to the dead-letter topic: immediately, or at `due` after a failed write.
+    Failed {
+        reason: Reason,
+        due: Option<Duration>,
+    },
+    /// A thread is writing the job to the dead-letter topic, so no other thread may do so.
+    DeadLettering {
+        reason: Reason,
+        /// Tells this death from the next one, if the job is redriven meanwhile.
+        attempt: u64,
+    },
+}
+
+/// Consecutive jobs that have been read from the log, and are not yet acked or dead-lettered. A run is known by its last offset,
+/// which stays the same while jobs are taken from its front.
+#[derive(Debug)]
+pub(super) struct Run<R> {
+    /// Never empty.
+    pub(super) records: VecDeque<R>,
+    /// The rank of the last job. The others differ only in their offsets.
+    pub(super) rank: Rank,
+    pub(super) deliveries: u32,
+    pub(super) phase: Phase,
+    /// Whether the jobs have no options, and have not been delivered.
+    pub(super) is_plain: bool,
+    /// The share group member that got the latest delivery, or `None` for an in-process worker.
+    pub(super) holder: Option<Holder>,
+    /// The process of the worker that got the latest delivery.
+    pub(super) process: Process,
+    /// The uptime at the latest delivery, and the state's `finished_bytes` at that time.
+    pub(super) since: Duration,
+    pub(super) finished_before: u64,
+    /// Tells the worker that got the latest delivery that the job is cancelled.
+    pub(super) cancellation: Option<StopHandle>,
+    /// Whether the latest delivery was made before the queue was opened, and has no outcome.
+    pub(super) is_interrupted: bool,
+    /// The text for the job's dead letter.
+    pub(super) error: Option<Box<str>>,
+}
+
+impl<R> Run<R> {
+    /// Creates a run of one job.
+    pub(super) fn new(record: R, rank: Rank, deliveries: u32, phase: Phase, is_interrupted: bool) -> Self {
+        Self {
+            records: VecDeque::from([record]),
+            rank,
+            deliveries,
+            phase,
+            is_plain: false,
+            holder: None,
+            process: Process::BROKER,
+            since: Duration::ZERO,
+            finished_before: 0,
+            cancellation: None,
+            is_interrupted,
+            error: None,
+        }
+    }
+
+    pub(super) fn last(&self) -> Offset {
+        self.rank.offset
+    }
+
+    pub(super) fn offsets(&self) -> Range<Offset> {
+        let end = self.last() + 1;
+        end - self.records.len() as u64..end
+    }
+
+    /// Removes and returns the jobs before `offset`, which must be inside the run.
+    pub(super) fn split_before(&mut self, offset: Offset) -> Self {
+        let count = (offset - self.offsets().start) as usize;
+        // Moving the smaller part keeps any series of splits cheap.
+        let mut records = if count <= self.records.len() / 2 {
+            self.records.drain(..count).collect()
+        } else {
+            let later = self.records.split_off(count);
+            std::mem::replace(&mut self.records, later)
+        };
+        for part in [&mut records, &mut self.records] {
+            if part.capacity() / 8 > part.len() {
+                part.shrink_to_fit();
+            }
+        }
+        let rank = self.rank.with_offset(offset - 1);
+        Self { records, rank, cancellation: self.cancellation.clone(), error: self.error.clone(), ..*self }
+    }
+
+    /// Returns the phase of a job that is found to have no delivery left: after a crash, or because the limit was lowered.
+    pub(super) fn used_up(&self) -> Phase {
+        Phase::Failed { reason: if self.is_interrupted { Reason::Interrupted } else { Reason::Retried }, due: None }
+    }
+}
+
+/// The runs in three sets: ready for delivery, waiting for a timeout or delay, and due for the dead-letter topic. The sets make
+/// the next due job quick to find. Each run is in at most one set (invariant QUEUE-2).
+#[derive(Debug, Default)]
+pub(super) struct PhaseIndex {
+    pub(super) ready: BTreeSet<Rank>,
+    /// The number of jobs in those runs.
+    pub(super) ready_jobs: usize,
+    /// The ready jobs whose latest delivery a crash has interrupted, unless that was their first of several.
+    pub(super) suspects: BTreeSet<Offset>,
+    pub(super) timers: BTreeSet<(Duration, Offset)>,
+    pub(super) failed: BTreeSet<Offset>,
+}
+
+impl PhaseIndex {
+    pub(super) fn enter<R>(&mut self, run: &Run<R>, deliveries_max: u32) {
+        match run.phase {
+            Phase::Ready => {
+                self.ready.insert(run.rank);
+                self.ready_jobs += run.records.len();
+                // One crash alone makes no suspects, unless it leaves only one delivery.
+                let tolerated = deliveries_max.saturating_sub(1).min(2);
+                if run.is_interrupted && run.deliveries >= tolerated && deliveries_max < u32::MAX {
+                    self.suspects.insert(run.last());
+                }
+            }
+            Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Failed { due: Some(time), .. } => {
+                self.timers.insert((time, run.last()));
+            }
+            Phase::Failed { due: None, .. } => {
+                self.failed.insert(run.last());
+            }
+            Phase::DeadLettering { .. } => {}
+        }
+    }
+
+    pub(super) fn leave<R>(&mut self, run: &Run<R>) {
+        match run.phase {
+            Phase::Ready => {
+                self.ready.remove(&run.rank);
+                self.ready_jobs -= run.records.len();
+                self.suspects.remove(&run.last());
+            }
+            Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Failed { due: Some(time), .. } => {
+                self.timers.remove(&(time, run.last()));
+            }
+            Phase::Failed { due: None, .. } => {
+                self.failed.remove(&run.last());
+            }
+            Phase::DeadLettering { .. } => {}
+        }
+    }
+
+    /// Splits `run`, which stays in the index. The part before `offset` is returned, and is not in the index.
+    pub(super) fn split_before<R>(&mut self, run: &mut Run<R>, offset: Offset) -> Run<R> {
+        let front = run.split_before(offset);
+        if run.phase == Phase::Ready {
+            self.ready_jobs -= front.records.len();
+        }
+        front
+    }
+}
