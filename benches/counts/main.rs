@@ -37,6 +37,8 @@ fn main() -> Result {
         "poll-singles" => poll(&topic, 1),
         "poll-commit" => poll_and_commit(&broker, &topic),
         "queue-ack" => take_and_ack(&broker, &topic),
+        "buffer-ack" => receive_and_ack(&broker, &topic, 1),
+        "buffer-batch" => receive_and_ack(&broker, &topic, 1000),
         "memory-topic" => memory_topic(&broker),
         "memory-group" => memory_group(&broker),
         "memory-channel" => memory_channel(channel::bounded(CAPACITY)),
@@ -136,6 +138,14 @@ fn take_and_ack(broker: &Broker, topic: &Topic) -> Result {
         let job = queue.take(Duration::ZERO).expect("take failed").expect("the queue is empty");
         job.ack().expect("ack failed");
     });
+    Ok(())
+}
+
+fn receive_and_ack(broker: &Broker, topic: &Topic, max: usize) -> Result {
+    const ROUNDS: usize = 100;
+    let receiver = broker.channel(TOPIC, headwater::codec::Bytes).open_receiver()?;
+    fill(topic, 2 * ROUNDS * max, max.min(BATCH))?;
+    repeat(ROUNDS as u64, 1, || drop(receiver.recv_batch(max).expect("receive failed").ack().expect("ack failed")));
     Ok(())
 }
 

@@ -23,6 +23,8 @@ use crate::rounds::{Options, remove, spread};
 mod append;
 #[cfg(feature = "channel")]
 mod buffer;
+#[cfg(feature = "unbounded")]
+mod buffer_batches;
 mod bytes;
 #[cfg(feature = "channel")]
 #[cfg_attr(not(feature = "unbounded"), allow(unused_imports))]
@@ -132,6 +134,22 @@ const ROWS: &[Row] = &[
     ),
     #[cfg(feature = "channel")]
     ("buffer", "Durable channel, 4 to 4", "a producer and a queue", "k/s", buffer::durable),
+    #[cfg(feature = "unbounded")]
+    ("buffer-singles", "Durable channel, `Acks::Appended`, 1 to 1", "yaque", "k/s", buffer_batches::one_by_one),
+    #[cfg(feature = "unbounded")]
+    (
+        "buffer-background",
+        "Durable channel, single acks in the background",
+        "fsynced acks",
+        "k/s",
+        buffer_batches::background,
+    ),
+    #[cfg(feature = "unbounded")]
+    ("buffer-drain", "Durable channel, a backlog in batches", "a consumer that commits", "k/s", buffer_batches::drain),
+    #[cfg(feature = "unbounded")]
+    ("buffer-send", "Durable channel, sending batches of 100", "a producer", "k/s", buffer_batches::send),
+    #[cfg(feature = "unbounded")]
+    ("buffer-remote", "Remote channel, batches both ways", "a producer and a consumer", "k/s", buffer_batches::remote),
     ("cluster", "Fsynced batches of 100, three nodes", "one standalone broker", "k/s", daemon::cluster),
     ("tail", "Tailing a file into a topic", "copying the file, with one fsync", "M/s", daemon::tail),
 ];
