@@ -193,7 +193,7 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Returns the number of values in the channel. A durable channel counts a value until it is acked.
+    /// Returns the number of values in the channel. A durable channel counts a value until its broker has the ack.
     ///
     /// # Errors
     /// Those of [`Queue::try_metrics`](crate::Queue::try_metrics). A memory channel has none.

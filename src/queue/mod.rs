@@ -513,7 +513,7 @@ impl Queue {
             Backend::Remote(remote) => loop {
                 self.permit.check()?;
                 match self.throttle_time(Access::Work)? {
-                    Duration::ZERO => return self.hand_out_remote(remote, remote.take_async(max, lock, wake).await?),
+                    Duration::ZERO => return self.hand_out_remote(remote, remote.take_async(max, lock).await?),
                     throttle => remote.pause(throttle.min(THROTTLE_CHECK)).await,
                 }
             },

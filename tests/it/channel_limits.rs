@@ -71,6 +71,20 @@ fn alert_names_the_lower_limit_of_a_job_queue_with_the_same_name() -> Result<()>
 }
 
 #[test]
+fn alert_names_the_state_limit_once_dropped_values_keep_new_ones_waiting() -> Result<()> {
+    let broker = crate::support::builder_on(&simulated_fs()).queue_state_limit(10).open()?;
+    let mut alerts = broker.alerts()?;
+    let (sender, receiver) = broker.channel("c", Utf8).queue(|it| it.backoff(Backoff::fixed(TEST_TIMEOUT))).open()?;
+    sender.send_batch(&mut numbered(0..10))?;
+    drop(receiver.recv_batch(10)?);
+    sender.send("new".into())?;
+    assert!(receiver.try_recv()?.is_none());
+    let problems = problems(alerts.try_iter().flatten());
+    assert!(problems.iter().any(|problem| problem.contains("new ones wait")), "{problems:?}");
+    Ok(())
+}
+
+#[test]
 fn values_of_one_batch_can_be_undecodable_cancelled_dropped_and_acked() -> Result<()> {
     let broker = Broker::in_memory()?;
     let (_, receiver) = broker.channel("c", Utf8).queue(|it| it.backoff(Backoff::fixed(TEST_TIMEOUT))).open()?;

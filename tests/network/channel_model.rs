@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use futures_util::future::Either;
 use headwater::channel::{self, Received, Receiver, Select, Sender};
 use headwater::codec::Utf8;
 
@@ -86,17 +87,26 @@ impl Program {
                 let next = complete(futures_util::StreamExt::next(&mut self.receiver))?;
                 self.keep_one(next.context("the stream has ended")??);
             }
+            4 => {
+                let one = async { self.receiver.recv_async().await.map(Either::Left) };
+                let many = async { self.receiver.recv_batch_async(max).await.map(Either::Right) };
+                let first = Select::new().on(one, |it| it).on(many, |it| it).wait_timeout(TEST_TIMEOUT);
+                match first.context("a value is hidden")?? {
+                    Either::Left(value) => self.keep_one(value),
+                    Either::Right(batch) => self.keep(batch),
+                }
+            }
             _ => self.keep(complete(self.receiver.recv_batch_async(max))??),
         }
         Ok(())
     }
 
     fn step(&mut self) -> Result<()> {
-        let (action, form, max) = (self.random.below(8), self.random.below(15), 1 + self.random.index(12));
+        let (action, form, max) = (self.random.below(8), self.random.below(12), 1 + self.random.index(12));
         match action {
             0 => self.send(),
             1..=3 => self.cancel(form % 3, max),
-            4..=6 if self.received.len() < self.sent => self.receive(form % 5, max),
+            4..=6 if self.received.len() < self.sent => self.receive(form / 2, max),
             7 if !self.held.is_empty() => {
                 let receipt = self.held.swap_remove(max % self.held.len());
                 Ok(if form % 2 == 0 { receipt.ack() } else { complete(receipt.ack_async())? }?)

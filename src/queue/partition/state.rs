@@ -113,7 +113,7 @@ pub(in crate::queue) struct Jobs {
     /// Whether the queue has closed. A reader of its metrics may still have this partition, and must change nothing.
     pub(in crate::queue) is_closed: bool,
     pub(in crate::queue) is_paused: bool,
-    /// Whether an alert has said that the partition is at its `max_in_flight`.
+    /// Whether an alert has said that takes wait at a limit.
     pub(super) has_reported_full: bool,
     /// Whether the workers were told that their deliveries have ended.
     pub(super) is_abandoned: bool,
@@ -525,11 +525,15 @@ impl Jobs {
 
     /// Returns how many more jobs may be read from the log before `max_in_flight` is reached.
     pub(in crate::queue) fn room(&self) -> usize {
-        // During an outage, every job that is read fails and is parked.
-        if self.parking.schedule.retry_len() + self.parking.failed().len() as usize >= self.state_limit {
+        if self.is_at_state_limit() {
             return 0;
         }
         self.max_in_flight().saturating_sub(self.state.len() + self.blocking_retries())
+    }
+
+    /// Returns whether no more jobs may be read. During an outage, every job that is read fails and is parked.
+    pub(super) fn is_at_state_limit(&self) -> bool {
+        self.parking.schedule.retry_len() + self.parking.failed().len() as usize >= self.state_limit
     }
 
     /// Returns how many more jobs may be delivered. Ready jobs do not count, so a parked job can overtake a full window.

@@ -256,17 +256,13 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Raises an alert if a job that keeps failing holds up an ordered partition: at its fourth delivery, its eighth, and so on.
-    /// Also raises one when a take first finds nothing because of a `max_in_flight` that nobody has chosen to be low.
+    /// Also raises one when a take first finds nothing because of a limit.
     pub(super) fn report_if_blocked(&self, mut jobs: Guard<'_, Jobs>, taken: &[Taken]) {
-        let (keeps_order, limit) = (jobs.parking.keeps_order, jobs.max_in_flight());
-        let is_full = taken.is_empty() && limit >= IN_FLIGHT_DEFAULT && jobs.deliverable() == 0;
-        let is_newly_full = is_full && !std::mem::replace(&mut jobs.has_reported_full, true);
+        let keeps_order = jobs.parking.keeps_order;
+        let limit = if taken.is_empty() && !jobs.has_reported_full { self.describe_limit(&jobs) } else { None };
+        jobs.has_reported_full |= limit.is_some();
         drop(jobs);
-        if is_newly_full {
-            let problem = format!(
-                "{limit} jobs of {} are held, which is the lowest `max_in_flight` of its handles; takes wait for an ack",
-                self.partition().name()
-            );
+        if let Some(problem) = limit {
             self.topic().context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
         }
         if let [job] = taken
@@ -283,6 +279,19 @@ impl<'a> Dispatch<'a> {
             );
             self.topic().context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
         }
+    }
+
+    /// Describes the limit at which takes wait. A low `max_in_flight` does not count, because it is meant to be reached.
+    fn describe_limit(&self, jobs: &Jobs) -> Option<String> {
+        let (max, partition) = (jobs.max_in_flight(), self.partition().name());
+        if jobs.is_at_state_limit() {
+            return Some(format!(
+                "the failed jobs of {partition} have reached `queue_state_limit`; new ones wait until they finish"
+            ));
+        }
+        (max >= IN_FLIGHT_DEFAULT && jobs.deliverable() == 0).then(|| {
+            format!("{max} jobs of {partition} are held, which is the lowest `max_in_flight` of its handles; takes wait for an ack")
+        })
     }
 
     /// Returns whether one of the `chosen` jobs has an ID that is not durable. It must not run yet: after a power failure,

@@ -192,6 +192,17 @@ impl Pending {
         self.answer.lock().take()
     }
 
+    /// Removes the jobs of the answer, if it has any, and leaves [`Answer::Done`] in its place.
+    pub(super) fn take_jobs(&self) -> Vec<RemoteJob> {
+        let mut answer = self.answer.lock();
+        let Some(Ok(Answer::Jobs(jobs))) = &mut *answer else { return Vec::new() };
+        let jobs = std::mem::take(jobs);
+        if !jobs.is_empty() {
+            *answer = Some(Ok(Answer::Done));
+        }
+        jobs
+    }
+
     pub(in crate::queue) fn wait(&self) -> Result<Answer> {
         let answer = self.arrived.wait_without_spinning(Deadline::never(), || self.take());
         answer.expect("a wait without a deadline cannot time out")

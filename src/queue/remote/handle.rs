@@ -2,9 +2,10 @@
 //!
 //! A take never waits on the broker. It asks for the jobs that are ready, and if there are none, it waits for a *watch*,
 //! which has no effect on the queue. So only a take that is cancelled within its round trip can leave jobs behind. The
-//! next take gets those, or they are released. It also gets those of a stream that has not been polled again.
+//! [next take](super::takes) gets those, or they are released.
 
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,13 +15,14 @@ use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicName, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
-use crate::queue::idle_taker::Wake;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, QueueLink, RemoteJob, Settlement};
+use crate::queue::remote::takes::Takes;
 use crate::queue::shared::Settings;
 use crate::ring::wait_any;
 
@@ -35,11 +37,9 @@ pub(crate) struct RemoteQueue {
     pub(crate) link: Arc<dyn QueueLink>,
     /// The latest watch, which all waiting takes share. It is weak, so that the link can tell when none waits any more.
     watch: Mutex<Weak<Pending>>,
-    /// The takes whose callers have gone. Lock order: before the link's state and a `Pending`.
-    abandoned: Mutex<Vec<StartedTake>>,
-    /// The takes for which streams wait, and which any other take can adopt. No other lock is taken while this one is held.
-    lent: Mutex<Vec<StartedTake>>,
-    /// The latest acks in the background, for which no call has had to wait. Lock order: as `abandoned`.
+    /// The takes for each duration of the lock. Lock order: before the link's state and a `Pending`.
+    takes: Mutex<SortedMap<Duration, Takes>>,
+    /// The latest acks in the background, for which no call has had to wait. Lock order: as `takes`.
     unsynced_acks: Mutex<VecDeque<SentAck>>,
     /// The last metrics that the broker has sent.
     pub(in crate::queue) metrics: Mutex<QueueMetrics>,
@@ -48,61 +48,39 @@ pub(crate) struct RemoteQueue {
     caller: Caller,
 }
 
-struct StartedTake {
-    lock: Duration,
-    pending: Arc<Pending>,
-}
-
-/// A take in flight. Dropping it before it has returned its answer abandons it.
+/// A call that waits for the answer to a take. Dropping it abandons the take.
 struct Taking<'a> {
     queue: &'a Arc<RemoteQueue>,
-    take: Option<StartedTake>,
+    lock: Duration,
     max: usize,
+    pending: Arc<Pending>,
     /// Whether an earlier caller has started the take, so that its lack of jobs says nothing about the present.
     is_adopted: bool,
 }
 
 impl Taking<'_> {
-    /// Returns the answer once it has arrived. It is `Ok(None)` if the caller has to take again.
-    fn answer(&mut self) -> Option<Result<Option<Vec<RemoteJob>>>> {
-        let answer = self.take.as_ref()?.pending.take()?;
-        let take = self.take.take()?;
-        Some(match answer {
-            Ok(Answer::Jobs(mut jobs)) if !jobs.is_empty() => {
-                // An earlier caller may have asked for more. The next take gets the rest, so that no later job overtakes it.
-                if jobs.len() > self.max {
-                    take.pending.complete(Ok(Answer::Jobs(jobs.split_off(self.max))));
-                    self.queue.abandoned.lock().insert(0, take);
-                    self.queue.timer.after(ABANDONED_KEPT, self.queue);
-                }
-                Ok(Some(jobs))
-            }
+    /// Returns the result once the answer has arrived. It is `Ok(None)` if the caller has to take again.
+    fn answer(&self) -> Option<Result<Option<Vec<RemoteJob>>>> {
+        if !self.pending.is_complete() {
+            return None;
+        }
+        let jobs = self.queue.takes.lock().entry(self.lock).or_default().pop(self.max);
+        Some(match self.pending.take()? {
+            _ if !jobs.is_empty() => Ok(Some(jobs)),
             _ if self.is_adopted => Ok(None),
+            // Other callers have got its jobs.
+            Ok(Answer::Done) => Ok(None),
             answer => answer.map(|_| Some(Vec::new())),
         })
     }
 }
 
-impl Taking<'_> {
-    /// Waits for the answer on behalf of a stream, which may not be polled again for long. Another take can adopt this one
-    /// meanwhile, so that no later job overtakes its jobs. Returns whether it is still this stream's.
-    async fn lend_until_answered(&mut self, pending: &Arc<Pending>) -> bool {
-        /// Takes the take back, also if the stream is dropped.
-        struct Loan<'a, 'q>(&'a mut Taking<'q>, &'a Arc<Pending>);
-
-        impl Drop for Loan<'_, '_> {
-            fn drop(&mut self) {
-                self.0.take = self.0.queue.lent.lock().extract_if(.., |take| Arc::ptr_eq(&take.pending, self.1)).next();
-            }
-        }
-
-        let queue = self.queue;
-        queue.lent.lock().extend(self.take.take());
-        let loan = Loan(self, pending);
-        let is_lent = || queue.lent.lock().iter().any(|take| Arc::ptr_eq(&take.pending, pending));
-        pending.arrived.until(|| (pending.is_complete() || !is_lent()).then_some(())).await;
-        drop(loan);
-        self.take.is_some()
+impl Drop for Taking<'_> {
+    fn drop(&mut self) {
+        let mut takes = self.queue.takes.lock();
+        let takes = takes.entry(self.lock).or_default();
+        takes.leave(&self.pending, self.max);
+        self.queue.release_later(takes);
     }
 }
 
@@ -123,26 +101,15 @@ impl SentAck {
     }
 }
 
-impl Drop for Taking<'_> {
-    fn drop(&mut self) {
-        if let Some(take) = self.take.take() {
-            self.queue.abandoned.lock().push(take);
-            self.queue.timer.after(ABANDONED_KEPT, self.queue);
-        }
-    }
-}
-
 impl Timed for RemoteQueue {
-    /// Releases the jobs of abandoned takes.
+    /// Releases the jobs that no caller waits for.
     fn fire(self: Arc<Self>) -> Option<Duration> {
-        let mut abandoned = self.abandoned.lock();
+        let mut all = self.takes.lock();
         // The lock keeps a new take from overtaking the releases.
-        for take in abandoned.extract_if(.., |take| take.pending.is_complete()) {
-            if let Some(Ok(Answer::Jobs(jobs))) = take.pending.take() {
-                self.link.give_back(jobs);
-            }
+        for surplus in all.values_mut().map(Takes::remove_surplus).filter(|jobs| !jobs.is_empty()) {
+            self.link.give_back(surplus);
         }
-        (!abandoned.is_empty()).then(|| self.timer.due_in(ABANDONED_KEPT))
+        all.values().any(Takes::may_have_surplus).then(|| self.timer.due_in(ABANDONED_KEPT))
     }
 }
 
@@ -176,8 +143,8 @@ impl RemoteQueue {
         caller: Caller,
     ) -> Self {
         let timer = context.timers.create("headwater-queue", &Clock::system());
-        let (watch, abandoned, lent, unsynced_acks, metrics) = Default::default();
-        Self { name, settings, context, link, watch, abandoned, lent, unsynced_acks, metrics, timer, caller }
+        let (watch, takes, unsynced_acks, metrics) = Default::default();
+        Self { name, settings, context, link, watch, takes, unsynced_acks, metrics, timer, caller }
     }
 
     pub(in crate::queue) fn start(&self, call: Call) -> Arc<Pending> {
@@ -220,14 +187,23 @@ impl RemoteQueue {
         Err(Error::DeliveryExpired { queue: self.name.clone(), partition: partition.clone(), offset })
     }
 
-    fn start_take(self: &Arc<Self>, max: usize, lock: Duration, wake: Wake) -> (Taking<'_>, Arc<Pending>) {
-        let adopt = |takes: &Mutex<Vec<StartedTake>>| takes.lock().extract_if(.., |take| take.lock == lock).next();
-        // Streams that adopted each other's takes might never finish one.
-        let adopted = adopt(&self.abandoned).or_else(|| (wake == Wake::InTurn).then(|| adopt(&self.lent))?);
-        let is_adopted = adopted.is_some();
-        let take = adopted.unwrap_or_else(|| StartedTake { lock, pending: self.start(Call::Take { max, lock }) });
-        let pending = Arc::clone(&take.pending);
-        (Taking { queue: self, take: Some(take), max, is_adopted }, pending)
+    /// Returns jobs that have already arrived, or else a take to wait for.
+    fn start_take(self: &Arc<Self>, max: usize, lock: Duration) -> ControlFlow<Vec<RemoteJob>, Taking<'_>> {
+        let mut takes = self.takes.lock();
+        let takes = takes.entry(lock).or_default();
+        let jobs = takes.pop(max);
+        if !jobs.is_empty() {
+            self.release_later(takes);
+            return ControlFlow::Break(jobs);
+        }
+        let (pending, is_adopted) = takes.join(max, || self.start(Call::Take { max, lock }));
+        ControlFlow::Continue(Taking { queue: self, lock, max, pending, is_adopted })
+    }
+
+    fn release_later(self: &Arc<Self>, takes: &Takes) {
+        if takes.may_have_surplus() {
+            self.timer.after(ABANDONED_KEPT, self);
+        }
     }
 
     /// Returns a watch that is not complete yet, or has only just completed.
@@ -259,9 +235,14 @@ impl RemoteQueue {
         };
         self.context.check_open()?;
         while max > 0 && !is_stopped() {
-            let (mut taking, pending) = self.start_take(max, lock, Wake::InTurn);
-            wait(&pending, Deadline::never());
-            let Some(jobs) = taking.answer().transpose()?.flatten() else { continue };
+            let taking = match self.start_take(max, lock) {
+                ControlFlow::Break(jobs) => return Ok(jobs),
+                ControlFlow::Continue(taking) => taking,
+            };
+            wait(&taking.pending, Deadline::never());
+            let answer = taking.answer();
+            drop(taking);
+            let Some(jobs) = answer.transpose()?.flatten() else { continue };
             if !jobs.is_empty() || deadline.left().is_none() || !wait(&self.watch(), deadline) {
                 return Ok(jobs);
             }
@@ -270,22 +251,19 @@ impl RemoteQueue {
     }
 
     /// Takes up to `max` jobs for the time `lock`, and waits for at least one. Cancel-safe.
-    pub(in crate::queue) async fn take_async(
-        self: &Arc<Self>,
-        max: usize,
-        lock: Duration,
-        wake: Wake,
-    ) -> Result<Vec<RemoteJob>> {
+    pub(in crate::queue) async fn take_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<RemoteJob>> {
         self.context.check_open()?;
         if max == 0 {
             return Ok(Vec::new());
         }
         loop {
-            let (mut taking, pending) = self.start_take(max, lock, wake);
-            if wake == Wake::Always && !taking.lend_until_answered(&pending).await {
-                continue;
-            }
-            match pending.arrived.until(|| taking.answer()).await? {
+            let taking = match self.start_take(max, lock) {
+                ControlFlow::Break(jobs) => return Ok(jobs),
+                ControlFlow::Continue(taking) => taking,
+            };
+            let answer = taking.pending.arrived.until(|| taking.answer()).await;
+            drop(taking);
+            match answer? {
                 Some(jobs) if jobs.is_empty() => {
                     let watch = self.watch();
                     watch.arrived.until(|| watch.is_complete().then_some(())).await;

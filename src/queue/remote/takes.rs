@@ -1,0 +1,71 @@
+//! The takes of a remote handle that are in flight, and the jobs that they have brought.
+//!
+//! The jobs form one line, and each caller gets the first ones, whoever has asked for them. So no job overtakes another if a take
+//! is cancelled, belongs to a stream that is not polled, or loses a `select!` to another take.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::queue::remote::call::{Pending, RemoteJob};
+
+#[derive(Default)]
+pub(super) struct Takes {
+    /// In the order in which the broker runs them.
+    started: Vec<Started>,
+    arrived: VecDeque<RemoteJob>,
+    /// The number of jobs that the waiting callers have asked for.
+    wanted: u128,
+}
+
+struct Started {
+    pending: Arc<Pending>,
+    is_abandoned: bool,
+}
+
+impl Takes {
+    /// Removes up to `max` jobs that have arrived.
+    pub(super) fn pop(&mut self, max: usize) -> Vec<RemoteJob> {
+        self.collect();
+        self.arrived.drain(..max.min(self.arrived.len())).collect()
+    }
+
+    fn collect(&mut self) {
+        // Answers arrive in order, also during this call. Searching from the end therefore skips none.
+        let Some(last) = self.started.iter().rposition(|take| take.pending.is_complete()) else { return };
+        for take in self.started.extract_if(..=last, |take| take.pending.is_complete()) {
+            self.arrived.extend(take.pending.take_jobs());
+        }
+    }
+
+    /// Adds a caller that waits for `max` jobs. Returns an abandoned take and `true`, or else the result of `start` and `false`.
+    pub(super) fn join(&mut self, max: usize, start: impl FnOnce() -> Arc<Pending>) -> (Arc<Pending>, bool) {
+        self.wanted += max as u128;
+        if let Some(take) = self.started.iter_mut().find(|take| take.is_abandoned) {
+            take.is_abandoned = false;
+            return (Arc::clone(&take.pending), true);
+        }
+        let pending = start();
+        self.started.push(Started { pending: Arc::clone(&pending), is_abandoned: false });
+        (pending, false)
+    }
+
+    /// Removes a caller that has [joined](Self::join).
+    pub(super) fn leave(&mut self, pending: &Arc<Pending>, max: usize) {
+        self.wanted -= max as u128;
+        if let Some(take) = self.started.iter_mut().find(|take| Arc::ptr_eq(&take.pending, pending)) {
+            take.is_abandoned = true;
+        }
+    }
+
+    /// Returns whether there are, or may soon be, jobs that no caller waits for.
+    pub(super) fn may_have_surplus(&self) -> bool {
+        self.arrived.len() as u128 > self.wanted || self.started.iter().any(|take| take.is_abandoned)
+    }
+
+    /// Removes the jobs that no caller waits for, unless a take in flight could overtake them.
+    pub(super) fn remove_surplus(&mut self) -> Vec<RemoteJob> {
+        self.collect();
+        let kept = usize::try_from(self.wanted).unwrap_or(usize::MAX).min(self.arrived.len());
+        if self.started.is_empty() { self.arrived.split_off(kept).into() } else { Vec::new() }
+    }
+}
