@@ -70,6 +70,12 @@ impl RecordLocation {
         }
     }
 
+    /// Returns only the value of the [`view`](Self::view). A null value is empty.
+    #[inline]
+    pub(crate) fn value<'a>(&self, buffer: &'a [u8]) -> &'a [u8] {
+        buffer.get(self.value.start as usize..self.value.end as usize).unwrap_or_default()
+    }
+
     /// Returns the size of the record's key, value and headers, with the lengths between them.
     pub(crate) fn len(&self) -> usize {
         (self.end - self.start()) as usize

@@ -206,8 +206,7 @@ impl Deliveries for Jobs {
             job.report_if_at_risk();
             job.read_records(|place, record| {
                 let (topic, partition) = (&place.topic, place.partition);
-                if let Err(error) =
-                    decode(Encoded { bytes: record.view().value(), topic, partition, offset: record.offset() })
+                if let Err(error) = decode(Encoded { bytes: record.value(), topic, partition, offset: record.offset() })
                 {
                     failures.push((at, error));
                 }

@@ -482,14 +482,7 @@ impl OpenQueue {
     /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records, commit or free space, if it has to.
     pub(crate) fn next_maintenance(&self, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
         let collection = self.table.needs_collection(&self.context.clock).then_some(Duration::ZERO);
-        lines
-            .iter()
-            .flat_map(|line| {
-                [line.rows().next_copy(), line.committer().next_ids_sync(), line.committer().next_idle_commit()]
-            })
-            .flatten()
-            .chain(collection)
-            .min()
+        lines.iter().filter_map(|line| line.committer().next_maintenance()).chain(collection).min()
     }
 
     /// Does a bounded amount of the work that keeps the queue's files and memory small, as far as it is due. Blocks, so

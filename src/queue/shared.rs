@@ -502,7 +502,7 @@ impl Shared {
         // Relaxed: the counter only affects fairness.
         let turn = self.next_partition.fetch_add(1, Ordering::Relaxed) % lines.len();
         let rotated = Vec::from_iter(lines[turn..].iter().chain(&lines[..turn]));
-        let mut jobs = Vec::new();
+        let mut jobs = Vec::with_capacity(1);
         let mut may_share_sync = lines.len() > 1 && blocking == Blocking::Allowed;
         by_priority(&rotated, |at, floor| {
             let line = rotated[at];

@@ -82,10 +82,14 @@ impl Committer<'_> {
         jobs.unsynced_acks.retain(|(_, its_end)| *its_end > end);
     }
 
-    /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if job IDs may hold back its commit.
-    pub(crate) fn next_ids_sync(&self) -> Option<Duration> {
+    /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], because job IDs may hold back its commit,
+    /// it has postponed one, or jobs are due to be copied.
+    pub(crate) fn next_maintenance(&self) -> Option<Duration> {
         let jobs = self.jobs.lock();
-        (!jobs.unsynced_ids.is_empty()).then_some(jobs.ids_sync_at)
+        let ids_sync = (!jobs.unsynced_ids.is_empty()).then_some(jobs.ids_sync_at);
+        let copy = jobs.next_copy();
+        drop(jobs);
+        [ids_sync, copy, self.next_idle_commit()].into_iter().flatten().min()
     }
 
     /// Returns the offset to commit, if `eagerness` calls for a commit now.

@@ -49,14 +49,15 @@ impl<'a> Deaths<'a> {
     /// Claims the failed job at offset `wanted`, or the oldest. The caller must pass the result of
     /// [`write_letter`](Self::write_letter) to [`end`](Self::end).
     pub(crate) fn begin(&self, wanted: Option<Offset>) -> Option<Death<'a>> {
-        let (mut jobs, now) = self.lock_and_tick();
+        // Without a dead-letter topic, only a share group fails jobs, and it archives them itself.
+        let mut jobs = Some(self.jobs.lock()).filter(|jobs| jobs.rules.dead_letters().is_some())?;
+        let now = jobs.tick(&self.clock);
         if wanted.is_none() && jobs.state.failed().next().is_none() && jobs.parking.due_failed(now).is_some() {
             drop(jobs);
             self.rows().load_failed();
             jobs = self.jobs.lock();
+            jobs.rules.dead_letters()?;
         }
-        // Without a dead-letter topic, only a share group fails jobs, and it archives them itself.
-        jobs.rules.dead_letters()?;
         let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
         let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
         // A delivery that has timed out has no error, but an earlier one may.

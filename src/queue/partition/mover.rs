@@ -115,8 +115,7 @@ pub(in crate::queue) fn copy_jobs(table: &Table, registry: &Registry, lines: &[A
 impl Rows<'_> {
     /// Returns the uptime of the next round of copying, or `None` if this partition has nothing to copy.
     pub(crate) fn next_copy(&self) -> Option<Duration> {
-        let jobs = self.jobs.lock();
-        jobs.parking.next_copy().into_iter().chain(jobs.next_long_run()).min()
+        self.jobs.lock().next_copy()
     }
 
     /// Marks all parked jobs for copying if nothing is left to read, and they hold back finished ones. Returns whether it has

@@ -72,7 +72,8 @@ impl Outcomes<'_> {
         let (mut jobs, now) = self.lock_and_tick();
         self.check_not_abandoned(&jobs)?;
         let was_full = jobs.room() == 0;
-        let (mut offsets, mut expired) = (Vec::new(), Vec::new());
+        let mut offsets = Vec::with_capacity(answers.iter().map(|answer| answer.count).sum());
+        let mut expired = Vec::new();
         for answer in answers {
             if jobs.holds(*answer, now) && jobs.state.is_one_run(&answer.offsets()) {
                 offsets.extend(answer.offsets());
@@ -312,7 +313,7 @@ impl Jobs {
 
     /// Returns the updates that finish the jobs at `offsets`.
     pub(in crate::queue) fn finishing(&self, offsets: &[Offset], ending: Option<Ending>) -> Vec<StateUpdate> {
-        let mut updates = Vec::new();
+        let mut updates = Vec::with_capacity(1);
         for Range { start, end } in self.state.runs(offsets) {
             match updates.last_mut() {
                 _ if ending.is_none() && !self.state.is_in_order(start) => updates.push(StateUpdate::Unparked(start)),

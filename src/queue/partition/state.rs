@@ -428,9 +428,7 @@ impl QueuePartition {
     /// the broker's current uptime.
     pub(in crate::queue) fn lock_and_tick(&self) -> (Guard<'_, Jobs>, Duration) {
         let mut jobs = self.jobs.lock();
-        let now = self.clock.uptime();
-        jobs.state.tick(now);
-        jobs.parking.tick(now, &self.clock);
+        let now = jobs.tick(&self.clock);
         (jobs, now)
     }
 
@@ -503,6 +501,19 @@ impl QueuePartition {
 }
 
 impl Jobs {
+    /// Applies the visibility timeouts and retry delays that have ended, and returns the broker's uptime.
+    pub(super) fn tick(&mut self, clock: &Clock) -> Duration {
+        let now = clock.uptime();
+        self.state.tick(now);
+        self.parking.tick(now, clock);
+        now
+    }
+
+    /// Returns the uptime of the next round of copying, if there is anything to copy.
+    pub(super) fn next_copy(&self) -> Option<Duration> {
+        self.parking.next_copy().into_iter().chain(self.next_long_run()).min()
+    }
+
     pub(in crate::queue) fn max_in_flight(&self) -> usize {
         self.rules.max_in_flight()
     }

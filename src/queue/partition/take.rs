@@ -397,7 +397,7 @@ struct Part {
 
 /// Divides the `chosen` jobs into the runs and the single jobs that `recipient` gets.
 fn divide(jobs: &Jobs, mut chosen: &[(Offset, u32)], recipient: Recipient) -> Vec<Part> {
-    let mut parts = Vec::new();
+    let mut parts = Vec::with_capacity(1);
     while let [(first, delivery), ..] = *chosen {
         let is_run = recipient == Recipient::Channel && jobs.state.is_plain(first);
         let run = is_run.then(|| jobs.state.first_run(chosen.iter().map(|(offset, _)| *offset)));
@@ -425,11 +425,14 @@ pub(in crate::queue) fn select(
     let (state, is_kafka) = (&jobs.state, jobs.state.is_lenient());
     let limit = state.deliveries_max();
     let shrink_after = limit.div_ceil(2).max(2);
-    let (mut chosen, mut count_max, mut batch) = (Vec::new(), None, None);
+    let mut chosen = Vec::with_capacity(state.ready_len().min(budget.records));
+    let (mut count_max, mut batch) = (None, None);
     let ready = state.ready().take_while(|job| job.rank.priority() >= floor);
     for ReadyJob { rank, delivery, record } in ready.filter(|job| is_eligible(job.rank.offset)).take(jobs.deliverable())
     {
-        let is_new_batch = batch != Some(record.batch_offsets().start);
+        // Only a share consumer gets whole batches.
+        let its_batch = gets_batches.then(|| record.batch_offsets().start);
+        let is_new_batch = !gets_batches || batch != its_batch;
         // Only as many parked jobs were loaded as the budget asked for, and the rest of a batch must not overtake the others.
         let is_outranked = || jobs.parking.schedule.first_ready().is_some_and(|first| first < rank);
         if budget.records == 0 && (is_new_batch || budget.is_exact)
@@ -455,7 +458,7 @@ pub(in crate::queue) fn select(
             let usual = state.ready_len().min(budget.records);
             count_max = Some(usual.checked_shr(delivery - shrink_after).unwrap_or(0).max(1));
         }
-        if is_new_batch || !gets_batches {
+        if is_new_batch {
             let bytes =
                 gets_batches.then(|| record.stored_batch()).flatten().map_or(record.size(), |(_, range)| range.len());
             if bytes > budget.bytes && !budget.is_untouched {
@@ -465,7 +468,7 @@ pub(in crate::queue) fn select(
             }
             budget.bytes = budget.bytes.saturating_sub(bytes);
         }
-        batch = Some(record.batch_offsets().start);
+        batch = its_batch;
         let spent = if is_last && !is_kafka { usize::MAX } else { 1 };
         (budget.records, budget.is_untouched) = (budget.records.saturating_sub(spent), false);
         chosen.push((rank.offset, delivery));

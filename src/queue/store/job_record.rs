@@ -75,11 +75,21 @@ impl JobRecord {
 
     #[inline]
     pub(crate) fn view(&self) -> RecordView<'_> {
-        self.location.view(match &self.buffer {
+        self.location.view(self.bytes())
+    }
+
+    #[inline]
+    pub(crate) fn value(&self) -> &[u8] {
+        self.location.value(self.bytes())
+    }
+
+    #[inline(always)]
+    fn bytes(&self) -> &[u8] {
+        match &self.buffer {
             Buffer::Batch(fetched) | Buffer::Following(fetched) => fetched.buffer(),
             Buffer::Own { bytes, .. } => bytes,
             Buffer::Absent => &[],
-        })
+        }
     }
 
     /// Returns `false` only if the record has no headers.
