@@ -336,8 +336,12 @@ def check_released_backup(settings, seed, root, nodes):
     assert done.returncode == 0, done
     verify(f"{root}/by-current")
     assert not has_alert()
-    # The share group has stored the outcomes of its jobs.
     done = backup(RELEASED, "by-release")
+    # The share group has stored the outcomes of its jobs, which 0.1.4 is the first to know.
+    if NUMBER >= (0, 1, 4):
+        assert done.returncode == 0, done
+        verify(f"{root}/by-release")
+        return
     assert done.returncode != 0 and "newer release" in done.stderr, done
     until("the alert about the tool", has_alert)
     if NUMBER >= (0, 1, 3):
