@@ -101,7 +101,8 @@ impl<T> ChannelBuilder<T> {
     /// stay as durable as [`acks`](Self::acks) says.
     ///
     /// A crash then loses no value, but can repeat up to `max_repeats` that the receivers of this builder had acked. An ack waits
-    /// while more would be at risk, and so 0 changes nothing. On a remote broker, an ack can return the error of an earlier one.
+    /// while more would be at risk, and so 0 changes nothing. On a remote broker, an ack can fail with the error of an earlier
+    /// one, and the values of both then come again.
     ///
     /// ```
     /// # let broker = headwater::Broker::in_memory()?;

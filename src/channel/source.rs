@@ -18,6 +18,7 @@ use crate::platform::time::Deadline;
 use crate::queue::builder::IN_FLIGHT_MAX;
 use crate::queue::delivery::WHILE_HELD;
 use crate::queue::idle_taker::Wake;
+use crate::queue::partition::state::IN_FLIGHT_DEFAULT;
 use crate::queue::{Delivery, Queue};
 
 pub(super) struct Source {
@@ -58,6 +59,8 @@ impl Source {
                 let error = Error::InvalidConfig { setting: "max_in_flight", value: IN_FLIGHT_MAX.to_string(), limit };
                 return Err(RecvError::Failed(Box::new(error)));
             }
+            // The queue reports a high limit itself.
+            Some(max) if held >= max && max >= IN_FLIGHT_DEFAULT && self.queue.local().is_some() => {}
             Some(max) if held >= max && self.has_reported_limit.set(()).is_ok() => {
                 let problem =
                     format!("its receivers hold {max} values, which is its `max_in_flight`, and wait for an ack");

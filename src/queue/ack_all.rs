@@ -5,9 +5,10 @@ use std::sync::Arc;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
-use crate::queue::delivery::{Delivery, Origin};
+use crate::queue::delivery::{Delivery, Origin, background_keys};
 use crate::queue::partition::state::{DeliveryId, frees_id};
-use crate::queue::remote::handle::{RemoteQueue, SentAck};
+use crate::queue::remote::call::{Call, Pending, Settlement};
+use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::Shared;
 use crate::queue::{Backend, Queue};
 
@@ -55,9 +56,16 @@ impl Queue {
                 shared.wait_for_async(end).await?;
             }
             Backend::Remote(remote) => {
-                for ack in start_acks(remote, &mut jobs) {
-                    let outcome = ack.until_answered(remote).await;
-                    problem = problem.or(outcome.err());
+                if let Some(keys) = background_keys(remote, &jobs) {
+                    remote.ack_in_background_async(&keys).await?;
+                    jobs.iter_mut().for_each(Delivery::set_settled);
+                    return Ok(());
+                }
+                let answers = start_acks(remote, &mut jobs);
+                for (job, answer) in jobs.iter().zip(answers) {
+                    let Origin::Remote(origin) = &job.origin else { continue };
+                    let answer = answer.until_answered().await;
+                    problem = problem.or(origin.outcome(answer).err());
                 }
             }
         }
@@ -108,13 +116,16 @@ impl Source {
                     failed = (0..jobs.len()).map(|index| (index, error.clone())).collect();
                 }
             }
-            Self::Remote(remote) => {
-                for (index, ack) in start_acks(remote, jobs).into_iter().enumerate() {
-                    failed.extend(ack.wait(remote).err().map(|error| (index, error)));
+            Self::Remote(remote) if let Some(keys) = background_keys(remote, jobs) => {
+                match remote.ack_in_background(&keys) {
+                    Ok(()) => jobs.iter_mut().for_each(Delivery::set_settled),
+                    Err(error) => failed = (0..jobs.len()).map(|index| (index, error.clone())).collect(),
                 }
-                // In the background, the answers are those of earlier acks.
-                if let Some((_, error)) = failed.first().filter(|_| remote.settings.unsynced_acks_max.is_some()) {
-                    failed = (0..jobs.len()).map(|index| (index, error.clone())).collect();
+            }
+            Self::Remote(remote) => {
+                for (index, answer) in start_acks(remote, jobs).into_iter().enumerate() {
+                    let Origin::Remote(origin) = &jobs[index].origin else { continue };
+                    failed.extend(origin.outcome(answer.wait()).err().map(|error| (index, error)));
                 }
             }
         }
@@ -160,11 +171,11 @@ pub(crate) fn append_acks(shared: &Shared, jobs: &mut [Delivery], mut fail: impl
     noted_to
 }
 
-/// Sends the acks of `jobs`, which come from `remote`, and returns those that the caller has to wait for.
-fn start_acks(remote: &RemoteQueue, jobs: &mut [Delivery]) -> Vec<SentAck> {
+/// Sends the acks of `jobs`, which come from `remote`, and returns their pending answers.
+fn start_acks(remote: &RemoteQueue, jobs: &mut [Delivery]) -> Vec<Arc<Pending>> {
     jobs.iter_mut().for_each(Delivery::set_settled);
-    remote.start_acks(jobs.iter().filter_map(|job| match &job.origin {
-        Origin::Remote(origin) => Some(origin.place()),
+    remote.start_all(jobs.iter().filter_map(|job| match &job.origin {
+        Origin::Remote(origin) => Some(Call::Settle(origin.key, Settlement::Ack)),
         Origin::Local { .. } => None,
     }))
 }

@@ -16,7 +16,7 @@ use crate::platform::blocking::Threads;
 use crate::platform::time::Deadline;
 use crate::queue::partition::state::{QueuePartition, Taken, frees_id};
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
-use crate::queue::remote::handle::{RemoteQueue, SentAck};
+use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Job, Shared};
 use crate::queue::store::failure::{Reason, shorten};
 use crate::queue::store::job_record::JobRecord;
@@ -96,16 +96,10 @@ impl RemoteOrigin {
     }
 
     /// Converts the broker's answer to a settlement of this delivery.
-    fn outcome(&self, answer: Result<Answer>) -> Result<()> {
-        self.queue.outcome(answer, &self.partition, self.offset)
-    }
-
-    pub(super) fn place(&self) -> (DeliveryKey, TopicPartition, Offset) {
-        (self.key, self.partition.clone(), self.offset)
-    }
-
-    fn start_ack(&self) -> Option<SentAck> {
-        self.queue.start_acks([self.place()]).pop()
+    pub(super) fn outcome(&self, answer: Result<Answer>) -> Result<()> {
+        let Answer::Expired = answer? else { return Ok(()) };
+        let (queue, partition) = (self.queue.name.clone(), self.partition.clone());
+        Err(Error::DeliveryExpired { queue, partition, offset: self.offset })
     }
 
     pub(super) fn settle(&self, settlement: Settlement) -> Result<()> {
@@ -332,10 +326,11 @@ impl Delivery {
                 self.is_settled = true;
                 shared.wait_for(end)
             }
-            Origin::Remote(remote) => {
-                self.is_settled = true;
-                remote.start_ack().map_or(Ok(()), |ack| ack.wait(&remote.queue))
+            Origin::Remote(remote) => match background_keys(&remote.queue, std::slice::from_ref(self)) {
+                Some(keys) => remote.queue.ack_in_background(&keys),
+                None => remote.settle(Settlement::Ack),
             }
+            .map(|()| self.is_settled = true),
         }
     }
 
@@ -365,10 +360,13 @@ impl Delivery {
                 shared.wait_for_async(end).await
             }
             Origin::Remote(remote) => {
+                if let Some(keys) = background_keys(&remote.queue, std::slice::from_ref(self)) {
+                    return remote.queue.ack_in_background_async(&keys).await.map(|()| self.is_settled = true);
+                }
                 // If this future is cancelled, the drop must not overtake the ack.
                 self.is_settled = true;
-                let Some(ack) = remote.start_ack() else { return Ok(()) };
-                ack.until_answered(&remote.queue).await
+                let answer = remote.start(Settlement::Ack).until_answered().await;
+                remote.outcome(answer)
             }
         }
     }
@@ -587,6 +585,18 @@ impl Delivery {
     }
 }
 
+/// Returns the keys of `jobs`, which come from `remote`, if their acks need no wait. Those of lost jobs do, because they fail.
+pub(super) fn background_keys(remote: &RemoteQueue, jobs: &[Delivery]) -> Option<Vec<DeliveryKey>> {
+    remote.settings.unsynced_acks_max.filter(|max| jobs.len() <= *max)?;
+    let key = |job: &Delivery| match &job.origin {
+        Origin::Remote(origin) if !job.taken.cancellation.as_ref().is_some_and(StopHandle::is_stopped) => {
+            Some(origin.key)
+        }
+        _ => None,
+    };
+    jobs.iter().map(key).collect()
+}
+
 impl Drop for Delivery {
     fn drop(&mut self) {
         if !self.is_settled && !self.is_cancelled() {
@@ -595,7 +605,7 @@ impl Drop for Delivery {
         match &self.origin {
             Origin::Local { shared, line } => {
                 if !self.is_settled {
-                    self.taken.id().jobs().for_each(|job| shared.drop_job(line, job, self.error.as_deref()));
+                    shared.drop_job(line, self.taken.id(), self.error.as_deref());
                 }
                 shared.isolation.note_delivery_end();
             }

@@ -734,9 +734,15 @@ impl Shared {
     /// stored when the job was taken.
     pub(crate) fn drop_job(&self, line: &QueuePartition, answered: DeliveryId, error: Option<&str>) {
         // Apply the backoff, so that a job that makes workers panic does not keep them busy.
-        let rested = line.outcomes().schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped, error);
-        debug_assert!(rested.is_ok(), "a dropped job stays in memory if it cannot be parked: {rested:?}");
-        self.queue.counters.failed.add(u64::from(matches!(rested, Ok(Some(_)))));
+        let delay = self.backoff(answered.delivery);
+        let retry = |job: &DeliveryId| {
+            let rested = line.outcomes().schedule_retry(*job, delay, Reason::Dropped, error);
+            debug_assert!(rested.is_ok(), "a dropped job stays in memory if it cannot be parked: {rested:?}");
+            matches!(rested, Ok(Some(_)))
+        };
+        let is_parked = answered.count > 1 && line.outcomes().park_dropped_run(answered, delay, error);
+        let failed = if is_parked { answered.count } else { answered.jobs().filter(retry).count() };
+        self.queue.counters.failed.add(failed as u64);
         if answered.is_last {
             self.set_timer();
         }

@@ -37,8 +37,11 @@ impl UnsyncedAcks {
             state.acks.push_back((end, jobs));
         }
         state.jobs += jobs;
-        while state.jobs > self.max && !seeded_bug!("queue_never_waits_for_background_acks") {
-            let (end, jobs) = state.acks.pop_front().expect("the jobs belong to these acks");
+        let durable_end = changelog.log().durable_end();
+        while let Some(&(end, jobs)) = state.acks.front()
+            && (end <= durable_end || state.jobs > self.max && !seeded_bug!("queue_never_waits_for_background_acks"))
+        {
+            state.acks.pop_front();
             state.jobs -= jobs;
             state.required = state.required.max(end);
         }

@@ -8,11 +8,12 @@ use anyhow::{Context, Result};
 use futures_util::future::Either;
 use headwater::channel::{self, Received, Receiver, Select, Sender};
 use headwater::codec::Utf8;
+use headwater::{JobAction, JobKey};
 
 use crate::anywhere::Site;
 use crate::random::{Random, show_seed};
 use crate::size::setting;
-use crate::support::TEST_TIMEOUT;
+use crate::support::{TEST_TIMEOUT, numbered, wait_until};
 
 const STEPS: usize = 150;
 
@@ -126,7 +127,7 @@ fn run(seed: u64, (sender, receiver): (Sender<String>, Receiver<String>)) -> Res
     }
     program.held.into_iter().try_for_each(channel::Receipt::ack)?;
     assert!(program.receiver.try_recv()?.is_none());
-    crate::support::wait_until("the acks", || program.receiver.is_empty().is_ok_and(|is_empty| is_empty));
+    wait_until("the acks", || program.receiver.is_empty().is_ok_and(|is_empty| is_empty));
     Ok(program.received)
 }
 
@@ -142,6 +143,37 @@ fn memory_disk_and_remote_channels_agree() -> Result<()> {
             let channel = site.broker.channel(&format!("c{seed}"), Utf8).background_acks(seed as usize % 2 * 10);
             assert_eq!(run(seed, channel.open()?).context(kind)?, expected, "{kind}");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn expired_background_ack_takes_no_later_value_with_it() -> Result<()> {
+    let site = Site::single();
+    let (sender, receiver) = site.broker.channel("c", Utf8).background_acks(2).open()?;
+    sender.send_batch(&mut numbered(0..6))?;
+    let first = receiver.recv()?;
+    let queue = site.server.queue("c").topic("c").build()?;
+    queue.job(JobKey::Position { topic: None, partition: 0, offset: 0 }, JobAction::Cancel)?;
+    // This fails if the receiver has already heard of the cancellation.
+    let _ = first.ack();
+    let rest = receiver.iter().take(5).map(|value| Ok(value?.ack()?));
+    assert_eq!(rest.collect::<Result<Vec<_>>>()?, numbered(1..6));
+    Ok(())
+}
+
+#[test]
+fn idle_receive_keeps_no_values_of_a_cancelled_one() -> Result<()> {
+    let site = Site::single();
+    let (sender, receiver) = site.broker.channel("c", Utf8).open()?;
+    let mut idle = Box::pin(receiver.recv_batch_async(100));
+    assert!(poll_once(&mut idle).is_none());
+    // The broker answers calls in their order, so it has now found nothing for that one.
+    assert!(receiver.is_empty()?);
+    sender.send_batch(&mut numbered(0..10))?;
+    if poll_once(receiver.recv_batch_async(10)).is_none() {
+        let queue = site.server.queue("c").topic("c").build()?;
+        wait_until("the release", || queue.metrics().delivered == 10 && queue.metrics().ready == 10);
     }
     Ok(())
 }

@@ -33,6 +33,9 @@ pub(crate) struct Acked {
 /// The size that a finished job takes on disk, besides its key, value and headers.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
+/// The most running jobs that are parked while the partition's lock is held. A channel can hold a million.
+const LONG_RUNS_AT_ONCE: usize = 8192;
+
 /// How a job leaves the window to be parked.
 #[derive(Clone, Copy)]
 pub(super) struct Wait<'a> {
@@ -75,7 +78,7 @@ impl Outcomes<'_> {
         let mut offsets = Vec::with_capacity(answers.iter().map(|answer| answer.count).sum());
         let mut expired = Vec::new();
         for answer in answers {
-            if jobs.holds(*answer, now) && jobs.state.is_one_run(&answer.offsets()) {
+            if jobs.holds_all(*answer, now) {
                 offsets.extend(answer.offsets());
                 continue;
             }
@@ -151,6 +154,18 @@ impl Outcomes<'_> {
         }
         jobs.state.set_error(offset, error);
         Ok(Some(jobs.state.schedule_retry(offset, now.saturating_add(delay), reason)))
+    }
+
+    /// Parks a dropped run with one update and one `delay`, which keeps its order. Returns `false` if its jobs need
+    /// [`schedule_retry`](Self::schedule_retry) instead.
+    pub(crate) fn park_dropped_run(&self, run: DeliveryId, delay: Duration, error: Option<&str>) -> bool {
+        let (mut jobs, now) = self.lock_and_tick();
+        let failure = error.map(|_| (None, error));
+        let wait = |offset| Wait { is_stored: false, failure, ..Wait::new(offset, Some(delay)) };
+        jobs.holds_all(run, now)
+            && !jobs.state.is_used_up(run.offset)
+            && self.may_park()
+            && self.park(&mut jobs, &Vec::from_iter(run.offsets().map(wait)), now).is_ok()
     }
 
     /// Takes a delivery back without counting it, and schedules the next one after `delay`. Without a delay, the job keeps its
@@ -250,7 +265,7 @@ impl Outcomes<'_> {
     pub(in crate::queue) fn park_long_runs(&self) -> Result<()> {
         let (mut jobs, now) = self.lock_and_tick();
         let long = jobs.state.overtaken(LONG_RUN_BYTES).take_while(|(_, since)| since.saturating_add(LONG_RUN) <= now);
-        let offsets = Vec::from_iter(long.map(|(offset, _)| offset));
+        let offsets = Vec::from_iter(long.map(|(offset, _)| offset).take(LONG_RUNS_AT_ONCE));
         if offsets.is_empty() || !self.may_park() {
             return Ok(());
         }

@@ -113,8 +113,9 @@ pub(in crate::queue) struct Jobs {
     /// Whether the queue has closed. A reader of its metrics may still have this partition, and must change nothing.
     pub(in crate::queue) is_closed: bool,
     pub(in crate::queue) is_paused: bool,
-    /// Whether an alert has said that takes wait at a limit.
+    /// Whether alerts have said that takes wait at `max_in_flight`, and at the state limit.
     pub(super) has_reported_full: bool,
+    pub(super) has_reported_state_limit: bool,
     /// Whether the workers were told that their deliveries have ended.
     pub(super) is_abandoned: bool,
     /// The jobs that the ack of an earlier owner's delivery has finished while a worker held them. Its ack succeeds too.
@@ -186,7 +187,7 @@ impl Taken {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct DeliveryId {
     pub(crate) offset: Offset,
-    /// The number of jobs. Only an ack takes more than one.
+    /// The number of jobs. Only an ack and a drop take more than one.
     pub(crate) count: usize,
     pub(crate) delivery: u32,
     /// The broker's uptime at the delivery.
@@ -282,6 +283,7 @@ impl QueuePartition {
                 scanned_at: Timestamp(i64::MIN),
                 is_closed: false,
                 has_reported_full: false,
+                has_reported_state_limit: false,
                 is_abandoned: false,
                 forestalled: SortedSet::new(),
                 has_had_consumer: false,
@@ -571,6 +573,11 @@ impl Jobs {
     /// that alone does not tell.
     pub(in crate::queue) fn holds(&self, id: DeliveryId, now: Duration) -> bool {
         self.state.is_held(id.offset, id.delivery, now) && self.state.since(id.offset) == Some(id.since)
+    }
+
+    /// Returns whether the delivery `id` [holds](Self::holds) all its jobs, and they are still one run.
+    pub(super) fn holds_all(&self, id: DeliveryId, now: Duration) -> bool {
+        self.holds(id, now) && self.state.is_one_run(&id.offsets())
     }
 }
 

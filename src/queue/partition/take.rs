@@ -259,8 +259,7 @@ impl<'a> Dispatch<'a> {
     /// Also raises one when a take first finds nothing because of a limit.
     pub(super) fn report_if_blocked(&self, mut jobs: Guard<'_, Jobs>, taken: &[Taken]) {
         let keeps_order = jobs.parking.keeps_order;
-        let limit = if taken.is_empty() && !jobs.has_reported_full { self.describe_limit(&jobs) } else { None };
-        jobs.has_reported_full |= limit.is_some();
+        let limit = if taken.is_empty() { self.describe_new_limit(&mut jobs) } else { None };
         drop(jobs);
         if let Some(problem) = limit {
             self.topic().context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
@@ -281,15 +280,16 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// Describes the limit at which takes wait. A low `max_in_flight` does not count, because it is meant to be reached.
-    fn describe_limit(&self, jobs: &Jobs) -> Option<String> {
+    /// Describes each limit at which takes wait, once. A low `max_in_flight` does not count, because it is meant to be reached.
+    fn describe_new_limit(&self, jobs: &mut Jobs) -> Option<String> {
         let (max, partition) = (jobs.max_in_flight(), self.partition().name());
-        if jobs.is_at_state_limit() {
+        if jobs.is_at_state_limit() && !std::mem::replace(&mut jobs.has_reported_state_limit, true) {
             return Some(format!(
                 "the failed jobs of {partition} have reached `queue_state_limit`; new ones wait until they finish"
             ));
         }
-        (max >= IN_FLIGHT_DEFAULT && jobs.deliverable() == 0).then(|| {
+        let is_full = max >= IN_FLIGHT_DEFAULT && jobs.deliverable() == 0;
+        (is_full && !std::mem::replace(&mut jobs.has_reported_full, true)).then(|| {
             format!("{max} jobs of {partition} are held, which is the lowest `max_in_flight` of its handles; takes wait for an ack")
         })
     }

@@ -10,7 +10,7 @@ use crate::broker::Broker;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::keyed::stop::StopHandle;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
@@ -190,6 +190,10 @@ impl Pending {
     /// Removes the answer if it has arrived.
     pub(in crate::queue) fn take(&self) -> Option<Result<Answer>> {
         self.answer.lock().take()
+    }
+
+    pub(super) fn error(&self) -> Option<Error> {
+        self.answer.lock().as_ref()?.as_ref().err().cloned()
     }
 
     /// Removes the jobs of the answer, if it has any, and leaves [`Answer::Done`] in its place.

@@ -16,7 +16,7 @@ use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, TopicName, TopicPartition};
+use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
@@ -39,8 +39,8 @@ pub(crate) struct RemoteQueue {
     watch: Mutex<Weak<Pending>>,
     /// The takes for each duration of the lock. Lock order: before the link's state and a `Pending`.
     takes: Mutex<SortedMap<Duration, Takes>>,
-    /// The latest acks in the background, for which no call has had to wait. Lock order: as `takes`.
-    unsynced_acks: Mutex<VecDeque<SentAck>>,
+    /// The acks in the background that may have no answer yet, oldest first. Lock order: as `takes`.
+    unsynced_acks: Mutex<VecDeque<Arc<Pending>>>,
     /// The last metrics that the broker has sent.
     pub(in crate::queue) metrics: Mutex<QueueMetrics>,
     timer: Timer,
@@ -79,25 +79,8 @@ impl Drop for Taking<'_> {
     fn drop(&mut self) {
         let mut takes = self.queue.takes.lock();
         let takes = takes.entry(self.lock).or_default();
-        takes.leave(&self.pending, self.max);
+        takes.leave(&self.pending);
         self.queue.release_later(takes);
-    }
-}
-
-/// An ack that has been submitted.
-pub(in crate::queue) struct SentAck {
-    pending: Arc<Pending>,
-    partition: TopicPartition,
-    offset: Offset,
-}
-
-impl SentAck {
-    pub(in crate::queue) fn wait(self, queue: &RemoteQueue) -> Result<()> {
-        queue.outcome(self.pending.wait(), &self.partition, self.offset)
-    }
-
-    pub(in crate::queue) async fn until_answered(self, queue: &RemoteQueue) -> Result<()> {
-        queue.outcome(self.pending.until_answered().await, &self.partition, self.offset)
     }
 }
 
@@ -153,38 +136,49 @@ impl RemoteQueue {
         pending
     }
 
-    /// Starts the acks of `jobs`, which the link can send in one request. Returns the acks that the caller has to wait for: its
-    /// own, or with acks in the background, the oldest ones beyond their limit.
-    pub(in crate::queue) fn start_acks(
-        &self,
-        jobs: impl IntoIterator<Item = (DeliveryKey, TopicPartition, Offset)>,
-    ) -> Vec<SentAck> {
-        let start = |(key, partition, offset)| {
-            let ack = SentAck { pending: Pending::new(), partition, offset };
-            ((Call::Settle(key, Settlement::Ack), Arc::clone(&ack.pending)), ack)
-        };
-        let (calls, acks) = jobs.into_iter().map(start).unzip();
-        let Some(max) = self.settings.unsynced_acks_max else {
-            self.link.submit(calls);
-            return acks;
-        };
-        // The lock keeps the acks in the order in which they are answered.
-        let mut unsynced = self.unsynced_acks.lock();
+    /// Starts several calls, which the link can then send in one request.
+    pub(in crate::queue) fn start_all(&self, calls: impl Iterator<Item = Call>) -> Vec<Arc<Pending>> {
+        let calls = Vec::from_iter(calls.map(|call| (call, Pending::new())));
+        let pending = calls.iter().map(|(_, pending)| Arc::clone(pending)).collect();
         self.link.submit(calls);
-        unsynced.extend(acks);
-        let excess = unsynced.len().saturating_sub(max);
-        unsynced.drain(..excess).collect()
+        pending
     }
 
-    /// Converts the broker's answer to a settlement of the job at `offset`.
-    pub(in crate::queue) fn outcome(
-        &self,
-        answer: Result<Answer>,
-        partition: &TopicPartition,
-        offset: Offset,
-    ) -> Result<()> {
-        let Answer::Expired = answer? else { return Ok(()) };
-        Err(Error::DeliveryExpired { queue: self.name.clone(), partition: partition.clone(), offset })
+    /// Submits acks for which nobody waits. Blocks until they fit into the limit on unanswered ones.
+    ///
+    /// # Errors
+    /// The error of an earlier ack. These are not submitted then.
+    pub(in crate::queue) fn ack_in_background(&self, keys: &[DeliveryKey]) -> Result<()> {
+        while let Some(earlier) = self.try_ack_in_background(keys)? {
+            earlier.arrived.wait_without_spinning(Deadline::never(), || earlier.is_complete().then_some(()));
+        }
+        Ok(())
+    }
+
+    /// Async form of [`ack_in_background`](Self::ack_in_background).
+    pub(in crate::queue) async fn ack_in_background_async(&self, keys: &[DeliveryKey]) -> Result<()> {
+        while let Some(earlier) = self.try_ack_in_background(keys)? {
+            earlier.arrived.until(|| earlier.is_complete().then_some(())).await;
+        }
+        Ok(())
+    }
+
+    /// Returns an earlier ack to wait for, unless it has submitted the new ones.
+    fn try_ack_in_background(&self, keys: &[DeliveryKey]) -> Result<Option<Arc<Pending>>> {
+        let mut unsynced = self.unsynced_acks.lock();
+        // An ack that has expired needs no report: its job was cancelled, or an alert has said that its session has ended.
+        let mut first_error = None;
+        while let Some(answered) = unsynced.pop_front_if(|ack| ack.is_complete()) {
+            first_error = first_error.or(answered.error());
+        }
+        if let Some(error) = first_error {
+            return Err(error);
+        }
+        if unsynced.len() + keys.len() > self.settings.unsynced_acks_max.unwrap_or(0) && !unsynced.is_empty() {
+            return Ok(unsynced.front().cloned());
+        }
+        unsynced.extend(self.start_all(keys.iter().map(|key| Call::Settle(*key, Settlement::Ack))));
+        Ok(None)
     }
 
     /// Returns jobs that have already arrived, or else a take to wait for.
@@ -196,7 +190,7 @@ impl RemoteQueue {
             self.release_later(takes);
             return ControlFlow::Break(jobs);
         }
-        let (pending, is_adopted) = takes.join(max, || self.start(Call::Take { max, lock }));
+        let (pending, is_adopted) = takes.join(|| self.start(Call::Take { max, lock }));
         ControlFlow::Continue(Taking { queue: self, lock, max, pending, is_adopted })
     }
 

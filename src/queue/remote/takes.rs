@@ -13,8 +13,8 @@ pub(super) struct Takes {
     /// In the order in which the broker runs them.
     started: Vec<Started>,
     arrived: VecDeque<RemoteJob>,
-    /// The number of jobs that the waiting callers have asked for.
-    wanted: u128,
+    /// The answered takes whose callers have yet to run, each with the number of jobs that it has brought.
+    claims: Vec<(Arc<Pending>, usize)>,
 }
 
 struct Started {
@@ -33,13 +33,16 @@ impl Takes {
         // Answers arrive in order, also during this call. Searching from the end therefore skips none.
         let Some(last) = self.started.iter().rposition(|take| take.pending.is_complete()) else { return };
         for take in self.started.extract_if(..=last, |take| take.pending.is_complete()) {
-            self.arrived.extend(take.pending.take_jobs());
+            let jobs = take.pending.take_jobs();
+            if !take.is_abandoned {
+                self.claims.push((take.pending, jobs.len()));
+            }
+            self.arrived.extend(jobs);
         }
     }
 
-    /// Adds a caller that waits for `max` jobs. Returns an abandoned take and `true`, or else the result of `start` and `false`.
-    pub(super) fn join(&mut self, max: usize, start: impl FnOnce() -> Arc<Pending>) -> (Arc<Pending>, bool) {
-        self.wanted += max as u128;
+    /// Adds a caller. Returns an abandoned take and `true`, or else the result of `start` and `false`.
+    pub(super) fn join(&mut self, start: impl FnOnce() -> Arc<Pending>) -> (Arc<Pending>, bool) {
         if let Some(take) = self.started.iter_mut().find(|take| take.is_abandoned) {
             take.is_abandoned = false;
             return (Arc::clone(&take.pending), true);
@@ -50,22 +53,26 @@ impl Takes {
     }
 
     /// Removes a caller that has [joined](Self::join).
-    pub(super) fn leave(&mut self, pending: &Arc<Pending>, max: usize) {
-        self.wanted -= max as u128;
+    pub(super) fn leave(&mut self, pending: &Arc<Pending>) {
+        self.claims.retain(|(claimed, _)| !Arc::ptr_eq(claimed, pending));
         if let Some(take) = self.started.iter_mut().find(|take| Arc::ptr_eq(&take.pending, pending)) {
             take.is_abandoned = true;
         }
     }
 
+    fn claimed(&self) -> usize {
+        self.claims.iter().map(|(_, count)| count).sum()
+    }
+
     /// Returns whether there are, or may soon be, jobs that no caller waits for.
     pub(super) fn may_have_surplus(&self) -> bool {
-        self.arrived.len() as u128 > self.wanted || self.started.iter().any(|take| take.is_abandoned)
+        self.arrived.len() > self.claimed() || self.started.iter().any(|take| take.is_abandoned)
     }
 
     /// Removes the jobs that no caller waits for, unless a take in flight could overtake them.
     pub(super) fn remove_surplus(&mut self) -> Vec<RemoteJob> {
         self.collect();
-        let kept = usize::try_from(self.wanted).unwrap_or(usize::MAX).min(self.arrived.len());
+        let kept = self.claimed().min(self.arrived.len());
         if self.started.is_empty() { self.arrived.split_off(kept).into() } else { Vec::new() }
     }
 }
