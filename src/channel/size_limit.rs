@@ -15,13 +15,17 @@ use crate::common::config::{PAGE, Retention, SEGMENT_BYTES_DEFAULT, TopicConfig}
 use crate::common::error::Error;
 use crate::common::types::Offset;
 use crate::platform::time::Deadline;
-use crate::queue::backlog::{Backlog, Measurement, Usage};
+use crate::queue::backlog::{Backlog, GroupProgress, Measurement, Usage};
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::Shared;
 use crate::ring::{Line, Notify, Turn, Waiting, thread_waker};
 
 /// The interval at which the waiting senders look for rare changes, such as a purge or a deleted topic.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest such interval, while another group is reading the values that fill the channel.
+const GROUP_RECHECK_MIN: Duration = Duration::from_millis(2);
+/// The time without a commit after which such a group counts as stopped. Kafka's clients commit every 5 s by default.
+const STALL: Duration = Duration::from_secs(10);
 /// The lowest size limit. It is also the lowest segment size, which has room for a value of the default maximum size.
 pub(super) const MAX_BYTES_MIN: u64 = 2 << 20;
 
@@ -54,6 +58,13 @@ pub(super) struct SizeLimit {
 pub(super) struct Admission<'a> {
     backlog: &'a Backlog,
     bytes: u64,
+}
+
+/// The slowest other group in a partition, and the size of the acked values that it keeps there.
+struct Laggard {
+    group: Arc<str>,
+    offset: Offset,
+    acked_bytes: u64,
 }
 
 type Admitted<'a> = Result<Admission<'a>, SendError<()>>;
@@ -111,11 +122,7 @@ impl SizeLimit {
             usage.sending += bytes;
         }
         let has_filled_segment = self.segments_appended(&usage) != segments;
-        let problem = matches!(has_room, Ok(false)).then(|| self.blame_other_group(&mut usage)).flatten();
         drop(usage);
-        if let Some(problem) = problem {
-            self.queue.queue.report_problem(problem);
-        }
         // Otherwise the acked values of a whole housekeeping interval would stay on disk.
         if has_filled_segment {
             self.roll_large_segments();
@@ -125,7 +132,8 @@ impl SizeLimit {
             Ok(true) => Some(Ok(Admission { backlog: self.backlog(), bytes })),
             Ok(false) => {
                 self.queue.hurry_copies();
-                self.queue.queue.context.wake_timer.after(RECHECK_INTERVAL, self.backlog());
+                let recheck = self.watch_other_groups().unwrap_or(RECHECK_INTERVAL);
+                self.queue.queue.context.wake_timer.after(recheck, self.backlog());
                 self.stop.is_stopped().then_some(Err(SendError::Closed(())))
             }
             Err(error) => Some(Err(rejected(error))),
@@ -155,23 +163,36 @@ impl SizeLimit {
         self.queue.queue.membership.local_offsets()?.slowest_other(line.partition(), self.queue.name())
     }
 
-    /// Returns the text of an alert if another group keeps most of a full channel on disk. It names each group once, unless
-    /// another is named in between.
-    fn blame_other_group(&self, usage: &mut Usage) -> Option<String> {
-        self.queue.lines().iter().find_map(|line| {
-            let (group, offset) = self.slowest_other(line).filter(|(group, _)| usage.reported.as_ref() != Some(group))?;
-            let acked = line.census().backlog_bytes(offset).ok()?.saturating_sub(line.census().backlog_bytes(Offset::MAX).ok()?);
-            if acked < self.bytes / 2 {
-                return None;
-            }
-            let problem = format!(
-                "its senders wait at `max_bytes`, because the group {group:?} has read {} only up to offset {offset} and so keeps \
-                 {acked} bytes of acked values on disk; let that group catch up, or delete it",
-                line.partition().name()
-            );
-            usage.reported = Some(group);
-            Some(problem)
-        })
+    /// Notes how far the other groups are, if they keep acked values in a full channel. Returns the time after which to look
+    /// again, because their commits wake no sender. Raises an alert if they have stopped.
+    fn watch_other_groups(&self) -> Option<Duration> {
+        let lines = self.queue.lines();
+        let laggard = |line: &Arc<QueuePartition>| {
+            let (group, offset) = self.slowest_other(line)?;
+            let bytes = |kept| line.census().backlog_bytes(kept).unwrap_or(0);
+            let acked_bytes = bytes(offset).saturating_sub(bytes(Offset::MAX));
+            (acked_bytes > 0).then_some(Laggard { group, offset, acked_bytes })
+        };
+        let laggards = Vec::from_iter(lines.iter().filter_map(laggard));
+        let Laggard { group, .. } = laggards.iter().max_by_key(|it| it.acked_bytes)?;
+        let acked_bytes: u64 = laggards.iter().map(|it| it.acked_bytes).sum();
+        let offsets = laggards.iter().map(|it| it.offset).sum();
+
+        let now = self.queue.queue.context.clock.uptime();
+        let mut usage = self.backlog().usage.lock();
+        usage.other_groups.take_if(|known| known.offsets != offsets);
+        let progress = usage.other_groups.get_or_insert(GroupProgress { offsets, since: now, is_reported: false });
+        let stalled_for = now.saturating_sub(progress.since);
+        let is_stalled = stalled_for >= STALL && acked_bytes >= self.bytes / 2;
+        let is_news = is_stalled && !std::mem::replace(&mut progress.is_reported, true);
+        drop(usage);
+        if is_news {
+            self.queue.queue.report_problem(format!(
+                "its senders wait at `max_bytes`, because the group {group:?} has stopped reading its topic, and {acked_bytes} \
+                 bytes of acked values stay on disk; let that group catch up, or delete it"
+            ));
+        }
+        Some((stalled_for / 4).clamp(GROUP_RECHECK_MIN, RECHECK_INTERVAL))
     }
 
     /// Seals the segments that were started under a higher limit, or without one.

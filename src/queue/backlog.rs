@@ -20,8 +20,17 @@ pub(crate) struct Usage {
     /// The bytes of the sends that were admitted and have not returned.
     pub(crate) sending: u64,
     pub(crate) measured: Option<Measurement>,
-    /// The group that an alert has named for filling the backlog.
-    pub(crate) reported: Option<Arc<str>>,
+    pub(crate) other_groups: Option<GroupProgress>,
+}
+
+/// How far the other groups had read when the senders last waited for them.
+#[derive(Clone, Copy)]
+pub(crate) struct GroupProgress {
+    /// The sum of the lowest offsets in all partitions.
+    pub(crate) offsets: u64,
+    /// The uptime since which that has not changed.
+    pub(crate) since: Duration,
+    pub(crate) is_reported: bool,
 }
 
 /// The size of a backlog at one moment.

@@ -6,10 +6,12 @@ use anyhow::Result;
 use headwater::channel::{Receiver, RecvError, SendError};
 use headwater::codec::{Bytes, Utf8};
 use headwater::fs::simulated::OpKind;
-use headwater::{Acks, Alert, Backoff, Broker, JobAction, JobKey, Record, Start};
+use headwater::time::Clock;
+use headwater::{Acks, Alert, Backoff, Broker, JobAction, JobKey, Record, Start, Timestamp};
 
 use crate::support::{
-    Gate, TEST_TIMEOUT, directory, join_thread, numbered, open_dir, open_on, segments, simulated_fs, wait_until,
+    Gate, TEST_TIMEOUT, directory, join_thread, numbered, open_dir, open_on, segments, simulated_fs, small_topic,
+    wait_until,
 };
 use crate::waiting::Waiter;
 
@@ -105,6 +107,17 @@ fn values_of_one_batch_can_be_undecodable_cancelled_dropped_and_acked() -> Resul
 }
 
 #[test]
+fn dropped_batch_comes_again_in_order() -> Result<()> {
+    let backoff = Backoff::exponential(Duration::from_millis(50), TEST_TIMEOUT);
+    let (sender, receiver) = Broker::in_memory()?.channel("c", Utf8).queue(|it| it.backoff(backoff)).open()?;
+    sender.send_batch(&mut numbered(0..50))?;
+    drop(receiver.recv_batch(50)?);
+    let values = receiver.iter().take(50).map(|value| Ok(value?.ack()?));
+    assert_eq!(values.collect::<Result<Vec<_>>>()?, numbered(0..50));
+    Ok(())
+}
+
+#[test]
 fn delivery_limit_counts_the_first_delivery_of_a_batch() -> Result<()> {
     let fs = simulated_fs();
     let open = |fs| open_on(fs).channel("c", Utf8).queue(|it| it.dead_letter("dead").max_deliveries(1)).open();
@@ -119,7 +132,9 @@ fn delivery_limit_counts_the_first_delivery_of_a_batch() -> Result<()> {
 #[test]
 fn power_cut_during_background_acks_loses_nothing_and_repeats_at_most_their_limit() -> Result<()> {
     let fs = simulated_fs();
-    let (sender, receiver) = open_on(&fs).channel("c", Utf8).background_acks(10).open()?;
+    let broker = open_on(&fs);
+    small_topic(&broker, "c");
+    let (sender, receiver) = broker.channel("c", Utf8).background_acks(10).open()?;
     sender.send_batch(&mut numbered(0..120))?;
     let (mut acked, mut most_repeats) = (0, 0);
     for batch in [1, 1, 3, 1, 12, 1, 1, 1, 7, 2].repeat(4) {
@@ -154,7 +169,8 @@ fn background_ack_waits_once_its_limit_is_at_risk() -> Result<()> {
 
 #[test]
 fn group_that_keeps_acked_values_counts_against_the_size_limit_and_is_named() -> Result<()> {
-    let broker = Broker::in_memory()?;
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let broker = crate::support::builder_on(&simulated_fs()).clock(clock.clone()).open()?;
     let mut alerts = broker.alerts()?;
     let (sender, receiver) = broker.channel("c", Bytes).max_bytes(2 << 20).open()?;
     sender.send(Vec::new())?;
@@ -164,7 +180,9 @@ fn group_that_keeps_acked_values_counts_against_the_size_limit_and_is_named() ->
     receiver.recv()?.ack()?;
     let pass = || sender.try_send(vec![0; 100_000]).map(|()| receiver.recv().expect("a value").ack());
     assert_eq!((0..100).take_while(|_| pass().is_ok()).count(), 21);
-    assert!(matches!(pass(), Err(SendError::Full(_))));
+    assert!(problems(alerts.try_iter().flatten()).is_empty(), "the group may still be reading");
+    clock.advance(Duration::from_secs(10));
+    assert!((0..2).all(|_| matches!(pass(), Err(SendError::Full(_)))));
     let problems = problems(alerts.try_iter().flatten());
     assert!(matches!(&problems[..], [problem] if problem.contains("\"debug\"")), "{problems:?}");
     broker.group("debug").delete()?;
