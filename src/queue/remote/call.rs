@@ -41,7 +41,7 @@ pub(crate) trait QueueForwarder: Send + Sync {
     /// Makes one attempt to open a session with that node, as the caller of `broker`. Blocks.
     ///
     /// # Errors
-    /// That node's refusal, or [`Error::Timeout`](crate::Error::Timeout) if none has the queue open.
+    /// That node's refusal, or [`Error::Timeout`] if none has the queue open.
     fn open(&self, broker: &Broker, name: &str, settings: &Settings) -> Result<Arc<dyn QueueLink>>;
 
     /// Returns a number that grows whenever a write of this node is acknowledged.
@@ -57,7 +57,7 @@ pub(crate) trait QueueLink: Send + Sync {
     /// Runs `steering` on the broker, and returns the jobs that it describes. Blocks.
     ///
     /// # Errors
-    /// The broker's error, [`Error::Timeout`](crate::Error::Timeout) or [`Error::Unsupported`](crate::Error::Unsupported).
+    /// The broker's error, [`Error::Timeout`] or [`Error::Unsupported`].
     fn steer(&self, steering: Steering) -> Result<Vec<JobInfo>>;
 
     /// Sends up to `max` dead jobs as new records, and returns their number. Blocks.
