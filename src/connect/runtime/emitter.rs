@@ -100,6 +100,12 @@ impl Emitter<'_> {
         !self.0.transforms.is_empty()
     }
 
+    /// Returns the number of records that the source has emitted or rejected in this session.
+    #[cfg(feature = "postgres")]
+    pub(in crate::connect) fn emitted(&self) -> u64 {
+        self.0.emitted()
+    }
+
     /// Returns the number of records that have become dead letters in this session.
     #[cfg(any(feature = "postgres", feature = "sqlite"))]
     pub(in crate::connect) fn rejected(&self) -> u64 {

@@ -188,7 +188,14 @@ impl Shop {
 
     /// Wraps a source so that `action` runs once between two polls, when the topic has grown by more than ten records.
     fn midway<F>(&self, source: PostgresSource, action: F) -> Midway<F> {
-        Midway { source, start: self.end_offset(), pending: Some((self.clone(), action)) }
+        let moment = Moment::TopicBeyond(self.end_offset() + 10);
+        Midway { source, moment, pending: Some((self.clone(), action)) }
+    }
+
+    /// Wraps a source so that `action` runs once, directly after a checkpoint that has more than ten rows of a snapshot. An
+    /// interruption at another moment would repeat the rows since the last checkpoint.
+    fn at_snapshot_checkpoint<F>(&self, source: PostgresSource, action: F) -> Midway<F> {
+        Midway { source, moment: Moment::Checkpoint { is_reached: false }, pending: Some((self.clone(), action)) }
     }
 
     fn end_offset(&self) -> u64 {
@@ -211,9 +218,24 @@ fn interrupt(_: &Shop) -> Result<(), ConnectorError> {
     Err(ConnectorError::retry("interrupted"))
 }
 
+enum Moment {
+    TopicBeyond(u64),
+    Checkpoint { is_reached: bool },
+}
+
+impl Moment {
+    fn has_come(&self, shop: &Shop) -> bool {
+        let has_rows = || shop.broker.pipelines()[0].snapshot.as_ref().is_some_and(|progress| progress.rows > 10);
+        match *self {
+            Self::TopicBeyond(offset) => shop.end_offset() > offset,
+            Self::Checkpoint { is_reached } => is_reached && has_rows(),
+        }
+    }
+}
+
 struct Midway<F> {
     source: PostgresSource,
-    start: u64,
+    moment: Moment,
     /// Dropped after the action. The shop holds the broker that runs this source, so neither it nor its server would end.
     pending: Option<(Shop, F)>,
 }
@@ -228,10 +250,14 @@ impl<F: FnOnce(&Shop) -> Result<(), ConnectorError> + Send> Source for Midway<F>
     }
 
     fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
-        if let Some((shop, action)) = self.pending.take_if(|(shop, _)| shop.end_offset() > self.start + 10) {
+        if let Some((shop, action)) = self.pending.take_if(|(shop, _)| self.moment.has_come(shop)) {
             action(&shop)?;
         }
-        self.source.poll(out, wait)
+        let checkpoint = self.source.poll(out, wait)?;
+        if let Moment::Checkpoint { is_reached } = &mut self.moment {
+            *is_reached = checkpoint.is_some();
+        }
+        Ok(checkpoint)
     }
 
     fn is_behind(&self) -> bool {

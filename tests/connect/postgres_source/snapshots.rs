@@ -31,7 +31,7 @@ fn truncations_come_first_in_one_transaction_and_parents_precede_children() {
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn interrupted_first_snapshot_reports_progress_and_resumes() {
     let shop = Shop::new(&format!("{ITEMS}; {FILL}"));
-    let pipeline = shop.start(shop.midway(shop.source(&["items"]), |shop: &Shop| {
+    let pipeline = shop.start(shop.at_snapshot_checkpoint(shop.source(&["items"]), |shop: &Shop| {
         let progress = shop.broker.pipelines()[0].snapshot.clone().unwrap();
         assert_eq!((progress.table.as_str(), progress.estimated_rows), ("public.items", Some(30_000)));
         assert!((10..30_000).contains(&progress.rows), "{progress:?}");
@@ -77,7 +77,7 @@ fn added_table_gets_its_snapshot_in_commit_order_even_if_interrupted() {
     let shop = Shop::new(&format!("{ITEMS}; {FILL}; CREATE TABLE first (id int PRIMARY KEY)"));
     shop.run(shop.source(&["first"]));
     shop.sql("INSERT INTO first VALUES (1)");
-    shop.run(shop.midway(shop.source(&["first", "items"]), |shop: &Shop| {
+    shop.run(shop.at_snapshot_checkpoint(shop.source(&["first", "items"]), |shop: &Shop| {
         shop.sql("INSERT INTO first VALUES (2); DELETE FROM items WHERE id % 100 = 0");
         interrupt(shop)
     }));

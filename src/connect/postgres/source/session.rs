@@ -23,7 +23,7 @@ use crate::connect::postgres::source::watch::Watch;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::Checkpoint;
-use crate::platform::time::{Deadline, Stopwatch};
+use crate::platform::time::Deadline;
 
 /// The longest time between two checks of the server.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,8 +35,8 @@ const EXPORT_PAUSE: Duration = Duration::from_secs(2);
 /// The longest wait for the stream while a temporary slot may become ready.
 const EXPORT_POLL: Duration = Duration::from_millis(10);
 
-/// The pause after a checkpoint within a snapshot, as a multiple of the time that it took. A checkpoint lists all tables.
-const CHECKPOINT_PAUSE_FACTOR: u32 = 20;
+/// The rows that a snapshot reads between two checkpoints, for each table of the source. A checkpoint lists all tables.
+const CHECKPOINT_ROWS_PER_TABLE: u64 = 16;
 
 /// A source that has its slot.
 pub(super) struct Session {
@@ -50,8 +50,9 @@ pub(super) struct Session {
     /// The progress of the snapshots since the last time when no table needed one.
     copied: Option<SnapshotProgress>,
     monitor_due: Deadline,
-    /// The time before which a snapshot returns no further checkpoint.
+    /// The time at which a snapshot's next checkpoint is due, unless `checkpoint_due_rows` records are emitted sooner.
     checkpoint_due: Deadline,
+    checkpoint_due_rows: u64,
     /// The latest request to catch up, and the end of the server's WAL at that time.
     goal: (Option<u64>, Lsn),
 }
@@ -85,10 +86,19 @@ impl Session {
             Some(start) => Snapshots::Imported(SnapshotReader::import(&watch, &start, None)?),
             None => Snapshots::Idle(now),
         };
-        let (progress, goal, memory) = ((progress, 0), (None, Lsn(0)), setup.memory);
-        let (stream, copied, monitor_due, checkpoint_due) = (None, None, now, now);
-        let mut this =
-            Self { watch, memory, encoder, progress, stream, snapshot, copied, monitor_due, checkpoint_due, goal };
+        let mut this = Self {
+            watch,
+            memory: setup.memory,
+            encoder,
+            progress: (progress, 0),
+            stream: None,
+            snapshot,
+            copied: None,
+            monitor_due: now,
+            checkpoint_due: now,
+            checkpoint_due_rows: 0,
+            goal: (None, Lsn(0)),
+        };
         this.commit(out)?;
         Ok(this)
     }
@@ -166,17 +176,20 @@ impl Session {
             false => {
                 reader.begin(out, &mut self.watch, &mut self.encoder)?;
                 (self.progress.0.has_started, self.progress.1) = (true, 0);
+                self.checkpoint_due_rows = 0;
                 false
             }
         };
         self.watch.context.set_snapshot(self.copied.clone());
         if !has_ended {
-            if self.checkpoint_due.left().is_some() {
+            if out.emitted() < self.checkpoint_due_rows && self.checkpoint_due.left().is_some() {
                 return Ok(None);
             }
-            let (timer, checkpoint) = (Stopwatch::start(), self.checkpoint(out)?);
-            let pause = Duration::from_nanos(timer.elapsed_ns()).saturating_mul(CHECKPOINT_PAUSE_FACTOR);
-            self.checkpoint_due = Deadline::after(pause.min(MONITOR_INTERVAL));
+            let checkpoint = self.checkpoint(out)?;
+            if checkpoint.is_some() {
+                self.checkpoint_due = Deadline::after(MONITOR_INTERVAL);
+                self.checkpoint_due_rows = out.emitted() + CHECKPOINT_ROWS_PER_TABLE * self.watch.table_count() as u64;
+            }
             return Ok(checkpoint);
         }
         if let Snapshots::Imported(reader) =

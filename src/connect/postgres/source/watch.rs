@@ -140,6 +140,10 @@ impl Watch {
         self.tables.values()
     }
 
+    pub(super) fn table_count(&self) -> usize {
+        self.tables.len()
+    }
+
     pub(super) fn get(&self, oid: u32) -> Option<&Captured> {
         self.tables.get(&oid)
     }
