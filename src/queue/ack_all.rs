@@ -5,9 +5,9 @@ use std::sync::Arc;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
-use crate::queue::delivery::{Delivery, Origin, background_keys};
+use crate::queue::delivery::{Delivery, Origin};
 use crate::queue::partition::state::{DeliveryId, frees_id};
-use crate::queue::remote::call::{Call, Pending, Settlement};
+use crate::queue::remote::acks::first_error;
 use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::Shared;
 use crate::queue::{Backend, Queue};
@@ -55,19 +55,7 @@ impl Queue {
                 drop(jobs);
                 shared.wait_for_async(end).await?;
             }
-            Backend::Remote(remote) => {
-                if let Some(keys) = background_keys(remote, &jobs) {
-                    remote.ack_in_background_async(&keys).await?;
-                    jobs.iter_mut().for_each(Delivery::set_settled);
-                    return Ok(());
-                }
-                let answers = start_acks(remote, &mut jobs);
-                for (job, answer) in jobs.iter().zip(answers) {
-                    let Origin::Remote(origin) = &job.origin else { continue };
-                    let answer = answer.until_answered().await;
-                    problem = problem.or(origin.outcome(answer).err());
-                }
-            }
+            Backend::Remote(remote) => return first_error(remote.ack_async(&mut jobs).await),
         }
         problem.map_or(Ok(()), Err)
     }
@@ -116,18 +104,7 @@ impl Source {
                     failed = (0..jobs.len()).map(|index| (index, error.clone())).collect();
                 }
             }
-            Self::Remote(remote) if let Some(keys) = background_keys(remote, jobs) => {
-                match remote.ack_in_background(&keys) {
-                    Ok(()) => jobs.iter_mut().for_each(Delivery::set_settled),
-                    Err(error) => failed = (0..jobs.len()).map(|index| (index, error.clone())).collect(),
-                }
-            }
-            Self::Remote(remote) => {
-                for (index, answer) in start_acks(remote, jobs).into_iter().enumerate() {
-                    let Origin::Remote(origin) = &jobs[index].origin else { continue };
-                    failed.extend(origin.outcome(answer.wait()).err().map(|error| (index, error)));
-                }
-            }
+            Self::Remote(remote) => failed = remote.ack(jobs),
         }
         let again = failed.into_iter().map(|(index, error)| {
             jobs[index].ack_if_moved(error, deadline).inspect(|()| deadline = jobs[index].ack_deadline())
@@ -169,13 +146,4 @@ pub(crate) fn append_acks(shared: &Shared, jobs: &mut [Delivery], mut fail: impl
         }
     }
     noted_to
-}
-
-/// Sends the acks of `jobs`, which come from `remote`, and returns their pending answers.
-fn start_acks(remote: &RemoteQueue, jobs: &mut [Delivery]) -> Vec<Arc<Pending>> {
-    jobs.iter_mut().for_each(Delivery::set_settled);
-    remote.start_all(jobs.iter().filter_map(|job| match &job.origin {
-        Origin::Remote(origin) => Some(Call::Settle(origin.key, Settlement::Ack)),
-        Origin::Local { .. } => None,
-    }))
 }

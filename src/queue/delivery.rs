@@ -15,6 +15,7 @@ use crate::common::types::{Offset, PartitionId, TopicIdPartition, TopicName, Top
 use crate::platform::blocking::Threads;
 use crate::platform::time::Deadline;
 use crate::queue::partition::state::{QueuePartition, Taken, frees_id};
+use crate::queue::remote::acks::first_error;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Job, Shared};
@@ -326,11 +327,7 @@ impl Delivery {
                 self.is_settled = true;
                 shared.wait_for(end)
             }
-            Origin::Remote(remote) => match background_keys(&remote.queue, std::slice::from_ref(self)) {
-                Some(keys) => remote.queue.ack_in_background(&keys),
-                None => remote.settle(Settlement::Ack),
-            }
-            .map(|()| self.is_settled = true),
+            Origin::Remote(remote) => first_error(Arc::clone(&remote.queue).ack(std::slice::from_mut(self))),
         }
     }
 
@@ -360,13 +357,7 @@ impl Delivery {
                 shared.wait_for_async(end).await
             }
             Origin::Remote(remote) => {
-                if let Some(keys) = background_keys(&remote.queue, std::slice::from_ref(self)) {
-                    return remote.queue.ack_in_background_async(&keys).await.map(|()| self.is_settled = true);
-                }
-                // If this future is cancelled, the drop must not overtake the ack.
-                self.is_settled = true;
-                let answer = remote.start(Settlement::Ack).until_answered().await;
-                remote.outcome(answer)
+                first_error(Arc::clone(&remote.queue).ack_async(std::slice::from_mut(self)).await)
             }
         }
     }
@@ -583,18 +574,6 @@ impl Delivery {
     pub(crate) fn set_settled(&mut self) {
         self.is_settled = true;
     }
-}
-
-/// Returns the keys of `jobs`, which come from `remote`, if their acks need no wait. Those of lost jobs do, because they fail.
-pub(super) fn background_keys(remote: &RemoteQueue, jobs: &[Delivery]) -> Option<Vec<DeliveryKey>> {
-    remote.settings.unsynced_acks_max.filter(|max| jobs.len() <= *max)?;
-    let key = |job: &Delivery| match &job.origin {
-        Origin::Remote(origin) if !job.taken.cancellation.as_ref().is_some_and(StopHandle::is_stopped) => {
-            Some(origin.key)
-        }
-        _ => None,
-    };
-    jobs.iter().map(key).collect()
 }
 
 impl Drop for Delivery {

@@ -21,7 +21,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
 use crate::queue::metrics::QueueMetrics;
-use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, QueueLink, RemoteJob, Settlement};
+use crate::queue::remote::call::{Answer, Call, Pending, QueueLink, RemoteJob};
 use crate::queue::remote::takes::Takes;
 use crate::queue::shared::Settings;
 use crate::ring::wait_any;
@@ -40,7 +40,7 @@ pub(crate) struct RemoteQueue {
     /// The takes for each duration of the lock. Lock order: before the link's state and a `Pending`.
     takes: Mutex<SortedMap<Duration, Takes>>,
     /// The acks in the background that may have no answer yet, oldest first. Lock order: as `takes`.
-    unsynced_acks: Mutex<VecDeque<Arc<Pending>>>,
+    pub(super) unsynced_acks: Mutex<VecDeque<Arc<Pending>>>,
     /// The last metrics that the broker has sent.
     pub(in crate::queue) metrics: Mutex<QueueMetrics>,
     timer: Timer,
@@ -134,51 +134,6 @@ impl RemoteQueue {
         let pending = Pending::new();
         self.link.submit(vec![(call, Arc::clone(&pending))]);
         pending
-    }
-
-    /// Starts several calls, which the link can then send in one request.
-    pub(in crate::queue) fn start_all(&self, calls: impl Iterator<Item = Call>) -> Vec<Arc<Pending>> {
-        let calls = Vec::from_iter(calls.map(|call| (call, Pending::new())));
-        let pending = calls.iter().map(|(_, pending)| Arc::clone(pending)).collect();
-        self.link.submit(calls);
-        pending
-    }
-
-    /// Submits acks for which nobody waits. Blocks until they fit into the limit on unanswered ones.
-    ///
-    /// # Errors
-    /// The error of an earlier ack. These are not submitted then.
-    pub(in crate::queue) fn ack_in_background(&self, keys: &[DeliveryKey]) -> Result<()> {
-        while let Some(earlier) = self.try_ack_in_background(keys)? {
-            earlier.arrived.wait_without_spinning(Deadline::never(), || earlier.is_complete().then_some(()));
-        }
-        Ok(())
-    }
-
-    /// Async form of [`ack_in_background`](Self::ack_in_background).
-    pub(in crate::queue) async fn ack_in_background_async(&self, keys: &[DeliveryKey]) -> Result<()> {
-        while let Some(earlier) = self.try_ack_in_background(keys)? {
-            earlier.arrived.until(|| earlier.is_complete().then_some(())).await;
-        }
-        Ok(())
-    }
-
-    /// Returns an earlier ack to wait for, unless it has submitted the new ones.
-    fn try_ack_in_background(&self, keys: &[DeliveryKey]) -> Result<Option<Arc<Pending>>> {
-        let mut unsynced = self.unsynced_acks.lock();
-        // An ack that has expired needs no report: its job was cancelled, or an alert has said that its session has ended.
-        let mut first_error = None;
-        while let Some(answered) = unsynced.pop_front_if(|ack| ack.is_complete()) {
-            first_error = first_error.or(answered.error());
-        }
-        if let Some(error) = first_error {
-            return Err(error);
-        }
-        if unsynced.len() + keys.len() > self.settings.unsynced_acks_max.unwrap_or(0) && !unsynced.is_empty() {
-            return Ok(unsynced.front().cloned());
-        }
-        unsynced.extend(self.start_all(keys.iter().map(|key| Call::Settle(*key, Settlement::Ack))));
-        Ok(None)
     }
 
     /// Returns jobs that have already arrived, or else a take to wait for.

@@ -2,4 +2,5 @@
 
 pub(crate) mod call;
 mod takes;
+pub(super) mod acks;
 pub(crate) mod handle;
