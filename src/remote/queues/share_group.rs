@@ -71,6 +71,8 @@ struct Consumer {
     takes: VecDeque<(usize, Deadline, Arc<Pending>)>,
     watches: Vec<Arc<Pending>>,
     is_failing: bool,
+    /// Whether the handle's acks can be in the background, so that no caller learns of one that comes too late.
+    has_background_acks: bool,
     /// The time at which the member leaves if it stays idle, or `None` if it has left.
     leaves_at: Option<Deadline>,
     /// The time until which takes wait for a first partition.
@@ -148,6 +150,7 @@ impl ShareLink {
             takes: VecDeque::new(),
             watches: Vec::new(),
             is_failing: false,
+            has_background_acks: settings.unsynced_acks_max.is_some(),
             leaves_at: Some(Deadline::after(IDLE_MAX)),
             assignment_due: Deadline::after(ASSIGNMENT_WAIT),
         };
@@ -263,6 +266,7 @@ impl Consumer {
     /// Answers the settlements among `calls`, and notes the takes and watches.
     fn accept(&mut self, calls: Vec<(Call, Arc<Pending>)>) {
         let mut settled = Vec::new();
+        let mut late_acks = 0;
         for (call, pending) in calls {
             match call {
                 Call::Take { max, .. } => {
@@ -274,14 +278,24 @@ impl Consumer {
                 Call::CatchUp | Call::AckMoved(..) => pending.complete(Err(unsupported("a call between nodes"))),
                 Call::Settle(key, settlement) => match self.acknowledgement(key.number, &settlement) {
                     Ok(Some((lock, kind))) => settled.push((lock, kind, key.number, pending)),
-                    Ok(None) => pending.complete(Ok(Answer::Expired)),
+                    Ok(None) => {
+                        late_acks += usize::from(matches!(settlement, Settlement::Ack));
+                        pending.complete(Ok(Answer::Expired));
+                    }
                     Err(error) => pending.complete(Err(error)),
                 },
             }
         }
         settled.sort_by_key(|(lock, ..)| *lock);
         for neighbours in settled.chunk_by(|one, next| one.0.is_beside(&next.0) && one.0 != next.0) {
-            self.acknowledge(neighbours);
+            late_acks += self.acknowledge(neighbours);
+        }
+        if late_acks > 0 && self.has_background_acks {
+            let problem = format!(
+                "{late_acks} acks came after the share group's locks had ended, so their values are delivered again; ack \
+                 sooner, or raise the group's `share.record.lock.duration.ms`"
+            );
+            self.context.alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
         }
     }
 
@@ -304,14 +318,15 @@ impl Consumer {
         Ok(held.filter(|(_, expires)| expires.left().is_some()).map(|(lock, _)| (lock, kind)))
     }
 
-    fn acknowledge(&mut self, settled: &[(RecordLock, Acknowledge, u64, Arc<Pending>)]) {
+    /// Sends and answers `settled`. Returns the number of acks among them whose locks had ended.
+    fn acknowledge(&mut self, settled: &[(RecordLock, Acknowledge, u64, Arc<Pending>)]) -> usize {
         let records = Vec::from_iter(settled.iter().map(|(lock, kind, ..)| (*lock, *kind)));
         let expires = Deadline::after(self.member.lock_duration);
         let is_held = match self.member.acknowledge(&mut self.client, &records) {
             Ok(()) => Ok(true),
             Err(error) if error.code() != Some(error_code::INVALID_RECORD_STATE) => Err(self.connector.error(error)),
             // One record that is not held fails all.
-            Err(_) if settled.len() > 1 => return settled.chunks(1).for_each(|one| self.acknowledge(one)),
+            Err(_) if settled.len() > 1 => return settled.chunks(1).map(|one| self.acknowledge(one)).sum(),
             Err(_) => Ok(false),
         };
         for (.., number, pending) in settled {
@@ -320,6 +335,7 @@ impl Consumer {
             }
             pending.complete(is_held.clone().map(|is_held| if is_held { Answer::Done } else { Answer::Expired }));
         }
+        settled.iter().filter(|(_, kind, ..)| *kind == Acknowledge::Accept && matches!(is_held, Ok(false))).count()
     }
 
     /// Answers the takes, and fetches for the watches. Returns the time at which to be called again.

@@ -94,6 +94,25 @@ fn channel_keeps_its_values_and_names_one_that_the_share_group_may_give_up() -> 
     Ok(())
 }
 
+/// The lock of a share group lasts 30 s by default (KIP-932).
+#[test]
+fn background_ack_after_the_end_of_its_lock_raises_an_alert() -> Result<()> {
+    let clock = headwater::time::Clock::manual(headwater::Timestamp(0));
+    let (kafka, _proxy, _listener, server) = behind_proxy(Broker::builder().in_memory().clock(clock.clone()).open()?)?;
+    let mut alerts = kafka.alerts()?;
+    let (sender, receiver) = kafka.channel("c", headwater::codec::Utf8).background_acks(10).open()?;
+    sender.send("slow".into())?;
+    let value = receiver.recv_timeout(TEST_TIMEOUT)?.expect("the value");
+    clock.advance(Duration::from_secs(31));
+    let _again = server.queue("c").topic("c").build()?.take(TEST_TIMEOUT)?.expect("the same value");
+    value.ack()?;
+    wait_until(
+        "the alert",
+        || matches!(alerts.try_recv(), Ok(Some(alert)) if alert.to_string().contains("1 acks came")),
+    );
+    Ok(())
+}
+
 /// KIP-126.
 #[test]
 fn batch_that_is_too_large_is_split_and_only_a_large_record_fails() -> Result<()> {
