@@ -1,7 +1,8 @@
 //! The size limit of a durable channel, at which its senders wait in line.
 //!
-//! Senders measure what retention has to keep, for the queue or for another group, so the limit has no state that a restart or another producer could outdate. A send
-//! is admitted while the backlog is below the limit, whatever its own size. A large value therefore never waits for ever.
+//! Senders measure what retention has to keep, for the queue or for another group, so the limit has no state that a restart
+//! or another producer could outdate. A send is admitted while the backlog is below the limit, whatever its own size. A large
+//! value therefore never waits for ever.
 
 use std::future::poll_fn;
 use std::sync::Arc;

@@ -133,7 +133,7 @@ impl Delivery {
         record.detach();
         let is_last = queue.settings.delivery_limit().is_some_and(|max| delivery >= max);
         let origin = RemoteOrigin { queue: Arc::clone(queue), key, partition, offset: record.offset() };
-        let taken = Taken { record, count: 1, run: Vec::new(), delivery, since: Duration::ZERO, is_last, cancellation };
+        let taken = Taken { record, count: 1, run: None, delivery, since: Duration::ZERO, is_last, cancellation };
         Self { origin: Origin::Remote(Box::new(origin)), taken, error: None, is_settled: false, detour: None }
     }
 
@@ -162,8 +162,8 @@ impl Delivery {
 
     /// Passes each job's record to `read`. A run can be read only once, and then keeps no segment mapped.
     pub(crate) fn read_records(&mut self, mut read: impl FnMut(&TopicPartition, &JobRecord)) {
-        let run = std::mem::take(&mut self.taken.run);
-        let records = if run.is_empty() { std::slice::from_ref(&self.taken.record) } else { &run };
+        let run = self.taken.run.take();
+        let records = run.as_deref().unwrap_or(std::slice::from_ref(&self.taken.record));
         records.iter().for_each(|record| read(self.topic_partition(), record));
     }
 
@@ -171,7 +171,7 @@ impl Delivery {
     pub(crate) fn split_off(&mut self, at: usize) -> Self {
         let Origin::Local { shared, line } = &self.origin else { unreachable!("a remote delivery has one job") };
         let record = JobRecord::absent(self.offset() + at as u64);
-        let later = Taken { record, count: self.count() - at, run: Vec::new(), cancellation: None, ..self.taken };
+        let later = Taken { record, count: self.count() - at, run: None, cancellation: None, ..self.taken };
         self.taken.count = at;
         let mut later = Self::new(shared, Job { line: Arc::clone(line), taken: later });
         later.detour = self.detour.clone();

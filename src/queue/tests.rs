@@ -202,9 +202,9 @@ impl Harness {
         }
         let unread = Vec::from_iter(self.log.iter().copied().filter(|offset| *offset >= self.state.next()).take(count));
         let wall = Timestamp(self.wall);
-        let arrival = |&offset: &Offset| Arrival { offset, record: offset, sent: wall, has_options: offset % 11 == 0 };
+        let arrival = |&offset: &Offset| Arrival { offset, sent: wall, has_options: offset % 11 == 0 };
         self.state.advance_to(unread[0]);
-        self.state.admit(unread.iter().map(arrival), self.time(), wall, |_| ());
+        self.state.admit(unread.clone(), arrival, self.time(), wall, |_| ());
         unread.into_iter().for_each(|offset| self.admit_to_model(offset));
     }
 
@@ -255,7 +255,7 @@ impl Harness {
 
     fn end_run(&mut self, run: Range<Offset>) {
         self.note(StateUpdate::Done(run.clone()));
-        assert!(self.state.finish_run(run.clone()).into_iter().eq(run.clone()));
+        assert!(self.state.finish_run(run.clone()).iter().copied().eq(run.clone()));
         self.jobs.retain(|job| !run.contains(&job.offset));
         self.done.extend(run);
     }

@@ -86,7 +86,7 @@ impl Intake<'_> {
         // reads uncommitted records.
         if !reader.is_read_committed()
             && records.first().is_some_and(JobRecord::is_transactional)
-            && records.iter().any(has_options)
+            && records.iter().any(|record| has_options(record).unwrap_or(true))
         {
             reader.set_read_committed(self.topic().context(), true);
             reader.seek(jobs.state.next());
@@ -131,15 +131,15 @@ impl Intake<'_> {
             }
         });
         let mut invalid_jobs = Vec::new();
-        let arrivals = records.into_iter().map(|record| {
-            let has_options = has_options(&record);
-            if has_options && let Err(invalid) = JobHeaders::parse(&record.view()) {
+        let describe = |record: &JobRecord| {
+            let has_options = has_options(record).unwrap_or_else(|invalid| {
                 invalid_jobs.push((record.offset(), invalid));
-            }
-            Arrival { offset: record.offset(), sent: record.timestamp(), has_options, record }
-        });
+                true
+            });
+            Arrival { offset: record.offset(), sent: record.timestamp(), has_options }
+        };
         let (now, timers) = (self.clock.uptime(), jobs.state.timer_count());
-        jobs.state.admit(arrivals, now, self.clock.now(), |record| jobs.read_bytes += record.size() as u64);
+        jobs.state.admit(records, describe, now, self.clock.now(), |ready| jobs.read_bytes += ready.size() as u64);
         let mut alert = None;
         for (offset, invalid) in invalid_jobs {
             if jobs.state.is_in_order(offset) && !jobs.fail_invalid(offset, &invalid) {
@@ -449,9 +449,10 @@ pub(in crate::queue) fn state_limit_error(limit: usize, topic: &TopicName) -> Er
     Error::InvalidConfig { setting: "queue_state_limit", value: limit.to_string(), limit: cause }
 }
 
-/// Returns whether `record` has job options, valid or not.
-fn has_options(record: &JobRecord) -> bool {
-    record.may_have_headers() && JobHeaders::parse(&record.view()) != Ok(JobHeaders::default())
+/// Returns whether `record` has job options, or the reason why they are invalid.
+#[inline]
+fn has_options(record: &JobRecord) -> Result<bool, String> {
+    Ok(record.may_have_headers() && JobHeaders::parse(&record.view())? != JobHeaders::default())
 }
 
 /// Returns the offset of the first record that a read has returned, or the maximum if it has none.

@@ -1,7 +1,8 @@
 //! One partition of a queue.
 //!
-//! `state_machine` is the window, made of the entries of `run`, without clock or disk. `schedule` and `parking` have the parked jobs, and `reader` and
-//! `loader` the records. `state` combines them under their locks. Each module after it has a type for one kind of operation.
+//! `state_machine` is the window, without clock or disk. It is made of the entries of `run`, which share their `records`.
+//! `schedule` and `parking` have the parked jobs, and `reader` and `loader` read the log. `state` combines them under their
+//! locks. Each module after it has a type for one kind of operation.
 
 /// Defines a type for one kind of operation on a partition, and the partition's method that returns it. The type
 /// dereferences to the partition, whose state and locks all operations share.
@@ -27,6 +28,7 @@ macro_rules! part {
 }
 
 pub(crate) mod schedule;
+pub(crate) mod records;
 pub(crate) mod run;
 pub(crate) mod state_machine;
 pub(crate) mod parking;

@@ -3,12 +3,13 @@
 //! An entry is a *run*: consecutive jobs in the same state. Plain jobs are read, taken and acked as whole runs. Anything else that
 //! happens to a job first splits it off, so a longer run is always ready for its first delivery, or in it.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::types::Offset;
+use crate::queue::partition::records::Records;
 use crate::queue::partition::schedule::Rank;
 use crate::queue::store::failure::Reason;
 
@@ -53,7 +54,7 @@ pub(super) enum Phase {
 #[derive(Debug)]
 pub(super) struct Run<R> {
     /// Never empty.
-    pub(super) records: VecDeque<R>,
+    pub(super) records: Records<R>,
     /// The rank of the last job. The others differ only in their offsets.
     pub(super) rank: Rank,
     pub(super) deliveries: u32,
@@ -76,10 +77,10 @@ pub(super) struct Run<R> {
 }
 
 impl<R> Run<R> {
-    /// Creates a run of one job.
-    pub(super) fn new(record: R, rank: Rank, deliveries: u32, phase: Phase, is_interrupted: bool) -> Self {
+    /// Creates a run that ends with the job at `rank`.
+    pub(super) fn new(records: Records<R>, rank: Rank, deliveries: u32, phase: Phase, is_interrupted: bool) -> Self {
         Self {
-            records: VecDeque::from([record]),
+            records,
             rank,
             deliveries,
             phase,
@@ -106,18 +107,7 @@ impl<R> Run<R> {
     /// Removes and returns the jobs before `offset`, which must be inside the run.
     pub(super) fn split_before(&mut self, offset: Offset) -> Self {
         let count = (offset - self.offsets().start) as usize;
-        // Moving the smaller part keeps any series of splits cheap.
-        let mut records = if count <= self.records.len() / 2 {
-            self.records.drain(..count).collect()
-        } else {
-            let later = self.records.split_off(count);
-            std::mem::replace(&mut self.records, later)
-        };
-        for part in [&mut records, &mut self.records] {
-            if part.capacity() / 8 > part.len() {
-                part.shrink_to_fit();
-            }
-        }
+        let records = self.records.split_front(count);
         let rank = self.rank.with_offset(offset - 1);
         Self { records, rank, cancellation: self.cancellation.clone(), error: self.error.clone(), ..*self }
     }

@@ -358,7 +358,7 @@ impl Jobs {
         }
         if is_in_order || self.state.job(run.start).is_some() {
             let records = self.state.finish_run(run);
-            self.state.count_finished(records.iter().map(|record| record.size() + RECORD_OVERHEAD_BYTES).sum());
+            self.state.count_finished(records.size() + records.len() * RECORD_OVERHEAD_BYTES);
         }
     }
 }

@@ -25,6 +25,7 @@ use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::parking::Parking;
 use crate::queue::partition::reader::{DELETED, Reader};
+use crate::queue::partition::records::Records;
 use crate::queue::partition::run::Holder;
 use crate::queue::partition::state_machine::State;
 use crate::queue::partition::watched::{Guard, Idle, Watched};
@@ -159,7 +160,7 @@ pub(crate) struct Taken {
     /// The number of jobs.
     pub(crate) count: usize,
     /// The records of a run, until its receiver has read them.
-    pub(crate) run: Vec<JobRecord>,
+    pub(crate) run: Option<Records<JobRecord>>,
     /// The job's delivery count, including this delivery. The count also distinguishes this delivery from other
     /// deliveries of the same job.
     pub(crate) delivery: u32,
@@ -179,7 +180,7 @@ impl Taken {
 
     /// Returns the size of the records.
     pub(crate) fn size(&self) -> usize {
-        self.record.size() + self.run.iter().map(JobRecord::size).sum::<usize>()
+        self.record.size() + self.run.as_ref().map_or(0, Records::size)
     }
 }
 

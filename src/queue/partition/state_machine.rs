@@ -20,12 +20,14 @@
 //!
 //! The caller passes in the time, which must come from a monotonic clock.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::types::{Offset, Timestamp};
+use crate::queue::partition::records::Records;
 use crate::queue::partition::run::{Holder, Phase, PhaseIndex, Process, Run};
 use crate::queue::partition::schedule::Rank;
 use crate::queue::store::failure::Reason;
@@ -61,10 +63,9 @@ pub(crate) struct State<R> {
     letter_attempts: u64,
 }
 
-/// A record that has been read from the log.
-pub(crate) struct Arrival<R> {
+/// The facts about a record that has been read from the log.
+pub(crate) struct Arrival {
     pub(crate) offset: Offset,
-    pub(crate) record: R,
     pub(crate) sent: Timestamp,
     /// Whether the record has job options, valid or not.
     pub(crate) has_options: bool,
@@ -164,14 +165,17 @@ impl<R> State<R> {
     /// A job is due since it was sent, but not before the jobs with lower offsets, whatever its producer's clock says.
     pub(crate) fn admit(
         &mut self,
-        arrivals: impl IntoIterator<Item = Arrival<R>>,
+        records: Vec<R>,
+        mut describe: impl FnMut(&R) -> Arrival,
         now: Duration,
         wall: Timestamp,
-        mut on_ready: impl FnMut(&R),
+        mut on_ready: impl FnMut(&Records<R>),
     ) {
+        let read = Arc::<[R]>::from(records);
         let mut open: Option<Run<R>> = None;
         let has_history = !self.saved.is_fresh_from(self.next);
-        for Arrival { offset, record, sent, has_options } in arrivals {
+        for (at, record) in read.iter().enumerate() {
+            let Arrival { offset, sent, has_options } = describe(record);
             assert!(offset >= self.next, "offset {offset} was admitted out of order; the next offset is {}", self.next);
             self.next = offset + 1;
             if has_history && self.saved.is_done(offset) {
@@ -183,11 +187,11 @@ impl<R> State<R> {
             let is_plain = !has_options && attempts.is_none();
             match open.as_mut().filter(|run| is_plain && run.is_plain && run.rank.with_offset(run.last() + 1) == rank) {
                 Some(run) => {
-                    run.records.push_back(record);
+                    run.records.grow();
                     run.rank = rank;
                 }
                 None => {
-                    let run = Run { is_plain, ..resumed(record, rank, attempts, now, wall) };
+                    let run = Run { is_plain, ..resumed(Records::new(&read, at..at + 1), rank, attempts, now, wall) };
                     if let Some(closed) = open.replace(run) {
                         self.add_in_order(closed, &mut on_ready);
                     }
@@ -199,17 +203,18 @@ impl<R> State<R> {
         }
     }
 
-    fn add_in_order(&mut self, run: Run<R>, on_ready: impl FnMut(&R)) {
+    fn add_in_order(&mut self, run: Run<R>, on_ready: impl FnOnce(&Records<R>)) {
         let run = self.index(run);
         if run.phase == Phase::Ready {
-            run.records.iter().for_each(on_ready);
+            on_ready(&run.records);
         }
         self.jobs.insert(run.last(), run);
     }
 
     /// Adds a parked job that is due, with its record.
     pub(crate) fn load(&mut self, parked: &ParkedJob, rank: Rank, record: R) {
-        let job = self.index(Run::new(record, rank, parked.deliveries, Phase::Ready, parked.is_delivered));
+        let job =
+            self.index(Run::new(Records::one(record), rank, parked.deliveries, Phase::Ready, parked.is_delivered));
         self.loaded.insert(parked.offset, job);
     }
 
@@ -236,10 +241,10 @@ impl<R> State<R> {
     }
 
     /// Notes that the job at `offset` has been parked while it stays in the window, and returns its record.
-    pub(crate) fn turn_into_loaded(&mut self, offset: Offset) -> &mut R {
+    pub(crate) fn turn_into_loaded(&mut self, offset: Offset) -> &mut Records<R> {
         let job = self.remove(offset..offset + 1);
         self.phase_index.enter(&job, self.deliveries_max);
-        &mut self.loaded.entry(offset).or_insert(job).records[0]
+        &mut self.loaded.entry(offset).or_insert(job).records
     }
 
     /// Enters a new run into the phase index, as failed if its stored count has reached the delivery limit.
@@ -327,7 +332,7 @@ impl<R> State<R> {
         self.phase_index.ready.iter().map(|rank| self.run(rank.offset)).flat_map(|run| {
             let delivery = run.deliveries.saturating_add(1);
             let job = move |(offset, record)| ReadyJob { rank: run.rank.with_offset(offset), delivery, record };
-            run.offsets().zip(&run.records).map(job)
+            run.offsets().zip(run.records.iter()).map(job)
         })
     }
 
@@ -355,7 +360,7 @@ impl<R> State<R> {
         offsets: Range<Offset>,
         lock: Range<Duration>,
         cancellation: Option<StopHandle>,
-    ) -> &mut VecDeque<R> {
+    ) -> &mut Records<R> {
         debug_assert_eq!(self.phase(offsets.start), Phase::Ready, "offsets {offsets:?} must be ready to be taken");
         self.delivered_end = self.delivered_end.max(offsets.end);
         let finished_bytes = self.finished_bytes;
@@ -425,7 +430,7 @@ impl<R> State<R> {
     }
 
     /// Removes finished jobs of one run, and returns their records.
-    pub(crate) fn finish_run(&mut self, offsets: Range<Offset>) -> VecDeque<R> {
+    pub(crate) fn finish_run(&mut self, offsets: Range<Offset>) -> Records<R> {
         let records = self.remove(offsets).records;
         self.len -= records.len();
         records
@@ -487,7 +492,7 @@ impl<R> State<R> {
 
     /// Returns the record of the oldest unfinished job that is not parked.
     pub(crate) fn oldest(&self) -> Option<&R> {
-        self.jobs.values().next()?.records.front()
+        self.jobs.values().next()?.records.first()
     }
 
     /// Returns the number of runs that are held, or wait for a retry or another attempt at their dead letter.
@@ -575,7 +580,7 @@ impl<R> State<R> {
 
     /// Returns the records of all unfinished jobs.
     pub(crate) fn records(&self) -> impl Iterator<Item = &R> {
-        self.jobs.values().flat_map(|run| &run.records)
+        self.jobs.values().flat_map(|run| run.records.iter())
     }
 
     /// Returns the offsets of the failed jobs that are due for the dead-letter topic, oldest first.
@@ -707,11 +712,11 @@ impl<R> State<R> {
 }
 
 /// Returns a job with the delivery count and the retry delay that were stored for it.
-fn resumed<R>(record: R, rank: Rank, stored: Option<Attempts>, now: Duration, wall: Timestamp) -> Run<R> {
+fn resumed<R>(records: Records<R>, rank: Rank, stored: Option<Attempts>, now: Duration, wall: Timestamp) -> Run<R> {
     let Attempts { deliveries, retry_delay } = stored.unwrap_or(Attempts { deliveries: 0, retry_delay: None });
     let left = retry_delay.map_or(Duration::ZERO, |delay| delay.left(wall));
     let phase = if left.is_zero() { Phase::Ready } else { Phase::Delayed { due: now.saturating_add(left) } };
-    Run::new(record, rank, deliveries, phase, deliveries > 0 && retry_delay.is_none())
+    Run::new(records, rank, deliveries, phase, deliveries > 0 && retry_delay.is_none())
 }
 
 fn no_job<T>(offset: Offset) -> T {

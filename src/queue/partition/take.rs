@@ -345,11 +345,11 @@ impl<'a> Dispatch<'a> {
             let records = jobs.state.take(offsets, lock.clone(), cancellation.clone());
             // A worker may keep its job for hours. A share consumer is sent the stored batch, and a channel decodes it at once.
             if is_worker {
-                records[0].detach();
+                records.detach();
             }
             let (record, run) = match is_run {
-                true => (JobRecord::absent(first), Vec::from_iter(records.iter().cloned())),
-                false => (records[0].clone(), Vec::new()),
+                true => (JobRecord::absent(first), Some(records.clone())),
+                false => (records[0].clone(), None),
             };
             let is_last = delivery >= deliveries_max;
             let taken = Taken { record, count: records.len(), run, delivery, since: lock.start, is_last, cancellation };
