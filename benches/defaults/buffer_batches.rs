@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use headwater::channel::{Receiver, Sender};
 use headwater::codec::Bytes;
-use headwater::{Acks, Broker, Record, Start, Topic};
+use headwater::{Acks, Batch, Broker, Record, Start, Topic};
 
 use crate::log::scratch_dir;
 use crate::rounds::{Options, per_second, remove};
@@ -77,14 +77,21 @@ fn receive_each(receiver: &Receiver<Vec<u8>>, values: u64) -> Result<()> {
     Ok(())
 }
 
+/// What a consumer does with the records of a poll. It returns their number.
+type Read = fn(&Batch<'_>) -> usize;
+
+fn borrow(records: &Batch<'_>) -> usize {
+    records.iter().map(|record| black_box(record.value())).count()
+}
+
 /// Returns the work of a consumer that commits each poll.
-fn consumer(broker: &Broker, values: u64) -> Result<impl FnOnce() -> Result<()>> {
+fn consumer(broker: &Broker, values: u64, read: Read) -> Result<impl FnOnce() -> Result<()>> {
     let mut consumer = broker.consumer("readers", Start::Earliest).topics(["values"]).build()?;
     Ok(move || {
         let mut left = values;
         while left > 0 {
             let Some(records) = consumer.poll(Duration::from_secs(1))? else { continue };
-            left -= records.iter().map(|record| black_box(record.value())).count() as u64;
+            left -= read(&records) as u64;
             records.commit()?;
         }
         Ok(())
@@ -139,14 +146,24 @@ pub(crate) fn background(options: &Options) -> Rounds {
     options.interleave(|| drain(1000, SENT * scaled(options, 5e3)), || drain(0, SENT * scaled(options, 1e2)))
 }
 
+/// The consumer borrows each value, and reads none of its bytes.
 pub(crate) fn drain(options: &Options) -> Rounds {
+    drain_beside(options, borrow)
+}
+
+/// The consumer makes the vector of owned values that a receiver returns.
+pub(crate) fn drain_owned(options: &Options) -> Rounds {
+    drain_beside(options, |records| black_box(Vec::from_iter(records.iter().map(|it| it.value().to_vec()))).len())
+}
+
+fn drain_beside(options: &Options, read: Read) -> Rounds {
     let values = SENT * scaled(options, 5e4);
     let ours = |broker: &Broker| {
         fill(broker, values)?;
         let receiver = broker.channel("values", Bytes).open_receiver()?;
         timed(values, || receive_batches(&receiver, values))
     };
-    let direct = |broker: &Broker| fill(broker, values).and_then(|()| timed(values, consumer(broker, values)?));
+    let direct = |broker: &Broker| fill(broker, values).and_then(|()| timed(values, consumer(broker, values, read)?));
     options.interleave(|| on_disk(ours), || on_disk(direct))
 }
 
@@ -173,7 +190,7 @@ pub(crate) fn remote(options: &Options) -> Rounds {
     let direct = |broker: &Broker| {
         let (_listener, remote) = crate::tasks::connect(broker);
         let topic = remote.topic("values").create()?;
-        side_by_side(values, || produce_batches(&topic, Acks::Synced, values), consumer(&remote, values)?)
+        side_by_side(values, || produce_batches(&topic, Acks::Synced, values), consumer(&remote, values, borrow)?)
     };
     options.interleave(|| on_disk(ours), || on_disk(direct))
 }

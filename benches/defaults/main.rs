@@ -147,6 +147,8 @@ const ROWS: &[Row] = &[
     #[cfg(feature = "unbounded")]
     ("buffer-drain", "Durable channel, a backlog in batches", "a consumer that commits", "k/s", buffer_batches::drain),
     #[cfg(feature = "unbounded")]
+    ("buffer-owned", "The same backlog", "a consumer that copies each value", "k/s", buffer_batches::drain_owned),
+    #[cfg(feature = "unbounded")]
     ("buffer-send", "Durable channel, sending batches of 100", "a producer", "k/s", buffer_batches::send),
     #[cfg(feature = "unbounded")]
     ("buffer-remote", "Remote channel, batches both ways", "a producer and a consumer", "k/s", buffer_batches::remote),
