@@ -8,7 +8,7 @@ use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::extensions::BrokerService;
 use crate::broker::handle::Broker;
 use crate::broker::topic::context::BrokerContext;
-use crate::broker::topic::maintenance::erasure::Eraser;
+use crate::broker::topic::maintenance::erasure::{Eraser, Pass};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
@@ -38,7 +38,7 @@ impl Broker {
         let eraser = self.service(|| BrokerEraser { registry, is_node, unchecked, is_ended: AtomicBool::new(false) });
         let eraser: Weak<BrokerEraser> = Arc::downgrade(&eraser);
         context.maintenance.add_eraser(eraser);
-        self.start_job_eraser(is_node);
+        self.start_queue_housekeeping(is_node);
         if has_stored {
             context.maintenance.resume_erasure();
         }
@@ -95,7 +95,7 @@ fn has_leftovers(context: &BrokerContext, owner: Owner) -> Result<bool> {
 }
 
 impl Eraser for BrokerEraser {
-    fn erase(&self) -> Result<()> {
+    fn erase(&self, _: Pass) -> Result<()> {
         let context = self.registry.context();
         if !context.may_erase(self.is_node) {
             return Ok(());

@@ -62,8 +62,8 @@ impl Broker {
 /// Runs an overdue pass of housekeeping in a broker that is about to end.
 pub(super) fn housekeep_if_overdue(context: &BrokerContext, deadline: Deadline) {
     if context.maintenance.is_overdue() && !context.maintenance.catch_up(deadline) {
-        let reason =
-            "overdue housekeeping has not finished before the broker ended; call `Broker::housekeep` in short runs";
+        let reason = "overdue housekeeping has not finished before the broker ended, so a later run continues it; \
+                      to finish it at once, call `Broker::housekeep`";
         context.alerts.raise(Alert::StorageWarning { path: context.dir.clone(), reason: reason.into() });
     }
 }

@@ -55,6 +55,7 @@ pub(crate) mod cursor;
 mod epochs;
 pub(crate) mod skipped;
 pub(crate) mod retention;
+pub(crate) mod progress;
 pub(crate) mod compaction;
 pub(crate) mod replacement;
 #[cfg(feature = "network")]

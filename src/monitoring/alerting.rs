@@ -170,28 +170,38 @@ impl BrokerService for AlertMonitor {
 
 impl MaintenanceTask for AlertMonitor {
     fn run_maintenance(&self, _: &mut HousekeepingReport) -> Result<()> {
-        let snapshot = self.broker.collect_metrics();
-        let is_exhausted = self.broker.registry().context().maintenance.budget().is_cleanup_exhausted();
-        let alerts = self.state.lock().compare(&snapshot, is_exhausted);
-        alerts.into_iter().for_each(|alert| self.broker.registry().context().alerts.raise(alert));
-        #[cfg(feature = "metrics")]
-        if self.state.lock().is_recording {
-            recorder::record(&snapshot);
+        let context = self.broker.registry().context();
+        // The lag of a queue needs its state, which a program that only sends should not have to replay.
+        if self.state.lock().needs_snapshot() {
+            let snapshot = self.broker.collect_metrics();
+            let alerts = self.state.lock().compare_groups(&snapshot);
+            alerts.into_iter().for_each(|alert| context.alerts.raise(alert));
+            #[cfg(feature = "metrics")]
+            if self.state.lock().is_recording {
+                recorder::record(&snapshot);
+            }
         }
+        let (disk, is_exhausted) = (self.broker.disk(), context.maintenance.budget().is_cleanup_exhausted());
+        let alert = self.state.lock().compare_disk(&disk, is_exhausted);
+        alert.into_iter().for_each(|alert| context.alerts.raise(alert));
         Ok(())
     }
 }
 
 impl State {
-    /// Compares consumer lag and disk usage in `snapshot` with their thresholds. Returns an alert for each group that
-    /// has fallen behind or caught up since the previous call, and one if the disk budget has become nearly full.
-    /// `is_exhausted` says that housekeeping has nothing left to delete.
-    fn compare(&mut self, snapshot: &MetricsSnapshot, is_exhausted: bool) -> Vec<Alert> {
+    fn needs_snapshot(&self) -> bool {
+        #[cfg(feature = "metrics")]
+        if self.is_recording {
+            return true;
+        }
+        self.limit != LagThreshold::none() || !self.limits.is_empty() || !self.behind.is_empty()
+    }
+
+    /// Returns an alert for each group that has fallen behind or caught up since the previous call.
+    fn compare_groups(&mut self, snapshot: &MetricsSnapshot) -> Vec<Alert> {
         let there: SortedSet<&String> = snapshot.groups.iter().map(|group| &group.group).collect();
         self.behind.retain(|group| there.contains(group));
-        let mut alerts: Vec<Alert> = snapshot.groups.iter().filter_map(|group| self.compare_group(group)).collect();
-        alerts.extend(self.compare_disk(&snapshot.disk, is_exhausted));
-        alerts
+        snapshot.groups.iter().filter_map(|group| self.compare_group(group)).collect()
     }
 
     fn compare_group(&mut self, snapshot: &GroupSnapshot) -> Option<Alert> {
@@ -205,6 +215,7 @@ impl State {
         self.behind.insert(group.clone()).then_some(Alert::GroupBehind { group, lag, oldest_unread_age: age })
     }
 
+    /// Returns an alert if the disk budget has become nearly full. `is_exhausted` says that housekeeping has nothing left to delete.
     fn compare_disk(&mut self, disk: &DiskSnapshot, is_exhausted: bool) -> Option<Alert> {
         let (budget_bytes, used_bytes) = disk.budget_bytes.zip(disk.used_bytes)?;
         let is_short = is_exhausted && used_bytes > Budget::mark(budget_bytes);

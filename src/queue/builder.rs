@@ -20,6 +20,7 @@ use crate::queue::access::Access;
 use crate::queue::backoff::Backoff;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{Gauge, LAST_WRITES_WAIT, OpenQueue};
+use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::state::Rules;
 use crate::queue::remote::call::QueueForwarder;
 use crate::queue::shared::{Settings, Shared};
@@ -209,6 +210,17 @@ impl QueueRegistry {
         names.iter().filter_map(|name| self.open_table(name)).collect()
     }
 
+    /// Returns the store of a standalone broker, if it has been opened and no queue is being opened. Never blocks.
+    pub(super) fn standalone_table(&self) -> Option<Arc<Table>> {
+        self.opening.try_lock()?.clone()
+    }
+
+    /// Returns the dead-letter topics that the open queues write to, without keeping the queues open.
+    pub(super) fn dead_letter_topics(&self) -> Vec<Arc<DeadLetters>> {
+        let gauges = Vec::from_iter(self.queues.lock().values().map(|entry| entry.gauge.clone()));
+        gauges.iter().flat_map(Gauge::dead_letter_topics).collect()
+    }
+
     /// Returns whether the application in this process has a handle to the queue.
     pub(crate) fn has_handles(&self, name: &str) -> bool {
         self.entry(name).is_some_and(|entry| entry.workers.iter().filter_map(Weak::upgrade).any(|it| it.has_handles()))
@@ -335,6 +347,9 @@ impl QueueBuilder {
     /// `.deliveries`, `.reason` and, if a worker gave one, `.error`. The topic is created with one partition if it does not
     /// exist or is deleted later. Its `max.message.bytes` is raised if a dead letter needs more. A principal needs
     /// `Create` and `AlterConfigs` for that. A job whose dead letter cannot be written stays in the queue as a dead job.
+    ///
+    /// The topic must not be compacted, because a dead job ends with its letter. [`build`](Self::build) refuses such a topic. If
+    /// the queue uses it already, it raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) instead.
     pub fn dead_letter(mut self, topic: &str) -> Self {
         self.dead_letter = Some(topic.into());
         self
@@ -505,7 +520,7 @@ impl QueueBuilder {
         check_group_name(&self.name)?;
         let queue = directory.find_or_open_locked(&mut opened, &self.broker, &self.name)?;
         let dead = settings.dead_letter.clone().map(|name| queue.dead_letters(name, &sources, self.caller().clone()));
-        dead.iter().try_for_each(|dead| dead.check(&sources))?;
+        dead.iter().try_for_each(|dead| queue.check_dead_letters(dead, &sources))?;
         let Settings { max_in_flight, max_deliveries, .. } = *settings;
         let wish = Wish {
             topics: settings.topics.clone(),

@@ -56,6 +56,7 @@ impl Control<'_> {
         };
         // Each failure can take a timeout, so after the first, a partition is read only if a step needs it.
         let _ = self.lines.iter().filter(is_meant).try_for_each(|line| caught_up.end_of(line).map(drop));
+        self.queue.store_deaths();
         caught_up
     }
 }

@@ -1,5 +1,6 @@
 //! Finds one job of an open queue, and acts on it.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use crate::broker::partition::replication::Capability;
@@ -44,8 +45,14 @@ struct DeadJob {
     info: JobInfo,
     /// The job as it was sent.
     record: JobRecord,
-    /// Its letters, each with the row of its partition. An earlier release can have left several.
+    /// Its letters, newest first, each with the row of its partition. An earlier release can have left several.
     letters: Vec<(RowId, JobRecord)>,
+}
+
+impl DeadJob {
+    fn age(&self) -> (Timestamp, Offset) {
+        (self.record.timestamp(), self.record.offset())
+    }
 }
 
 /// Returns the error for steering while a node runs a release without it.
@@ -191,7 +198,7 @@ impl CaughtUp<'_> {
         }
     }
 
-    /// Returns the place of the unfinished job with `id`, or else of the newest finished one.
+    /// Returns the place of the unfinished job with `id`, or else of the newest one that is finished or dead.
     fn find_id(&self, id: &[u8]) -> Result<Option<Place<'_>>> {
         self.lines.iter().try_for_each(|line| self.end_of(line).map(drop))?;
         let (mut unfinished, mut finished) = (Vec::new(), None::<Place<'_>>);
@@ -209,7 +216,7 @@ impl CaughtUp<'_> {
             for (partition, claim) in former.into_iter().chain(claims.iter().copied()) {
                 let Some((line, offset)) = line_of(partition).zip(claim.offset) else { continue };
                 let place = (line, offset, Some(claim.id.sent));
-                if line.read_row(|row| row.is_unfinished(offset)) {
+                if line.read_row(|row| row.is_live(offset)) {
                     // A redriven job can have its ID both as a former and as a current one.
                     unfinished.retain(|(other, at, _): &Place<'_>| (other.row, *at) != (line.row, offset));
                     unfinished.push(place);
@@ -245,44 +252,61 @@ impl CaughtUp<'_> {
             Some((_, sent)) => *sent >= Some(dead.record.timestamp()),
             None => false,
         };
-        let dead = self.find_dead(key)?.filter(|dead| !is_superseded(dead));
+        let dead = self.find_dead(key, finished.as_ref().map(|(job, _)| job))?.filter(|dead| !is_superseded(dead));
         dead.map_or(Ok(finished.map(|(job, _)| job)), |dead| self.act_on_dead(dead, action).map(Some))
     }
 
-    /// Returns the newest dead job that `key` names.
-    fn find_dead(&self, key: &JobKey) -> Result<Option<DeadJob>> {
-        let only_topic = self.firsts().next().map_or("", |line| line.topic().name().as_str());
-        let (id, position) = match key {
-            JobKey::Id(id) => (Some(&id[..]), Default::default()),
+    /// Returns the newest dead job that `key` names. `known` is the newest job that the rows have for that key.
+    fn find_dead(&self, key: &JobKey, known: Option<&JobInfo>) -> Result<Option<DeadJob>> {
+        let id = match key {
+            JobKey::Id(id) => &id[..],
             JobKey::Position { topic, partition, offset } => {
-                (None, (topic.as_deref().unwrap_or(only_topic), *partition, *offset))
+                let only_topic = self.firsts().next().map_or("", |line| line.topic().name().as_str());
+                return self.dead_at((topic.as_deref().unwrap_or(only_topic), *partition, *offset), None);
             }
         };
-        let is_meant = |job: &JobInfo| match id {
-            Some(_) => job.id.as_deref() == id,
-            None => (job.topic.as_str(), job.partition, job.offset) == position,
+        let at = |job: &JobInfo| self.dead_at((&job.topic, job.partition, job.offset), Some(id));
+        // Any number of dead jobs can have the ID, so only the one that has died last is read.
+        let last = self.newest_dead(id_hash(id), &|job| job.id.as_deref() == Some(id), ControlFlow::Break(()))?;
+        let Some(last) = last else { return Ok(None) };
+        let known = known.filter(|job| JobKey::from(*job) != JobKey::from(&last.info));
+        let newer = known.map(at).transpose()?.flatten().filter(|job| job.age() > last.age());
+        newer.map_or_else(|| at(&last.info), |job| Ok(Some(job)))
+    }
+
+    /// Returns the newest dead job at `position`, with all its letters. It must have the `id` if there is one.
+    fn dead_at(&self, position: (&str, PartitionId, Offset), id: Option<&[u8]>) -> Result<Option<DeadJob>> {
+        let is_meant = |job: &JobInfo| {
+            (job.topic.as_str(), job.partition, job.offset) == position && (id.is_none() || job.id.as_deref() == id)
         };
+        self.newest_dead(position_hash(position), &is_meant, ControlFlow::Continue(()))
+    }
+
+    /// Returns the newest of the dead jobs with `hash` that are meant. `after_match` says whether to read older letters too.
+    fn newest_dead(
+        &self,
+        hash: u32,
+        is_meant: &dyn Fn(&JobInfo) -> bool,
+        after_match: ControlFlow<()>,
+    ) -> Result<Option<DeadJob>> {
         let mut newest = None::<DeadJob>;
         for topic in &self.dead_letters {
-            topic.find(id.map_or_else(|| position_hash(position), id_hash), |row, letter| {
+            topic.find(hash, &mut |row, letter| {
                 let info = describe_letter(&letter.view())
                     .filter(|job| is_meant(job) && !self.is_of_other_topic(&letter, Redrive::InPlace));
-                let Some(info) = info else { return Ok(()) };
-                let mut job = DeadJob { info, record: job_of(&letter)?.0, letters: Vec::new() };
-                let age = |job: &DeadJob| (job.record.timestamp(), job.record.offset());
+                let Some(info) = info else { return Ok(ControlFlow::Continue(())) };
+                let job = DeadJob { info, record: job_of(&letter)?.0, letters: vec![(row, letter)] };
                 match &mut newest {
-                    Some(known) if age(known) > age(&job) => return Ok(()),
                     Some(known)
                         if JobKey::from(&known.info) == JobKey::from(&job.info)
                             && is_same_job(&known.record, &job.record) =>
                     {
-                        job.letters.append(&mut known.letters);
+                        known.letters.extend(job.letters);
                     }
-                    _ => {}
+                    Some(known) if known.age() >= job.age() => {}
+                    _ => newest = Some(job),
                 }
-                job.letters.push((row, letter));
-                newest = Some(job);
-                Ok(())
+                Ok(after_match)
             })?;
         }
         Ok(newest)
@@ -290,7 +314,7 @@ impl CaughtUp<'_> {
 
     fn act_on_dead(&self, DeadJob { info: dead, record, letters }: DeadJob, action: JobAction) -> Result<JobInfo> {
         let mut updates = Vec::new();
-        let (row, letter) = letters.last().expect("a dead job has a letter");
+        let (row, letter) = letters.first().expect("a dead job has a letter");
         let line = self.find_line(&dead.topic, dead.partition);
         let job = match action {
             JobAction::Cancel => {

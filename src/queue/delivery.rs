@@ -15,7 +15,6 @@ use crate::common::types::{Offset, PartitionId, TopicIdPartition, TopicName, Top
 use crate::platform::blocking::Threads;
 use crate::platform::time::Deadline;
 use crate::queue::partition::state::{QueuePartition, Taken, frees_id};
-use crate::queue::remote::acks::first_error;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Job, Shared};
@@ -602,4 +601,11 @@ impl fmt::Debug for Delivery {
             .field("deliveries", &self.delivery_count())
             .finish_non_exhaustive()
     }
+}
+
+/// The jobs of a call that are not acked, each with its index and its error.
+pub(super) type Failures = Vec<(usize, Error)>;
+
+pub(super) fn first_error(failures: Failures) -> Result<()> {
+    failures.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
 }

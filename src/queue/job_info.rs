@@ -176,7 +176,7 @@ impl JobInfo {
 
     /// Adds what the job's record says.
     pub(crate) fn with_record(mut self, record: &RecordView<'_>) -> Self {
-        let options = JobHeaders::parse(record).unwrap_or_default();
+        let options = JobHeaders::as_sent(record);
         (self.id, self.priority) = (options.id.map(|(id, _)| id.into()), Some(options.priority));
         [self.key, self.value] = [record.key, record.value].map(|field| {
             self.is_truncated |= field?.len() > FIELD_BYTES_MAX;

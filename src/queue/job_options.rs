@@ -21,6 +21,8 @@ const UNIQUE_UNTIL: &str = "headwater.job.unique_until"; // F-53
 pub(crate) const QUEUE: &str = "headwater.job.queue"; // F-53
 /// The header that names the dead letter from which a redrive has made a record.
 pub(crate) const LETTER: &str = "headwater.job.letter"; // F-53
+/// The first of the headers that a dead letter adds to its job. It names the queue.
+pub(crate) const DEAD_QUEUE: &str = "headwater.dead.queue"; // F-53
 const FINISHED: &str = "finished"; // F-53
 
 /// How long an ID drops duplicates after its job is due, unless the job says otherwise.
@@ -47,6 +49,8 @@ pub(crate) fn is_about_id(name: &str) -> bool {
 /// | `headwater.job.unique_until` | `finished`; see [`unique_until_finished`](Self::unique_until_finished) |
 ///
 /// A record borrows its options, as it does its key and value. To keep a record in a variable, keep its options in one too.
+///
+/// A dead letter keeps the headers of its job, but a queue that reads the letter does not obey them, so it gets each letter at once.
 ///
 /// If a header is repeated, the last one applies. A job with an invalid value becomes a dead letter without running. A
 /// queue without a dead-letter topic delivers it as if it had no options, and raises
@@ -177,6 +181,11 @@ impl<'a, T> TypedRecord<'a, T> {
     }
 }
 
+/// Returns the index of the first header that the latest death has added, if `record` is a dead letter.
+pub(crate) fn start_of_letter_headers(record: &RecordView<'_>) -> Option<usize> {
+    record.headers().enumerate().filter(|(_, header)| header.name == DEAD_QUEUE).last().map(|(at, _)| at)
+}
+
 /// The job options that a record's headers give.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct JobHeaders<'a> {
@@ -191,19 +200,28 @@ pub(crate) struct JobHeaders<'a> {
 }
 
 impl<'a> JobHeaders<'a> {
-    /// Returns the ID of the job of `record`, unless it has none or its options are invalid.
+    /// Returns the ID with which the job of `record` was sent, unless it has none or its options are invalid.
     pub(crate) fn id_of(record: &RecordView<'a>) -> Option<&'a [u8]> {
-        Self::parse(record).ok()?.id.map(|(id, _)| id)
+        Self::as_sent(record).id.map(|(id, _)| id)
     }
 
-    /// Reads the options of `record`. Unknown headers are ignored.
+    /// Returns the options with which the job of `record` was sent, even if that is its dead letter. Invalid ones count as none.
+    pub(crate) fn as_sent(record: &RecordView<'a>) -> Self {
+        Self::parse_from(record, 0).unwrap_or_default()
+    }
+
+    /// Reads the options that a queue obeys. Unknown headers are ignored, and so are those that a dead letter has from its job.
     ///
     /// # Errors
     /// A message that names the header with an invalid value.
     pub(crate) fn parse(record: &RecordView<'a>) -> Result<Self, String> {
+        Self::parse_from(record, start_of_letter_headers(record).unwrap_or(0))
+    }
+
+    fn parse_from(record: &RecordView<'a>, first_header: usize) -> Result<Self, String> {
         let (mut at, mut delay, mut priority, mut id, mut unique_for) = (None, None, 0, None, None);
         let (mut until_finished, mut queue) = (false, None);
-        for header in record.headers() {
+        for header in record.headers().skip(first_header) {
             let value = header.value.unwrap_or_default();
             let invalid = |expected: &str| {
                 let shown = value[..value.len().min(64)].escape_ascii();

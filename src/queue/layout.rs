@@ -17,9 +17,10 @@ use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicName};
 use crate::queue::partition::commit::BY_QUEUE;
 use crate::queue::store::ack_log::{self, ACK_LOG_TOPIC};
 use crate::queue::store::job_store::JobStore;
+use crate::queue::store::state_copy::CopyCursor;
 use crate::queue::store::state_record::{Key, StateUpdate};
-use crate::queue::store::state_store::{QUEUE_TOPIC, SETTINGS_PARTITION, changes, replicated_topic_of};
-use crate::queue::store::stored_state::{CopyCursor, StoredState};
+use crate::queue::store::state_store::{QUEUE_TOPIC, changes, replicated_topic_of};
+use crate::queue::store::stored_state::StoredState;
 
 /// The size of the copies of parked jobs that are read before they are written.
 const ROUND_BYTES: usize = 4 << 20;
@@ -115,12 +116,12 @@ pub(crate) fn roll_back_commit(broker: &Broker, queue: &str) -> Result<()> {
 /// Copies the state in the changelog `source`, with the copies of its parked jobs, from one layout to the other.
 fn copy_state(registry: &Registry, source: &str, from: Layout, to: Layout) -> Result<()> {
     let state = replay(registry, source)?;
-    let (mut changelogs, mut next) = (SortedMap::new(), Some(CopyCursor::Row(0)));
+    let (mut changelogs, mut next) = (SortedMap::new(), Some(CopyCursor::default()));
     while let Some(cursor) = next {
         let part;
         (part, next) = state.copy(cursor);
         for (row, mut updates) in part.into_iter().filter(|(_, updates)| !updates.is_empty()) {
-            let queue = queue_of(&state.at(row).key);
+            let queue = state.at(row).key.queue_name();
             if updates.iter().any(|update| matches!(update, StateUpdate::Parked(job) if job.copy().is_some())) {
                 let store = |layout: Layout| JobStore::open(registry, &layout(JOB_STORE_TOPIC, queue));
                 move_copies(&store(from)?, &store(to)?, &mut updates, registry.context().clock.now())?;
@@ -133,12 +134,6 @@ fn copy_state(registry: &Registry, source: &str, from: Layout, to: Layout) -> Re
         }
     }
     Ok(())
-}
-
-/// Returns the queue that a row belongs to. The key of a row with worker settings also names a dead-letter topic.
-fn queue_of(key: &Key) -> &str {
-    let of_settings = key.queue.rsplit_once('/').filter(|_| key.partition == SETTINGS_PARTITION);
-    of_settings.map_or(&key.queue, |(queue, _)| queue)
 }
 
 /// Appends the copies of the parked jobs in `updates` to the store `to`, and makes the jobs refer to them.

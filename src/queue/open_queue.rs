@@ -31,11 +31,11 @@ use crate::queue::backlog::Backlog;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
 use crate::queue::partition::dead_letter::DeadLetters;
-use crate::queue::partition::death::Death;
+use crate::queue::partition::death::{Death, store_deaths};
 use crate::queue::partition::mover::copy_jobs;
 use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpec, Rules, frees_id};
 use crate::queue::store::state_record::{Key, PersistedState};
-use crate::queue::store::state_store::{Table, WorkerSettings};
+use crate::queue::store::state_store::{Pin, Table, WorkerSettings};
 use crate::queue::store::stored_state::RowId;
 use crate::queue::wishes::Wishes;
 use crate::ring::Notify;
@@ -57,6 +57,7 @@ pub(crate) struct OpenQueue {
     pub(super) registry: Arc<Registry>,
     pub(crate) context: Arc<BrokerContext>,
     pub(crate) table: Arc<Table>,
+    _rows: Pin,
     /// Notifier that wakes waiting consumers when a job is put back for redelivery, or a partition drops below
     /// `max_in_flight`.
     pub(crate) changed: Arc<Notify>,
@@ -69,6 +70,8 @@ pub(crate) struct OpenQueue {
     is_store_failing: AtomicBool,
     /// Whether an alert has said that the queue may not create or enlarge its dead-letter topic.
     is_denial_reported: AtomicBool,
+    /// Whether an alert has said that the dead-letter topic is compacted.
+    is_compaction_reported: AtomicBool,
     /// Whether this node has begun to [give the queue up](Self::give_up).
     pub(super) is_given_up: AtomicBool,
     /// Whether this node is about to stop, and gives no more jobs to sessions.
@@ -135,6 +138,7 @@ impl OpenQueue {
         let changed = Arc::new(Notify::new());
         broker.registry().context().clock.watch(Arc::<Notify>::downgrade(&changed));
         Self {
+            _rows: table.pin(membership.group()),
             membership,
             partitions: Arc::default(),
             opening: Mutex::new(()),
@@ -148,6 +152,7 @@ impl OpenQueue {
             workers: Arc::default(),
             is_store_failing: AtomicBool::new(false),
             is_denial_reported: AtomicBool::new(false),
+            is_compaction_reported: AtomicBool::new(false),
             is_given_up: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             busy_sessions: Arc::default(),
@@ -242,6 +247,7 @@ impl OpenQueue {
             own_commits.map(|((topic, _), _)| *topic).chain(open.iter().map(|line| line.topic().id())).collect();
         let resume_points = LazyCell::new(|| self.groups.resume_points(name, REPAIR_WAIT));
         let (mut taken_over, mut lines, mut new_topics) = (Vec::new(), Vec::new(), Vec::new());
+        let mut opened = Vec::new();
         for topic in topics {
             // A new partition keeps the settings that workers have given to its topic.
             let rules = match (rules, self.partition((topic.id(), 0)).map(|first| first.rules())) {
@@ -297,9 +303,12 @@ impl OpenQueue {
                     rules: rules.clone(),
                     changed: Arc::clone(&self.changed),
                 };
-                lines.push((place, Arc::new(QueuePartition::open(spec)?)));
+                let line = Arc::new(QueuePartition::open(spec)?);
+                opened.push(Arc::clone(&line));
+                lines.push((place, line));
             }
         }
+        self.end_deaths_of_unfinished(&opened);
         let mut is_changed = false;
         for topic in topics {
             is_changed |= self.store_rules(topic, &self.effective_rules(topic, rules))?;
@@ -381,7 +390,8 @@ impl OpenQueue {
         self.table.restart(row, offset, if skips_all { 0 } else { offset.max(start) })?;
         if skips_all && count > 0 {
             let (group, partition) = (self.membership.group().into(), partition.name().clone());
-            let reason = "they were waiting when the queue was reset to the end of the log";
+            let reason =
+                "they were waiting to run, or for their dead letters, when the queue was reset to the end of the log";
             self.context.alerts.raise(Alert::RecordsSkipped {
                 group,
                 partition,
@@ -420,6 +430,55 @@ impl OpenQueue {
         ))
     }
 
+    /// Opens the dead-letter topic `dead` for a handle of `sources`, and checks that it suits their jobs.
+    ///
+    /// # Errors
+    /// As [`DeadLetters::check`]. [`Error::InvalidConfig`] if it is compacted, and the queue has not used it so far.
+    pub(super) fn check_dead_letters(&self, dead: &DeadLetters, sources: &[Topic]) -> Result<()> {
+        dead.check(sources)?;
+        let is_used_for = |topic: &Topic| match self.table.worker_settings(self.membership.group(), topic.id()) {
+            Some(settings) => settings.dead_letter.is_some_and(|(_, name)| name == *dead.name()),
+            // Release 0.1.0 has stored no settings.
+            None => self.membership.committed().iter().any(|((id, _), _, by)| *id == topic.id() && by == BY_QUEUE),
+        };
+        if dead.is_compacted() && !sources.iter().any(is_used_for) {
+            let limit = "it is compacted, which would end all dead jobs of a key but the last; set its cleanup.policy to delete";
+            return Err(Error::InvalidConfig {
+                setting: "dead_letter",
+                value: dead.name().to_string(),
+                limit: limit.into(),
+            });
+        }
+        self.report_if_compacted(dead);
+        if self.context.role().is_standalone() {
+            // Housekeeping tries again, and so does the first letter.
+            let _ = dead.track_all();
+        }
+        Ok(())
+    }
+
+    fn report_if_compacted(&self, dead: &DeadLetters) {
+        // Relaxed: the flag only limits the alerts.
+        if dead.is_compacted() && !self.is_compaction_reported.swap(true, Ordering::Relaxed) {
+            self.report_problem(format!(
+                "its dead-letter topic {} is compacted, which ends all dead jobs of a key but the last; set that topic's \
+                 cleanup.policy to delete",
+                dead.name()
+            ));
+        }
+    }
+
+    /// Stores the death of the failed job at `offset` of `line`, whose letter a later call writes. Never waits for the disk.
+    pub(super) fn store_death(&self, line: &QueuePartition, offset: Offset) {
+        self.unscanned(line).iter().for_each(|other| other.intake().scan(Blocking::Forbidden));
+        line.deaths().store_failed(&[offset]);
+    }
+
+    /// Stores the deaths that only the partitions' windows know of, so that the rows have all dead jobs.
+    pub(crate) fn store_deaths(&self) {
+        store_deaths(&self.partitions());
+    }
+
     /// Writes the dead letter of the failed job at offset `wanted` of `line`, or of up to `most` of the oldest, and blocks until
     /// their deaths are durable. Returns whether there was such a job.
     ///
@@ -442,10 +501,11 @@ impl OpenQueue {
     }
 
     fn write_dead_letter(&self, line: &QueuePartition, death: &Death<'_>) -> Result<()> {
-        let written = line.deaths().write_letter(death);
         if frees_id(&death.letter.record) {
             self.drop_duplicates(line);
         }
+        let written = line.deaths().write_letter(death);
+        self.report_if_compacted(&death.topic);
         let ended = line.deaths().end(death, written);
         match &ended {
             Ok(()) => self.counters.dead_lettered.add(1),
@@ -497,7 +557,7 @@ impl OpenQueue {
             let synced = lines.iter().try_for_each(|line| line.committer().sync_ids());
             lines.iter().for_each(|line| line.committer().commit(&self.membership, CommitPolicy::Now));
             self.backlog.shrunk.notify(1);
-            let moved = copied.and(self.table.collect(clock.uptime(), clock.now()));
+            let moved = copied.and(self.table.collect(&self.context));
             let outcome = moved.map_err(|error| ("move waiting jobs", error));
             let outcome = outcome.and(synced.map_err(|error| ("fsync job IDs", error)));
             let problem = outcome.err().filter(|(_, error)| !error.is_closed());
@@ -634,6 +694,13 @@ impl Gauge {
         self.workers.lock().iter().filter(|worker| worker.strong_count() > 0).count()
     }
 
+    /// Returns the dead-letter topic of each topic that the queue has open.
+    pub(super) fn dead_letter_topics(&self) -> Vec<Arc<DeadLetters>> {
+        let lines = self.partitions.upgrade().map(|lines| lines.lock().clone()).unwrap_or_default();
+        let firsts = lines.iter().filter(|((_, partition), _)| *partition == 0);
+        firsts.filter_map(|(_, line)| line.rules().dead_letters().cloned()).collect()
+    }
+
     /// Returns `false` once the queue has closed and released its group.
     pub(crate) fn is_open(&self) -> bool {
         self.partitions.strong_count() > 0
@@ -667,13 +734,10 @@ impl Gauge {
             counted().map(|line| line.partition().log().visible_end(Visibility::default())).fold(0, u64::saturating_add)
         };
         let ends_before = ends();
+        store_deaths(&Vec::from_iter(lines.values().cloned()));
         for line in counted() {
             // Until their options are applied, waiting jobs and duplicates would count as ready.
-            line.intake().scan(if line.partition().log().remote().is_some() {
-                Blocking::Forbidden
-            } else {
-                Blocking::Allowed
-            });
+            line.intake().scan_without_waiting();
             let (count, unread) = line.census().count();
             metrics.duplicates += line.duplicates.value();
             metrics.ready += count.ready + unread;

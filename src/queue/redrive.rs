@@ -3,6 +3,8 @@
 //! A redriven job returns as a parked job at its own offset, with a copy of its record. The topic does not change, so no
 //! other reader sees the job again. Only if that offset is not the job's any more, it is sent as a new record.
 
+use std::sync::Arc;
+
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Timestamp, TopicName};
@@ -29,7 +31,32 @@ use crate::queue::store::stored_state::RowId;
 /// The most dead jobs that are redriven with one fsync. Their updates fit into one batch of the changelog.
 const REDRIVE_BATCH_MAX: usize = 256;
 
+/// Deals with some letters of the partition with a row. Returns the indexes of those whose jobs stay dead, and whether to go on
+/// in that topic.
+type Handle<'a> = dyn FnMut(RowId, &[JobRecord]) -> Result<(Vec<usize>, bool)> + 'a;
+
+/// The number of letters that are dealt with, and the lack of space that has left the others.
+struct Removed {
+    count: u64,
+    shortage: Option<Error>,
+}
+
+/// Returns the error of `result` if that is a lack of space, and fails with any other.
+fn shortage_of(result: Result<()>) -> Result<Option<Error>> {
+    result.map_or_else(|error| if error.is_full() { Ok(Some(error)) } else { Err(error) }, |()| Ok(None))
+}
+
 impl Control<'_> {
+    /// Returns the result of a redrive that has brought back `count` jobs. A `shortage` is an error only if that is none.
+    fn count_or_shortage(&self, count: u64, shortage: Option<Error>) -> Result<u64> {
+        match shortage {
+            Some(error) if count == 0 => return Err(error),
+            Some(error) => self.queue.report_problem(format!("a redrive has left jobs dead after {count}: {error}")),
+            None => {}
+        }
+        Ok(count)
+    }
+
     /// Blocks while the caller has used up its quota for redrives.
     pub(super) fn wait_for_quota(&self) -> Result<()> {
         Access::Redrive.wait_for_quota(&self.queue.context, self.caller, self.firsts().map(|line| line.topic().name()))
@@ -47,12 +74,15 @@ impl Control<'_> {
         match how {
             Redrive::InPlace => caught_up.bring_back(max),
             Redrive::AsNew => {
-                for line in self.lines {
+                let write_letters = |line: &Arc<QueuePartition>| {
                     while self.queue.write_dead_letters(line, None, REDRIVE_BATCH_MAX)? {}
-                }
-                caught_up.remove_letters(max, how, |row, letters| {
+                    Ok(())
+                };
+                let unwritten = shortage_of(self.lines.iter().try_for_each(write_letters))?;
+                let Removed { count, shortage } = caught_up.remove_letters(max, how, &mut |row, letters| {
                     caught_up.resend(row, letters, how).map(|()| (Vec::new(), true))
-                })
+                })?;
+                self.count_or_shortage(count, shortage.or(unwritten))
             }
         }
     }
@@ -73,7 +103,9 @@ impl Control<'_> {
         // The letters go last, so that no job escapes by becoming one in between.
         if state == JobState::Dead {
             let _no_redrive = self.queue.table.redriving.lock();
-            jobs += caught_up.remove_letters(u64::MAX, Redrive::InPlace, |_, _| Ok((Vec::new(), true)))?;
+            let mut free_ids = |_, letters: &[JobRecord]| caught_up.free_ids(letters).map(|()| (Vec::new(), true));
+            let Removed { count, shortage } = caught_up.remove_letters(u64::MAX, Redrive::InPlace, &mut free_ids)?;
+            jobs += shortage.map_or(Ok(count), Err)?;
         }
         Ok(jobs)
     }
@@ -91,13 +123,27 @@ impl CaughtUp<'_> {
         })
     }
 
+    /// Frees the IDs of the dead jobs of `letters`, without an fsync.
+    #[cfg(feature = "network")]
+    fn free_ids(&self, letters: &[JobRecord]) -> Result<()> {
+        let mut freed = Vec::new();
+        for letter in letters {
+            let Some((topic, partition, offset)) = origin(&letter.view()) else { continue };
+            let line = self.find_line(topic, partition).filter(|line| !line.read_row(|row| row.is_unfinished(offset)));
+            if let Some(line) = line.filter(|_| JobHeaders::id_of(&letter.view()).is_some()) {
+                freed.extend(line.single_jobs().freeing(&job_of(letter)?.0).map(|update| (line.row, update)));
+            }
+        }
+        self.queue.table.update_rows(|_| freed).map(drop)
+    }
+
     fn bring_back(&self, max: u64) -> Result<u64> {
         let mut unreadable = None;
         let mut ended = 0;
         let (mut rivals, mut is_full, limit) = (0, false, self.queue.context.queue_state_limit);
         // These may get their letters too late for the scan.
         let without_letters = Vec::from_iter(self.lines.iter().map(|line| (line, line.jobs.lock().dead())));
-        let mut count = self.remove_letters(max, Redrive::InPlace, |row, letters| {
+        let Removed { mut count, shortage } = self.remove_letters(max, Redrive::InPlace, &mut |row, letters| {
             let mut staying = self.send_back(row, letters)?;
             for (_, obstacle) in &staying {
                 match obstacle {
@@ -143,7 +189,7 @@ impl CaughtUp<'_> {
             }
             self.queue.report_problem(format!("a redrive has left jobs dead whose IDs it cannot check: {error}"));
         }
-        if is_full && count == 0 { Err(self.state_limit_error()) } else { Ok(count) }
+        if is_full && count == 0 { Err(self.state_limit_error()) } else { self.count_or_shortage(count, shortage) }
     }
 
     pub(super) fn state_limit_error(&self) -> Error {
@@ -152,23 +198,22 @@ impl CaughtUp<'_> {
         state_limit_error(self.queue.context.queue_state_limit, fullest.topic().name())
     }
 
-    /// Calls `handle` with up to `max` dead letters, and stores that they are dealt with, except for those whose indexes it
-    /// returns. It also returns whether to go on in that topic. Returns the number of the letters that are dealt with.
-    /// The caller holds the `redriving` lock.
-    fn remove_letters(
-        &self,
-        max: u64,
-        how: Redrive,
-        mut handle: impl FnMut(RowId, &[JobRecord]) -> Result<(Vec<usize>, bool)>,
-    ) -> Result<u64> {
+    /// Calls `handle` with up to `max` dead letters, and stores that they are dealt with, except for those that stay. Stops at the
+    /// first letter for whose job the disk has no room. The caller holds the `redriving` lock.
+    fn remove_letters(&self, max: u64, how: Redrive, handle: &mut Handle<'_>) -> Result<Removed> {
         let (table, mut count) = (&self.queue.table, 0);
+        let mut shortage = None;
         let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
         let mut with_gaps = Vec::new();
         for topic in &self.dead_letters {
             topic.scan(most(count), |Letters { row, mut records, end }| {
                 let before = records.len();
                 records.retain(|letter| !self.is_of_other_topic(letter, how));
-                let ((staying, goes_on), mut indexes) = (handle(row, &records)?, 0..);
+                let (staying, goes_on) = match handle(row, &records) {
+                    Err(error) if error.is_full() => (self.handle_each(row, &records, handle, &mut shortage)?, true),
+                    handled => handled?,
+                };
+                let mut indexes = 0..;
                 records.retain(|_| indexes.next().is_some_and(|index| !staying.contains(&index)));
                 with_gaps.extend((records.len() < before).then_some(row));
                 count += records.len() as u64;
@@ -184,10 +229,32 @@ impl CaughtUp<'_> {
                 if !letters.is_empty() {
                     self.sync()?;
                 }
-                Ok(if goes_on { most(count) } else { 0 })
+                Ok(if goes_on && shortage.is_none() { most(count) } else { 0 })
             })?;
         }
-        Ok(count)
+        Ok(Removed { count, shortage })
+    }
+
+    /// Calls `handle` with one of `letters` after the other, until there is a `shortage` of space. Returns the indexes of those
+    /// that stay.
+    fn handle_each(
+        &self,
+        row: RowId,
+        letters: &[JobRecord],
+        handle: &mut Handle<'_>,
+        shortage: &mut Option<Error>,
+    ) -> Result<Vec<usize>> {
+        let mut staying = Vec::new();
+        for (index, letter) in letters.iter().enumerate() {
+            // The call that has failed may have brought some jobs back.
+            let mut stays = self.queue.table.read(|state| state.at(row).is_dead(letter.offset()));
+            if stays && shortage.is_none() {
+                let handled = handle(row, std::slice::from_ref(letter));
+                *shortage = shortage_of(handled.map(|(staying, _)| stays = !staying.is_empty()))?;
+            }
+            staying.extend(stays.then_some(index));
+        }
+        Ok(staying)
     }
 
     /// Returns the jobs of `letters` to the queue, without an fsync of its state. Returns the indexes of those that could

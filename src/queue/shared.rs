@@ -30,6 +30,7 @@ use crate::queue::control::Redrive;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{Counters, OpenQueue};
 use crate::queue::partition::commit::CommitPolicy;
+use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::settle::Acked;
 use crate::queue::partition::state::{Blocking, DeliveryId, QueuePartition, Rules, Taken};
@@ -737,6 +738,9 @@ impl Shared {
         let delay = self.backoff(answered.delivery);
         let retry = |job: &DeliveryId| {
             let rested = line.outcomes().schedule_retry(*job, delay, Reason::Dropped, error);
+            if matches!(rested, Ok(Some(RetryOutcome::Exhausted))) {
+                self.queue.store_death(line, job.offset);
+            }
             debug_assert!(rested.is_ok(), "a dropped job stays in memory if it cannot be parked: {rested:?}");
             matches!(rested, Ok(Some(_)))
         };
@@ -805,12 +809,19 @@ impl Shared {
 
     /// Brings back up to `max` dead jobs.
     pub(crate) fn redrive(&self, max: u64, how: Redrive, caller: &Caller) -> Result<u64> {
-        let Some(own) = &self.wish.dead_letters else {
-            let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
-            return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
+        // The caller has been authorized for the handle's own dead-letter topic only.
+        let may_read = |topic: &Arc<DeadLetters>| {
+            self.settings.dead_letter.as_ref() == Some(topic.name())
+                || caller.may(Operation::Read, &Resource::topic(topic.name().as_str()))
         };
-        let sent = self
-            .control(caller, |control| Control { dead_letters: vec![Arc::clone(own)], ..control }.redrive(max, how));
+        let sent = self.control(caller, |mut control| {
+            control.dead_letters.retain(may_read);
+            if control.dead_letters.is_empty() {
+                let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
+                return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
+            }
+            control.redrive(max, how)
+        });
         self.queue.table.compact_if_needed();
         sent
     }

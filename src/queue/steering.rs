@@ -95,6 +95,8 @@ impl Queue {
     /// # Errors
     /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic, or its
     /// [state limit](crate::BrokerBuilder::queue_state_limit) leaves room for no job.
+    /// [`Error::StorageFull`](crate::Error::StorageFull) if the disk or its budget has room for no job. If it has room for some,
+    /// the call brings those back, and raises an alert.
     /// [`Error::Denied`](crate::Error::Denied) without `Read` on
     /// that topic and `Write` on the queue's topics. Any error from reading or storing the jobs.
     pub fn redrive(&self, max: u64) -> Result<u64> {

@@ -76,6 +76,60 @@ fn fill(broker: &Broker) -> (Queue, Delivery) {
 }
 
 #[test]
+fn directory_and_library_agree_on_the_dead_jobs_after_each_short_run() {
+    let dir = directory();
+    let local = Target::dir(dir.path());
+    let mut dead = std::collections::BTreeSet::new();
+    for (number, step) in "dodsdrdosdxdRdsx".chars().enumerate() {
+        let broker = Broker::open(dir.path()).unwrap();
+        let mut jobs = broker.topic("jobs").open_or_create().unwrap().producer().unwrap();
+        let (queue, value) = (open_queue(&broker, "q"), format!("{number:02}"));
+        match step {
+            // A job dies: with its letter, or so that a later run has to write that.
+            'd' | 's' => {
+                jobs.produce(Record::new(&value)).unwrap();
+                let last = broker.queue("q").topic("jobs").dead_letter("dead").max_deliveries(1).build().unwrap();
+                let job = take(&last);
+                if step == 'd' {
+                    job.reject().unwrap()
+                } else {
+                    drop(job)
+                }
+                dead.insert(value);
+            }
+            // Another queue with the same dead-letter topic fails its jobs.
+            'o' => {
+                let other = open_queue(&broker, "other");
+                other.take_batch(99, TIMEOUT).unwrap().into_iter().for_each(|job| job.reject().unwrap());
+            }
+            'x' => {
+                let first = queue.peek(headwater::JobFilter::new(headwater::JobState::Dead)).unwrap().remove(0);
+                queue.job(&first, headwater::JobAction::Cancel).unwrap();
+                assert!(dead.remove(std::str::from_utf8(first.value.as_deref().unwrap()).unwrap()));
+            }
+            _ => {
+                for _ in 0..queue.redrive(if step == 'r' { 1 } else { 99 }).unwrap() {
+                    let job = take(&queue);
+                    assert!(dead.remove(std::str::from_utf8(job.record().value()).unwrap()));
+                    job.ack().unwrap();
+                }
+                assert!(step == 'r' || dead.is_empty(), "{dead:?}");
+            }
+        }
+        let check = |when: &str| {
+            let listed = local.rows("queues peek q --state dead");
+            let listed = listed.iter().map(|job| job["value"].as_str().unwrap().to_owned());
+            let found = (std::collections::BTreeSet::from_iter(listed), &local.counts()[4]);
+            assert_eq!(found, (dead.clone(), &json!(dead.len())), "step {number}, {when}");
+        };
+        assert_eq!(queue.peek(headwater::JobFilter::new(headwater::JobState::Dead)).unwrap().len(), dead.len());
+        check("in use");
+        broker.close(TIMEOUT).unwrap();
+        check("closed");
+    }
+}
+
+#[test]
 fn broker_and_directories_show_the_same_jobs() {
     let dir = directory();
     let broker = Broker::open(dir.path()).unwrap();

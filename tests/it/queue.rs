@@ -1,10 +1,12 @@
 //! Durable topics as work queues: the effect of acking, retrying and rejecting a job, immediately, later, and after a
 //! restart.
 
+mod dead_rows;
 mod deploys;
 mod giving_up;
 mod options;
 mod outcomes;
+mod short_runs;
 mod steering;
 mod supervision;
 mod waiting;

@@ -36,13 +36,13 @@ fn send(topic: &Topic, records: &[Record<'_>]) {
 
 /// Runs a command with `--json`, and returns its rows. `target` is `--dir DIR` or `--broker ADDRESS`.
 #[track_caller]
-fn rows(target: &str, line: &str) -> Vec<Value> {
+pub(crate) fn rows(target: &str, line: &str) -> Vec<Value> {
     let (code, out, errors) = run(&format!("{line} --json {target}").split(' ').collect::<Vec<_>>());
     assert_eq!(code, 0, "{line}: {errors}");
     out.lines().map(|line| serde_json::from_str(line).expect("a JSON object")).collect()
 }
 
-fn at(address: SocketAddr) -> String {
+pub(crate) fn at(address: SocketAddr) -> String {
     format!("--broker {address}")
 }
 
@@ -183,6 +183,21 @@ fn purged_job_frees_its_id_also_after_a_restart() {
     send_all(&broker.topic("jobs").open().unwrap());
     let metrics = open_queue(&broker).metrics();
     assert_eq!((metrics.duplicates, metrics.ready, metrics.delayed), (1, 3, 1));
+}
+
+#[test]
+fn purged_dead_job_frees_its_id() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).unwrap();
+    let topic = broker.topic("jobs").create().unwrap();
+    let queue = broker.queue("q").topic("jobs").dead_letter("dead").build().unwrap();
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    for _ in 0..2 {
+        send(&topic, &[Record::new("job").header("headwater.job.id", "a")]);
+        assert_eq!(queue.metrics().ready, 1);
+        take(&queue).reject().unwrap();
+        assert_eq!(rows(&at(port.addr()), "queues purge q --state dead")[0]["jobs"], 1);
+    }
 }
 
 /// Joins the share group `q` as the member `m`, and acquires the jobs in partition 0 of `topic`.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::admin::queues::backlog::{Commits, StoredQueue, is_by_queue};
 use crate::admin::queues::group_lag::Position;
-use crate::admin::queues::job_log::{JobLog, Visit, next_in, ranges_from};
+use crate::admin::queues::job_log::{JobLog, Visit, ranges_from};
 use crate::admin::queues::lag::WaitingRuns;
 use crate::admin::queues::local::Command;
 use crate::admin::queues::messages::{QueueDescription, QueueReply, QueueRequest};
@@ -28,6 +28,7 @@ use crate::log::isolation::index::LAG_SCAN_BYTES;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 use crate::queue::job_info::{JobFilter, Steering};
+use crate::queue::store::ranges::next_in;
 use crate::queue::store::state_store::{QUEUE_TOPIC, replicated_topic_of, worker_settings};
 use crate::queue::store::stored_state::StoredState;
 

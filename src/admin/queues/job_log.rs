@@ -12,6 +12,7 @@ use crate::log::isolation::index::Counted;
 use crate::log::{Cursor, Fetched};
 use crate::platform::time::Deadline;
 use crate::queue::partition::reader::REMOTE_TIMEOUT;
+use crate::queue::store::ranges::next_in;
 
 /// The size that a scan is charged for a record, besides its contents.
 const RECORD_OVERHEAD_BYTES: usize = 64;
@@ -61,14 +62,6 @@ pub(crate) fn ranges_from(ranges: &[Range<Offset>], offset: Offset) -> Vec<Range
 /// Returns a range for each of the sorted `offsets` that is in `log`.
 pub(crate) fn single_ranges(offsets: impl IntoIterator<Item = Offset>, log: &dyn JobLog) -> Vec<Range<Offset>> {
     offsets.into_iter().filter(|offset| log.offsets().contains(offset)).map(|offset| offset..offset + 1).collect()
-}
-
-/// Removes the ranges that end at or before `offset`, and returns the first offset from `offset` on in the others.
-pub(crate) fn next_in(ranges: &mut &[Range<Offset>], offset: Offset) -> Option<Offset> {
-    while ranges.first()?.end <= offset {
-        *ranges = &ranges[1..];
-    }
-    Some(ranges[0].start.max(offset))
 }
 
 /// A partition of a broker in this process. Reading it changes no metric of the partition.

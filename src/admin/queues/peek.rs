@@ -87,6 +87,7 @@ impl JobSource for Broker {
 pub(super) fn activity(broker: &Broker, name: &str, share_members: &SortedMap<Holder, String>) -> Activity {
     let (registry, mut activity) = (broker.extension(QueueRegistry::default), Activity::default());
     let Some(queue) = registry.find(name) else { return activity };
+    queue.store_deaths();
     let mut held: SortedMap<Option<Holder>, u64> = SortedMap::new();
     for partition in queue.partitions() {
         let jobs = activity.jobs.entry(partition.partition().log().partition_key()).or_default();

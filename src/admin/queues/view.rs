@@ -3,7 +3,7 @@
 use std::collections::BinaryHeap;
 use std::ops::{ControlFlow, Range};
 
-use crate::admin::queues::backlog::{Backlog, JobFacts, StoredQueue};
+use crate::admin::queues::backlog::{Backlog, JobFacts, StoredQueue, is_by_queue};
 use crate::admin::queues::job_log::{JobLog, ScanBudget, single_ranges};
 use crate::admin::queues::messages::{JobCounts, JobStatus, PAUSED, QueueDescription, QueueReply, WorkerDescription};
 use crate::admin::queues::sample::{PEEK_BYTES_MAX, Sample};
@@ -16,10 +16,12 @@ use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicId, TopicIdP
 use crate::queue::access::Access;
 use crate::queue::job_info::JobFilter;
 use crate::queue::job_options::PRIORITY;
-use crate::queue::partition::dead_letter::{DELIVERIES, ERROR, REASON, header, is_from};
+use crate::queue::partition::dead_letter::{DELIVERIES, ERROR, REASON, header, is_from, origin};
+use crate::queue::store::dead_jobs::{DeadJob, topic_tag};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_store::{assemble, is_whole};
 use crate::queue::store::parked::ParkedJob;
+use crate::queue::store::state_record::Key;
 
 /// How much of a queue's topics, and how much of its dead-letter topics, one command reads.
 const SCAN_BYTES_MAX: usize = 128 << 20;
@@ -111,6 +113,23 @@ pub(super) struct QueueView<'a> {
     warnings: Vec<String>,
 }
 
+/// The jobs of a partition from an offset on.
+struct Reread {
+    name: TopicPartition,
+    topic: TopicId,
+    from: Offset,
+}
+
+impl Reread {
+    /// Returns whether the dead `job` with this `letter` is among them.
+    fn includes(&self, letter: &RecordView<'_>, job: DeadJob) -> bool {
+        let is_here = |(topic, partition, offset)| {
+            (topic, partition) == (self.name.topic.as_str(), self.name.partition) && offset >= self.from
+        };
+        origin(letter).is_some_and(is_here) && [0, topic_tag(self.topic)].contains(&job.topic)
+    }
+}
+
 /// The callback for a job's record, with its state unless that is unknown.
 type VisitJob<'a> = dyn FnMut(&RecordView<'_>, JobFacts, Option<JobStatus>) -> ControlFlow<()> + 'a;
 
@@ -154,9 +173,9 @@ impl<'a> QueueView<'a> {
         self.end_scans("the topics", "the later jobs count as ready, even if they are scheduled");
         for (name, place) in partitions_of(&self.topics.dead_letters) {
             let letters = self.count_dead(&name, place);
-            dead = dead.zip(self.or_warn(&name, letters)).map(|(sum, letters)| sum + letters);
+            dead = dead.zip(self.or_warn(&name, letters).flatten()).map(|(sum, letters)| sum + letters);
         }
-        self.end_scans("the dead letters", "the later ones count as this queue's, even if another queue wrote them");
+        self.end_scans("the dead letters", "the number of dead jobs is known once the queue has been open for a while");
         let sum = |count: fn(&JobCounts) -> Option<u64>| partitions.iter().map(|(.., counts)| count(counts)).sum();
         let jobs = JobCounts {
             lag: sum(|counts| counts.lag),
@@ -258,41 +277,71 @@ impl<'a> QueueView<'a> {
         None
     }
 
-    /// Visits the queue's dead letters in a partition of a dead-letter topic, which other queues may use too. Returns the
-    /// number of records that are left because the budget is spent.
+    /// Visits the letters of the queue's dead jobs at `offsets` of a dead-letter topic, which other queues may use too, while
+    /// the budget lasts. Returns whether it has come to the end.
     fn scan_dead(
         &mut self,
-        name: &TopicPartition,
-        place: TopicIdPartition,
+        log: &dyn JobLog,
+        key: &Key,
+        mut offsets: Range<Offset>,
         visit: &mut dyn FnMut(&RecordView<'_>) -> ControlFlow<()>,
-    ) -> Result<u64> {
-        let (log, key) = (self.source.log(name, true)?, self.queue.key(place));
-        let state = self.queue.state.clone();
-        let first = state.read(|state| state.row(&key).map_or(0, |row| row.first_dead()));
-        let is_dead = |letter| state.read(|state| state.row(&key).is_none_or(|row| row.is_dead(letter)));
-        let Range { start, end } = log.offsets();
-        let mut unread = end;
-        log.scan(std::slice::from_ref(&(first.clamp(start, end)..end)), &mut |letter| {
-            if self.spend(letter).is_break() {
-                unread = letter.offset();
-                return ControlFlow::Break(());
-            }
-            if is_from(letter, &self.queue.name) && is_dead(letter.offset()) {
-                visit(letter)
-            } else {
-                ControlFlow::Continue(())
-            }
-        })?;
-        Ok(end - unread)
+    ) -> Result<bool> {
+        let queue = self.queue;
+        let rereads = self.rereads()?;
+        let is_dead = |letter: &RecordView<'_>| {
+            is_from(letter, &queue.name)
+                && queue.state.read(|state| {
+                    let Some(row) = state.row(key) else { return true };
+                    let is_read_again = |job| rereads.iter().any(|reread| reread.includes(letter, job));
+                    row.is_dead(letter.offset()) && !row.dead.get(letter.offset()).is_some_and(is_read_again)
+                })
+        };
+        let mut flow = ControlFlow::Continue(());
+        while flow.is_continue() && !offsets.is_empty() {
+            let stored = queue.state.read(|state| Some(state.row(key)?.letters_in(&offsets, FILTERED_AT_ONCE)));
+            let ranges = stored.unwrap_or_else(|| vec![offsets.clone()]);
+            offsets.start = ranges.last().map_or(offsets.end, |last| last.end);
+            log.scan(&ranges, &mut |letter| {
+                flow = self.spend(letter);
+                if flow.is_continue() && is_dead(letter) {
+                    flow = visit(letter);
+                }
+                flow
+            })?;
+        }
+        Ok(flow.is_continue())
     }
 
-    fn count_dead(&mut self, name: &TopicPartition, place: TopicIdPartition) -> Result<u64> {
-        let mut letters = 0;
-        let unread = self.scan_dead(name, place, &mut |_| {
-            letters += 1;
+    /// Returns the jobs that run again because of a reset since the queue was last open. Opening it ends their deaths.
+    fn rereads(&self) -> Result<Vec<Reread>> {
+        let mut rereads = Vec::new();
+        for (name, place) in partitions_of(&self.topics.sources) {
+            if let Some(reset) = self.queue.commits.get(&place).filter(|committed| !is_by_queue(committed)) {
+                let from = reset.offset.max(self.source.log(&name, true)?.offsets().start);
+                rereads.push(Reread { name, topic: place.0, from });
+            }
+        }
+        Ok(rereads)
+    }
+
+    /// Counts the dead jobs whose letters are in a partition. Returns `None` if that takes reading more than the budget allows.
+    fn count_dead(&mut self, name: &TopicPartition, place: TopicIdPartition) -> Result<Option<u64>> {
+        let (log, key) = (self.source.log(name, true)?, self.queue.key(place));
+        let Range { start, end } = log.offsets();
+        // Compaction deletes letters without a trace in the rows.
+        let is_compacted = |(_, entry): &(_, Entry)| entry.id == place.0 && entry.config.cleanup_policy.compacts();
+        let must_read_all = self.topics.dead_letters.iter().any(is_compacted) || !self.rereads()?.is_empty();
+        let stored = self.queue.state.read(|state| {
+            let row = state.row(&key).filter(|_| !must_read_all)?;
+            let untracked = row.untracked().start.max(start)..row.untracked().end.min(end);
+            Some((row.dead.count_in(&(start..end)) - row.dead.count_in(&untracked), untracked))
+        });
+        let (mut count, unread) = stored.unwrap_or((0, start..end));
+        let is_complete = self.scan_dead(&*log, &key, unread, &mut |_| {
+            count += 1;
             ControlFlow::Continue(())
         })?;
-        Ok(letters + unread)
+        Ok(is_complete.then_some(count))
     }
 
     /// Copies the first jobs that pass `filter`. Jobs that may be running count as running.
@@ -450,7 +499,8 @@ impl<'a> QueueView<'a> {
 
     fn peek_dead(&mut self, name: &TopicPartition, place: TopicIdPartition, sample: &mut Sample<'_>) -> Result<()> {
         let mut left = sample.max;
-        let scanned = self.scan_dead(name, place, &mut |letter| {
+        let log = self.source.log(name, true)?;
+        let scanned = self.scan_dead(&*log, &self.queue.key(place), log.offsets(), &mut |letter| {
             let deliveries = header(letter, DELIVERIES).and_then(|text| text.parse().ok()).unwrap_or(0);
             let priority = header(letter, PRIORITY).and_then(|text| text.trim().parse().ok()).unwrap_or(0);
             let facts = JobFacts { deliveries, priority, ..JobFacts::default() };

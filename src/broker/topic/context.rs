@@ -19,6 +19,7 @@ use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId};
 use crate::log::Workers;
 use crate::log::isolation::TransactionCoordinator;
+use crate::log::progress::Work;
 use crate::platform::blocking::Threads;
 use crate::platform::fs::Fs;
 use crate::platform::parallel::Parallel;
@@ -299,7 +300,7 @@ impl BrokerContext {
         let target = self.fs.resolve(link)?;
         let list = || -> io::Result<Vec<String>> {
             let mut names = self.fs.list(&target)?;
-            names.retain(|name| name == CONTROL || FileName::parse(name).is_some());
+            names.retain(|name| name == CONTROL || FileName::parse(name).is_some() || Work::FILES.contains(&&**name));
             Ok(names)
         };
         let names = list().map_err(|error| {

@@ -19,6 +19,7 @@
 #[cfg(test)]
 mod tests;
 mod transactions;
+mod resume;
 pub(crate) mod erasure;
 
 use std::collections::{HashMap, HashSet};
@@ -33,6 +34,7 @@ use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
+use crate::log::compaction::resume::Resume;
 use crate::log::compaction::transactions::TransactionScan;
 use crate::log::failure::write_refusal;
 use crate::log::segments::SegmentEntry;
@@ -320,6 +322,7 @@ struct Run<'a> {
     /// records. The run must stop: if it compacted later segments, their tombstones could expire before the old values
     /// that they delete.
     is_input_deleted: bool,
+    resume: Resume<'a>,
 }
 
 /// The result of the first phase of a compaction pass: the last offset of each key in the scanned range.
@@ -359,6 +362,7 @@ impl<'a> Run<'a> {
             awaiting_before: HashSet::new(),
             awaiting_after: HashSet::new(),
             is_input_deleted: false,
+            resume: Resume::default(),
         }
     }
 
@@ -483,8 +487,17 @@ impl<'a> Run<'a> {
         let end = sources.last().map_or(0, |last| last.offsets.end);
         let mut from = sources.iter().find(|source| source.is_dirty()).map_or(end, InputSegment::clean_to);
         loop {
-            let lesson = self.scan_keys(&sources, from..end)?;
+            let bytes = sources.iter().map(|source| source.known.bytes).sum();
+            let first_end = sources.iter().map(|source| source.offsets.end).find(|end| *end > from).unwrap_or(end);
+            self.resume = Resume::begin(self.log, bytes, from..end, first_end);
+            let lesson = self.scan_keys(&sources, from..self.resume.scan_end)?;
+            if sources.iter().any(|source| self.is_skipped(source)) {
+                // A later run may be able to read that segment, and would then have more keys.
+                self.resume.end();
+            }
+            self.resume.scanned(lesson.scanned_to);
             self.rewrite(&sources, &lesson)?;
+            self.resume.end();
             if lesson.scanned_to >= end || self.is_input_deleted {
                 return Ok(());
             }
@@ -507,7 +520,8 @@ impl<'a> Run<'a> {
         let last = OffsetMap::new(known_to - from, self.policy.memory_bytes, [fs.random(), fs.random()]);
         let mut lesson = KeyScan { last, scanned_to: known_to };
         let mut hashed = Vec::new();
-        for source in dirty.iter().filter(|source| !source.known.is_skipped) {
+        let dirty = dirty.iter().take_while(|source| source.offsets.start < known_to);
+        for source in dirty.filter(|source| !source.known.is_skipped) {
             let walked = self.scan_batches(source, |batch, _| {
                 note_producer(&mut producers, batch);
                 if is_aborted(&self.memory.transactions.outcomes, batch.header())? {
@@ -518,7 +532,8 @@ impl<'a> Run<'a> {
                 hashed.clear();
                 for record in batch.records_from(from) {
                     let record = record.map_err(|_| Unreadable)?;
-                    hashed.extend(record.key.map(|key| (lesson.last.hash(key), record.offset)));
+                    let key = record.key.filter(|_| record.offset < known_to);
+                    hashed.extend(key.map(|key| (lesson.last.hash(key), record.offset)));
                 }
                 lesson.last.prefetch(hashed.iter().map(|(hash, _)| *hash));
                 for (hash, offset) in &hashed {
@@ -669,6 +684,10 @@ impl<'a> Run<'a> {
                     judge.delete_horizon = None;
                 }
             }
+            // A later run has to come across a skipped segment too.
+            if judge.delete_horizon.is_some() && !self.is_input_deleted {
+                self.resume.checked(group.as_ref().map_or(source.offsets.end, |open| open.bases[0]));
+            }
         }
         self.finish(group, lesson)
     }
@@ -680,7 +699,8 @@ impl<'a> Run<'a> {
             return Ok(true);
         }
         // A marker may need an expiry time because an earlier segment has lost its transaction's records.
-        if judge.last.is_empty() && source.first_expiry() > self.due_date() && !source.has_producers() {
+        let has_no_news = judge.last.is_empty() || source.offsets.end <= self.resume.checked_to;
+        if has_no_news && source.first_expiry() > self.due_date() && !source.has_producers() {
             return Ok(false);
         }
         let mut scratch = Scratch::after(&self.awaiting_before);

@@ -1,6 +1,6 @@
 //! The dead-letter topic of a queue: writing failed jobs to it, and reading them back.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,19 +18,18 @@ use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicParti
 use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::queue::access::{check_create, check_enlarge};
-use crate::queue::job_options::JobHeaders;
+use crate::queue::job_options::{DEAD_QUEUE, JobHeaders, start_of_letter_headers};
 use crate::queue::partition::append_once::append_once;
 use crate::queue::partition::reader::{Read, Reader};
 use crate::queue::store::dead_jobs::{DeadJob, LetterPlace};
 use crate::queue::store::failure::{Reason, shorten};
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::job_store::encode_at;
+use crate::queue::store::ranges::next_in;
 use crate::queue::store::state_record::{Key, StateUpdate};
-use crate::queue::store::state_store::Table;
+use crate::queue::store::state_store::{Pin, Table};
 use crate::queue::store::stored_state::{RowId, StoredState};
 
-/// Header with the name of the queue that dead-lettered the job.
-const QUEUE: &str = "headwater.dead.queue";
 const TOPIC: &str = "headwater.dead.topic";
 const PARTITION: &str = "headwater.dead.partition";
 const OFFSET: &str = "headwater.dead.offset";
@@ -45,6 +44,8 @@ const PREFIX: &str = "headwater.dead.";
 const VISIT_BYTES: usize = 4 << 20;
 /// The number of letters that a search reads at once.
 const SEARCH_LETTERS: usize = 1024;
+/// The number of records that one step of indexing reads.
+const INDEX_STEP_OFFSETS: u64 = 256;
 /// How long a letter waits for those before it. Without a quorum, each of them takes a request timeout.
 const TURN_WAIT: Duration = Duration::from_secs(2);
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
@@ -56,6 +57,7 @@ pub(crate) struct DeadLetters {
     name: TopicName,
     queue: String,
     table: Arc<Table>,
+    _rows: Pin,
     /// The identity that creates the topic and raises its size limit.
     caller: Caller,
     /// The settings with which the topic is created.
@@ -118,6 +120,7 @@ impl DeadLetters {
             registry: Arc::clone(registry),
             name,
             queue: queue.into(),
+            _rows: table.pin(queue),
             table,
             caller,
             config,
@@ -143,6 +146,11 @@ impl DeadLetters {
 
     pub(crate) fn name(&self) -> &TopicName {
         &self.name
+    }
+
+    /// Returns whether the topic exists, and is compacted.
+    pub(crate) fn is_compacted(&self) -> bool {
+        self.registry.context().meta.find(&self.name).is_some_and(|entry| entry.config.cleanup_policy.compacts())
     }
 
     /// Returns the dead-letter topic. Recreates it if it was deleted, because failed jobs would otherwise wait forever.
@@ -187,7 +195,7 @@ impl DeadLetters {
             (DELIVERIES, deliveries.to_string()),
         ];
         let mut copy = copy_of(&view);
-        copy.headers.push(Header { name: QUEUE, value: Some(self.queue.as_bytes()) });
+        copy.headers.push(Header { name: DEAD_QUEUE, value: Some(self.queue.as_bytes()) });
         copy.headers.extend(texts.iter().map(|(name, text)| Header { name, value: Some(text.as_bytes()) }));
         copy.headers.push(Header { name: REASON, value: Some(reason.as_str().as_bytes()) });
         let error = error.as_deref().map(|text| shorten(text).as_bytes());
@@ -231,6 +239,47 @@ impl DeadLetters {
         Ok(true)
     }
 
+    /// Stores that all later letters count only with an entry, so that those of other queues are never read.
+    ///
+    /// # Errors
+    /// Any error from opening the topic or appending to the queue's state.
+    pub(crate) fn track_all(&self) -> Result<()> {
+        let Some(topic) = self.existing()? else { return Ok(()) };
+        (0..topic.partition_count()).try_for_each(|at| {
+            let partition = topic.partition(at)?;
+            self.track(partition, end_of(partition)?).map(drop)
+        })
+    }
+
+    /// Gives entries to the next untracked letters. Returns whether another call may find more.
+    ///
+    /// # Errors
+    /// As [`scan`](Self::scan).
+    pub(crate) fn index_some(&self) -> Result<bool> {
+        let context = self.registry.context();
+        let Some(topic) = self.existing()? else { return Ok(false) };
+        let Some(_no_redrive) = self.table.redriving.try_lock() else { return Ok(false) };
+        let mut has_advanced = false;
+        for at in 0..topic.partition_count() {
+            let row = self.row_of(LetterPlace { topic: topic.id(), partition: at, offset: 0 });
+            let untracked = || self.table.read(|state| state.at(row).untracked());
+            let before = untracked();
+            if before.is_empty() || context.role().supports(Capability::JobOutcomes) != Some(true) {
+                continue;
+            }
+            let partition = topic.partition(at)?;
+            // A replica that is behind would leave letters out.
+            context.knowledge.catch_up([partition.shard()])?;
+            let end = end_of(partition)?;
+            let step = before.start.max(partition.log().start()).saturating_add(INDEX_STEP_OFFSETS);
+            if self.track(partition, end)? {
+                self.read_untracked(partition, LetterPlace { offset: end.offset.min(step), ..end }, true, |_| ())?;
+            }
+            has_advanced |= untracked() != before;
+        }
+        Ok(has_advanced)
+    }
+
     pub(crate) fn row_of(&self, LetterPlace { topic, partition, .. }: LetterPlace) -> RowId {
         self.table.row(&Key { queue: self.queue.clone(), topic, partition })
     }
@@ -243,7 +292,8 @@ impl DeadLetters {
         let Some(topic) = self.existing()?.filter(|topic| topic.id() == from.topic) else { return Ok(None) };
         let Ok(partition) = topic.partition(from.partition) else { return Ok(None) };
         let mut found = None;
-        let read = self.read(partition, from.offset..end_of(partition)?.offset, SEARCH_LETTERS, &mut |records, _| {
+        let offsets = from.offset..end_of(partition)?.offset;
+        let read = self.read(partition, &[offsets], SEARCH_LETTERS, &mut |records, _| {
             found = records.iter().find(|other| letter.is(other)).map(|it| LetterPlace { offset: it.offset(), ..from });
             Ok(if found.is_some() { 0 } else { SEARCH_LETTERS })
         });
@@ -276,95 +326,125 @@ impl DeadLetters {
         let ends = (0..topic.partition_count()).map(|at| end_of(topic.partition(at)?));
         for end in ends.collect::<Result<Vec<_>>>()? {
             let row = self.row_of(end);
-            let mut first = self.table.read(|state| state.at(row).first_dead());
-            most = self.read(topic.partition(end.partition)?, first..end.offset, most, &mut |mut records, end| {
-                // Compaction deletes letters without moving the log's start.
-                let from = std::mem::replace(&mut first, end);
-                self.table.update(row, |state| {
-                    let letters = state.at(row).dead.iter_from(from).map(|job| job.letter).take_while(|at| *at < end);
-                    let gone = letters
-                        .filter(|at| is_compacted && records.binary_search_by_key(at, JobRecord::offset).is_err());
-                    gone.map(|at| StateUpdate::NotDead(at..at + 1)).collect()
+            let partition = topic.partition(end.partition)?;
+            let mut unread = 0..end.offset;
+            while most > 0 {
+                let ranges = self.table.read(|state| state.at(row).letters_in(&unread, SEARCH_LETTERS));
+                let Some(last) = ranges.last() else { break };
+                let mut first = std::mem::replace(&mut unread.start, last.end);
+                most = self.read(partition, &ranges, most, &mut |mut records, end| {
+                    // Compaction deletes letters without moving the log's start.
+                    let from = std::mem::replace(&mut first, end);
+                    self.table.update(row, |state| {
+                        let letters =
+                            state.at(row).dead.iter_from(from).map(|job| job.letter).take_while(|at| *at < end);
+                        let gone = letters
+                            .filter(|at| is_compacted && records.binary_search_by_key(at, JobRecord::offset).is_err());
+                        gone.map(|at| StateUpdate::NotDead(at..at + 1)).collect()
+                    })?;
+                    self.table.read(|state| records.retain(|letter| state.at(row).is_dead(letter.offset())));
+                    visit(Letters { row, records, end })
                 })?;
-                self.table.read(|state| records.retain(|letter| state.at(row).is_dead(letter.offset())));
-                visit(Letters { row, records, end })
-            })?;
+            }
         }
         Ok(())
     }
 
-    /// Visits the letters of the dead jobs that may have the position or ID with this `hash`. The first call reads the untracked
-    /// letters, and gives them entries. The caller holds the `redriving` lock.
+    /// Visits the letters of the dead jobs that may have the position or ID with this `hash`, newest first in each partition. A
+    /// `Break` ends the visits in that partition. The first call reads the untracked letters, and gives them entries. The caller
+    /// holds the `redriving` lock.
     ///
     /// # Errors
     /// As [`scan`](Self::scan).
-    pub(crate) fn find(&self, hash: u32, mut visit: impl FnMut(RowId, JobRecord) -> Result<()>) -> Result<()> {
+    pub(crate) fn find(
+        &self,
+        hash: u32,
+        visit: &mut dyn FnMut(RowId, JobRecord) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
         let Some(topic) = self.existing()? else { return Ok(()) };
         for at in 0..topic.partition_count() {
             let partition = topic.partition(at)?;
             let end = end_of(partition)?;
             let row = self.row_of(end);
             // A look-up must not be what locks an earlier release out. It also works while the state cannot be written.
-            let mut may_add = self.table.has_outcomes() && self.track(partition, end).unwrap_or(false);
-            let (mut found, untracked) = self
-                .table
-                .read(|state| (Vec::from_iter(state.at(row).dead.with_hash(hash)), state.at(row).untracked()));
-            self.read(
-                partition,
-                untracked.start..untracked.end.min(end.offset),
-                SEARCH_LETTERS,
-                &mut |records, next| {
-                    let mut jobs = Vec::from_iter(records.iter().map(|letter| entry_of(&letter.view())));
-                    self.table.read(|state| jobs.retain(|job| state.at(row).is_untracked(job.letter)));
-                    found.extend(jobs.iter().filter(|job| job.hashes.contains(&hash)).map(|job| job.letter));
-                    let updates =
-                        jobs.into_iter().map(StateUpdate::Dead).chain([StateUpdate::Untracked(next..Offset::MAX)]);
-                    may_add = may_add && self.table.append(row, &Vec::from_iter(updates)).is_ok();
-                    Ok(SEARCH_LETTERS)
-                },
-            )?;
-            for letter in found {
-                self.read(partition, letter..end.offset.min(letter + 1), 1, &mut |records, _| {
-                    records.into_iter().try_for_each(|letter| visit(row, letter)).map(|()| 0)
+            let may_add = self.table.has_outcomes() && self.track(partition, end).unwrap_or(false);
+            let mut found = self.table.read(|state| Vec::from_iter(state.at(row).dead.with_hash(hash)));
+            self.read_untracked(partition, end, may_add, |job| {
+                found.extend(job.hashes.contains(&hash).then_some(job.letter))
+            })?;
+            found.sort_unstable();
+            found.dedup();
+            for letter in found.into_iter().rev() {
+                let mut flow = ControlFlow::Continue(());
+                let offsets = letter..end.offset.min(letter + 1);
+                self.read(partition, &[offsets], 1, &mut |mut records, _| {
+                    flow = records.pop().map_or(Ok(flow), |letter| visit(row, letter))?;
+                    Ok(0)
                 })?;
+                if flow.is_break() {
+                    break;
+                }
             }
         }
         Ok(())
     }
 
-    /// Makes the records in `offsets` durable, and visits the queue's letters among them, with the offset after each batch of
-    /// letters. `most` and the result of `visit` are as in [`scan`](Self::scan). Returns the last of them.
+    /// Visits the entries that the untracked letters before `end` would have. If it `may_add` them, those letters are never read again.
+    fn read_untracked(
+        &self,
+        partition: &Arc<Partition>,
+        end: LetterPlace,
+        mut may_add: bool,
+        mut visit: impl FnMut(&DeadJob),
+    ) -> Result<()> {
+        let row = self.row_of(end);
+        let untracked = self.table.read(|state| state.at(row).untracked());
+        let offsets = untracked.start..untracked.end.min(end.offset);
+        let read = self.read(partition, &[offsets], SEARCH_LETTERS, &mut |records, next| {
+            let mut jobs = Vec::from_iter(records.iter().map(|letter| entry_of(&letter.view())));
+            self.table.read(|state| jobs.retain(|job| state.at(row).is_untracked(job.letter)));
+            jobs.iter().for_each(&mut visit);
+            let updates = jobs.into_iter().map(StateUpdate::Dead).chain([StateUpdate::Untracked(next..Offset::MAX)]);
+            may_add = may_add && self.table.append(row, &Vec::from_iter(updates)).is_ok();
+            Ok(SEARCH_LETTERS)
+        });
+        read.map(drop)
+    }
+
+    /// Makes the records in the sorted `ranges` durable, and visits the queue's letters among them, with the offset after each
+    /// batch of letters. `most` and the result of `visit` are as in [`scan`](Self::scan). Returns the last of them.
     fn read(
         &self,
         partition: &Arc<Partition>,
-        offsets: Range<Offset>,
+        mut ranges: &[Range<Offset>],
         mut most: usize,
         visit: &mut dyn FnMut(Vec<JobRecord>, Offset) -> Result<usize>,
     ) -> Result<usize> {
-        if offsets.is_empty() {
-            return Ok(most);
-        }
-        partition.log().sync_to(offsets.end)?;
-        let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), offsets.start);
-        while most > 0 && reader.position() < offsets.end {
+        let Some(end) = ranges.last().filter(|last| !last.is_empty()).map(|last| last.end) else { return Ok(most) };
+        partition.log().sync_to(end)?;
+        let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), ranges[0].start);
+        while most > 0 && reader.position() < end {
             let start = reader.position();
             let mut records = Vec::new();
             let mut bytes = 0;
             // Each letter is a batch of its own, and a redrive needs fsyncs for each visit.
-            while records.len() < most && bytes < VISIT_BYTES && reader.position() < offsets.end {
-                let before = reader.position();
+            while records.len() < most
+                && bytes < VISIT_BYTES
+                && let Some(before) = next_in(&mut ranges, reader.position())
+            {
+                reader.seek(before);
                 let Read { records: mut read, position } = reader.read(most - records.len())?;
-                if position == before && !reader.wait_for_remote(offsets.end)? {
+                if position == before && !reader.wait_for_remote(end)? {
                     break;
                 }
-                read.retain(|letter| letter.offset() < offsets.end && is_from(&letter.view(), &self.queue));
+                read.retain(|letter| letter.offset() < end && is_from(&letter.view(), &self.queue));
                 bytes += read.iter().map(JobRecord::size).sum::<usize>();
                 records.extend(read);
             }
             if reader.position() == start {
                 break;
             }
-            most = visit(records, reader.position().min(offsets.end))?;
+            most = visit(records, reader.position().min(end))?;
         }
         Ok(most)
     }
@@ -417,7 +497,7 @@ fn allow_size(config: &mut TopicConfig, size: u32) {
 
 /// Returns whether `queue` wrote a dead letter.
 pub(crate) fn is_from(letter: &RecordView<'_>, queue: &str) -> bool {
-    header(letter, QUEUE) == Some(queue)
+    header(letter, DEAD_QUEUE) == Some(queue)
 }
 
 /// Returns the topic, the partition and the offset of the job of a dead letter.
@@ -436,7 +516,9 @@ pub(crate) fn origin_in<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Option<
 /// [`Error::InvalidRecord`] if the record is too large for a batch.
 fn encode_job(letter: &RecordView<'_>) -> Result<Vec<u8>> {
     let mut job = copy_of(letter);
-    job.headers.retain(|header| !header.name.starts_with(PREFIX));
+    // The job may itself be a dead letter, which keeps the headers of the earlier death.
+    let added = job.headers.split_off(start_of_letter_headers(letter).unwrap_or(0));
+    job.headers.extend(added.into_iter().filter(|header| !header.name.starts_with(PREFIX)));
     let sent = header(letter, TIMESTAMP).and_then(|text| text.parse().ok()).map_or(letter.timestamp(), Timestamp);
     // Anyone who may write to the topic can make up an offset.
     encode_at(&job, origin(letter).map_or(0, |(.., offset)| offset).min(i64::MAX as u64 / 2), sent)

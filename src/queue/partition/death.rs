@@ -6,6 +6,7 @@
 //!
 //! - DEATH-1: a letter counts only through that entry. A job can thus be cancelled or redriven between any two steps.
 //! - DEATH-2: the entry is durable before the queue's committed offset passes the job.
+//! - DEATH-3: a job that has failed for good is in step 1 before anyone is told that it is dead, because that frees its ID.
 
 use std::sync::Arc;
 
@@ -37,6 +38,19 @@ impl Death<'_> {
 
     fn is_current(&self, jobs: &Jobs) -> bool {
         jobs.state.phase_of(self.offset()) == Some(self.phase)
+    }
+}
+
+/// Does step 1, without an fsync, for the jobs of `lines` that have failed for good (DEATH-3).
+pub(crate) fn store_deaths(lines: &[Arc<QueuePartition>]) {
+    for line in lines {
+        let unstored = line.deaths().unstored();
+        if !unstored.is_empty() {
+            // The duplicates that were sent before a death must not inherit its ID.
+            let same_topic = lines.iter().filter(|other| other.topic().id() == line.topic().id());
+            same_topic.for_each(|other| other.intake().scan_without_waiting());
+            line.deaths().store_failed(&unstored);
+        }
     }
 }
 
@@ -102,9 +116,44 @@ impl<'a> Deaths<'a> {
         self.sync()
     }
 
-    /// Parks a claimed job with its verdict. It stays in the window.
+    /// Returns the jobs that have failed for good, and whose rows do not say so.
+    fn unstored(&self) -> Vec<Offset> {
+        let (jobs, _) = self.lock_and_tick();
+        let mut dead = Vec::from_iter(jobs.state.dead());
+        self.read_row(|row| dead.retain(|offset| !row.has_verdict(*offset)));
+        dead
+    }
+
+    /// Does step 1 without an fsync for the jobs at `offsets` that have failed for good. After an error, writing their letters
+    /// tries again.
+    pub(crate) fn store_failed(&self, offsets: &[Offset]) {
+        let mut jobs = self.jobs.lock();
+        if jobs.rules.dead_letters().is_some() && !jobs.is_closed && self.may_steer() {
+            let _ = offsets.iter().try_for_each(|offset| self.store(&mut jobs, *offset, None));
+        }
+    }
+
+    /// Takes the dead jobs out of the window of a queue that has no dead-letter topic any more, so that they stay dead.
+    pub(super) fn set_aside(&self, jobs: &mut Jobs) {
+        let is_unclaimed = |offset: &Offset| matches!(jobs.state.phase_of(*offset), Some(Phase::Failed { .. }));
+        let unclaimed = jobs.state.dead().filter(is_unclaimed);
+        let dead = self.read_row(|row| {
+            let dead = unclaimed.filter(|offset| row.has_verdict(*offset));
+            Vec::from_iter(dead.filter_map(|offset| Some((offset, row.failures.get(offset)?.clone()))))
+        });
+        let waits = Vec::from_iter(dead.iter().map(|(offset, it)| Wait::failed(*offset, it.verdict, it.error())));
+        if !waits.is_empty() {
+            // Their rows do not change, so this appends nothing.
+            let _ = self.outcomes().park(jobs, &waits, self.clock.uptime());
+        }
+    }
+
+    /// Parks a job that has failed for good with its verdict. It stays in the window.
     fn store(&self, jobs: &mut Jobs, offset: Offset, letter_from: Option<LetterPlace>) -> Result<()> {
-        let Some(Phase::DeadLettering { reason, .. }) = jobs.state.phase_of(offset) else { return Ok(()) };
+        let Some(Phase::Failed { reason, .. } | Phase::DeadLettering { reason, .. }) = jobs.state.phase_of(offset)
+        else {
+            return Ok(());
+        };
         self.table.update(self.row, |state| {
             let row = state.at(self.row);
             let last = row.failures.get(offset);
@@ -164,7 +213,8 @@ impl<'a> Deaths<'a> {
         let now = self.clock.uptime();
         let offset = death.offset();
         // Workers without a dead-letter topic may have changed the rules during the write.
-        let verdict = jobs.rules.dead_letters().map(|_| death.letter.reason);
+        let is_dead = jobs.rules.dead_letters().is_some() || self.read_row(|row| row.has_verdict(offset));
+        let verdict = is_dead.then_some(death.letter.reason);
         let wait = Wait::failed(offset, verdict, death.letter.error.as_deref());
         jobs.parking.postpone_failed(offset, now);
         if !self.may_steer() || self.outcomes().park(jobs, &[wait], now).is_err() {

@@ -200,6 +200,11 @@ impl Intake<'_> {
         self.report_size();
     }
 
+    /// Does a [`scan`](Self::scan) that does not wait for another node.
+    pub(crate) fn scan_without_waiting(&self) {
+        self.scan(if self.partition().log().remote().is_some() { Blocking::Forbidden } else { Blocking::Allowed });
+    }
+
     /// Applies the options of all records that were sent before the call, as far as that is possible. Returns the offset
     /// after them.
     ///

@@ -51,4 +51,6 @@ pub(crate) mod census;
 #[cfg(feature = "network")]
 pub(crate) mod purge;
 pub(crate) mod mover;
+mod collect;
+mod erase;
 pub(crate) mod steering;

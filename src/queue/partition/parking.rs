@@ -34,6 +34,8 @@ pub(in crate::queue) struct Parking {
     pub(in crate::queue) keeps_order: bool,
     /// The jobs whose dead letters could not be written. They are not in the schedule.
     failed: Ranges,
+    /// Whether those jobs wait for the queue to get a dead-letter topic again.
+    pub(in crate::queue) lacks_letter_topic: bool,
     /// The uptime of the next attempt to write one, and the offset from which to pick it.
     next_failed: (Duration, Offset),
     /// The jobs without a durable copy, loaded or not. The first one holds back the committed offset (JOBS-2).
@@ -55,7 +57,8 @@ pub(in crate::queue) struct Parking {
 impl Parking {
     /// Creates the state for the jobs that were parked when the queue was last open.
     pub(in crate::queue) fn restore(row: &Row, clock: &Clock, keeps_order: bool) -> Self {
-        let (mut parking, now, wall) = (Self { keeps_order, ..Self::default() }, clock.uptime(), clock.now());
+        let mut parking = Self { keeps_order, schedule: Schedule::begin_restore(), ..Self::default() };
+        let (now, wall) = (clock.uptime(), clock.now());
         for job in row.parked.iter() {
             if job.copy().is_none() {
                 parking.uncopied.insert(job.offset..job.offset + 1);
@@ -65,6 +68,7 @@ impl Parking {
                 None => parking.add(&job, false, job.left(wall), now),
             }
         }
+        parking.schedule.end_restore();
         parking
     }
 
@@ -138,14 +142,9 @@ impl Parking {
         self.failed.contains(offset)
     }
 
-    /// Removes all failed jobs.
-    pub(in crate::queue) fn take_failed(&mut self) -> Ranges {
-        std::mem::take(&mut self.failed)
-    }
-
     /// Returns the uptime of the next attempt to write the dead letter of a failed job, if there is such a job.
     pub(in crate::queue) fn next_dead_letter(&self) -> Option<Duration> {
-        (self.failed.len() > 0).then_some(self.next_failed.0)
+        (self.failed.len() > 0 && !self.lacks_letter_topic).then_some(self.next_failed.0)
     }
 
     /// Returns the failed job whose dead letter is to be written at the uptime `now`.

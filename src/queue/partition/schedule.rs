@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::common::types::{Offset, Timestamp};
-use crate::queue::store::paged_set::{Paged, PagedSet};
+use crate::queue::store::paged_set::{Paged, PagedSet, Unsorted};
 
 /// The longest sleep until a job that follows the wall clock is due. The clock may be set, or the machine suspended.
 const WALL_CLOCK_CHECK: Duration = Duration::from_secs(1);
@@ -139,19 +139,53 @@ pub(crate) struct Schedule {
     ready: PagedSet<Rank>,
     /// The ready jobs whose records are being read, without the partition's lock. They still count as ready.
     loading: VecDeque<Offset>,
+    /// The jobs that are not in their sets yet, while a stored schedule is restored.
+    restored: Option<Restored>,
+}
+
+#[derive(Debug, Default)]
+struct Restored {
+    by_uptime: Unsorted<Timer>,
+    by_wall_clock: Unsorted<Timer>,
+    ready: Unsorted<Rank>,
+}
+
+/// Adds `value` to `set`, through `unsorted` if there is one.
+fn add_to<T: Paged>(set: &mut PagedSet<T>, unsorted: Option<&mut Unsorted<T>>, value: T) {
+    match unsorted {
+        Some(unsorted) => unsorted.add(set, value),
+        None => _ = set.insert(value),
+    }
 }
 
 impl Schedule {
+    /// Creates a schedule to which many jobs are added. Call [`end_restore`](Self::end_restore) before any other method.
+    pub(crate) fn begin_restore() -> Self {
+        Self { restored: Some(Restored::default()), ..Self::default() }
+    }
+
+    pub(crate) fn end_restore(&mut self) {
+        if let Some(mut restored) = self.restored.take() {
+            restored.by_uptime.merge_into(&mut self.by_uptime);
+            restored.by_wall_clock.merge_into(&mut self.by_wall_clock);
+            restored.ready.merge_into(&mut self.ready);
+        }
+    }
+
     /// Adds a job, which must not be in the schedule.
     pub(crate) fn add(&mut self, rank: Rank, due: Due) {
+        let restored = self.restored.as_mut();
         match due {
-            Due::Now => _ = self.ready.insert(rank),
+            Due::Now => add_to(&mut self.ready, restored.map(|it| &mut it.ready), rank),
             Due::Uptime(due) => {
                 let due_ms = saturate(due.as_nanos().div_ceil(1_000_000));
-                self.by_uptime.insert(Timer { time: due_ms, offset: rank.offset });
+                let timer = Timer { time: due_ms, offset: rank.offset };
+                add_to(&mut self.by_uptime, restored.map(|it| &mut it.by_uptime), timer);
                 self.retries.insert(Retry { rank, due_ms });
             }
-            Due::WallClock => _ = self.by_wall_clock.insert(Timer::by_wall_clock(rank)),
+            Due::WallClock => {
+                add_to(&mut self.by_wall_clock, restored.map(|it| &mut it.by_wall_clock), Timer::by_wall_clock(rank))
+            }
         }
     }
 

@@ -30,12 +30,11 @@ use crate::queue::partition::run::Holder;
 use crate::queue::partition::state_machine::State;
 use crate::queue::partition::watched::{Guard, Idle, Watched};
 use crate::queue::store::endings::{Ending, JobOutcome};
-use crate::queue::store::failure::Failure;
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::StateUpdate;
-use crate::queue::store::state_store::Table;
+use crate::queue::store::state_store::{Pin, Table};
 use crate::queue::store::stored_state::{Row, RowId};
 use crate::ring::Notify;
 
@@ -51,6 +50,8 @@ pub(crate) struct QueuePartition {
     partition: Arc<Partition>,
     pub(in crate::queue) table: Arc<Table>,
     pub(in crate::queue) row: RowId,
+    /// A reader of the metrics can keep the partition after its queue has closed.
+    _rows: Pin,
     pub(in crate::queue) clock: Clock,
     /// The queue's notifier for consumers that wait for a job.
     pub(in crate::queue) changed: Arc<Notify>,
@@ -234,8 +235,13 @@ impl QueuePartition {
         if !finished.is_empty() {
             let _ = table.append(row, &finished);
         }
-        let mut saved = table.saved(row);
         let start = partition.log().start();
+        if let Rules::Workers { dead_letters: Some((limit, _)), .. } = rules {
+            let (from, now) = (committed.unwrap_or(0).max(start), topic.context().clock.now());
+            // If the append fails, these jobs die at the next take.
+            let _ = table.update(row, |state| state.deaths_of_id_holders(row, limit, from, now));
+        }
+        let mut saved = table.saved(row);
         // A new queue has missed nothing.
         let was = committed.or(expired).or((saved.base() > 0).then_some(0)).map_or(start, |was| was.max(saved.base()));
         let deleted = partition.transactions().skip_released(was)..start;
@@ -299,6 +305,7 @@ impl QueuePartition {
             committing: Mutex::new(()),
             skipped: Counter::new(),
             duplicates: Counter::new(),
+            _rows: table.pin(&queue),
             queue,
             topic,
             partition,
@@ -350,6 +357,10 @@ impl QueuePartition {
 
     /// Applies the partition's settings to the jobs that are in memory.
     fn apply_rules(&self, jobs: &mut Jobs) {
+        jobs.parking.lacks_letter_topic = jobs.rules.dead_letters().is_none();
+        if jobs.parking.lacks_letter_topic {
+            self.deaths().set_aside(jobs);
+        }
         match &jobs.rules {
             Rules::Workers { dead_letters, .. } => {
                 jobs.state.set_worker_limit(dead_letters.as_ref().map(|(max, _)| *max))
@@ -357,17 +368,6 @@ impl QueuePartition {
             Rules::Share { delivery_limit, .. } => jobs.state.set_share_limit(*delivery_limit),
         }
         jobs.parking.keeps_order = jobs.max_in_flight() == 1;
-        if jobs.rules.dead_letters().is_none() {
-            // The jobs that wait for their dead letters have nowhere to go, so they run again.
-            let failed = Vec::from_iter(jobs.parking.take_failed().iter().flatten());
-            let (now, wall) = (self.clock.uptime(), self.clock.now());
-            self.scheduled(jobs, &failed).iter().for_each(|job| jobs.parking.add(job, false, job.left(wall), now));
-            if !failed.is_empty() {
-                // If this fails, workers with a dead-letter topic make letters of the jobs that are still unfinished.
-                let cleared = failed.iter().map(|offset| StateUpdate::Failed(*offset, Failure::default()));
-                let _ = self.table.append(self.row, &Vec::from_iter(cleared));
-            }
-        }
     }
 
     /// Drops the jobs that are in memory. They would be read again from the log and the stored state.

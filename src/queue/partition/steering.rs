@@ -275,7 +275,7 @@ impl SingleJobs<'_> {
     }
 
     /// Returns the update that frees the ID of a job, unless that is not stored.
-    fn freeing(&self, record: &JobRecord) -> Option<StateUpdate> {
+    pub(crate) fn freeing(&self, record: &JobRecord) -> Option<StateUpdate> {
         self.claim_of(record).filter(|claim| self.stored_until(claim).is_some()).map(|it| StateUpdate::Unclaimed(it.id))
     }
 

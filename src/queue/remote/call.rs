@@ -192,7 +192,7 @@ impl Pending {
         self.answer.lock().take()
     }
 
-    pub(super) fn error(&self) -> Option<Error> {
+    pub(in crate::queue) fn error(&self) -> Option<Error> {
         self.answer.lock().as_ref()?.as_ref().err().cloned()
     }
 

@@ -40,7 +40,7 @@ pub(crate) struct RemoteQueue {
     /// The takes for each duration of the lock. Lock order: before the link's state and a `Pending`.
     takes: Mutex<SortedMap<Duration, Takes>>,
     /// The acks in the background that may have no answer yet, oldest first. Lock order: as `takes`.
-    pub(super) unsynced_acks: Mutex<VecDeque<Arc<Pending>>>,
+    pub(in crate::queue) unsynced_acks: Mutex<VecDeque<Arc<Pending>>>,
     /// The last metrics that the broker has sent.
     pub(in crate::queue) metrics: Mutex<QueueMetrics>,
     timer: Timer,

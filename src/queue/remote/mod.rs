@@ -2,5 +2,4 @@
 
 pub(crate) mod call;
 mod takes;
-pub(super) mod acks;
 pub(crate) mod handle;

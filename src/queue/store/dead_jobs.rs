@@ -97,6 +97,12 @@ impl DeadJobs {
         self.iter_from(letter).next().filter(|job| job.letter == letter)
     }
 
+    /// Counts the entries whose letters are in `offsets`.
+    pub(crate) fn count_in(&self, offsets: &Range<Offset>) -> u64 {
+        let from = |letter| self.by_letter.count_from([letter, 0, 0]);
+        from(offsets.start).saturating_sub(from(offsets.end)) as u64
+    }
+
     pub(crate) fn iter_from(&self, letter: Offset) -> impl Iterator<Item = DeadJob> {
         let entries = self.by_letter.iter_from([letter, 0, 0]);
         entries.map(|[letter, both, topic]| DeadJob {

@@ -69,6 +69,10 @@ impl Endings {
         self.0.len()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(crate) fn outcome(&self, offset: Offset) -> Option<JobOutcome> {
         let (_, (end, ending)) = self.0.range(..=offset).next_back()?;
         (offset < *end).then_some(ending.outcome)

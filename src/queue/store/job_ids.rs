@@ -4,7 +4,7 @@ use siphasher::sip128::SipHasher24;
 
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::queue::store::endings::{TRIM_FROM, oldest_kept};
-use crate::queue::store::paged_set::{Paged, PagedSet};
+use crate::queue::store::paged_set::{Paged, PagedSet, Unsorted};
 
 /// The number of IDs below which expired ones are not worth removing.
 const SWEEP_MIN: usize = 1024;
@@ -127,6 +127,8 @@ impl FormerIds {
 pub(crate) struct JobIds {
     /// Each claim with the partition of its job.
     entries: PagedSet<(PartitionId, Claim)>,
+    /// The claims of a replay that are not among the entries yet.
+    replayed: Unsorted<(PartitionId, Claim)>,
     pub(crate) former: FormerIds,
     /// The number of entries that the last sweep kept, and its time.
     kept: usize,
@@ -140,19 +142,19 @@ impl JobIds {
         self.entries.len()
     }
 
-    /// Returns whether the job of `claim` must not run. `is_unfinished` tells that about the job at a place. `own` is the
+    /// Returns whether the job of `claim` must not run. `is_live` tells whether the job at a place can still run. `own` is the
     /// job's partition, if its own claim may be stored already.
     pub(crate) fn is_duplicate(
         &self,
         claim: &Claim,
         own: Option<PartitionId>,
-        is_unfinished: impl Fn(PartitionId, Offset) -> bool,
+        is_live: impl Fn(PartitionId, Offset) -> bool,
     ) -> bool {
         let is_own =
             |(partition, other): &(PartitionId, Claim)| Some(*partition) == own && other.is_of_same_record(claim);
         self.with_hash(claim.id.hash).filter(|other| !is_own(other)).any(|(partition, other)| {
             other.id.conflicts_with(&claim.id)
-                || (other.excludes(claim) && other.offset.is_some_and(|offset| is_unfinished(partition, offset)))
+                || (other.excludes(claim) && other.offset.is_some_and(|offset| is_live(partition, offset)))
         })
     }
 
@@ -165,7 +167,17 @@ impl JobIds {
         self.entries.insert((partition, claim));
     }
 
+    /// Adds a claim like [`insert`](Self::insert), but only [`merge_replayed`](Self::merge_replayed) makes sure that it is found.
+    pub(super) fn insert_replayed(&mut self, partition: PartitionId, claim: Claim) {
+        self.replayed.add(&mut self.entries, (partition, claim));
+    }
+
+    pub(super) fn merge_replayed(&mut self) {
+        self.replayed.merge_into(&mut self.entries);
+    }
+
     pub(crate) fn remove(&mut self, id: &JobId) {
+        self.merge_replayed();
         if let Some((partition, claim)) = self.entries.remove((id.hash, id.sent)) {
             self.former.insert(partition, claim);
         }
@@ -179,6 +191,7 @@ impl JobIds {
     /// Forgets the IDs of a partition that is read again. Its jobs would otherwise be duplicates of themselves. The
     /// jobs that are not read again, because they `stay` in the queue, keep theirs.
     pub(crate) fn forget_partition(&mut self, partition: PartitionId, stay: impl Fn(Offset) -> bool) {
+        self.merge_replayed();
         self.entries.retain(|&(its_partition, claim)| its_partition != partition || claim.offset.is_some_and(&stay));
         self.former.retain(|its_partition, _| its_partition != partition);
     }

@@ -6,6 +6,7 @@
 //! - JOBS-1: a copy is durable before the queue's state refers to it.
 //! - JOBS-2: that reference is durable before the queue's committed offset passes the job, or an older copy is deleted.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ const REPLICATED_BATCH_BYTES: usize = 256 << 10;
 
 /// The number of chunks up to which a store is small. The copy of a finished job has to leave such a store within a minute.
 pub(in crate::queue) const SMALL_CHUNKS: u64 = 4096;
-/// The size from which a small standalone store rolls its segment, because [erasing](JobStore::blank_unused) a copy rewrites one.
+/// The size from which a small standalone store rolls its segment, because [erasing](JobStore::blank_segment) a copy rewrites one.
 const SMALL_SEGMENT_BYTES: u64 = 32 << 10;
 /// The number of segments from which moving all copies is better than rolling another one to erase a copy.
 const SMALL_SEGMENTS_MAX: usize = 256;
@@ -167,19 +168,41 @@ impl JobStore {
         }
     }
 
-    /// Empties the chunks that are not `used`, from the first used one on. Returns `false` if the caller has to move the copies
-    /// instead. The caller must be the only writer, and the state that no longer uses those chunks must be durable.
-    ///
-    /// # Errors
-    /// Any error from reading or rewriting a segment.
-    pub(in crate::queue) fn blank_unused(&self, used: &Ranges, now: Timestamp) -> Result<bool> {
+    pub(in crate::queue) fn is_replicated(&self) -> bool {
+        self.partition.is_replicated()
+    }
+
+    /// Returns whether moving all copies of a small store is better than rolling another segment to erase one.
+    pub(in crate::queue) fn has_many_segments(&self) -> bool {
         let log = self.log();
         let mut bases = std::iter::successors(log.segment_of(log.end()), |base| log.segment_of(base.checked_sub(1)?));
-        if self.partition.is_replicated() || bases.nth(SMALL_SEGMENTS_MAX).is_some() {
-            return Ok(false);
-        }
-        let mut next = used.first().unwrap_or(log.end());
-        while let Some(unused) = Some(used.end_of(next).unwrap_or(next)).filter(|unused| *unused < log.end()) {
+        bases.nth(SMALL_SEGMENTS_MAX).is_some()
+    }
+
+    /// Returns the position after the last chunk of `copy`. Reads a copy that has more chunks than its entry can count.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub(in crate::queue) fn end_of(&self, copy: StoredCopy) -> Result<Offset> {
+        let bytes = if copy.end() == Offset::MAX { self.read(copy.position)? } else { None };
+        Ok(bytes.map_or(copy.end(), |bytes| copy.position + bytes.len().div_ceil(CHUNK_BYTES) as u64))
+    }
+
+    /// Empties the chunks of a standalone store's segment that are not `used`, unless those at `positions` are empty already.
+    /// Returns `false` if the segment cannot be rewritten now. The caller must be the only writer, and the state that no longer
+    /// uses those chunks must be durable.
+    ///
+    /// # Errors
+    /// Any error from reading or rewriting the segment.
+    pub(in crate::queue) fn blank_segment(
+        &self,
+        positions: Range<Offset>,
+        used: &Ranges,
+        now: Timestamp,
+    ) -> Result<bool> {
+        let log = self.log();
+        let mut next = positions.start.max(log.start());
+        while let Some(unused) = Some(used.end_of(next).unwrap_or(next)).filter(|unused| *unused < positions.end) {
             let Some(fetched) = self.fetch(unused)? else { return Ok(false) };
             next = fetched.end_offset();
             if blanked(&fetched.batch()?, used).is_none() {
@@ -191,9 +214,7 @@ impl JobStore {
             }
             let edited = edit_segment(log, unused, &|batch| blanked(batch, used));
             self.last_read.lock().clear();
-            if !edited? {
-                return Ok(false);
-            }
+            return edited;
         }
         Ok(true)
     }

@@ -6,6 +6,8 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 
+use crate::common::sorted::CompactSort;
+
 /// The most values in a page. An insertion moves the later ones.
 const PAGE_MAX: usize = if cfg!(test) { 8 } else { 256 };
 /// The most fields of a value.
@@ -244,6 +246,73 @@ impl<T: Paged> PagedSet<T> {
     }
 }
 
+/// Values that wait to be added to a large set, which nobody reads meanwhile.
+///
+/// An insertion at a random place misses the processor's cache several times, and more often the larger the set is. Merging
+/// sorted values into the set reads it in order.
+#[derive(Debug)]
+pub(crate) struct Unsorted<T>(Vec<T>);
+
+impl<T> Default for Unsorted<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T: Paged> Unsorted<T> {
+    /// Adds `value` to `set`, at the latest in the next [`merge_into`](Self::merge_into).
+    pub(crate) fn add(&mut self, set: &mut PagedSet<T>, value: T) {
+        let is_last = || set.pages.back().is_none_or(|(_, page)| page.get(page.len - 1).key() < value.key());
+        if self.0.is_empty() && is_last() {
+            set.insert(value);
+            return;
+        }
+        self.0.push(value);
+        // Each merge takes time linear in the size of the set.
+        if self.0.len() >= PAGE_MAX + set.len / 8 {
+            self.merge_into(set);
+        }
+    }
+
+    /// Adds the waiting values to `set`. Of those with equal keys, the last one stays.
+    pub(crate) fn merge_into(&mut self, set: &mut PagedSet<T>) {
+        let mut new = std::mem::take(&mut self.0);
+        if new.len() <= set.len / 32 {
+            return new.into_iter().for_each(|value| _ = set.insert(value));
+        }
+        new.compact_sort_by_key(T::key);
+        let mut new = new.into_iter().peekable();
+        let mut values = Vec::with_capacity(PAGE_MAX);
+        for (_, page) in std::mem::take(set).pages {
+            for old in page.iter_from(0) {
+                while let Some(earlier) = new.next_if(|value| value.key() < old.key()) {
+                    set.push_merged(&mut values, earlier);
+                }
+                set.push_merged(&mut values, old);
+            }
+        }
+        new.for_each(|value| set.push_merged(&mut values, value));
+        set.push_page(&mut values);
+    }
+}
+
+impl<T: Paged> PagedSet<T> {
+    /// Adds the next value of a merge to `values`, which become the next page.
+    fn push_merged(&mut self, values: &mut Vec<T>, value: T) {
+        values.pop_if(|last| last.key() == value.key());
+        if values.len() == PAGE_MAX {
+            self.push_page(values);
+        }
+        values.push(value);
+    }
+
+    fn push_page(&mut self, values: &mut Vec<T>) {
+        self.pages.push_back((values[0].key(), Page::new(values)));
+        self.len += values.len();
+        values.clear();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -291,6 +360,15 @@ mod tests {
                 prop_assert_eq!(Vec::from_iter(set.iter_from(key)), expected);
                 prop_assert_eq!(set.get(key).map(|it| it.1), map.get(&key).copied());
             }
+        }
+
+        #[test]
+        fn merge_keeps_the_last_value_of_each_key(added in vec((any::<u8>(), values()), 0..600)) {
+            let (mut set, mut unsorted) = (PagedSet::default(), Unsorted::default());
+            added.iter().for_each(|value| unsorted.add(&mut set, *value));
+            unsorted.merge_into(&mut set);
+            let expected = Vec::from_iter(std::collections::BTreeMap::from_iter(added));
+            prop_assert_eq!((set.len(), Vec::from_iter(set.iter_from(0))), (expected.len(), expected));
         }
     }
 

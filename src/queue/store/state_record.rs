@@ -25,6 +25,9 @@ const VALUE_VERSION_STEERING: u16 = 3; // F-74
 /// The version of a value that has an update of a higher kind.
 const VALUE_VERSION_OUTCOMES: u16 = 4; // F-81
 
+/// The partition in the key of a row that holds the settings of workers.
+pub(crate) const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
+
 const KIND_BEGIN: u8 = 0; // F-21
 const KIND_BASE: u8 = 1; // F-21
 const KIND_DONE: u8 = 2; // F-21
@@ -72,6 +75,12 @@ impl Key {
 
     pub(crate) fn is_of_queue(&self) -> bool {
         self.topic == TopicId(0)
+    }
+
+    /// Returns the queue that the row belongs to. The key of a row with worker settings also names a dead-letter topic.
+    pub(crate) fn queue_name(&self) -> &str {
+        let of_settings = self.queue.rsplit_once('/').filter(|_| self.partition == SETTINGS_PARTITION);
+        of_settings.map_or(&self.queue, |(queue, _)| queue)
     }
 }
 

@@ -13,39 +13,35 @@
 
 use std::ops::ControlFlow;
 use std::slice::from_ref;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::state_store::writer_fence::Gate;
+use crate::broker::topic::metadata::MetadataStore;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
-use crate::common::sorted::SortedSet;
-use crate::common::types::{JOB_STORE_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName};
+use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicName};
 use crate::log::disk_budget::Budget;
 use crate::platform::sync::plain::Mutex;
 use crate::queue::store::ack_log::{self, AtomicAck};
+use crate::queue::store::collection::Collector;
 use crate::queue::store::job_store::JobStore;
-use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, encode_values};
-use crate::queue::store::stored_state::{CopyCursor, RowId, StoredState};
+use crate::queue::store::state_copy::CopyCursor;
+use crate::queue::store::state_record::{Key, PersistedState, SETTINGS_PARTITION, StateUpdate, encode_values};
+use crate::queue::store::stored_state::{Row, RowId, StoredState};
 
 /// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
 /// queue has its own topic, `__queue_state.<queue>`, because queues can be open on different nodes.
 pub(crate) const QUEUE_TOPIC: &str = "__queue_state";
-/// The number of updates that the changelog may hold beyond three per parked job or job ID. One record can have a
-/// thousand updates, so a count of records alone would not bound the time of a replay.
-const UPDATES_SLACK: usize = 512 << 10;
 /// The number of updates after which a rewrite releases the table's lock.
 const UPDATES_AT_ONCE: usize = 256;
-/// The number of parked jobs and job IDs that a rewrite copies within a few milliseconds.
-const ENTRIES_QUICK: usize = 16 << 10;
 /// How long an update that nobody waits for may wait for the next one, such as a job's first delivery count for its ack.
 const UPDATE_DELAY: Duration = Duration::from_millis(200);
-/// The partition in the key of a row that holds [`WorkerSettings`].
-pub(crate) const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
 
 /// The settings of in-process workers that also apply to share consumers.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,8 +55,12 @@ pub(crate) struct WorkerSettings {
 /// every update to an internal topic, the changelog.
 #[derive(Debug)]
 pub(crate) struct Table {
-    store: OwnedStore<Rows>,
-    budget: Arc<Budget>,
+    pub(super) store: OwnedStore<Rows>,
+    pub(super) budget: Arc<Budget>,
+    /// Held while the changelog is compacted. Lock order: before the rows.
+    pub(super) compacting: Mutex<()>,
+    /// The queues whose rows are in use. Lock order: after `collector`, and before the rows.
+    pins: Mutex<SortedMap<String, Weak<()>>>,
     job_store_name: String,
     /// Set once the store's topic exists, unless this table only follows the changelog.
     job_store: OnceLock<JobStore>,
@@ -75,29 +75,16 @@ pub(crate) struct Table {
 }
 
 #[derive(Debug, Default)]
-struct Rows {
-    state: StoredState,
+pub(super) struct Rows {
+    pub(super) state: StoredState,
     /// The number of updates that were appended since the last rewrite began.
-    updates: usize,
+    pub(super) updates: usize,
 }
 
-/// The progress of freeing the space of finished jobs in the job store.
-#[derive(Debug, Default)]
-pub(in crate::queue) struct Collector {
-    /// The number of the store's offsets that were unused after the last collection.
-    pub(in crate::queue) unused: u64,
-    /// During a collection: the position before which all copies are moved, and the next job to look at.
-    pub(in crate::queue) running: Option<(Offset, (RowId, Offset))>,
-    /// The uptime before which a failed collection is not retried.
-    pub(in crate::queue) retry_at: Duration,
-    /// The position before which the last collection has deleted the copies.
-    pub(in crate::queue) start: Offset,
-    /// The rows whose topic has been deleted. Their copies are not moved.
-    pub(in crate::queue) deleted: SortedSet<RowId>,
-    /// The uptime before which a large store is not collected only to erase copies.
-    pub(in crate::queue) erase_at: Duration,
-    /// The store's end and its number of used chunks when the others were last emptied.
-    pub(in crate::queue) blanked: (Offset, u64),
+/// Keeps the rows of one queue, and so their IDs, valid until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Pin {
+    _holders: Arc<()>,
 }
 
 /// An atomic ack that has been appended and may not be durable yet.
@@ -118,6 +105,18 @@ impl Rows {
         let end = changelog.append(updates.chunk_by(|one, next| one.0 == next.0).flat_map(encode))?;
         updates.iter().for_each(|(row, update)| self.apply(*row, from_ref(update)));
         Ok(end)
+    }
+
+    /// Encodes the parts of the state from `next` on that make a chunk, and advances it. It is `None` after the last.
+    pub(super) fn copy_some(&self, next: &mut Option<CopyCursor>) -> (Vec<Change>, ControlFlow<()>) {
+        let (mut copied, mut count) = (Vec::new(), 0);
+        while let Some(at) = next.take_if(|_| count < UPDATES_AT_ONCE) {
+            let updates;
+            (updates, *next) = self.state.copy(at);
+            count += updates.values().map(Vec::len).sum::<usize>();
+            copied.extend(updates.iter().flat_map(|(row, updates)| changes(&self.state, *row, updates)));
+        }
+        (copied, if next.is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     }
 
     /// Applies updates that have been appended to the changelog.
@@ -145,15 +144,8 @@ impl OwnedTable for Rows {
     }
 
     fn next_chunk(&mut self, next: &mut Option<CopyCursor>) -> (Vec<Change>, ControlFlow<()>) {
-        let (mut copied, mut count) = (Vec::new(), 0);
-        next.get_or_insert(CopyCursor::Row(0));
-        while let Some(at) = next.filter(|_| count < UPDATES_AT_ONCE) {
-            let updates;
-            (updates, *next) = self.state.copy(at);
-            count += updates.values().map(Vec::len).sum::<usize>();
-            copied.extend(updates.iter().flat_map(|(row, updates)| changes(&self.state, *row, updates)));
-        }
-        (copied, next.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(())))
+        next.get_or_insert_default();
+        self.copy_some(next)
     }
 }
 
@@ -187,24 +179,35 @@ impl Table {
             registry,
             &topic_of(registry, QUEUE_TOPIC, queue),
             Access::Write,
-            Rows::default(),
+            Rows { state: StoredState::for_replay(), updates: 0 },
         )?;
+        store.table.lock().state.end_replay();
         if let Some(node) = registry.context().role().node().filter(|_| store.changelog.is_spread()) {
             // The state may refer to topics and copies that this node does not know yet.
             node.sync_metadata()?;
         }
         let (job_store_name, budget) =
             (topic_of(registry, JOB_STORE_TOPIC, queue), Arc::clone(registry.context().maintenance.budget()));
-        let (job_store, ack_log, collector, redriving) = Default::default();
         let ack_log_name = ack_log::name_for(&topic_of(registry, QUEUE_TOPIC, queue));
-        let table = Self { store, budget, job_store_name, job_store, ack_log_name, ack_log, collector, redriving };
+        let table = Self {
+            store,
+            budget,
+            compacting: Mutex::default(),
+            pins: Mutex::default(),
+            job_store_name,
+            job_store: OnceLock::new(),
+            ack_log_name,
+            ack_log: Mutex::default(),
+            collector: Mutex::default(),
+            redriving: Mutex::default(),
+        };
         if Changelog::exists(registry, &table.ack_log_name) {
             table.open_ack_log(registry)?;
         }
         table.store.table.lock().state.retain_topics(&registry.ids());
         table.store.changelog.sync_atomic_batches()?;
         if Changelog::exists(registry, &table.job_store_name) {
-            table.collector.lock().unused = table.open_job_store(registry)?.log().start();
+            table.open_job_store(registry)?;
             // After a process crash, references to copies may not be on disk yet (JOBS-2).
             table.store.changelog.sync_to(table.store.changelog.end())?;
         }
@@ -262,6 +265,7 @@ impl Table {
         queue: &str,
         places: impl IntoIterator<Item = (TopicIdPartition, Offset, Offset)>,
     ) -> Result<Offset> {
+        let _pin = self.pin(queue);
         let mut end = 0;
         for ((topic, partition), offset, kept_before) in places {
             let key = Key { queue: queue.into(), topic, partition };
@@ -335,10 +339,50 @@ impl Table {
     /// # Errors
     /// As [`append`](Self::append).
     pub(crate) fn forget_worker_settings(&self, queue: &str) -> Result<Offset> {
+        let _pin = self.pin(queue);
         let stored = self.store.table.lock().settings(queue);
         stored
             .into_iter()
             .try_fold(self.set_paused(queue, false)?, |_, (_, row, _)| self.append(row, &[StateUpdate::Begin(0)]))
+    }
+
+    /// Keeps [`remove_unused_rows`](Self::remove_unused_rows) away from `queue`. Whoever holds the ID of a row needs that.
+    pub(crate) fn pin(&self, queue: &str) -> Pin {
+        let mut pins = self.pins.lock();
+        let holders = pins.get(queue).and_then(Weak::upgrade).unwrap_or_default();
+        pins.insert(queue.into(), Arc::downgrade(&holders));
+        Pin { _holders: holders }
+    }
+
+    /// Frees the rows of deleted queues and topics, except those of pinned queues. The next rewrite removes them from the changelog.
+    pub(in crate::queue) fn remove_unused_rows(&self, registry: &Registry) {
+        let meta = &registry.context().meta;
+        // The row of a dead-letter topic says which letters have been redriven, so it outlasts its queue until there are none.
+        let is_orphan = |state: &StoredState, row: &Row| worker_settings(state, Some(&row.key.queue)).next().is_none();
+        let of_letters = self.read(|state| {
+            let rows = state.rows_from("").filter(|(id, row)| row.dead.is_tracking() && state.has_no_jobs(*id));
+            let rows = rows.filter(|(_, row)| is_orphan(state, row));
+            SortedSet::from_iter(rows.map(|(_, row)| (row.key.topic, row.key.partition)))
+        });
+        let logs = of_letters.iter().filter_map(|place| Some((*place, registry.partition(*place).ok()?)));
+        let logs = SortedMap::from_iter(logs);
+        let has_no_letters = |key: &Key| {
+            logs.get(&(key.topic, key.partition))
+                .is_some_and(|partition| partition.log().start() == partition.log().end())
+        };
+        // A collection holds the IDs of rows too.
+        let _no_collection = self.collector.lock();
+        // No queue can be opened meanwhile, so the rows that are not pinned stay as they are.
+        let mut pins = self.pins.lock();
+        pins.retain(|_, holders| holders.strong_count() > 0);
+        let state = &mut self.store.table.lock().state;
+        let unpinned = state.rows_from("").filter(|(_, row)| !pins.contains_key(row.key.queue_name()));
+        let unused = unpinned.filter(|(id, row)| {
+            let is_empty = state.has_no_jobs(*id)
+                && (!row.dead.is_tracking() || has_no_letters(&row.key) && is_orphan(state, row));
+            is_empty || !row.key.is_of_queue() && is_deleted_for_good(meta, row.key.topic)
+        });
+        Vec::from_iter(unused.map(|(id, _)| id)).into_iter().for_each(|id| state.remove_row(id));
     }
 
     /// Returns the ID of the row that holds the state of the queue partition `key`. Creates an empty row if needed.
@@ -453,8 +497,7 @@ impl Table {
         let meta = &registry.context().meta;
         for (row, id, partition) in rows {
             let start = match meta.name_of(id) {
-                // While a deleted topic has files, a failed disk may have left it open whether the deletion counts.
-                None if meta.deleted().is_empty() => Offset::MAX,
+                None if is_deleted_for_good(meta, id) => Offset::MAX,
                 None => continue,
                 Some(name) => {
                     let topic = registry.topic(&name, OpenMode::Open, &TopicConfig::default());
@@ -516,35 +559,15 @@ impl Table {
         rows.state.update(row, &base);
     }
 
-    /// Compacts the internal topic that stores the queue state, if most of its records are obsolete. Compaction waits
-    /// for the disk, so call this without holding a lock.
-    pub(crate) fn compact_if_needed(&self) {
-        if self.needs_compaction() {
-            self.store.table.lock().updates = 0;
-            // A failed rewrite is harmless, and a later call retries it.
-            let _ = self.store.rewrite(|| ());
-        }
-    }
-
-    /// Returns whether the state is so large that a compaction would hold up a worker noticeably.
-    pub(crate) fn is_large(&self) -> bool {
-        self.read(StoredState::size).1 > ENTRIES_QUICK
-    }
-
-    pub(crate) fn needs_compaction(&self) -> bool {
-        let ((rows, entries), updates) = {
-            let rows = self.store.table.lock();
-            (rows.state.size(), rows.updates)
-        };
-        // Rewriting many entries must be rare beside the acks that cause it, unless that lets the log fill the budget.
-        let weight = if entries > ENTRIES_QUICK && self.budget.is_below_mark(0) { entries / 2 } else { entries / 16 };
-        updates > 3 * (rows + entries) + UPDATES_SLACK || self.store.changelog.needs_rewrite(rows + weight)
-    }
-
     /// Returns the internal topic to which this store appends its updates, so that callers can fsync it.
     pub(crate) fn changelog(&self) -> &Changelog {
         &self.store.changelog
     }
+}
+
+/// Returns whether `topic` is gone. While a deleted topic has files, a failed disk may have left it open whether the deletion counts.
+pub(in crate::queue) fn is_deleted_for_good(meta: &MetadataStore, topic: TopicId) -> bool {
+    meta.name_of(topic).is_none() && meta.deleted().is_empty()
 }
 
 /// Encodes updates of a row as records of the changelog.

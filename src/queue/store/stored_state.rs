@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::broker::state_store::changelog::RecordDecodeError;
-use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::queue::store::dead_jobs::DeadJobs;
 use crate::queue::store::endings::{Ending, Endings, KEPT_MINUTES, TRIM_FROM, oldest_kept};
@@ -15,19 +15,22 @@ use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::parked::{ParkedJob, ParkedJobs};
 use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key};
 
-/// The number of parked jobs or job IDs that one step of a rewrite copies.
-const ENTRIES_AT_ONCE: usize = 4096;
 /// The interval at which old outcomes are forgotten, in minutes.
 const TRIM_INTERVAL: u32 = 60;
 
 /// The state of the queues that share a changelog.
 #[derive(Debug, Default)]
 pub(crate) struct StoredState {
-    by_key: BTreeMap<Key, RowId>,
+    pub(super) by_key: BTreeMap<Key, RowId>,
     rows: Vec<Row>,
     /// The state of each queue in each topic, and the index of each pair in that list.
-    topics: Vec<TopicState>,
-    by_topic: BTreeMap<(String, TopicId), usize>,
+    pub(super) topics: Vec<TopicState>,
+    pub(super) by_topic: BTreeMap<(String, TopicId), usize>,
+    /// The places in both lists that [removed](Self::remove_row) rows have left.
+    free_rows: Vec<RowId>,
+    free_topics: Vec<usize>,
+    /// Whether the state is [being replayed](Self::for_replay).
+    is_replaying: bool,
     /// The number of parked and dead jobs, job IDs and runs of outcomes in all rows.
     entries: usize,
     /// The number of records in the job store that parked jobs refer to.
@@ -38,9 +41,9 @@ pub(crate) struct StoredState {
 
 /// What the partitions of one queue in one topic share.
 #[derive(Debug, Default)]
-struct TopicState {
-    rows: BTreeMap<PartitionId, RowId>,
-    ids: JobIds,
+pub(super) struct TopicState {
+    pub(super) rows: BTreeMap<PartitionId, RowId>,
+    pub(super) ids: JobIds,
     parked: usize,
     error_bytes: usize,
     /// Whether the size has been reported as close to its limit.
@@ -67,9 +70,23 @@ impl TopicState {
     }
 }
 
-/// Returns whether the job at an offset is unfinished. `topic` has the index in `rows` of each partition.
-fn is_unfinished<'a>(rows: &'a [Row], topic: &'a BTreeMap<PartitionId, RowId>) -> impl Fn(PartitionId, Offset) -> bool {
-    |partition, offset| topic.get(&partition).is_some_and(|row| rows[row.0].is_unfinished(offset))
+/// Returns whether the job at an offset passes `test`. `topic` has the index in `rows` of each partition.
+fn job_is<'a>(
+    test: fn(&Row, Offset) -> bool,
+    rows: &'a [Row],
+    topic: &'a BTreeMap<PartitionId, RowId>,
+) -> impl Fn(PartitionId, Offset) -> bool {
+    move |partition, offset| topic.get(&partition).is_some_and(|row| test(&rows[row.0], offset))
+}
+
+/// Puts `value` into a free place of `list`, or at its end, and returns its index.
+fn place<T>(list: &mut Vec<T>, free: Option<usize>, value: T) -> usize {
+    let at = free.unwrap_or(list.len());
+    match list.get_mut(at) {
+        Some(place) => *place = value,
+        None => list.push(value),
+    }
+    at
 }
 
 /// The state of one queue in one partition.
@@ -94,27 +111,25 @@ pub(crate) struct Row {
     topic: usize,
 }
 
-/// The index of a [`Row`]. It is valid while the store is open.
+/// The index of a [`Row`]. It is valid while its queue is [pinned](super::state_store::Table::pin).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct RowId(usize);
-
-/// The part of the state that a rewrite copies next.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum CopyCursor {
-    Row(usize),
-    Parked(usize, Offset),
-    Endings(usize, Offset),
-    Dead(usize, Offset),
-    Ids(usize, (u64, u32)),
-    FormerIds(usize, (u64, u32)),
-}
 
 impl Row {
     pub(crate) fn is_unfinished(&self, offset: Offset) -> bool {
         !self.saved.is_done(offset) || self.parked.get(offset).is_some()
     }
 
-    fn has_outcome(&self, claim: &Claim) -> bool {
+    /// Returns whether the job at `offset` can still run: it is unfinished, and does not just wait for its dead letter.
+    pub(crate) fn is_live(&self, offset: Offset) -> bool {
+        self.is_unfinished(offset) && !self.has_verdict(offset)
+    }
+
+    pub(crate) fn has_verdict(&self, offset: Offset) -> bool {
+        self.failures.get(offset).is_some_and(|failure| failure.verdict.is_some())
+    }
+
+    pub(super) fn has_outcome(&self, claim: &Claim) -> bool {
         claim.offset.is_some_and(|offset| self.endings.outcome(offset).is_some())
     }
 
@@ -133,10 +148,28 @@ impl Row {
         self.saved.base().max(self.dead.untracked.start)..self.dead.untracked.end
     }
 
-    /// Returns the offset before which no letter stands for a dead job.
-    pub(crate) fn first_dead(&self) -> Offset {
-        let tracked = self.dead.iter_from(0).next().map(|job| job.letter);
-        tracked.into_iter().chain(self.untracked().next()).min().unwrap_or(Offset::MAX)
+    /// Returns the first parts of `offsets` in which letters can stand for dead jobs: the untracked range, or the letters of up
+    /// to `max` entries. The result is empty if there are none.
+    pub(crate) fn letters_in(&self, offsets: &Range<Offset>, max: usize) -> Vec<Range<Offset>> {
+        let untracked = self.untracked().start.max(offsets.start)..self.untracked().end.min(offsets.end);
+        let end = if untracked.is_empty() { offsets.end } else { untracked.start };
+        let mut ranges: Vec<Range<Offset>> = Vec::new();
+        for letter in self.dead.iter_from(offsets.start).map(|job| job.letter).take_while(|at| *at < end).take(max) {
+            match ranges.last_mut().filter(|last| last.end == letter) {
+                Some(last) => last.end += 1,
+                None => ranges.push(letter..letter + 1),
+            }
+        }
+        if ranges.is_empty() && !untracked.is_empty() {
+            ranges.push(untracked);
+        }
+        ranges
+    }
+
+    /// Returns whether the row says nothing about any job.
+    fn has_no_jobs(&self) -> bool {
+        let entries = self.parked.len() + self.endings.len() + self.dead.len();
+        entries == 0 && self.saved == PersistedState::default() && self.scanned == 0 && !self.is_paused
     }
 
     /// Returns the updates that park `job` with `failure`, as far as they change anything. A dead letter that keeps failing must
@@ -168,6 +201,20 @@ fn chunks_of(job: Option<ParkedJob>) -> u64 {
 }
 
 impl StoredState {
+    /// Creates a state that [applies](Self::apply) many records faster, but may be used only after [`end_replay`](Self::end_replay).
+    pub(super) fn for_replay() -> Self {
+        Self { is_replaying: true, ..Self::default() }
+    }
+
+    pub(super) fn end_replay(&mut self) {
+        self.is_replaying = false;
+        for topic in &mut self.topics {
+            self.entries -= topic.entries();
+            topic.ids.merge_replayed();
+            self.entries += topic.entries();
+        }
+    }
+
     /// Applies one record of the changelog, and returns the number of its updates.
     ///
     /// # Errors
@@ -189,6 +236,7 @@ impl StoredState {
         *runs -= row.endings.len();
         let error_bytes_before = row.failures.bytes();
         let chunks_before = row.chunks;
+        let claim = if self.is_replaying { JobIds::insert_replayed } else { JobIds::insert };
         row.saved.add(update);
         match *update {
             StateUpdate::Parked(job) => {
@@ -218,8 +266,8 @@ impl StoredState {
                 }
             }
             StateUpdate::Scanned(offset) => row.scanned = row.scanned.max(offset),
-            StateUpdate::Claimed(id) => ids.insert(row.key.partition, Claim::plain(id)),
-            StateUpdate::Named(claim) => ids.insert(row.key.partition, claim),
+            StateUpdate::Claimed(id) => claim(ids, row.key.partition, Claim::plain(id)),
+            StateUpdate::Named(named) => claim(ids, row.key.partition, named),
             StateUpdate::Unclaimed(id) => ids.remove(&id),
             StateUpdate::Paused(is_paused) => row.is_paused = is_paused,
             StateUpdate::Begin(_) | StateUpdate::Rewind(_) => {
@@ -257,25 +305,22 @@ impl StoredState {
         if let Some(id) = self.by_key.get(key) {
             return *id;
         }
-        let topic = *self.by_topic.entry((key.queue.clone(), key.topic)).or_insert_with(|| {
-            self.topics.push(TopicState::default());
-            self.topics.len() - 1
-        });
-        let (id, encoded_key) = (RowId(self.rows.len()), encode_key(key));
-        let (saved, parked, scanned, failures, is_paused) = Default::default();
-        self.rows.push(Row {
+        let new_topic = || place(&mut self.topics, self.free_topics.pop(), TopicState::default());
+        let topic = *self.by_topic.entry((key.queue.clone(), key.topic)).or_insert_with(new_topic);
+        let row = Row {
             key: key.clone(),
-            encoded_key,
-            saved,
-            parked,
+            encoded_key: encode_key(key),
+            saved: PersistedState::default(),
+            parked: ParkedJobs::default(),
             chunks: 0,
-            scanned,
-            failures,
+            scanned: 0,
+            failures: Failures::default(),
             endings: Endings::default(),
             dead: DeadJobs::default(),
-            is_paused,
+            is_paused: false,
             topic,
-        });
+        };
+        let id = RowId(place(&mut self.rows, self.free_rows.pop().map(|id| id.0), row));
         self.by_key.insert(key.clone(), id);
         self.topics[topic].rows.insert(key.partition, id);
         id
@@ -322,13 +367,13 @@ impl StoredState {
             None => self.by_topic.get(&(key.queue.clone(), key.topic)).copied(),
         };
         let topic = topic.map(|at| &self.topics[at]);
-        topic.is_some_and(|topic| topic.ids.is_duplicate(claim, None, is_unfinished(&self.rows, &topic.rows)))
+        topic.is_some_and(|topic| topic.ids.is_duplicate(claim, None, job_is(Row::is_live, &self.rows, &topic.rows)))
     }
 
     /// Returns whether another job excludes `claim`, whose job in `row` may have made it earlier.
     pub(in crate::queue) fn is_duplicate_of_other(&self, row: RowId, claim: &Claim) -> bool {
         let TopicState { ids, rows, .. } = self.topic(row);
-        ids.is_duplicate(claim, Some(self.at(row).key.partition), is_unfinished(&self.rows, rows))
+        ids.is_duplicate(claim, Some(self.at(row).key.partition), job_is(Row::is_live, &self.rows, rows))
     }
 
     /// Returns whether the job IDs of the row's queue and topic are due for a sweep.
@@ -349,7 +394,7 @@ impl StoredState {
     pub(in crate::queue) fn sweep_ids(&mut self, row: RowId, read_to: Timestamp, now: Timestamp) {
         let topic = &mut self.topics[self.rows[row.0].topic];
         self.entries -= topic.entries();
-        topic.ids.sweep(read_to, now, is_unfinished(&self.rows, &topic.rows));
+        topic.ids.sweep(read_to, now, job_is(Row::is_unfinished, &self.rows, &topic.rows));
         self.entries += topic.entries();
     }
 
@@ -383,80 +428,25 @@ impl StoredState {
     /// Discards the state for all topics but `topics`. This is safe for deleted topics, because topic IDs are never
     /// reused. The discarded state stays on disk until the next rewrite.
     pub(crate) fn retain_topics(&mut self, topics: &SortedSet<TopicId>) {
-        let deleted =
-            Vec::from_iter(self.by_key.extract_if(.., |key, _| !topics.contains(&key.topic) && !key.is_of_queue()));
-        deleted.into_iter().for_each(|(_, row)| self.update(row, &StateUpdate::Begin(0)));
+        let deleted = self.rows_from("").filter(|(_, row)| !topics.contains(&row.key.topic) && !row.key.is_of_queue());
+        Vec::from_iter(deleted.map(|(id, _)| id)).into_iter().for_each(|id| self.remove_row(id));
     }
 
-    /// Returns the updates that rebuild the part of the state at `cursor`, by row, and the cursor of the next part.
-    pub(crate) fn copy(&self, cursor: CopyCursor) -> (SortedMap<RowId, Vec<StateUpdate>>, Option<CopyCursor>) {
-        let mut updates: SortedMap<RowId, Vec<StateUpdate>> = SortedMap::new();
-        let next = match cursor {
-            CopyCursor::Row(at) if at >= self.rows.len() => Some(CopyCursor::Ids(0, (0, 0))),
-            CopyCursor::Row(at) => {
-                let row = &self.rows[at];
-                if self.by_key.get(&row.key) == Some(&RowId(at)) {
-                    let scanned = (row.scanned > row.saved.base()).then_some(StateUpdate::Scanned(row.scanned));
-                    let paused = row.is_paused.then_some(StateUpdate::Paused(true));
-                    updates
-                        .insert(RowId(at), row.saved.to_updates().into_iter().chain(scanned).chain(paused).collect());
-                }
-                Some(CopyCursor::Parked(at, 0))
-            }
-            CopyCursor::Parked(at, from) => {
-                let mut jobs = self.rows[at].parked.iter_from(from);
-                let copied = jobs.by_ref().take(ENTRIES_AT_ONCE);
-                let copied = copied.filter(|_| !seeded_bug!("queue_rewrite_forgets_parked_jobs"));
-                let failure = |offset| Some(StateUpdate::Failed(offset, self.rows[at].failures.get(offset)?.clone()));
-                let entries =
-                    copied.flat_map(|job| std::iter::once(StateUpdate::Parked(job)).chain(failure(job.offset)));
-                updates.insert(RowId(at), entries.collect());
-                Some(jobs.next().map_or(CopyCursor::Endings(at, 0), |job| CopyCursor::Parked(at, job.offset)))
-            }
-            CopyCursor::Endings(at, from) => {
-                let mut runs = self.rows[at].endings.iter_from(from);
-                let copied = runs.by_ref().take(ENTRIES_AT_ONCE);
-                let copied = copied.filter(|_| !seeded_bug!("queue_forgets_sparse_acks"));
-                updates.insert(RowId(at), copied.map(|(jobs, ending)| StateUpdate::Ended(jobs, ending)).collect());
-                Some(runs.next().map_or(CopyCursor::Dead(at, 0), |(jobs, _)| CopyCursor::Endings(at, jobs.start)))
-            }
-            CopyCursor::Dead(at, from) => {
-                let dead = &self.rows[at].dead;
-                let untracked = dead.is_tracking().then(|| StateUpdate::Untracked(dead.untracked.clone()));
-                let mut jobs = dead.iter_from(from);
-                let copied = jobs.by_ref().take(ENTRIES_AT_ONCE).map(StateUpdate::Dead);
-                updates.insert(RowId(at), copied.chain(untracked).collect());
-                Some(jobs.next().map_or(CopyCursor::Row(at + 1), |job| CopyCursor::Dead(at, job.letter)))
-            }
-            CopyCursor::FormerIds(at, from) => {
-                let TopicState { rows, ids, .. } = &self.topics[at];
-                let mut former = ids.former.iter_from(from);
-                for (partition, claim) in former.by_ref().take(ENTRIES_AT_ONCE) {
-                    // An outcome also shows that every node can read this update.
-                    if self.at(rows[&partition]).has_outcome(&claim) {
-                        updates.entry(rows[&partition]).or_default().push(StateUpdate::FormerId(claim));
-                    }
-                }
-                Some(
-                    former
-                        .next()
-                        .map_or(CopyCursor::Ids(at + 1, (0, 0)), |(_, it)| CopyCursor::FormerIds(at, it.id.hash)),
-                )
-            }
-            CopyCursor::Ids(at, from) => self.topics.get(at).map(|TopicState { rows, ids, .. }| {
-                // The next part starts at a new hash, so a part may be longer than the limit.
-                let (mut next, mut last) = (CopyCursor::FormerIds(at, (0, 0)), from);
-                for (count, (partition, claim @ Claim { id, .. })) in ids.iter_from(from).enumerate() {
-                    if count >= ENTRIES_AT_ONCE && id.hash != last {
-                        next = CopyCursor::Ids(at, id.hash);
-                        break;
-                    }
-                    last = id.hash;
-                    updates.entry(rows[&partition]).or_default().push(StateUpdate::claim(claim));
-                }
-                next
-            }),
-        };
-        (updates, next)
+    /// Returns whether a row has neither jobs nor IDs. It may still say which dead letters count.
+    pub(super) fn has_no_jobs(&self, row: RowId) -> bool {
+        self.at(row).has_no_jobs() && self.ids(row).len() + self.ids(row).former.len() == 0
+    }
+
+    /// Discards a row. Nobody may hold its ID, because a later row gets it.
+    pub(super) fn remove_row(&mut self, id: RowId) {
+        self.update(id, &StateUpdate::Begin(0));
+        let Row { key, topic, .. } = &self.rows[id.0];
+        self.by_key.remove(key);
+        self.free_rows.push(id);
+        self.topics[*topic].rows.remove(&key.partition);
+        if self.topics[*topic].rows.is_empty() {
+            self.by_topic.remove(&(key.queue.clone(), key.topic));
+            self.free_topics.push(*topic);
+        }
     }
 }

@@ -96,7 +96,7 @@ impl<T> Job<T> {
 
     /// Returns the job's [ID](crate::JobOptions::id), if it has one.
     pub fn id(&self) -> Option<&[u8]> {
-        JobHeaders::parse(&self.record()).ok()?.id.map(|(id, _)| id)
+        JobHeaders::id_of(&self.record())
     }
 
     /// Returns how many times the job has been delivered, including this time; see

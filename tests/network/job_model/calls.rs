@@ -1,12 +1,13 @@
 //! The calls of a run. Each makes one request of the broker, checks the result against the table, and updates the table.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use headwater::{Acks, Delivery, Error, JobAction, JobFilter, JobOptions, JobState, Record, Start, Timestamp};
+use headwater::{Acks, Delivery, Error, JobAction, JobFilter, JobKey, JobOptions, JobState, Record, Start, Timestamp};
 
 use super::Run;
 use super::machine::{TOPIC, decode, encode, millis};
-use super::table::{Fate, Release, Restart, Spec, Ticket};
+use super::table::{Fate, Place, Release, Restart, Spec, Ticket};
 use crate::job_client::{INVALID_RECORD_STATE, Verdict};
 use crate::support::close;
 
@@ -69,6 +70,10 @@ pub(super) enum Call {
     CommitOtherGroup,
     AddPartition,
     CheckLag,
+    /// Compares the list of dead jobs with their look-ups, and with the command line if asked.
+    CheckDead {
+        uses_cli: bool,
+    },
     ReopenQueue,
     Close,
 }
@@ -148,6 +153,7 @@ impl Run {
                 self.trace(format_args!("  {metrics:?}"));
                 self.table.check_lag(metrics.unfinished(), metrics.in_flight);
             }
+            Call::CheckDead { uses_cli } => self.check_dead(uses_cli),
             Call::ReopenQueue => {
                 machine.reopen_queue(table.rules);
                 table.restart(Restart::Queue);
@@ -166,6 +172,24 @@ impl Run {
         let letters = self.machine.letters_from(self.table.letters.len());
         letters.iter().for_each(|(origin, value)| self.table.add_letter(*origin, *value));
         !letters.is_empty()
+    }
+
+    fn check_dead(&mut self, uses_cli: bool) {
+        let queue = self.machine.onlooker.as_ref().unwrap_or(self.machine.queue());
+        let listed = queue.peek(JobFilter::new(JobState::Dead).limit(1000)).expect("listed");
+        let listed = BTreeSet::from_iter(listed.iter().map(|job| (job.partition, job.offset)));
+        let is_dead = |&(partition, offset): &Place| {
+            let job = queue.job(JobKey::Position { topic: None, partition, offset }, JobAction::LookUp);
+            job.expect("looked up").is_some_and(|job| job.state == JobState::Dead)
+        };
+        let open = self.table.open_rows().into_iter().flat_map(|row| &self.table.jobs[row].records);
+        let looked_up = BTreeSet::from_iter(open.map(|sent| sent.place).filter(is_dead));
+        assert_eq!(listed, looked_up, "the list of dead jobs, and their look-ups");
+        if uses_cli {
+            let positions = listed.iter().map(|(partition, offset)| format!("{TOPIC}:{partition}:{offset}"));
+            assert_eq!(self.machine.dead_in_cli(), (BTreeSet::from_iter(positions), listed.len() as u64));
+        }
+        self.tally.dead_compared += listed.len() as u64;
     }
 
     fn row_of(&mut self, draft: Draft) -> usize {

@@ -1,5 +1,6 @@
 //! The system under test: a broker with one queue on a simulated disk, and the crash states that the disk passes through.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -14,6 +15,7 @@ use headwater::{
 
 use super::table::{Place, Release, Restart, Rules, Table, Ticket};
 use crate::job_client::{Acquired, JobClient};
+use crate::queues::{at, rows};
 use crate::random::Random;
 use crate::support::{DATA, SMALL, builder_on};
 
@@ -168,6 +170,15 @@ impl Machine {
             self.members.push(member);
         }
         &mut self.members[index]
+    }
+
+    /// Returns the positions of the dead jobs that the command line lists, and the number that it counts.
+    pub(super) fn dead_in_cli(&mut self) -> (BTreeSet<String>, u64) {
+        let listener = self.listener.get_or_insert_with(|| self.broker.listen("127.0.0.1:0").expect("a port"));
+        let jobs = rows(&at(listener.addr()), &format!("queues peek {QUEUE} --state dead -n 1000"));
+        let positions = jobs.iter().map(|job| job["position"].as_str().expect("a position").into()).collect();
+        let queue = rows(&at(listener.addr()), &format!("queues describe {QUEUE}"));
+        (positions, queue[0]["dead"].as_u64().expect("a count"))
     }
 
     pub(super) fn has_members(&self) -> bool {

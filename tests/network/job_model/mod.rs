@@ -1,6 +1,6 @@
 //! A seeded model test of a work queue: due times, priorities, IDs, every way to answer a delivery, dead letters, share
 //! consumers, `until_consumed` retention, added partitions, steering and redrives, long jobs, full disks, two releases of a
-//! worker, restarts, kills and power cuts.
+//! worker, short runs, restarts, kills and power cuts.
 //!
 //! A run makes random calls, and checks each against a plain table of jobs. Between and within calls, the disk is forked
 //! into states that a crash could leave. The run continues from some of them. On the others a broker is opened, and must
@@ -67,12 +67,13 @@ struct Tally {
     deploys: u64,
     long_jobs: u64,
     letters_refused: u64,
+    dead_compared: u64,
 }
 
 impl Tally {
     fn is_complete(&self) -> bool {
         let events = [self.crashes, self.share_deliveries, self.late_acks, self.segments_deleted, self.steerings];
-        let scenes = [self.redrives, self.deploys, self.long_jobs, self.letters_refused];
+        let scenes = [self.redrives, self.deploys, self.long_jobs, self.letters_refused, self.dead_compared];
         events.iter().chain(&scenes).all(|count| *count > 0)
     }
 }
@@ -114,8 +115,10 @@ impl Run {
                 (3, 60) => self.outgrow_the_state(),
                 (5, 60) => self.outgrow_the_job_store(),
                 (1 | 6, 90) => self.work_on_a_full_disk(),
+                (_, 150) => self.make_short_runs(),
                 _ => self.step(uses_kafka, has_other_group),
             }
+            self.call(Call::CheckDead { uses_cli: true });
         }
         self.finish_jobs_before(FAR);
         self.check_finished_jobs_leave_the_disk();
@@ -208,6 +211,25 @@ impl Run {
     fn redrive(&mut self) {
         while !self.survives(Call::WriteLetters) {}
         self.call(Call::Redrive);
+    }
+
+    /// Runs a program several times that works for a moment, and is often stopped in the middle.
+    fn make_short_runs(&mut self) {
+        for _ in 0..6 {
+            self.set_stride(STRIDE / 4);
+            let due = self.table.now + self.random.pick(&DELAYS);
+            self.send_equal_jobs(2, 12_000, due);
+            let wait = self.random.pick(&[SECOND, 3 * MINUTE, 61 * MINUTE]);
+            let answer = self.random.pick(&[Answer::Ack, Answer::Reject, Answer::Drop]);
+            self.call(Call::Wait(wait));
+            self.call(Call::Take(2));
+            self.answer_first(answer);
+            self.call(Call::Housekeep);
+            let how = self.random.pick(&[Restart::Close, Restart::Kill, Restart::PowerCut]);
+            self.restart(how);
+            self.call(Call::CheckDead { uses_cli: false });
+        }
+        self.set_stride(STRIDE);
     }
 
     /// Holds a job for hours, and meanwhile finishes several segments of others.

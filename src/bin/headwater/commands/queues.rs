@@ -270,7 +270,8 @@ fn redrive(store: &mut Opened, queue: &str, limit: Option<u64>, as_new: bool) ->
         if jobs < chunk && dead < u64::MAX {
             let left = wanted - sent;
             warn(&format!(
-                "{left} jobs were not redriven; other jobs may have their IDs, or the queue's state is full"
+                "{left} jobs were not redriven; other jobs may have their IDs, their dead letters may not be written yet, or \
+                 the queue's state or the disk budget may be full"
             ));
         }
         if jobs < chunk || sent == wanted {

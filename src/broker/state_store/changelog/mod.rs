@@ -242,8 +242,9 @@ impl Changelog {
             Some(end) if topic.id().is_spread() => partition.open_proxy(end)?,
             _ => Arc::clone(partition.log()),
         };
-        let (records, end) = read(&partition, &log, log.start(), repair_timeout, each)?;
         let context = registry.context();
+        // A large replay must not hold up a broker that is closing.
+        let (records, end) = read(&partition, &log, log.start(), repair_timeout, each, &|| context.check_open())?;
         let deferred = claim.clone().map(|fence| Deferred::new(fence, context.clock.clone(), &context.timers));
         let role = match claim {
             Some(claim) => Role::Writer(claim),
@@ -269,7 +270,8 @@ impl Changelog {
         look_up_offsets(&self.partition)?;
         let start = self.log().start();
         let caught_up = if *read_to < start { Replay::Full } else { Replay::Incremental };
-        let (records, end) = read(&self.partition, self.log(), (*read_to).max(start), Duration::ZERO, &mut each)?;
+        let from = (*read_to).max(start);
+        let (records, end) = read(&self.partition, self.log(), from, Duration::ZERO, &mut each, &|| Ok(()))?;
         self.count.lock().records += records;
         *read_to = end;
         Ok(caught_up)
@@ -533,9 +535,20 @@ impl Changelog {
     ///
     /// # Errors
     /// The errors of `copy_some`, [`Error::Fenced`] or [`Error::Io`]. The log stays valid, but is longer.
-    pub(crate) fn rewrite(&self, mut copy_some: impl FnMut() -> Result<ControlFlow<()>>) -> Result<()> {
+    pub(crate) fn rewrite(&self, copy_some: impl FnMut() -> Result<ControlFlow<()>>) -> Result<()> {
+        self.rewrite_from(self.end(), copy_some)
+    }
+
+    /// Does [`rewrite`](Self::rewrite) for a copy whose first chunk is at or after `start`. An earlier run may have begun it.
+    ///
+    /// # Errors
+    /// As that method.
+    pub(crate) fn rewrite_from(
+        &self,
+        start: Offset,
+        mut copy_some: impl FnMut() -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
         let Some(rewriting) = Rewriting::begin(self) else { return Ok(()) };
-        let start = self.end();
         while copy_some()?.is_continue() {}
         if !seeded_bug!("journal_trims_before_sync") {
             match &self.role {
@@ -708,13 +721,14 @@ fn remote_replay_failed(after: Duration) -> Error {
 }
 
 /// Calls `each` for every record from offset `from`, and returns the record count and the end offset. On a replica,
-/// waits up to `repair_timeout` for corrupt data to be repaired.
+/// waits up to `repair_timeout` for corrupt data to be repaired. An error of `before_batch` ends the read.
 fn read(
     partition: &Partition,
     log: &Arc<Log>,
     from: Offset,
     repair_timeout: Duration,
     each: &mut OnRecord<'_>,
+    before_batch: &dyn Fn() -> Result<()>,
 ) -> Result<(u64, Offset)> {
     let mut records = 0;
     let mut cursor = Cursor::new(Arc::clone(log), from);
@@ -741,6 +755,7 @@ fn read(
             Err(error) => return Err(error),
         };
         fetch_deadline = None;
+        before_batch()?;
         for record in fetched.batch()?.records() {
             let record = record.map_err(|error| log.unreadable(&fetched, error))?;
             let value = (!record.is_tombstone()).then(|| record.value());

@@ -19,7 +19,21 @@ use crate::platform::sync::{AtomicBool, Ordering};
 /// [`MaintenanceTask`](super::MaintenanceTask), it causes no pass by itself.
 pub(crate) trait Eraser: Send + Sync {
     /// Deletes the copies. If some have to stay for now, calls [`Maintenance::expect_erasure`].
-    fn erase(&self) -> Result<()>;
+    fn erase(&self, pass: Pass) -> Result<()>;
+
+    /// Returns whether a broker that is ending should run a pass for this eraser, even if its directory has had one lately.
+    fn is_overdue(&self) -> bool {
+        false
+    }
+}
+
+/// The occasion of a pass.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Pass {
+    /// The timer, or a call of `housekeep`.
+    Regular,
+    /// A short program waits for the pass, to open or to close its broker.
+    Overdue,
 }
 
 /// The erasers of a broker.
@@ -40,6 +54,11 @@ impl Maintenance {
     /// Removes all erasers, and waits for one that is running.
     pub(crate) fn stop_erasers(&self) {
         self.erasers.list.lock().clear();
+    }
+
+    pub(super) fn has_overdue_eraser(&self) -> bool {
+        let erasers = self.erasers.list.try_lock();
+        erasers.is_some_and(|erasers| erasers.iter().filter_map(Weak::upgrade).any(|eraser| eraser.is_overdue()))
     }
 
     /// Makes sure that the erasers run within the housekeeping interval.
@@ -73,13 +92,13 @@ impl Maintenance {
 
     /// Runs the erasers, and then seals and deletes segments, so that only rewrites are left. Adds the work done to the counts
     /// in `kept`.
-    pub(super) fn begin_erasure(&self, kept: &mut HousekeepingReport) -> Result<()> {
+    pub(super) fn begin_erasure(&self, pass: Pass, kept: &mut HousekeepingReport) -> Result<()> {
         let mut results = Vec::new();
         {
             let erasers = self.erasers.list.lock();
             // Relaxed: an eraser reads its state under that state's lock.
             self.erasers.has_work.store(false, Ordering::Relaxed);
-            results.extend(erasers.iter().filter_map(Weak::upgrade).map(|eraser| eraser.erase()));
+            results.extend(erasers.iter().filter_map(Weak::upgrade).map(|eraser| eraser.erase(pass)));
         }
         if results.iter().any(Result::is_err) {
             self.expect_erasure();

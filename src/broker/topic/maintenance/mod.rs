@@ -19,6 +19,7 @@ use std::time::Duration;
 use crossbeam::channel::{self, Sender};
 
 use crate::broker::partition::Partition;
+use crate::broker::topic::maintenance::erasure::Pass;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
@@ -95,6 +96,8 @@ pub(crate) struct Maintenance {
     /// Makes sure that only one maintenance pass at a time applies retention and the disk budget. No other code takes
     /// this lock.
     pass_lock: Mutex<()>,
+    /// Held while partitions are compacted, so that a pass does not take a running compaction for a finished one.
+    compaction_lock: Mutex<()>,
     /// Held while segments are deleted or the disk usage is measured, so that an append that lacks space can wait for a
     /// deletion in progress. The appender holds its append lock, so a thread that holds this lock must not take one.
     space_lock: Mutex<()>,
@@ -189,6 +192,7 @@ impl Maintenance {
                 erasers: erasure::Erasers::default(),
                 first_pass: overdue::FirstPass::default(),
                 pass_lock: Mutex::new(()),
+                compaction_lock: Mutex::new(()),
                 unremoved: Mutex::default(),
                 space_lock: Mutex::new(()),
                 futile_until: Mutex::default(),
@@ -350,7 +354,7 @@ impl Maintenance {
         let _ = self.run_cleanup(&mut HousekeepingReport::default());
         // Passes for the disk budget can follow each other at once, and each erasure rolls a segment.
         if call == WakeReason::Tick {
-            let _ = self.begin_erasure(&mut HousekeepingReport::default());
+            let _ = self.begin_erasure(Pass::Regular, &mut HousekeepingReport::default());
         }
         self.compact_later();
         if call == WakeReason::Now {
@@ -407,7 +411,7 @@ impl Maintenance {
     /// Returns the first error that occurred.
     pub(crate) fn pass(&self) -> Result<HousekeepingReport> {
         let mut kept = HousekeepingReport::default();
-        let tended = self.run_cleanup(&mut kept).and(self.begin_erasure(&mut kept));
+        let tended = self.run_cleanup(&mut kept).and(self.begin_erasure(Pass::Regular, &mut kept));
         let compacted = self.compact();
         self.note_whole_pass();
         match tended.and(compacted) {
@@ -544,6 +548,7 @@ impl Maintenance {
 
     /// Erases deleted records, and compacts each partition that is due. A failure in one partition does not stop work on the others.
     fn compact_all(&self) -> Result<HousekeepingReport> {
+        let _compacting = self.compaction_lock.lock();
         let (wards, now) = (self.registered(), self.clock.now());
         let (mut kept, mut failed) = (HousekeepingReport::default(), self.finish_erasure().err());
         for ward in &wards {

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use crate::broker::topic::maintenance::Maintenance;
+use crate::broker::topic::maintenance::erasure::Pass;
 use crate::common::types::Timestamp;
 use crate::log::disk_budget::WakeReason;
 use crate::platform::fs::fork::Process;
@@ -19,10 +20,8 @@ use crate::ring::Notify;
 const MARKER: &str = "housekeeping-";
 /// The number of runs that may miss an overdue pass before the next runs it when it opens.
 const MISSED_RUNS_MAX: u32 = 2;
-/// How long opening, closing or dropping a broker waits for an overdue pass. An interrupted compaction has to scan its keys again,
-/// and might never end, so the time doubles with each run whose opening has waited in vain.
-const FIRST_WAIT: Duration = Duration::from_secs(5);
-const DOUBLINGS_MAX: u32 = 4;
+/// How long opening, closing or dropping a broker waits for an overdue pass. Long work stores its progress, so the next pass goes on.
+const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The state of this run's first pass.
 pub(super) struct FirstPass {
@@ -95,10 +94,12 @@ impl Maintenance {
         let mut pending = self.first_pass.pending.lock();
         let Some(Pending { marker, .. }) = pending.as_mut().filter(|it| it.process.is_current()) else { return false };
         *marker = marker.or_else(|| self.replace_marker(None, Marker::now()));
-        marker.is_some_and(|last| self.is_old(last))
+        let is_old = marker.is_some_and(|last| self.is_old(last));
+        drop(pending);
+        is_old || self.has_overdue_eraser()
     }
 
-    /// Starts a pass, and blocks until it ends, but at most until `deadline` and for its [limit](FIRST_WAIT). Returns whether it has ended.
+    /// Starts a pass, and blocks until it ends, but at most until `deadline` and for its [limit](WAIT_MAX). Returns whether it has ended.
     pub(crate) fn catch_up(&self, deadline: Deadline) -> bool {
         // The lock keeps `end` from stopping the thread between the check and the submission.
         let next_tick = self.next_tick.lock();
@@ -106,13 +107,11 @@ impl Maintenance {
             !self.is_ended() && self.worker.as_ref().is_some_and(|it| it.submit(WakeReason::Overdue).is_ok());
         drop(next_tick);
         let FirstPass { pending, ended } = &self.first_pass;
-        let runs = pending.lock().as_ref().and_then(|it| it.marker).map_or(0, |marker| marker.missed_runs);
-        let doublings = runs.saturating_sub(MISSED_RUNS_MAX + 1).min(DOUBLINGS_MAX);
-        let limit = Deadline::after(FIRST_WAIT * (1 << doublings));
+        let limit = Deadline::after(WAIT_MAX);
         let has_ended =
             is_started && ended.wait(deadline.earlier(limit), || pending.lock().is_none().then_some(())).is_some();
-        // A pass that takes even longer must not delay every run that much.
-        if doublings == DOUBLINGS_MAX && limit.left().is_none() {
+        // A long pass must not delay every run, but only one in each interval.
+        if limit.left().is_none() {
             self.note_whole_pass();
         }
         has_ended
@@ -122,7 +121,7 @@ impl Maintenance {
     pub(super) fn run_overdue_pass(&self) {
         let report = &mut Default::default();
         // As in a periodic pass, the next one retries what has failed.
-        let _ = self.run_cleanup(report).and(self.begin_erasure(report)).and(self.compact_all());
+        let _ = self.run_cleanup(report).and(self.begin_erasure(Pass::Overdue, report)).and(self.compact_all());
         // Their own timer has not fired either.
         super::space::delete_preallocated(&self.registered());
         self.note_whole_pass();

@@ -1,4 +1,6 @@
-//! Has housekeeping delete the job store's copies of finished jobs and of deleted topics, whether or not a queue is open.
+//! The part of housekeeping that concerns queues, whether or not one is open. It deletes the job store's copies of finished jobs
+//! and of deleted topics, and gives entries to untracked dead letters. On a standalone broker it also frees the rows of deleted
+//! queues, and finishes a compaction of their state.
 //!
 //! A broker with a job store has committed offsets, so its housekeeping passes run anyway. A standalone broker has one store,
 //! which any thread may collect. In a cluster only the node that has a queue open may write to its store, so the coordinator
@@ -11,23 +13,28 @@ use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
 use crate::broker::partition::Partition;
 use crate::broker::state_store::changelog::{Changelog, look_up_offsets};
-use crate::broker::topic::maintenance::erasure::Eraser;
+use crate::broker::topic::maintenance::erasure::{Eraser, Pass};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{JOB_STORE_TOPIC, Offset, TopicName};
+use crate::log::Log;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::queue::builder::{QueueRegistry, table_if_any};
-use crate::queue::store::state_store::{QUEUE_TOPIC, SETTINGS_PARTITION, Table};
+use crate::queue::store::state_record::SETTINGS_PARTITION;
+use crate::queue::store::state_store::{QUEUE_TOPIC, Table};
 use crate::queue::store::stored_state::StoredState;
 
 /// How long the state of a queue must stay unchanged before the coordinator opens it. An application that opens the queue
 /// on another node at that moment is refused, so this must not happen at each restart of a worker.
 const UNUSED_FOR: Duration = Duration::from_secs(600);
 
-/// The service that erases in the job stores. It stops when the last `Broker` handle is dropped.
-struct JobEraser {
+/// The size of a state from which replaying it would noticeably delay a program that has opened no queue.
+const SLOW_REPLAY_BYTES: u64 = 8 << 20;
+
+/// The service that does this work. It stops when the last `Broker` handle is dropped.
+struct QueueHousekeeping {
     /// A detached handle.
     broker: Broker,
     is_node: bool,
@@ -46,23 +53,53 @@ struct Watch {
 }
 
 impl Broker {
-    /// Registers the eraser of the job stores with a newly opened broker.
-    pub(crate) fn start_job_eraser(&self, is_node: bool) {
+    /// Registers the eraser of the queues with a newly opened broker.
+    pub(crate) fn start_queue_housekeeping(&self, is_node: bool) {
         let (broker, watched, is_ended) = (self.detached(), Mutex::default(), AtomicBool::new(false));
-        let eraser: Weak<JobEraser> =
-            Arc::downgrade(&self.service(|| JobEraser { broker, is_node, watched, is_ended }));
+        let eraser: Weak<QueueHousekeeping> =
+            Arc::downgrade(&self.service(|| QueueHousekeeping { broker, is_node, watched, is_ended }));
         self.registry().context().maintenance.add_eraser(eraser);
     }
 }
 
-impl JobEraser {
+impl QueueHousekeeping {
     fn is_ended(&self) -> bool {
         // Relaxed: it only shortens the wait in `wait_ended`, whose lock orders everything else.
         self.is_ended.load(Ordering::Relaxed)
     }
 
     fn erase_in(&self, table: &Table) -> Result<()> {
-        table.erase_copies(self.broker.registry().context(), || self.is_ended())
+        table.erase_copies(self.broker.registry().context(), &|| self.is_ended())
+    }
+
+    fn queues(&self) -> Arc<QueueRegistry> {
+        self.broker.extension(QueueRegistry::default)
+    }
+
+    /// Gives entries to the untracked letters of the open queues, so that no count has to read them.
+    fn index_letters(&self) {
+        for topic in self.queues().dead_letter_topics() {
+            // Whoever reads those letters gets the error.
+            while !self.is_ended() && topic.index_some().unwrap_or(false) {}
+        }
+    }
+
+    fn keep_standalone(&self, pass: Pass) -> Result<()> {
+        let table = match self.queues().standalone_table() {
+            None if self.partition_if_used(JOB_STORE_TOPIC)?.is_none() => None,
+            // The programs that open a queue do this work instead.
+            None if pass == Pass::Overdue
+                && self.partition_if_used(QUEUE_TOPIC)?.is_some_and(|it| is_slow(it.log())) =>
+            {
+                None
+            }
+            _ => table_if_any(&self.broker, "")?,
+        };
+        let Some(table) = table else { return Ok(()) };
+        table.forget_deleted_letters(self.broker.registry());
+        table.remove_unused_rows(self.broker.registry());
+        table.finish_compaction(&|| self.is_ended());
+        self.erase_in(&table)
     }
 
     /// Opens the partition of the internal topic `name`, if that exists and has records.
@@ -104,25 +141,35 @@ impl JobEraser {
             watch.checked_with = Some(version);
             return Ok(());
         }
-        let queue = self.broker.extension(QueueRegistry::default).find_or_open(&self.broker, &name)?;
+        let queue = self.queues().find_or_open(&self.broker, &name)?;
         self.erase_in(&queue.table)
     }
 }
 
-impl Eraser for JobEraser {
-    fn erase(&self) -> Result<()> {
+fn is_slow(changelog: &Log) -> bool {
+    changelog.stored_bytes() >= SLOW_REPLAY_BYTES
+}
+
+impl Eraser for QueueHousekeeping {
+    fn is_overdue(&self) -> bool {
+        let context = self.broker.registry().context();
+        self.queues().standalone_table().is_some_and(|table| {
+            table.is_large() && table.has_compaction()
+                || table.is_erasure_overdue(context) && is_slow(table.changelog().log())
+        })
+    }
+
+    fn erase(&self, pass: Pass) -> Result<()> {
         let registry = self.broker.registry();
         if !registry.context().may_erase(self.is_node) {
             return Ok(());
         }
-        let mut tables = self.broker.extension(QueueRegistry::default).open_tables();
-        // The queues of a standalone broker share their table.
-        tables.dedup_by(|one, other| Arc::ptr_eq(one, other));
-        tables.iter().for_each(|table| table.forget_deleted_letters(registry));
+        self.index_letters();
         if !self.is_node {
-            let table = self.partition_if_used(JOB_STORE_TOPIC)?.map(|_| table_if_any(&self.broker, "")).transpose()?;
-            return table.flatten().map_or(Ok(()), |table| self.erase_in(&table));
+            return self.keep_standalone(pass);
         }
+        let tables = self.queues().open_tables();
+        tables.iter().for_each(|table| table.forget_deleted_letters(registry));
         let mut results = Vec::from_iter(tables.into_iter().map(|table| self.erase_in(&table)));
         let names = registry.names();
         let suffixes = names.iter().filter_map(|name| name.as_str().strip_prefix(JOB_STORE_TOPIC));
@@ -131,7 +178,7 @@ impl Eraser for JobEraser {
     }
 }
 
-impl BrokerService for JobEraser {
+impl BrokerService for QueueHousekeeping {
     fn end(&self) {
         // Relaxed: see `is_ended`.
         self.is_ended.store(true, Ordering::Relaxed);

@@ -3,18 +3,11 @@
 use std::sync::Arc;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
-use crate::common::error::{Error, Result};
+use crate::common::error::Error;
 use crate::platform::time::Deadline;
-use crate::queue::delivery::{Delivery, Origin, RemoteOrigin};
+use crate::queue::delivery::{Delivery, Failures, Origin, RemoteOrigin};
 use crate::queue::remote::call::{Call, Pending, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
-
-/// The jobs that are not acked, each with its index and its error.
-type Failures = Vec<(usize, Error)>;
-
-pub(in crate::queue) fn first_error(failures: Failures) -> Result<()> {
-    failures.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
-}
 
 /// What a call that acks has to do next.
 enum Step {
@@ -28,7 +21,7 @@ enum Step {
 
 impl RemoteQueue {
     /// Acks `jobs`, which come from this handle. Blocks.
-    pub(in crate::queue) fn ack(&self, jobs: &mut [Delivery]) -> Failures {
+    pub(super) fn ack(&self, jobs: &mut [Delivery]) -> Failures {
         let answers = loop {
             match self.start_acks(jobs) {
                 Step::MakeRoom(earlier) => {
@@ -43,7 +36,7 @@ impl RemoteQueue {
     }
 
     /// Async form of [`ack`](Self::ack).
-    pub(in crate::queue) async fn ack_async(&self, jobs: &mut [Delivery]) -> Failures {
+    pub(super) async fn ack_async(&self, jobs: &mut [Delivery]) -> Failures {
         let answers = loop {
             match self.start_acks(jobs) {
                 Step::MakeRoom(earlier) => earlier.arrived.until(|| earlier.is_complete().then_some(())).await,

@@ -1,0 +1,63 @@
+//! Ends the deaths of the jobs that a queue reads again after a reset, so that no job is both ready and dead.
+
+use std::sync::Arc;
+
+use crate::broker::auth::caller::Caller;
+use crate::broker::auth::principal::Principal;
+use crate::common::error::Result;
+use crate::queue::open_queue::OpenQueue;
+use crate::queue::partition::dead_letter::{DeadLetters, Letters, job_of, origin, removing};
+use crate::queue::partition::loader::Loader;
+use crate::queue::partition::state::QueuePartition;
+
+/// The number of letters that are read at once.
+const LETTERS_AT_ONCE: usize = 1024;
+
+/// Returns whether the queue may be about to read jobs that it has finished. Every reset forgets the partition's outcomes.
+fn may_read_again(line: &QueuePartition) -> bool {
+    let log = line.partition().log();
+    line.read_row(|row| row.endings.is_empty() && row.saved.base().max(log.start()) < log.known_end())
+}
+
+impl OpenQueue {
+    /// Ends the dead jobs that are unfinished in `lines`, which have just been opened. If that fails, it raises an alert.
+    pub(super) fn end_deaths_of_unfinished(&self, lines: &[Arc<QueuePartition>]) {
+        let lines = Vec::from_iter(lines.iter().map(|line| &**line).filter(|line| may_read_again(line)));
+        let Some(first) = lines.first() else { return };
+        let topics = self.table.read(|state| state.topics_with_letters(self.membership.group()));
+        for name in topics.into_iter().filter_map(|id| self.context.meta.name_of(id)) {
+            // Reading the letters needs no permission, because nobody gets to see them.
+            let anyone = Caller::from_anywhere(Principal::anonymous(), Arc::clone(&self.context.guard));
+            let topic = self.dead_letters(name, std::slice::from_ref(first.topic()), anyone);
+            if let Err(error) = self.end_deaths_in(&topic, &lines) {
+                let name = topic.name();
+                self.report_problem(format!(
+                    "jobs that run again after a reset may still count as dead; cannot read {name}: {error}"
+                ));
+            }
+        }
+    }
+
+    fn end_deaths_in(&self, topic: &DeadLetters, lines: &[&QueuePartition]) -> Result<()> {
+        topic.scan(LETTERS_AT_ONCE, |Letters { row, records, .. }| {
+            let mut ended = Vec::new();
+            for letter in records {
+                let Some((topic, partition, offset)) = origin(&letter.view()) else { continue };
+                let is_its_line = |line: &&&QueuePartition| {
+                    let name = line.partition().name();
+                    (name.topic.as_str(), name.partition) == (topic, partition)
+                };
+                let Some(line) = lines.iter().find(is_its_line) else { continue };
+                let id = (row, letter.offset());
+                let mut loader = Loader::new(&self.context, line.partition());
+                if offset >= line.jobs.lock().state.next()
+                    && line.read_row(|row| row.is_unfinished(offset))
+                    && line.single_jobs().is_own(&mut loader, id, &job_of(&letter)?.0)? == Some(true)
+                {
+                    ended.push(id);
+                }
+            }
+            self.table.update_rows(|state| removing(state, &ended)).map(|_| LETTERS_AT_ONCE)
+        })
+    }
+}
