@@ -51,6 +51,7 @@ pub(crate) fn is_about_id(name: &str) -> bool {
 /// A record borrows its options, as it does its key and value. To keep a record in a variable, keep its options in one too.
 ///
 /// A dead letter keeps the headers of its job, but a queue that reads the letter does not obey them, so it gets each letter at once.
+/// If you copy a letter's headers to a new record, add your own options after them.
 ///
 /// If a header is repeated, the last one applies. A job with an invalid value becomes a dead letter without running. A
 /// queue without a dead-letter topic delivers it as if it had no options, and raises

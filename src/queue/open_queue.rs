@@ -247,7 +247,7 @@ impl OpenQueue {
             own_commits.map(|((topic, _), _)| *topic).chain(open.iter().map(|line| line.topic().id())).collect();
         let resume_points = LazyCell::new(|| self.groups.resume_points(name, REPAIR_WAIT));
         let (mut taken_over, mut lines, mut new_topics) = (Vec::new(), Vec::new(), Vec::new());
-        let mut opened = Vec::new();
+        let mut maybe_reset = Vec::new();
         for topic in topics {
             // A new partition keeps the settings that workers have given to its topic.
             let rules = match (rules, self.partition((topic.id(), 0)).map(|first| first.rules())) {
@@ -304,11 +304,12 @@ impl OpenQueue {
                     changed: Arc::clone(&self.changed),
                 };
                 let line = Arc::new(QueuePartition::open(spec)?);
-                opened.push(Arc::clone(&line));
+                // Every reset replaces or deletes the queue's own commit.
+                maybe_reset.extend(found.is_none_or(|(_, metadata)| metadata != BY_QUEUE).then(|| Arc::clone(&line)));
                 lines.push((place, line));
             }
         }
-        self.end_deaths_of_unfinished(&opened);
+        self.end_deaths_of_unfinished(&maybe_reset);
         let mut is_changed = false;
         for topic in topics {
             is_changed |= self.store_rules(topic, &self.effective_rules(topic, rules))?;

@@ -1,14 +1,19 @@
 //! Ends the deaths of the jobs that a queue reads again after a reset, so that no job is both ready and dead.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
 use crate::common::error::Result;
+use crate::queue::job_options::JobHeaders;
 use crate::queue::open_queue::OpenQueue;
 use crate::queue::partition::dead_letter::{DeadLetters, Letters, job_of, origin, removing};
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::state::QueuePartition;
+use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::parked::{ParkedJob, RetryDelay};
+use crate::queue::store::state_record::StateUpdate;
 
 /// The number of letters that are read at once.
 const LETTERS_AT_ONCE: usize = 1024;
@@ -17,6 +22,20 @@ const LETTERS_AT_ONCE: usize = 1024;
 fn may_read_again(line: &QueuePartition) -> bool {
     let log = line.partition().log();
     line.read_row(|row| row.endings.is_empty() && row.saved.base().max(log.start()) < log.known_end())
+}
+
+/// Parks the job of `record` if it has an ID. It could otherwise be dropped as a duplicate, and would neither run nor be dead.
+fn keep_if_unique(line: &QueuePartition, record: &JobRecord) -> Result<()> {
+    let view = record.view();
+    let Some(options) = JobHeaders::parse(&view).ok().filter(|options| options.id.is_some()) else { return Ok(()) };
+    let (mut jobs, now) = line.lock_and_tick();
+    if line.may_park() && line.read_row(|row| row.parked.get(record.offset()).is_none()) {
+        let due = options.due.unwrap_or(record.timestamp()).min(line.clock.now());
+        let job = ParkedJob::new(record.offset(), options.priority, RetryDelay::new(due, Duration::ZERO));
+        line.table.append(line.row, &[StateUpdate::Parked(job)])?;
+        jobs.parking.add(&job, true, Duration::ZERO, now);
+    }
+    Ok(())
 }
 
 impl OpenQueue {
@@ -49,11 +68,12 @@ impl OpenQueue {
                 };
                 let Some(line) = lines.iter().find(is_its_line) else { continue };
                 let id = (row, letter.offset());
-                let mut loader = Loader::new(&self.context, line.partition());
+                let (mut loader, record) = (Loader::new(&self.context, line.partition()), job_of(&letter)?.0);
                 if offset >= line.jobs.lock().state.next()
                     && line.read_row(|row| row.is_unfinished(offset))
-                    && line.single_jobs().is_own(&mut loader, id, &job_of(&letter)?.0)? == Some(true)
+                    && line.single_jobs().is_own(&mut loader, id, &record)? == Some(true)
                 {
+                    keep_if_unique(line, &record)?;
                     ended.push(id);
                 }
             }

@@ -338,8 +338,9 @@ impl DeadLetters {
                     self.table.update(row, |state| {
                         let letters =
                             state.at(row).dead.iter_from(from).map(|job| job.letter).take_while(|at| *at < end);
-                        let gone = letters
-                            .filter(|at| is_compacted && records.binary_search_by_key(at, JobRecord::offset).is_err());
+                        // Another thread may have added an entry between the ranges.
+                        let read = letters.filter(|at| is_compacted && ranges.iter().any(|range| range.contains(at)));
+                        let gone = read.filter(|at| records.binary_search_by_key(at, JobRecord::offset).is_err());
                         gone.map(|at| StateUpdate::NotDead(at..at + 1)).collect()
                     })?;
                     self.table.read(|state| records.retain(|letter| state.at(row).is_dead(letter.offset())));

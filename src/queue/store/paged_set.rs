@@ -269,7 +269,7 @@ impl<T: Paged> Unsorted<T> {
         }
         self.0.push(value);
         // Each merge takes time linear in the size of the set.
-        if self.0.len() >= PAGE_MAX + set.len / 8 {
+        if self.0.len() >= PAGE_MAX + set.len / 4 {
             self.merge_into(set);
         }
     }

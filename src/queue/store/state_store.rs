@@ -375,11 +375,17 @@ impl Table {
         // No queue can be opened meanwhile, so the rows that are not pinned stay as they are.
         let mut pins = self.pins.lock();
         pins.retain(|_, holders| holders.strong_count() > 0);
+        let is_unpinned = |(_, row): &(RowId, &Row)| !pins.contains_key(row.key.queue_name());
+        let obsolete = self.read(|state| {
+            let rows = state.rows_from("").filter(is_unpinned).filter(|(id, _)| state.has_no_jobs(*id));
+            let rows = rows.filter(|(_, row)| row.dead.is_tracking() && has_no_letters(&row.key));
+            Vec::from_iter(rows.filter(|(_, row)| is_orphan(state, row)).map(|(id, _)| id))
+        });
+        // A later run would otherwise replay such a row and rely on it, while it finishes a rewrite that has left the row out.
+        let _ = obsolete.into_iter().try_for_each(|row| self.append(row, &[StateUpdate::Begin(0)]).map(drop));
         let state = &mut self.store.table.lock().state;
-        let unpinned = state.rows_from("").filter(|(_, row)| !pins.contains_key(row.key.queue_name()));
-        let unused = unpinned.filter(|(id, row)| {
-            let is_empty = state.has_no_jobs(*id)
-                && (!row.dead.is_tracking() || has_no_letters(&row.key) && is_orphan(state, row));
+        let unused = state.rows_from("").filter(is_unpinned).filter(|(id, row)| {
+            let is_empty = state.has_no_jobs(*id) && !row.dead.is_tracking();
             is_empty || !row.key.is_of_queue() && is_deleted_for_good(meta, row.key.topic)
         });
         Vec::from_iter(unused.map(|(id, _)| id)).into_iter().for_each(|id| state.remove_row(id));

@@ -142,6 +142,24 @@ fn job_that_a_reset_makes_ready_is_no_longer_dead() {
 }
 
 #[test]
+fn dead_job_that_a_reset_makes_ready_is_no_duplicate() {
+    let broker = open_on(&simulated_fs());
+    let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().unwrap());
+    for value in ["acked", "dead", "dead too"] {
+        enqueue(&orders, value, JobOptions::new().id("sync").unique_until_finished());
+        if value == "acked" { take(&queue).ack().unwrap() } else { take(&queue).reject().unwrap() }
+    }
+    drop(queue);
+    broker.group("mailers").reset(Start::Earliest, ["orders"]).unwrap();
+
+    let queue = mailers(&broker).build().unwrap();
+    let mut ran = run_all(&queue);
+    ran.sort_unstable();
+    assert_eq!(ran, ["acked", "dead", "dead too"]);
+    assert_eq!(dead_offsets(&queue), [0; 0]);
+}
+
+#[test]
 fn handle_with_another_dead_letter_topic_lists_and_redrives_the_same_jobs() {
     let broker = open_on(&simulated_fs());
     take(&with_jobs(&broker, 2)).reject().unwrap();

@@ -180,6 +180,32 @@ fn rewrite_of_a_large_state_goes_on_in_the_next_run() {
 }
 
 #[test]
+fn queue_that_is_deleted_before_an_interrupted_rewrite_and_created_after_it_keeps_its_redrives() {
+    let clock = Clock::manual(NOW);
+    let other = |broker: &Broker| broker.queue("a").topic("a").dead_letter("a.dead").build().unwrap();
+    let is_note = |operation: &Operation<'_>| writes(operation, "rewrite-progress");
+    let stopped = stop_at(&backlog(&clock, 10_000, 0), 1, is_note, |fs| {
+        let broker = open(fs, &clock);
+        small_topic(&broker, "a");
+        drop(other(&broker));
+        broker.group("a").delete().unwrap();
+        broker.housekeep().unwrap();
+        let queue = mailers(&broker).build().unwrap();
+        steer(&queue, 0, JobAction::RunNow);
+        (0..30_000).for_each(|_| take(&queue).release(Duration::ZERO).unwrap());
+        broker.housekeep().unwrap();
+    });
+    let fs = stopped.expect("a rewrite has begun");
+    let broker = open(&fs, &clock);
+    let queue = other(&broker);
+    broker.housekeep().unwrap();
+    send(&small_topic(&broker, "a"), &numbered(0..1));
+    take(&queue).reject().unwrap();
+    assert_eq!((queue.redrive_as_new(9).unwrap(), run_all(&queue).len()), (1, 1));
+    assert_eq!(other(&open(&fs.kill(), &clock)).redrive_as_new(9).unwrap(), 0);
+}
+
+#[test]
 fn compaction_that_is_stopped_between_sends_keeps_exactly_the_last_value_of_each_key() {
     // F-85
     let mut fs = simulated_fs();
