@@ -23,7 +23,7 @@ fn stop_at(
     let state = Arc::new(Mutex::new((0, None)));
     let shared = Arc::clone(&state);
     fs.on_operation(move |fs, operation| {
-        let (count, image) = &mut *shared.lock().unwrap();
+        let (count, image) = &mut *shared.lock().expect("not poisoned");
         if is_end(&operation) && *count == passed {
             *image = Some(fs.kill());
         }
@@ -31,7 +31,7 @@ fn stop_at(
     });
     run(fs);
     fs.on_operation(|_, _| {});
-    state.lock().unwrap().1.take()
+    state.lock().expect("not poisoned").1.take()
 }
 
 fn writes(operation: &Operation<'_>, file: &str) -> bool {
@@ -44,7 +44,7 @@ fn has_file(fs: &Simulated, name: &str) -> bool {
 
 fn used_bytes(fs: &Simulated) -> u64 {
     fs.set_capacity(1 << 50);
-    (1 << 50) - fs.free_space(Path::new(DATA)).unwrap()
+    (1 << 50) - fs.free_space(Path::new(DATA)).expect("the power is on")
 }
 
 fn job_value(number: u64, len: usize) -> String {
@@ -53,13 +53,14 @@ fn job_value(number: u64, len: usize) -> String {
 
 /// Returns whether a file of a topic has the job `number`.
 fn has_job(fs: &Simulated, number: u64) -> bool {
-    let has = |path| String::from_utf8_lossy(&fs.read_file(path).unwrap()).contains(&job_value(number, 0));
+    let has =
+        |path| String::from_utf8_lossy(&fs.read_file(path).expect("the file exists")).contains(&job_value(number, 0));
     fs.files().iter().filter(|path| path.starts_with(format!("{DATA}/topics"))).any(has)
 }
 
 fn steer(queue: &Queue, offset: u64, action: JobAction) {
-    let job = queue.job(JobKey::Position { topic: None, partition: 0, offset }, action).unwrap();
-    assert!(job.unwrap().was_changed);
+    let job = queue.job(JobKey::Position { topic: None, partition: 0, offset }, action).expect("steered");
+    assert!(job.expect("a known job").was_changed);
 }
 
 /// Returns a disk with `count` jobs that wait for a year, of which the queue has the only copy. Each has its number as its ID.
@@ -69,14 +70,14 @@ fn backlog(clock: &Clock, count: u64, len: usize) -> Simulated {
     let mut producer = unsynced_producer(&consumed_topic(&broker));
     for number in 0..count {
         let options = JobOptions::new().id(number.to_string()).delay(YEAR);
-        producer.produce(Record::new(&job_value(number, len)).job(&options)).unwrap();
+        producer.produce(Record::new(&job_value(number, len)).job(&options)).expect("sent");
     }
-    let queue = mailers(&broker).build().unwrap();
-    while broker.group("mailers").offsets().unwrap()[0].offset < count {
+    let queue = mailers(&broker).build().expect("the queue opens");
+    while broker.group("mailers").offsets().expect("the offsets")[0].offset < count {
         clock.advance(SECOND);
         take_none(&queue);
     }
-    broker.housekeep().unwrap();
+    broker.housekeep().expect("done");
     close(broker);
     fs.kill()
 }
@@ -84,9 +85,9 @@ fn backlog(clock: &Clock, count: u64, len: usize) -> Simulated {
 /// Opens the queue, calls `work`, does the housekeeping and closes the broker.
 fn run(fs: &Simulated, clock: &Clock, work: impl FnOnce(&Queue)) {
     let broker = open(fs, clock);
-    let queue = mailers(&broker).build().unwrap();
+    let queue = mailers(&broker).build().expect("the queue opens");
     work(&queue);
-    broker.housekeep().unwrap();
+    broker.housekeep().expect("done");
     close(broker);
 }
 
