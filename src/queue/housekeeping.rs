@@ -165,7 +165,8 @@ impl Eraser for QueueHousekeeping {
             return Ok(());
         }
         self.index_letters();
-        if !self.is_node {
+        // Only a node opens queues here. A program that cannot be one, and uses no queue, thus links much less of them.
+        if !(cfg!(feature = "network") && self.is_node) {
             return self.keep_standalone(pass);
         }
         let tables = self.queues().open_tables();
