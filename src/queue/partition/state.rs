@@ -237,6 +237,9 @@ impl QueuePartition {
         }
         let start = partition.log().start();
         if let Rules::Workers { dead_letters: Some((limit, _)), .. } = rules {
+            // The delivery was made under the stored limit, and a handle that wants to keep that may open next.
+            let stored = table.worker_settings(&queue, topic.id()).and_then(|settings| settings.dead_letter);
+            let limit = stored.map_or(limit, |(stored, _)| stored.max(limit));
             let (from, now) = (committed.unwrap_or(0).max(start), topic.context().clock.now());
             // If the append fails, these jobs die at the next take.
             let _ = table.update(row, |state| state.deaths_of_id_holders(row, limit, from, now));

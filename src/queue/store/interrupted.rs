@@ -1,7 +1,7 @@
 //! Finds the jobs that would keep their IDs although they can never run again.
 //!
 //! A job whose last delivery was interrupted dies only at the next take, because its worker may be alive and still ack it. But
-//! if it has an ID, it could meanwhile drop its successor as a duplicate. Such a job dies when its partition opens.
+//! if its ID is unique until it has finished, it would meanwhile drop its successor. Such a job dies when its partition opens.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl StoredState {
             return Vec::new();
         }
         let claims = self.ids(id).iter_from((0, 0));
-        let held = claims.filter(|(partition, _)| *partition == row.key.partition);
+        let held = claims.filter(|(partition, claim)| *partition == row.key.partition && claim.until_finished);
         let mut updates = Vec::new();
         for mut job in held.filter_map(|(_, claim)| jobs.remove(&claim.offset?)) {
             job.is_delivered = false;

@@ -59,6 +59,7 @@ fn job_whose_last_delivery_was_interrupted_does_not_drop_its_successor() {
 
         let broker = open(&fs.kill(), &clock);
         enqueue(&small_topic(&broker, "orders"), "second", options());
+        let _stricter = mailers(&broker).max_deliveries(1).build().unwrap();
         let queue = mailers(&broker).max_deliveries(limit).build().unwrap();
         assert_eq!(dead_offsets(&queue).len(), usize::from(limit < 3));
         assert_eq!(run_all(&queue), [expected], "{limit}");

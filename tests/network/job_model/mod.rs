@@ -118,7 +118,8 @@ impl Run {
                 (_, 150) => self.make_short_runs(),
                 _ => self.step(uses_kafka, has_other_group),
             }
-            self.call(Call::CheckDead { uses_cli: true });
+            // The commands take longer than all other calls together.
+            self.call(Call::CheckDead { uses_cli: seed < 8 || step % 20 == 0 });
         }
         self.finish_jobs_before(FAR);
         self.check_finished_jobs_leave_the_disk();
