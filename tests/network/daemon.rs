@@ -347,9 +347,12 @@ fn produce_and_consume_survive_restart_of_each_node() {
         while !missing.is_empty() {
             missing.remove(&group.next().expect("the group consumer is still running"));
         }
-        wait_until("the stopped node is out of sync", || {
-            three.in_sync(0).into_iter().eq((0..3).map(|node| if node == at { 0 } else { 6 }))
-        });
+        let deadline = std::time::Instant::now() + crate::support::TEST_TIMEOUT;
+        while !three.in_sync(0).into_iter().eq((0..3).map(|node| if node == at { 0 } else { 6 })) {
+            let is_in_time = std::time::Instant::now() < deadline;
+            assert!(is_in_time, "only node {at} should be out of sync: {:?}", three.nodes(0));
+            std::thread::sleep(Duration::from_millis(10));
+        }
         let again = three.serve(at, &[]);
         three.daemons.insert(at, again);
         wait_until("all are up", || three.states(at) == ["up"; 3]);
