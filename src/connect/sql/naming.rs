@@ -46,7 +46,7 @@ impl Replaced {
 }
 
 /// Returns the name by which a source knows a table.
-pub(super) fn quoted_name(schema: &str, table: &str) -> String {
+pub(crate) fn quoted_name(schema: &str, table: &str) -> String {
     if schema.is_empty() { Quoted(table).to_string() } else { format!("{}.{}", Quoted(schema), Quoted(table)) }
 }
 

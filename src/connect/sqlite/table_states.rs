@@ -5,8 +5,8 @@ use crate::connect::runtime::context::Context;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::TABLE_HEADER;
-use crate::connect::sql::identifier::Quoted;
 use crate::connect::sql::memory::Memory;
+use crate::connect::sql::naming::quoted_name;
 use crate::connect::sql::notice::Notice;
 use crate::connect::sql::table_state::{SourceNotes, TableState, table_key};
 use crate::connect::sqlite::message::Message;
@@ -116,5 +116,5 @@ impl TableStates {
 
 /// Returns the name by which sinks know a table.
 pub(super) fn qualified(table: &str) -> String {
-    format!("\"main\".{}", Quoted(table))
+    quoted_name("main", table)
 }

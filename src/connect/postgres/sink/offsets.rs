@@ -8,8 +8,7 @@ use std::collections::HashMap;
 
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::connect::postgres::connection::{Connection, texts};
-use crate::connect::postgres::error::LOCK_NOT_AVAILABLE;
-use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::error::{LOCK_NOT_AVAILABLE, PostgresError};
 use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::TableName;
