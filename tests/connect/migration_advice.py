@@ -13,6 +13,7 @@ REACTION, REPETITION = 2, 12
 # How often the operator acts on the same message.
 ATTEMPTS = 2
 KEYLESS = r"or run (ALTER TABLE .+? REPLICA IDENTITY FULL)"
+GENERATED = r"publishing (.+?) would make .* generated columns; use REPLICA IDENTITY DEFAULT"
 
 
 class Operator:
@@ -60,6 +61,9 @@ class Operator:
         elif (keyless := re.search(KEYLESS, error)) and self.is_due(source, error):
             self.note("give a table a replica identity", error)
             scenario.attempt(keyless[1])
+        elif (generated := re.search(GENERATED, error)) and self.is_due(source, error):
+            self.note("give a table the default replica identity", error)
+            scenario.attempt(f"ALTER TABLE {generated[1]} REPLICA IDENTITY DEFAULT")
 
     def answer_sink(self, copy, error, differences, left_over):
         if named := re.search(r"the table (?:\w+\.)?(\w+) is left over", error):
