@@ -9,7 +9,7 @@ use crate::connect::sql::entry::Entry;
 use crate::connect::sql::event::{ChangeEvent, Op};
 use crate::connect::sql::naming::SourceTable;
 use crate::connect::sql::registry::{Registry, Route, step};
-use crate::connect::sql::reshape::{adopt, alter, needs_rebuild, obstacle, rebuild, rename_columns};
+use crate::connect::sql::reshape::{adopt, alter, needs_rebuild, obstacle, rebuild, rename_columns, widen_referenced};
 use crate::connect::sql::row::Row;
 use crate::connect::sql::store::{Problem, Store};
 use crate::connect::sql::tally::Tally;
@@ -62,7 +62,7 @@ impl Registry {
                 return Err(self.cannot_follow(entry, record, &reason));
             }
             entry.state.skip_from(&at, reason);
-            return Ok(());
+            return self.widen_early(store, route, entry, &new);
         }
         let fill = record.header(COLUMNS_HEADER).map(Columns::parse_fill).transpose()?.unwrap_or_default();
         let fill = (!is_truncation).then_some(&fill);
@@ -85,6 +85,20 @@ impl Registry {
             None => {}
         }
         Ok(())
+    }
+
+    /// Calls [`widen_referenced`] for a table that keeps its old rows for now. If the target refuses, the swap reports that.
+    pub(super) fn widen_early<S: Store>(
+        &self,
+        store: &mut S,
+        route: &mut Route<S::Table>,
+        entry: &mut Entry,
+        new: &Columns,
+    ) -> Result<(), Problem> {
+        let widen = |store: &mut S, route: &mut Route<S::Table>, entry: &mut Entry| {
+            widen_referenced(store, &mut route.table, entry, new)
+        };
+        step(store, &self.renames, route, entry, widen).map(drop)
     }
 
     /// Notes a `t` in a table's entry.

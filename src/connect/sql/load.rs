@@ -112,6 +112,7 @@ impl Registry {
         if let Some(cause) = failure {
             return Ok((exists && !is_first && store.has_rows(&route.table)?).then_some(cause));
         }
+        self.widen_early(store, route, entry, new)?;
         entry.state.load = Some(Load {
             id: notice.begin.clone().unwrap_or_default(),
             request: notice.request_for(&self.pipeline),

@@ -73,6 +73,23 @@ pub(super) fn widen<S: Store>(
     Ok(())
 }
 
+/// Widens the types of a table that foreign keys refer to.
+///
+/// A change of type makes the database check those keys again. While the table waits for a snapshot, other tables can get rows
+/// that refer to rows which it lacks, and the check would then fail. So the sink calls this as soon as it knows the new types.
+pub(super) fn widen_referenced<S: Store>(
+    store: &mut S,
+    table: &mut S::Table,
+    entry: &Entry,
+    new: &Columns,
+) -> Result<(), Problem> {
+    let has_wider_type = retyped(entry, new).any(|(_, old, new)| is_widening(old, new));
+    if has_wider_type && entry.state.table_id.is_some() && store.is_referenced(table)? {
+        widen(store, table, entry, new)?;
+    }
+    Ok(())
+}
+
 /// Follows a header that has no [`obstacle`], in a table that may have rows. `fill` is the header's field of that name.
 pub(super) fn alter<S: Store>(
     store: &mut S,

@@ -8,7 +8,7 @@ use crate::connect::sql::entry::{Entry, Gap, Load};
 use crate::connect::sql::load::discard;
 use crate::connect::sql::ownership::{note_table, refusal};
 use crate::connect::sql::registry::{Registry, Route, end_step};
-use crate::connect::sql::reshape::{needs_rebuild, widen};
+use crate::connect::sql::reshape::{needs_rebuild, widen, widen_referenced};
 use crate::connect::sql::store::{Problem, Store};
 use crate::connect::sql::tally::Tally;
 
@@ -139,10 +139,7 @@ impl Registry {
         {
             return Err(cause.into());
         }
-        if exists && store.is_referenced(&route.table)? {
-            widen(store, &mut route.table, entry, &load.columns)?;
-        }
-        Ok(())
+        widen_referenced(store, &mut route.table, entry, &load.columns)
     }
 
     fn insert_new_rows<S: Store>(&self, store: &mut S, member: &mut Member<'_, S::Table>) -> Result<(), Problem> {

@@ -46,6 +46,23 @@ fn referenced_key_is_widened_by_its_snapshot() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn referenced_key_is_widened_although_a_child_is_ahead_of_its_parent() {
+    for has_stale_header in [true, false] {
+        let rig = filled(true, "NO ACTION");
+        let mut events = parent("bigint").announced([r#"{"id":1}"#, r#"{"id":2}"#, r#"{"id":3}"#]);
+        let orphan = child("integer").insert(r#"{"id":3,"parent":3}"#);
+        if has_stale_header {
+            events.splice(..0, [parent("bigint").with("stale", true).insert(r#"{"id":3}"#), orphan]);
+        } else {
+            events.insert(1, orphan);
+        }
+        assert_eq!(deliver(&rig, true, [events, Vec::new()]), "");
+        assert_eq!([rig.rows("parent"), rig.rows("child")], ["1\n2\n3", "1|1\n2|2\n3|3"]);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn parent_and_child_that_need_each_other_are_replaced_together() {
     for on_delete in ["CASCADE", "NO ACTION", "RESTRICT", "SET NULL"] {
         let rig = filled(false, on_delete);

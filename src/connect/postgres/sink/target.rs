@@ -209,9 +209,11 @@ impl Target {
             Rows::None => format!("ALTER TABLE {only} ALTER {quoted} TYPE {type_name} USING NULL"),
         };
         self.define(writer, &sql)?.map_err(|error| {
+            let advice = if error.violates_foreign_key() { "drop the foreign key" } else { "change its type yourself" };
             ConnectorError::fatal(format!(
-                "the column {column:?} of {} must become {type_name}: {error}; change its type yourself",
-                self.name
+                "the column {column:?} of {} must become {type_name}: {}; {advice}",
+                self.name,
+                error.without_row()
             ))
         })
     }
