@@ -19,7 +19,8 @@ impl Queue {
     /// for [`Delivery::ack`]; jobs whose ack was not written are redelivered. [`Error::InvalidConfig`] if any job
     /// belongs to another queue; then no job is acked.
     pub fn ack_all(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
-        let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
+        let mut jobs = self.own_jobs(jobs)?;
+        let mut problem = None;
         let Backend::Local(shared) = &self.backend else {
             return first_elsewhere(&jobs).map_or(Ok(()), |held| held.ack_all(jobs));
         };
@@ -34,7 +35,8 @@ impl Queue {
     /// # Errors
     /// As [`ack_all`](Self::ack_all).
     pub async fn ack_all_async(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
-        let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
+        let mut jobs = self.own_jobs(jobs)?;
+        let mut problem = None;
         let Backend::Local(shared) = &self.backend else {
             let Some(held) = first_elsewhere(&jobs) else { return Ok(()) };
             return held.ack_all_async(jobs).await;

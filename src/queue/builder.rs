@@ -533,7 +533,8 @@ impl QueueBuilder {
 
     /// Returns the state of the handles with these settings, and creates it if this is the first one.
     fn attach(&self, settings: &Settings) -> Result<Arc<Shared>> {
-        let (registry, directory) = (self.broker.registry(), self.broker.extension(QueueRegistry::default));
+        let registry = self.broker.registry();
+        let directory = self.broker.extension(QueueRegistry::default);
         let opening = directory.opening(&self.broker, &self.name);
         let mut opened = opening.lock();
         let is_equal = |workers: &Arc<Shared>| {
@@ -565,7 +566,8 @@ impl QueueBuilder {
             takers: 0.into(),
         };
         let rules = self.share_group_rules()?.unwrap_or_else(|| wish.rules());
-        let (isolation, caller) = (Arc::clone(&directory.isolation), self.caller().clone());
+        let isolation = Arc::clone(&directory.isolation);
+        let caller = self.caller().clone();
         let workers = Arc::new(Shared::open(settings.clone(), queue, &sources, wish, rules, isolation, caller)?);
         if let Some(entry) = directory.queues.lock().get_mut(&self.name) {
             entry.workers.retain(|workers| workers.strong_count() > 0);

@@ -201,7 +201,8 @@ impl CaughtUp<'_> {
     /// Returns the place of the unfinished job with `id`, or else of the newest one that is finished or dead.
     fn find_id(&self, id: &[u8]) -> Result<Option<Place<'_>>> {
         self.lines.iter().try_for_each(|line| self.end_of(line).map(drop))?;
-        let (mut unfinished, mut finished) = (Vec::new(), None::<Place<'_>>);
+        let mut unfinished = Vec::new();
+        let mut finished = None::<Place<'_>>;
         for first in self.firsts() {
             let hash = JobId::new(first.topic().id(), id, Timestamp(0), Timestamp(0)).hash;
             let read = || self.queue.table.read(|state| Vec::from_iter(state.ids(first.row).with_hash(hash)));
@@ -228,7 +229,8 @@ impl CaughtUp<'_> {
         if let [_, _, ..] = unfinished[..] {
             let shown =
                 unfinished.iter().take(10).map(|(line, offset, _)| format!("{} at {offset}", line.partition().name()));
-            let (count, shown) = (unfinished.len(), Vec::from_iter(shown).join(", "));
+            let count = unfinished.len();
+            let shown = Vec::from_iter(shown).join(", ");
             let limit = format!("{count} unfinished jobs have this ID ({shown}); name one by its position");
             return Err(Error::InvalidConfig { setting: JOB_ID, value: id.escape_ascii().to_string(), limit });
         }

@@ -130,7 +130,8 @@ impl Delivery {
 
     /// Returns the records and facts of this local delivery, for one that stands for it in the application.
     pub(crate) fn lend(&mut self) -> Taken {
-        let (record, cancellation) = (self.taken.record.clone(), self.taken.cancellation.clone());
+        let record = self.taken.record.clone();
+        let cancellation = self.taken.cancellation.clone();
         Taken { record, run: self.taken.run.take(), cancellation, ..self.taken }
     }
 

@@ -55,7 +55,9 @@ struct Watch {
 impl Broker {
     /// Registers the eraser of the queues with a newly opened broker.
     pub(crate) fn start_queue_housekeeping(&self, is_node: bool) {
-        let (broker, watched, is_ended) = (self.detached(), Mutex::default(), AtomicBool::new(false));
+        let broker = self.detached();
+        let watched = Mutex::default();
+        let is_ended = AtomicBool::new(false);
         let eraser: Weak<QueueHousekeeping> =
             Arc::downgrade(&self.service(|| QueueHousekeeping { broker, is_node, watched, is_ended }));
         self.registry().context().maintenance.add_eraser(eraser);
@@ -115,12 +117,15 @@ impl QueueHousekeeping {
 
     /// Erases in the store of the cluster's queue whose topics end with `suffix`, if nobody has used that queue for a while.
     fn erase_if_unused(&self, suffix: &str) -> Result<()> {
-        let (registry, state_topic) = (self.broker.registry(), format!("{QUEUE_TOPIC}{suffix}"));
+        let registry = self.broker.registry();
+        let state_topic = format!("{QUEUE_TOPIC}{suffix}");
         let store = self.partition_if_used(&format!("{JOB_STORE_TOPIC}{suffix}"))?;
         let Some(store) = store.filter(|store| store.is_coordinated_here()) else { return Ok(()) };
         let Some(changelog) = self.partition_if_used(&state_topic)? else { return Ok(()) };
-        let (changelog_end, now) = (changelog.log().end(), registry.context().clock.uptime());
-        let (mut watched, version) = (self.watched.lock(), registry.version());
+        let changelog_end = changelog.log().end();
+        let now = registry.context().clock.uptime();
+        let mut watched = self.watched.lock();
+        let version = registry.version();
         let changed = || Watch { changelog_end, since: now, checked_with: None };
         let watch = watched.entry(suffix.into()).or_insert_with(changed);
         if watch.changelog_end != changelog_end {

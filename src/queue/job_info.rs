@@ -154,7 +154,9 @@ impl JobInfo {
     /// Describes a job of which only the state and the position are known.
     pub(crate) fn new(state: JobState, topic: &str, partition: PartitionId, offset: Offset) -> Self {
         let (id, deliveries, priority, due, error, reason, key, value) = Default::default();
-        let (topic, was_changed, is_truncated) = (topic.into(), false, false);
+        let topic = topic.into();
+        let was_changed = false;
+        let is_truncated = false;
         Self {
             state,
             was_changed,
@@ -177,7 +179,8 @@ impl JobInfo {
     /// Adds what the job's record says.
     pub(crate) fn with_record(mut self, record: &RecordView<'_>) -> Self {
         let options = JobHeaders::as_sent(record);
-        (self.id, self.priority) = (options.id.map(|(id, _)| id.into()), Some(options.priority));
+        self.id = options.id.map(|(id, _)| id.into());
+        self.priority = Some(options.priority);
         [self.key, self.value] = [record.key, record.value].map(|field| {
             self.is_truncated |= field?.len() > FIELD_BYTES_MAX;
             field.map(|bytes| bytes[..bytes.len().min(FIELD_BYTES_MAX)].into())

@@ -220,8 +220,13 @@ impl<'a> JobHeaders<'a> {
     }
 
     fn parse_from(record: &RecordView<'a>, first_header: usize) -> Result<Self, String> {
-        let (mut at, mut delay, mut priority, mut id, mut unique_for) = (None, None, 0, None, None);
-        let (mut until_finished, mut queue) = (false, None);
+        let mut at = None;
+        let mut delay = None;
+        let mut priority = 0;
+        let mut id = None;
+        let mut unique_for = None;
+        let mut until_finished = false;
+        let mut queue = None;
         for header in record.headers().skip(first_header) {
             let value = header.value.unwrap_or_default();
             let invalid = |expected: &str| {

@@ -93,11 +93,14 @@ fn replay(registry: &Registry, source: &str) -> Result<StoredState> {
 /// # Errors
 /// Any error from reading the state or from committing.
 pub(crate) fn roll_back_commit(broker: &Broker, queue: &str) -> Result<()> {
-    let (registry, source) = (broker.registry(), replicated_topic_of(QUEUE_TOPIC, queue));
+    let registry = broker.registry();
+    let source = replicated_topic_of(QUEUE_TOPIC, queue);
     if !registry.context().meta.find(&TopicName::new(&source)?).is_some_and(|entry| entry.id.is_spread()) {
         return Ok(());
     }
-    let (state, offsets, mut commits) = (replay(registry, &source)?, broker.all_groups().offsets()?, Vec::new());
+    let state = replay(registry, &source)?;
+    let offsets = broker.all_groups().offsets()?;
+    let mut commits = Vec::new();
     for (topic, partition, committed) in offsets.of_group(queue).into_iter().filter(|it| &*it.2.metadata == BY_QUEUE) {
         let Ok(stored) = registry.partition((topic, partition)) else { continue };
         let needed = state.row(&Key { queue: queue.into(), topic, partition }).map_or(0, |row| {
@@ -116,7 +119,8 @@ pub(crate) fn roll_back_commit(broker: &Broker, queue: &str) -> Result<()> {
 /// Copies the state in the changelog `source`, with the copies of its parked jobs, from one layout to the other.
 fn copy_state(registry: &Registry, source: &str, from: Layout, to: Layout) -> Result<()> {
     let state = replay(registry, source)?;
-    let (mut changelogs, mut next) = (SortedMap::new(), Some(CopyCursor::default()));
+    let mut changelogs = SortedMap::new();
+    let mut next = Some(CopyCursor::default());
     while let Some(cursor) = next {
         let part;
         (part, next) = state.copy(cursor);
@@ -144,7 +148,9 @@ fn move_copies(from: &JobStore, to: &JobStore, updates: &mut [StateUpdate], now:
     });
     let mut copied = copied.peekable();
     while copied.peek().is_some() {
-        let (mut jobs, mut copies, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut jobs = Vec::new();
+        let mut copies = Vec::new();
+        let mut bytes = 0;
         while bytes < ROUND_BYTES
             && let Some((position, job)) = copied.next()
         {

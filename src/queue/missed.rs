@@ -29,7 +29,8 @@ impl OpenQueue {
 
     fn jobs_of_others(&self, topic: &Topic) -> Result<SortedMap<String, u64>> {
         let starts = (0..topic.partition_count()).map(|partition| Ok(topic.partition(partition)?.log().start()));
-        let (starts, mut counts) = (starts.collect::<Result<Vec<_>>>()?, SortedMap::<String, u64>::new());
+        let starts = starts.collect::<Result<Vec<_>>>()?;
+        let mut counts = SortedMap::<String, u64>::new();
         let mut count = |state: &StoredState| {
             let rows = state.rows_from("").map(|(_, row)| row);
             for row in rows.filter(|row| row.key.topic == topic.id() && row.key.queue != self.membership.group()) {
@@ -46,7 +47,8 @@ impl OpenQueue {
             // Only a queue with a job store can have such jobs.
             for store in self.registry.names() {
                 let Some(suffix) = store.as_str().strip_prefix(JOB_STORE_TOPIC) else { continue };
-                let (changelog, mut state) = (format!("{QUEUE_TOPIC}{suffix}"), StoredState::default());
+                let changelog = format!("{QUEUE_TOPIC}{suffix}");
+                let mut state = StoredState::default();
                 if Changelog::exists(&self.registry, &changelog) {
                     Changelog::follow(&self.registry, &changelog, Duration::ZERO, |key, value| {
                         state.apply(key, value).map(drop)

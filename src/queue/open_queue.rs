@@ -237,7 +237,8 @@ impl OpenQueue {
         start: Start,
     ) -> Result<Vec<Arc<QueuePartition>>> {
         let _one_at_a_time = self.opening.lock();
-        let (name, table) = (self.membership.group(), &self.table);
+        let name = self.membership.group();
+        let table = &self.table;
         let committed = self.membership.committed().into_iter();
         let committed: SortedMap<_, _> =
             committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect();
@@ -246,7 +247,9 @@ impl OpenQueue {
         let read_before: SortedSet<_> =
             own_commits.map(|((topic, _), _)| *topic).chain(open.iter().map(|line| line.topic().id())).collect();
         let resume_points = LazyCell::new(|| self.groups.resume_points(name, REPAIR_WAIT));
-        let (mut taken_over, mut lines, mut new_topics) = (Vec::new(), Vec::new(), Vec::new());
+        let mut taken_over = Vec::new();
+        let mut lines = Vec::new();
+        let mut new_topics = Vec::new();
         let mut maybe_reset = Vec::new();
         for topic in topics {
             // A new partition keeps the settings that workers have given to its topic.
@@ -385,12 +388,14 @@ impl OpenQueue {
     /// The jobs before `offset` that have left the topic would be lost for good, so they stay. Only a reset that skips
     /// to the end of the log drops them, with an alert.
     fn restart(&self, topic: &Topic, partition: PartitionId, row: RowId, offset: Offset) -> Result<()> {
-        let (partition, count) = (topic.partition(partition)?, self.table.read(|state| state.at(row).parked.len()));
+        let partition = topic.partition(partition)?;
+        let count = self.table.read(|state| state.at(row).parked.len());
         let (start, end) = (partition.log().start(), partition.log().end());
         let skips_all = offset > start && offset >= end;
         self.table.restart(row, offset, if skips_all { 0 } else { offset.max(start) })?;
         if skips_all && count > 0 {
-            let (group, partition) = (self.membership.group().into(), partition.name().clone());
+            let group = self.membership.group().into();
+            let partition = partition.name().clone();
             let reason =
                 "they were waiting to run, or for their dead letters, when the queue was reset to the end of the log";
             self.context.alerts.raise(Alert::RecordsSkipped {

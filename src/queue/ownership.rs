@@ -73,7 +73,8 @@ impl Shared {
         // `take` reports a partition that cannot be opened.
         let _ = self.follow_topics();
         loop {
-            let (lines, mut confirmed) = (self.lines(), Ok(()));
+            let lines = self.lines();
+            let mut confirmed = Ok(());
             let metrics = self.queue.gauge().read_with(&mut || confirmed = self.learn_log_ends(&lines, if_leaderless));
             let metrics = confirmed.map(|()| metrics.expect("this handle keeps the queue open"))?;
             // The node may have just learned of a new partition.

@@ -144,7 +144,9 @@ impl CaughtUp<'_> {
     fn bring_back(&self, max: u64) -> Result<u64> {
         let mut unreadable = None;
         let mut ended = 0;
-        let (mut rivals, mut is_full, limit) = (0, false, self.queue.context.queue_state_limit);
+        let mut rivals = 0;
+        let mut is_full = false;
+        let limit = self.queue.context.queue_state_limit;
         // These may get their letters too late for the scan.
         let without_letters = Vec::from_iter(self.lines.iter().map(|line| (line, line.jobs.lock().dead())));
         let Removed { mut count, shortage } = self.remove_letters(max, Redrive::InPlace, &mut |row, letters| {
@@ -205,7 +207,8 @@ impl CaughtUp<'_> {
     /// Calls `handle` with up to `max` dead letters, and stores that they are dealt with, except for those that stay. Stops at the
     /// first letter for whose job the disk has no room. The caller holds the `redriving` lock.
     fn remove_letters(&self, max: u64, how: Redrive, handle: &mut Handle<'_>) -> Result<Removed> {
-        let (table, mut count) = (&self.queue.table, 0);
+        let table = &self.queue.table;
+        let mut count = 0;
         let mut shortage = None;
         let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
         let mut with_gaps = Vec::new();
@@ -264,11 +267,14 @@ impl CaughtUp<'_> {
     /// Returns the jobs of `letters` to the queue, without an fsync of its state. Returns the indexes of those that could
     /// not return in place, each with the reason.
     pub(super) fn send_back(&self, row: RowId, letters: &[JobRecord]) -> Result<Vec<(usize, Obstacle)>> {
-        let (context, mut obstacles, mut claims) = (&self.queue.context, Vec::new(), Vec::new());
+        let context = &self.queue.context;
+        let mut obstacles = Vec::new();
+        let mut claims = Vec::new();
         let mut entries = SortedMap::<&str, usize>::new();
         let mut by_line: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
         for (index, letter) in letters.iter().enumerate() {
-            let ((record, bytes), letter) = (job_of(letter)?, letter.view());
+            let (record, bytes) = job_of(letter)?;
+            let letter = letter.view();
             let (topic, partition, _) = origin(&letter).unwrap_or_default();
             let due = due_after_redrive(&record, header(&letter, REASON), context.clock.now());
             if let Some(line) = self.find_line(topic, partition) {
@@ -298,8 +304,8 @@ impl CaughtUp<'_> {
                 claims.extend(claim);
                 if is_own != Some(false) && line.may_park() {
                     let stored = || line.table.read(|state| state.entries_in_topic(line.row));
-                    let (used, needed) =
-                        (entries.entry(topic).or_insert_with(stored), line.single_jobs().entries_for(&record));
+                    let used = entries.entry(topic).or_insert_with(stored);
+                    let needed = line.single_jobs().entries_for(&record);
                     if *used + needed > context.queue_state_limit {
                         obstacles.push((index, Obstacle::Room));
                         continue;
@@ -323,7 +329,8 @@ impl CaughtUp<'_> {
     fn park(&self, line: &QueuePartition, mut jobs: Vec<ReturningJob>) -> Result<Vec<(usize, Obstacle)>> {
         let OpenQueue { table, context, .. } = self.queue;
         let copies = Vec::from_iter(jobs.iter_mut().map(|job| std::mem::take(&mut job.bytes)));
-        let (store, bytes) = (table.open_job_store(&self.queue.registry)?, copies.iter().map(Vec::len).sum());
+        let store = table.open_job_store(&self.queue.registry)?;
+        let bytes = copies.iter().map(Vec::len).sum();
         // The store may overdraw the disk budget to free other space, which a redrive does not.
         store.log().admit(bytes as u64)?;
         Access::Redrive.charge(context, self.caller, line.topic().name(), bytes);

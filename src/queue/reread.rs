@@ -68,7 +68,8 @@ impl OpenQueue {
                 };
                 let Some(line) = lines.iter().find(is_its_line) else { continue };
                 let id = (row, letter.offset());
-                let (mut loader, record) = (Loader::new(&self.context, line.partition()), job_of(&letter)?.0);
+                let mut loader = Loader::new(&self.context, line.partition());
+                let record = job_of(&letter)?.0;
                 if offset >= line.jobs.lock().state.next()
                     && line.read_row(|row| row.is_unfinished(offset))
                     && line.single_jobs().is_own(&mut loader, id, &record)? == Some(true)

@@ -85,7 +85,8 @@ impl Shared {
         requests: &[(Resumption, StopHandle)],
     ) -> Result<Vec<Resumed<Delivery>>> {
         self.follow_topics()?;
-        let (lines, mut ends) = (self.lines(), SortedMap::new());
+        let lines = self.lines();
+        let mut ends = SortedMap::new();
         let mut find = |job: &JobRef| -> Result<Option<&Arc<QueuePartition>>> {
             let Some(line) = lines.iter().find(|line| self.is_in(job, line)) else { return Ok(None) };
             if ends.get(&line.row).is_none_or(|end| job.offset >= *end) {

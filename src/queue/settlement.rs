@@ -62,7 +62,8 @@ pub(crate) mod bounded {
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
-            let (mut list, mut total) = (Vec::new(), 0);
+            let mut list = Vec::new();
+            let mut total = 0;
             while let Some(element) = elements.next_element()? {
                 total += (self.weight)(&element);
                 if total > self.max {

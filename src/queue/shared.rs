@@ -319,7 +319,8 @@ impl Shared {
             let opened = self.queue.open_topics(std::slice::from_ref(&topic), &self.rules, Start::Earliest)?;
             let mut lines = self.cleanup.lines.lock();
             let is_old = |line: &Arc<QueuePartition>| line.topic().id() == old.id();
-            let (at, count) = (lines.iter().position(is_old), lines.iter().filter(|line| is_old(line)).count());
+            let at = lines.iter().position(is_old);
+            let count = lines.iter().filter(|line| is_old(line)).count();
             // Another thread may have been quicker.
             let Some(at) = at.filter(|_| topic.id() != old.id() || count < opened.len()) else { continue };
             let mut all = lines.to_vec();
@@ -613,7 +614,8 @@ impl Shared {
 
     /// Waits asynchronously until the queue changes, or for `time`.
     pub(crate) async fn pause(&self, time: Duration) {
-        let (mut changed, mut is_first) = (Waiting::new(&*self.queue.changed), true);
+        let mut changed = Waiting::new(&*self.queue.changed);
+        let mut is_first = true;
         poll_fn(|cx| {
             if !std::mem::take(&mut is_first) {
                 return Poll::Ready(());
@@ -831,7 +833,8 @@ impl Shared {
     pub(crate) fn control<R>(&self, caller: &Caller, steer: impl FnOnce(Control<'_>) -> Result<R>) -> Result<R> {
         self.queue.context.check_open()?;
         self.follow_topics()?;
-        let (lines, mut dead_letters) = (self.lines(), Vec::from_iter(self.wish.dead_letters.clone()));
+        let lines = self.lines();
+        let mut dead_letters = Vec::from_iter(self.wish.dead_letters.clone());
         for line in lines.iter().filter(|line| line.partition().name().partition == 0) {
             let used = line.rules().dead_letters().cloned();
             dead_letters.extend(used.filter(|used| dead_letters.iter().all(|known| known.name() != used.name())));

@@ -64,7 +64,8 @@ impl Queue {
     /// # Errors
     /// As [`job`](Self::job).
     pub async fn job_async(&self, key: impl Into<JobKey>, action: JobAction) -> Result<Option<JobInfo>> {
-        let (queue, key) = (self.clone(), key.into());
+        let queue = self.clone();
+        let key = key.into();
         self.context().threads().unblock(move || queue.job(key, action)).await
     }
 

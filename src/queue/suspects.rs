@@ -223,7 +223,8 @@ impl Dispatch<'_> {
     /// Returns the offset of the suspect that goes first, and whether its next delivery is its last. Those go last.
     fn next_suspect(&self) -> Option<(Offset, bool)> {
         let jobs = self.jobs.lock();
-        let (state, first) = (&jobs.state, *jobs.state.suspects().first().filter(|_| !jobs.is_paused)?);
+        let state = &jobs.state;
+        let first = *jobs.state.suspects().first().filter(|_| !jobs.is_paused)?;
         let is_last =
             |offset| state.job(offset).is_some_and(|(_, deliveries)| deliveries + 1 >= state.deliveries_max());
         let other = state.suspects().iter().copied().find(|offset| !is_last(*offset));

@@ -242,7 +242,8 @@ impl Harness {
             self.note(StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None }));
             let until = self.now + VISIBILITY;
             let job = self.job(offset);
-            (job.deliveries, job.wait) = (deliveries, Wait::Worker(until));
+            job.deliveries = deliveries;
+            job.wait = Wait::Worker(until);
             assert!(deliveries <= DELIVERIES_MAX, "offset {offset} is delivered {deliveries} times");
             assert!(!self.done.contains(&offset), "offset {offset} is delivered when it is done");
             self.deliveries.push((offset, deliveries));

@@ -115,7 +115,8 @@ impl Attempt<'_> {
                 outcome.until().await.inspect_err(|_| self.must_rewind = true)
             }
             Submitted::Local(threads, member, done, batches) => {
-                let (offsets, inputs) = (Arc::clone(member.offsets()), done.clone());
+                let offsets = Arc::clone(member.offsets());
+                let inputs = done.clone();
                 let write = threads.unblock(move || prepare(&offsets, &inputs, batches)).await?;
                 threads.unblock(self.append_commit(&member, &done, write)?).await
             }

@@ -229,7 +229,8 @@ impl ConsumerBuilder {
     /// Use [`Visibility::Durable`] if you store offsets outside the broker or use them as sequence numbers. Otherwise a
     /// power loss can give an offset that you have read to a new record.
     pub fn visibility(mut self, visibility: Visibility) -> Self {
-        (self.visibility, self.is_visibility_chosen) = (visibility, true);
+        self.visibility = visibility;
+        self.is_visibility_chosen = true;
         self
     }
 

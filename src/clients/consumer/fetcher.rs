@@ -180,12 +180,14 @@ impl Fetcher {
 
     /// Switches the fetcher to `read_committed`. Must be called before any partition is assigned.
     pub(crate) fn read_committed(&mut self, coordinator: Option<Arc<dyn TransactionCoordinator>>) {
-        (self.isolation_level, self.coordinator) = (IsolationLevel::ReadCommitted, coordinator);
+        self.isolation_level = IsolationLevel::ReadCommitted;
+        self.coordinator = coordinator;
     }
 
     /// Returns a fetcher with the same settings and no partitions.
     pub(crate) fn without_partitions(&self) -> Self {
-        let (isolation_level, coordinator) = (self.isolation_level, self.coordinator.clone());
+        let isolation_level = self.isolation_level;
+        let coordinator = self.coordinator.clone();
         Self { isolation_level, coordinator, ..Self::new(self.visibility, self.limits) }
     }
 
@@ -211,7 +213,9 @@ impl Fetcher {
         let reader = self.reader_at(&partition, position, ReadContext { epochs: None, demand: self.demand.clone() });
         let (topic, meter) = (topic.clone(), topic.meter(QuotaType::Fetch));
         self.indexes.entry(partition.name().clone()).or_insert(self.assigned.len());
-        let (keeps_map, is_paused, lost_start) = (false, false, 0..0);
+        let keeps_map = false;
+        let is_paused = false;
+        let lost_start = 0..0;
         let _interest = partition.log().remote().map(|remote| Arc::clone(&remote.consumers));
         self.active.push();
         self.assigned.push(Assigned { topic, meter, partition, reader, keeps_map, is_paused, lost_start, _interest });
@@ -458,12 +462,14 @@ impl Fetcher {
 
     fn fetch_from(&mut self, at: usize) -> Result<()> {
         let assigned = &mut self.assigned[at];
-        let (offset, log) = (assigned.reader.position(), assigned.partition.log());
+        let offset = assigned.reader.position();
+        let log = assigned.partition.log();
         if offset < assigned.lost_start.end && offset > assigned.lost_start.start.max(log.start()) {
             let (first, end) = (assigned.lost_start.end.max(log.start()), log.end());
             return Err(Error::OffsetOutOfRange { partition: log.partition().clone(), offset, first, end });
         }
-        let (visible, before) = (assigned.partition.log().visible_end(self.visibility), self.fetched.records.len());
+        let visible = assigned.partition.log().visible_end(self.visibility);
+        let before = self.fetched.records.len();
         let filled = loop {
             if self.mapped <= READ_AHEAD_MAX {
                 assigned.reader.cursor.read_ahead(self.fetched.records.len() == before);
@@ -474,7 +480,8 @@ impl Fetcher {
                 filled => break filled.map(drop),
             }
         };
-        let (skipped, bytes) = (assigned.reader.take_skipped(&assigned.partition), assigned.reader.take_bytes_read());
+        let skipped = assigned.reader.take_skipped(&assigned.partition);
+        let bytes = assigned.reader.take_bytes_read();
         if bytes > 0 || !skipped.is_empty() || self.fetched.records.len() > before {
             self.touched.push(at);
             self.skipped.extend(skipped);
@@ -572,7 +579,8 @@ impl Fetcher {
     pub(crate) fn resolve(&self, partition: &TopicPartition, start: Start) -> Result<Position> {
         let Assigned { topic, partition, .. } = self.find(partition).ok_or_else(|| not_assigned(partition))?;
         topic.catch_up_for(partition.name().partition, start)?;
-        let (role, log) = (topic.context().role(), partition.log());
+        let role = topic.context().role();
+        let log = partition.log();
         if !role.is_remote() || matches!(start, Start::Offset(_)) {
             return Ok((log.check_offset(self.offset_of(partition, start)?)?, None));
         }
@@ -595,8 +603,8 @@ impl Fetcher {
 
     /// Returns a fetcher that has only `partition`, at the same position, for a lookup on another thread.
     pub(crate) fn copy_of(&self, partition: &TopicPartition) -> Result<Self> {
-        let (assigned, mut copy) =
-            (self.find(partition).ok_or_else(|| not_assigned(partition))?, self.without_partitions());
+        let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
+        let mut copy = self.without_partitions();
         copy.assign(&assigned.topic, partition.partition, assigned.reader.position())?;
         Ok(copy)
     }

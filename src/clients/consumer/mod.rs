@@ -436,7 +436,8 @@ impl Consumer {
     /// Reports each partition that has gone back as lost and assigned again, because the work in progress is void.
     fn report_rewinds(&mut self) {
         for (partition, offsets) in self.fetcher.take_rewound() {
-            let (name, group) = (partition.name().clone(), self.group().map(Into::into));
+            let name = partition.name().clone();
+            let group = self.group().map(Into::into);
             self.changes.push_back(Change::Lost(vec![name.clone()]));
             self.changes.push_back(Change::Assigned(vec![(name.clone(), offsets.start)]));
             if let Some(topic) = self.subscription.topic(partition.log().partition_key().0) {
@@ -488,7 +489,8 @@ impl Consumer {
                 return Err(error);
             }
         };
-        (joined.generation, joined.seen) = (generation, seen);
+        joined.generation = generation;
+        joined.seen = seen;
         self.granted.extend(assigned);
         // Sort in subscription order. Topic IDs are random, so their order would not be deterministic.
         self.granted.compact_sort_by_key(|(topic, partition)| (self.subscription.rank(*topic), *partition));
@@ -566,7 +568,9 @@ impl Consumer {
 
     /// Starts reading the first partitions of `granted` at the offsets in `starts`, up to the first error.
     fn start_reading(&mut self, starts: Vec<Result<Resolved>>) -> Result<()> {
-        let (mut assigned, mut pending, mut count) = (Vec::new(), Vec::new(), 0);
+        let mut assigned = Vec::new();
+        let mut pending = Vec::new();
+        let mut count = 0;
         let placed = self.granted.iter().zip(starts).try_for_each(|(place, start)| {
             match (self.subscription.topic(place.0), start?) {
                 (Some(topic), Resolved::At((position, epoch))) => {
@@ -843,7 +847,8 @@ impl Consumer {
         &self,
         offsets: impl IntoIterator<Item = (TopicPartition, Offset)>,
     ) -> Result<()> {
-        let (joined, mut done) = (self.joined.as_ref().ok_or(Error::NoGroup)?, Vec::new());
+        let joined = self.joined.as_ref().ok_or(Error::NoGroup)?;
+        let mut done = Vec::new();
         for (name, offset) in Vec::from_iter(offsets) {
             done.push(if self.fetcher.must_look_up(&name, offset) {
                 let fetcher = self.fetcher.copy_of(&name)?;

@@ -102,7 +102,8 @@ impl Consumer {
     /// # Errors
     /// Returns the same errors as [`seek_to`](Self::seek_to).
     pub async fn seek_to_async(&mut self, partition: &TopicPartition, start: Start) -> Result<Offset> {
-        let (fetcher, name) = (self.fetcher.copy_of(partition)?, partition.clone());
+        let fetcher = self.fetcher.copy_of(partition)?;
+        let name = partition.clone();
         let position = self.threads.unblock(move || fetcher.resolve(&name, start)).await?;
         self.fetcher.move_to(partition, position)
     }
@@ -112,7 +113,8 @@ impl Consumer {
     /// # Errors
     /// Returns the same errors as that method.
     pub async fn oldest_unread_age_async(&self, partition: &TopicPartition) -> Result<Option<Duration>> {
-        let (fetcher, name) = (self.fetcher.copy_of(partition)?, partition.clone());
+        let fetcher = self.fetcher.copy_of(partition)?;
+        let name = partition.clone();
         self.threads.unblock(move || fetcher.age_of_next(&name)).await
     }
 
@@ -124,7 +126,8 @@ impl Consumer {
         match self.registry.as_ref().filter(|_| self.subscription.may_open_topics()) {
             None => self.refresh_subscription()?,
             Some(registry) if self.subscription.needs_refresh(registry) => {
-                let (registry, mut subscription) = (Arc::clone(registry), Box::new(self.subscription.clone()));
+                let registry = Arc::clone(registry);
+                let mut subscription = Box::new(self.subscription.clone());
                 self.prepare(move || {
                     let has_changed = subscription.refresh(&registry);
                     Prepared::Subscription(subscription, has_changed)

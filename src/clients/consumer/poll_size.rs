@@ -40,7 +40,8 @@ impl PollSize {
     /// Records that a fetch has found a batch of this `size`, which may be empty.
     pub(super) fn record_fetch(&mut self, size: Limits) {
         let can_grow = size.records as f64 * GROWTH_MAX > Limits::DEFAULT.records as f64;
-        (self.last, self.is_committed) = (can_grow.then(|| (size, self.clock.uptime())), false);
+        self.last = can_grow.then(|| (size, self.clock.uptime()));
+        self.is_committed = false;
     }
 
     pub(super) fn record_commit(&mut self) {

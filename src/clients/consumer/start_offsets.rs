@@ -55,7 +55,8 @@ impl StartOffsets {
         }
         self.sync_latest_starts();
         self.look_up();
-        let (mut starts, resume_points) = (Vec::new(), OnceCell::new());
+        let mut starts = Vec::new();
+        let resume_points = OnceCell::new();
         for place in &self.granted {
             starts.push(self.resolve_one(*place, &resume_points));
             if starts.last().is_some_and(Result::is_err) {
@@ -233,7 +234,8 @@ impl JoinedGroup {
     fn report_skip(&self, topic: &Topic, place: TopicIdPartition, offsets: Range<Offset>, reason: &'static str) {
         if !offsets.is_empty() {
             let partition = TopicPartition { topic: topic.name().clone(), partition: place.1 };
-            let (group, count) = (self.spec.name.clone(), offsets.end - offsets.start);
+            let group = self.spec.name.clone();
+            let count = offsets.end - offsets.start;
             topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
         }
     }

@@ -81,7 +81,8 @@ impl Consumer {
     /// [`ConsumerStream`]. Requires the `stream` feature.
     pub fn into_stream(self) -> ConsumerStream {
         let committer = self.joined.as_ref().map(|joined| joined.committer.clone());
-        let (has_group, threads) = (committer.is_some(), self.threads);
+        let has_group = committer.is_some();
+        let threads = self.threads;
         let progress = Arc::new(Mutex::new(Progress { committer, ..Progress::default() }));
         let next_poll = Some(next_poll(self, Arc::clone(&progress)));
         ConsumerStream {

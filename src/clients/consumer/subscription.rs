@@ -69,7 +69,9 @@ impl SuccessorLookup {
     fn renew(self: &Arc<Self>, registry: &Arc<Registry>, name: &TopicName) -> Option<Error> {
         if !std::mem::replace(&mut self.0.lock().is_running, true) {
             let threads = registry.context().threads();
-            let (this, registry, name) = (Arc::clone(self), Arc::clone(registry), name.clone());
+            let this = Arc::clone(self);
+            let registry = Arc::clone(registry);
+            let name = name.clone();
             drop(threads.spawn(move || {
                 // An outage says nothing about the topic.
                 let error = registry.refresh(Some(&name)).err().filter(|error| !matches!(error, Error::Timeout { .. }));
@@ -191,7 +193,9 @@ impl Subscription {
             }
         }
         self.seen = Some(version);
-        (self.topics, self.ranks, self.lookups) = (found.topics, found.ranks, found.lookups);
+        self.topics = found.topics;
+        self.ranks = found.ranks;
+        self.lookups = found.lookups;
         // The deletion of a named topic is reported as the loss of its partitions.
         let is_deletion = |error: &Error| matches!(error, Error::TopicDeleted { .. });
         let is_reported = |name| self.unopened.get(name).is_some_and(|error| !is_deletion(error));

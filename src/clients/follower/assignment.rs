@@ -92,7 +92,8 @@ impl Assignment {
 
     /// Returns the positions of `bookmark` in topics that still exist, and notes the loss of the others.
     fn without_deleted(&mut self, bookmark: Bookmark) -> SortedMap<TopicPartition, Mark> {
-        let (mut marks, mut deleted) = (bookmark.marks, SortedSet::new());
+        let mut marks = bookmark.marks;
+        let mut deleted = SortedSet::new();
         marks.retain(|TopicPartition { topic, .. }, mark| {
             let exists = self.topics.get(topic.as_str()).is_ok_and(|(_, entry)| entry.id == mark.topic_id());
             if !exists && self.subscription.covers(topic) {

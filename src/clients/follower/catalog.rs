@@ -129,7 +129,8 @@ impl Topics {
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::NotOnThisNode`].
     pub(super) fn owner(&self, name: &TopicPartition) -> Result<Owner> {
         let (topic, entry) = self.get(name.topic.as_str())?;
-        let (partition, partitions) = (name.partition, entry.config.partitions);
+        let partition = name.partition;
+        let partitions = entry.config.partitions;
         if partition >= partitions {
             return Err(Error::UnknownPartition { topic: topic.to_string(), partition, partitions });
         }
@@ -189,7 +190,8 @@ impl Version {
 impl MetaVersion {
     fn read(fs: &dyn Fs, path: &Path) -> io::Result<Self> {
         let file = fs.open_read(path)?;
-        let (len, mut tail) = (file.len()?, [0; 16]);
+        let len = file.len()?;
+        let mut tail = [0; 16];
         let from = len.saturating_sub(tail.len() as u64);
         file.read_at(&mut tail, from)?;
         Ok(Self { file: file.id(), len, tail })

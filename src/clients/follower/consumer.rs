@@ -142,7 +142,8 @@ impl FollowerConsumer {
                 return Ok(None);
             } else {
                 // Without hints from the broker, only the directory shows a new topic or segment.
-                (self.must_recheck, is_last_look) = (true, true);
+                self.must_recheck = true;
+                is_last_look = true;
             }
         }
         Ok(Some(self.batch()))

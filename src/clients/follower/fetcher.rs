@@ -109,7 +109,8 @@ impl Fetcher {
             && !self.fetched.is_full()
             && let Some(at) = self.queue.pop_front()
         {
-            let (before, assigned) = (self.fetched.records.len(), &mut self.assigned[at]);
+            let before = self.fetched.records.len();
+            let assigned = &mut self.assigned[at];
             if assigned.is_paused || assigned.unavailable.is_some() {
                 assigned.is_queued = false;
                 assigned.reader.park();

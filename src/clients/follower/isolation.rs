@@ -47,7 +47,8 @@ pub(super) struct FileMarkers {
 
 impl FileMarkers {
     pub(super) fn new(catalog: &Arc<Catalog>, files: &Arc<PartitionFiles>) -> Self {
-        let (catalog, files) = (Arc::clone(catalog), Arc::clone(files));
+        let catalog = Arc::clone(catalog);
+        let files = Arc::clone(files);
         Self { catalog, files, has_started: false, ahead: None, stable: Mutex::default() }
     }
 
@@ -112,7 +113,8 @@ impl FileMarkers {
             return Ok(Scanned::WaitFor(position));
         }
         self.has_started = true;
-        let (header, end) = (batch.header(), batch.header().end_offset());
+        let header = batch.header();
+        let end = batch.header().end_offset();
         if !header.is_transactional_data() {
             return Ok(Scanned::NoOutcome);
         }
@@ -143,7 +145,8 @@ impl FileMarkers {
         if self.catalog.refresh()?.get(TRANSACTION_TOPIC).is_err() {
             return Ok(None);
         }
-        let (fs, dir) = (&**self.catalog.fs(), self.files.dir());
+        let fs = &**self.catalog.fs();
+        let dir = self.files.dir();
         let owner = Owner { topic: self.files.topic_id(), partition: self.files.name().partition };
         let snapshot_offset = |name: &String| match FileName::parse(name) {
             Some(FileName::Producers(offset)) => Some(offset),
@@ -182,7 +185,8 @@ impl MarkerSource for FileMarkers {
     type Cursor = FileCursor;
 
     fn restart(&mut self, _cursor: &FileCursor) {
-        (self.has_started, self.ahead) = (false, None);
+        self.has_started = false;
+        self.ahead = None;
     }
 
     fn is_clear(&self) -> bool {
@@ -266,7 +270,8 @@ impl MarkerScan {
     fn scan_to(&mut self, end: Offset) -> Result<bool> {
         while self.outcomes.stable_end() < end {
             if self.is_full() && !self.outcomes.has_open() {
-                let (from, mut cursor) = (self.outcomes.next, self.cursor.fork());
+                let from = self.outcomes.next;
+                let mut cursor = self.cursor.fork();
                 cursor.seek(from);
                 *self = *Self::new(from, cursor);
             }

@@ -17,7 +17,8 @@ impl Follower {
         let topics = self.read_topics()?;
         let files = self.partition_files(&topics, partition, topics.owner(partition)?.topic);
         let scan = || {
-            let (mut cursor, mut outcomes) = (FileCursor::new(Arc::clone(&files), from), Outcomes::new(from));
+            let mut cursor = FileCursor::new(Arc::clone(&files), from);
+            let mut outcomes = Outcomes::new(from);
             let mut read = 0;
             while read < bytes {
                 let fetched = match cursor.next() {

@@ -119,7 +119,8 @@ impl Snapshot {
 
     /// Blocks until a change, a wake or `end`. With `is_pause`, or without a file, only `end` counts.
     fn sleep(&self, end: Deadline, is_pause: bool) -> Wakeup {
-        let (asleep, mut file) = (Stopwatch::start(), self.file.as_ref().filter(|_| !is_pause));
+        let asleep = Stopwatch::start();
+        let mut file = self.file.as_ref().filter(|_| !is_pause);
         while let Some(left) = end.left() {
             let Some(mapped) = file else {
                 thread::park_timeout(left);
@@ -173,7 +174,8 @@ impl Watch {
         self.partitions.compact_sort();
         self.snapshot.slots = self.partitions.chunk_by(|one, next| one.0 == next.0).map(|same| same[0].0).collect();
         self.values = vec![0; self.snapshot.slots.len()];
-        (self.rechecked, self.sleeping) = (None, None);
+        self.rechecked = None;
+        self.sleeping = None;
         self.since_activity = Stopwatch::start();
     }
 
@@ -190,7 +192,8 @@ impl Watch {
         if is_recheck {
             self.snapshot.file = ActivityReader::open(&*self.fs, &self.dir, self.snapshot.file.as_ref());
             self.read_header();
-            (self.rechecked, self.since_wake) = (Some(now), None);
+            self.rechecked = Some(now);
+            self.since_wake = None;
         }
         let Snapshot { file, header, slots, sum, .. } = &mut self.snapshot;
         if let Some(file) = file.as_ref().filter(|_| header.has_slots()) {
@@ -275,7 +278,9 @@ impl Watch {
         // The tolerance keeps a task that is polled often from occupying one thread after another.
         self.sleeping.take_if(|(_, end)| end.left().is_some_and(|left| left > timeout + SLEEP_MIN));
         let (task, _) = self.sleeping.get_or_insert_with(|| {
-            let (snapshot, since_records, is_pause) = (self.snapshot.clone(), self.since_records, self.is_pause_due);
+            let snapshot = self.snapshot.clone();
+            let since_records = self.since_records;
+            let is_pause = self.is_pause_due;
             let end = Deadline::after(timeout);
             let sleep = move || {
                 while timeout > SLEEP_MIN && since_records.elapsed_ns() < PARK_SPIN_NS && !snapshot.is_outdated() {
@@ -294,7 +299,9 @@ impl Watch {
     fn begin_wait(&mut self) {
         if std::mem::take(&mut self.has_found_records) {
             self.since_records = Stopwatch::start();
-            (self.since_activity, self.futile_wakes, self.is_pause_due) = (self.since_records, 0, false);
+            self.since_activity = self.since_records;
+            self.futile_wakes = 0;
+            self.is_pause_due = false;
         }
     }
 
@@ -317,12 +324,14 @@ impl Watch {
     }
 
     fn end_sleep(&mut self, wakeup: Wakeup) {
-        (self.since_wake, self.is_pause_due) = (None, false);
+        self.since_wake = None;
+        self.is_pause_due = false;
         match wakeup {
             Wakeup::TimedOut => {}
             Wakeup::Changed => self.since_activity = Stopwatch::start(),
             Wakeup::Woken { at, is_hasty } => {
-                (self.since_activity, self.since_wake) = (at, Some(at));
+                self.since_activity = at;
+                self.since_wake = Some(at);
                 self.futile_wakes = self.futile_wakes.saturating_add(1);
                 self.is_pause_due = is_hasty && self.was_hasty && self.futile_wakes > FUTILE_WAKES_MAX;
                 self.was_hasty = is_hasty;

@@ -143,7 +143,8 @@ impl Directory {
     /// Returns [`Error::NotADataDirectory`] if no broker has ever used `dir`, [`Error::UnsupportedVersion`] or
     /// [`Error::Io`].
     pub fn salvage(dir: impl AsRef<Path>) -> Result<Self> {
-        let (fs, dir) = (for_reading(Arc::new(Disk)), dir.as_ref());
+        let fs = for_reading(Arc::new(Disk));
+        let dir = dir.as_ref();
         data_dir::check_used(&*fs, dir)?;
         let partitions = data_dir::partitions(&*fs, dir)?.unwrap_or_default();
         let meta = match MetadataStore::open(Arc::clone(&fs), dir.into()) {

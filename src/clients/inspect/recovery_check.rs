@@ -29,15 +29,16 @@ impl Directory {
     pub fn unrecovered_topics(dir: &Path, topics: &[TopicName]) -> Result<Vec<TopicName>> {
         let fs = for_reading(Arc::new(Disk));
         let wanted: SortedSet<_> = topics.iter().collect();
-        let (mut unrecovered, parent) = (Vec::new(), dir.join(TOPICS));
+        let mut unrecovered = Vec::new();
+        let parent = dir.join(TOPICS);
         for (name, entry) in MetadataStore::open(Arc::clone(&fs), dir.into())?.topics() {
             if !wanted.contains(&name) {
                 continue;
             }
             for partition in 0..entry.config.partitions {
                 let owner = Owner { topic: entry.id, partition };
-                let (path, full_name) =
-                    (partition_dir(&parent, entry.id, partition), TopicPartition { topic: name.clone(), partition });
+                let path = partition_dir(&parent, entry.id, partition);
+                let full_name = TopicPartition { topic: name.clone(), partition };
                 if !is_complete(PartitionDir { fs: &*fs, path: &path, owner, name: &full_name })? {
                     unrecovered.push(name);
                     break;

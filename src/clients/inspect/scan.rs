@@ -41,7 +41,8 @@ impl<'a> PartitionScan<'a> {
                 let _ = dir.fs.open_read(path).and_then(|file| file.forget_cache());
             }
         }
-        let (partition, offsets) = (dir.name.clone(), view.bounds.log_start..view.bounds.log_start);
+        let partition = dir.name.clone();
+        let offsets = view.bounds.log_start..view.bounds.log_start;
         let report = PartitionReport {
             partition,
             offsets,
@@ -59,7 +60,8 @@ impl<'a> PartitionScan<'a> {
             if now.segments()? == view.segments()? && now.bounds.log_start <= next {
                 return Err(Error::io("open", FileName::Segment(next).path(dir.path), io::ErrorKind::NotFound.into()));
             }
-            (scan.report.offsets.end, view) = (next.max(now.bounds.log_start), now);
+            scan.report.offsets.end = next.max(now.bounds.log_start);
+            view = now;
         }
         view.lost_after(scan.report.offsets.end).into_iter().for_each(|lost| scan.report_damage(lost));
         scan.report.has_unknown_bounds = view.bounds.shutdown == Shutdown::Unknown && scan.report.offsets.end > 0;
@@ -100,7 +102,8 @@ impl<'a> PartitionScan<'a> {
 
     /// Reads one segment, and returns whether the log may continue after it.
     fn read_segment(&mut self, view: &PartitionView<'_>, segment: &OpenSegment) -> Result<bool> {
-        let (base, damaged_before) = (segment.key.base_offset, self.report.damaged);
+        let base = segment.key.base_offset;
+        let damaged_before = self.report.damaged;
         self.report.segments += 1;
         // Records before the log start offset are validated but not passed to the callback.
         let mut at = FramePosition::first(base);
@@ -121,7 +124,8 @@ impl<'a> PartitionScan<'a> {
             self.report_in(segment, segment.header.bytes, to, SHORT_FILE);
         }
         let WalkEnd::Tail(tail) = end else { return Ok(true) };
-        let (FramePosition { position, .. }, unreadable) = (at, |e| segment.unreadable(e));
+        let FramePosition { position, .. } = at;
+        let unreadable = |e| segment.unreadable(e);
         let segments_removed = view.segments()?.range(base + 1..).count();
         if segments_removed > 0 || has_bytes(&*segment.file, position, segment.header.bytes).map_err(unreadable)? {
             self.report.torn =
@@ -169,7 +173,8 @@ impl<'a> PartitionScan<'a> {
 
     /// Reports the offsets from the end of those scanned so far up to `to` as corrupt, at byte `position` of `segment`.
     fn report_in(&mut self, segment: &OpenSegment, position: u64, to: u64, reason: &'static str) {
-        let (partition, path) = (self.dir.name.clone(), segment.path.clone());
+        let partition = self.dir.name.clone();
+        let path = segment.path.clone();
         self.report_corruption(Corruption { partition, path, position, from: 0, to, reason });
     }
 

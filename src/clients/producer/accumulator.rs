@@ -114,9 +114,11 @@ impl Accumulator {
         partition: &Arc<Partition>,
         record: &Record<'_>,
     ) -> Result<Collected> {
-        let (size, size_max) = (encoded_len(record), batch_bytes_max(partition));
+        let size = encoded_len(record);
+        let size_max = batch_bytes_max(partition);
         check_record_size(partition, size_max, size)?;
-        let (limit, now) = (self.config.batch_bytes.min(size_max), self.config.clock.now());
+        let limit = self.config.batch_bytes.min(size_max);
+        let now = self.config.clock.now();
         let mut filling = self.filling.lock();
         let has_no_room = match filling.open.get_mut(&id) {
             // `size` is an overestimate, so a record that passes this check never makes the batch full.
@@ -213,7 +215,9 @@ impl Accumulator {
             let Receipt { partition, completion, .. } = &*receipt;
             let submitted = unflushed.entry(*id).or_insert_with(|| Unflushed::new(partition));
             submitted.in_flight.push(Arc::clone(completion));
-            let (count, max_timestamp, completion) = (builder.count(), builder.max_timestamp(), Arc::clone(completion));
+            let count = builder.count();
+            let max_timestamp = builder.max_timestamp();
+            let completion = Arc::clone(completion);
             submissions.submit(receipt, AppendRequest { bytes: builder.take(), count, max_timestamp, completion });
             submitted.collect_completed();
         }
@@ -244,7 +248,8 @@ impl Accumulator {
         let synced = wait_for_all(self.config.acks, unflushed.values().map(|some| (&*some.partition, some.end)));
         let mut flushed = Ok(());
         for ((id, mut some), synced) in unflushed.into_iter().zip(synced) {
-            let (is_appended, is_synced) = (some.in_flight.is_empty(), synced.is_ok());
+            let is_appended = some.in_flight.is_empty();
+            let is_synced = synced.is_ok();
             let way_out = "records in flight may still be appended; flush again, or give a close more time";
             let late = || (!is_appended).then_some(Error::Timeout { what: "the flush", after: timeout, way_out });
             flushed = flushed.and(synced).and(some.first_error.take().or_else(late).map_or(Ok(()), Err));

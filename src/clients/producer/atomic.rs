@@ -120,7 +120,8 @@ impl AtomicBatch {
             return Err(Error::NotAtomic { topic: topic.name().to_string() });
         }
         let partition = producer.choose_partition(record)?;
-        let (size, limit) = (encoded_len(record), topic.partition(partition)?.log().settings().max_message_bytes());
+        let size = encoded_len(record);
+        let limit = topic.partition(partition)?.log().settings().max_message_bytes();
         if size > limit {
             return Err(Error::RecordTooLarge { topic: topic.name().to_string(), size, limit });
         }

@@ -213,8 +213,10 @@ impl ProducerBuilder {
             timer: Arc::clone(&context.linger_timer),
             threads: context.threads(),
         };
-        let (sticky, is_remote) = (random_partition(&self.topic), context.role().is_remote());
-        let (accumulator, builder) = (None, BatchBuilder::new());
+        let sticky = random_partition(&self.topic);
+        let is_remote = context.role().is_remote();
+        let accumulator = None;
+        let builder = BatchBuilder::new();
         let meter = self.topic.meter(QuotaType::Produce);
         let Self { topic, partitioner, on_throttle, .. } = self;
         Ok(Producer {
@@ -433,7 +435,8 @@ impl Producer {
         sent: &'a mut [Option<RecordMetadata>],
     ) -> (Batches<'a, 'r>, Result<()>) {
         let Self { topic, accumulator, collecting, builder, .. } = self;
-        let (topic, now) = (&*topic, collecting.clock.now());
+        let topic = &*topic;
+        let now = collecting.clock.now();
         let mut batches = Batches { records, sent, now, started: Vec::new(), ends: Vec::new() };
         let started = routes.chunk_by(|one, next| one.partition == next.partition).try_for_each(|routes| {
             let id = routes[0].partition;
@@ -685,7 +688,8 @@ struct Batches<'a, 'r> {
 impl<'a> Batches<'a, '_> {
     /// Appends the records of one partition in as few batches as possible, without waiting for the last batch.
     fn start(&mut self, partition: &'a Partition, mut routes: &'a [Route], builder: &mut BatchBuilder) -> Result<()> {
-        let (limit, others) = (batch_bytes_max(partition), self.started.len());
+        let limit = batch_bytes_max(partition);
+        let others = self.started.len();
         while !routes.is_empty() {
             builder.clear();
             for route in routes {
@@ -711,7 +715,8 @@ impl<'a> Batches<'a, '_> {
     fn finish_from(&mut self, first: usize) -> Result<()> {
         let mut finished = Ok(());
         for (partition, routes, append) in self.started.drain(first..) {
-            let (completion, appended) = (append.completion(), append.wait_for_ack(partition));
+            let completion = append.completion();
+            let appended = append.wait_for_ack(partition);
             if let Some(completion) = completion.filter(|completion| completion.has_pieces()) {
                 for (route, index) in routes.iter().zip(0..) {
                     let offset = completion.outcome(index).and_then(Result::ok);

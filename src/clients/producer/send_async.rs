@@ -41,7 +41,8 @@ impl Producer {
     /// # Errors
     /// The causes that [`send`](Self::send) lists.
     pub async fn send_async(&mut self, record: Record<'_>) -> Result<RecordMetadata> {
-        let (records, mut sent) = ([record], [None]);
+        let records = [record];
+        let mut sent = [None];
         self.collecting.threads.cooperate(self.try_send_async(&records, &mut sent)).await?;
         Ok(sent[0].expect("the record has an offset after a successful send"))
     }
@@ -149,9 +150,12 @@ impl Producer {
             sent.copy_from_slice(&locations);
             return result;
         }
-        let (acks, threads, routes) = (self.collecting.acks, self.collecting.threads, &routes[..]);
+        let acks = self.collecting.acks;
+        let threads = self.collecting.threads;
+        let routes = &routes[..];
         let (ends, appended) = threads.on_executor(move || {
-            let (this, sent) = (self, sent);
+            let this = self;
+            let sent = sent;
             this.append_routed(records, routes, sent)
         });
         if acks != Acks::Appended {

@@ -74,7 +74,8 @@ impl<S: MarkerSource> PartitionReader<S> {
 
     /// Moves to `offset`. The next read checks whether it is in range.
     pub(crate) fn seek(&mut self, offset: Offset) {
-        (self.position, self.rest) = (offset, None);
+        self.position = offset;
+        self.rest = None;
         self.cursor.rewind(offset);
     }
 
@@ -172,8 +173,10 @@ impl<S: MarkerSource> PartitionReader<S> {
             return 0;
         }
         let Some(mut following) = self.cursor.following(last, visible) else { return 0 };
-        let (buffer_len, is_filtered) = (last.buffer().len(), self.filter.is_some());
-        let (records_end, mut bytes) = (records.len().saturating_add(room.records), 0);
+        let buffer_len = last.buffer().len();
+        let is_filtered = self.filter.is_some();
+        let records_end = records.len().saturating_add(room.records);
+        let mut bytes = 0;
         let mut is_single = last.offsets.end - last.offsets.start == 1;
         loop {
             if is_single {
@@ -190,7 +193,8 @@ impl<S: MarkerSource> PartitionReader<S> {
             if locate_in_batch(&batch, None, Wanted { from: 0, max: usize::MAX, shift }, buffer_len, records).is_err() {
                 break;
             }
-            (self.position, is_single) = (batch.header().end_offset(), batch.header().records_count == 1);
+            self.position = batch.header().end_offset();
+            is_single = batch.header().records_count == 1;
             bytes += batch.bytes().len();
         }
         self.cursor.pass(&following);
@@ -238,7 +242,9 @@ fn is_plain(header: &BatchHeader, is_filtered: bool, records_left: usize) -> boo
 #[cold]
 fn count_within(batch: &BatchView<'_>, mut progress: Option<Progress>, wanted: Wanted, bytes: usize) -> usize {
     const STEP: usize = 512;
-    let (mut records, mut count, mut total) = (Vec::new(), 0, 0);
+    let mut records = Vec::new();
+    let mut count = 0;
+    let mut total = 0;
     // After an error, the caller meets it too.
     while count < wanted.max
         && progress.is_none_or(|progress| !progress.is_done())
@@ -267,7 +273,8 @@ fn locate_in_batch(
     buffer_len: usize,
     records: &mut Vec<RecordLocation>,
 ) -> Result<Progress, BatchError> {
-    let (before, ahead) = (records.len(), prefetch_distance(batch.bytes().len(), buffer_len - wanted.shift));
+    let before = records.len();
+    let ahead = prefetch_distance(batch.bytes().len(), buffer_len - wanted.shift);
     let located = batch.locate(progress.unwrap_or(batch.start()), wanted, records, move |it| prefetch(it, ahead));
     located.inspect_err(|_| records.truncate(before))
 }

@@ -46,7 +46,8 @@ impl<S: MarkerSource> RunBuffer<S> {
     pub(crate) fn clear(&mut self) {
         self.runs.clear();
         self.records.clear();
-        (self.bytes, self.is_cut) = (0, false);
+        self.bytes = 0;
+        self.is_cut = false;
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -72,7 +73,8 @@ impl<S: MarkerSource> RunBuffer<S> {
         let end = self.limits.records.min(self.records.len().saturating_add(step.records));
         let bytes_end = self.limits.bytes.min(self.bytes.saturating_add(step.bytes));
         while self.records.len() < end && self.bytes < bytes_end && !self.is_cut {
-            let (before, exceeds_budget) = (self.records.len(), reader.exceeds_budget());
+            let before = self.records.len();
+            let exceeds_budget = reader.exceeds_budget();
             let bytes = (self.limits.bytes - self.bytes).saturating_add(EXCESS_BYTES_MAX);
             let max = Limits { records: end - before, bytes };
             let Some(first) = reader.read_batch(visible, max, &mut self.records)? else { return Ok(false) };
@@ -100,7 +102,8 @@ impl<S: MarkerSource> RunBuffer<S> {
 
     /// Returns the index of each partition that has any of the last `count` records, and the offset of the first of them.
     pub(crate) fn starts_of_last(&self, count: usize) -> Vec<(usize, Offset)> {
-        let (mut next, mut starts) = (self.records.len() - count, Vec::new());
+        let mut next = self.records.len() - count;
+        let mut starts = Vec::new();
         // The runs of a partition are consecutive.
         for runs in self.runs.chunk_by(|one, other| one.from == other.from) {
             if let Some(last) = runs.last().filter(|last| last.end > next) {

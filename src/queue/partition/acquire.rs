@@ -130,9 +130,10 @@ impl ShareLocks<'_> {
         lock: Duration,
     ) -> Result<Acknowledged> {
         let (mut jobs, now) = self.lock_and_tick();
-        let (start, delivered_end) = (jobs.state.first_unfinished(), jobs.state.delivered_end());
-        let (mut verdicts, accepts_late) =
-            (Vec::<(Offset, Verdict)>::new(), matches!(jobs.rules, Rules::Workers { .. }));
+        let start = jobs.state.first_unfinished();
+        let delivered_end = jobs.state.delivered_end();
+        let mut verdicts = Vec::<(Offset, Verdict)>::new();
+        let accepts_late = matches!(jobs.rules, Rules::Workers { .. });
         for &Acknowledgement { first, last, verdict } in acknowledgements {
             if start < delivered_end && last >= delivered_end {
                 return Ok(Acknowledged::NeverDelivered(last));
@@ -173,7 +174,8 @@ impl ShareLocks<'_> {
             acknowledgements.iter().any(|it| it.verdict != Verdict::Renew && (it.first..=it.last).contains(&offset))
         };
         jobs.cancelled.retain(|(member, offset)| *member != holder || !is_answered(*offset));
-        let (mut accepted, mut archived) = (0, 0);
+        let mut accepted = 0;
+        let mut archived = 0;
         for (offset, verdict) in verdicts {
             match verdict {
                 Verdict::Accept => accepted += 1,

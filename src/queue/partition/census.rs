@@ -20,7 +20,9 @@ impl Census<'_> {
     /// from the log and are not known to be parked or finished.
     pub(crate) fn count(&self) -> (Count, u64) {
         let (jobs, _) = self.lock_and_tick();
-        let (mut count, first, next) = (jobs.state.count(), jobs.state.first_unfinished(), jobs.state.next());
+        let mut count = jobs.state.count();
+        let first = jobs.state.first_unfinished();
+        let next = jobs.state.next();
         count.ready += (jobs.parking.schedule.ready_len() + jobs.parking.schedule.loading_len()) as u64;
         count.delayed += jobs.parking.schedule.waiting_len() as u64;
         count.failed += jobs.parking.failed().len();
@@ -56,7 +58,8 @@ impl Census<'_> {
     /// Returns the offsets of the jobs that wait although their stored state does not say so: those that a worker has
     /// dropped, for example.
     pub(crate) fn backing_off(&self) -> Vec<Offset> {
-        let ((jobs, _), now) = (self.lock_and_tick(), self.clock.now());
+        let (jobs, _) = self.lock_and_tick();
+        let now = self.clock.now();
         let mut offsets = Vec::from_iter(jobs.state.delayed().map(|(offset, _)| offset));
         self.read_row(|row| {
             let is_stored = |offset: &Offset| row.parked.get(*offset).is_some_and(|job| job.is_waiting(now));

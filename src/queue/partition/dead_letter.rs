@@ -135,7 +135,8 @@ impl DeadLetters {
     /// [`Error::InvalidConfig`] if its `max.message.bytes` is below that of a source topic. [`Error::Denied`], or any error
     /// from opening the topic.
     pub(crate) fn check(&self, sources: &[Topic]) -> Result<()> {
-        let (takes, largest) = (self.opened()?.topic.config().max_message_bytes, largest_record(sources));
+        let takes = self.opened()?.topic.config().max_message_bytes;
+        let largest = largest_record(sources);
         if takes < largest {
             let limit =
                 format!("its max.message.bytes is {takes}, but a source topic allows {largest}; raise the limit");

@@ -111,7 +111,8 @@ impl Intake<'_> {
 
     /// Raises an alert if the queue's state for the topic is close to its limit.
     fn report_size(&self) {
-        let (context, topic) = (self.topic().context(), self.topic().name());
+        let context = self.topic().context();
+        let topic = self.topic().name();
         if let Some(entries) = self.table.take_size_warning(self.row, context.queue_state_limit) {
             let problem = format!(
                 "it has {entries} waiting jobs and job IDs for {topic}, and refuses new ones at {}; purge some, shorten \
@@ -138,7 +139,8 @@ impl Intake<'_> {
             });
             Arrival { offset: record.offset(), sent: record.timestamp(), has_options }
         };
-        let (now, timers) = (self.clock.uptime(), jobs.state.timer_count());
+        let now = self.clock.uptime();
+        let timers = jobs.state.timer_count();
         jobs.state.admit(records, describe, now, self.clock.now(), |ready| jobs.read_bytes += ready.size() as u64);
         let mut alert = None;
         for (offset, invalid) in invalid_jobs {
@@ -174,7 +176,8 @@ impl Intake<'_> {
         if self.clock.uptime() < *paused_until {
             return;
         }
-        let (mut scanned, bytes_before) = (self.jobs.lock().scanned, reader.bytes_read());
+        let mut scanned = self.jobs.lock().scanned;
+        let bytes_before = reader.bytes_read();
         let end = end.min(scanned.saturating_add(most));
         while scanned < end && reader.bytes_read().wrapping_sub(bytes_before) < SCAN_BYTES_MAX {
             reader.seek(scanned);
@@ -400,11 +403,15 @@ impl Intake<'_> {
         now: Timestamp,
         as_duplicate: Option<Ending>,
     ) -> Vec<StateUpdate> {
-        let (row, mut updates, mut claimed) = (state.at(self.row), Vec::new(), Vec::<Claim>::new());
-        let (limit, may_steer) = (self.topic().context().queue_state_limit, self.may_steer());
+        let row = state.at(self.row);
+        let mut updates = Vec::new();
+        let mut claimed = Vec::<Claim>::new();
+        let limit = self.topic().context().queue_state_limit;
+        let may_steer = self.may_steer();
         let mut room = limit.saturating_sub(state.entries_in_topic(self.row));
         for (record, options) in options {
-            let (offset, sent) = (record.offset(), record.timestamp().min(now));
+            let offset = record.offset();
+            let sent = record.timestamp().min(now);
             // A job can be parked already if the queue has been reset.
             let is_parked = row.parked.get(offset).is_some();
             let claim = options.claim(row.key.topic, &record.view());

@@ -83,7 +83,8 @@ pub(in crate::queue) fn copy_jobs(table: &Table, registry: &Registry, lines: &[A
         postpone();
         return Ok(());
     };
-    let (mut round, mut problem) = (Round::default(), None);
+    let mut round = Round::default();
+    let mut problem = None;
     for line in lines {
         // A record that cannot be read holds back only the later ones of its partition.
         problem = problem.or(line.rows().gather(&mut round).err());

@@ -213,13 +213,15 @@ impl Parking {
     /// Notes that a round of copying has ended at the uptime `now`. If it was cut short because it was full, the next
     /// one follows at once.
     pub(in crate::queue) fn end_copy(&mut self, now: Duration, is_full: bool) {
-        (self.delivered_bytes, self.is_copy_postponed) = (0, false);
+        self.delivered_bytes = 0;
+        self.is_copy_postponed = false;
         self.copy_at = if is_full { now } else { now.saturating_add(COPY_INTERVAL) };
     }
 
     /// Puts off the next round of copying, because one is running or has failed.
     pub(in crate::queue) fn postpone_copy(&mut self, now: Duration) {
-        (self.copy_at, self.is_copy_postponed) = (now.saturating_add(COPY_INTERVAL), true);
+        self.copy_at = now.saturating_add(COPY_INTERVAL);
+        self.is_copy_postponed = true;
     }
 
     pub(in crate::queue) fn pause_loading(&mut self, now: Duration) {

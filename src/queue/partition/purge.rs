@@ -32,7 +32,8 @@ impl Purge<'_> {
     /// # Errors
     /// Any error from reading the log or appending to the state topic. Some jobs may have been purged.
     pub(in crate::queue) fn jobs(&self, state: JobState, end: Offset) -> Result<(u64, Offset)> {
-        let (mut count, mut synced) = (0, 0);
+        let mut count = 0;
+        let mut synced = 0;
         loop {
             let scanned = self.jobs.lock().scanned;
             let mut offsets = self.lock_and_tick().0.in_state(state, end);
@@ -50,7 +51,8 @@ impl Purge<'_> {
             if current.len() > offsets.len() {
                 continue;
             }
-            let (next, is_full) = (jobs.state.next(), jobs.room() == 0);
+            let next = jobs.state.next();
+            let is_full = jobs.room() == 0;
             drop(jobs);
             // At the limit of the queue's state, more jobs can be read once others are gone.
             if scanned < end && self.intake().catch_up().map(|_| self.jobs.lock().scanned)? > scanned {
@@ -78,7 +80,8 @@ impl Purge<'_> {
     /// Returns the IDs of the jobs at `offsets`. A record that cannot be read must not prevent its purge, so its ID stays
     /// until its window ends.
     fn read_ids(&self, offsets: &[Offset]) -> Result<SortedMap<Offset, JobId>> {
-        let (mut ids, mut loader) = (SortedMap::new(), Loader::new(self.topic().context(), self.partition()));
+        let mut ids = SortedMap::new();
+        let mut loader = Loader::new(self.topic().context(), self.partition());
         if self.table.read(|state| state.ids(self.row).len()) == 0 {
             return Ok(ids);
         }
@@ -101,7 +104,8 @@ impl Purge<'_> {
     /// state has no room for them.
     fn purge_unread(&self, offsets: Range<Offset>) -> Result<(u64, Offset)> {
         let mut reader = Reader::new(self.topic().context(), Arc::clone(self.partition()), offsets.start).uncounted();
-        let (mut count, mut synced) = (0, 0);
+        let mut count = 0;
+        let mut synced = 0;
         while reader.position() < offsets.end {
             let before = reader.position();
             let Read { mut records, position } = reader.read(JOBS_PER_APPEND)?;
@@ -109,7 +113,9 @@ impl Purge<'_> {
                 break;
             }
             let mut jobs = self.jobs.lock();
-            let (unread, scanned, now) = (jobs.state.next()..offsets.end, jobs.scanned, self.clock.now());
+            let unread = jobs.state.next()..offsets.end;
+            let scanned = jobs.scanned;
+            let now = self.clock.now();
             let waits = |record: &JobRecord| JobHeaders::parse(&record.view()).is_ok_and(|it| it.due > Some(now));
             self.read_row(|row| {
                 let is_ready = |at| unread.contains(&at) && !jobs.state.is_done(at) && row.parked.get(at).is_none();
@@ -134,7 +140,8 @@ impl Purge<'_> {
 impl Jobs {
     /// Returns the sorted offsets of the jobs before `end` that are in `state`, except for the unread ones.
     fn in_state(&self, state: JobState, end: Offset) -> Vec<Offset> {
-        let (window, schedule) = (&self.state, &self.parking.schedule);
+        let window = &self.state;
+        let schedule = &self.parking.schedule;
         let mut offsets = match state {
             JobState::Ready => Vec::from_iter(window.ready().map(|job| job.rank.offset).chain(schedule.ready())),
             JobState::Waiting => Vec::from_iter(window.delayed().map(|(offset, _)| offset).chain(schedule.waiting())),

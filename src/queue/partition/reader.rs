@@ -151,8 +151,10 @@ impl Reader {
 
     /// Passes up to `max` durable records like [`read`](Self::read), and returns those within `reach`.
     pub(crate) fn read_with(&mut self, max: usize, reach: Reach) -> Result<Read> {
-        let (log, is_new_batch) = (self.partition.log(), !self.is_inside_batch());
-        let (position, start) = (self.position(), log.start());
+        let log = self.partition.log();
+        let is_new_batch = !self.is_inside_batch();
+        let position = self.position();
+        let start = log.start();
         if is_new_batch && position < start {
             self.skipped.push((self.partition.transactions().skip_released(position)..start, DELETED));
             self.reader.seek(start);
@@ -211,7 +213,8 @@ impl Reader {
 /// # Errors
 /// [`Error::Timeout`].
 pub(super) fn wait_for_arrival<R>(partition: &Partition, ready: impl FnMut() -> Option<R>) -> Result<R> {
-    let (arrived, after) = (partition.visibility_notify(Default::default()), REMOTE_TIMEOUT);
+    let arrived = partition.visibility_notify(Default::default());
+    let after = REMOTE_TIMEOUT;
     let way_out = "check that the partition's nodes are running and that no transaction is open in it, and try again";
     let ready = arrived.wait_without_spinning(Deadline::after(after), ready);
     ready.ok_or(Error::Timeout { what: "reading jobs from another node", after, way_out })

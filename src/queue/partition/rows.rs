@@ -37,11 +37,13 @@ impl Rows<'_> {
             return Ok(());
         }
         let mut loader = self.loader.lock();
-        let (mut problem, mut has_picked) = (self.give_up_deleted().err(), false);
+        let mut problem = self.give_up_deleted().err();
+        let mut has_picked = false;
         loop {
             let picked = self.jobs.lock().pick_parked(wanted, bytes, floor);
             has_picked |= !picked.is_empty();
-            let (mut is_pending, mut has_room) = (false, false);
+            let mut is_pending = false;
+            let mut has_room = false;
             let mut loaded_bytes = 0;
             for (rank, bytes_left) in picked {
                 let is_beyond = loaded_bytes > bytes_left;
@@ -227,9 +229,11 @@ impl Jobs {
     /// Removes the jobs from the schedule that are among the next `wanted` to be delivered. Each comes with what the window's jobs
     /// before it leave of `bytes`.
     fn pick_parked(&mut self, wanted: usize, mut bytes: usize, floor: i8) -> Vec<(Rank, usize)> {
-        let (wanted, Self { state, parking, .. }) = (wanted.min(self.deliverable()), self);
+        let wanted = wanted.min(self.deliverable());
+        let Self { state, parking, .. } = self;
         let ready = state.ready().map(|job| job.rank).filter(|rank| !state.suspects().contains(&rank.offset));
-        let (mut ready, mut picked) = (ready.peekable(), Vec::new());
+        let mut ready = ready.peekable();
+        let mut picked = Vec::new();
         for _ in 0..wanted {
             let Some(first) = parking.schedule.first_ready().filter(|rank| rank.priority() >= floor) else { break };
             match ready.next_if(|rank| *rank < first).and_then(|rank| state.job(rank.offset)) {

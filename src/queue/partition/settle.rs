@@ -244,9 +244,12 @@ impl Outcomes<'_> {
 
     /// Moves jobs out of the window, after storing their entries.
     pub(super) fn park(&self, jobs: &mut Jobs, waits: &[Wait<'_>], now: Duration) -> Result<()> {
-        let (wall, may_steer, mut rows) = (self.clock.now(), self.may_steer(), Vec::new());
+        let wall = self.clock.now();
+        let may_steer = self.may_steer();
+        let mut rows = Vec::new();
         self.table.update(self.row, |state| {
-            let (stored, mut updates) = (state.at(self.row), Vec::new());
+            let stored = state.at(self.row);
+            let mut updates = Vec::new();
             for &Wait { offset, delay, is_stored, is_counted, failure } in waits {
                 let mut job = jobs.entry_of(offset, stored.parked.get(offset));
                 job.deliveries -= u32::from(!is_counted);
@@ -337,7 +340,8 @@ impl Jobs {
             self.state.job(offset).zip(self.state.rank(offset)).expect("the job is in the window");
         let mut job = stored.unwrap_or(ParkedJob::new(offset, 0, RetryDelay::new(rank.due(), Duration::ZERO)));
         job.wait = RetryDelay::new(job.wait.not_before, Duration::ZERO);
-        (job.deliveries, job.is_delivered) = (deliveries, false);
+        job.deliveries = deliveries;
+        job.is_delivered = false;
         job
     }
 

@@ -355,7 +355,8 @@ impl QueuePartition {
         if is_kept(&self.jobs.lock()) {
             return;
         }
-        let (mut reader, mut jobs) = (self.reader.lock(), self.jobs.lock());
+        let mut reader = self.reader.lock();
+        let mut jobs = self.jobs.lock();
         // Check again, because workers may have opened the queue while no lock was held.
         if is_kept(&jobs) {
             return;
@@ -406,7 +407,8 @@ impl QueuePartition {
     pub(in crate::queue) fn release_records(&self) {
         self.loader.lock().clear();
         self.scanner.lock().0 = Reader::new(self.topic.context(), Arc::clone(&self.partition), 0).uncounted();
-        let (mut reader, mut jobs) = (self.reader.lock(), self.jobs.lock());
+        let mut reader = self.reader.lock();
+        let mut jobs = self.jobs.lock();
         self.forget_jobs(&mut reader, &mut jobs);
     }
 
@@ -421,7 +423,8 @@ impl QueuePartition {
 
     /// Raises an alert for `count` jobs in `offsets` that the queue has given up.
     pub(in crate::queue) fn alert(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
-        let (group, partition) = (self.queue.clone(), self.partition.name().clone());
+        let group = self.queue.clone();
+        let partition = self.partition.name().clone();
         self.topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
     }
 

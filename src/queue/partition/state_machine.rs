@@ -394,7 +394,8 @@ impl<R> State<R> {
     /// Returns whether at least `wanted` ready jobs come before every unread record without a priority. Suspects do not
     /// count, because they may have to wait.
     pub(crate) fn has_ready(&self, wanted: usize) -> bool {
-        let (needed, unread) = (wanted.saturating_add(self.suspects().len()), Rank::new(0, self.next_due, self.next));
+        let needed = wanted.saturating_add(self.suspects().len());
+        let unread = Rank::new(0, self.next_due, self.next);
         let earlier = || self.ready().take_while(|job| job.rank < unread).take(needed).count();
         self.ready_len() >= needed && (self.loaded.is_empty() || earlier() == needed)
     }
@@ -415,8 +416,13 @@ impl<R> State<R> {
         self.delivered_end = self.delivered_end.max(offsets.end);
         let finished_bytes = self.finished_bytes;
         let run = self.enter_all(offsets, Phase::Taken { until: lock.end });
-        (run.since, run.finished_before, run.cancellation) = (lock.start, finished_bytes, cancellation);
-        (run.holder, run.process, run.is_interrupted, run.error) = (None, Process::BROKER, false, None);
+        run.since = lock.start;
+        run.finished_before = finished_bytes;
+        run.cancellation = cancellation;
+        run.holder = None;
+        run.process = Process::BROKER;
+        run.is_interrupted = false;
+        run.error = None;
         run.deliveries = run.deliveries.saturating_add(1);
         run.is_plain = false;
         &mut run.records
@@ -595,7 +601,8 @@ impl<R> State<R> {
     /// Sets the delivery limit of in-process workers, and applies it to the waiting jobs as if the queue had been
     /// reopened. `None` means that there is no limit and no dead-letter topic, so failed jobs become ready again.
     pub(crate) fn set_worker_limit(&mut self, limit: Option<u32>) {
-        (self.deliveries_max, self.is_lenient) = (limit.unwrap_or(u32::MAX), false);
+        self.deliveries_max = limit.unwrap_or(u32::MAX);
+        self.is_lenient = false;
         let changed = self.jobs.values().chain(self.loaded.values()).filter_map(|run| match run.phase {
             Phase::Failed { .. } if limit.is_none() => Some((run.offsets(), Phase::Ready)),
             Phase::Ready if run.deliveries >= self.deliveries_max => Some((run.offsets(), run.used_up())),
@@ -611,7 +618,8 @@ impl<R> State<R> {
     /// Sets the delivery limit of a share group. A job fails only at the end of a delivery, never because of its stored
     /// count, which may come from workers that had a higher limit.
     pub(crate) fn set_share_limit(&mut self, limit: u32) {
-        (self.deliveries_max, self.is_lenient) = (limit, true);
+        self.deliveries_max = limit;
+        self.is_lenient = true;
     }
 
     /// Returns whether the delivery limit is that of a share group.

@@ -72,10 +72,13 @@ impl SingleJobs<'_> {
         let Some(record) = self.read(&mut loader, offset)? else { return Ok(None) };
         let (mut jobs, now) = self.lock_and_tick();
         let Some(job) = self.describe(&jobs, &record, now) else { return Ok(None) };
-        let (wall, mut deliveries, mut updates) = (self.clock.now(), job.deliveries.unwrap_or(0), Vec::new());
+        let wall = self.clock.now();
+        let mut deliveries = job.deliveries.unwrap_or(0);
+        let mut updates = Vec::new();
         let due = match (action, job.state) {
             (JobAction::Cancel, _) => {
-                let (signal, member) = (jobs.state.cancellation(offset), jobs.state.holder(offset));
+                let signal = jobs.state.cancellation(offset);
+                let member = jobs.state.holder(offset);
                 let freed = self.freeing(&record).map(|update| (self.row, update));
                 self.finish_with(&mut jobs, &[offset], Some(JobOutcome::Cancelled), freed.as_slice())?;
                 jobs.cancelled.extend(member.map(|member| (member, offset)));
@@ -118,7 +121,8 @@ impl SingleJobs<'_> {
         let Some(job) = self.describe(&jobs, &record, now).filter(|job| job.state != JobState::Dead) else {
             return Ok(false);
         };
-        let (signal, member) = (jobs.state.cancellation(offset), jobs.state.holder(offset));
+        let signal = jobs.state.cancellation(offset);
+        let member = jobs.state.holder(offset);
         let has_worker = job.state == JobState::Running && !jobs.state.is_reserved(offset);
         self.finish(&mut jobs, &[offset], Some(JobOutcome::Succeeded))?;
         match member {
@@ -221,7 +225,8 @@ impl SingleJobs<'_> {
 
     /// Describes the job of `record` at the uptime `now`, or returns `None` if it is finished.
     fn describe(&self, jobs: &Jobs, record: &JobRecord, now: Duration) -> Option<JobInfo> {
-        let (offset, wall) = (record.offset(), self.clock.now());
+        let offset = record.offset();
+        let wall = self.clock.now();
         let (row, failure, tried) = self.read_row(|row| {
             let failure = row.failures.get(offset).cloned().unwrap_or_default();
             (row.parked.get(offset), failure, row.saved.attempts(offset))
@@ -264,7 +269,8 @@ impl SingleJobs<'_> {
     /// Returns the ID of a job with the window that follows its new due time, unless the stored one lasts longer, or
     /// a later job has the ID.
     fn prolonged(&self, record: &JobRecord, due: Timestamp, rivals: &[Claim]) -> Option<Claim> {
-        let (mut claim, first_due) = (self.claim_of(record)?, JobHeaders::parse(&record.view()).ok()?.due);
+        let mut claim = self.claim_of(record)?;
+        let first_due = JobHeaders::parse(&record.view()).ok()?.due;
         let window = claim.id.until.0.saturating_sub(first_due.unwrap_or(claim.id.sent).max(claim.id.sent).0);
         claim.id.until = Timestamp(due.0.saturating_add(window));
         (window > 0 && self.stored_until(&claim)? < claim.id.until && !self.is_duplicate(&claim, rivals))
@@ -381,9 +387,13 @@ impl SingleJobs<'_> {
     pub(crate) fn take_back(&self, returning: &[Returning<'_>]) -> Result<Vec<(usize, Obstacle)>> {
         let _no_load = self.loader.lock();
         let (mut jobs, now) = self.lock_and_tick();
-        let (mut rows, mut updates, mut claims, mut refused) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut updates = Vec::new();
+        let mut claims = Vec::new();
+        let mut refused = Vec::new();
         for (index, Returning { record, copy, due, .. }) in returning.iter().enumerate() {
-            let (offset, claim) = (record.offset(), self.reclaim(record).filter(|_| self.may_steer()));
+            let offset = record.offset();
+            let claim = self.reclaim(record).filter(|_| self.may_steer());
             let earlier = returning[..index].iter().find(|other| other.record.offset() == offset);
             match (jobs.state.phase_of(offset), earlier) {
                 // An earlier release can have left two letters of one job.

@@ -187,7 +187,9 @@ impl<'a> Dispatch<'a> {
         recipient: Recipient,
     ) -> Result<Vec<Taken>> {
         self.topic().check_open()?;
-        let (mut problem, mut floor, mut start) = (None, floor, None);
+        let mut problem = None;
+        let mut floor = floor;
+        let mut start = None;
         let mut enough_at = None;
         let locked = loop {
             let (jobs, now) = self.lock_and_tick();
@@ -282,7 +284,8 @@ impl<'a> Dispatch<'a> {
 
     /// Describes each limit at which takes wait, once. A low `max_in_flight` does not count, because it is meant to be reached.
     fn describe_new_limit(&self, jobs: &mut Jobs) -> Option<String> {
-        let (max, partition) = (jobs.max_in_flight(), self.partition().name());
+        let max = jobs.max_in_flight();
+        let partition = self.partition().name();
         if jobs.is_at_state_limit() && !std::mem::replace(&mut jobs.has_reported_state_limit, true) {
             return Some(format!(
                 "the failed jobs of {partition} have reached `queue_state_limit`; new ones wait until they finish"
@@ -422,11 +425,13 @@ pub(in crate::queue) fn select(
 ) -> Vec<(Offset, u32)> {
     let gets_batches = matches!(recipient, Recipient::ShareConsumer(_));
     let is_eligible = |offset| gets_batches || !jobs.state.suspects().contains(&offset);
-    let (state, is_kafka) = (&jobs.state, jobs.state.is_lenient());
+    let state = &jobs.state;
+    let is_kafka = jobs.state.is_lenient();
     let limit = state.deliveries_max();
     let shrink_after = limit.div_ceil(2).max(2);
     let mut chosen = Vec::with_capacity(state.ready_len().min(budget.records));
-    let (mut count_max, mut batch) = (None, None);
+    let mut count_max = None;
+    let mut batch = None;
     let ready = state.ready().take_while(|job| job.rank.priority() >= floor);
     for ReadyJob { rank, delivery, record } in ready.filter(|job| is_eligible(job.rank.offset)).take(jobs.deliverable())
     {
@@ -470,7 +475,8 @@ pub(in crate::queue) fn select(
         }
         batch = its_batch;
         let spent = if is_last && !is_kafka { usize::MAX } else { 1 };
-        (budget.records, budget.is_untouched) = (budget.records.saturating_sub(spent), false);
+        budget.records = budget.records.saturating_sub(spent);
+        budget.is_untouched = false;
         chosen.push((rank.offset, delivery));
     }
     chosen

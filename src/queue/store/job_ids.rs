@@ -79,7 +79,8 @@ impl Paged for (PartitionId, Claim) {
 
     fn from_fields([high, low, sent, window, offset, flags]: Self::Fields) -> Self {
         let [sent, until] = [sent, sent.wrapping_add(window)].map(|time| Timestamp(time.cast_signed()));
-        let (id, offset) = (JobId { hash: (high, low as u32), sent, until }, (flags & 2 != 0).then_some(offset));
+        let id = JobId { hash: (high, low as u32), sent, until };
+        let offset = (flags & 2 != 0).then_some(offset);
         ((flags >> 2) as PartitionId, Claim { id, offset, until_finished: flags & 1 != 0 })
     }
 }
@@ -228,7 +229,8 @@ impl JobIds {
             }
             is_needed
         });
-        (self.kept, self.swept_at) = (self.len(), now.0);
+        self.kept = self.len();
+        self.swept_at = now.0;
     }
 }
 
@@ -238,7 +240,8 @@ mod tests {
 
     #[test]
     fn burst_of_ids_is_freed_after_its_window_even_if_its_timestamps_lag() {
-        let (mut ids, now) = (JobIds::default(), Timestamp(1_000_000_000));
+        let mut ids = JobIds::default();
+        let now = Timestamp(1_000_000_000);
         let id = |number: usize| JobId::new(TopicId(1), &number.to_le_bytes(), Timestamp(0), Timestamp(3_600_000));
         (0..2000).for_each(|number| ids.insert(0, Claim::plain(id(number))));
         for (minutes, left) in [(0, 2000), (50, 2000), (60, 0)] {

@@ -48,7 +48,8 @@ impl JobRecord {
 
     /// Creates a handle to the first record of the uncompressed batch in `bytes`, or returns `None` if that is invalid.
     pub(crate) fn of_single_batch(bytes: Vec<u8>) -> Option<Self> {
-        let (batch, mut found) = (BatchView::parse(&bytes).ok()?, Vec::new());
+        let batch = BatchView::parse(&bytes).ok()?;
+        let mut found = Vec::new();
         batch.locate(batch.start(), Wanted { from: 0, max: 1, shift: 0 }, &mut found, |_| ()).ok()?;
         let offsets = batch.header().base_offset..batch.header().end_offset();
         Some(Self { buffer: Buffer::Batch(Arc::new(Fetched::in_memory(bytes, offsets))), location: found.pop()? })
@@ -65,7 +66,8 @@ impl JobRecord {
 
     /// Returns a checksum of the timestamp, the key and the value.
     pub(crate) fn checksum(&self) -> u32 {
-        let (view, mut hasher) = (self.view(), crc32fast::Hasher::new());
+        let view = self.view();
+        let mut hasher = crc32fast::Hasher::new();
         hasher.update(&self.timestamp().0.to_le_bytes());
         hasher.update(view.key().unwrap_or_default());
         hasher.update(view.value());

@@ -60,7 +60,9 @@ pub(crate) struct JobStore {
 /// # Errors
 /// [`Error::InvalidRecord`] if the record is too large for a batch.
 pub(crate) fn encode_copy(record: &RecordView<'_>) -> Result<Vec<u8>> {
-    let (key, value, headers) = (record.key, record.value, record.headers().collect());
+    let key = record.key;
+    let value = record.value;
+    let headers = record.headers().collect();
     encode_at(&Record { key, value, headers, timestamp: None, partition: None }, record.offset(), record.timestamp())
 }
 
@@ -132,7 +134,8 @@ impl JobStore {
         let stored = self.log().end().saturating_sub(self.log().start());
         let is_small = !self.partition.is_replicated() && stored + added as u64 <= SMALL_CHUNKS;
         let mut chunks = copies.iter().flat_map(|copy| copy.chunks(CHUNK_BYTES)).peekable();
-        let (mut builder, mut written) = (BatchBuilder::new(), None);
+        let mut builder = BatchBuilder::new();
+        let mut written = None;
         while let Some(chunk) = chunks.next() {
             builder.push(&Record::new(chunk), now).expect("a chunk fits into a batch");
             if builder.len() >= batch_bytes || chunks.peek().is_none() {
@@ -153,7 +156,8 @@ impl JobStore {
             self.log().sync_to(written.end)?;
         }
         let place = |copy: &Vec<u8>| {
-            let (position, chunks) = (written.start, copy.len().div_ceil(CHUNK_BYTES));
+            let position = written.start;
+            let chunks = copy.len().div_ceil(CHUNK_BYTES);
             written.start += chunks as u64;
             StoredCopy { position, chunks: u16::try_from(chunks).unwrap_or(u16::MAX) }
         };
@@ -224,7 +228,8 @@ impl JobStore {
     /// # Errors
     /// As [`Cursor::next`]. [`Error::Timeout`] while the copy is being repaired, because this never waits.
     pub(crate) fn read(&self, position: Offset) -> Result<Option<Vec<u8>>> {
-        let (mut bytes, mut next) = (Vec::new(), position);
+        let mut bytes = Vec::new();
+        let mut next = position;
         while !is_whole(&bytes) {
             let Some(fetched) = self.fetch(next)? else { return Ok(None) };
             for chunk in fetched.batch()?.records_from(next) {

@@ -45,7 +45,8 @@ fn mask(width: u8) -> u64 {
 impl<T: Paged> Page<T> {
     /// Encodes `values`, which must not be empty.
     fn new(values: &[T]) -> Box<Self> {
-        let (mut bases, mut widths) = (values[0].to_fields(), [0; FIELDS_MAX]);
+        let mut bases = values[0].to_fields();
+        let mut widths = [0; FIELDS_MAX];
         let mut extremes = [(0, 0); FIELDS_MAX];
         for fields in values.iter().map(|value| value.to_fields()) {
             for ((field, first), (least, most)) in fields.as_ref().iter().zip(bases.as_ref()).zip(&mut extremes) {
@@ -69,7 +70,8 @@ impl<T: Paged> Page<T> {
     /// Returns the value at `at`. Where this is inlined, a search decodes only the fields of the key.
     #[inline(always)]
     fn get(&self, at: usize) -> T {
-        let (mut fields, mut start) = (self.bases, at * self.stride);
+        let mut fields = self.bases;
+        let mut start = at * self.stride;
         for (field, width) in fields.as_mut().iter_mut().zip(self.widths) {
             let word =
                 self.bytes.get(start..).and_then(<[u8]>::first_chunk).map_or(0, |word| u64::from_le_bytes(*word));
@@ -174,7 +176,8 @@ impl<T: Paged> PagedSet<T> {
 
     /// Adds `value`, and returns the value with the same key that it replaces.
     pub(crate) fn insert(&mut self, value: T) -> Option<T> {
-        let ((index, place), count) = (self.find(value.key()), self.pages.len());
+        let (index, place) = self.find(value.key());
+        let count = self.pages.len();
         self.len += usize::from(place.is_err());
         // Values that arrive in order fill whole pages.
         if count == 0 || (index + 1, place) == (count, Err(PAGE_MAX)) {
@@ -345,7 +348,8 @@ mod tests {
     proptest! {
         #[test]
         fn paged_set_matches_btree_map(calls in vec((0..9_u8, 0..80_u8, values()), 0..200)) {
-            let (mut set, mut map) = (PagedSet::default(), SortedMap::new());
+            let mut set = PagedSet::default();
+            let mut map = SortedMap::new();
             for (call, key, value) in calls {
                 match call {
                     0..5 => prop_assert_eq!(set.insert((key, value)).map(|it| it.1), map.insert(key, value)),
@@ -364,7 +368,8 @@ mod tests {
 
         #[test]
         fn merge_keeps_the_last_value_of_each_key(added in vec((any::<u8>(), values()), 0..600)) {
-            let (mut set, mut unsorted) = (PagedSet::default(), Unsorted::default());
+            let mut set = PagedSet::default();
+            let mut unsorted = Unsorted::default();
             added.iter().for_each(|value| unsorted.add(&mut set, *value));
             unsorted.merge_into(&mut set);
             let expected = Vec::from_iter(std::collections::BTreeMap::from_iter(added));

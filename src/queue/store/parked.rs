@@ -124,7 +124,8 @@ impl Paged for ParkedJob {
 
     fn from_fields([offset, not_before, delay_ms, position, attempts, others]: Self::Fields) -> Self {
         let wait = RetryDelay { not_before: Timestamp(not_before.cast_signed()), delay_ms };
-        let (deliveries, is_delivered) = ((attempts >> 1) as u32, attempts & 1 == 1);
+        let deliveries = (attempts >> 1) as u32;
+        let is_delivered = attempts & 1 == 1;
         Self { offset, wait, deliveries, priority: others as i8, is_delivered, position, chunks: (others >> 8) as u16 }
     }
 }

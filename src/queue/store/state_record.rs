@@ -279,8 +279,8 @@ pub(crate) fn encode_key(key: &Key) -> Vec<u8> {
 pub(crate) fn encode_values(notes: &[StateUpdate]) -> impl Iterator<Item = Vec<u8>> {
     let mut notes = notes.iter();
     std::iter::from_fn(move || {
-        let (mut bytes, mut version) =
-            (Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len().min(UPDATES_PER_RECORD)), None);
+        let mut bytes = Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len().min(UPDATES_PER_RECORD));
+        let mut version = None;
         bytes.extend_from_slice(&[0; 2]);
         for note in notes.by_ref().take(UPDATES_PER_RECORD) {
             encode_note(note, &mut bytes);
@@ -339,7 +339,8 @@ fn encode_note(note: &StateUpdate, bytes: &mut Vec<u8>) {
             bytes.push(u8::from(*until_finished));
         }
         StateUpdate::Failed(offset, Failure { verdict, error, letter_from }) => {
-            let (verdict, text) = (verdict.map_or(0, |reason| reason as u8), error.as_deref().unwrap_or_default());
+            let verdict = verdict.map_or(0, |reason| reason as u8);
+            let text = error.as_deref().unwrap_or_default();
             let len = if error.is_some() { text.len() as u16 } else { u16::MAX };
             let kind = if letter_from.is_some() { KIND_DYING } else { KIND_FAILED };
             put(kind, *offset, &[&[verdict], &len.to_le_bytes(), text.as_bytes()]);
@@ -378,18 +379,23 @@ pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<StateUpdate>, RecordDecod
 }
 
 fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
-    let (kind, offset) = (reader.u8()?, reader.u64()?);
+    let kind = reader.u8()?;
+    let offset = reader.u64()?;
     Some(match kind {
         KIND_BEGIN => StateUpdate::Begin(offset),
         KIND_BASE => StateUpdate::Base(offset),
         KIND_DONE => StateUpdate::Done(offset..reader.u64().filter(|end| offset < *end)?),
         KIND_TAKEN => StateUpdate::Tried(offset, Attempts { deliveries: reader.u32()?, retry_delay: None }),
         KIND_DELAYED => {
-            let (deliveries, not_before, delay_ms) = (reader.u32()?, Timestamp(reader.i64()?), reader.u64()?);
+            let deliveries = reader.u32()?;
+            let not_before = Timestamp(reader.i64()?);
+            let delay_ms = reader.u64()?;
             StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: Some(RetryDelay { not_before, delay_ms }) })
         }
         KIND_PARKED => {
-            let (deliveries, not_before, delay_ms) = (reader.u32()?, Timestamp(reader.i64()?), reader.u64()?);
+            let deliveries = reader.u32()?;
+            let not_before = Timestamp(reader.i64()?);
+            let delay_ms = reader.u64()?;
             let mut job = ParkedJob::new(offset, reader.u8()?.cast_signed(), RetryDelay { not_before, delay_ms });
             (job.deliveries, job.is_delivered) = (deliveries, reader.u8()? != 0);
             StateUpdate::Parked(job.with_copy(StoredCopy { position: reader.u64()?, chunks: reader.u16()? }))
@@ -512,7 +518,8 @@ mod tests {
     proptest! {
         #[test]
         fn merged_updates_match_per_offset_model(notes in vec(notes(), 0..40)) {
-            let (saved, naive) = (saved(&notes), Naive::of(&notes));
+            let saved = saved(&notes);
+            let naive = Naive::of(&notes);
             for offset in 0..60 {
                 prop_assert_eq!(saved.is_done(offset), naive.is_done(offset), "offset {}", offset);
                 let tries = naive.tries.get(&offset).copied().filter(|_| !naive.is_done(offset));
@@ -601,7 +608,8 @@ mod tests {
     fn parking_updates_match_documented_format() {
         // F-51
         let mut job = ParkedJob::new(1, -2, RetryDelay { not_before: Timestamp(3), delay_ms: 4 });
-        (job.deliveries, job.is_delivered) = (5, true);
+        job.deliveries = 5;
+        job.is_delivered = true;
         let notes = [
             StateUpdate::Parked(job.with_copy(StoredCopy { position: 6, chunks: 7 })),
             StateUpdate::Unparked(8),

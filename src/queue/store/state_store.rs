@@ -109,7 +109,8 @@ impl Rows {
 
     /// Encodes the parts of the state from `next` on that make a chunk, and advances it. It is `None` after the last.
     pub(super) fn copy_some(&self, next: &mut Option<CopyCursor>) -> (Vec<Change>, ControlFlow<()>) {
-        let (mut copied, mut count) = (Vec::new(), 0);
+        let mut copied = Vec::new();
+        let mut count = 0;
         while let Some(at) = next.take_if(|_| count < UPDATES_AT_ONCE) {
             let updates;
             (updates, *next) = self.state.copy(at);
@@ -155,12 +156,14 @@ pub(crate) fn worker_settings<'a>(
     queue: Option<&str>,
 ) -> impl Iterator<Item = (&'a str, TopicId, WorkerSettings)> {
     let prefix = queue.map(|queue| format!("{queue}/")).unwrap_or_default();
-    let (rows, name_len) = (state.rows_from(&prefix), queue.map(str::len));
+    let rows = state.rows_from(&prefix);
+    let name_len = queue.map(str::len);
     let rows = rows.take_while(move |(_, row)| row.key.queue.starts_with(&prefix));
     let rows = rows.filter(|(_, row)| row.key.partition == SETTINGS_PARTITION && row.saved.base() > 0);
     rows.filter_map(move |(_, row)| {
         let parts = row.key.queue.rsplit_once('/').filter(|(queue, _)| name_len.is_none_or(|len| queue.len() == len));
-        let ((queue, dead_letter), base) = (parts?, row.saved.base());
+        let (queue, dead_letter) = parts?;
+        let base = row.saved.base();
         let settings = WorkerSettings {
             max_in_flight: usize::try_from(base & u64::from(u32::MAX)).ok()?,
             dead_letter: u32::try_from(base >> 32).ok().zip(TopicName::new(dead_letter).ok()),
@@ -186,8 +189,8 @@ impl Table {
             // The state may refer to topics and copies that this node does not know yet.
             node.sync_metadata()?;
         }
-        let (job_store_name, budget) =
-            (topic_of(registry, JOB_STORE_TOPIC, queue), Arc::clone(registry.context().maintenance.budget()));
+        let job_store_name = topic_of(registry, JOB_STORE_TOPIC, queue);
+        let budget = Arc::clone(registry.context().maintenance.budget());
         let ack_log_name = ack_log::name_for(&topic_of(registry, QUEUE_TOPIC, queue));
         let table = Self {
             store,
@@ -422,7 +425,8 @@ impl Table {
         write: &AtomicWrite,
         ack_log: Option<Arc<Changelog>>,
     ) -> Result<PendingAck> {
-        let (mut rows, changelog) = (self.store.table.lock(), self.changelog());
+        let mut rows = self.store.table.lock();
+        let changelog = self.changelog();
         let Some(ack_log) = ack_log else {
             let end = match changelog.is_spread() {
                 true => changelog.append(changes(&rows.state, row, updates))?,
@@ -432,7 +436,8 @@ impl Table {
             return Ok(PendingAck { end, in_ack_log: None });
         };
         // From here on, an error drops the gate, and the queue has to be opened again.
-        let (ack, gate) = (AtomicAck::next(&rows.state, row, job), changelog.close_gate()?); // ACKS-1
+        let ack = AtomicAck::next(&rows.state, row, job);
+        let gate = changelog.close_gate()?; // ACKS-1
         let logged = ack_log.append_with([ack.encode()], write)?;
         let updates = Vec::from_iter(updates.iter().map(|it| (row, it.clone())).chain([ack.mark(&mut rows.state)]));
         Ok(PendingAck { end: rows.append_all(changelog, &updates)?, in_ack_log: Some((ack_log, logged, gate)) })
@@ -557,7 +562,8 @@ impl Table {
     ///
     /// A backup or a forced recovery trusts only a spread changelog, and not the commit, so that gets the offset too.
     pub(crate) fn advance_to(&self, row: RowId, offset: Offset) {
-        let (mut rows, base) = (self.store.table.lock(), StateUpdate::Base(offset));
+        let mut rows = self.store.table.lock();
+        let base = StateUpdate::Base(offset);
         if self.changelog().is_spread() && offset > rows.state.at(row).saved.base() {
             // After a failure, a restore only runs more jobs again.
             let _ = self.changelog().append_within(UPDATE_DELAY, changes(&rows.state, row, from_ref(&base)).collect());
@@ -656,7 +662,8 @@ mod tests {
     fn worker_settings_match_documented_format() {
         // F-21
         let broker = Broker::in_memory().unwrap();
-        let (table, topic) = (Table::open(broker.registry(), "q").unwrap(), TopicId(7));
+        let table = Table::open(broker.registry(), "q").unwrap();
+        let topic = TopicId(7);
         let base =
             |queue: &str| table.saved(table.row(&Key { queue: queue.into(), topic, partition: u32::MAX })).base();
         let limited = WorkerSettings { max_in_flight: 3, dead_letter: Some((5, TopicName::new("dead").unwrap())) };
@@ -673,7 +680,8 @@ mod tests {
     #[test]
     fn queue_whose_name_starts_with_anothers_keeps_its_own_settings() {
         let broker = Broker::in_memory().unwrap();
-        let (table, topic) = (Table::open(broker.registry(), "mail").unwrap(), TopicId(7));
+        let table = Table::open(broker.registry(), "mail").unwrap();
+        let topic = TopicId(7);
         let settings = |max_in_flight| WorkerSettings { max_in_flight, dead_letter: None };
         table.store_worker_settings("mail/eu", topic, &settings(1)).unwrap();
         assert_eq!(table.worker_settings("mail", topic), None);

@@ -40,7 +40,8 @@ impl<'a> Alarm<'a> {
         delay: Duration,
         report: impl Fn() + Send + Sync + 'static,
     ) -> Self {
-        let (due, rung) = (timer.due_in(delay), StopHandle::new());
+        let due = timer.due_in(delay);
+        let rung = StopHandle::new();
         let target = Arc::new(Target { clock: clock.clone(), due, rung, report: Box::new(report) });
         timer.at(due, &target);
         Self { timer, target }

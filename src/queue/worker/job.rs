@@ -126,7 +126,8 @@ impl<T> Job<T> {
 
     /// Returns a future that completes when the job is [cancelled](Self::is_cancelled). It does not borrow the job.
     pub fn cancelled(&self) -> impl Future<Output = ()> + Send + use<T> {
-        let (cancellation, was_told) = (self.cancellation.clone(), self.was_told.clone());
+        let cancellation = self.cancellation.clone();
+        let was_told = self.was_told.clone();
         async move {
             cancellation.stopped().await;
             if let Some(was_told) = was_told {
@@ -259,7 +260,8 @@ impl Unpin for JobError where for<'a> Self: Copy {}
 impl<'a, E: Into<Box<dyn StdError + Send + Sync + 'a>> + Unpin> From<E> for JobError {
     fn from(error: E) -> Self {
         let error = error.into();
-        let (mut text, mut verdict) = (error.to_string(), None);
+        let mut text = error.to_string();
+        let mut verdict = None;
         for cause in successors(error.source(), |&cause| cause.source()).take(CAUSES_MAX) {
             verdict = cause.downcast_ref::<Verdict>().copied();
             if verdict.is_some() {

@@ -98,7 +98,8 @@ impl Queue {
     /// Returns a [`Worker`] that decodes this queue's jobs with `codec`. The queue needs a
     /// [dead-letter topic](crate::QueueBuilder::dead_letter).
     pub fn worker<T, C: Codec<T>>(&self, codec: C) -> Worker<T, C> {
-        let (name, stop) = (format!("pid {}", std::process::id()), StopHandle::new());
+        let name = format!("pid {}", std::process::id());
+        let stop = StopHandle::new();
         let (timeout, stop_timeout, stops_when_empty, values) = Default::default();
         Worker {
             queue: self.clone(),
@@ -253,7 +254,8 @@ impl<T, C: Codec<T>> Worker<T, C> {
         O: Into<AtomicBatch>,
         E: Into<JobError>,
     {
-        let (run, exited) = (Arc::new(self.start(THREADS_MAX)?), StopHandle::new());
+        let run = Arc::new(self.start(THREADS_MAX)?);
+        let exited = StopHandle::new();
         let handle = WorkerHandle { run: Arc::clone(&run), exited: exited.clone(), stop_timeout: self.stop_timeout };
         let concurrency = self.concurrency;
         let work = move || {
@@ -314,7 +316,8 @@ impl<T, C: Codec<T>> Worker<T, C> {
         O: Into<AtomicBatch>,
         E: Into<JobError>,
     {
-        let (run, this) = (&self.start(FUTURES_MAX)?, &self);
+        let run = &self.start(FUTURES_MAX)?;
+        let this = &self;
         let start = |(delivery, running): (Delivery, Running)| {
             let started = this.decode(run, &delivery).map(|job| catch_unwind(AssertUnwindSafe(|| handler(job))));
             let mut held = Held::new(delivery);
@@ -332,8 +335,11 @@ impl<T, C: Codec<T>> Worker<T, C> {
                 drop(running);
             }
         };
-        let (mut running, mut stopped) = (FuturesUnordered::new(), Waiting::new(self.stop.notifier()));
-        let (mut taking, mut is_idle, mut stop_deadline) = (pin!(None), false, pin!(None));
+        let mut running = FuturesUnordered::new();
+        let mut stopped = Waiting::new(self.stop.notifier());
+        let mut taking = pin!(None);
+        let mut is_idle = false;
+        let mut stop_deadline = pin!(None);
         poll_fn(|cx| {
             loop {
                 while running.poll_next_unpin(cx) == Poll::Ready(Some(())) {}

@@ -114,8 +114,11 @@ impl Run {
 
     /// Reports the job of `delivery` if the result is not dropped within `limit`.
     pub(super) fn report_at(&self, limit: Duration, delivery: &Delivery) -> Alarm<'_> {
-        let (alerts, queue) = (Arc::clone(&delivery.context().alerts), self.queue.name().to_owned());
-        let (topic, partition, offset) = (delivery.topic().clone(), delivery.partition(), delivery.offset());
+        let alerts = Arc::clone(&delivery.context().alerts);
+        let queue = self.queue.name().to_owned();
+        let topic = delivery.topic().clone();
+        let partition = delivery.partition();
+        let offset = delivery.offset();
         self.alarm(limit, move || {
             let problem = format!(
                 "the job at offset {offset} of {topic}-{partition} has exceeded its time limit of {limit:?}, and its \

@@ -36,7 +36,8 @@ pub(super) fn take(run: &Run, free_slots: usize) -> Option<Vec<(Delivery, Runnin
 /// Waits for the next jobs, unless this `is_last` chance for the queue to have any. Returns none after an error.
 /// Cancel-safe.
 pub(super) async fn take_async(run: &Run, free_slots: usize, is_last: bool) -> Vec<(Delivery, Running)> {
-    let (threads, size) = (run.queue.context().threads(), take_size(&run.queue, free_slots));
+    let threads = run.queue.context().threads();
+    let size = take_size(&run.queue, free_slots);
     let taken = if is_last {
         let take = move |queue: &Queue| {
             queue.take_until(size, WHILE_HELD, Deadline::after(Duration::ZERO), &[]).map(Unstarted)

@@ -56,7 +56,10 @@ struct PoolStatus {
 
 impl<'r, E> Dispatcher<'r, E> {
     pub(crate) fn new(consumer: &'r mut Consumer, settings: &'r Settings, pool: &'r Pool<E>) -> Self {
-        let (fed, tracks, leaving, skipped) = (Vec::new(), SortedMap::new(), Vec::new(), Vec::new());
+        let fed = Vec::new();
+        let tracks = SortedMap::new();
+        let leaving = Vec::new();
+        let skipped = Vec::new();
         Self { consumer, settings, pool, progress: fed, tracks, draining: leaving, skipped }
     }
 
@@ -197,7 +200,8 @@ impl<'r, E> Dispatcher<'r, E> {
         let touched = fetcher.fetched_offsets();
         let mut state = self.pool.state();
         for run in (0..).map_while(|index| fetcher.run(index)) {
-            let (topic, first) = (run.topic.id(), run.records[0].offset);
+            let topic = run.topic.id();
+            let first = run.records[0].offset;
             let track = *self.tracks.entry((topic, run.partition.name().partition)).or_insert_with(|| {
                 self.progress.push(PartitionProgress { topic, partition: Arc::clone(run.partition), committed: first });
                 state.schedule.add_track(first)

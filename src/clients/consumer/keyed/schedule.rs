@@ -434,7 +434,8 @@ mod tests {
             match step {
                 // Records are never added to a track that has ended.
                 Step::Add { track, key, gap } if model.ends[track].is_none() => {
-                    let (offset, key) = (model.next[track] + gap, (key > 0).then_some(key));
+                    let offset = model.next[track] + gap;
+                    let key = (key > 0).then_some(key);
                     schedule.add(track, offset, key.as_ref().map(std::slice::from_ref), ());
                     model.added.push((track, offset, key));
                     model.next[track] = offset + 1;

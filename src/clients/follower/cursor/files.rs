@@ -159,7 +159,8 @@ impl PartitionFiles {
     pub(crate) fn new(data: &Arc<DataFiles>, name: TopicPartition, topic: TopicId) -> Arc<Self> {
         let owner = Owner { topic, partition: name.partition };
         let dir = partition_dir(&data.root.join(TOPICS), topic, name.partition);
-        let (last_batch, index) = (Mutex::new(None), Mutex::new(None));
+        let last_batch = Mutex::new(None);
+        let index = Mutex::new(None);
         Arc::new(Self { data: Arc::clone(data), name, owner, dir, last_batch, index })
     }
 

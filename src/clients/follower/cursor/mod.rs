@@ -93,7 +93,9 @@ impl FileCursor {
 
     /// Returns another cursor at the same position, which shares the map.
     pub(crate) fn fork(&self) -> Self {
-        let (files, place, awaited) = (Arc::clone(&self.files), self.place.clone(), self.awaited.clone());
+        let files = Arc::clone(&self.files);
+        let place = self.place.clone();
+        let awaited = self.awaited.clone();
         Self { files, place, awaited, read_ahead: ReadAhead::default(), ..*self }
     }
 
@@ -103,8 +105,12 @@ impl FileCursor {
 
     /// Moves the cursor to `offset`, and forgets what it has read. The next read checks whether the offset is in range.
     pub(crate) fn seek(&mut self, offset: Offset) {
-        (self.next, self.awaited, self.remembered, self.control) = (offset, None, None, None);
-        (self.place, self.is_stale) = (None, true);
+        self.next = offset;
+        self.awaited = None;
+        self.remembered = None;
+        self.control = None;
+        self.place = None;
+        self.is_stale = true;
     }
 
     /// Makes the next read look at the control file and the directory. Only then does the cursor notice retention,
@@ -115,7 +121,8 @@ impl FileCursor {
 
     /// Releases the map and the copy. The next read opens the segment again.
     pub(crate) fn park(&mut self) {
-        (self.remembered, self.place) = (self.last_seen(), None);
+        self.remembered = self.last_seen();
+        self.place = None;
     }
 
     /// Lets a background thread prepare the pages that the cursor reads next, if it is replaying a backlog.
@@ -214,7 +221,8 @@ impl FileCursor {
     /// saves an idle cursor from verifying its last batch again and again.
     #[cold]
     fn is_unchanged(&mut self) -> bool {
-        let (files, fs) = (&*self.files, &*self.files.data.fs);
+        let files = &*self.files;
+        let fs = &*self.files.data.fs;
         let Some(place) = self.place.as_mut().filter(|place| place.is_at_end() && place.is_intact()) else {
             return false;
         };
@@ -229,9 +237,12 @@ impl FileCursor {
         for _ in 0..3 {
             let has_batch = self.relocate().inspect_err(|_| {
                 self.park();
-                (self.awaited, self.is_stale, self.has_failed) = (None, true, true);
+                self.awaited = None;
+                self.is_stale = true;
+                self.has_failed = true;
             })?;
-            (self.is_stale, self.has_failed) = (false, false);
+            self.is_stale = false;
+            self.has_failed = false;
             if !has_batch {
                 return Ok(None);
             }
@@ -264,24 +275,31 @@ impl FileCursor {
                 self.enter(&segment, bytes, before, control)?;
                 // Compaction can leave a gap at the end of the segment before this one.
                 self.next = self.next.max(segment.key.base_offset);
-                (self.remembered, self.control, self.awaited) = (remembered, control, None);
+                self.remembered = remembered;
+                self.control = control;
+                self.awaited = None;
                 return Ok(true);
             }
             Stop::End { tail: Some((segment, position)), offset } if position > FIRST_FRAME => {
                 self.enter(&segment, position..position, before, control)?;
-                (self.next, self.awaited) = (offset, None);
+                self.next = offset;
+                self.awaited = None;
             }
             Stop::End { offset, .. } => {
-                (self.next, self.place, self.awaited) = (offset, None, Some(self.files.segment_path(offset)));
+                self.next = offset;
+                self.place = None;
+                self.awaited = Some(self.files.segment_path(offset));
             }
         }
-        (self.remembered, self.control) = (remembered, control);
+        self.remembered = remembered;
+        self.control = control;
         Ok(false)
     }
 
     /// Scans for the first batch that ends after the cursor's position, and checks the batch before it.
     fn search(&self, scan: &mut Scan<'_>) -> Result<Found> {
-        let (next, from) = (self.next, self.next.saturating_sub(1));
+        let next = self.next;
+        let from = self.next.saturating_sub(1);
         if next < scan.view.bounds.log_start {
             return Err(self.files.out_of_range(next, scan.offsets()?));
         }
@@ -290,7 +308,8 @@ impl FileCursor {
         if expected.is_none() {
             self.verify(scan)?;
         }
-        let (mut before, mut is_same) = (None, true);
+        let mut before = None;
+        let mut is_same = true;
         let stop = scan.run(from, next, self.anchor_before(from), &mut |batch, anchor| {
             let seen = Seen::new(batch.header(), anchor.position);
             if seen.has(from) {
@@ -418,7 +437,8 @@ impl BatchCursor for FileCursor {
             Some((anchor, place)) => place.position = anchor.position,
             None => self.park(),
         }
-        (self.next, self.awaited) = (offset, None);
+        self.next = offset;
+        self.awaited = None;
     }
 
     #[inline]

@@ -45,7 +45,8 @@ impl PartitionFiles {
     /// A scan reads several files one after another, so a change by the broker in between can look like corruption. An
     /// error therefore counts only if the next scan ends with the same one.
     pub(super) fn scan<T>(&self, mut search: impl FnMut(&mut Scan<'_>) -> Result<T>) -> Result<T> {
-        let (mut previous, mut attempts) = (None::<Error>, 0);
+        let mut previous = None::<Error>;
+        let mut attempts = 0;
         loop {
             let error = match Scan::new(self).and_then(|mut scan| search(&mut scan)) {
                 Ok(found) => return Ok(found),

@@ -163,7 +163,9 @@ impl Place {
     #[inline]
     fn copy_from_map(&mut self) -> Result<bool, Step> {
         let Some(map) = &self.map else { return Err(Step::Unclear) };
-        let (start, mut end, mut heads) = (self.position, self.position, 0);
+        let start = self.position;
+        let mut end = self.position;
+        let mut heads = 0;
         while end + HEAD_LEN <= map.len() {
             let bytes = map.load(end);
             let Some(head) = Head::read(FrameLocation { generation: self.key.generation, position: end }, bytes) else {
@@ -209,8 +211,8 @@ impl Place {
     /// Tells `read_ahead` of the cursor's progress, and returns its job if the cursor has a backlog.
     #[inline]
     pub(super) fn read_ahead(&self, read_ahead: &mut ReadAhead) -> Option<ReadAheadJob> {
-        let (map, frame) =
-            (self.map.as_ref()?, FrameLocation { generation: self.key.generation, position: self.position });
+        let map = self.map.as_ref()?;
+        let frame = FrameLocation { generation: self.key.generation, position: self.position };
         // A cursor that keeps up with the writer makes short copies, unless the batches are large.
         match self.copied.end - self.copied.start >= COPY_BYTES {
             true => read_ahead.advance_unsynced(map, frame),
@@ -267,8 +269,9 @@ impl Place {
             && next == last.offsets.end;
         (is_next && !last.is_compressed).then(|| {
             let place = FrameLocation { generation: self.key.generation, position: self.position };
-            let (buffer, buffer_at, verified) =
-                (last.buffer(), last.body.bytes.start, last.body.buffer.verified(read_ahead));
+            let buffer = last.buffer();
+            let buffer_at = last.body.bytes.start;
+            let verified = last.body.buffer.verified(read_ahead);
             let loaded_end = match &last.body.buffer {
                 Buffer::Mapped(map) if map.is_backed_by_file() => self.loaded.end_from(place),
                 _ => u64::MAX,

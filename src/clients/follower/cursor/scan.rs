@@ -38,9 +38,11 @@ impl<'a> Scan<'a> {
         }
         // A cluster node deletes a partition's files when it replaces its replica.
         if view.is_lost && files.data.is_node() {
-            (view.is_lost, view.bounds.acked_end) = (false, 0);
+            view.is_lost = false;
+            view.bounds.acked_end = 0;
         }
-        let (synced, mut scan) = (view.bounds.point.offset, Self { files, view });
+        let synced = view.bounds.point.offset;
+        let mut scan = Self { files, view };
         let wal = files.data.wal_for(files.owner, |end| {
             // An earlier scan may have reached its last batch only with the help of the shared log.
             *files.last_batch.lock() = None;
@@ -139,7 +141,8 @@ impl<'a> Scan<'a> {
         let mut from = from.max(log_start);
         let mut start = self.start(from, hint)?;
         // The segment that was read last, and the offset at which it ended.
-        let (mut finished, mut reached) = (None, point.offset.max(log_start));
+        let mut finished = None;
+        let mut reached = point.offset.max(log_start);
         loop {
             let (segment, (position, offset)) = match start.take() {
                 Some(start) => start,
@@ -153,7 +156,8 @@ impl<'a> Scan<'a> {
                         match self.view.explain_absence(from, invalid)? {
                             Absence::Deleted => return Err(self.replaced(from)),
                             Absence::Corrupt(corruption) if corruption.to > from => {
-                                (from, reached) = (corruption.to, reached.max(corruption.to));
+                                from = corruption.to;
+                                reached = reached.max(corruption.to);
                                 report(corruption, wanted)?;
                                 continue;
                             }
@@ -177,7 +181,9 @@ impl<'a> Scan<'a> {
                     return Ok(Stop::End { offset: at.offset.max(log_start), tail: Some((segment, at.position)) });
                 }
                 WalkEnd::Sealed => {
-                    (finished, from, reached) = (Some(segment.key), from.max(at.offset), reached.max(at.offset));
+                    finished = Some(segment.key);
+                    from = from.max(at.offset);
+                    reached = reached.max(at.offset);
                 }
             }
         }

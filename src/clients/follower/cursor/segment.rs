@@ -68,7 +68,9 @@ impl OpenSegment {
     }
 
     fn extend(&self, index: &mut Index, synced: u64, needed: Offset) -> io::Result<()> {
-        let (mut scanner, mut position, mut offset) = (self.scanner(), index.end().max(FIRST_FRAME), 0);
+        let mut scanner = self.scanner();
+        let mut position = index.end().max(FIRST_FRAME);
+        let mut offset = 0;
         while position < synced && self.has_room_at(position) && offset <= needed {
             match scanner.span(position)? {
                 Ok(Some((span, end))) => {

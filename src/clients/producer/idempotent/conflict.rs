@@ -93,13 +93,16 @@ impl<'a> StoredRecords<'a> {
         let from = self.skip_below(*first, start)?;
         // A missing number may have been deleted, until the search has seen a lower one or the whole log.
         let mut is_past_deleted = start == 0 || from > start;
-        let (mut cursor, mut conflict) = (Cursor::new(Arc::clone(self.log), from), None);
+        let mut cursor = Cursor::new(Arc::clone(self.log), from);
+        let mut conflict = None;
         while conflict.is_none() && !duplicates.is_empty() {
-            let (mut missing, mut differs) = (None, None);
+            let mut missing = None;
+            let mut differs = None;
             let batch = self.next_batch(&mut cursor, self.end, |number, stored| {
                 let (skipped, rest) = duplicates.split_at(duplicates.partition_point(|(sent, _)| *sent < number));
                 missing = missing.or(skipped.first().filter(|_| is_past_deleted).map(|(sent, _)| *sent));
-                (duplicates, is_past_deleted) = (rest, true);
+                duplicates = rest;
+                is_past_deleted = true;
                 if let Some((_, record)) = rest.first().filter(|(sent, _)| *sent == number) {
                     differs = differs.or((stored != (record.key, record.value)).then_some(number));
                     duplicates = &rest[1..];

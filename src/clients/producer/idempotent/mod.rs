@@ -247,7 +247,9 @@ impl ProducerBuilder {
         for partition in 0..partitions {
             topic.partition(partition)?.raise_epoch(&identity)?;
         }
-        let (name, builder, owed) = (name.into(), BatchBuilder::new(), SortedMap::new());
+        let name = name.into();
+        let builder = BatchBuilder::new();
+        let owed = SortedMap::new();
         let meter = topic.meter(QuotaType::Produce);
         Ok(IdempotentProducer {
             topic,
@@ -372,7 +374,8 @@ impl IdempotentProducer {
     fn lowest_last_sequence(&self, partitions: impl Iterator<Item = PartitionId>) -> Result<Option<u64>> {
         self.permit.check()?;
         self.topic.context().check_open()?;
-        let (mut ends, mut lowest) = (Vec::new(), Some(u64::MAX));
+        let mut ends = Vec::new();
+        let mut lowest = Some(u64::MAX);
         for id in partitions {
             let partition = self.topic.partition(id)?;
             let standing = partition.producer_entry(&self.identity)?;
@@ -446,7 +449,8 @@ impl IdempotentProducer {
     /// Appends the records in `all`, which are grouped by partition, and then waits for the acks of all partitions.
     /// Writes each record's outcome (appended or duplicate) to `stored`, at the record's input index.
     fn send_all(&mut self, all: &[Numbered<'_, '_>], stored: &mut [Option<SendOutcome>]) -> Result<()> {
-        let (mut partitions, mut sent) = (Vec::new(), Ok(()));
+        let mut partitions = Vec::new();
+        let mut sent = Ok(());
         for some in all.chunk_by(|one, next| one.partition == next.partition) {
             if sent.is_err() {
                 // The records of the partitions that were not attempted must be resent too.
@@ -476,7 +480,8 @@ impl IdempotentProducer {
         some: &'s [Numbered<'r, 'b>],
         stored: &mut [Option<SendOutcome>],
     ) -> Result<()> {
-        let (partition, opened) = (some[0].partition, Arc::clone(&progress.partition));
+        let partition = some[0].partition;
+        let opened = Arc::clone(&progress.partition);
         let size = || some.iter().map(|one| encoded_len(one.record)).sum();
         self.meter.pass(size, self.on_throttle, || self.topic.check_open())?;
         if partition >= self.partitions {
@@ -496,7 +501,8 @@ impl IdempotentProducer {
             // The originals of the duplicates must also satisfy this producer's acks.
             progress.end = standing.end;
         }
-        let (mut base_sequence, mut rest) = (standing.next, new);
+        let mut base_sequence = standing.next;
+        let mut rest = new;
         while let Some(first) = rest.first() {
             // A batch must not follow one that was rejected.
             self.finish(progress, stored)?;
@@ -505,7 +511,8 @@ impl IdempotentProducer {
                 self.fill(&opened, rest).and_then(|count| Ok((count, opened.start_append(&mut self.builder, None)?)));
             let (count, append) = started.inspect_err(|error| self.record_failure(partition, first.number, error))?;
             progress.started = Some((&rest[..count], append));
-            (base_sequence, rest) = (sequence_after(base_sequence, count as u32), &rest[count..]);
+            base_sequence = sequence_after(base_sequence, count as u32);
+            rest = &rest[count..];
         }
         Ok(())
     }
@@ -556,7 +563,8 @@ impl IdempotentProducer {
     /// epoch in every partition counted here.
     fn check_epoch_for_new_partitions(&mut self) -> Result<()> {
         let partitions = self.topic.partition_count();
-        let (context, topic) = (self.topic.context(), self.topic.id());
+        let context = self.topic.context();
+        let topic = self.topic.id();
         match context.role().remote() {
             Some(remote) => remote.check_producer_name(topic, &self.name, &self.identity)?,
             None => context.producer_ids.check(topic, &self.name, &self.identity)?,
@@ -568,7 +576,8 @@ impl IdempotentProducer {
     /// Encodes records from the start of `some` into the producer's batch buffer until `max_message_bytes` is reached,
     /// and returns how many fit.
     fn fill(&mut self, opened: &Partition, some: &[Numbered<'_, '_>]) -> Result<usize> {
-        let (limit, now) = (batch_bytes_max(opened), self.topic.context().clock.now());
+        let limit = batch_bytes_max(opened);
+        let now = self.topic.context().clock.now();
         opened.check_in_sync(self.acks)?;
         self.builder.clear();
         for (count, Numbered { number, record, .. }) in some.iter().enumerate() {
@@ -605,7 +614,8 @@ impl IdempotentProducer {
         let at = new.partition_point(|one| one.number < expected);
         match new.get(at) {
             Some(above) if above.number > expected => {
-                let (partition, producer_id) = (partition.clone(), self.identity.id());
+                let partition = partition.clone();
+                let producer_id = self.identity.id();
                 Err(Error::OutOfOrderSequence { partition, producer_id, expected, found: above.number })
             }
             _ => Ok(()),
