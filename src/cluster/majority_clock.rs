@@ -38,16 +38,19 @@ struct State {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Reading(Timestamp, Instant);
+struct Reading {
+    time: Timestamp,
+    taken_at: Instant,
+}
 
 impl Reading {
     fn of(time: Timestamp) -> Self {
-        Self(time, Instant::now())
+        Self { time, taken_at: Instant::now() }
     }
 
     /// Returns what the clock shows by now, or `own` if that agrees with it.
     fn or(self, own: Timestamp) -> Timestamp {
-        let now = Timestamp(self.0.0.saturating_add(self.1.elapsed().as_millis() as i64));
+        let now = Timestamp(self.time.0.saturating_add(self.taken_at.elapsed().as_millis() as i64));
         if agree(now, own) { own } else { now }
     }
 }
@@ -113,8 +116,8 @@ impl MajorityClock {
                     .into(),
             );
         }
-        let own = state.own?.0;
-        let agreed = Some(state.agreed?).filter(|agreed| agreed.1.elapsed() < Duration::from_secs(10))?.or(own);
+        let own = state.own?.time;
+        let agreed = Some(state.agreed?).filter(|agreed| agreed.taken_at.elapsed() < Duration::from_secs(10))?.or(own);
         let side = if own > agreed { "ahead of" } else { "behind" };
         let by = roughly(own.0.abs_diff(agreed.0));
         (own != agreed)

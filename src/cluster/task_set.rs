@@ -31,7 +31,10 @@ pub(crate) struct TaskSet {
 
 /// A write-once cell for the response to a consumer group admin request, and the notification that wakes the waiting
 /// caller.
-type AdminResultSlot = (OnceLock<Result<GroupAdminResponse>>, Notify);
+struct AdminResultSlot {
+    result: OnceLock<Result<GroupAdminResponse>>,
+    completed: Notify,
+}
 
 /// The handle through which a task delivers the response to a consumer group admin request. If dropped without a
 /// response, it reports [`Error::Closed`] to the waiting caller.
@@ -40,8 +43,8 @@ struct AdminResponder(Arc<AdminResultSlot>);
 impl AdminResponder {
     fn complete(&self, found: Result<GroupAdminResponse>) {
         // The first result wins.
-        let _ = self.0.0.set(found);
-        self.0.1.notify_all();
+        let _ = self.0.result.set(found);
+        self.0.completed.notify_all();
     }
 }
 
@@ -142,10 +145,10 @@ impl TaskSet {
         coordinator: &Arc<impl CoordinatorClient>,
         request: GroupAdminRequest,
     ) -> Result<GroupAdminResponse> {
-        let found: Arc<AdminResultSlot> = Arc::new((OnceLock::new(), Notify::new()));
+        let found = Arc::new(AdminResultSlot { result: OnceLock::new(), completed: Notify::new() });
         let (coordinator, theirs) = (Arc::clone(coordinator), AdminResponder(Arc::clone(&found)));
         self.spawn(async move { theirs.complete(send_admin_request(&coordinator, request).await) });
-        found.1.wait(Deadline::never(), || found.0.get().cloned()).expect("there is no deadline")
+        found.completed.wait(Deadline::never(), || found.result.get().cloned()).expect("there is no deadline")
     }
 
     /// Makes all local consumers leave their groups, so that the groups rebalance without waiting for a session

@@ -42,8 +42,10 @@ pub(super) struct Workload {
     small_syncs_left: u8,
     /// The bytes appended since the log was opened.
     bytes_total: u64,
-    /// The time at which the current measurement of the rate began, and `bytes_total` at that time.
-    period: (Timestamp, u64),
+    /// The time at which the current measurement of the rate began.
+    period_start: Timestamp,
+    /// `bytes_total` at that time.
+    bytes_before_period: u64,
     /// The bytes per [`AHEAD_MS`] according to the last measurement.
     rate: u64,
 }
@@ -57,7 +59,8 @@ impl Workload {
             bytes_per_sync: 0,
             small_syncs_left: 1,
             bytes_total: 0,
-            period: (Timestamp(0), 0),
+            period_start: Timestamp(0),
+            bytes_before_period: 0,
             rate: 0,
         }
     }
@@ -65,10 +68,11 @@ impl Workload {
     /// Records an append of `bytes` bytes at time `now` and returns its pattern.
     #[inline]
     pub(super) fn record(&mut self, bytes: u64, flush: &Flush, now: Timestamp) -> WritePattern {
-        let elapsed = now.0.abs_diff(self.period.0.0);
+        let elapsed = now.0.abs_diff(self.period_start.0);
         if elapsed >= AHEAD_MS {
-            self.rate = (self.bytes_total - self.period.1) * AHEAD_MS / elapsed;
-            self.period = (now, self.bytes_total);
+            self.rate = (self.bytes_total - self.bytes_before_period) * AHEAD_MS / elapsed;
+            self.period_start = now;
+            self.bytes_before_period = self.bytes_total;
         }
         let flushed = flush.flushed();
         if flushed != self.flushed {
@@ -108,7 +112,7 @@ impl Workload {
     /// Returns how many bytes to prefault ahead of streaming appends.
     #[inline]
     pub(super) fn pages_ahead(&self) -> u64 {
-        let ahead = AHEAD_MAX.min(self.rate.max(self.bytes_total - self.period.1));
+        let ahead = AHEAD_MAX.min(self.rate.max(self.bytes_total - self.bytes_before_period));
         if ahead < AHEAD_MIN { 0 } else { ahead }
     }
 

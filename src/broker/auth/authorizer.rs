@@ -93,6 +93,15 @@ const ON: u64 = 1;
 const STALE: u64 = 2;
 const CHANGE: u64 = 4;
 
+/// How the stored ACLs decide a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AclState {
+    Off,
+    Enforced,
+    /// This node's copy may be outdated, so it denies everything.
+    Stale,
+}
+
 impl AccessControl {
     /// Creates the authorization state, with no ACLs.
     pub(crate) fn new(spec: AccessControlConfig) -> Self {
@@ -115,13 +124,13 @@ impl AccessControl {
             _ if self.super_users.contains(principal) => true,
             Some(authorizer) => authorizer.allows(action),
             None => match self.state() {
-                (false, false) => true,
-                (true, false) => {
+                AclState::Off => true,
+                AclState::Enforced => {
                     let rules = self.rules.read();
                     rules.allow((principal, host), operation, resource)
                         || self.strictness == Strictness::PerResource && !rules.has_acl_for(resource)
                 }
-                (_, true) => false,
+                AclState::Stale => false,
             },
         }
     }
@@ -138,15 +147,15 @@ impl AccessControl {
         self.is_super(principal)
             || self.authorizer.is_none()
                 && match self.state() {
-                    (false, false) => true,
-                    (true, false) => {
+                    AclState::Off => true,
+                    AclState::Enforced => {
                         let rules = self.rules.read();
                         // Unless an ACL names every resource, some possible name has no ACL.
                         let every = Resource::new(kind, ResourcePattern::EVERY);
                         rules.allow_any((principal, host), operation, kind)
                             || self.strictness == Strictness::PerResource && !rules.has_acl_for(&every)
                     }
-                    (_, true) => false,
+                    AclState::Stale => false,
                 }
     }
 
@@ -180,14 +189,20 @@ impl AccessControl {
 
     /// Returns whether authorization is enforced, by ACLs or by a custom authorizer.
     pub(crate) fn is_on(&self) -> bool {
-        self.authorizer.is_some() || self.state().0
+        // Relaxed: as in `state`.
+        self.authorizer.is_some() || self.version.load(Ordering::Relaxed) & ON != 0
     }
 
-    /// Returns whether ACLs are enforced, and whether this node's copy of them may be outdated, in that order.
-    fn state(&self) -> (bool, bool) {
+    fn state(&self) -> AclState {
         // Relaxed: if a change happens before this call, coherence guarantees that the load sees it.
         let version = self.version.load(Ordering::Relaxed);
-        (version & ON != 0, version & STALE != 0)
+        if version & STALE != 0 {
+            AclState::Stale
+        } else if version & ON != 0 {
+            AclState::Enforced
+        } else {
+            AclState::Off
+        }
     }
 
     /// Returns whether requests are denied because the ACLs may be stale. Always `false` with a custom authorizer.
@@ -197,7 +212,7 @@ impl AccessControl {
 
     /// Returns whether this node may have missed changes to the cluster's ACLs or users.
     pub(crate) fn is_stale(&self) -> bool {
-        self.state().1
+        self.state() == AclState::Stale
     }
 
     /// Records whether this node may have missed changes to the cluster's ACLs or users. Open producers and consumers

@@ -114,6 +114,14 @@ pub(super) struct CommitNumber(u64);
 /// take the log.
 type Served = (Arc<Log>, Option<RecoveryPoint>);
 
+/// The result of one commit.
+struct CommitOutcome {
+    /// Whether the commit was written and fsynced.
+    is_durable: bool,
+    /// Whether a file is now waiting for a checkpoint.
+    needs_checkpoint: bool,
+}
+
 impl SharedLog {
     /// Reads the files that an earlier run has left in the data directory, and raises an alert for each damaged one.
     /// `partitions` has the partition count of each topic.
@@ -266,7 +274,7 @@ impl SharedLog {
         logs.dedup_by_key(|log| log.partition_key());
         logs.retain(|log| log.flush.durable() < log.end());
         let mut served: Vec<Served> = logs.into_iter().map(|log| (log, None)).collect();
-        let (is_durable, needs_checkpoint) =
+        let CommitOutcome { is_durable, needs_checkpoint } =
             catch_unwind(AssertUnwindSafe(|| self.commit(&mut served))).unwrap_or_else(|_| self.recover_from_panic());
         for (log, covered) in &mut served {
             let is_acked = is_durable && log.failure().is_none();
@@ -276,14 +284,15 @@ impl SharedLog {
         (served, needs_checkpoint)
     }
 
-    /// Copies the unsynced frames of `logs` into one commit, and writes and fsyncs it. Returns whether that succeeded,
-    /// and whether a file is now waiting for a checkpoint.
-    fn commit(&self, logs: &mut [Served]) -> (bool, bool) {
+    /// Copies the unsynced frames of `logs` into one commit, and writes and fsyncs it.
+    fn commit(&self, logs: &mut [Served]) -> CommitOutcome {
         let writer = &mut *self.writer.lock();
         if logs.is_empty() {
-            return (false, false);
+            return CommitOutcome { is_durable: false, needs_checkpoint: false };
         }
-        let Some(mut active) = writer.active.take().or_else(|| self.activate(writer)) else { return (false, false) };
+        let Some(mut active) = writer.active.take().or_else(|| self.activate(writer)) else {
+            return CommitOutcome { is_durable: false, needs_checkpoint: false };
+        };
         let is_new = |log: &&Arc<Log>| !log.flush.is_in_shared_log() && log.flush.unsynced().is_some();
         let new: Vec<_> = logs.iter().map(|(log, _)| log).filter(is_new).collect();
         // A log that cannot join is fsynced directly.
@@ -299,12 +308,14 @@ impl SharedLog {
         let is_full = !self.files.has_room(&active, &writer.commit) || self.files.is_worth_reusing(&active);
         if is_full {
             self.files.deactivate(active, false);
-            let Some(next) = self.activate(writer) else { return (false, true) };
+            let Some(next) = self.activate(writer) else {
+                return CommitOutcome { is_durable: false, needs_checkpoint: true };
+            };
             active = next;
         }
         if writer.commit.len() == 0 || !self.files.has_room(&active, &writer.commit) {
             writer.active = Some(active);
-            return (false, is_full);
+            return CommitOutcome { is_durable: false, needs_checkpoint: is_full };
         }
         let ends = logs.iter().filter_map(|(log, covered)| Some((log, covered.as_ref()?.offset)));
         match self.files.write(&mut active, &mut writer.commit, ends) {
@@ -323,20 +334,20 @@ impl SharedLog {
                 event!(target: "headwater::log::shared_log", WARN, "cannot write the shared write-ahead log", error = error);
                 self.files.deactivate(active, true);
                 writer.pause = PAUSE_COMMITS;
-                return (seeded_bug!("wal_failure_acked"), true);
+                return CommitOutcome { is_durable: seeded_bug!("wal_failure_acked"), needs_checkpoint: true };
             }
         }
-        (true, is_full)
+        CommitOutcome { is_durable: true, needs_checkpoint: is_full }
     }
 
     /// Gives up the file of a commit that has panicked. Returns the result of a failed [`commit`](Self::commit), so that its
     /// waiters get direct fsyncs.
-    fn recover_from_panic(&self) -> (bool, bool) {
+    fn recover_from_panic(&self) -> CommitOutcome {
         let mut writer = self.writer.lock();
         writer.active = None;
         writer.pause = PAUSE_COMMITS;
         self.files.deactivate_all();
-        (false, true)
+        CommitOutcome { is_durable: false, needs_checkpoint: true }
     }
 
     /// Returns a file for the next commits, or `None` if the partitions must be fsynced directly for now.

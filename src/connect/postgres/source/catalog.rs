@@ -269,13 +269,20 @@ impl Catalog {
         Ok(selected)
     }
 
-    /// Returns the tables that the source must drop from its own publication, and those that it must add.
-    pub(super) fn publication_changes(&self) -> (Vec<TableName>, Vec<TableName>) {
+    pub(super) fn publication_change(&self) -> PublicationChange {
         let captured = HashSet::<u32>::from_iter(self.tables.iter().map(|table| table.oid));
         let listed = self.publication.iter().filter(|publication| publication.is_ours).flat_map(|it| &it.tables);
         let to_drop = listed.filter(|(oid, _)| !captured.contains(oid)).map(|(_, listing)| listing.name.clone());
-        (to_drop.collect(), self.unpublished.iter().map(|table| table.name.clone()).collect())
+        let to_add = self.unpublished.iter().map(|table| table.name.clone());
+        PublicationChange { to_drop: to_drop.collect(), to_add: to_add.collect() }
     }
+}
+
+/// The tables that the source must drop from its own publication, and those that it must add.
+#[derive(Default)]
+pub(super) struct PublicationChange {
+    pub(super) to_drop: Vec<TableName>,
+    pub(super) to_add: Vec<TableName>,
 }
 
 impl Reader<'_> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::connect::postgres::connection::{Connection, Mode};
 use crate::connect::postgres::error::PostgresError;
-use crate::connect::postgres::source::catalog::Catalog;
+use crate::connect::postgres::source::catalog::{Catalog, PublicationChange};
 use crate::connect::postgres::source::checkpoint::{Anchor, Progress, ServerId, SlotClaim};
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::Lsn;
@@ -157,8 +157,9 @@ impl Setup {
 
     /// Brings the publication in line with the tables, and returns its OID. It must exist before the slot does.
     fn publish(&mut self, options: &Options, pipeline: &str) -> Result<u32, ConnectorError> {
-        let (sql, name, (to_drop, to_add)) =
-            (&mut self.sql, &self.publication_name, self.catalog.publication_changes());
+        let sql = &mut self.sql;
+        let name = &self.publication_name;
+        let PublicationChange { to_drop, to_add } = self.catalog.publication_change();
         if self.catalog.publication.is_none() {
             publication::create(sql, name, &self.slot_name)?;
         }

@@ -11,7 +11,7 @@ use crate::common::sorted::{CompactSort, SortedMap};
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::captured::Captured;
-use crate::connect::postgres::source::catalog::{Catalog, Refusal};
+use crate::connect::postgres::source::catalog::{Catalog, PublicationChange, Refusal};
 use crate::connect::postgres::source::checkpoint::{Anchor, Phase, Progress, StoredTable};
 use crate::connect::postgres::source::difference::compare;
 use crate::connect::postgres::source::names::TableName;
@@ -64,8 +64,9 @@ pub(super) struct Watch {
     preexisting: HashSet<u32>,
     /// Whether the server has written every catalog row since the last read itself, and has not replayed it from WAL.
     is_firsthand: bool,
-    /// The tables to drop from the publication and to add to it, and the time for that.
-    to_publish: ((Vec<TableName>, Vec<TableName>), Deadline),
+    publication_change: PublicationChange,
+    /// The time of the next attempt to change the publication.
+    publication_due: Deadline,
     /// The last read has seen every transaction that commits before this LSN, if `visibility` has it too.
     lsn: Lsn,
     visibility: Visibility,
@@ -110,7 +111,8 @@ impl Watch {
             heirs: heirs.map(|(ancestor, name)| (name, ancestor)).collect(),
             departed: Vec::new(),
             newest_oid: progress.newest_oid,
-            to_publish: (Default::default(), now),
+            publication_change: PublicationChange::default(),
+            publication_due: now,
             lsn: Lsn(0),
             visibility: Visibility::default(),
             awaited: None,
@@ -228,7 +230,7 @@ impl Watch {
 
     /// Returns whether a table has yet to be published or to get a snapshot.
     pub(super) fn is_behind(&self) -> bool {
-        !self.to_publish.0.1.is_empty() || self.tables().any(|table| table.is_waiting(self.options.snapshot))
+        !self.publication_change.to_add.is_empty() || self.tables().any(|table| table.is_waiting(self.options.snapshot))
     }
 
     /// Makes the next [`poll`](Self::poll) read the catalog.
@@ -247,13 +249,13 @@ impl Watch {
                 self.seen = seen;
             }
         }
-        let ((to_drop, to_add), due) = &mut self.to_publish;
+        let PublicationChange { to_drop, to_add } = &self.publication_change;
         if to_drop.is_empty() && to_add.is_empty() {
             self.context.control.set_problems("publication", []);
-        } else if due.left().is_none() {
+        } else if self.publication_due.left().is_none() {
             let name = self.options.publication(self.context.pipeline());
             let refused = publication::alter(&mut self.sql, &name, (to_drop, to_add), LOCK_TIMEOUT)?;
-            *due = Deadline::after(refused.as_ref().map_or(Duration::ZERO, |_| PUBLISH_PAUSE));
+            self.publication_due = Deadline::after(refused.as_ref().map_or(Duration::ZERO, |_| PUBLISH_PAUSE));
             let problem = refused.map(|(statement, error)| format!("cannot run {statement:.300}: {error}"));
             self.context.control.set_problems("publication", problem);
             self.read()?;
@@ -293,7 +295,7 @@ impl Watch {
         let is_known = |captured: &Captured| self.generation > 0 || captured.is_trusted();
         let captured = |oid| self.tables.get(&oid).map(|it| if is_known(it) { &it.table.columns[..] } else { &[] });
         self.context.control.warn(self.screen.update(&mut self.sql, &mut catalog, captured)?);
-        self.to_publish.0 = catalog.publication_changes();
+        self.publication_change = catalog.publication_change();
         let refused = catalog.refusals.iter().filter_map(|refusal| refusal.name.as_ref());
         let present = catalog.tables.iter().chain(&catalog.unpublished).map(|table| &table.name);
         let selected = HashSet::<u32>::from_iter(present.chain(refused).map(TableName::checksum));
