@@ -43,7 +43,7 @@ use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::platform::time::Deadline;
-use crate::ring::Notify;
+use crate::ring::{Notify, pause_between_polls};
 
 /// The size limit, in bytes, of the proposals that are sent to a Raft leader in one request. A single larger proposal
 /// is sent alone.
@@ -758,7 +758,7 @@ impl NodeHooks for Proposals {
             {
                 return false;
             }
-            knowledge::pause();
+            pause_between_polls(knowledge::FRESHNESS_CHECK);
         }
         true
     }

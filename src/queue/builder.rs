@@ -27,7 +27,7 @@ use crate::queue::shared::{Settings, Shared};
 use crate::queue::store::state_store::Table;
 use crate::queue::suspects::Isolation;
 use crate::queue::wishes::Wish;
-use crate::ring::Notify;
+use crate::ring::pause_between_polls;
 
 /// The delay between two attempts to reserve the name of a queue that is being closed.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -323,7 +323,7 @@ impl QueueRegistry {
 
 /// Blocks until it is worth trying again to use the name of a queue that is being closed.
 pub(crate) fn pause() {
-    Notify::new().wait_without_spinning(Deadline::after(RETRY_DELAY), || None::<()>);
+    pause_between_polls(RETRY_DELAY);
 }
 
 /// Returns the metrics of all open queues, sorted by name.

@@ -29,7 +29,7 @@ use crate::remote::client::tls::ClientTls;
 use crate::remote::connector::{Connector, Settings};
 use crate::remote::dial::{API_VERSIONS_FRAME, Security, greet};
 use crate::remote::open::open;
-use crate::ring::Notify;
+use crate::ring::pause_between_polls;
 
 const READ_AHEAD_MAX: u32 = 64 << 20;
 const READ_AHEAD_TOTAL_DEFAULT: u64 = 64 << 20;
@@ -450,7 +450,10 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
         if !cause.may_pass() || mismatch_deadline.left().is_none() {
             return Err(settings.error(cause));
         }
-        let pause = |time| Notify::new().wait_without_spinning(Deadline::after(time), || None::<()>).is_none();
+        let pause = |time| {
+            pause_between_polls(time);
+            true
+        };
         if retry.back_off(pause).is_err() {
             // A mismatch says more than the timeout.
             if matches!(cause, ClientError::Mismatch { .. }) {

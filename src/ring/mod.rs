@@ -27,7 +27,9 @@ pub(crate) mod tests;
 
 pub(crate) use backoff::SharedBackoff;
 pub(crate) use combiner::{Combiner, Writer};
-pub(crate) use notify::{Notify, Waiting, arm_all, park, thread_waker, wait_any, wait_any_with, wake_each};
+pub(crate) use notify::{
+    Notify, Waiting, arm_all, park, pause_between_polls, thread_waker, wait_any, wait_any_with, wake_each,
+};
 pub(crate) use ready::ReadySet;
 pub(crate) use turn::Turn;
 pub(crate) use wakers::Line;

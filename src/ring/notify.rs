@@ -370,6 +370,16 @@ fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() ->
     }
 }
 
+/// Blocks for `interval`, between two looks at a state whose changes nobody announces, such as that of another process.
+///
+/// If the state belongs to this process, wait on a [`Notify`] instead.
+pub(crate) fn pause_between_polls(interval: Duration) {
+    let deadline = Deadline::after(interval);
+    while let Some(left) = deadline.left() {
+        park(left);
+    }
+}
+
 /// Returns a waker that ends this thread's [`park`].
 pub(crate) fn thread_waker() -> Waker {
     Waker::from(Arc::new(Unpark(thread::current())))

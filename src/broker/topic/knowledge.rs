@@ -18,8 +18,8 @@ use crate::ring::Notify;
 /// The interval at which a waiting call looks at the [`Freshness`] again.
 pub(crate) const FRESHNESS_CHECK: Duration = Duration::from_millis(10);
 
-/// The same for a node's own write, which its replica applies about a millisecond after the leader.
-const OWN_WRITE_CHECK: Duration = Duration::from_micros(250);
+/// The same for a call that is woken by the node. It only matters if the node's tasks have stopped.
+const STOP_CHECK: Duration = Duration::from_millis(100);
 
 /// What a node knows about its replica of a shard. Several shards together have the highest value among them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -58,6 +58,9 @@ pub(crate) trait KnowledgeSource: Send + Sync + fmt::Debug {
     /// Without `shard`, it returns those of any replica.
     fn unapplied_writes(&self, shard: Option<ShardKey>) -> Option<Range<u64>>;
 
+    /// Blocks until the replica of `shard` has applied the Raft index `index`, or until `deadline`.
+    fn wait_applied(&self, shard: ShardKey, index: u64, deadline: Deadline);
+
     /// See [`Knowledge::lease`].
     fn lease(&self) -> Option<u64>;
 
@@ -71,15 +74,28 @@ pub(crate) trait KnowledgeSource: Send + Sync + fmt::Debug {
 }
 
 /// A broker's access to the freshness of its data. A simulated node has no source, because its calls cannot block.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Knowledge {
     source: OnceLock<Arc<dyn KnowledgeSource>>,
     forwarded_writes: Mutex<u64>,
+    /// Notified when a shard's freshness may have changed.
+    changed: Notify,
+}
+
+impl Default for Knowledge {
+    fn default() -> Self {
+        Self { source: OnceLock::new(), forwarded_writes: Mutex::new(0), changed: Notify::new() }
+    }
 }
 
 impl Knowledge {
     pub(crate) fn set_source(&self, source: Arc<dyn KnowledgeSource>) {
         assert!(self.source.set(source).is_ok(), "the source of knowledge was set twice");
+    }
+
+    /// Wakes the calls that [wait for](Self::wait_for) a shard.
+    pub(crate) fn note_change(&self) {
+        self.changed.notify_all();
     }
 
     pub(crate) fn is_of_node(&self) -> bool {
@@ -135,8 +151,10 @@ impl Knowledge {
     pub(crate) fn wait_for(&self, shard: ShardKey, accepted: Freshness) -> Result<()> {
         let mut deadline = None;
         while self.source_to_wait_for().is_some() && self.freshness([shard]) > accepted {
-            deadline.get_or_insert_with(|| self.deadline()).left().ok_or_else(|| self.timeout_error())?;
-            pause();
+            let deadline = *deadline.get_or_insert_with(|| self.deadline());
+            deadline.left().ok_or_else(|| self.timeout_error())?;
+            let is_accepted = || (self.freshness([shard]) <= accepted).then_some(());
+            self.changed.wait_without_spinning(deadline.earlier(Deadline::after(STOP_CHECK)), is_accepted);
         }
         Ok(())
     }
@@ -156,7 +174,7 @@ impl Knowledge {
                 && !self.freshness([shard]).is_cut_off()
             {
                 deadline.left().ok_or_else(|| self.timeout_error())?;
-                Notify::new().wait_without_spinning(Deadline::after(OWN_WRITE_CHECK), || None::<()>);
+                source.wait_applied(shard, target, deadline.earlier(Deadline::after(STOP_CHECK)));
             }
         }
         Ok(())
@@ -192,11 +210,6 @@ impl Knowledge {
     pub(crate) fn forwarded_writes(&self) -> u64 {
         *self.forwarded_writes.lock()
     }
-}
-
-/// Blocks until it is worth looking at a node's state again.
-pub(crate) fn pause() {
-    Notify::new().wait_without_spinning(Deadline::after(FRESHNESS_CHECK), || None::<()>);
 }
 
 pub(crate) fn catch_up_timeout(after: Duration) -> Error {

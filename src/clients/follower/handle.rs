@@ -18,7 +18,7 @@ use crate::platform::fs::adapter::for_reading;
 use crate::platform::fs::disk::Disk;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::ring::Notify;
+use crate::ring::pause_between_polls;
 use crate::storage::control_file::Owner;
 
 /// The time between two attempts of [`Follower::open_timeout`].
@@ -142,8 +142,7 @@ impl Follower {
                 Err(Error::Io { source, .. })
                     if source.kind() == io::ErrorKind::NotFound && deadline.left().is_some() =>
                 {
-                    // Nothing announces a new directory, so this wait always lasts until its deadline.
-                    Notify::new().wait(deadline.earlier(Deadline::after(OPEN_RETRY)), || None::<()>);
+                    pause_between_polls(deadline.left().unwrap_or_default().min(OPEN_RETRY));
                 }
                 opened => return opened,
             }

@@ -15,6 +15,7 @@ use crate::cluster::raft::ShardId;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::SortedSet;
+use crate::platform::time::Deadline;
 
 /// The interval between two looks at the shards, and the same while callers may be waiting.
 const ROUND: Duration = Duration::from_millis(250);
@@ -44,6 +45,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             }
         }
         node.proposals().record_pulse();
+        node.registry().context().knowledge.note_change();
         round = if node.proposals().freshness(None) == Freshness::CatchingUp { QUICK_ROUND } else { ROUND };
         sleep(round).await;
     }
@@ -58,6 +60,7 @@ async fn catch_up_in(node: Arc<Node>, shard: ShardId, period: u64) -> ShardId {
             node.update_router();
         }
         node.proposals().queue(shard).confirmation.set_caught_up(period);
+        node.registry().context().knowledge.note_change();
     } else {
         sleep(QUICK_ROUND * 4).await;
     }
@@ -133,6 +136,14 @@ impl KnowledgeSource for NodeKnowledge {
             let indexes = node.shard(shard).state.applied().index()..queue.acked_index();
             (!indexes.is_empty() && !queue.is_remote()).then_some(indexes)
         })
+    }
+
+    fn wait_applied(&self, key: ShardKey, index: u64, deadline: Deadline) {
+        let Some(node) = self.node.upgrade() else { return };
+        let shard = self.proposals.layout().shard_of(key);
+        if node.shard_ids().any(|running| running == shard) {
+            node.shard(shard).state.applied().wait(index, deadline);
+        }
     }
 
     fn lease(&self) -> Option<u64> {

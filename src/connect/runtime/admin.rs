@@ -19,7 +19,7 @@ use crate::connect::runtime::state::PipelineStore;
 use crate::connect::runtime::subscription::{move_to, places, resolve};
 use crate::connect::runtime::supervisor::Task;
 use crate::platform::time::Deadline;
-use crate::ring::Notify;
+use crate::ring::pause_between_polls;
 
 /// The end of the name of the row with a pipeline's [lasting state](lasting_state). No pipeline's name has a slash.
 const LASTING_SUFFIX: &str = "/lasting"; // F-39
@@ -93,7 +93,7 @@ pub(in crate::connect) fn take<T>(mut attempt: impl FnMut() -> Result<T>, broker
     loop {
         match attempt() {
             Err(Error::GroupInUse { .. } | Error::GroupNotEmpty { .. }) if deadline.left().is_some() => {
-                Notify::new().wait_without_spinning(Deadline::after(Duration::from_millis(50)), || None::<()>);
+                pause_between_polls(Duration::from_millis(50));
             }
             outcome => return outcome,
         }

@@ -9,7 +9,7 @@ use crate::connect::runtime::pipeline::Pipeline;
 use crate::connect::verify::database::{Result, SourceTables};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::ring::Notify;
+use crate::ring::pause_between_polls;
 
 /// How long a source gets to become idle. One whose database is written all the time never does.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ pub fn wait_until_delivered(
             let cause = source.status().error.map(|error| format!(": {error}")).unwrap_or_default();
             return Err(ConnectorError::retry(format!("pipeline {:?} is {activity}{cause}", source.name())));
         }
-        pause(POLL_INTERVAL);
+        pause_between_polls(POLL_INTERVAL);
     }
 }
 
@@ -61,10 +61,6 @@ fn activity(source: &Pipeline) -> Option<&'static str> {
         PipelineState::Running => (has_requests || snapshot.is_some()).then_some("taking a snapshot"),
         state => Some(state.as_str()),
     }
-}
-
-pub(super) fn pause(duration: Duration) {
-    Notify::new().wait_without_spinning(Deadline::after(duration), || None::<()>);
 }
 
 /// The way from a source's database to the target.
@@ -96,7 +92,7 @@ impl Delivery {
         let unknown = || ConnectorError::fatal("the progress of the pipelines is unknown; call `Verifier::pipelines`");
         let wait_for_pipelines = wait_for_pipelines.as_ref().ok_or_else(unknown)?;
         let pause = |duration| {
-            pause(duration);
+            pause_between_polls(duration);
             if deadline.left().is_none() || !is_wanted() {
                 return Err(ConnectorError::retry(format!("pipeline {pipeline:?} is behind its database")));
             }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::verify::database::Result;
-use crate::connect::verify::delivery::{Barrier, Delivery, pause};
+use crate::connect::verify::delivery::{Barrier, Delivery};
 use crate::connect::verify::report::{RowDifference, TableReport};
 use crate::platform::time::{Deadline, Stopwatch};
+use crate::ring::pause_between_polls;
 
 /// The pause between two readings while rows change. The more versions of a row are seen in the source, the sooner the
 /// target is found with one of them.
@@ -149,7 +150,11 @@ impl Recheck<'_> {
                 let timeout = deadline.left().unwrap_or(self.timeout);
                 barrier = Some(self.delivery.start_barrier(Deadline::after(timeout))?);
             }
-            pause(if is_busy { BUSY_PAUSE } else { QUIET_PAUSE.max(Duration::from_nanos(stopwatch.elapsed_ns())) });
+            pause_between_polls(if is_busy {
+                BUSY_PAUSE
+            } else {
+                QUIET_PAUSE.max(Duration::from_nanos(stopwatch.elapsed_ns()))
+            });
         }
         Ok(found)
     }
