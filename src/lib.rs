@@ -101,9 +101,9 @@ pub(crate) mod broker;
 pub(crate) mod clients;
 #[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod queue;
-pub mod channel;
 #[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod admin;
+pub mod channel;
 #[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod monitoring;
 #[cfg(any(feature = "client", feature = "postgres", feature = "http"))]
@@ -128,6 +128,7 @@ pub(crate) mod remote;
 pub mod connect;
 #[cfg(feature = "dashboard")]
 pub(crate) mod dashboard;
+mod services;
 // The examples of the manual have no feature gates, because a Git host would show those.
 #[cfg(any(not(doctest), all(feature = "cli", feature = "connectors", feature = "postcard", feature = "stream")))]
 pub mod docs;

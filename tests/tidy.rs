@@ -19,6 +19,8 @@ mod seeded_bugs;
 mod settings;
 #[path = "tidy/tree.rs"]
 mod tree;
+#[path = "tidy/upward_calls.rs"]
+mod upward_calls;
 
 use rust::{has_word, inline_modules, is_word, references, resolve, tokens};
 use tree::{Declared, Finding, Source, Tree, finding};
@@ -89,6 +91,11 @@ const MACHINE_PATHS: [&str; 5] = [
 #[test]
 fn imports_follow_layer_order_and_avoid_reexports() {
     expect_none(&layers(Tree::of_this_crate()));
+}
+
+#[test]
+fn no_layer_calls_a_method_of_a_higher_one() {
+    expect_none(&upward_calls::upward_calls(Tree::of_this_crate()));
 }
 
 #[test]

@@ -29,6 +29,10 @@ use crate::log::Log;
 use crate::log::isolation::IsolationLevel;
 use crate::platform::blocking::Threads;
 use crate::queue::builder::table_if_any;
+#[cfg(feature = "network")]
+use crate::queue::layout::commits_to_roll_back;
+#[cfg(feature = "network")]
+use crate::queue::partition::commit::BY_QUEUE;
 
 pub use crate::admin::queues::group_members::GroupMember;
 
@@ -206,6 +210,16 @@ impl Broker {
             Err(Error::NotCoordinator { .. }) if !self.role().is_standalone() => self.all_groups().ask(request),
             found => found,
         }
+    }
+
+    /// Commits what [`commits_to_roll_back`] returns for `queue`.
+    #[cfg(feature = "network")]
+    pub(crate) fn roll_back_queue_commits(&self, queue: &str) -> Result<()> {
+        let commits = commits_to_roll_back(self, queue)?;
+        if !commits.is_empty() {
+            self.send_group_admin(GroupAdminRequest::Set { group: queue.into(), commits, metadata: BY_QUEUE.into() })?;
+        }
+        Ok(())
     }
 
     /// Handles a group admin request on the coordinator. The node that received the call has already authorized it.

@@ -12,6 +12,7 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::QuotaManager;
 use crate::broker::backup::{Backup, BackupReport};
+use crate::broker::extensions::UpperServices;
 use crate::broker::group::{GroupCoordinator, OffsetsRetention};
 use crate::broker::handle::Broker;
 use crate::broker::loader::RedoService;
@@ -601,8 +602,7 @@ impl BrokerBuilder {
             services: Arc::default(),
             backup_fs,
         };
-        #[cfg(feature = "network")]
-        broker.start_transaction_coordinator(is_node);
+        broker.start_recovering_services(is_node);
         if let Some(redo) = redo {
             broker.service(|| RedoService(redo));
         }

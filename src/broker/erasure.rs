@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 use crate::broker::atomic::redo_log::RedoLog;
-use crate::broker::extensions::BrokerService;
+use crate::broker::extensions::{BrokerService, UpperServices};
 use crate::broker::handle::Broker;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::maintenance::erasure::{Eraser, Pass};
@@ -38,7 +38,7 @@ impl Broker {
         let eraser = self.service(|| BrokerEraser { registry, is_node, unchecked, is_ended: AtomicBool::new(false) });
         let eraser: Weak<BrokerEraser> = Arc::downgrade(&eraser);
         context.maintenance.add_eraser(eraser);
-        self.start_queue_housekeeping(is_node);
+        self.add_upper_erasers(is_node);
         if has_stored {
             context.maintenance.resume_erasure();
         }

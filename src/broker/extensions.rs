@@ -38,6 +38,14 @@ pub(crate) trait BrokerService: Any + Send + Sync {
     }
 }
 
+/// The services of upper layers that every broker runs from its start. The module `services` implements this for `Broker`.
+pub(crate) trait UpperServices {
+    /// Starts the services that finish what the last process has left open. Called before any housekeeping.
+    fn start_recovering_services(&self, is_node: bool);
+    /// Registers the erasers, which run after that of the broker layer.
+    fn add_upper_erasers(&self, is_node: bool);
+}
+
 /// A map with at most one value of each type. Values that are services are stopped when the map is dropped.
 ///
 /// A value is created under the map's lock, so its constructor must not use the same map.

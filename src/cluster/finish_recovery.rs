@@ -10,7 +10,6 @@ use crate::broker::Broker;
 use crate::cluster::node::Node;
 use crate::common::error::{Error, Result};
 use crate::kafka::cluster_view::ClusterView;
-use crate::queue::layout as queue_layout;
 
 /// The interval at which an unsafe recovery (`force_new_cluster`) polls the progress of this node's Raft replicas.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -26,7 +25,7 @@ pub(crate) fn resume(broker: &Broker, node: &Arc<Node>) -> Result<()> {
     for listed in ignore_corruption(broker.groups())? {
         // Restored members may be positioned past the new log end, and only an empty group's offsets can be set.
         broker.all_groups().evict_restored(&listed.group)?;
-        ignore_corruption(queue_layout::roll_back_commit(broker, &listed.group))?;
+        ignore_corruption(broker.roll_back_queue_commits(&listed.group))?;
         ignore_corruption(broker.group(&listed.group).rewind_to_ends())?;
     }
     wait_for(node, purge_old_log(Arc::clone(node)))

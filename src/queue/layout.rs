@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::offsets::Commit;
-use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::Result;
@@ -87,16 +86,16 @@ fn replay(registry: &Registry, source: &str) -> Result<StoredState> {
     Ok(state)
 }
 
-/// Lowers the committed offsets of `queue` to what its state shows, if that was outside the metadata shard. After a backup or
-/// a forced recovery, the state may be older than the offsets, which may then have passed jobs that were parked in between.
+/// Returns the commits that lower the offsets of `queue` to what its state shows, if that was outside the metadata shard. After a
+/// backup or a forced recovery, the state may be older than the offsets, which may then have passed jobs that were parked in between.
 ///
 /// # Errors
-/// Any error from reading the state or from committing.
-pub(crate) fn roll_back_commit(broker: &Broker, queue: &str) -> Result<()> {
+/// Any error from reading the state.
+pub(crate) fn commits_to_roll_back(broker: &Broker, queue: &str) -> Result<Vec<Commit>> {
     let registry = broker.registry();
     let source = replicated_topic_of(QUEUE_TOPIC, queue);
     if !registry.context().meta.find(&TopicName::new(&source)?).is_some_and(|entry| entry.id.is_spread()) {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let state = replay(registry, &source)?;
     let offsets = broker.all_groups().offsets()?;
@@ -110,10 +109,7 @@ pub(crate) fn roll_back_commit(broker: &Broker, queue: &str) -> Result<()> {
         let offset = needed.max(stored.log().start());
         commits.extend((offset < committed.offset).then_some(Commit { topic, partition, offset }));
     }
-    if !commits.is_empty() {
-        broker.send_group_admin(GroupAdminRequest::Set { group: queue.into(), commits, metadata: BY_QUEUE.into() })?;
-    }
-    Ok(())
+    Ok(commits)
 }
 
 /// Copies the state in the changelog `source`, with the copies of its parked jobs, from one layout to the other.

@@ -60,6 +60,32 @@ fn upward_import_is_found_in_every_syntax() {
 }
 
 #[test]
+fn call_of_a_method_that_a_higher_layer_adds_is_found() {
+    let error = concat!(
+        "//! Error.\n",
+        "pub struct Broker;\n",
+        "impl Broker {\n",
+        "    fn open(&self) { self.queue(); }\n",
+        "}\n",
+        "fn f(broker: &Broker) { broker.queue(); }\n",
+        "fn g(session: &Session) { session.broker().queue(); }\n",
+        "fn h(it: &Broker) { it.start_queues(); }\n",
+        "fn other_type(job: &Job) { job.queue(); }\n",
+    );
+    let log = concat!(
+        "//! Log.\n",
+        "use crate::error::Broker;\n",
+        "impl Broker {\n",
+        "    pub fn queue(&self) { self.start_queues(); }\n",
+        "    pub(crate) fn start_queues(&self) {}\n",
+        "}\n",
+    );
+    let files = [("src/lib.rs", LIB), ("src/error.rs", error), ("src/log.rs", log)];
+    let places = ["src/error.rs:4", "src/error.rs:6", "src/error.rs:7", "src/error.rs:8"];
+    expect(upward_calls::upward_calls, &files, &places);
+}
+
+#[test]
 fn import_through_crate_reexport_is_found() {
     let log = concat!(
         "//! Log.\n",

@@ -284,7 +284,7 @@ impl ClusterCopy<'_> {
     fn make_standalone(&self, cut: &Cut) -> Result<()> {
         let (registry, context) = (self.target.registry(), self.target.registry().context());
         for listed in self.target.groups()? {
-            queue_layout::roll_back_commit(self.target, &listed.group)?;
+            self.target.roll_back_queue_commits(&listed.group)?;
         }
         queue_layout::merge(registry)?;
         producer_ids::move_topic_to_file(registry)?;
