@@ -1,6 +1,8 @@
 //! Unit tests that span several layers and need private items.
 
 #[cfg(feature = "network")]
+pub(crate) mod waiting;
+#[cfg(feature = "network")]
 mod atomic_batch;
 #[cfg(feature = "network")]
 mod compressed_batches;

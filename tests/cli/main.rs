@@ -1,6 +1,8 @@
 //! Tests of the `headwater` binary as people use it: with their files, their options and their service manager.
 
 mod support;
+#[path = "../../src/tests/waiting.rs"]
+mod waiting;
 
 mod copies;
 mod daemon;

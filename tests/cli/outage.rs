@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use headwater::{Broker, ClusterConfig, JobFilter, JobState, Listener, MetricsListener, Record};
 use serde_json::{Value, json};
@@ -10,8 +10,7 @@ use tempfile::TempDir;
 
 use crate::ports::addresses;
 use crate::support::{directory, run};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
+use crate::waiting::until;
 
 /// The directories and addresses of the nodes `n0`, `n1` and `n2`.
 struct ThreeNodes {
@@ -69,24 +68,16 @@ impl Operator {
     }
 
     fn wait_until_healthy(&self) {
-        wait_until("every shard has three voters", || {
+        until("every shard has three voters", || {
             let shards = self.run("cluster shards").1;
             !shards.is_empty()
                 && shards.iter().all(|shard| shard["voters"].as_array().expect("a list of voters").len() == 3)
         });
-        wait_until("the cluster is healthy", || self.run("cluster health").0 == 0);
+        until("the cluster is healthy", || self.run("cluster health").0 == 0);
     }
 
     fn wait_until_stale(&self) {
-        wait_until("the node has no quorum", || self.first_row("cluster status")["stale"].is_string());
-    }
-}
-
-fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !is_true() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(50));
+        until("the node has no quorum", || self.first_row("cluster status")["stale"].is_string());
     }
 }
 
@@ -108,9 +99,9 @@ fn node_without_quorum_shows_what_it_knows_as_stale() {
     operator.wait_until_healthy();
     send_job(&owner);
     drop(owner.queue("mailers").topic("mails").build().unwrap());
-    wait_until("the survivor has the job", || operator.api("topic?name=mails")["size"]["records"] == 1);
+    until("the survivor has the job", || operator.api("topic?name=mails")["size"]["records"] == 1);
     let current = || operator.first_row("queues list");
-    wait_until("the survivor has the queue", || current()["lag"] == 1 && current().get("stale").is_none());
+    until("the survivor has the queue", || current()["lag"] == 1 && current().get("stale").is_none());
     drop((owner, third));
 
     let check = |operator: &Operator| {
@@ -120,7 +111,7 @@ fn node_without_quorum_shows_what_it_knows_as_stale() {
         assert!(queue["waiting"].is_null() && queue["lag"] != 0, "{queue}");
         assert!(operator.first_row("queues list")["stale"].is_string());
         // The node may lead the topic's shard for a little longer than the one with the metadata.
-        wait_until("the size of the topic is unknown", || operator.run("topics list").0 != 0);
+        until("the size of the topic is unknown", || operator.run("topics list").0 != 0);
         let (code, topics, errors) = operator.run("topics list");
         assert!(code == 6 && errors.contains("may be stale"), "{code}: {errors}");
         assert!(topics[0]["records"].is_null() && topics[0]["stale"].is_string(), "{topics:?}");
@@ -176,13 +167,13 @@ fn description_and_page_name_the_owner_and_a_node_that_is_down() {
         both.iter().all(|queue| json!([queue["open"], queue["owner"]]) == expected)
     };
     let queue = owner.queue("mailers").topic("mails").build().unwrap();
-    wait_until("n1 is the owner", || is_shown(json!([true, "n1"])));
+    until("n1 is the owner", || is_shown(json!([true, "n1"])));
     drop(queue);
-    wait_until("there is no owner", || is_shown(json!([false, null])));
+    until("there is no owner", || is_shown(json!([false, null])));
 
     drop(third);
     let degraded = json!({"health": "degraded", "is_stale": false, "problems": ["node n2 is down"]});
-    wait_until("the banner names the node", || operator.api("health") == degraded);
+    until("the banner names the node", || operator.api("health") == degraded);
 }
 
 /// A daemon that is killed just after its start has not announced its listener either.
@@ -198,5 +189,5 @@ fn status_lists_a_member_that_has_announced_no_listener() {
     };
     assert_eq!(state(), "up");
     drop(silent);
-    wait_until("n0 is down", || state() == "down");
+    until("n0 is down", || state() == "down");
 }

@@ -13,6 +13,8 @@ mod size;
 mod job_client;
 #[path = "../network/wire.rs"]
 mod wire;
+#[path = "../../src/tests/waiting.rs"]
+mod waiting;
 mod links;
 mod ports;
 mod simulation;
@@ -50,19 +52,11 @@ use std::time::{Duration, Instant};
 use headwater::{Broker, ClusterConfig, Record, Start};
 
 use crate::ports::addresses;
+use crate::waiting::until;
 
 fn open(name: &str, address: &str, seeds: &[String]) -> Broker {
     let cluster = ClusterConfig::new(name, address).seeds(seeds).bootstrap_expect(seeds.len().max(1) as u32).insecure();
     Broker::builder().in_memory().cluster(cluster).open().expect("a node")
-}
-
-/// Polls `is_so` until it returns true. Panics after 60 seconds, with `what` in the message.
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let since = Instant::now();
-    while !is_so() {
-        assert!(since.elapsed() < Duration::from_secs(60), "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 #[test]

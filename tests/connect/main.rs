@@ -1,6 +1,8 @@
 //! Pipelines and connectors, through the public API. Tests that need an installed server are ignored; `tests/connect/run`
 //! installs the servers and runs them.
 
+#[path = "../../src/tests/waiting.rs"]
+mod waiting;
 mod support;
 mod runtime;
 #[cfg(feature = "sqlite")]

@@ -6,18 +6,10 @@ use std::time::{Duration, Instant};
 use headwater::connect::{Pipeline, PipelineState};
 use headwater::{Alert, Broker, OwnedRecord, Start};
 
+pub(crate) use crate::waiting::until;
+
 /// The deadline of every wait. A test reaches it only when it fails.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
-
-/// Blocks until `is_done` returns `true`.
-#[track_caller]
-pub(crate) fn until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !is_done() {
-        assert!(start.elapsed() < LONG, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
 
 /// Blocks until the pipeline has failed, and returns its error.
 #[track_caller]

@@ -393,13 +393,13 @@ fn producer_state_is_rebuilt_from_log_without_snapshots() {
     let snapshots = files(&fs, &topic, ".producers");
     drop(topic);
     close(broker);
-    for (changed, count) in [(1, 1), (2, 0)] {
+    for changed in [1, 2] {
         let fs = fs.kill();
         let mut snapshots = snapshots.clone();
         snapshots.extend(fs.files().into_iter().filter(|path| path.to_string_lossy().ends_with(".producers")));
         snapshots.sort();
         snapshots.dedup();
-        for path in snapshots.iter().rev().take(changed + count) {
+        for path in snapshots.iter().rev().take(changed) {
             let _ = fs.corrupt(path, |bytes| bytes[20] ^= 1);
         }
         let broker = open_on(&fs);

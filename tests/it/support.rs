@@ -16,6 +16,11 @@ use headwater::{
     Acks, Broker, BrokerBuilder, Consumer, OwnedRecord, Producer, Start, Topic, TopicName, TopicPartition,
 };
 
+#[path = "../../src/tests/waiting.rs"]
+pub(crate) mod waiting;
+
+pub(crate) use waiting::until as wait_until;
+
 /// Timeout for events that must happen. It is long enough for a heavily loaded machine.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A duration that never elapses during a test.
@@ -120,20 +125,6 @@ pub(crate) fn records(topic: &Topic) -> Vec<OwnedRecord> {
 /// Returns `v<number>` for each number.
 pub(crate) fn numbered(numbers: std::ops::Range<usize>) -> Vec<String> {
     numbers.map(|number| format!("v{number}")).collect()
-}
-
-/// Waits until `is_so` returns true. Panics with `what` after `TEST_TIMEOUT`.
-#[track_caller]
-pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let since = Instant::now();
-    while !is_so() {
-        assert!(since.elapsed() < TEST_TIMEOUT, "timed out waiting for: {what}");
-        // Sleeps after the first 100 ms, to leave the cores to the work that is being waited for.
-        match since.elapsed() < Duration::from_millis(100) {
-            true => thread::yield_now(),
-            false => thread::sleep(Duration::from_millis(1)),
-        }
-    }
 }
 
 /// Joins a thread and propagates its panic. Panics with `what` if the thread does not finish within `TEST_TIMEOUT`.

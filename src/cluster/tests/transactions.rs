@@ -6,8 +6,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::batch::header::{ATTRIBUTES_AT, CRC_AT, TRANSACTIONAL_BIT, crc_of, put_field};
 use crate::batch::txn_marker::Outcome;
@@ -26,17 +25,10 @@ use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch, TransactionState};
 use crate::log::writer::EncodedBatch;
 use crate::net::test_ports::free_address;
+use crate::tests::waiting::until;
 use crate::wire::protocol::error_code;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let since = Instant::now();
-    while !is_so() {
-        assert!(since.elapsed() < Duration::from_secs(60), "{what} takes too long");
-        sleep(Duration::from_millis(5));
-    }
-}
 
 fn seeds<const COUNT: usize>() -> [String; COUNT] {
     [(); COUNT].map(|()| free_address())

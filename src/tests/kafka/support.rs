@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 
@@ -10,24 +10,12 @@ use crate::broker::Broker;
 use crate::cluster::config::ClusterConfig;
 use crate::net::test_ports::free_address;
 use crate::server::Listener;
+pub(super) use crate::tests::waiting::until_some as until;
 use crate::wire::protocol::messages::header::{read_response, request_frame};
 use crate::wire::protocol::wire::{Message, Reader};
 
 /// The deadline of every wait. Only a failing test reaches it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Calls `probe` until it returns a value.
-#[track_caller]
-pub(super) fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let since = Instant::now();
-    loop {
-        if let Some(found) = probe() {
-            return found;
-        }
-        assert!(since.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
 
 /// A connection to a Kafka listener.
 pub(super) struct Connection(TcpStream);

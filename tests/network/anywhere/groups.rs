@@ -3,11 +3,12 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use headwater::fault::{Api, Fault};
 use headwater::{Assignor, AtomicBatch, Broker, Consumer, ConsumerBuilder, Error, Event, Record, Start, Topic};
 
 use super::Site;
+use crate::support::waiting::until_some;
 
 anywhere! {
     group_reads_to_the_end_and_resumes_at_its_commit,
@@ -29,14 +30,10 @@ anywhere! {
 
 const SHORT: Duration = Duration::from_millis(20);
 
-/// Repeats `is_so` until it returns `true`.
+/// Repeats `is_so` until it returns `true` or fails.
+#[track_caller]
 pub(super) fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
-    let since = Instant::now();
-    while !is_so()? {
-        ensure!(since.elapsed() < Duration::from_secs(90), "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    Ok(())
+    until_some(what, || is_so().map(|is_so| is_so.then_some(())).transpose())
 }
 
 /// Sends each number to the partition that its remainder selects.
