@@ -12,6 +12,7 @@ use std::sync::Barrier;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::figures::{Figures, P50, P99, P999, RATE, READY, RECORDS};
 use crate::harness::{Calls, Level, Log, Peer, Producer, Result, Source, Tally, Watch};
 use crate::memory;
 
@@ -28,19 +29,6 @@ pub(crate) enum Cell {
     /// Workloads F to N: in-memory channels and rings.
     Memory(memory::Cell),
 }
-
-/// The measurements of one cell, as pairs of name and value.
-pub(crate) type Figures = Vec<(&'static str, f64)>;
-
-/// Name of the throughput measurement, in records per second.
-pub(crate) const RATE: &str = "rate";
-/// Name of the total count of records, including the warm-up. `README.md` compares it with the number of fsync calls.
-const RECORDS: &str = "records";
-/// Name of the recovery time: seconds until the log was open and had accepted a record.
-pub(crate) const READY: &str = "ready_s";
-pub(crate) const P50: &str = "p50_s";
-pub(crate) const P99: &str = "p99_s";
-pub(crate) const P999: &str = "p99.9_s";
 
 /// Time that producers run before the measurement starts.
 const WARM_UP: Duration = Duration::from_millis(100);

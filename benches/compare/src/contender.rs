@@ -1,13 +1,14 @@
 //! The `Contender` trait: a type-erased implementation under test, which gets one row in each table that applies to it.
 //!
 //! The runner (`run.rs`) and the report (`report.rs`) use only this trait. The logs are in `peers`, and the channels and
-//! rings in `memory`.
+//! rings in `memory_contenders`.
 
 use std::path::Path;
 
-use crate::cell::{Cell, Figures};
+use crate::cell::Cell;
+use crate::figures::Figures;
 use crate::harness::Result;
-use crate::plan::Task;
+use crate::task::Task;
 
 pub(crate) trait Contender {
     fn label(&self) -> Label;
@@ -31,9 +32,6 @@ pub(crate) struct Label {
     /// Caveats found in the contender's source code, printed below the tables.
     pub(crate) notes: &'static [&'static str],
 }
-
-/// The name of Headwater's main row, the baseline of all ratios.
-pub(crate) const HEADWATER: &str = "Headwater";
 
 impl Label {
     /// Returns whether the label belongs to one of Headwater's rows.

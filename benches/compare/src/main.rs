@@ -3,14 +3,18 @@
 
 mod cell;
 mod contender;
+mod figures;
 mod harness;
 mod headwater;
 mod machine;
 mod memory;
+mod memory_contenders;
+mod memory_plan;
 mod peers;
 mod plan;
 mod report;
 mod run;
+mod task;
 mod versions;
 
 use std::collections::BTreeSet;
@@ -21,8 +25,8 @@ use std::process::ExitCode;
 use crate::cell::Cell;
 use crate::contender::Contender;
 use crate::harness::Result;
-use crate::plan::{Scale, Task};
 use crate::run::Runner;
+use crate::task::{Scale, Task};
 
 const USAGE: &str =
     "usage: headwater-compare [--quick] [--headline] [--only A,B,…] [--rows TEXT] [--peers NAME,…] [--rounds N] [--dir DIR]
@@ -105,7 +109,7 @@ impl Options {
         }
         if options.is_headline && options.peers.is_empty() {
             let peers = options.tasks().into_iter().filter_map(|task| Some(task.headline()?.1));
-            options.peers = peers.chain([contender::HEADWATER]).map(str::to_owned).collect();
+            options.peers = peers.chain([figures::HEADWATER]).map(str::to_owned).collect();
         }
         Ok(Some(options))
     }
@@ -120,7 +124,7 @@ impl Options {
 
     fn contenders(&self) -> Result<Vec<Box<dyn Contender>>> {
         let mut contenders = peers::all();
-        contenders.extend(memory::all());
+        contenders.extend(memory_contenders::all());
         let names: Vec<&str> = contenders.iter().map(|contender| contender.label().name).collect();
         if let Some(unknown) = self.peers.iter().find(|name| !names.contains(&name.as_str())) {
             return Err(format!("unknown peer {unknown}; choose from {}", names.join(", ")).into());

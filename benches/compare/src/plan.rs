@@ -1,93 +1,19 @@
-//! The tasks of a run: the cells to measure and the table columns that they fill.
+//! The tasks of a run.
 
 use std::collections::BTreeSet;
 
-use crate::cell::{Cell, P50, P99, P999, RATE, READY};
+use crate::cell::Cell;
+use crate::figures::{P50, P99, P999, RATE, READY};
 use crate::harness::Level;
-use crate::memory;
+use crate::memory_plan;
+use crate::task::{Column, SMALL, Scale, Task, Topic, Unit};
 
-/// The definition of one table. Its cells run in sequence for each peer.
-pub(crate) struct Task {
-    pub(crate) topic: Topic,
-    pub(crate) title: String,
-    pub(crate) cells: Vec<Cell>,
-    pub(crate) columns: Vec<Column>,
-}
-
-impl Task {
-    /// Returns the name of the work and the peer to compare with, if this task yields a headline ratio.
-    pub(crate) fn headline(&self) -> Option<(&'static str, &'static str)> {
-        match self.cells.first()? {
-            Cell::Append { level: Level::Appended, record_bytes: SMALL, producers: 1, batch: 1, .. } => {
-                Some(("single appends", "khata-rs"))
-            }
-            Cell::Fill { record_bytes: SMALL, batch: 1, .. } => Some(("replay of single sends", "rewal")),
-            Cell::Fill { record_bytes: SMALL, .. } => Some(("replay", "rewal")),
-            _ => None,
-        }
-    }
-}
-
-/// The kind of contender that a task applies to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Topic {
-    /// Logs on a disk.
-    Log,
-    /// Channels and rings between the threads of one process.
-    Memory,
-}
-
-impl Topic {
-    /// Returns the headings of the descriptive columns.
-    pub(crate) fn facts(self) -> &'static [&'static str] {
-        match self {
-            Topic::Log => &["integrity check", "on return"],
-            Topic::Memory => &["waits"],
-        }
-    }
-}
-
-pub(crate) struct Column {
-    pub(crate) workload: char,
-    pub(crate) title: &'static str,
-    /// The name of the measurement that this column shows.
-    pub(crate) figure: &'static str,
-    pub(crate) unit: Unit,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unit {
-    /// Records per second; higher is better.
-    Rate,
-    /// Seconds; lower is better.
-    Time,
-}
-
-/// The duration and data volume of each cell.
-pub(crate) struct Scale {
-    pub(crate) run_ms: u64,
-    /// Maximum number of record bytes that an append cell writes.
-    append_bytes_max: u64,
-    /// Bytes of records that are written for C and D.
-    pub(crate) fill_bytes: u64,
-    /// Duration of an in-memory cell.
-    pub(crate) memory_ms: u64,
-}
-
-impl Scale {
-    pub(crate) const FULL: Scale =
-        Scale { run_ms: 2500, append_bytes_max: 4 << 30, fill_bytes: 1 << 30, memory_ms: 1000 };
-    pub(crate) const QUICK: Scale =
-        Scale { run_ms: 500, append_bytes_max: 1 << 30, fill_bytes: 128 << 20, memory_ms: 300 };
-}
-
-/// The letters of all workloads. A to E are defined in this module, and F to N in `memory::plan`.
+/// The letters of all workloads. A to E are defined in this module, and F to N in `memory_plan`.
 pub(crate) const WORKLOADS: &str = "ABCDEFGHIJKLMN";
 
 /// Send rate of workload E, in records per second. It is well below every peer's maximum.
 const TAIL_PER_SECOND: u64 = 20_000;
 
-const SMALL: usize = 100;
 const LARGE: usize = 1024;
 const BATCH: usize = 100;
 /// Records per append call while filling a log in batches. The batch is large enough for a peer that fsyncs every call,
@@ -129,7 +55,7 @@ pub(crate) fn tasks(scale: &Scale, wanted: &BTreeSet<char>) -> Vec<Task> {
             Column { workload: 'E', title: "p99.9", figure: P999, unit: Unit::Time },
         ],
     });
-    tasks.extend(memory::plan::tasks(scale));
+    tasks.extend(memory_plan::tasks(scale));
     for task in &mut tasks {
         task.columns.retain(|column| wanted.contains(&column.workload));
     }

@@ -3,12 +3,12 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use crate::cell::RATE;
-use crate::contender::{Contender, Fit, HEADWATER, Label};
+use crate::contender::{Contender, Fit, Label};
+use crate::figures::{HEADWATER, RATE};
 use crate::machine;
 use crate::memory;
-use crate::plan::{Column, Task, Topic, Unit};
 use crate::run::{Outcome, Spread};
+use crate::task::{Column, Task, Topic, Unit};
 use crate::versions;
 
 /// Returns the report header: command, date, machine and file system.
@@ -260,11 +260,11 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::{Row, best, show_rate, show_time, times_as_fast};
-    use crate::cell::RATE;
     use crate::contender::{Fit, Label};
+    use crate::figures::RATE;
     use crate::memory::LOST;
-    use crate::plan::{Column, Unit};
     use crate::run::{Outcome, Spread};
+    use crate::task::{Column, Unit};
 
     #[test]
     fn best_excludes_peers_that_lost_values() {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::cell::Cell;
 use crate::contender::{Contender, Fit};
 use crate::harness::Result;
-use crate::plan::{Task, Topic};
+use crate::task::{Task, Topic};
 
 /// Prefix of each measurement line on a child's standard output. Other lines come from the peer and are ignored.
 pub(crate) const FIGURE: &str = "figure";

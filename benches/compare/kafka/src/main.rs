@@ -12,6 +12,7 @@
 
 #[path = "../../src/machine.rs"]
 mod machine;
+mod figures;
 mod meter;
 mod kafka;
 mod jetstream;

@@ -5,10 +5,10 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
+use crate::figures::{Spread, Unit};
 use crate::jetstream::{self, Publishing};
 use crate::kafka::{self, Batch};
 use crate::meter::{Meter, Stopwatch, Window};
-use crate::report::{Spread, Unit};
 use crate::server::{Kind, Server, Setup};
 use crate::{Result, librdkafka};
 

@@ -7,7 +7,7 @@ use std::hint;
 use std::thread;
 use std::time::Duration;
 
-use crate::cell::Figures;
+use crate::figures::Figures;
 use crate::harness::Result;
 use crate::memory::payload::Payload;
 use crate::memory::{Cell, Pause, Stream};

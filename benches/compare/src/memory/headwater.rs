@@ -5,8 +5,7 @@ use std::time::Duration;
 use headwater::memory::{Consumer as Reader, Producer as Writer, QueueConsumer, RecvError, Topic};
 use headwater::{Broker, SlotLayout, WaitStrategy};
 
-use crate::cell::Figures;
-use crate::contender::HEADWATER;
+use crate::figures::{Figures, HEADWATER};
 use crate::harness::Result;
 use crate::memory::harness::{Able, Batches, Card, Consumer, PARKS, Peer, Producer};
 use crate::memory::payload::{Line, Page, Payload};

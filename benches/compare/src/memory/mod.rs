@@ -1,21 +1,18 @@
 //! Workloads F to N: channels and rings between the threads of one process.
 
 mod payload;
-mod harness;
+pub(crate) mod harness;
 mod cores;
-mod stream;
+pub(crate) mod stream;
 mod rally;
-pub(crate) mod plan;
-mod contender;
-mod peers;
+pub(crate) mod peers;
 #[cfg(feature = "memory")]
-mod headwater;
+pub(crate) mod headwater;
 
 use std::fmt;
 
 use crate::harness::Result;
 
-pub(crate) use contender::all;
 pub(crate) use harness::PARKS;
 pub(crate) use payload::PayloadKind;
 pub(crate) use rally::{Pause, Rally};

@@ -5,7 +5,7 @@ use std::fmt;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::cell::{Figures, P50, P99, P999};
+use crate::figures::{Figures, P50, P99, P999};
 use crate::harness::Result;
 use crate::memory::cores::Cores;
 use crate::memory::harness::{Consumer, Producer};
@@ -130,7 +130,7 @@ mod tests {
     use std::time::Duration;
 
     use super::run;
-    use crate::cell::P50;
+    use crate::figures::P50;
     use crate::harness::Result;
     use crate::memory::harness::{Consumer, Producer};
 

@@ -7,7 +7,7 @@ use std::sync::Barrier;
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::cell::{Figures, RATE};
+use crate::figures::{Figures, RATE};
 use crate::harness::{Calls, Result};
 use crate::memory::cores::Cores;
 use crate::memory::harness::{Consumer, Peer, Producer};
@@ -278,7 +278,7 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use super::Stream;
-    use crate::cell::RATE;
+    use crate::figures::RATE;
     use crate::harness::{Calls, Result};
     use crate::memory::PayloadKind;
     use crate::memory::harness::{Consumer, Producer};
@@ -310,7 +310,7 @@ mod tests {
         }
     }
 
-    fn run(keep: fn(u64) -> Option<u64>, calls: Calls) -> Result<crate::cell::Figures> {
+    fn run(keep: fn(u64) -> Option<u64>, calls: Calls) -> Result<crate::figures::Figures> {
         let stream =
             Stream { producers: 2, groups: 2, members: 2, payload: PayloadKind::Word, capacity: 16, calls, run_ms: 10 };
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..2).map(|_| mpsc::sync_channel(16)).unzip();

@@ -10,11 +10,12 @@ mod walrus;
 
 use std::path::Path;
 
-use crate::cell::{self, Cell, Figures};
+use crate::cell::{self, Cell};
 use crate::contender::{Contender, Fit, Label};
+use crate::figures::Figures;
 use crate::harness::{Card, Level, Peer, Result, Synced};
 use crate::headwater::{Headwater, Way};
-use crate::plan::{Task, Topic};
+use crate::task::{Task, Topic};
 
 /// Erases the type of a log peer, so that all peers fit in one list.
 impl<P: Peer> Contender for P {
@@ -106,7 +107,8 @@ mod tests {
 
     use crate::contender::{Contender, Fit};
     use crate::headwater::{Headwater, Way};
-    use crate::plan::{Scale, Topic, WORKLOADS, tasks};
+    use crate::plan::{WORKLOADS, tasks};
+    use crate::task::{Scale, Topic};
 
     #[test]
     fn nowait_row_appears_only_for_single_unsynced_appends() {

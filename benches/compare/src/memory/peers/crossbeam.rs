@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
-use crate::cell::Figures;
+use crate::figures::Figures;
 use crate::harness::Result;
 use crate::memory::harness::{Able, Batches, Card, Consumer, PARKS, Peer, Producer, TRIES, Trying};
 use crate::memory::payload::Payload;

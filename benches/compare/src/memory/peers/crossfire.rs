@@ -7,7 +7,7 @@ use crossfire::{
     AsyncRx, AsyncTx, BlockingRxTrait, BlockingTxTrait, MTx, Rx, detect_backoff_cfg, flavor::Flavor, mpmc, mpsc, spsc,
 };
 
-use crate::cell::Figures;
+use crate::figures::Figures;
 use crate::harness::Result;
 use crate::memory::harness::{Able, Batches, Card, Consumer, PARKS, Peer, Producer, TRIES, Trying};
 use crate::memory::payload::Payload;

@@ -7,7 +7,7 @@ use disruptor::{
     build_single_producer,
 };
 
-use crate::cell::Figures;
+use crate::figures::Figures;
 use crate::harness::Result;
 use crate::memory::harness::{Able, Backoff, Batches, Card, Consumer, Peer, Producer, TRIES, Trying};
 use crate::memory::payload::Payload;

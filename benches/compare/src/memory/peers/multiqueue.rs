@@ -10,7 +10,7 @@ use multiqueue2::{
     broadcast_queue_with, mpmc_queue_with,
 };
 
-use crate::cell::Figures;
+use crate::figures::Figures;
 use crate::harness::Result;
 use crate::memory::harness::{Able, Backoff, Batches, Card, Consumer, PARKS, PARKS_OR_TRIES, Peer, Producer};
 use crate::memory::payload::Payload;

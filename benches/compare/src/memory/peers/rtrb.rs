@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rtrb::{Consumer as Pops, Producer as Pushes, PushError, RingBuffer};
 
-use crate::cell::Figures;
+use crate::figures::Figures;
 use crate::harness::Result;
 use crate::memory::harness::{Able, Backoff, Batches, Card, Consumer, Peer, Producer, TRIES, Trying};
 use crate::memory::payload::{Line, Page, Payload};

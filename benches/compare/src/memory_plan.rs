@@ -1,10 +1,11 @@
 //! The in-memory tasks: throughput for each topology (F to M), and ping-pong latency (N).
 
-use crate::cell::{self, P50, P99, P999, RATE};
+use crate::cell;
+use crate::figures::{P50, P99, P999, RATE};
 use crate::harness::Calls;
 use crate::memory::stream::BATCH;
 use crate::memory::{Cell, Pause, PayloadKind, Rally, Stream};
-use crate::plan::{Column, Scale, Task, Topic, Unit};
+use crate::task::{Column, Scale, Task, Topic, Unit};
 
 struct Shape {
     workload: char,

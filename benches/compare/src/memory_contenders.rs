@@ -2,15 +2,16 @@
 
 use std::path::Path;
 
-use crate::cell::{self, Figures};
+use crate::cell;
 use crate::contender::{Contender, Fit, Label};
+use crate::figures::Figures;
 use crate::harness::{Calls, Result};
 use crate::memory::harness::{Batches, Peer};
 #[cfg(feature = "memory")]
 use crate::memory::headwater::{Headwater, Way};
 use crate::memory::peers::{bus, crossbeam, crossfire, disruptor, flume, kanal, multiqueue, rtrb, tokio};
 use crate::memory::{Cell, Stream};
-use crate::plan::Task;
+use crate::task::Task;
 
 pub(crate) fn all() -> Vec<Box<dyn Contender>> {
     vec![
@@ -79,7 +80,8 @@ mod tests {
 
     use super::all;
     use crate::contender::Fit;
-    use crate::plan::{Scale, Topic, WORKLOADS, tasks};
+    use crate::plan::{WORKLOADS, tasks};
+    use crate::task::{Scale, Topic};
 
     #[test]
     fn memory_contenders_appear_only_in_memory_tables() {
