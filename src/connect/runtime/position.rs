@@ -14,6 +14,10 @@ pub const CONTINUES_HEADER: &str = "hw-more";
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "http"))]
 pub(crate) const COLUMNS_HEADER: &str = "hw-columns";
 
+/// The empty header of a CSV row with a cell that has stayed text, because it does not fit the detected type of its column.
+#[cfg(any(feature = "postgres", feature = "files"))]
+pub(in crate::connect) const TEXT_HEADER: &str = "hw-text";
+
 /// What Debezium writes in place of an unchanged TOASTed value: as text, and in base64 for a `bytea` column.
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "http"))]
 pub(crate) const UNAVAILABLE: [&str; 2] = ["__debezium_unavailable_value", "X19kZWJleml1bV91bmF2YWlsYWJsZV92YWx1ZQ=="];

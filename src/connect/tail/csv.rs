@@ -5,7 +5,7 @@
 
 use std::io::Read;
 
-use crate::connect::tail::format::TextFormat;
+use crate::connect::tail::format::{TextFormat, Value};
 use crate::input::error::InputError;
 use crate::input::table::{DecimalMark, Dialect, Layout, Plan, RawRow, RowEncoder, Source, TableOptions, split_row};
 
@@ -147,13 +147,13 @@ impl Table {
     }
 
     /// Returns a row as a JSON object, or `None` if it is blank, a comment or a repeated header.
-    pub(super) fn encode(&mut self, line: &[u8]) -> Result<Option<&[u8]>, String> {
+    pub(super) fn encode(&mut self, line: &[u8]) -> Result<Option<Value<'_>>, String> {
         if split_row(&self.dialect, line, true, &mut self.row).map_err(explain)?.is_none() {
             return Ok(None);
         }
         self.json.clear();
-        let is_data = self.encoder.encode(&self.row, &mut self.json).map_err(explain)?;
-        Ok(is_data.then_some(&self.json))
+        let misfits = self.encoder.encode_counting_misfits(&self.row, &mut self.json).map_err(explain)?;
+        Ok(misfits.map(|count| Value { bytes: &self.json, has_misfit: count > 0 }))
     }
 }
 

@@ -9,6 +9,14 @@ use crate::input::compression::HEAD_BYTES;
 use crate::input::encoding::Encoding;
 use crate::input::text::{BOM, PADDING, examine};
 
+/// The value of the record for one line.
+#[derive(Clone, Copy)]
+pub(super) struct Value<'a> {
+    pub(super) bytes: &'a [u8],
+    /// Whether a cell has stayed text, because it does not fit the detected type of its column.
+    pub(super) has_misfit: bool,
+}
+
 /// The encoding and line ends of a file. Its first line decides both, so they are the same after a restart.
 #[derive(Clone, Copy)]
 pub(super) struct TextFormat {

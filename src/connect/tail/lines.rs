@@ -10,7 +10,7 @@ use crate::connect::runtime::error::ConnectorError;
 use crate::connect::tail::container;
 use crate::connect::tail::csv::Quoting;
 use crate::connect::tail::followed::{Expecting, Followed};
-use crate::connect::tail::format::TextFormat;
+use crate::connect::tail::format::{TextFormat, Value};
 use crate::connect::tail::options::Options;
 use crate::connect::tail::records::Records;
 use crate::input::compression::Compression;
@@ -246,7 +246,7 @@ fn emit_lines(
                 _ if joins_lines => records
                     .join((at, end - used), line, decoded.as_ref().err().cloned(), describe, out)
                     .map(|is_first| settled = if is_first { before } else { settled }),
-                (Ok(_), None) => records.emit(at, line, line, out),
+                (Ok(_), None) => records.emit(at, line, Value { bytes: line, has_misfit: false }, out),
                 (Ok(_), Some(table)) => match table.encode(line) {
                     Ok(value) => value.map_or(Ok(()), |value| records.emit(at, line, value, out)),
                     Err(problem) => records.reject(at, (line, None), &describe(&problem), out),

@@ -9,8 +9,9 @@ use crate::connect::log_event::{HOST_HEADER, PATH_HEADER, STREAM_HEADER};
 use crate::connect::runtime::dead_letter::stopping_error;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
-use crate::connect::runtime::position::SourcePosition;
+use crate::connect::runtime::position::{SourcePosition, TEXT_HEADER};
 use crate::connect::tail::container::{self, Part};
+use crate::connect::tail::format::Value;
 use crate::connect::tail::options::{Options, is_match};
 
 /// The empty header of a record that continues in a later one, because of the size limit or a rotation.
@@ -100,14 +101,16 @@ impl<'a> Records<'a> {
         &mut self,
         at: u128,
         line: &[u8],
-        value: &[u8],
+        value: Value<'_>,
         out: &mut Emitter<'_>,
     ) -> Result<(), ConnectorError> {
         if !self.options.keeps(line) {
             return Ok(());
         }
-        let time = self.time_of(value).unwrap_or(self.now);
-        let emitted = out.emit(SourcePosition { stream: self.stream, at }, self.record(value).timestamp(time));
+        let time = self.time_of(value.bytes).unwrap_or(self.now);
+        let record = self.record(value.bytes).timestamp(time);
+        let record = if value.has_misfit { record.header(TEXT_HEADER, "") } else { record };
+        let emitted = out.emit(SourcePosition { stream: self.stream, at }, record);
         emitted.or_else(|error| self.skip_refused(at, error, out))
     }
 

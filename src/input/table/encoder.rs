@@ -69,9 +69,19 @@ impl RowEncoder {
     ///
     /// Fails, and appends nothing, if the row has the wrong number of cells or a cell lacks its declared type.
     pub fn encode(&self, row: &RawRow, json: &mut Vec<u8>) -> Result<bool, InputError> {
+        Ok(self.encode_counting_misfits(row, json)?.is_some())
+    }
+
+    /// Does [`encode`](Self::encode). For a row with data, returns how many cells have stayed text against their guessed type.
+    ///
+    /// # Errors
+    ///
+    /// As [`encode`](Self::encode).
+    pub fn encode_counting_misfits(&self, row: &RawRow, json: &mut Vec<u8>) -> Result<Option<usize>, InputError> {
         if classify(row, &self.layout, &self.options)? != RowKind::Data {
-            return Ok(false);
+            return Ok(None);
         }
+        let mut misfits = 0;
         let start = json.len();
         json.push(b'{');
         for (index, (column, typing)) in self.columns.iter().enumerate() {
@@ -92,13 +102,14 @@ impl RowEncoder {
                 (Some(cell), Typing::Guessed) => {
                     if !column.write_if_fitting(cell, json) {
                         write_string(cell.text, json);
+                        misfits += 1;
                     }
                 }
                 (Some(cell), Typing::ByCell) => write_inferred(cell, column.decimal, json),
             }
         }
         json.push(b'}');
-        Ok(true)
+        Ok(Some(misfits))
     }
 
     /// Returns whether each cell of `row` fits the type that was guessed for its column.

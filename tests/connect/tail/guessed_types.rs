@@ -2,7 +2,7 @@
 
 use headwater::connect::tail::TailFormat;
 
-use crate::support::{LONG, values};
+use crate::support::{LONG, header, records, values};
 use crate::tail::{Logs, warnings};
 
 /// Lets the source guess from `first`, and appends `later`. Returns the later records, the dead letters and the alerts.
@@ -30,6 +30,18 @@ fn cell_that_does_not_fit_a_guessed_type_stays_text() {
     ];
     assert_eq!(rows, expected);
     assert_eq!(dead, ["x,1,true"]);
+}
+
+#[test]
+fn only_a_row_with_a_cell_that_stays_text_is_marked() {
+    let logs = Logs::new();
+    let source = || logs.source("a.csv").format(TailFormat::Csv);
+    logs.append("a.csv", "zip,name\n90210,a\n");
+    logs.run(source());
+    logs.append("a.csv", "02134,b\n10115,007\n");
+    logs.run(source());
+    let marks = Vec::from_iter(records(&logs.broker, "logs").iter().map(|it| header(it, "hw-text").is_some()));
+    assert_eq!(marks, [false, true, false]);
 }
 
 #[test]

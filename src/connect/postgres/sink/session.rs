@@ -353,9 +353,9 @@ impl Sink for PostgresSink {
             for record in records {
                 let result = match input {
                     Input::Changes(changes, router) => router.write(changes, record),
-                    Input::Plain(writer, target) => parse_plain(record)
-                        .map_err(Problem::from)
-                        .and_then(|row| target.append(writer, &row, record.position())),
+                    Input::Plain(writer, target) => {
+                        parse_plain(record).map_err(Problem::from).and_then(|row| target.append(writer, &row, record))
+                    }
                 };
                 match result {
                     Ok(()) => {}

@@ -139,10 +139,25 @@ impl Column {
         self.widens && matches!(value, Value::Number(digits) if digits.parse::<i64>().is_err())
     }
 
-    /// Returns whether the column's guessed type would take a text such as `02134`, `0x1F` or `of` for another value.
+    /// Refuses an appended text that the column would take for another value. A column that a user has typed may convert it, unless
+    /// the record's source has found it to be of another type (`is_misfit`).
+    #[inline]
+    pub(super) fn check_text(&self, value: &Value<'_>, is_misfit: bool) -> Result<(), String> {
+        if (self.is_guessed || is_misfit) && matches!(value, Value::Text(text) if self.misreads(text)) {
+            return Err(format!(
+                "the value of the column {:?} is a text that its type {} would change; change that type to text",
+                self.name, self.type_name
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the column's type would take a text such as `02134`, `0x1F` or `of` for another value.
     fn misreads(&self, text: &str) -> bool {
-        if self.type_name == "boolean" {
-            return !text.eq_ignore_ascii_case("true") && !text.eq_ignore_ascii_case("false");
+        match self.type_name.split('(').next().unwrap_or_default() {
+            "boolean" => return !text.eq_ignore_ascii_case("true") && !text.eq_ignore_ascii_case("false"),
+            "smallint" | "integer" | "bigint" | "numeric" | "real" | "double precision" => {}
+            _ => return false,
         }
         let is_digits = |digits: &str| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
         let unsigned = text.strip_prefix('-').unwrap_or(text);
@@ -155,13 +170,6 @@ impl Column {
     /// Appends a value and a tab.
     #[inline]
     pub(super) fn write(&self, value: &Value<'_>, out: &mut Vec<u8>) -> Result<(), String> {
-        if self.is_guessed && matches!(value, Value::Text(text) if self.misreads(text)) {
-            return Err(format!(
-                "the value of the column {:?} is text, but the sink has chosen the type {} from an earlier value; change that \
-                 type to text",
-                self.name, self.type_name
-            ));
-        }
         self.encoding.write(value, out).map_err(|cause| format!("the value of the column {:?} {cause}", self.name))
     }
 }

@@ -12,7 +12,8 @@ use crate::connect::postgres::sink::statement::{Action, RowTallies, Shape, State
 use crate::connect::postgres::sink::table::{GUESSED_COMMENT, Table, TableName, WIDENS_COMMENT, check_name};
 use crate::connect::postgres::sink::writer::{Tolerance, Writer};
 use crate::connect::runtime::error::ConnectorError;
-use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::position::{SinkOffset, TEXT_HEADER};
+use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
 use crate::connect::sql::row::{Row, Value};
@@ -271,8 +272,14 @@ impl Target {
     }
 
     /// Appends a plain record.
-    pub(super) fn append(&mut self, writer: &mut Writer, row: &Row<'_>, position: SinkOffset) -> Result<(), Problem> {
+    pub(super) fn append(
+        &mut self,
+        writer: &mut Writer,
+        row: &Row<'_>,
+        record: &SinkRecord<'_>,
+    ) -> Result<(), Problem> {
         self.prepare(writer, row, &[""; 0])?;
+        let has_misfit = record.header(TEXT_HEADER).is_some();
         let Self { table: Some(table), places, shape, values, .. } = self else { return Ok(()) };
         shape.written.clear();
         values.clear();
@@ -284,11 +291,13 @@ impl Target {
                 if places.get(guess).is_some_and(is_here) { Some(guess) } else { places.iter().position(is_here) };
             guess = field.map_or(guess, |field| field + 1);
             if field.is_some() || !column.has_default {
-                column.write(field.map_or(&Value::Null, |field| &row.fields[field].value), values)?;
+                let value = field.map_or(&Value::Null, |field| &row.fields[field].value);
+                column.check_text(value, has_misfit)?;
+                column.write(value, values)?;
                 shape.written.push(index);
             }
         }
-        self.push(writer, position, Tolerance::default(), RowTallies::default())
+        self.push(writer, record.position(), Tolerance::default(), RowTallies::default())
     }
 
     /// Applies an insert, an update or a delete.
