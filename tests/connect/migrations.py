@@ -47,6 +47,8 @@ from workload import background
 
 # The seconds without progress after which a difference is final. A pipeline pauses for up to 10 s before a retry.
 QUIET = 15
+# The seconds after which a batch ends although it still makes progress. On two cores, a healthy one takes about PATIENCE.
+HEALING_MAX = 4 * PATIENCE
 Status = dict[str, object]
 
 
@@ -219,7 +221,7 @@ class Batch:
         """Waits until each seed's copies are equal, or its pipelines have stopped making progress."""
         outcomes, waiting, written = [], list(self.scenarios), set()
         progress: dict[int, tuple[object, float]] = {}
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + HEALING_MAX
         with contextlib.ExitStack() as stack:
             opened = functools.cache(lambda connect: stack.enter_context(contextlib.closing(connect())))
             while waiting:
