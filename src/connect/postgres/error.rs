@@ -9,6 +9,7 @@ use crate::connect::runtime::error::ConnectorError;
 
 /// The SQLSTATE of a wait for a lock that has taken too long.
 pub(super) const LOCK_NOT_AVAILABLE: &str = "55P03";
+pub(super) const DATATYPE_MISMATCH: &str = "42804";
 
 /// The failure of a connection or of a statement.
 #[derive(Debug)]

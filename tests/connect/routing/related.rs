@@ -63,6 +63,15 @@ fn referenced_key_is_widened_although_a_child_is_ahead_of_its_parent() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn type_that_a_foreign_key_forbids_names_that_key_as_the_obstacle() {
+    let rig = filled(true, "NO ACTION");
+    let parents = parent("text").announced([r#"{"id":"1"}"#]);
+    let children = child("text").announced([r#"{"id":1,"parent":"1"}"#]);
+    assert_contains(&deliver(&rig, true, [children, parents]), "drop the foreign key");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn parent_and_child_that_need_each_other_are_replaced_together() {
     for on_delete in ["CASCADE", "NO ACTION", "RESTRICT", "SET NULL"] {
         let rig = filled(false, on_delete);

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::error::DATATYPE_MISMATCH;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Scalar;
@@ -210,7 +211,11 @@ impl Target {
             Rows::None => format!("ALTER TABLE {only} ALTER {quoted} TYPE {type_name} USING NULL"),
         };
         self.define(writer, &sql)?.map_err(|error| {
-            let advice = if error.violates_foreign_key() { "drop the foreign key" } else { "change its type yourself" };
+            let advice = match error.code() {
+                _ if error.violates_foreign_key() => "drop the foreign key",
+                DATATYPE_MISMATCH => "drop the foreign key or the default that needs the old type",
+                _ => "change its type yourself",
+            };
             ConnectorError::fatal(format!(
                 "the column {column:?} of {} must become {type_name}: {}; {advice}",
                 self.name,
