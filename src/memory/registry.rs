@@ -1,11 +1,11 @@
 //! The registry of a broker's memory topics and queues.
 
 use std::any::{Any, TypeId, type_name};
-use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
 use crate::memory::channel::{Channel, ChannelList};
 use crate::memory::handle::Handle;
@@ -23,7 +23,7 @@ pub(crate) struct MemoryRegistry {
 #[derive(Default)]
 struct State {
     is_closed: bool,
-    topics: BTreeMap<TopicName, RegistryEntry>,
+    topics: SortedMap<TopicName, RegistryEntry>,
 }
 
 impl State {

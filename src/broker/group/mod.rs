@@ -31,7 +31,7 @@ mod persistence;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -117,7 +117,7 @@ struct State {
     prune_at: usize,
     /// Groups that are reserved for exclusive use by one reader, such as a work queue. Each has the Raft term in which
     /// it was reserved.
-    reserved: BTreeMap<String, u64>,
+    reserved: HashMap<String, u64>,
     /// Whether a Kafka listener has been opened. Without one, Kafka clients that were group members before a restart
     /// cannot reconnect.
     has_kafka_listener: bool,

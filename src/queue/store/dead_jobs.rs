@@ -9,7 +9,7 @@ use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::queue::store::paged_set::{Paged, PagedSet};
 
 /// An offset in a dead-letter topic.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct LetterPlace {
     pub(crate) topic: TopicId,
     pub(crate) partition: PartitionId,

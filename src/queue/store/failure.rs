@@ -1,6 +1,6 @@
 //! Why the last delivery of a parked job has failed.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::common::types::Offset;
@@ -22,7 +22,7 @@ pub(crate) fn shorten(error: &str) -> &str {
 }
 
 /// The stored failure of a parked job (F-74). The default means that there is none.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Failure {
     /// Set if the job has failed for good, and its dead letter has yet to be written.
     pub(crate) verdict: Option<Reason>,
@@ -53,7 +53,7 @@ impl Failure {
 pub(crate) struct Failures {
     by_job: PagedSet<Entry>,
     /// The distinct failures, each with its index in `slots`.
-    distinct: BTreeMap<Arc<Failure>, usize>,
+    distinct: HashMap<Arc<Failure>, usize>,
     /// Each distinct failure with the number of its jobs, and the indexes of the slots that are empty.
     slots: Vec<Option<(Arc<Failure>, usize)>>,
     free: Vec<usize>,
@@ -126,7 +126,7 @@ impl Failures {
 }
 
 /// The reason why a job was dead-lettered. The numbers are stored (F-74).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Reason {
     /// A worker rejected the job.
     Rejected = 1,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::broker::state_store::changelog::RecordDecodeError;
-use crate::common::sorted::SortedSet;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::queue::store::dead_jobs::DeadJobs;
 use crate::queue::store::endings::{Ending, Endings, KEPT_MINUTES, TRIM_FROM, oldest_kept};
@@ -25,7 +25,7 @@ pub(crate) struct StoredState {
     rows: Vec<Row>,
     /// The state of each queue in each topic, and the index of each pair in that list.
     pub(super) topics: Vec<TopicState>,
-    pub(super) by_topic: BTreeMap<(String, TopicId), usize>,
+    pub(super) by_topic: SortedMap<(String, TopicId), usize>,
     /// The places in both lists that [removed](Self::remove_row) rows have left.
     free_rows: Vec<RowId>,
     free_topics: Vec<usize>,

@@ -21,7 +21,7 @@
 
 pub(crate) mod client_led;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use crate::broker::group::assignor::{MemberSubscription, assign};
@@ -51,8 +51,8 @@ pub(crate) struct GroupStateMachine {
     /// Active members, and static members that have left but whose assignments are kept.
     members: BTreeMap<MemberId, Member>,
     /// Member IDs by static name (`group.instance.id`).
-    names: BTreeMap<String, MemberId>,
-    owners: BTreeMap<TopicIdPartition, MemberId>,
+    names: HashMap<String, MemberId>,
+    owners: HashMap<TopicIdPartition, MemberId>,
     next_id: u64,
     /// The reason why each former member was removed from the group, for up to [`GONE_MAX`] members.
     gone: SortedMap<MemberId, &'static str>,
@@ -155,8 +155,8 @@ impl GroupStateMachine {
             generation_floor: 0,
             member_changes: 0,
             members: BTreeMap::new(),
-            names: BTreeMap::new(),
-            owners: BTreeMap::new(),
+            names: HashMap::new(),
+            owners: HashMap::new(),
             next_id: 1,
             gone: SortedMap::new(),
             tick_at: Duration::MAX,
