@@ -105,7 +105,7 @@ class Program:
 
 
 def local_programs(manual):
-    assert manual.start("channels").finish() == ""
+    assert manual.start("channels").finish() == "cannot ship 1 lines\n"
     assert manual.start("consuming").finish() == "0: paid 19.90\n"
     jobs = manual.start("queues")
     jobs.wait_for("mailing ann@example.com, attempt 1\n" * 2)

@@ -121,7 +121,8 @@ fn check_allowed(session: &RequestContext, operation: Operation) -> Result<(), A
     check(session, operation, &Resource::CLUSTER).map_err(denied)?;
     let guard = &session.registry().context().guard;
     if !session.caller().principal().is_some_and(|principal| guard.may_change_access(principal)) {
-        let message = "No Authorizer is configured: the broker was not opened to deny by default, and has no ACLs yet.";
+        let message = "No Authorizer is configured: the broker was not opened to deny by default, and has no ACLs yet. \
+            Only a super user (`serve --super-user`) can add the first one.";
         return Err(ApiError::new(error_code::SECURITY_DISABLED, message));
     }
     Ok(())
