@@ -23,6 +23,9 @@ use crate::input::error::InputError;
 const MAX_LOADED_BYTES: u64 = 256 << 20;
 /// The first bytes of a compound file, the container of xls files and of encrypted workbooks.
 const COMPOUND_FILE_MAGIC: [u8; 8] = [0xd0, 0xcf, 0x11, 0xe0, 0xa1, 0xb1, 0x1a, 0xe1];
+/// The note for the kinds of workbook whose number formats `calamine` does not give.
+const FORMATS_NOT_READ: &str = "number formats are not read, so a number that is shown as 02134 becomes 2134; to keep \
+    such zeros, save the sheet as xlsx or CSV";
 
 /// A source of bytes with random access.
 pub trait ReadSeek: Read + Seek {}
@@ -176,6 +179,9 @@ pub(super) fn detect(
     let mut layout = layout?;
     if options.sheet.is_none() && sheets.len() > 1 {
         layout.notes.insert(0, format!("the other sheets are not read: {} (see --sheet)", list(Some(&sheet.name))));
+    }
+    if !matches!(workbook, Sheets::Xlsx(_)) {
+        layout.notes.push(FORMATS_NOT_READ.into());
     }
     Ok(Some((layout, Some(sheet.name.clone()))))
 }
