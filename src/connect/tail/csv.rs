@@ -107,7 +107,13 @@ impl Table {
     }
 
     fn is_row(&mut self, text: TextFormat, bytes: &[u8]) -> bool {
-        text.decode(text.trim(bytes)).is_ok_and(|row| self.encode(&row).is_ok())
+        self.fits_guesses(text, bytes).is_some()
+    }
+
+    /// Returns whether each cell of a row has the type that was guessed for its column, or `None` if it is no valid row.
+    fn fits_guesses(&mut self, text: TextFormat, bytes: &[u8]) -> Option<bool> {
+        let row = text.decode(text.trim(bytes)).ok()?;
+        Some(self.encode(&row).ok()?.is_none_or(|value| !value.has_misfit))
     }
 
     /// Returns whether a row has further lines, and each is a valid row by itself. Its quotes may then be two stray ones.
@@ -123,13 +129,14 @@ impl Table {
             if line.is_empty() {
                 continue;
             }
-            if !line.contains(&self.dialect.delimiter) || !self.is_row(text, line) {
+            if !line.contains(&self.dialect.delimiter) {
                 return false;
             }
+            let Some(fits) = self.fits_guesses(text, line) else { return false };
             has_further_row = true;
-            lines_fit &= self.encoder.fits_guesses(&self.row);
+            lines_fit &= fits;
         }
-        has_further_row && (lines_fit || !self.is_row(text, row) || !self.encoder.fits_guesses(&self.row))
+        has_further_row && (lines_fit || self.fits_guesses(text, row) != Some(true))
     }
 
     pub(super) fn quoting(&mut self, text: TextFormat, bytes: &[u8]) -> Quoting {

@@ -112,15 +112,6 @@ impl RowEncoder {
         Ok(Some(misfits))
     }
 
-    /// Returns whether each cell of `row` fits the type that was guessed for its column.
-    pub fn fits_guesses(&self, row: &RawRow) -> bool {
-        let mut scratch = Vec::new();
-        let mut guessed = self.columns.iter().enumerate().filter(|(_, (_, typing))| *typing == Typing::Guessed);
-        guessed.all(|(index, (column, _))| {
-            self.cell(row, index).is_none_or(|cell| column.write_if_fitting(cell, &mut scratch))
-        })
-    }
-
     fn cell<'a>(&self, row: &'a RawRow, index: usize) -> Option<Cell<'a>> {
         let (rules, (column, _)) = (&self.layout.rules, self.columns.get(index)?);
         rules.cell(row, index).filter(|cell| !column.is_null(*cell, rules))
