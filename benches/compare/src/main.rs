@@ -3,6 +3,7 @@
 
 mod cell;
 mod contender;
+mod digits;
 mod figures;
 mod harness;
 mod headwater;

@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use crate::contender::{Contender, Fit, Label};
+use crate::digits::three_digits;
 use crate::figures::{HEADWATER, RATE};
 use crate::machine;
 use crate::memory;
@@ -241,18 +242,6 @@ fn show_time(seconds: f64) -> String {
 
 fn show_ratio(ratio: f64) -> String {
     three_digits(ratio)
-}
-
-/// Formats a value with about three significant digits. Results on a shared machine are no more precise than that.
-fn three_digits(value: f64) -> String {
-    let decimals = if value >= 100.0 {
-        0
-    } else if value >= 10.0 {
-        1
-    } else {
-        2
-    };
-    format!("{value:.decimals$}")
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Measurements over several rounds, and their units.
 
+use crate::digits::three_digits;
+
 /// The median, minimum and maximum of one measurement over all rounds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spread {
@@ -48,18 +50,6 @@ impl Unit {
         let (scale, name) = scales.iter().find(|(scale, _)| value >= *scale).copied().unwrap_or((0.0, ""));
         format!("{}{name}", three_digits(value / if scale == 0.0 { smallest } else { scale }))
     }
-}
-
-/// Formats a value with about three significant digits. Results on a shared machine are no more precise than that.
-pub(crate) fn three_digits(value: f64) -> String {
-    let decimals = if value >= 100.0 {
-        0
-    } else if value >= 10.0 {
-        1
-    } else {
-        2
-    };
-    format!("{value:.decimals$}")
 }
 
 #[cfg(test)]

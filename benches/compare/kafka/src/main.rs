@@ -12,6 +12,8 @@
 
 #[path = "../../src/machine.rs"]
 mod machine;
+#[path = "../../src/digits.rs"]
+mod digits;
 mod figures;
 mod meter;
 mod kafka;

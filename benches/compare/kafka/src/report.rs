@@ -3,7 +3,8 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use crate::figures::{Spread, three_digits};
+use crate::digits::three_digits;
+use crate::figures::Spread;
 use crate::machine;
 use crate::plan::Table;
 
