@@ -81,7 +81,7 @@ fn receive_each(receiver: &Receiver<Vec<u8>>, values: u64) -> Result<()> {
 type Read = fn(&Batch<'_>) -> usize;
 
 fn borrow(records: &Batch<'_>) -> usize {
-    records.iter().map(|record| black_box(record.value())).count()
+    records.iter().inspect(|record| _ = black_box(record.value())).count()
 }
 
 /// Returns the work of a consumer that commits each poll.

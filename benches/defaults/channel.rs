@@ -7,26 +7,12 @@ use std::hint::black_box;
 use std::thread;
 use std::time::Instant;
 
-use crate::channel_peers::{Async, Blocking, Crossbeam, Crossfire, Flume, Headwater, Kanal, Tokio, Unbounded};
+use crate::channel_peers::{Async, Blocking, Crossbeam, Crossfire, Flume, Headwater, Kanal, Tokio, Unbounded, fastest};
 use crate::rounds::{Options, per_second};
-use crate::waiting::{idle_threads_with, runtime};
+use crate::waiting::{gather, gather_peers, idle_channel, idle_peers, runtime};
 use crate::{Rounds, scaled};
 
 pub(crate) const CAPACITY: usize = 1024;
-
-/// Returns the highest figure of `$work::<PEER>$arguments`.
-macro_rules! fastest {
-    ($work:ident $arguments:tt, $($peer:ty),+) => {
-        highest(&[$((stringify!($peer), $work::<$peer, _> $arguments)),+])
-    };
-}
-
-fn highest(figures: &[(&str, f64)]) -> f64 {
-    if std::env::var_os("HEADWATER_BENCH_SAMPLES").is_some() {
-        println!("peers {figures:.2?}");
-    }
-    figures.iter().map(|(_, figure)| *figure).fold(0.0, f64::max)
-}
 
 /// The work of a row: the threads or tasks on each side, and values of `N` words.
 #[derive(Clone, Copy)]
@@ -156,29 +142,8 @@ fn count_mailboxes<C: Blocking<N>, const N: usize>(load: Load<N>) -> f64 {
 
 pub(crate) fn tasks(options: &Options, senders: u64, capacity: usize) -> Rounds {
     let load = Load::<4>::new(options, senders, 1, capacity);
-    options.interleave(|| gather::<Headwater, 4>(load), || fastest!(gather(load), Tokio, Flume, Kanal, Crossfire))
-}
-
-fn gather<C: Async, const N: usize>(load: Load<N>) -> f64 {
-    let runtime = runtime();
-    let (sender, mut receiver) = C::create(load.capacity);
-    let start = Instant::now();
-    for sender in (0..load.senders).map(|_| sender.clone()) {
-        runtime.spawn(async move {
-            for _ in 0..load.values / load.senders {
-                C::send(&sender, [1; 4]).await;
-            }
-        });
-    }
-    let receiving = runtime.spawn(async move {
-        let mut sum = 0;
-        for _ in 0..load.values {
-            sum += C::recv(&mut receiver).await[3];
-        }
-        sum
-    });
-    assert_eq!(runtime.block_on(receiving).ok(), Some(load.values), "a value was lost");
-    load.rate(start)
+    let each = load.values / senders;
+    options.interleave(|| gather::<Headwater>(senders, each, capacity), || gather_peers(senders, each, capacity))
 }
 
 pub(crate) fn actors(options: &Options) -> Rounds {
@@ -212,9 +177,5 @@ fn circle<C: Async, const N: usize>(load: Load<N>) -> f64 {
 
 pub(crate) fn idle(options: &Options) -> Rounds {
     let count = scaled(options, 2e3);
-    let ours = || {
-        let (sender, receiver) = headwater::channel::bounded(CAPACITY);
-        idle_threads_with(count, [(); 32].map(|()| receiver.clone()), move |value| sender.send(value).expect("closed"))
-    };
-    options.interleave(ours, || crate::waiting::idle_crossbeam(count))
+    options.interleave(|| idle_channel::<Headwater, 1>(count), || idle_peers(count))
 }

@@ -1,6 +1,25 @@
 //! The channels that a user would choose from, behind one blocking and one async interface.
 
+#[cfg(feature = "channel")]
 use headwater::channel;
+
+/// Returns the highest figure of `$work::<PEER, WORDS>$arguments`. Without `$words`, the arguments give the value's size.
+macro_rules! fastest {
+    ($work:ident $arguments:tt, $($peer:ty),+) => {
+        $crate::channel_peers::highest(&[$((stringify!($peer), $work::<$peer, _> $arguments)),+])
+    };
+    ($work:ident::<$words:literal> $arguments:tt, $($peer:ty),+) => {
+        $crate::channel_peers::highest(&[$((stringify!($peer), $work::<$peer, $words> $arguments)),+])
+    };
+}
+pub(crate) use fastest;
+
+pub(crate) fn highest(figures: &[(&str, f64)]) -> f64 {
+    if std::env::var_os("HEADWATER_BENCH_SAMPLES").is_some() {
+        println!("peers {figures:.2?}");
+    }
+    figures.iter().map(|(_, figure)| *figure).fold(0.0, f64::max)
+}
 
 /// The values of a row, as that many `u64` words.
 pub(crate) type Value<const N: usize> = [u64; N];
@@ -10,7 +29,13 @@ pub(crate) trait Blocking<const N: usize> {
     type Receiver: Clone + Send;
     fn create(capacity: usize) -> (Self::Sender, Self::Receiver);
     fn send(sender: &Self::Sender, value: Value<N>);
-    fn recv(receiver: &Self::Receiver) -> Value<N>;
+    /// Waits for a value. Returns `None` once the channel is empty and has no sender.
+    fn next(receiver: &Self::Receiver) -> Option<Value<N>>;
+
+    #[inline(always)]
+    fn recv(receiver: &Self::Receiver) -> Value<N> {
+        Self::next(receiver).expect("closed")
+    }
 }
 
 pub(crate) trait Async: 'static {
@@ -46,8 +71,8 @@ macro_rules! blocking {
             }
 
             #[inline(always)]
-            fn recv(receiver: &Self::Receiver) -> Value<N> {
-                receiver.recv().expect("closed")$(.$ack().expect("ack failed"))?
+            fn next(receiver: &Self::Receiver) -> Option<Value<N>> {
+                receiver.recv().ok()$(.map(|value| value.$ack().expect("ack failed")))?
             }
         }
     };
@@ -56,6 +81,7 @@ macro_rules! blocking {
 type Array<const N: usize> = crossfire::mpmc::Array<Value<N>>;
 type List<const N: usize> = crossfire::mpmc::List<Value<N>>;
 
+#[cfg(feature = "channel")]
 blocking!(Headwater, channel::Sender<Value<N>>, channel::Receiver<Value<N>>, channel::bounded, ack);
 blocking!(
     Crossbeam,
@@ -101,6 +127,7 @@ macro_rules! asynchronous {
     };
 }
 
+#[cfg(feature = "channel")]
 asynchronous!(
     Headwater,
     channel::Sender<Value<4>>,

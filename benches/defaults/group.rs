@@ -2,7 +2,7 @@
 //!
 //! The producers send single `u64` values through a capacity of 1,024 for one second, after a warm-up of 50 ms. All calls block.
 //! The time ends when the members have received the last value, and the benchmark checks the count and the sum. With four cores
-//! or more, each thread is pinned to its own. The baseline is a bounded crossbeam-channel.
+//! or more, each thread is pinned to its own. The baseline is the fastest of the memory channel's four peers.
 
 use std::sync::Barrier;
 use std::thread;
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use headwater::Broker;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
+use crate::channel_peers::{Blocking, Crossbeam, Crossfire, Flume, Kanal, fastest};
 use crate::rounds::{Options, per_second};
 use crate::{Rounds, scaled};
 
@@ -31,12 +32,14 @@ pub(crate) fn compare(options: &Options) -> Rounds {
         let sends = producers.map(|mut producer| move |value| producer.send(value).expect("closed"));
         pass(time, sends, members.map(|mut member| move || member.recv().ok()))
     };
-    let channel = || {
-        let (sender, receiver) = crossbeam_channel::bounded(CAPACITY);
-        let sends = [sender.clone(), sender].map(|sender| move |value| sender.send(value).expect("closed"));
-        pass(time, sends, [receiver.clone(), receiver].map(|receiver| move || receiver.recv().ok()))
-    };
-    options.interleave(ours, channel)
+    options.interleave(ours, || fastest!(peer::<1>(time), Crossbeam, Flume, Kanal, Crossfire))
+}
+
+fn peer<C: Blocking<N>, const N: usize>(time: Duration) -> f64 {
+    let (sender, receiver) = C::create(CAPACITY);
+    let sends = [sender.clone(), sender].map(|sender| move |value| C::send(&sender, [value; N]));
+    let receives = [receiver.clone(), receiver].map(|receiver| move || C::next(&receiver).map(|value| value[0]));
+    pass(time, sends, receives)
 }
 
 /// The result of one producer, which has sent the numbers `0..all`.

@@ -29,7 +29,6 @@ mod bytes;
 #[cfg(feature = "channel")]
 #[cfg_attr(not(feature = "unbounded"), allow(unused_imports))]
 mod channel;
-#[cfg(feature = "channel")]
 #[cfg_attr(not(feature = "unbounded"), allow(dead_code))]
 mod channel_peers;
 mod daemon;
@@ -63,7 +62,6 @@ type Row = (&'static str, &'static str, &'static str, &'static str, fn(&Options)
 const MAPPED: &str = "a mapped file with CRC-32C";
 const DISK: &str = "the disk's fastest synced write";
 const LEAST: &str = "the least code";
-#[cfg(feature = "channel")]
 const CHANNELS: &str = "the fastest of four channels";
 
 const ROWS: &[Row] = &[
@@ -74,24 +72,24 @@ const ROWS: &[Row] = &[
     ("batches", "Replay of batches", MAPPED, "M/s", replay::batches),
     ("sync1", "Fsynced sends, 1 thread", DISK, "k/s", |options| synced::sends(options, 1)),
     ("sync16", "Fsynced sends, 16 threads", DISK, "k/s", |options| synced::sends(options, 16)),
-    ("spread", "Fsynced sends, 16 threads on 64 partitions", "1 partition", "k/s", synced::spread),
+    ("spread", "Fsynced sends, 16 threads on 64 partitions", DISK, "k/s", synced::spread),
     ("tasks", "Fsynced sends, 64 tasks", DISK, "k/s", tasks::sends),
     ("remote", "Fsynced sends to a remote broker, 64 tasks", DISK, "k/s", tasks::remote),
     ("worker", "Async typed worker, 64 slots, a backlog", DISK, "k/s", tasks::worker),
     ("jobs", "Jobs, 4 senders and 4 workers", DISK, "k/s", synced::jobs),
-    ("keyed", "Fsynced keyed batches, 64 partitions", "1 partition", "k/s", synced::keyed),
+    ("keyed", "Fsynced keyed batches, 64 partitions", DISK, "k/s", synced::keyed),
     ("neighbour", "1/p99 beside single sends", LEAST, "/s", |it| neighbour::compare(it, Stream::Singles)),
     ("neighbour-batches", "1/p99 beside batches", LEAST, "/s", |it| neighbour::compare(it, Stream::Batches)),
     ("neighbour-retention", "1/p99 beside retention", LEAST, "/s", |it| neighbour::compare(it, Stream::Retention)),
     ("neighbour-synced", "1/p99 beside fsynced batches", LEAST, "/s", |it| neighbour::compare(it, Stream::Synced)),
     ("java", "Java producer, `acks=all`", "`acks=1`", "MB/s", java::compare),
-    ("latency", "p99 to a blocking reader at 20,000/s", "crossbeam-channel", "µs", threads::latency),
+    ("latency", "Median latency to a blocking reader at 20,000/s", CHANNELS, "µs", threads::latency),
     ("memory", "Memory topic, 1 to 1", "rtrb, spinning", "M/s", threads::memory),
-    ("group", "Memory topic, 2 producers to 2 members of a group", "crossbeam-channel", "M/s", group::compare),
-    ("idle32", "A value each millisecond to one of 32 threads", "crossbeam-channel", "k/CPU s", waiting::idle_threads),
+    ("group", "Memory topic, 2 producers to 2 members of a group", CHANNELS, "M/s", group::compare),
+    ("idle32", "A value each millisecond to one of 32 threads", CHANNELS, "k/CPU s", waiting::idle_threads),
     ("idle1000", "A value each millisecond to 1,000 tasks", "tokio's broadcast", "k/CPU s", waiting::idle_tasks),
-    ("tasks4", "Memory queue, 4 tasks to 1", "tokio's mpsc", "M/s", |options| waiting::busy_tasks(options, 4)),
-    ("tasks2000", "Memory queue, 2,000 tasks to 1", "tokio's mpsc", "M/s", |it| waiting::busy_tasks(it, 2000)),
+    ("tasks4", "Memory queue, 4 tasks to 1", CHANNELS, "M/s", |options| waiting::busy_tasks(options, 4)),
+    ("tasks2000", "Memory queue, 2,000 tasks to 1", CHANNELS, "M/s", |it| waiting::busy_tasks(it, 2000)),
     #[cfg(feature = "channel")]
     ("channel11", "Channel, 1 thread to 1", CHANNELS, "M/s", |it| channel::threads::<4>(it, 1, 1, CAPACITY)),
     #[cfg(feature = "channel")]
@@ -125,13 +123,7 @@ const ROWS: &[Row] = &[
     #[cfg(feature = "unbounded")]
     ("channel-unbounded", "Unbounded channel, 4 threads to 1", CHANNELS, "M/s", channel::unbounded),
     #[cfg(feature = "channel")]
-    (
-        "channel-idle",
-        "Channel, a value each millisecond to one of 32 threads",
-        "crossbeam-channel",
-        "k/CPU s",
-        channel::idle,
-    ),
+    ("channel-idle", "Channel, a value each millisecond to one of 32 threads", CHANNELS, "k/CPU s", channel::idle),
     #[cfg(feature = "channel")]
     ("buffer", "Durable channel, 4 to 4", "a producer and a queue", "k/s", buffer::durable),
     #[cfg(feature = "unbounded")]

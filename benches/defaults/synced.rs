@@ -6,7 +6,8 @@
 //! - `sync1` and `sync16`: each thread calls `produce` on one partition.
 //! - `spread`: 16 such threads, whose records have no key and go to 64 partitions in turn.
 //! - `jobs`: four threads send jobs one by one, and four take and ack them. The figure is the acked jobs.
-//! - `keyed`: one thread calls `send_batch` with 1,000 records, each with a key of 8 B.
+//! - `keyed`: one thread calls `send_batch` with 1,000 records, each with a key of 8 B, on 64 partitions. The baseline writes
+//!   108 KiB at a time, which is their size rounded up to a page.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -20,6 +21,8 @@ use crate::log::{producer, scratch_dir, value};
 use crate::rounds::{Options, per_second, remove};
 use crate::{Rounds, VALUE_BYTES, close, scaled};
 
+const PAGE_BYTES: usize = 4096;
+
 /// A function that does some work, and returns how many records count.
 type Step<'a> = Box<dyn FnMut() -> u64 + Send + 'a>;
 
@@ -28,7 +31,7 @@ pub(crate) fn sends(options: &Options, threads: usize) -> Rounds {
 }
 
 pub(crate) fn spread(options: &Options) -> Rounds {
-    options.interleave(|| send(options, 16, 64), || send(options, 16, 1))
+    options.interleave(|| send(options, 16, 64), || disk(options))
 }
 
 fn send(options: &Options, threads: usize, partitions: u32) -> f64 {
@@ -57,7 +60,7 @@ pub(crate) fn keyed(options: &Options) -> Rounds {
         let mut producer = producer(topic, Acks::Synced);
         run(options, vec![Box::new(move || producer.send_batch(records).expect("send failed").len() as u64)])
     };
-    options.interleave(|| with_topic(64, work), || with_topic(1, work))
+    options.interleave(|| with_topic(64, work), || 1000.0 * synced_writes::<{ 27 * PAGE_BYTES }>(options))
 }
 
 /// Returns a step that sends one record, which counts as `weight`.
@@ -77,20 +80,29 @@ pub(crate) fn with_topic(partitions: u32, work: impl Fn(&Broker, &Topic) -> f64)
 }
 
 pub(crate) fn disk(options: &Options) -> f64 {
-    const PAGES: u64 = 4096;
+    synced_writes::<PAGE_BYTES>(options)
+}
+
+/// Returns the thousands of synced writes of `BYTES` per second.
+fn synced_writes<const BYTES: usize>(options: &Options) -> f64 {
+    const FILE_BYTES: u64 = 16 << 20;
     #[repr(align(4096))]
-    struct Page([u8; 4096]);
-    let (dir, page) = (scratch_dir(), &Page([7; 4096]));
+    struct Pages<const BYTES: usize>([u8; BYTES]);
+    let dir = scratch_dir();
+    let pages = &Pages([7; BYTES]);
     let path = dir.path().join("plain");
     let file = File::create(&path).expect("cannot create the file");
     // One page at a time. A large write would create large folios, which make each small fsync slower.
-    (0..PAGES).try_for_each(|at| file.write_all_at(&page.0, at * 4096)).expect("write failed");
+    (0..FILE_BYTES)
+        .step_by(PAGE_BYTES)
+        .try_for_each(|at| file.write_all_at(&[7; PAGE_BYTES], at))
+        .expect("write failed");
     file.sync_all().expect("fsync failed");
     let rate = |flags: OFlags| {
         let file = OpenOptions::new().write(true).custom_flags(flags.bits().cast_signed()).open(&path).ok()?;
-        let mut pages = (0..PAGES).cycle();
+        let mut positions = (0..=FILE_BYTES - BYTES as u64).step_by(BYTES).cycle();
         let write = move || {
-            file.write_all_at(&page.0, pages.next().expect("the cycle is endless") * 4096).expect("write failed");
+            file.write_all_at(&pages.0, positions.next().expect("the cycle is endless")).expect("write failed");
             if flags.is_empty() {
                 file.sync_data().expect("fsync failed");
             }

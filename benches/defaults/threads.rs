@@ -1,8 +1,9 @@
 //! Handing records from one thread to another.
 //!
 //! - `latency`: one thread sends 20,000 records per second with `Acks::Appended`, and spins in between. Another blocks
-//!   in `poll`. A latency lasts from when the send was due until the reader has the value. The baseline sends the same
-//!   100 B through a bounded channel, and stores nothing. The first of two seconds is a warm-up. Less is better.
+//!   in `poll`. A latency lasts from when the send was due until the reader has the value. The baseline sends 104 B
+//!   through the fastest of the memory channel's four peers, and stores nothing. The first of two seconds is a warm-up. The
+//!   figure is the median, because one stall of the machine decides a higher percentile. Less is better.
 //! - `memory`: 100,000,000 `u64` values pass through a ring of 1,024 with `single_producer`. Headwater's calls block.
 //!   rtrb's are retried with up to 127 spins in doubling steps, and then with `yield_now`.
 
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use headwater::{Acks, Broker, Record, Start};
 
+use crate::channel_peers::{Blocking, Crossbeam, Crossfire, Flume, Kanal, fastest};
 use crate::log::{open, producer, scratch_dir};
 use crate::rounds::{Options, per_second};
 use crate::{Rounds, VALUE_BYTES, close, scaled};
@@ -27,33 +29,34 @@ pub(crate) fn latency(options: &Options) -> Rounds {
         let mut producer = producer(&topic, Acks::Appended);
         producer.produce(Record::new("creates the files")).expect("send failed");
         let mut consumer = topic.consumer(Start::Latest).build().expect("cannot create a consumer");
-        let send = |value: [u8; VALUE_BYTES]| _ = producer.produce(Record::new(&value)).expect("send failed");
-        let p99 = p99(records, send, |see| {
+        let send = |due: u64| {
+            let mut value = [1; VALUE_BYTES];
+            value[..8].copy_from_slice(&due.to_le_bytes());
+            producer.produce(Record::new(&value)).expect("send failed");
+        };
+        let latency = median(records, send, |see| {
             let batch = consumer.poll(Duration::from_secs(60)).expect("poll failed").expect("the producer has stalled");
-            batch.iter().for_each(|record| see(record.value()));
+            batch.iter().for_each(|record| see(u64::from_le_bytes(*record.value().first_chunk().expect("a time"))));
         });
         close(broker, dir);
-        p99
+        latency
     };
-    let channel = || {
-        let (sender, receiver) = crossbeam_channel::bounded(CAPACITY);
-        p99(records, |value| sender.send(value).expect("send failed"), |see| see(&receiver.recv().expect("closed")))
-    };
-    options.interleave(ours, channel)
+    options.interleave(ours, || 1.0 / fastest!(inverse_latency::<13>(records), Crossbeam, Flume, Kanal, Crossfire))
 }
 
-/// Returns the 99th percentile of the latencies in microseconds. `receive` waits for values and passes them on.
-fn p99(
-    records: u64,
-    mut send: impl FnMut([u8; VALUE_BYTES]),
-    mut receive: impl FnMut(&mut dyn FnMut(&[u8])) + Send,
-) -> f64 {
+fn inverse_latency<C: Blocking<N>, const N: usize>(records: u64) -> f64 {
+    let (sender, receiver) = C::create(CAPACITY);
+    1.0 / median(records, |due| C::send(&sender, [due; N]), move |see| see(C::recv(&receiver)[0]))
+}
+
+/// Returns the median latency in microseconds. `receive` waits for the due times that `send` was given, and passes them on.
+fn median(records: u64, mut send: impl FnMut(u64), mut receive: impl FnMut(&mut dyn FnMut(u64)) + Send) -> f64 {
     let (start, mut latencies) = (Instant::now(), Vec::with_capacity(records as usize));
     let now = || start.elapsed().as_nanos() as u64;
     thread::scope(|scope| {
         scope.spawn(|| {
             while latencies.len() < records as usize {
-                receive(&mut |value| latencies.push(now() - u64::from_le_bytes(*value.first_chunk().expect("a time"))));
+                receive(&mut |due| latencies.push(now() - due));
             }
         });
         for number in 0..records as u32 {
@@ -61,15 +64,13 @@ fn p99(
             while start.elapsed() < due {
                 spin_loop();
             }
-            let mut value = [1; VALUE_BYTES];
             // Counting from the due time includes the wait behind a send that has stalled.
-            value[..8].copy_from_slice(&(due.as_nanos() as u64).to_le_bytes());
-            send(value);
+            send(due.as_nanos() as u64);
         }
     });
     latencies.drain(..latencies.len() / 2);
     latencies.sort_unstable();
-    latencies[latencies.len() * 99 / 100] as f64 / 1e3
+    latencies[latencies.len() / 2] as f64 / 1e3
 }
 
 pub(crate) fn memory(options: &Options) -> Rounds {

@@ -1,8 +1,9 @@
-//! Many threads or tasks that wait, on memory queues and topics of 1,024 `u64` values. Tasks run on two threads of tokio.
+//! Many threads or tasks that wait, on memory queues and topics with a capacity of 1,024. Tasks run on two threads of tokio.
+//! The peers are those of the memory channel.
 //!
-//! - `idle32` and `idle1000`: a thread sends a value and sleeps for a millisecond. One of 32 threads takes it, or each of 1,000
+//! - `idle32` and `idle1000`: a thread sends a `u64` and sleeps for a millisecond. One of 32 threads takes it, or each of 1,000
 //!   tasks receives it. The figure is the number of sends for each second of the process's CPU time.
-//! - `tasks4` and `tasks2000`: that many tasks send to one, as fast as they can.
+//! - `tasks4` and `tasks2000`: that many tasks send values of 32 B to one, as fast as they can.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,14 +12,15 @@ use headwater::Broker;
 use headwater::memory::Queue;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::broadcast;
 
+use crate::channel_peers::{Async, Blocking, Crossbeam, Crossfire, Flume, Kanal, Tokio, Value, fastest, highest};
 use crate::rounds::{Options, per_second};
 use crate::{Rounds, scaled};
 
 const CAPACITY: usize = 1024;
 
-fn queue() -> Queue<u64> {
+fn queue<T: Send + Sync + 'static>() -> Queue<T> {
     let broker = Broker::in_memory().expect("cannot create a broker");
     broker.memory_queue("values").capacity(CAPACITY).close_after_producers().create().expect("cannot create the queue")
 }
@@ -41,7 +43,7 @@ fn trickle(count: u64, mut send: impl FnMut(u64)) -> f64 {
 }
 
 /// Sends `count` values slowly to 32 threads, and returns the thousands for each second of CPU time.
-pub(crate) fn idle_threads_with<I: IntoIterator + Send>(count: u64, receivers: [I; 32], send: impl FnMut(u64)) -> f64 {
+fn idle_threads_with<I: IntoIterator + Send>(count: u64, receivers: [I; 32], send: impl FnMut(u64)) -> f64 {
     thread::scope(|scope| {
         let threads = receivers.map(|values| scope.spawn(|| values.into_iter().count() as u64));
         let rate = trickle(count, send);
@@ -50,21 +52,26 @@ pub(crate) fn idle_threads_with<I: IntoIterator + Send>(count: u64, receivers: [
     })
 }
 
-pub(crate) fn idle_crossbeam(count: u64) -> f64 {
-    let (sender, receiver) = crossbeam_channel::bounded(CAPACITY);
-    idle_threads_with(count, [(); 32].map(|()| receiver.clone()), move |value| sender.send(value).expect("closed"))
+pub(crate) fn idle_channel<C: Blocking<N>, const N: usize>(count: u64) -> f64 {
+    let (sender, receiver) = C::create(CAPACITY);
+    let receivers = [(); 32].map(|()| receiver.clone()).map(|it| std::iter::from_fn(move || C::next(&it)));
+    idle_threads_with(count, receivers, move |value| C::send(&sender, [value; N]))
+}
+
+pub(crate) fn idle_peers(count: u64) -> f64 {
+    fastest!(idle_channel::<1>(count), Crossbeam, Flume, Kanal, Crossfire)
 }
 
 pub(crate) fn idle_threads(options: &Options) -> Rounds {
     let count = scaled(options, 2e3);
     let ours = || {
-        let queue = queue();
+        let queue = queue::<u64>();
         let mut producer = queue.producer().expect("closed");
         // Consumers are iterators only since 0.1.4, and this code is also built against earlier releases.
         let consumers = [(); 32].map(|()| queue.consumer()).map(|mut it| std::iter::from_fn(move || it.take().ok()));
         idle_threads_with(count, consumers, move |value| producer.send(value).expect("closed"))
     };
-    options.interleave(ours, || idle_crossbeam(count))
+    options.interleave(ours, || idle_peers(count))
 }
 
 pub(crate) fn idle_tasks(options: &Options) -> Rounds {
@@ -92,40 +99,53 @@ pub(crate) fn idle_tasks(options: &Options) -> Rounds {
 pub(crate) fn busy_tasks(options: &Options, senders: u64) -> Rounds {
     let each = scaled(options, 4e6 / senders as f64);
     let ours = || {
-        let queue = queue();
+        let queue = queue::<Value<4>>();
         let mut consumer = queue.consumer();
         let send = || {
             let mut producer = queue.producer().expect("closed");
             async move {
-                for value in 0..each {
-                    producer.send_async(value).await.expect("closed");
+                for _ in 0..each {
+                    producer.send_async([1; 4]).await.expect("closed");
                 }
             }
         };
         run_tasks(senders, each, send, async move {
+            let mut sum = 0;
             for _ in 0..senders * each {
-                consumer.take_async().await.expect("a value was lost");
+                sum += consumer.take_async().await.expect("closed")[3];
             }
+            sum
         })
     };
-    options.interleave(ours, || tokio_mpsc(senders, each))
+    options.interleave(ours, || gather_peers(senders, each, CAPACITY))
 }
 
-/// Passes `each` values from each of `senders` tasks through tokio's channel, and returns the millions per second.
-fn tokio_mpsc(senders: u64, each: u64) -> f64 {
-    let (sender, mut receiver) = mpsc::channel(CAPACITY);
+pub(crate) fn gather_peers(senders: u64, each: u64, capacity: usize) -> f64 {
+    highest(&[
+        ("Tokio", gather::<Tokio>(senders, each, capacity)),
+        ("Flume", gather::<Flume>(senders, each, capacity)),
+        ("Kanal", gather::<Kanal>(senders, each, capacity)),
+        ("Crossfire", gather::<Crossfire>(senders, each, capacity)),
+    ])
+}
+
+/// Passes `each` values from each of `senders` tasks to one, and returns the millions per second.
+pub(crate) fn gather<C: Async>(senders: u64, each: u64, capacity: usize) -> f64 {
+    let (sender, mut receiver) = C::create(capacity);
     let send = || {
         let sender = sender.clone();
         async move {
-            for value in 0..each {
-                sender.send(value).await.expect("closed");
+            for _ in 0..each {
+                C::send(&sender, [1; 4]).await;
             }
         }
     };
     run_tasks(senders, each, send, async move {
+        let mut sum = 0;
         for _ in 0..senders * each {
-            receiver.recv().await.expect("a value was lost");
+            sum += C::recv(&mut receiver).await[3];
         }
+        sum
     })
 }
 
@@ -133,12 +153,12 @@ fn run_tasks<S: Future<Output = ()> + Send + 'static>(
     senders: u64,
     each: u64,
     send: impl Fn() -> S,
-    receive: impl Future<Output = ()> + Send + 'static,
+    count: impl Future<Output = u64> + Send + 'static,
 ) -> f64 {
     let runtime = runtime();
     let tasks = Vec::from_iter((0..senders).map(|_| send()));
     let start = Instant::now();
     tasks.into_iter().for_each(|task| drop(runtime.spawn(task)));
-    runtime.block_on(runtime.spawn(receive)).expect("the receiver has panicked");
+    assert_eq!(runtime.block_on(runtime.spawn(count)).ok(), Some(senders * each), "a value was lost");
     per_second(senders * each, start.elapsed()) / 1e6
 }
