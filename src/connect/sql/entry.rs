@@ -243,6 +243,14 @@ impl Entry {
     pub(crate) fn source_columns(&self) -> impl Iterator<Item = &(String, String)> + Clone {
         self.columns.iter().flat_map(|columns| &columns.columns).chain(&self.state.former_columns)
     }
+
+    /// Changes the type of one of the [`source_columns`](Self::source_columns).
+    pub(super) fn set_source_type(&mut self, name: &str, kind: &str) {
+        let columns = self.columns.iter_mut().flat_map(|it| &mut it.columns).chain(&mut self.state.former_columns);
+        for (_, known) in columns.filter(|(column, _)| column == name) {
+            kind.clone_into(known);
+        }
+    }
 }
 
 impl State {

@@ -96,7 +96,11 @@ impl Registry {
         new: &Columns,
     ) -> Result<(), Problem> {
         let widen = |store: &mut S, route: &mut Route<S::Table>, entry: &mut Entry| {
-            widen_referenced(store, &mut route.table, entry, new)
+            // Without the new types in the entry, the next migration would take them for a user's choice.
+            for (name, kind) in widen_referenced(store, &mut route.table, entry, new)? {
+                entry.set_source_type(&name, &kind);
+            }
+            Ok(())
         };
         step(store, &self.renames, route, entry, widen).map(drop)
     }

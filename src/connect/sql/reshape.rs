@@ -77,17 +77,21 @@ pub(super) fn widen<S: Store>(
 ///
 /// A change of type makes the database check those keys again. While the table waits for a snapshot, other tables can get rows
 /// that refer to rows which it lacks, and the check would then fail. So the sink calls this as soon as it knows the new types.
+///
+/// Returns the name and the new type of each column that it has widened.
 pub(super) fn widen_referenced<S: Store>(
     store: &mut S,
     table: &mut S::Table,
     entry: &Entry,
     new: &Columns,
-) -> Result<(), Problem> {
-    let has_wider_type = retyped(entry, new).any(|(_, old, new)| is_widening(old, new));
-    if has_wider_type && entry.state.table_id.is_some() && store.is_referenced(table)? {
-        widen(store, table, entry, new)?;
+) -> Result<Vec<(String, String)>, Problem> {
+    let wider = retyped(entry, new).filter(|(_, old, new)| is_widening(old, new));
+    let wider = Vec::from_iter(wider.map(|(name, _, new)| (name.to_owned(), new.to_owned())));
+    if wider.is_empty() || entry.state.table_id.is_none() || !store.is_referenced(table)? {
+        return Ok(Vec::new());
     }
-    Ok(())
+    widen(store, table, entry, new)?;
+    Ok(wider)
 }
 
 /// Follows a header that has no [`obstacle`], in a table that may have rows. `fill` is the header's field of that name.

@@ -139,7 +139,7 @@ impl Registry {
         {
             return Err(cause.into());
         }
-        widen_referenced(store, &mut route.table, entry, &load.columns)
+        widen_referenced(store, &mut route.table, entry, &load.columns).map(drop)
     }
 
     fn insert_new_rows<S: Store>(&self, store: &mut S, member: &mut Member<'_, S::Table>) -> Result<(), Problem> {

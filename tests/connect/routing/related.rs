@@ -72,6 +72,26 @@ fn type_that_a_foreign_key_forbids_names_that_key_as_the_obstacle() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn referenced_table_follows_a_second_migration_before_its_snapshot() {
+    for (last_type, value) in [("text", "007"), ("character varying(20)", "fifteen letters")] {
+        let rig = Rig::postgres();
+        rig.sql(
+            "CREATE TABLE parent (id int PRIMARY KEY, code varchar(5)); CREATE TABLE child (parent int REFERENCES parent)",
+        );
+        let parent = |code: &str| Table::captured("db.public.parent", &format!("*id integer; code {code}"));
+        let first = parent("character varying(5)").announced([r#"{"id":1,"code":"a"}"#]);
+        let mut later = vec![parent("character varying(10)").with("stale", true).insert(r#"{"id":2,"code":"b"}"#)];
+        later.extend(parent(last_type).announced([format!(r#"{{"id":1,"code":"{value}"}}"#).as_str()]));
+        assert_eq!(deliver(&rig, true, [first, later]), "");
+        assert_eq!(rig.rows("parent"), format!("1|{value}"));
+        let column = "attrelid = 'parent'::regclass AND attname = 'code'";
+        let sql = format!("SELECT format_type(atttypid, atttypmod) FROM pg_attribute WHERE {column}");
+        assert_eq!(rig.sql(&sql), last_type);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn parent_and_child_that_need_each_other_are_replaced_together() {
     for on_delete in ["CASCADE", "NO ACTION", "RESTRICT", "SET NULL"] {
         let rig = filled(false, on_delete);
