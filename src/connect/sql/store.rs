@@ -99,6 +99,9 @@ pub(crate) struct Rebuild<'a> {
 pub(crate) fn constant(default: &str) -> Option<&str> {
     let is_in_word = |it: char| it.is_alphanumeric() || it == '_';
     let outside_strings = Vec::from_iter(default.split('\'').step_by(2)).join(" ").to_ascii_uppercase();
+    // The name of a function can end with a quote, or be followed by spaces.
+    let outside_strings =
+        Vec::from_iter(outside_strings.split('(').map(|it| it.trim_end().trim_end_matches('"'))).join("(");
     let mut casts = outside_strings.split("::");
     let start = casts.next();
     let after_types = casts.map(|cast| cast.trim_start_matches(|it| is_in_word(it) || " .\"[]".contains(it)));
@@ -362,9 +365,15 @@ mod tests {
         {
             assert_eq!(constant(default), Some(default));
         }
-        for default in
-            ["now()", "CURRENT_DATE", "('a'::text || (USER)::text)", "nextval('s'::regclass)", "datetime('now')"]
-        {
+        for default in [
+            "now()",
+            "CURRENT_DATE",
+            "('a'::text || (USER)::text)",
+            "nextval('s'::regclass)",
+            "datetime('now')",
+            "datetime ('now')",
+            "\"loadId\"()",
+        ] {
             assert_eq!(constant(default), None, "{default}");
         }
     }
