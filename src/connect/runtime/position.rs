@@ -14,7 +14,7 @@ pub const CONTINUES_HEADER: &str = "hw-more";
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "http"))]
 pub(crate) const COLUMNS_HEADER: &str = "hw-columns";
 
-/// The empty header of a CSV row with a cell that has stayed text, because it does not fit the detected type of its column.
+/// The header that names, as a JSON array, the columns of a CSV row whose cells have stayed text against their detected types.
 #[cfg(any(feature = "postgres", feature = "files"))]
 pub(in crate::connect) const TEXT_HEADER: &str = "hw-text";
 

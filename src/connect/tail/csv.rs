@@ -29,6 +29,7 @@ pub(super) struct Table {
     encoder: RowEncoder,
     row: RawRow,
     json: Vec<u8>,
+    misfits: Vec<u8>,
 }
 
 impl Table {
@@ -75,6 +76,7 @@ impl Table {
             encoder,
             row: RawRow::default(),
             json: Vec::new(),
+            misfits: Vec::new(),
         }))
     }
 
@@ -113,7 +115,7 @@ impl Table {
     /// Returns whether each cell of a row has the type that was guessed for its column, or `None` if it is no valid row.
     fn fits_guesses(&mut self, text: TextFormat, bytes: &[u8]) -> Option<bool> {
         let row = text.decode(text.trim(bytes)).ok()?;
-        Some(self.encode(&row).ok()?.is_none_or(|value| !value.has_misfit))
+        Some(self.encode(&row).ok()?.is_none_or(|value| value.misfits.is_empty()))
     }
 
     /// Returns whether a row has further lines, and each is a valid row by itself. Its quotes may then be two stray ones.
@@ -159,8 +161,10 @@ impl Table {
             return Ok(None);
         }
         self.json.clear();
-        let misfits = self.encoder.encode_counting_misfits(&self.row, &mut self.json).map_err(explain)?;
-        Ok(misfits.map(|count| Value { bytes: &self.json, has_misfit: count > 0 }))
+        self.misfits.clear();
+        let is_data =
+            self.encoder.encode_noting_misfits(&self.row, &mut self.json, &mut self.misfits).map_err(explain)?;
+        Ok(is_data.then_some(Value { bytes: &self.json, misfits: &self.misfits }))
     }
 }
 

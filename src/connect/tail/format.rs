@@ -13,8 +13,8 @@ use crate::input::text::{BOM, PADDING, examine};
 #[derive(Clone, Copy)]
 pub(super) struct Value<'a> {
     pub(super) bytes: &'a [u8],
-    /// Whether a cell has stayed text, because it does not fit the detected type of its column.
-    pub(super) has_misfit: bool,
+    /// A JSON array with the names of the columns whose cells do not fit their detected types, or empty if all fit.
+    pub(super) misfits: &'a [u8],
 }
 
 /// The encoding and line ends of a file. Its first line decides both, so they are the same after a restart.

@@ -246,7 +246,7 @@ fn emit_lines(
                 _ if joins_lines => records
                     .join((at, end - used), line, decoded.as_ref().err().cloned(), describe, out)
                     .map(|is_first| settled = if is_first { before } else { settled }),
-                (Ok(_), None) => records.emit(at, line, Value { bytes: line, has_misfit: false }, out),
+                (Ok(_), None) => records.emit(at, line, Value { bytes: line, misfits: &[] }, out),
                 (Ok(_), Some(table)) => match table.encode(line) {
                     Ok(value) => value.map_or(Ok(()), |value| records.emit(at, line, value, out)),
                     Err(problem) => records.reject(at, (line, None), &describe(&problem), out),

@@ -109,7 +109,7 @@ impl<'a> Records<'a> {
         }
         let time = self.time_of(value.bytes).unwrap_or(self.now);
         let record = self.record(value.bytes).timestamp(time);
-        let record = if value.has_misfit { record.header(TEXT_HEADER, "") } else { record };
+        let record = if value.misfits.is_empty() { record } else { record.header(TEXT_HEADER, value.misfits) };
         let emitted = out.emit(SourcePosition { stream: self.stream, at }, record);
         emitted.or_else(|error| self.skip_refused(at, error, out))
     }

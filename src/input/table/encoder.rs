@@ -69,19 +69,24 @@ impl RowEncoder {
     ///
     /// Fails, and appends nothing, if the row has the wrong number of cells or a cell lacks its declared type.
     pub fn encode(&self, row: &RawRow, json: &mut Vec<u8>) -> Result<bool, InputError> {
-        Ok(self.encode_counting_misfits(row, json)?.is_some())
+        self.encode_noting_misfits(row, json, &mut Vec::new())
     }
 
-    /// Does [`encode`](Self::encode). For a row with data, returns how many cells have stayed text against their guessed type.
+    /// Does [`encode`](Self::encode). Fills the empty `misfits` with the names of the columns whose cells have stayed text
+    /// against their guessed type, as a JSON array. It stays empty if there are none.
     ///
     /// # Errors
     ///
     /// As [`encode`](Self::encode).
-    pub fn encode_counting_misfits(&self, row: &RawRow, json: &mut Vec<u8>) -> Result<Option<usize>, InputError> {
+    pub fn encode_noting_misfits(
+        &self,
+        row: &RawRow,
+        json: &mut Vec<u8>,
+        misfits: &mut Vec<u8>,
+    ) -> Result<bool, InputError> {
         if classify(row, &self.layout, &self.options)? != RowKind::Data {
-            return Ok(None);
+            return Ok(false);
         }
-        let mut misfits = 0;
         let start = json.len();
         json.push(b'{');
         for (index, (column, typing)) in self.columns.iter().enumerate() {
@@ -102,14 +107,18 @@ impl RowEncoder {
                 (Some(cell), Typing::Guessed) => {
                     if !column.write_if_fitting(cell, json) {
                         write_string(cell.text, json);
-                        misfits += 1;
+                        misfits.push(if misfits.is_empty() { b'[' } else { b',' });
+                        write_string(&column.name, misfits);
                     }
                 }
                 (Some(cell), Typing::ByCell) => write_inferred(cell, column.decimal, json),
             }
         }
         json.push(b'}');
-        Ok(Some(misfits))
+        if !misfits.is_empty() {
+            misfits.push(b']');
+        }
+        Ok(true)
     }
 
     fn cell<'a>(&self, row: &'a RawRow, index: usize) -> Option<Cell<'a>> {

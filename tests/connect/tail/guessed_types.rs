@@ -40,8 +40,8 @@ fn only_a_row_with_a_cell_that_stays_text_is_marked() {
     logs.run(source());
     logs.append("a.csv", "02134,b\n10115,007\n");
     logs.run(source());
-    let marks = Vec::from_iter(records(&logs.broker, "logs").iter().map(|it| header(it, "hw-text").is_some()));
-    assert_eq!(marks, [false, true, false]);
+    let marks = Vec::from_iter(records(&logs.broker, "logs").iter().map(|it| header(it, "hw-text")));
+    assert_eq!(marks, [None, Some(r#"["zip"]"#.to_owned()), None]);
 }
 
 #[test]

@@ -107,6 +107,10 @@ impl fmt::Display for TableName {
     }
 }
 
+const BOOLEAN_OID: u32 = 16;
+/// `bigint`, `smallint`, `integer`, `real`, `double precision` and `numeric`.
+const NUMBER_OIDS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
+
 /// A column of a target table.
 #[derive(Debug)]
 pub(super) struct Column {
@@ -154,9 +158,9 @@ impl Column {
 
     /// Returns whether the column's type would take a text such as `02134`, `0x1F` or `of` for another value.
     fn misreads(&self, text: &str) -> bool {
-        match self.type_name.split('(').next().unwrap_or_default() {
-            "boolean" => return !text.eq_ignore_ascii_case("true") && !text.eq_ignore_ascii_case("false"),
-            "smallint" | "integer" | "bigint" | "numeric" | "real" | "double precision" => {}
+        match self.type_oid {
+            BOOLEAN_OID => return !text.eq_ignore_ascii_case("true") && !text.eq_ignore_ascii_case("false"),
+            oid if NUMBER_OIDS.contains(&oid) => {}
             _ => return false,
         }
         let is_digits = |digits: &str| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());

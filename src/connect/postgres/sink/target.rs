@@ -284,7 +284,8 @@ impl Target {
         record: &SinkRecord<'_>,
     ) -> Result<(), Problem> {
         self.prepare(writer, row, &[""; 0])?;
-        let has_misfit = record.header(TEXT_HEADER).is_some();
+        let misfits = record.header(TEXT_HEADER).and_then(|names| serde_json::from_slice(names).ok());
+        let misfits: Vec<String> = misfits.unwrap_or_default();
         let Self { table: Some(table), places, shape, values, .. } = self else { return Ok(()) };
         shape.written.clear();
         values.clear();
@@ -297,7 +298,8 @@ impl Target {
             guess = field.map_or(guess, |field| field + 1);
             if field.is_some() || !column.has_default {
                 let value = field.map_or(&Value::Null, |field| &row.fields[field].value);
-                column.check_text(value, has_misfit)?;
+                let is_misfit = |field: usize| misfits.iter().any(|name| *name == row.fields[field].name);
+                column.check_text(value, field.is_some_and(is_misfit))?;
                 column.write(value, values)?;
                 shape.written.push(index);
             }
