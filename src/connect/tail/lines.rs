@@ -248,6 +248,15 @@ fn emit_lines(
                     .map(|is_first| settled = if is_first { before } else { settled }),
                 (Ok(_), None) => records.emit(at, line, Value { bytes: line, misfits: &[] }, out),
                 (Ok(_), Some(table)) => match table.encode(line) {
+                    Ok(Some(Value { misfits: names @ [_, ..], .. }))
+                        if !options.keep_as_text.unwrap_or(skips_bad_lines) =>
+                    {
+                        let problem = format!(
+                            "the cells of the columns {} do not fit their detected types; set `types` or `keep_as_text`",
+                            String::from_utf8_lossy(names)
+                        );
+                        records.reject(at, (line, None), &describe(&problem), out)
+                    }
                     Ok(value) => value.map_or(Ok(()), |value| records.emit(at, line, value, out)),
                     Err(problem) => records.reject(at, (line, None), &describe(&problem), out),
                 },
