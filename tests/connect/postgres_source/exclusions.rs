@@ -181,6 +181,29 @@ fn table_that_takes_over_a_partition_with_excluded_values_is_held_back() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn exclusion_of_another_column_does_not_clear_a_table_that_takes_over_a_partition() {
+    let shop = Shop::new(
+        "CREATE TABLE cards (id int PRIMARY KEY, name text, note text, card text) PARTITION BY RANGE (id);
+         CREATE TABLE archive (id int PRIMARY KEY, name text, note text, number text) PARTITION BY RANGE (id);
+         CREATE TABLE part PARTITION OF cards DEFAULT; INSERT INTO cards VALUES (1, 'a', '', 'secret')",
+    );
+    let source = || shop.source(&["public.*"]).exclude_columns(["cards.card", "cards.note", "archive.note"]);
+    let pipeline = shop.start(source());
+    shop.sql(
+        "ALTER TABLE cards DETACH PARTITION part; ALTER TABLE part RENAME card TO number; UPDATE part SET name = 'moved';
+         ALTER TABLE archive ATTACH PARTITION part DEFAULT",
+    );
+    await_problem(&pipeline, "public.archive is not captured");
+    pipeline.stop(LONG).unwrap();
+    shop.run(source().exclude_columns(["archive.number"]));
+    shop.sql("UPDATE archive SET name = 'still captured'");
+    shop.run(source().exclude_columns(["archive.number"]));
+    assert!(log_has(&shop, "moved") && log_has(&shop, "still captured"));
+    assert_no_leak(&shop);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn column_is_forgotten_with_its_entry() {
     let shop = Shop::new(CARDS);
     shop.run(source(&shop));

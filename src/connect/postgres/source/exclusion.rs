@@ -242,6 +242,13 @@ impl<'a> Tables<'a> {
         self.relatives.iter().filter(is_part).map(|it| it.oid)
     }
 
+    /// Returns whether the table `oid` is in a trail, or excludes a column that has one of its names.
+    fn excludes_name_of(&self, trail: &Trail, oid: u32, results: &HashMap<u32, Excluded>) -> bool {
+        let is_excluded = |it: &&Column| results.get(&oid).is_some_and(|result| result.numbers.contains(&it.number));
+        let has_name = |known: &ExcludedColumn| self.columns(oid).filter(is_excluded).any(|it| it.name == known.name);
+        trail.columns.iter().any(|known| known.oid == oid || has_name(known))
+    }
+
     /// Returns the other tables that send a column with one of an entry's names, or have the name of one of its tables.
     fn find_copies(&self, column: &str, trail: &Trail, results: &HashMap<u32, Excluded>) -> Vec<&'a Relative<'a>> {
         let is_copy = |table: &&Relative<'_>| {
@@ -265,19 +272,18 @@ impl<'a> Tables<'a> {
         };
         let newly_followed = HashSet::<u32>::from_iter(columns(notes).difference(&columns(known)).map(|(oid, _)| *oid));
         let is_allowed = |oid: u32| known.cleared.contains(&oid) || self.selected(oid).is_some_and(|it| it.is_listed);
-        let followed = HashSet::<u32>::from_iter(followed(notes));
         let mut preexisting = Vec::new();
         for entry in entries {
             let is_new_entry = !known.entries.contains_key(&key(entry));
             let trail = notes.entries.entry(key(entry)).or_default();
-            // A table gets the values of a partition that is attached to it.
-            let roots = trail.held.iter().filter_map(|oid| self.by_oid.get(oid)?.0.root);
-            let is_unguarded =
-                |oid: &u32| !followed.contains(oid) && self.selected(*oid).is_some_and(|it| !it.is_listed);
-            let roots = Vec::from_iter(roots.filter(is_unguarded));
-            trail
-                .held
-                .retain(|oid| self.attributes.contains_key(oid) && !newly_followed.contains(oid) && !is_allowed(*oid));
+            // A table gets the values of a partition that is attached to it. A new exclusion in that table answers for both.
+            let root_of = |oid: &u32| self.by_oid.get(oid)?.0.root;
+            trail.held.retain(|oid| !newly_followed.contains(&root_of(oid).unwrap_or(*oid)));
+            let is_unguarded = |oid: &u32| {
+                self.selected(*oid).is_some_and(|it| !it.is_listed) && !self.excludes_name_of(trail, *oid, results)
+            };
+            let roots = Vec::from_iter(trail.held.iter().filter_map(root_of).filter(is_unguarded));
+            trail.held.retain(|oid| self.attributes.contains_key(oid) && !is_allowed(*oid));
             for Relative { oid, name, is_listed, .. } in self.find_copies(&entry.1, trail, results) {
                 let is_sent = |it: &&Column| results.get(oid).is_none_or(|result| !result.numbers.contains(&it.number));
                 let has_gained_name = self.columns(*oid).filter(is_sent).any(|Column { name, .. }| {
