@@ -68,7 +68,7 @@ pub(crate) struct ExclusionNotes {
     pub(crate) system: u64,
     /// The trail of each entry of `exclude_columns`, by the entry's name with each part in quotes.
     pub(crate) entries: SortedMap<String, Trail>,
-    /// The OIDs of the tables that are captured although they have a column of an excluded name.
+    /// The OIDs of the tables that are captured although they look like a copy of one with an excluded column.
     pub(crate) cleared: Vec<u32>,
     /// The excluded names that each of those tables may have. A table that 0.1.3 has cleared has no entry yet.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
@@ -85,7 +85,9 @@ pub(crate) struct ExclusionNotes {
 #[serde(default)]
 pub(crate) struct Trail {
     pub(crate) columns: Vec<ExcludedColumn>,
-    /// The OIDs of the tables that are held back, because they have had a column of an excluded name, as a partition does.
+    /// The name and the type's OID of each column of the entry's table. An excluded column has an empty name.
+    pub(crate) shape: Vec<(String, u32)>,
+    /// The OIDs of the tables that are held back, because they have looked like a copy of the entry's table or were part of it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) held: Vec<u32>,
 }
@@ -185,7 +187,6 @@ mod tests {
         let stored = Checkpoint([MAGIC, &(text.len() as u32).to_le_bytes(), text.as_bytes()].concat());
         let (notes, own) = SourceNotes::split(&stored);
         assert!(own.is_empty() && !notes.exclusions.is_empty());
-        // Earlier releases also noted a table's shape.
-        assert_eq!(notes.join(Vec::new()).0[9..], *text.replace(r#","shape":[["id",23],["",25]]"#, "").as_bytes());
+        assert_eq!(notes.join(Vec::new()), stored);
     }
 }

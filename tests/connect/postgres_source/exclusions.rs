@@ -115,7 +115,7 @@ fn copy_of_a_table_is_held_back_until_it_takes_the_tables_name() {
     let pipeline = shop.start(source(&shop));
     shop.sql(
         "CREATE TABLE next (LIKE cards INCLUDING ALL); INSERT INTO next SELECT id, 'copied', card FROM cards;
-         CREATE TABLE backup (id int PRIMARY KEY, name text, card text); INSERT INTO backup TABLE cards;
+         CREATE TABLE backup (id int PRIMARY KEY, name text, number text); INSERT INTO backup TABLE cards;
          CREATE TABLE other (id int PRIMARY KEY, name text); INSERT INTO other VALUES (1, 'unrelated')",
     );
     await_problem(&pipeline, "is not captured, because it may be a copy");
@@ -223,11 +223,9 @@ fn column_is_forgotten_with_its_entry() {
 fn copy_stays_held_back_after_a_migration_until_its_column_is_excluded() {
     let shop = Shop::new(CARDS);
     shop.run(source(&shop));
-    shop.sql(
-        "CREATE TABLE bak AS SELECT id, 'copied'::text AS name, card FROM cards; ALTER TABLE bak ADD PRIMARY KEY (id)",
-    );
+    shop.sql("CREATE TABLE bak AS SELECT id, 'copied'::text AS name, card AS cc FROM cards; ALTER TABLE bak ADD PRIMARY KEY (id)");
     shop.run(source(&shop));
-    shop.sql("ALTER TABLE cards ADD note text; ALTER TABLE bak RENAME card TO cc");
+    shop.sql("ALTER TABLE cards ADD note text");
     shop.run(source(&shop));
     reset(&shop);
     shop.run(source(&shop));
@@ -252,9 +250,7 @@ fn table_that_shares_only_ordinary_columns_is_captured() {
          CREATE TABLE tags (id int PRIMARY KEY, name text);
          INSERT INTO posts VALUES (1, now(), now(), 'a post'); INSERT INTO tags VALUES (1, 'a tag')",
     );
-    let mut alerts = shop.broker.alerts().unwrap();
     shop.run(source());
-    crate::support::alerts_until(&mut alerts, "the new table public.tags is captured with all its columns");
     assert!(log_has(&shop, "a post") && log_has(&shop, "a tag"));
 }
 
@@ -338,4 +334,19 @@ fn two_columns_that_take_one_name_during_a_stop_are_both_withheld() {
     pipeline.wait_until_caught_up(LONG).unwrap();
     assert_no_leak(&shop);
     await_problem(&pipeline, "rooms is not captured");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn similar_table_is_captured_with_an_alert_on_request() {
+    let shop = Shop::new(CARDS);
+    let source = || source(&shop).hold_similar_tables(false);
+    shop.run(source());
+    shop.sql(
+        "CREATE TABLE towns (id int PRIMARY KEY, name text, code text); INSERT INTO towns VALUES (1, 'a town', 'a')",
+    );
+    let mut alerts = shop.broker.alerts().unwrap();
+    shop.run(source());
+    crate::support::alerts_until(&mut alerts, "the new table public.towns is captured with all its columns");
+    assert!(log_has(&shop, "a town"));
 }

@@ -93,6 +93,7 @@ pub(super) fn postgres_source(section: &mut Section<'_>) -> (Box<dyn Source>, Ho
     section.expect("tables");
     let source = section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables));
     let source = section.apply(source, "exclude_columns", |source, names: Vec<String>| source.exclude_columns(names));
+    let source = section.apply(source, "hold_similar_tables", PostgresSource::hold_similar_tables);
     let snapshot = section.choice("snapshot", &[("initial", Snapshot::Initial), ("never", Snapshot::Never)]);
     let source = with(source, snapshot, PostgresSource::snapshot);
     let source = section.apply(source, "topic_per_table", PostgresSource::topic_per_table);

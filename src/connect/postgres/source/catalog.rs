@@ -153,15 +153,22 @@ impl Catalog {
             publication: publication.as_ref(),
         };
         let relatives = selected.iter().copied().chain(partitions.keys().map(|oid| (&classes[oid], false)));
-        let relatives = relatives.map(|(Class { member, parents, .. }, is_listed)| Relative {
+        let relatives = relatives.map(|(Class { member, parents, key, .. }, is_listed)| Relative {
             oid: member.oid,
             name: &member.name,
             parents,
+            key: &key.columns,
             is_listed,
             root: partitions.get(&member.oid).copied(),
         });
-        let Resolution { notes, tables: mut excluded, unmatched, moved } =
-            exclusion::resolve(&options.exclusions()?, &selectors, known, &Vec::from_iter(relatives), &attributes);
+        let Resolution { notes, tables: mut excluded, unmatched, moved } = exclusion::resolve(
+            &options.exclusions()?,
+            &selectors,
+            known,
+            &Vec::from_iter(relatives),
+            &attributes,
+            options.holds_similar_tables,
+        );
         let mut unowned = Vec::new();
         for &(class, is_listed) in &selected {
             let (oid, name) = (class.member.oid, &class.member.name);

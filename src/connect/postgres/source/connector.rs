@@ -115,6 +115,7 @@ impl PostgresSource {
             config,
             tables: Vec::new(),
             excluded_columns: Vec::new(),
+            holds_similar_tables: true,
             snapshot: Snapshot::default(),
             topic_per_table: false,
             slot: None,
@@ -145,15 +146,24 @@ impl PostgresSource {
     /// and when the pipeline is reset or dropped, until it runs without the entry. `check` knows only the entries.
     ///
     /// In doubt, a table is held back, and the status says so. That applies to a table that has lost its excluded column, and
-    /// to a new table in `schema.*` that may be a copy or a detached partition: one with a column of an excluded name.
-    /// Exclude its column too, or list it in [`tables`](Self::tables). A captured table
+    /// to a new table in `schema.*` that may be a copy or a detached partition: one with a column of an excluded name, or
+    /// with the same other columns. Exclude its column too, or list it in [`tables`](Self::tables). A captured table
     /// that is not listed is held back in the same way when it gains a column of an excluded name, also by a rename.
     ///
-    /// The source cannot notice that a statement copies the values to a column of another name. Exclude that
-    /// column before it is filled. Each new table in `schema.*` raises a warning when it is first captured.
+    /// The source cannot notice that a statement copies the values to another column of a captured table. Exclude that
+    /// column before it is filled.
     #[must_use]
     pub fn exclude_columns(mut self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.excluded_columns.extend(columns.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets whether a new table is held back if it has the same other columns as one with an
+    /// [excluded column](Self::exclude_columns). The default is true. Without this, only a column of an excluded name holds a
+    /// table back, and every other new table raises a warning when it is first captured.
+    #[must_use]
+    pub fn hold_similar_tables(mut self, hold: bool) -> Self {
+        self.options.holds_similar_tables = hold;
         self
     }
 

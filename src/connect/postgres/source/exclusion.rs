@@ -4,8 +4,8 @@
 //! its table's OID and its number. So does a column that takes one of its names, in the same table or in a table that takes
 //! that table's name. Exclusions pass down to the tables that inherit, and up from a partition.
 //!
-//! A copy of a table has no link to the original in the catalog. It is recognised only by a column of an excluded name. A
-//! migration may rename that column while the values stay, so the notes keep the table held back until it is listed, gets an
+//! A copy of a table has no link to the original in the catalog. It can only be recognised by its columns. A migration
+//! may end the resemblance while the values stay, so the notes keep the table held back until it is listed, gets an
 //! excluded column or is dropped. The partitions of a table with an excluded column are noted in the same way, which takes effect
 //! when one is detached.
 //!
@@ -22,6 +22,12 @@ use crate::connect::sql::table_state::{ExcludedColumn, ExclusionNotes, Trail};
 
 /// The most columns of dropped tables whose names one entry keeps.
 const DROPPED_MAX: usize = 16;
+/// How many other columns a longer table must share with a table to look like its copy.
+const SHARED_MIN: usize = 3;
+/// How many unrelated tables must have a column's name for it to be no sign of a copy.
+const COMMON_MIN: usize = 2;
+/// `timestamp` and `timestamptz`. Frameworks give every table the same such columns, so they are no sign of a copy either.
+const TIMESTAMP_TYPES: [u32; 2] = [1114, 1184];
 
 /// An entry of `exclude_columns`.
 pub(super) type Entry = (TableName, String);
@@ -31,6 +37,8 @@ pub(super) struct Relative<'a> {
     pub(super) oid: u32,
     pub(super) name: &'a TableName,
     pub(super) parents: &'a [u32],
+    /// The names of its key columns.
+    pub(super) key: &'a [String],
     /// Whether `tables` names the table itself.
     pub(super) is_listed: bool,
     /// The selected table that it is a partition of.
@@ -66,6 +74,8 @@ struct Tables<'a> {
     by_oid: HashMap<u32, (&'a Relative<'a>, u32)>,
     /// The columns of the selected tables, and of the tables in the notes that still exist.
     attributes: &'a HashMap<u32, Vec<Attribute>>,
+    /// Whether a table can be a copy without a column of an excluded name.
+    holds_similar: bool,
 }
 
 fn key((table, column): &Entry) -> String {
@@ -123,7 +133,8 @@ pub(super) fn recall(mut notes: ExclusionNotes, entries: &[Entry], system: u64) 
 
 /// Returns notes in which neither an entry nor a schema is new, and which know nothing else.
 pub(super) fn presume_known(entries: &[Entry], selectors: &[Selector], system: u64) -> ExclusionNotes {
-    resolve(entries, selectors, &ExclusionNotes { system, ..ExclusionNotes::default() }, &[], &HashMap::new()).notes
+    resolve(entries, selectors, &ExclusionNotes { system, ..ExclusionNotes::default() }, &[], &HashMap::new(), true)
+        .notes
 }
 
 /// Finds the columns that `entries` exclude now. `attributes` must include those of the [followed] and [held] tables.
@@ -133,13 +144,14 @@ pub(super) fn resolve(
     known: &ExclusionNotes,
     relatives: &[Relative<'_>],
     attributes: &HashMap<u32, Vec<Attribute>>,
+    holds_similar: bool,
 ) -> Resolution {
     let mut result = Resolution { notes: known.clone(), ..Resolution::default() };
     if entries.is_empty() {
         return result;
     }
     let by_oid = relatives.iter().map(|relative| (relative.oid, (relative, relative.name.checksum()))).collect();
-    let tables = Tables { relatives, by_oid, attributes };
+    let tables = Tables { relatives, by_oid, attributes, holds_similar };
     let named = HashSet::<(&TableName, &str)>::from_iter(entries.iter().map(|(table, column)| (table, &**column)));
     for entry in entries {
         let trail = result.notes.entries.entry(key(entry)).or_default();
@@ -249,17 +261,49 @@ impl<'a> Tables<'a> {
         trail.columns.iter().any(|known| known.oid == oid || has_name(known))
     }
 
-    /// Returns the other tables that send a column with one of an entry's names, or have the name of one of its tables.
-    fn find_copies(&self, column: &str, trail: &Trail, results: &HashMap<u32, Excluded>) -> Vec<&'a Relative<'a>> {
-        let is_copy = |table: &&Relative<'_>| {
-            let is_sent =
-                |it: &&Column| results.get(&table.oid).is_none_or(|result| !result.numbers.contains(&it.number));
-            let is_excluded_name =
-                |it: &Column| it.name == column || trail.columns.iter().any(|known| known.name == it.name);
-            self.columns(table.oid).filter(is_sent).any(is_excluded_name)
-                || trail.columns.iter().any(|known| known.table == self.by_oid[&table.oid].1)
+    /// Returns the tables that may have the values of an entry's column in a column that is not excluded.
+    fn find_copies(
+        &self,
+        (original, column): &Entry,
+        trail: &mut Trail,
+        results: &HashMap<u32, Excluded>,
+    ) -> Vec<&'a Relative<'a>> {
+        let shape = |oid: u32| {
+            let is_excluded = |it: &Column| results.get(&oid).is_some_and(|result| result.numbers.contains(&it.number));
+            Vec::from_iter(self.columns(oid).map(|it| (if is_excluded(it) { "" } else { &*it.name }, it.type_oid)))
         };
-        self.all_selected().filter(|it| trail.columns.iter().all(|known| known.oid != it.oid)).filter(is_copy).collect()
+        let followed = HashSet::<u32>::from_iter(trail.columns.iter().map(|it| it.oid));
+        let former_tables = HashSet::<u32>::from_iter(trail.columns.iter().map(|it| it.table));
+        let names = HashSet::<&str>::from_iter(trail.columns.iter().map(|it| &*it.name).chain([&**column]));
+        let originals = Vec::from_iter(self.all_selected().filter(|it| followed.contains(&it.oid)));
+        let present = originals.iter().find(|it| it.name == original).or(originals.first());
+        let present = present.map(|it| Vec::from_iter(shape(it.oid).iter().map(|it| (it.0.to_owned(), it.1))));
+
+        // Only unrelated tables make a name common. Otherwise several copies would clear each other.
+        let (mut copies, mut similar, mut uses) = (Vec::new(), Vec::new(), HashMap::<&str, usize>::new());
+        for table in self.all_selected().filter(|it| !followed.contains(&it.oid)) {
+            let own = shape(table.oid);
+            if own.iter().any(|(name, _)| names.contains(name)) || former_tables.contains(&self.by_oid[&table.oid].1) {
+                copies.push(table);
+            } else if let Some(original) = present.iter().chain([&trail.shape]).find(|it| is_renamed_copy(&own, it)) {
+                similar.push((table, original));
+            } else if !trail.held.contains(&table.oid) {
+                own.iter().for_each(|(name, _)| *uses.entry(name).or_default() += 1);
+            }
+        }
+        for (table, original) in similar.into_iter().filter(|_| self.holds_similar) {
+            let is_distinctive = |(name, kind): &(String, u32)| {
+                !name.is_empty()
+                    && !TIMESTAMP_TYPES.contains(kind)
+                    && !originals.iter().chain([&table]).any(|it| it.key.contains(name))
+                    && uses.get(&**name).is_none_or(|uses| *uses < COMMON_MIN)
+            };
+            copies.extend(original.iter().any(is_distinctive).then_some(table));
+        }
+        if let Some(present) = present.filter(|shape| shape.iter().any(|(name, _)| name.is_empty())) {
+            trail.shape = present;
+        }
+        copies
     }
 
     /// Brings the tables that are held back up to date in `result`. `known` has the notes of the previous read.
@@ -284,7 +328,7 @@ impl<'a> Tables<'a> {
             };
             let roots = Vec::from_iter(trail.held.iter().filter_map(root_of).filter(is_unguarded));
             trail.held.retain(|oid| self.attributes.contains_key(oid) && !is_allowed(*oid));
-            for Relative { oid, name, is_listed, .. } in self.find_copies(&entry.1, trail, results) {
+            for Relative { oid, name, is_listed, .. } in self.find_copies(entry, trail, results) {
                 let is_sent = |it: &&Column| results.get(oid).is_none_or(|result| !result.numbers.contains(&it.number));
                 let has_gained_name = self.columns(*oid).filter(is_sent).any(|Column { name, .. }| {
                     foreign_names(trail, *oid).any(|it| it == name) && !is_permitted(known, *oid, name)
@@ -322,4 +366,12 @@ impl<'a> Tables<'a> {
             }
         }
     }
+}
+
+/// Returns whether a table has the columns of `original`, with one that is not excluded in the place of one that is.
+fn is_renamed_copy(own: &[(&str, u32)], original: &[(String, u32)]) -> bool {
+    let (pairs, shared) = (own.iter().zip(original), original.iter().filter(|(name, _)| !name.is_empty()).count());
+    (own.len() == original.len() || own.len() > original.len() && shared >= SHARED_MIN)
+        && pairs.clone().all(|(own, (name, kind))| if name.is_empty() { own.1 == *kind } else { own.0 == name })
+        && pairs.clone().any(|(own, (name, _))| name.is_empty() && !own.0.is_empty())
 }

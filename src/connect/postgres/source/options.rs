@@ -27,6 +27,7 @@ pub(in crate::connect::postgres) struct Options {
     pub(in crate::connect::postgres) config: PostgresConfig,
     pub(super) tables: Vec<String>,
     pub(super) excluded_columns: Vec<String>,
+    pub(super) holds_similar_tables: bool,
     pub(super) snapshot: Snapshot,
     pub(in crate::connect::postgres) topic_per_table: bool,
     pub(super) slot: Option<String>,

@@ -423,6 +423,7 @@ impl Watch {
         let has_appeared = is_replacement || !self.preexisting.contains(&table.oid);
         if has_appeared
             && !table.is_listed
+            && !self.options.holds_similar_tables
             && !self.options.excluded_columns.is_empty()
             && !self.screen.follows(table.oid)
         {
