@@ -1,7 +1,7 @@
 //! What the tests of all connectors share.
 
 use headwater::memory::Consumer;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use headwater::connect::{Pipeline, PipelineState};
 use headwater::{Alert, Broker, OwnedRecord, Start};
@@ -73,7 +73,8 @@ impl Random {
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "files"))]
 #[track_caller]
 pub(crate) fn until_error(pipeline: &Pipeline, text: &str) {
-    let (start, has_it) = (Instant::now(), || pipeline.status().error.is_some_and(|error| error.contains(text)));
+    let (start, has_it) =
+        (std::time::Instant::now(), || pipeline.status().error.is_some_and(|error| error.contains(text)));
     while !has_it() {
         assert!(start.elapsed() < LONG, "no error with {text:?}: {:?}", pipeline.status());
         std::thread::sleep(Duration::from_millis(5));
@@ -84,7 +85,7 @@ pub(crate) fn until_error(pipeline: &Pipeline, text: &str) {
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "files"))]
 #[track_caller]
 pub(crate) fn until_healed(pipeline: &Pipeline) {
-    let start = Instant::now();
+    let start = std::time::Instant::now();
     while pipeline.wait_until_caught_up(LONG).is_err() || pipeline.status().error.is_some() {
         assert!(start.elapsed() < LONG, "the pipeline does not heal: {:?}", pipeline.status());
         std::thread::sleep(Duration::from_millis(20));
