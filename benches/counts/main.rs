@@ -199,7 +199,6 @@ fn memory_channel((sender, receiver): (channel::Sender<u64>, channel::Receiver<u
 fn channel_async() -> Result {
     /// A waker with data. A call with a no-op waker skips the budget of its thread.
     struct Task;
-    #[allow(clippy::manual_noop_waker, reason = "see above")]
     impl Wake for Task {
         fn wake(self: Arc<Self>) {}
     }
