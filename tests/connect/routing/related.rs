@@ -82,7 +82,8 @@ fn referenced_table_follows_a_second_migration_before_its_snapshot() {
         let first = parent("character varying(5)").announced([r#"{"id":1,"code":"a"}"#]);
         let mut later = vec![parent("character varying(10)").with("stale", true).insert(r#"{"id":2,"code":"b"}"#)];
         later.extend(parent(last_type).announced([format!(r#"{{"id":1,"code":"{value}"}}"#).as_str()]));
-        assert_eq!(deliver(&rig, true, [first, later]), "");
+        assert_eq!(deliver(&rig, true, [first, Vec::new()]), "");
+        assert_eq!(deliver(&rig, true, [later, Vec::new()]), "");
         assert_eq!(rig.rows("parent"), format!("1|{value}"));
         let column = "attrelid = 'parent'::regclass AND attname = 'code'";
         let sql = format!("SELECT format_type(atttypid, atttypmod) FROM pg_attribute WHERE {column}");
