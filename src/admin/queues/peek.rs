@@ -37,10 +37,10 @@ impl Queue {
     /// ```
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) for finished or cancelled jobs, which are not stored.
-    /// [`Error::Denied`](crate::Error::Denied) for dead jobs without `Read` on the dead-letter topic.
-    /// [`Error::Unsupported`](crate::Error::Unsupported) as for [`job`](Self::job), or if the call has found no job
-    /// and could not read them all. [`Error::Timeout`](crate::Error::Timeout) if it has found none on a node that reaches no
+    /// [`Error::InvalidConfig`] for finished or cancelled jobs, which are not stored.
+    /// [`Error::Denied`] for dead jobs without `Read` on the dead-letter topic.
+    /// [`Error::Unsupported`] as for [`job`](Self::job), or if the call has found no job
+    /// and could not read them all. [`Error::Timeout`] if it has found none on a node that reaches no
     /// quorum. Any error from reading the jobs.
     pub fn peek(&self, filter: JobFilter) -> Result<Vec<JobInfo>> {
         if let Some(jobs) = self.steer_elsewhere(|| Steering::Peek(filter.clone())) {
