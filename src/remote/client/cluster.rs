@@ -226,14 +226,21 @@ impl Client {
     /// # Errors
     /// [`ClientError`], including for the last remaining node.
     pub fn dismiss(&mut self, node: i32) -> Result<(), ClientError> {
-        let others: SortedMap<i32, String> =
-            self.nodes.iter().filter(|(id, _)| **id != node).map(|(id, at)| (*id, at.clone())).collect();
-        if let Some((_, address)) = others.into_iter().find(|(id, _)| self.is_reachable(*id)) {
-            self.seed = address;
-        }
+        self.bootstrap_elsewhere(node);
         let answer = self.request(None, &UnregisterBrokerRequest { broker_id: node, ..Default::default() }, 0)?;
         let reply: UnregisterBrokerResponse<'_> = answer.read()?;
         ClientError::check(reply.error_code, reply.error_message.as_deref(), || format!("cannot remove node {node}"))
+    }
+
+    /// Makes another node than `node` the bootstrap node, if one is known and can be reached.
+    fn bootstrap_elsewhere(&mut self, node: i32) {
+        let others: SortedMap<i32, String> =
+            self.nodes.iter().filter(|(id, _)| **id != node).map(|(id, at)| (*id, at.clone())).collect();
+        if others.values().all(|address| *address != self.seed)
+            && let Some((_, address)) = others.into_iter().find(|(id, _)| self.is_reachable(*id))
+        {
+            self.seed = address;
+        }
     }
 
     /// Sets the number of replicas that `topic` requires, or without a topic, the replication factor of a Headwater cluster.
@@ -251,6 +258,8 @@ impl Client {
     /// [`ClientError`].
     pub fn has_node(&mut self, node: i32) -> Result<bool, ClientError> {
         self.refresh_metadata(Some(&[]))?;
+        // A removed node may never see its own removal. If it has just joined, it learns of the others only now.
+        self.bootstrap_elsewhere(node);
         let is_listed = self.describe_cluster()?.2.iter().any(|(id, ..)| *id == node);
         let is_member = |view: ClusterSnapshot| view.members.iter().any(|member| i32::try_from(member.id) == Ok(node));
         Ok(is_listed || self.health(None).is_ok_and(|(view, _)| view.is_some_and(is_member)))
