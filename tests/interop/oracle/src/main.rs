@@ -23,6 +23,7 @@ mod messages;
 #[path = "../../../../src/wire/protocol/wire.rs"]
 mod wire;
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
@@ -115,6 +116,24 @@ fn through<T: Encodable + Decodable>(bytes: &[u8], version: i16) -> Result<Vec<u
     Ok(again.to_vec())
 }
 
+/// Gives a default response a null error message. Kafka's schemas of these responses default to an empty string, which some clients
+/// take for an error.
+fn without_error_message<T: Any>(mut message: T) -> T {
+    macro_rules! clear {
+        ($($response:ident)*) => {$(
+            if let Some(response) = (&mut message as &mut dyn Any).downcast_mut::<oracle::$response>() {
+                response.error_message = None;
+            }
+        )*};
+    }
+    clear!(
+        AlterPartitionReassignmentsResponse DescribeAclsResponse DescribeClientQuotasResponse DescribeQuorumResponse
+        DescribeUserScramCredentialsResponse FindCoordinatorResponse ListPartitionReassignmentsResponse SaslAuthenticateResponse
+        UnregisterBrokerResponse UpdateFeaturesResponse
+    );
+    message
+}
+
 macro_rules! compare {
     ($($module:ident::$message:ident)*) => {
         fn compare(verdicts: &mut Verdicts) {
@@ -133,7 +152,7 @@ macro_rules! compare {
                             return Err(format!("the oracle's header version is not {header}"));
                         }
                         let mut default = BytesMut::new();
-                        oracle::$message::default().encode(&mut default, version).map_err(|error| error.to_string())?;
+                        without_error_message(oracle::$message::default()).encode(&mut default, version).map_err(|error| error.to_string())?;
                         let ours = written(&$module::$message::default(), version);
                         if default[..] != ours[..] {
                             return Err(format!("the oracle's default is {:02x?}, ours {ours:02x?}", &default[..]));
