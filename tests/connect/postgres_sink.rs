@@ -813,11 +813,19 @@ fn guessed_type_takes_no_text_for_another_value() {
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn existing_column_does_not_convert_a_cell_that_its_source_has_kept_as_text() {
     let rig = Rig::new("CREATE DOMAIN code AS int; CREATE TABLE log (zip code, ok boolean, note text, month int)");
-    let names = br#"["zip","ok","note"]"#;
-    let marked = |value| OwnedRecord { headers: vec![("hw-text".into(), Some(names.to_vec()))], ..plain(value) };
-    let values = [r#"{"zip":"02134"}"#, r#"{"ok":"of"}"#, r#"{"zip":1,"note":"007","month":"03"}"#];
+    let marked = |(names, value): (&str, _)| OwnedRecord {
+        headers: vec![("hw-text".into(), Some(names.into()))],
+        ..plain(value)
+    };
+    let values = [
+        (r#"["zip"]"#, r#"{"zip":"02134"}"#),
+        (r#"["ok"]"#, r#"{"ok":"of"}"#),
+        (r#"["renamed"]"#, r#"{"zip":"02134"}"#),
+        ("no array", r#"{"zip":"02134"}"#),
+        (r#"["zip","note"]"#, r#"{"zip":1,"note":"007","month":"03"}"#),
+    ];
     let reasons = rig.dead_letters(rig.sink().append_to("log"), values.map(marked));
-    assert_eq!(reasons.iter().filter(|it| it.contains("change that type to text")).count(), 2, "{reasons:?}");
+    assert_eq!(reasons.iter().filter(|it| it.contains("change that type to text")).count(), 4, "{reasons:?}");
     assert_eq!(rig.sql("SELECT * FROM log"), "1||007|3");
 }
 

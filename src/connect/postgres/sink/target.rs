@@ -284,8 +284,7 @@ impl Target {
         record: &SinkRecord<'_>,
     ) -> Result<(), Problem> {
         self.prepare(writer, row, &[""; 0])?;
-        let misfits = record.header(TEXT_HEADER).and_then(|names| serde_json::from_slice(names).ok());
-        let misfits: Vec<String> = misfits.unwrap_or_default();
+        let misfits = record.header(TEXT_HEADER).map(|header| misfits(header, row)).unwrap_or_default();
         let Self { table: Some(table), places, shape, values, .. } = self else { return Ok(()) };
         shape.written.clear();
         values.clear();
@@ -298,8 +297,7 @@ impl Target {
             guess = field.map_or(guess, |field| field + 1);
             if field.is_some() || !column.has_default {
                 let value = field.map_or(&Value::Null, |field| &row.fields[field].value);
-                let is_misfit = |field: usize| misfits.iter().any(|name| *name == row.fields[field].name);
-                column.check_text(value, field.is_some_and(is_misfit))?;
+                column.check_text(value, field.is_some_and(|field| misfits.contains(&field)))?;
                 column.write(value, values)?;
                 shape.written.push(index);
             }
@@ -430,6 +428,14 @@ impl Target {
         };
         Ok(writer.push(statement.clone(), &self.values, position, tolerance, tallies)?)
     }
+}
+
+/// Returns the indexes of the fields that a [`TEXT_HEADER`] names. If it names an unknown field, as after a transform has renamed
+/// one, it may mean any of them.
+fn misfits(header: &[u8], row: &Row<'_>) -> Vec<usize> {
+    let index = |name: &String| row.fields.iter().position(|field| field.name == *name);
+    let names = serde_json::from_slice::<Vec<String>>(header).ok();
+    names.and_then(|names| names.iter().map(index).collect()).unwrap_or_else(|| Vec::from_iter(0..row.fields.len()))
 }
 
 /// Returns the first value of a key column in `rows`. Debezium writes NULL for the old values that it does not know.
