@@ -107,7 +107,8 @@ pub(crate) fn constant(default: &str) -> Option<&str> {
     let after_types = casts.map(|cast| cast.trim_start_matches(|it| is_in_word(it) || " .\"[]".contains(it)));
     let mut tokens = start.into_iter().chain(after_types).flat_map(|code| code.split_inclusive(|it| !is_in_word(it)));
     let is_call = |token: &str| match token.trim_end_matches(|it| !is_in_word(it)) {
-        "" | "ROW" => false,
+        "" | "ROW" | "AND" | "OR" | "NOT" | "IS" | "IN" | "ANY" | "ALL" | "LIKE" | "BETWEEN" => false,
+        "CASE" | "WHEN" | "THEN" | "ELSE" | "FROM" | "ZONE" => false,
         "USER" | "SESSION_USER" | "SYSTEM_USER" | "LOCALTIME" | "LOCALTIMESTAMP" => true,
         word => token.ends_with('(') || word.starts_with("CURRENT_"),
     };
@@ -360,9 +361,16 @@ mod tests {
     /// The texts are those of PostgreSQL's `pg_get_expr` and of SQLite's `dflt_value`.
     #[test]
     fn only_a_call_makes_a_default_computed() {
-        for default in
-            ["NULL", "'now()'", "'new'::user_status", "(0)::double precision", "'a'::character varying(9)", "ROW(1, 2)"]
-        {
+        for default in [
+            "NULL",
+            "'now()'",
+            "'new'::user_status",
+            "(0)::double precision",
+            "'a'::character varying(9)",
+            "ROW(1, 2)",
+            "(true AND (1 = ANY (ARRAY[1, 2])))",
+            "CASE WHEN (1 > 0) THEN (2) END",
+        ] {
             assert_eq!(constant(default), Some(default));
         }
         for default in [
