@@ -60,6 +60,11 @@ fn retyped<'a>(entry: &'a Entry, new: &'a Columns) -> impl Iterator<Item = (&'a 
     common.filter(|(_, old, new)| old != new)
 }
 
+/// Returns the [retyped] columns whose new types hold all of their values.
+fn widened<'a>(entry: &'a Entry, new: &'a Columns) -> impl Iterator<Item = (&'a str, &'a str, &'a str)> {
+    retyped(entry, new).filter(|(_, old, new)| is_widening(old, new))
+}
+
 /// Gives the columns those of their new types that hold all of their values.
 pub(super) fn widen<S: Store>(
     store: &mut S,
@@ -67,10 +72,7 @@ pub(super) fn widen<S: Store>(
     entry: &Entry,
     new: &Columns,
 ) -> Result<(), Problem> {
-    for (name, old, new) in retyped(entry, new).filter(|(_, old, new)| is_widening(old, new)) {
-        store.widen(table, name, old, new)?;
-    }
-    Ok(())
+    widened(entry, new).try_for_each(|(name, old, new)| store.widen(table, name, old, new))
 }
 
 /// Widens the types of a table that foreign keys refer to.
@@ -85,8 +87,7 @@ pub(super) fn widen_referenced<S: Store>(
     entry: &Entry,
     new: &Columns,
 ) -> Result<Vec<(String, String)>, Problem> {
-    let wider = retyped(entry, new).filter(|(_, old, new)| is_widening(old, new));
-    let wider = Vec::from_iter(wider.map(|(name, _, new)| (name.to_owned(), new.to_owned())));
+    let wider = Vec::from_iter(widened(entry, new).map(|(name, _, new)| (name.to_owned(), new.to_owned())));
     if wider.is_empty() || entry.state.table_id.is_none() || !store.is_referenced(table)? {
         return Ok(Vec::new());
     }

@@ -98,6 +98,10 @@ fn foreign_names(trail: &Trail, oid: u32) -> impl Iterator<Item = &str> {
     trail.columns.iter().filter(move |_| is_foreign).map(|column| &*column.name)
 }
 
+fn is_excluded(results: &HashMap<u32, Excluded>, oid: u32, column: &Column) -> bool {
+    results.get(&oid).is_some_and(|result| result.numbers.contains(&column.number))
+}
+
 fn is_permitted(notes: &ExclusionNotes, oid: u32, name: &str) -> bool {
     notes.cleared.contains(&oid) && notes.permitted.get(&oid).is_none_or(|names| names.iter().any(|it| it == name))
 }
@@ -256,8 +260,8 @@ impl<'a> Tables<'a> {
 
     /// Returns whether the table `oid` is in a trail, or excludes a column that has one of its names.
     fn excludes_name_of(&self, trail: &Trail, oid: u32, results: &HashMap<u32, Excluded>) -> bool {
-        let is_excluded = |it: &&Column| results.get(&oid).is_some_and(|result| result.numbers.contains(&it.number));
-        let has_name = |known: &ExcludedColumn| self.columns(oid).filter(is_excluded).any(|it| it.name == known.name);
+        let has_name =
+            |known: &ExcludedColumn| self.columns(oid).any(|it| it.name == known.name && is_excluded(results, oid, it));
         trail.columns.iter().any(|known| known.oid == oid || has_name(known))
     }
 
@@ -269,8 +273,8 @@ impl<'a> Tables<'a> {
         results: &HashMap<u32, Excluded>,
     ) -> Vec<&'a Relative<'a>> {
         let shape = |oid: u32| {
-            let is_excluded = |it: &Column| results.get(&oid).is_some_and(|result| result.numbers.contains(&it.number));
-            Vec::from_iter(self.columns(oid).map(|it| (if is_excluded(it) { "" } else { &*it.name }, it.type_oid)))
+            let name = |it: &'a Column| if is_excluded(results, oid, it) { "" } else { &*it.name };
+            Vec::from_iter(self.columns(oid).map(|it| (name(it), it.type_oid)))
         };
         let followed = HashSet::<u32>::from_iter(trail.columns.iter().map(|it| it.oid));
         let former_tables = HashSet::<u32>::from_iter(trail.columns.iter().map(|it| it.table));
@@ -329,7 +333,7 @@ impl<'a> Tables<'a> {
             let roots = Vec::from_iter(trail.held.iter().filter_map(root_of).filter(is_unguarded));
             trail.held.retain(|oid| self.attributes.contains_key(oid) && !is_allowed(*oid));
             for Relative { oid, name, is_listed, .. } in self.find_copies(entry, trail, results) {
-                let is_sent = |it: &&Column| results.get(oid).is_none_or(|result| !result.numbers.contains(&it.number));
+                let is_sent = |it: &&Column| !is_excluded(results, *oid, it);
                 let has_gained_name = self.columns(*oid).filter(is_sent).any(|Column { name, .. }| {
                     foreign_names(trail, *oid).any(|it| it == name) && !is_permitted(known, *oid, name)
                 });
