@@ -7,6 +7,7 @@
 //! deliver exactly the jobs that the table has left.
 //!
 //! - `HEADWATER_JOBS_RUNS`: how many seeds run (8 at quick size, 500 at full size).
+//! - `HEADWATER_SEED`: the first of them.
 //! - `HEADWATER_JOBS_SEED`: run only this seed, and print its calls.
 
 mod calls;
@@ -43,8 +44,8 @@ const STRIDE: u64 = 48;
 #[test]
 fn queue_agrees_with_a_table_of_jobs() {
     let runs = setting("HEADWATER_JOBS_RUNS").unwrap_or(sized(8, 500));
-    let only = setting("HEADWATER_JOBS_SEED");
-    let (seeds, mut tally) = (only.map_or(0..runs, |seed| seed..seed + 1), Tally::default());
+    let (first, only) = (setting("HEADWATER_SEED").unwrap_or(0), setting("HEADWATER_JOBS_SEED"));
+    let (seeds, mut tally) = (only.map_or(first..first + runs, |seed| seed..seed + 1), Tally::default());
     for seed in seeds.clone() {
         let played = catch_unwind(AssertUnwindSafe(|| Run::new(seed, only.is_some(), tally).play(seed)));
         tally = played.unwrap_or_else(|_| panic!("reproduce with HEADWATER_JOBS_SEED={seed}"));
