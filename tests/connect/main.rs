@@ -10,6 +10,9 @@ mod sqlite;
 #[cfg(feature = "postgres")]
 mod postgres_server;
 #[cfg(feature = "postgres")]
+#[path = "../cluster/ports.rs"]
+mod ports;
+#[cfg(feature = "postgres")]
 mod postgres_pooler;
 #[cfg(feature = "postgres")]
 mod postgres_source;

@@ -1,12 +1,13 @@
 //! Connections through PgBouncer.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Stdio};
 
 use headwater::connect::Sink;
 use headwater::connect::postgres::PostgresSink;
 
+use crate::ports::addresses;
 use crate::postgres_server::{Server, bin};
 use crate::support::until;
 
@@ -18,7 +19,7 @@ struct Pooler {
 
 impl Pooler {
     fn start(server: &Server) -> Self {
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").port();
+        let port = addresses(1)[0].parse::<SocketAddr>().expect("an address").port();
         let target = format!("host=127.0.0.1 port={} dbname=postgres user=postgres", server.port());
         let settings = format!(
             "[databases]\nsession = {target}\nsingle = {target} pool_size=1\n\
