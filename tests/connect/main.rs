@@ -9,7 +9,8 @@ mod runtime;
 mod sqlite;
 #[cfg(feature = "postgres")]
 mod postgres_server;
-#[cfg(feature = "postgres")]
+#[cfg(any(feature = "postgres", feature = "network"))]
+#[allow(dead_code, reason = "the cluster tests use more of it")]
 #[path = "../cluster/ports.rs"]
 mod ports;
 #[cfg(feature = "postgres")]

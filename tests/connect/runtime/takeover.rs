@@ -1,13 +1,10 @@
 //! Pipelines in a cluster: one node runs each, and another takes over.
 
-#[allow(dead_code, reason = "the cluster tests use more of it")]
-#[path = "../../cluster/ports.rs"]
-mod ports;
-
 use headwater::connect::{Pipeline, PipelineState};
 use headwater::{Broker, ClusterConfig, Start};
 
 use super::fakes::{FakeSink, FakeSource, record};
+use crate::ports;
 use crate::support::{LONG, until};
 
 #[test]
