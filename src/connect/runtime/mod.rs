@@ -9,6 +9,8 @@ pub(super) mod state;
 pub(super) mod pages;
 pub(super) mod ownership;
 pub(super) mod control;
+#[cfg(any(feature = "postgres", feature = "files"))]
+pub(super) mod kept_text;
 pub(super) mod transform;
 pub(super) mod dead_letter;
 pub(super) mod context;

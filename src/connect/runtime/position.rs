@@ -14,10 +14,6 @@ pub const CONTINUES_HEADER: &str = "hw-more";
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "http"))]
 pub(crate) const COLUMNS_HEADER: &str = "hw-columns";
 
-/// The header that names, as a JSON array, the columns of a CSV row whose cells have stayed text against their detected types.
-#[cfg(any(feature = "postgres", feature = "files"))]
-pub(in crate::connect) const TEXT_HEADER: &str = "hw-text";
-
 /// What Debezium writes in place of an unchanged TOASTed value: as text, and in base64 for a `bytea` column.
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "http"))]
 pub(crate) const UNAVAILABLE: [&str; 2] = ["__debezium_unavailable_value", "X19kZWJleml1bV91bmF2YWlsYWJsZV92YWx1ZQ=="];

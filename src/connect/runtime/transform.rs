@@ -1,6 +1,8 @@
 //! The closures that change or drop a pipeline's records.
 
 use crate::common::record::OwnedRecord;
+#[cfg(any(feature = "postgres", feature = "files"))]
+use crate::connect::runtime::kept_text::KeptText;
 
 /// The error of a [transform](crate::connect::SinkBuilder::transform). It makes the record a bad record.
 pub type TransformError = Box<dyn std::error::Error + Send + Sync>;
@@ -25,12 +27,18 @@ impl Transforms {
         topic: &str,
         mut record: OwnedRecord,
     ) -> Result<Option<OwnedRecord>, String> {
+        #[cfg(any(feature = "postgres", feature = "files"))]
+        let kept = KeptText::of(&record);
         for transform in &mut self.0 {
             match transform(topic, record) {
                 Ok(Some(next)) => record = next,
                 Ok(None) => return Ok(None),
                 Err(error) => return Err(format!("the transform failed: {error}")),
             }
+        }
+        #[cfg(any(feature = "postgres", feature = "files"))]
+        if let Some(kept) = kept {
+            kept.follow(&mut record);
         }
         Ok(Some(record))
     }

@@ -45,6 +45,21 @@ fn only_a_row_with_a_cell_that_stays_text_is_marked() {
 }
 
 #[test]
+fn mark_follows_a_cell_that_a_transform_moves() {
+    let logs = Logs::new();
+    let source = || logs.source("a.csv").format(TailFormat::Csv);
+    logs.append("a.csv", "zip,name\n90210,a\n");
+    logs.run(source());
+    logs.append("a.csv", "02134,b\n");
+    let pipeline = logs.broker.source("logs", source()).transform(|_, mut record| {
+        record.value = Some(br#"{"code":"02134","zip":"b","month":"03"}"#.into());
+        Ok(Some(record))
+    });
+    logs.caught_up(&pipeline.start().unwrap());
+    assert_eq!(header(&records(&logs.broker, "logs")[1], "hw-text").unwrap(), r#"["zip","code"]"#);
+}
+
+#[test]
 fn unclosed_quote_does_not_take_a_row_that_misfits_a_guess() {
     let (rows, dead, _) = read_later("id,zip,name\n1,90210,a\n", "9,1,\"x\n2,02134,\"b\"\n");
     assert_eq!(rows, [r#"{"id":2,"zip":"02134","name":"b"}"#]);

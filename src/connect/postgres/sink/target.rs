@@ -13,7 +13,8 @@ use crate::connect::postgres::sink::statement::{Action, RowTallies, Shape, State
 use crate::connect::postgres::sink::table::{GUESSED_COMMENT, Table, TableName, WIDENS_COMMENT, check_name};
 use crate::connect::postgres::sink::writer::{Tolerance, Writer};
 use crate::connect::runtime::error::ConnectorError;
-use crate::connect::runtime::position::{SinkOffset, TEXT_HEADER};
+use crate::connect::runtime::kept_text::TEXT_HEADER;
+use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
