@@ -257,6 +257,31 @@ fn id_of_a_finished_job_survives_a_power_cut_that_keeps_only_the_commit() {
     }
 }
 
+/// After the restart, the queue reads the duplicate first in one of the two cases. Only the stored ID tells it which job has run.
+#[test]
+fn id_of_a_running_job_survives_a_power_cut() {
+    let options = JobOptions::new().id("order-7").unique_for(HOUR);
+    let send_to = |broker: &Broker, partition, value| {
+        let orders = broker.topic("orders").partitions(2).open_or_create().expect("the topic");
+        let record = Record::new(value).partition(partition).job(&options);
+        orders.producer().expect("a producer").produce(record).expect("sent");
+    };
+    for (first, second) in [(0, 1), (1, 0)] {
+        let (fs, clock) = (simulated_fs().without_write_back(), Clock::manual(NOW));
+        let broker = open(&fs, &clock);
+        send_to(&broker, first, "first");
+        let queue = mailers(&broker).build().expect("the queue opens");
+        let running = take(&queue);
+        assert_eq!(value(&running), "first");
+
+        let broker = open(&fs.crash(0), &clock);
+        send_to(&broker, second, "duplicate");
+        let queue = mailers(&broker).build().expect("the queue opens");
+        clock.advance(MINUTE);
+        assert_eq!(run_all(&queue), ["first"], "the duplicate is in partition {second}");
+    }
+}
+
 #[test]
 fn idle_queue_commits_past_a_job_with_an_id() {
     let dir = crate::support::directory();
