@@ -111,6 +111,8 @@ impl Run {
     fn play(mut self, seed: u64) -> Tally {
         self.trace(format_args!("{:?}", self.table.rules));
         let (uses_kafka, has_other_group) = (self.random.one_in(2), self.random.one_in(2));
+        // A look-up makes the queue read the options of all new records. That would hide the faults of a take that reads them first.
+        let looks_up_jobs = seed % 16 < 8;
         for step in 0..STEPS {
             match (seed % 8, step) {
                 (3, 60) => self.outgrow_the_state(),
@@ -119,8 +121,10 @@ impl Run {
                 (_, 150) => self.make_short_runs(),
                 _ => self.step(uses_kafka, has_other_group),
             }
-            // The commands take longer than all other calls together.
-            self.call(Call::CheckDead { uses_cli: seed < 8 || step % 20 == 0 });
+            if looks_up_jobs {
+                // The commands take longer than all other calls together.
+                self.call(Call::CheckDead { uses_cli: seed < 8 || step % 20 == 0 });
+            }
         }
         self.finish_jobs_before(FAR);
         self.check_finished_jobs_leave_the_disk();
