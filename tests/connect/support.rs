@@ -70,7 +70,7 @@ impl Random {
 }
 
 /// Blocks until the pipeline reports an error that contains `text`.
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "files"))]
+#[cfg(any(feature = "postgres", feature = "sqlite", feature = "files", feature = "http"))]
 #[track_caller]
 pub(crate) fn until_error(pipeline: &Pipeline, text: &str) {
     let (start, has_it) =

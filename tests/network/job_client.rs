@@ -22,6 +22,7 @@ pub(crate) const INVALID_RECORD_STATE: i16 = 121;
 pub(crate) enum Verdict {
     Accept = 1,
     Release = 2,
+    #[cfg(feature = "cli")] // only the job model rejects
     Reject = 3,
 }
 

@@ -45,6 +45,7 @@ mod hostile;
 mod isolation;
 mod job_client;
 mod job_ids;
+#[cfg(feature = "cli")]
 mod job_model;
 #[cfg(feature = "cli")]
 mod lag;
@@ -53,7 +54,7 @@ mod model;
 mod moving_queue;
 mod observe;
 mod offsets;
-#[cfg(feature = "dashboard")]
+#[cfg(all(feature = "dashboard", feature = "kafka"))]
 mod operation;
 #[cfg(all(feature = "cli", unix))]
 mod pipelines;

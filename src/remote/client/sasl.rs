@@ -175,7 +175,7 @@ impl BrokerConnection {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "network"))]
 mod tests {
     use std::net::TcpStream;
 
