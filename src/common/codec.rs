@@ -142,8 +142,11 @@ impl Codec<String> for Utf8 {
 
 /// A codec that stores each value as one compact JSON document.
 ///
-/// JSON has no NaN or infinity: serde_json writes them as `null`, which does not decode as a number, and is `None` in an
-/// `Option`. Map keys must be strings or numbers, and encoding fails for other keys.
+/// Encoding fails for a value that JSON would change:
+///
+/// - NaN or an infinity, at any depth.
+/// - `Some(None)` and any other `Some` of a `null`, if the type would read it back as `None`.
+/// - A map key that is neither a string nor a number.
 ///
 /// ```
 /// use headwater::codec::{Codec, Json};
@@ -161,14 +164,14 @@ pub struct Json;
 #[cfg(feature = "json")]
 impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Json {
     fn encode(&self, value: &T, into: &mut Vec<u8>) -> Result<(), CodecError> {
-        serde_json::to_writer(into, value).map_err(CodecError::new)
+        crate::common::json_nulls::encode(value, into).map_err(CodecError::new)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
         serde_json::from_slice(bytes).map_err(CodecError::new)
     }
 
-    /// Rejects a `null` that has replaced a number, and nesting beyond 128 levels. Other differences, such as a skipped field,
+    /// Rejects a `null` that the type does not accept, and nesting beyond 128 levels. Other differences, such as a skipped field,
     /// are the choice of the type's author, and a reader with another type can decode them.
     fn check(&self, encoded: &[u8]) -> Result<(), CodecError> {
         match serde_json::from_slice::<T>(encoded) {

@@ -13,5 +13,7 @@ pub(crate) mod byte_reader;
 pub(crate) mod line_file;
 #[cfg(any(feature = "http", feature = "files"))]
 pub mod json_record;
+#[cfg(feature = "json")]
+mod json_nulls;
 pub mod codec;
 pub mod config;

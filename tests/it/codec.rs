@@ -256,7 +256,8 @@ fn value_that_cannot_be_read_back_is_not_sent() -> anyhow::Result<()> {
     let mut prices = topic.typed(Json).producer()?;
     prices.send(&1.5)?;
     assert_eq!(prices.send(&f64::NAN).expect_err("JSON has no NaN").kind(), "codec");
-    prices.check_round_trip(false).send(&f64::NAN)?;
+    assert_eq!(prices.check_round_trip(false).send(&f64::NAN).expect_err("no option allows it").kind(), "codec");
+    topic.typed(Postcard).producer()?.check_round_trip(false).send(&Event::Paid)?;
 
     let mut reader = topic.typed::<f64, _>(Json).consumer(Start::Earliest)?;
     let batch = reader.poll(Duration::ZERO)?.expect("two records");
@@ -280,4 +281,50 @@ fn json_with_a_skipped_field_is_sent_unless_its_own_type_must_read_it() -> anyho
     assert!(users.check_round_trip(true).send(&User::default()).is_err());
     assert!(broker.channel("c", Json).open_sender()?.send(User::default()).is_err());
     Ok(())
+}
+
+#[cfg(feature = "json")]
+#[test]
+fn json_rejects_a_value_that_would_come_back_as_none() {
+    use headwater::codec::Json;
+    use serde::{Deserialize, Deserializer, Serialize};
+    use std::collections::BTreeMap;
+    fn encode<T: Serialize + serde::de::DeserializeOwned>(value: T) -> Result<String, String> {
+        let mut bytes = Vec::new();
+        Json.encode(&value, &mut bytes).map_err(|error| error.to_string())?;
+        Ok(String::from_utf8(bytes).expect("JSON is UTF-8"))
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Wrapper<T>(T);
+    #[derive(Serialize, Deserialize)]
+    enum Limit {
+        Newtype(Option<f32>),
+        Tuple(u128, Option<f64>),
+        Struct { limit: Option<f64> },
+    }
+    for refused in [
+        encode(Some(f64::INFINITY)),
+        encode(vec![(1, Wrapper(Some(f64::NAN)))]),
+        encode(BTreeMap::from([(1, Limit::Newtype(Some(f32::NEG_INFINITY)))])),
+        encode(Limit::Tuple(1, Some(f64::NAN))),
+        encode(Limit::Struct { limit: Some(f64::NAN) }),
+    ] {
+        assert!(refused.as_ref().is_err_and(|error| error.contains("JSON has no")), "{refused:?}");
+    }
+    for refused in [encode(Some(None::<u8>)), encode([Some(Wrapper(()))]), encode(Some(serde_json::Value::Null))] {
+        assert!(refused.as_ref().is_err_and(|error| error.contains("`None`")), "{refused:?}");
+    }
+    assert_eq!(encode((Limit::Tuple(1, None), Some([()]))).as_deref(), Ok(r#"[{"Tuple":[1,null]},[null]]"#));
+    assert_eq!(encode(Some(Limit::Newtype(None))).as_deref(), Ok(r#"{"Newtype":null}"#));
+
+    // This type tells a null from an absent field.
+    fn present<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<u8>>, D::Error> {
+        Option::deserialize(field).map(Some)
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Patch {
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        age: Option<Option<u8>>,
+    }
+    assert_eq!(encode(Patch { age: Some(None) }).as_deref(), Ok(r#"{"age":null}"#));
 }
