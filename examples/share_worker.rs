@@ -48,8 +48,7 @@ impl Options {
         let cluster = match (node, address, seeds) {
             (None, None, None) => None,
             (Some(node), Some(address), Some(seeds)) => {
-                let nodes = u32::try_from(seeds.split(',').count()).ok()?;
-                Some(ClusterConfig::new(node, address).seeds(seeds.split(',')).bootstrap_expect(nodes).insecure())
+                Some(ClusterConfig::new(node, address).seeds(seeds.split(',')).insecure())
             }
             _ => return None,
         };

@@ -16,7 +16,7 @@ fn open() -> Result<Broker> {
     let args = Vec::from_iter(std::env::args().skip(1));
     let [copy, dir, seeds @ ..] = &args[..] else { bail!("usage: three_copies NUMBER DIRECTORY ADDRESS...") };
     let address = seeds.get(copy.parse::<usize>()?).context("the copy has no address")?;
-    let cluster = ClusterConfig::new(format!("copy-{copy}"), address).seeds(seeds).bootstrap_expect(3).insecure();
+    let cluster = ClusterConfig::new(format!("copy-{copy}"), address).seeds(seeds).insecure();
     Ok(Broker::builder().data_dir(format!("{dir}/{copy}")).cluster(cluster).open()?)
 }
 

@@ -29,8 +29,8 @@ pub struct ClusterConfig {
     pub(crate) listens: Option<String>,
     /// Addresses to contact when bootstrapping or joining. May include this node's own address.
     pub(crate) seeds: Vec<String>,
-    /// The number of initial members that bootstrap the cluster together.
-    pub(crate) expect: u32,
+    /// The number of initial members that bootstrap the cluster together. `None` means all seeds.
+    expect: Option<u32>,
     /// The number of Raft groups at bootstrap. `None` lets the number of initial members decide.
     pub(crate) shards: Option<u32>,
     /// The number of nodes that vote in each shard and store its records.
@@ -80,7 +80,7 @@ impl ClusterConfig {
             is_address_new: false,
             listens: None,
             seeds: Vec::new(),
-            expect: 1,
+            expect: None,
             shards: None,
             replication_factor: 3,
             zone: None,
@@ -110,7 +110,8 @@ impl ClusterConfig {
     /// Sets the addresses of nodes to contact when this node is not yet a member of a cluster, or when it cannot find
     /// a member at its last known address. The seeds need not be running yet, and may include this node.
     ///
-    /// Default: none, so the node bootstraps a cluster of its own.
+    /// If no cluster exists yet, the seeds form one once all of them are running. Default: none, so the node bootstraps a
+    /// cluster of its own.
     ///
     /// A single seed may be a DNS name with the addresses of all nodes, such as a headless service. See
     /// [`bootstrap_expect`](Self::bootstrap_expect) for how they form one cluster. With TLS, their certificates must be
@@ -133,11 +134,11 @@ impl ClusterConfig {
     /// If the only seed is a name for all nodes, bootstrap waits until it has at least `nodes` addresses, and a new node has
     /// responded at each of them for three seconds. The initial members are then the first `nodes` by name.
     ///
-    /// Default: 1. A node that would bootstrap alone on a fixed port first waits three seconds, because it may be a
-    /// member of an existing cluster that has lost its disk. If that cluster contacts the node meanwhile, the node
-    /// joins it instead.
+    /// Default: the number of seeds, so a seed that has lost its disk cannot form a second cluster. A node that would bootstrap
+    /// alone on a fixed port first waits three seconds, because it may be such a member. If its cluster contacts it meanwhile,
+    /// the node joins that instead.
     pub fn bootstrap_expect(mut self, nodes: u32) -> Self {
-        self.expect = nodes;
+        self.expect = Some(nodes);
         self
     }
 
@@ -376,9 +377,10 @@ impl ClusterConfig {
         }
         check_replication_factor(self.replication_factor)?;
         let known = self.initial_members().len();
-        if self.expect as usize != known && (self.expect == 0 || self.shared_seed().is_none()) {
+        let expect = self.initial_member_count();
+        if expect as usize != known && (expect == 0 || self.shared_seed().is_none()) {
             let limit = format!("must equal the number of initial members, but the seeds provide {known}");
-            return refuse("bootstrap_expect", self.expect, limit);
+            return refuse("bootstrap_expect", expect, limit);
         }
         if let Some(shards) = self.shards.filter(|shards| !(1..=SHARDS_MAX).contains(shards)) {
             return refuse("shards", shards, format!("must be from 1 to {SHARDS_MAX}"));
@@ -401,11 +403,16 @@ impl ClusterConfig {
         (*seed != self.address && host(seed).parse::<IpAddr>().is_err()).then_some(seed)
     }
 
-    /// Returns the addresses of the initial members: the first `expect` seeds, or only this node if there are no seeds.
+    /// Returns the number of nodes that bootstrap a new cluster together.
+    pub(crate) fn initial_member_count(&self) -> u32 {
+        self.expect.unwrap_or_else(|| u32::try_from(self.seeds.len().max(1)).unwrap_or(u32::MAX))
+    }
+
+    /// Returns the addresses of the initial members: the first seeds, or only this node if there are no seeds.
     pub(crate) fn initial_members(&self) -> Vec<String> {
         match self.seeds.is_empty() {
             true => vec![self.address.clone()],
-            false => self.seeds.iter().take(self.expect as usize).cloned().collect(),
+            false => self.seeds.iter().take(self.initial_member_count() as usize).cloned().collect(),
         }
     }
 

@@ -291,3 +291,16 @@ fn follower_without_quorum_does_not_name_a_leader_that_is_down() {
     let follower = nodes[0].0.addr();
     wait_until("the metadata to have no leader", || Metadata::ask(follower).expect("a response").leader.is_none());
 }
+
+#[test]
+fn first_seed_forms_no_cluster_without_the_other_seeds() {
+    let seeds = addresses(3);
+    let open = |at: usize| {
+        let cluster = ClusterConfig::new(format!("n{at}"), &seeds[at]).seeds(&seeds).insecure();
+        Broker::builder().in_memory().cluster(cluster.request_timeout(Duration::from_secs(8))).open().expect("a node")
+    };
+    let first = open(0);
+    assert_eq!(first.topic("orders").create().expect_err("it is alone").kind(), "timeout");
+    let _others = [open(1), open(2)];
+    wait_until("the cluster", || first.topic("orders").open_or_create().is_ok());
+}

@@ -532,7 +532,8 @@ impl Node {
     }
 
     pub(crate) fn greeting(&self) -> NodeInfo {
-        let ClusterConfig { name, address, expect, .. } = self.settings.clone();
+        let ClusterConfig { name, address, .. } = self.settings.clone();
+        let expect = self.settings.initial_member_count();
         let identity = self.identity();
         // Report no cluster ID until bootstrap is complete, so that no node tries to join.
         let is_founded = || self.metadata_state().is_some_and(|metadata| metadata.members().last_id > 0);

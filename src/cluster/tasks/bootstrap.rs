@@ -1,7 +1,7 @@
 //! How a new node gets its identity: it bootstraps a cluster with other new nodes, or joins an existing one.
 //!
-//! - NODE-1: a cluster is bootstrapped once, by the first `bootstrap_expect` seeds, and only while none of them has an
-//!   identity. The node whose name sorts first creates the bootstrap configuration, and no node accepts a second one.
+//! - NODE-1: a cluster is bootstrapped once, by all seeds or the first `bootstrap_expect`, and only while none of them has
+//!   an identity. The node whose name sorts first creates the bootstrap configuration, and no node accepts a second one.
 //! - NODE-2: a node without an identity that meets a member joins. So a node that has lost its disk rejoins and never
 //!   bootstraps. A node that would bootstrap alone first waits to see whether members contact it.
 //! - NODE-3: the initial members know each other, and each one gives the others their identities, including a node that
@@ -45,7 +45,8 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 /// [`Error::Io`](crate::Error::Io) or [`Error::StorageFull`](crate::Error::StorageFull) if the identity cannot be
 /// persisted.
 pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
-    let ClusterConfig { name, address, expect, .. } = node.config();
+    let ClusterConfig { name, address, .. } = node.config();
+    let expect = node.config().initial_member_count();
     let founders = node.config().initial_members();
     let (attempt, mut has_met_a_member) = (node.random_id() as u64, false);
     if founders == [address.clone()] && !node.config().is_address_new {
@@ -82,7 +83,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
                     Some(Err(Fault::Refused(reason))) => rejection = Some(reason),
                     Some(Err(Fault::NotLeader(_) | Fault::NotReady)) | None => {}
                 }
-            } else if greeting.node == 0 && greeting.expect == *expect && founders.contains(&seed) {
+            } else if greeting.node == 0 && greeting.expect == expect && founders.contains(&seed) {
                 new.push((greeting.name, greeting.address));
             }
         }
@@ -90,7 +91,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
             return Ok(identity);
         }
         let (is_late, is_new) = (since.elapsed() > QUIET_TIME, !has_met_a_member && !node.has_rejoin_address());
-        match shared_seed.as_mut().map(|seed| seed.observe(&responses, *expect)) {
+        match shared_seed.as_mut().map(|seed| seed.observe(&responses, expect)) {
             Some(Ok(members)) => new = members,
             Some(Err(reason)) => {
                 new.clear();
@@ -100,7 +101,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
             None => {}
         }
         is_unsure |= may_hide_nodes(node, responses.iter().map(|(address, it)| (address, it.is_some())));
-        node.peer_table.set_lacks_peers(is_late && is_new && new.len() < *expect as usize && !is_unsure);
+        node.peer_table.set_lacks_peers(is_late && is_new && new.len() < expect as usize && !is_unsure);
         new.compact_sort();
         new.dedup();
         let namesakes = new.windows(2).find(|pair| pair[0].0 == pair[1].0);
@@ -108,7 +109,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
             rejection = Some(format!("{one} and {other} are both named {name:?}: give one of them another name"));
         } else if !has_met_a_member
             && !node.has_rejoin_address()
-            && new.len() == *expect as usize
+            && new.len() == expect as usize
             && new[0] == (name.clone(), address.clone())
             && let Some(layout) = layout_for(node, &new).await
         {
@@ -266,7 +267,7 @@ mod tests {
         fn open(&self, at: usize) -> Broker {
             let (name, address) = &self.0[at];
             let seeds = self.0.iter().map(|(_, address)| address);
-            let cluster = ClusterConfig::new(name, address).seeds(seeds).bootstrap_expect(3).insecure();
+            let cluster = ClusterConfig::new(name, address).seeds(seeds).insecure();
             Broker::builder().in_memory().cluster(cluster).open().expect("a node")
         }
 

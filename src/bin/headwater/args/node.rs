@@ -110,9 +110,10 @@ impl NodeOptions {
     /// Returns the node's configuration, or `None` without `--node`.
     fn config(&self) -> Result<Option<ClusterConfig>, Failure> {
         let (Some(name), Some(address)) = (&self.node, &self.cluster) else { return Ok(None) };
-        let initial_nodes = self.bootstrap_expect.unwrap_or(self.seeds.len().max(1) as u32);
-        let cluster = ClusterConfig::new(name, address).seeds(&self.seeds).bootstrap_expect(initial_nodes);
-        let mut cluster = self.apply_security(cluster)?;
+        let mut cluster = self.apply_security(ClusterConfig::new(name, address).seeds(&self.seeds))?;
+        if let Some(nodes) = self.bootstrap_expect {
+            cluster = cluster.bootstrap_expect(nodes);
+        }
         if let Some(address) = &self.cluster_listen {
             cluster = cluster.listen(address);
         }
