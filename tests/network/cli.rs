@@ -450,17 +450,21 @@ fn isolation_level_applies_to_a_directory_in_use() {
         assert_eq!(outcome.map_or(0, |is_committed| producer.end(is_committed)), 0);
     }
     let offsets = |more: &[&str]| run(&[&["consume", "t", "--dir", path, "--format", "%o "], more].concat());
+    let warning = "warning: t-0 has an open transaction, so offsets 8..9 are left out\n";
     let check = || {
         for (more, expected) in [
-            (&[][..], "0 2 4 6 8 "),
+            (&[][..], "0 4 "),
             (&["--isolation-level", "read_committed"], "0 4 "),
-            (&["--isolation-level", "read_committed", "--last", "1"], "4 "),
-            (&["--isolation-level", "read_committed", "--from", "2"], "4 "),
+            (&["--last", "1"], "4 "),
+            (&["--from", "2"], "4 "),
+            (&["--until", "2999-01-01"], "0 4 "),
         ] {
-            assert_eq!(offsets(more), (0, expected.into(), String::new()), "{more:?}");
+            assert_eq!(offsets(more), (0, expected.into(), warning.into()), "{more:?}");
         }
-        let (code, _, warning) = run(&["export", "t", "--dir", path, "--isolation-level", "read_committed"]);
-        assert_eq!((code, &*warning), (0, "warning: t-0 has an open transaction, so offsets 8..9 are left out\n"));
+        assert_eq!(offsets(&["--until", "5"]), (0, "0 4 ".into(), String::new()));
+        assert_eq!(offsets(&["--isolation-level", "read_uncommitted"]), (0, "0 2 4 6 8 ".into(), String::new()));
+        let (code, records, said) = run(&["export", "t", "--dir", path]);
+        assert_eq!((code, records.lines().count(), &*said), (0, 2, warning));
     };
     check();
     drop((port, broker));

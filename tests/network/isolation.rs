@@ -322,10 +322,12 @@ fn cli_handles_isolation_levels_lag_and_deleted_offsets() {
     topic.delete_records_before(0, 2).expect("deleted");
     let check = |target: [&str; 2], group: &str| {
         let run = |arguments: &[&str]| crate::cli::run(&[arguments, &target].concat());
-        assert_eq!(run(&["consume", "t"]).1, "good\nvoid\nopen\n");
-        assert_eq!(run(&["consume", "t", "--isolation-level", "read_committed"]).1, "good\n");
-        let exported = run(&["export", "--topic", "t", "--format", "value", "--isolation-level", "read_committed"]);
-        assert_eq!(exported.1, "good\n");
+        assert_eq!(run(&["consume", "t", "--isolation-level", "read_uncommitted"]).1, "good\nvoid\nopen\n");
+        let warning = "warning: t-0 has an open transaction, so offsets 6..7 are left out\n";
+        for command in [&["consume", "t"][..], &["export", "--topic", "t", "--format", "value"]] {
+            assert_eq!(run(command), (0, "good\n".into(), warning.into()), "{command:?}");
+        }
+        assert_eq!(run(&["consume", "t", "--from", "7", "--timeout-ms", "1"]), (0, String::new(), String::new()));
         let described = run(&["groups", "describe", "idle", "--json"]).1;
         assert!(described.contains(r#""end":7,"lag":2"#), "{described}");
 

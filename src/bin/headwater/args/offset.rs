@@ -24,6 +24,29 @@ pub(crate) struct OffsetRange {
     pub(crate) until: Option<Start>,
 }
 
+/// The timestamps that a range selects. The default selects all.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct TimeRange {
+    pub(crate) from: Option<Timestamp>,
+    /// The exclusive end.
+    pub(crate) until: Option<Timestamp>,
+}
+
+impl TimeRange {
+    pub(crate) fn contains(self, time: Timestamp) -> bool {
+        self.from.is_none_or(|from| from <= time) && self.until.is_none_or(|until| time < until)
+    }
+}
+
+impl OffsetRange {
+    /// Returns the bounds that are times.
+    pub(crate) fn times(self) -> TimeRange {
+        let from = if let Some(Origin::At(Start::Timestamp(time))) = self.from { Some(time) } else { None };
+        let until = if let Some(Start::Timestamp(time)) = self.until { Some(time) } else { None };
+        TimeRange { from, until }
+    }
+}
+
 /// Parses a position, `stored`, `+N` or `-N`.
 pub(crate) fn parse_origin(text: &str) -> Result<Origin, String> {
     let count = |sign| text.strip_prefix(sign).and_then(|count: &str| count.parse().ok());

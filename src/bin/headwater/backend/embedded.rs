@@ -53,7 +53,7 @@ impl Embedded {
 
     pub(crate) fn new(broker: Broker) -> Result<Self, Failure> {
         let warnings = Warnings(broker.alerts()?);
-        Ok(Self { broker, _warnings: warnings, producer: None, isolation_level: IsolationLevel::default() })
+        Ok(Self { broker, _warnings: warnings, producer: None, isolation_level: IsolationLevel::ReadUncommitted })
     }
 
     fn open_topic(&self, topic: &TopicName) -> Result<headwater::Topic, Failure> {

@@ -29,7 +29,7 @@ impl FollowedDirectory {
     pub(crate) fn new(follower: Follower, skips_corruption: bool) -> Self {
         Self {
             follower,
-            isolation_level: IsolationLevel::default(),
+            isolation_level: IsolationLevel::ReadUncommitted,
             skips_corruption,
             reported: BTreeSet::new(),
             looked_up: Positions::new(),

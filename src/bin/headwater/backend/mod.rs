@@ -72,7 +72,8 @@ pub(crate) trait ReadBackend {
     /// Resolves a start position (earliest, latest, a time or an offset) to one offset per partition. An explicit
     /// offset is returned unchanged, even if it is out of range.
     fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure>;
-    /// Sets Kafka's `isolation.level` for the readers and offset lookups that follow this call.
+    /// Sets Kafka's `isolation.level` for the readers and offset lookups that follow this call. Before the first call it is
+    /// `read_uncommitted`, because the commands that read no records need the log end offset.
     fn set_isolation_level(&mut self, level: IsolationLevel);
     /// Returns a reader of the partitions in `from`, each starting at its offset in that map. The reader joins no
     /// consumer group.

@@ -40,12 +40,13 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    pub(crate) fn new(client: Client, builder: ClusterClientBuilder) -> Self {
+    pub(crate) fn new(mut client: Client, builder: ClusterClientBuilder) -> Self {
+        client.set_isolation_level(IsolationLevel::ReadUncommitted);
         Self {
             client,
             builder,
             broker: None,
-            isolation_level: IsolationLevel::default(),
+            isolation_level: IsolationLevel::ReadUncommitted,
             skipped: BTreeSet::new(),
             has_waited: false,
         }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use headwater::client::Positions;
 use headwater::{Offset, TopicPartition};
 
+use crate::args::offset::TimeRange;
 use crate::backend::ReadBackend;
 use crate::commands::consume::BoundedReader;
 use crate::exit::Failure;
@@ -24,10 +25,11 @@ pub(super) fn of_each_partition(
     store: &mut dyn ReadBackend,
     firsts: &Positions,
     ends: &Positions,
+    times: TimeRange,
     count: u64,
 ) -> Result<Positions, Failure> {
     let mut starts = ends.clone();
-    read_backwards(store, firsts, ends, count, &mut |place, records| {
+    read_backwards(store, firsts, ends, times, count, &mut |place, records| {
         starts.extend(records.last().map(|(_, offset)| (place.clone(), *offset)));
     })?;
     Ok(starts)
@@ -38,10 +40,11 @@ pub(super) fn of_all_partitions(
     store: &mut dyn ReadBackend,
     firsts: &Positions,
     ends: &Positions,
+    times: TimeRange,
     count: u64,
 ) -> Result<Positions, Failure> {
     let mut newest = Vec::new();
-    read_backwards(store, firsts, ends, count, &mut |place, records| {
+    read_backwards(store, firsts, ends, times, count, &mut |place, records| {
         // A record counts as no newer than those after it, so that the chosen records have no gap within a partition.
         let mut oldest = i64::MAX;
         for (time, offset) in records {
@@ -56,11 +59,12 @@ pub(super) fn of_all_partitions(
     Ok(starts)
 }
 
-/// Calls `see` for each partition, with up to `count` records before its end.
+/// Calls `see` for each partition, with up to `count` records before its end whose timestamps are in `times`.
 fn read_backwards<'a>(
     store: &mut dyn ReadBackend,
     firsts: &Positions,
     ends: &'a Positions,
+    times: TimeRange,
     count: u64,
     see: &mut dyn FnMut(&'a TopicPartition, Found),
 ) -> Result<(), Failure> {
@@ -76,7 +80,7 @@ fn read_backwards<'a>(
             }
             let mut starts = ends.clone();
             starts.iter_mut().for_each(|(place, start)| *start = start.saturating_sub(width).max(firsts[place]));
-            let mut reading = BoundedReader::new(store.reader(starts.clone())?, Some(ends), None);
+            let mut reading = BoundedReader::new(store.reader(starts.clone())?, Some(ends), times, None);
             let mut windows = BTreeMap::<_, VecDeque<_>>::new();
             while reading.poll(&mut |topic, partition, record| {
                 let window = windows.entry(TopicPartition { topic: topic.clone(), partition }).or_default();

@@ -10,7 +10,7 @@ use clap::{ArgGroup, Args, ValueEnum};
 use headwater::client::Positions;
 use headwater::{IsolationLevel, Offset, PartitionId, Search, Start, TopicName, TopicPartition};
 
-use crate::args::offset::{OffsetRange, Origin, parse_offset_range, parse_origin};
+use crate::args::offset::{OffsetRange, Origin, TimeRange, parse_offset_range, parse_origin};
 use crate::args::position::parse_position;
 use crate::args::topic::TopicsArg;
 use crate::backend::target::{IfMissing, Target};
@@ -102,14 +102,14 @@ struct SearchOptions {
 /// The options that select which records of a topic to read.
 #[derive(Args)]
 pub(crate) struct RangeOptions {
-    /// Start position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest. With `consume --group`, a
-    /// committed offset takes precedence, unless it has been deleted from the log [default: earliest]
+    /// Start: an offset, earliest, latest, or a time such as 2013-06-01 (UTC) or -1h, which selects records by timestamp. With
+    /// `consume --group`, a committed offset takes precedence, unless it has been deleted from the log [default: earliest]
     #[arg(long, value_name = "POSITION", value_parser = parse_origin, allow_hyphen_values = true)]
     from: Option<Origin>,
     /// The same as --from earliest
     #[arg(long, conflicts_with = "from")]
     from_beginning: bool,
-    /// End position (exclusive), in the same forms as --from [default: the log end offset when the command starts]
+    /// End (exclusive), in the same forms as --from [default: the log end offset when the command starts]
     #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_hyphen_values = true)]
     until: Option<Start>,
     /// Start or range in each partition, as in kcat and rpk: beginning, end, stored, 42, -10 (its last 10 records), +10,
@@ -127,7 +127,7 @@ pub(crate) struct RangeOptions {
     #[arg(visible_alias = "max-messages", aliases = ["num", "count"])]
     pub(crate) limit: Option<u64>,
     /// Whether to read the records of open and aborted transactions
-    #[arg(long, value_enum, value_name = "LEVEL", default_value = "read_uncommitted")]
+    #[arg(long, value_enum, value_name = "LEVEL", default_value = "read_committed")]
     isolation_level: Isolation,
 }
 
@@ -143,7 +143,7 @@ enum Isolation {
 }
 
 impl RangeOptions {
-    pub(crate) fn isolation_level(&self) -> IsolationLevel {
+    fn isolation_level(&self) -> IsolationLevel {
         match self.isolation_level {
             Isolation::ReadUncommitted => IsolationLevel::ReadUncommitted,
             Isolation::ReadCommitted => IsolationLevel::ReadCommitted,
@@ -168,19 +168,31 @@ impl RangeOptions {
         Ok(bounds)
     }
 
+    /// Returns the timestamps of the records to read.
+    pub(crate) fn times(&self) -> Result<TimeRange, Failure> {
+        self.bounds().map(OffsetRange::times)
+    }
+
     /// Returns the offset at which to start in each partition of `ends`, which [`ends`](Self::ends) has returned.
     pub(crate) fn starts_before(&self, store: &mut dyn ReadBackend, ends: &Positions) -> Result<Positions, Failure> {
         let origin = self.bounds()?.from.unwrap_or(Origin::At(Start::Earliest));
+        let start = match origin {
+            // Kafka's protocol cannot look up a time before 1970.
+            Origin::At(Start::Timestamp(time)) if time.0 < 0 => Start::Earliest,
+            Origin::At(start) => start,
+            Origin::AfterStart(_) | Origin::BeforeEnd(_) | Origin::Stored => Start::Earliest,
+        };
+        if let Start::Offset(_) = start {
+            // An offset is valid up to the log end offset, even if it is behind an open transaction.
+            store.set_isolation_level(IsolationLevel::ReadUncommitted);
+        }
         let mut starts = Positions::new();
         for topic in ends.keys().map(|place| &place.topic).collect::<BTreeSet<_>>() {
             let partitions =
                 Vec::from_iter(ends.keys().filter(|place| place.topic == *topic).map(|place| place.partition));
-            starts.extend(store.positions_in(
-                topic,
-                &partitions,
-                if let Origin::At(start) = origin { start } else { Start::Earliest },
-            )?);
+            starts.extend(store.positions_in(topic, &partitions, start)?);
         }
+        store.set_isolation_level(self.isolation_level());
         if let Some(place) = ends.keys().find(|place| !starts.contains_key(place)) {
             let message = format!("partition {place} was deleted while the command was starting");
             return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
@@ -188,6 +200,7 @@ impl RangeOptions {
         if let Origin::At(Start::Offset(wanted)) = origin {
             warn_of_deleted(wanted, &starts);
         }
+        let times = self.times()?;
         match origin {
             Origin::At(_) => Ok(starts),
             Origin::AfterStart(count) => {
@@ -196,34 +209,43 @@ impl RangeOptions {
                     .for_each(|(place, start)| *start = start.saturating_add(count).min(ends[place]).max(*start));
                 Ok(starts)
             }
-            Origin::BeforeEnd(count) if self.last.is_some() => last::of_all_partitions(store, &starts, ends, count),
-            Origin::BeforeEnd(count) => last::of_each_partition(store, &starts, ends, count),
+            Origin::BeforeEnd(count) if self.last.is_some() => {
+                last::of_all_partitions(store, &starts, ends, times, count)
+            }
+            Origin::BeforeEnd(count) => last::of_each_partition(store, &starts, ends, times, count),
             Origin::Stored => {
                 Err(Failure::usage("`stored` is the offset of a consumer group; use `consume --group GROUP`"))
             }
         }
     }
 
-    /// Returns the exclusive end offset of each selected partition of `topic`.
+    /// Sets the isolation level of `store`, and returns the exclusive end offset of each selected partition of `topic`.
     pub(crate) fn ends(&self, store: &mut dyn ReadBackend, topic: &TopicName) -> Result<Positions, Failure> {
         let partitions = store.select_partitions(topic, &self.partition)?;
-        self.final_ends(store, topic, &partitions)
+        self.final_ends(store, topic, &partitions, self.end_of_selection()?)
     }
 
-    /// Returns the ends of a read that does not wait for more, and warns if an open transaction makes it end early.
+    /// Returns the position before which all selected records are. Any record up to the log end can have an early timestamp.
+    fn end_of_selection(&self) -> Result<Start, Failure> {
+        Ok(self.bounds()?.until.filter(|until| !matches!(until, Start::Timestamp(_))).unwrap_or(Start::Latest))
+    }
+
+    /// Sets the isolation level of `store`, and resolves the `end` of a read that does not wait for more. Warns if an open
+    /// transaction makes it end early.
     fn final_ends(
         &self,
         store: &mut dyn ReadBackend,
         topic: &TopicName,
         partitions: &[PartitionId],
+        end: Start,
     ) -> Result<Positions, Failure> {
-        if self.isolation_level() == IsolationLevel::ReadUncommitted {
-            return self.ends_in(store, topic, partitions);
-        }
         store.set_isolation_level(IsolationLevel::ReadUncommitted);
-        let written = self.ends_in(store, topic, partitions)?;
+        let written = store.positions_in(topic, partitions, end)?;
+        if self.isolation_level() == IsolationLevel::ReadUncommitted {
+            return Ok(written);
+        }
         store.set_isolation_level(IsolationLevel::ReadCommitted);
-        let ends = self.ends_in(store, topic, partitions)?;
+        let ends = store.positions_in(topic, partitions, end)?;
         for (place, end) in ends.iter().filter(|(place, end)| written.get(*place) > Some(*end)) {
             print_stderr(format_args!(
                 "warning: {place} has an open transaction, so offsets {end}..{} are left out",
@@ -231,15 +253,6 @@ impl RangeOptions {
             ));
         }
         Ok(ends)
-    }
-
-    fn ends_in(
-        &self,
-        store: &mut dyn ReadBackend,
-        topic: &TopicName,
-        partitions: &[PartitionId],
-    ) -> Result<Positions, Failure> {
-        store.positions_in(topic, partitions, self.bounds()?.until.unwrap_or(Start::Latest))
     }
 }
 
@@ -265,6 +278,11 @@ impl Consume {
     /// Sets the isolation level of `store`, and returns the exclusive end offset of each selected partition.
     fn ends(&self, store: &mut dyn ReadBackend, topics: &[TopicName]) -> Result<Positions, Failure> {
         store.set_isolation_level(self.range.isolation_level());
+        let end = match self.group {
+            // A group commits its position, so it stops at the first record that is too late.
+            Some(_) => self.range.bounds()?.until.unwrap_or(Start::Latest),
+            None => self.range.end_of_selection()?,
+        };
         let mut ends = Positions::new();
         for topic in topics {
             // A read without an end, or in a group, would never report what it has skipped.
@@ -272,7 +290,10 @@ impl Consume {
                 true => store.select_partitions(topic, &self.range.partition)?,
                 false => store.select_reachable(topic, &self.range.partition)?,
             };
-            ends.extend(self.range.ends_in(store, topic, &partitions)?);
+            ends.extend(match self.follows() {
+                true => store.positions_in(topic, &partitions, end)?,
+                false => self.range.final_ends(store, topic, &partitions, end)?,
+            });
         }
         Ok(ends)
     }
@@ -334,7 +355,9 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     let search = Search::new(options.search.key.as_deref(), options.search.search.as_deref(), options.search.hex)?;
     let mut stop = StopSignal::install_with_deadline()?;
     let print = |reader: Box<dyn Reader + '_>, ends| {
-        let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), options.range.limit);
+        // A group would commit the records that it has passed over.
+        let times = if options.group.is_some() { TimeRange::default() } else { bounds.times() };
+        let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), times, options.range.limit);
         reading.search = Some(search);
         print_records(options, &mut reading, &mut printer, &mut stop, output)
     };
@@ -475,9 +498,11 @@ pub(crate) struct BoundedReader<'a> {
     reader: Box<dyn Reader + 'a>,
     /// The exclusive end offset of each partition, or `None` with `--follow`.
     ends: Option<Positions>,
+    /// The timestamps of the records that `poll` delivers.
+    times: TimeRange,
     remaining: u64,
-    /// The number of records read, including those that do not match the search.
-    read: u64,
+    /// The number of records read, including those that do not match the times or the search.
+    pub(crate) read: u64,
     /// The condition for the records that `poll` delivers.
     search: Option<Search>,
     /// The offset to commit for each partition: the one after the last record that `poll` has delivered to its caller.
@@ -487,13 +512,19 @@ pub(crate) struct BoundedReader<'a> {
 }
 
 impl<'a> BoundedReader<'a> {
-    pub(crate) fn new(mut reader: Box<dyn Reader + 'a>, ends: Option<Positions>, limit: Option<u64>) -> Self {
+    pub(crate) fn new(
+        mut reader: Box<dyn Reader + 'a>,
+        ends: Option<Positions>,
+        times: TimeRange,
+        limit: Option<u64>,
+    ) -> Self {
         if let Some(ends) = &ends {
             reader.set_ends(ends);
         }
         Self {
             reader,
             ends,
+            times,
             remaining: limit.unwrap_or(u64::MAX),
             read: 0,
             search: None,
@@ -502,13 +533,13 @@ impl<'a> BoundedReader<'a> {
         }
     }
 
-    /// Polls once and calls `see` on each fetched record that is before its partition's end offset and within
+    /// Polls once and calls `see` on each selected record that is before its partition's end offset and within
     /// `--limit`. Returns false without polling if `--limit` or all end offsets had already been reached.
     pub(crate) fn poll(&mut self, see: &mut RecordCallback<'_>) -> Result<bool, Failure> {
         if self.is_done()? {
             return Ok(false);
         }
-        let Self { reader, ends, remaining: left, read, search, done, last_assigned: since } = self;
+        let Self { reader, ends, times, remaining: left, read, search, done, last_assigned: since } = self;
         let mut is_cut = false;
         reader.poll(POLL_TIMEOUT, &mut |topic, partition, record| {
             let place = TopicPartition { topic: topic.clone(), partition };
@@ -519,7 +550,7 @@ impl<'a> BoundedReader<'a> {
                 return Ok(());
             }
             *read += 1;
-            if search.as_mut().is_none_or(|search| search.matches(&record)) {
+            if times.contains(record.timestamp()) && search.as_mut().is_none_or(|search| search.matches(&record)) {
                 see(topic, partition, record)?;
                 *left -= 1;
             }

@@ -15,6 +15,7 @@ use headwater::input::table::parse_delimiter;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
+use crate::args::offset::TimeRange;
 use crate::args::topic::topic_and_operand;
 use crate::backend::ReadBackend;
 use crate::backend::target::Target;
@@ -108,11 +109,10 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     }
     let stop = StopSignal::install_with_deadline()?;
     let mut store = options.target.open_to_read(std::slice::from_ref(&topic))?;
-    store.set_isolation_level(options.range.isolation_level());
     let ends = options.range.ends(&mut *store, &topic)?;
     let starts = options.range.starts_before(&mut *store, &ends)?;
-    let mut records =
-        Records { store, starts, ends, limit: options.range.limit, stop, shows_progress: file.is_some(), count: 0 };
+    let (times, limit) = (options.range.times()?, options.range.limit);
+    let mut records = Records { store, starts, ends, times, limit, stop, shows_progress: file.is_some(), count: 0 };
     let mut notes = Vec::from_iter(note.map(String::from));
     if let Some(path) = file {
         let file_error = |error| Failure::file(path.display(), &error);
@@ -200,11 +200,12 @@ fn write(
     }
 }
 
-/// The records to export: a fixed range of offsets, which can be read more than once.
+/// The records to export: those with the right timestamps in a fixed range of offsets, which can be read more than once.
 struct Records {
     store: Box<dyn ReadBackend>,
     starts: Positions,
     ends: Positions,
+    times: TimeRange,
     limit: Option<u64>,
     stop: StopSignal,
     shows_progress: bool,
@@ -240,7 +241,7 @@ impl Records {
     fn read(&mut self, mut visit: impl FnMut(&Line<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
         let progress = if self.shows_progress { self.progress_bar() } else { ProgressBar::hidden() };
         let reader = self.store.reader(self.starts.clone())?;
-        let mut reader = BoundedReader::new(reader, Some(self.ends.clone()), self.limit);
+        let mut reader = BoundedReader::new(reader, Some(self.ends.clone()), self.times, self.limit);
         let mut count = 0;
         while !self.stop.is_requested()
             && reader.poll(&mut |topic, partition, record| {
@@ -248,7 +249,7 @@ impl Records {
                 visit(&Line { topic, partition, record })
             })?
         {
-            progress.set_position(count);
+            progress.set_position(if self.limit.is_some() { count } else { reader.read });
         }
         self.count = count;
         if self.stop.is_requested() && !reader.is_done()? {
