@@ -192,9 +192,9 @@ impl<T> ChannelBuilder<T> {
         self.check_creator()?;
         let topic = self.broker.topic(&self.name).retention(Retention::UNTIL_CONSUMED);
         let Some(bytes) = self.max_bytes else {
-            return match topic.open_or_create() {
+            return match topic.open_or_create_with_defaults() {
                 Err(Error::Unsupported { .. }) if self.broker.role().is_remote() => {
-                    self.broker.topic(&self.name).retention(Retention::forever()).open_or_create()
+                    self.broker.topic(&self.name).retention(Retention::forever()).open_or_create_with_defaults()
                 }
                 opened => opened,
             };
@@ -208,7 +208,7 @@ impl<T> ChannelBuilder<T> {
             return Err(Error::Unsupported { what: what.into() });
         }
         let segment_bytes = segment_bytes(bytes);
-        let topic = topic.segment_bytes(segment_bytes).open_or_create()?;
+        let topic = topic.segment_bytes(segment_bytes).open_or_create_with_defaults()?;
         check_topic(&topic.config(), bytes)?;
         // The topic may have been created with a higher limit, or by a receiver without one.
         if topic.config().segment_bytes > segment_bytes {

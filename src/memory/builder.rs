@@ -146,14 +146,16 @@ impl<H: Handle> Builder<H> {
     /// - [`Error::UnknownTopic`] if it does not exist or has been closed.
     /// - [`Error::WrongType`] if it has another value type, or if a queue is opened as a topic or the reverse.
     /// - [`Error::InvalidConfig`] if the capacity is out of range, even though opening does not use it.
+    /// - [`Error::InvalidConfig`] if it has [`OnFull::DropOldest`], and this builder was given another policy or a larger
+    ///   capacity.
     /// - [`Error::InvalidName`] if the name is invalid.
     /// - [`Error::Closed`] if the broker is closed.
     pub fn open(self) -> Result<H> {
         self.build(OpenMode::Open)
     }
 
-    /// Opens the topic or queue, or creates it if it does not exist. The settings of an existing one are not compared
-    /// with this builder's; [`open_or_create_strict`](Self::open_or_create_strict) does that.
+    /// Opens the topic or queue, or creates it if it does not exist. An existing one keeps its settings, and the call
+    /// fails if they drop values that this builder's keep. [`open_or_create_strict`](Self::open_or_create_strict) compares all.
     ///
     /// # Errors
     /// The errors of [`open`](Self::open) and [`create`](Self::create), except [`Error::UnknownTopic`] and
@@ -192,7 +194,22 @@ impl<H: Handle> Builder<H> {
     }
 
     fn build(self, mode: OpenMode) -> Result<H> {
-        self.channel(mode).map(H::new)
+        let channel = self.channel(mode)?;
+        let (wanted, existing) = (self.ring_config()?, channel.config);
+        let (setting, value) = match existing.on_full {
+            OnFull::DropOldest if self.chosen.contains(&"on_full") && wanted.on_full != OnFull::DropOldest => {
+                ("on_full", format!("{:?}", wanted.on_full))
+            }
+            OnFull::DropOldest if self.chosen.contains(&"capacity") && wanted.capacity > existing.capacity => {
+                ("capacity", wanted.capacity.to_string())
+            }
+            _ => return Ok(H::new(channel)),
+        };
+        let limit = format!(
+            "{} exists, and drops its oldest values beyond {}; omit the setting, or close it first",
+            self.name, existing.capacity
+        );
+        Err(Error::InvalidConfig { setting, value, limit })
     }
 
     fn channel(&self, mode: OpenMode) -> Result<Channel<H::Value>> {

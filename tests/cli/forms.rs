@@ -248,3 +248,41 @@ fn suggested_commands_keep_the_target() {
     let stderr = run(&["groups", "describe", "g", "--dir", dir.path().to_str().unwrap()]).2;
     assert!(stderr.contains("`headwater groups list --dir "), "{stderr}");
 }
+
+#[test]
+fn times_select_by_timestamp_in_an_unsorted_topic() {
+    on_both(|headwater| {
+        printed(headwater, "topics create t");
+        for day in [1, 3, 9, 2, 4, 8, 5, 1] {
+            printed(headwater, &format!("produce t {day} --time 2030-01-0{day} --acks 1"));
+        }
+        let range = "--from 2030-01-03 --until 2030-01-08";
+        for (line, expected) in [
+            (format!("consume t {range}"), "3 4 5"),
+            (format!("consume t {range} -n 2"), "3 4"),
+            (format!("export t {range} --format value"), "3 4 5"),
+            ("consume t -o @2030-01-03:2030-01-08".into(), "3 4 5"),
+            ("consume t --from 2030-01-08".into(), "9 8"),
+            ("consume t --from 2030-01-08 --follow -n 2".into(), "9 8"),
+            ("consume t --until 2030-01-03 --last 2".into(), "2 1"),
+            // A group commits its position, so it must not pass over a record.
+            (format!("consume t -g g {range}"), "3"),
+            ("consume t -g g".into(), "9 2 4 8 5 1"),
+        ] {
+            assert_eq!(printed(headwater, &line), expected, "{line}");
+        }
+        let (_, table, _) = headwater(&words(&format!("export t {range} --format csv")));
+        assert_eq!(table.lines().count(), 4, "{table}");
+    });
+}
+
+#[test]
+fn create_if_not_exists_fails_if_the_topic_deletes_what_the_settings_keep() {
+    on_both(|headwater| {
+        printed(headwater, "topics create t --set retention.ms=7d");
+        printed(headwater, "topics create t --if-not-exists --set retention.ms=1d");
+        printed(headwater, "topics create t --if-not-exists --set segment.bytes=1M");
+        let (code, _, error) = headwater(&words("topics create t --if-not-exists --set retention.ms=90d"));
+        assert!(code == 2 && error.contains("topics alter"), "{code}: {error}");
+    });
+}

@@ -91,6 +91,21 @@ fn topics_and_users_exist_at_the_start_with_the_defaults() {
 }
 
 #[test]
+fn serve_refuses_an_existing_topic_that_deletes_what_the_named_settings_keep() {
+    let dir = directory();
+    let path = dir.path().to_str().expect("text");
+    assert_eq!(run(&["topics", "create", "audit", "--set", "retention.ms=7d", "--dir", path]).0, 0);
+    // The topics come before the listener, whose address is taken.
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = taken.local_addr().expect("bound").to_string();
+    for (topic, is_refused) in [("audit:retention.ms=90d", true), ("audit:retention.ms=7d", false), ("audit:2", false)]
+    {
+        let (_, _, error) = run(&["serve", "--dir", path, "--listen", &address, "--topic", topic]);
+        assert_eq!((error.contains("topics alter"), error.contains(&address)), (is_refused, !is_refused), "{error}");
+    }
+}
+
+#[test]
 fn session_timeout_outside_the_bounds_is_refused() {
     const INVALID_SESSION_TIMEOUT: i16 = 26;
     let daemon = Daemon::start("--set group.min.session.timeout.ms=6000 --set group.max.session.timeout.ms=20s");

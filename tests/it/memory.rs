@@ -728,3 +728,16 @@ fn every_receive_method_reports_lag_before_next_value() {
         assert_eq!(read(&mut reader), Ok(3), "way {index}");
     }
 }
+
+#[test]
+fn open_fails_if_the_existing_topic_drops_values_that_the_named_settings_keep() {
+    let broker = broker();
+    let ticks = || broker.memory_topic::<u32>("ticks");
+    let _ticks = ticks().capacity(64).on_full(OnFull::DropOldest).create().expect("created");
+    for builder in [ticks().on_full(OnFull::Block), ticks().on_full(OnFull::Reject), ticks().capacity(128)] {
+        assert_eq!(builder.open_or_create().expect_err("it drops values").kind(), "invalid_config");
+    }
+    for builder in [ticks(), ticks().capacity(32).on_full(OnFull::DropOldest)] {
+        builder.open_or_create().expect("it keeps as much");
+    }
+}

@@ -662,3 +662,52 @@ fn strict_open_names_the_setting_that_differs_and_changes_nothing() {
     assert!(error.to_string().starts_with(expected), "{error}");
     assert_eq!(broker.topic("t").open().expect("opened").config().retention, Retention::days(7));
 }
+
+#[test]
+fn open_fails_if_the_stored_settings_delete_what_the_named_ones_keep() {
+    type Settings = fn(headwater::TopicBuilder) -> headwater::TopicBuilder;
+    let week: Settings = |topic| topic.retention(Retention::days(7));
+    let forever: Settings = |topic| topic.retention(Retention::forever());
+    let consumed: Settings = |topic| topic.retention(Retention::UNTIL_CONSUMED);
+    let compact: Settings = |topic| topic.cleanup_policy(CleanupPolicy::Compact);
+    let both: Settings = |topic| topic.cleanup_policy(CleanupPolicy::CompactAndDelete).retention(Retention::days(7));
+    fn compacted(name: &str, value: &str) -> TopicConfig {
+        let mut config = TopicConfig::default();
+        config.cleanup_policy = CleanupPolicy::Compact;
+        config.set(name, value).expect("a valid setting");
+        config
+    }
+    let rows: [(Settings, Settings, Option<&str>); 18] = [
+        (week, |topic| topic.retention(Retention::days(90)), Some("retention.ms")),
+        (week, |topic| topic.retention_age(FOREVER * 100), Some("retention.ms")),
+        (week, forever, Some("retention.ms")),
+        (week, consumed, Some("retention.ms")),
+        (week, |topic| topic.config(TopicConfig::default()), Some("retention.ms")),
+        (|topic| topic.retention(Retention::bytes(9)), week, Some("retention.bytes")),
+        (|topic| topic.retention(Retention::forever().max_records(9)), forever, Some("retention.records")),
+        (consumed, week, Some("retention.consumed")),
+        (compact, |topic| topic.cleanup_policy(CleanupPolicy::Delete), Some("cleanup.policy")),
+        (both, compact, Some("cleanup.policy")),
+        (compact, |topic| topic.config(compacted("min.compaction.lag.ms", "9")), Some("min.compaction.lag.ms")),
+        (compact, |topic| topic.config(compacted("delete.retention.ms", "999999999")), Some("delete.retention.ms")),
+        (week, week, None),
+        (week, |topic| topic.partitions(9), None),
+        (forever, week, None),
+        (forever, compact, None),
+        (consumed, |topic| topic.retention_age(FOREVER), None),
+        (|topic| topic.cleanup_policy(CleanupPolicy::Compact).retention(Retention::days(7)), forever, None),
+    ];
+    for (row, (stored, named, refused)) in rows.into_iter().enumerate() {
+        let broker = Broker::in_memory().expect("a broker");
+        let config = stored(broker.topic("t")).create().expect("created").config();
+        let builder = || named(broker.topic("t"));
+        for opened in [builder().open_or_create(), block_on(builder().open_or_create_async()), builder().open()] {
+            match opened {
+                Ok(topic) => assert_eq!((refused, topic.config()), (None, Arc::clone(&config)), "row {row}"),
+                Err(Error::InvalidConfig { setting, .. }) => assert_eq!(refused, Some(setting), "row {row}"),
+                Err(error) => panic!("row {row}: {error}"),
+            }
+        }
+        builder().create_or_alter().and_then(|_| builder().open_or_create()).expect("the error's advice works");
+    }
+}

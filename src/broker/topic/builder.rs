@@ -16,7 +16,7 @@ use crate::common::types::TopicName;
 ///
 /// | Call | An existing topic |
 /// |---|---|
-/// | [`open`](Self::open), [`open_or_create`](Self::open_or_create) | keeps its settings |
+/// | [`open`](Self::open), [`open_or_create`](Self::open_or_create) | keeps its settings. The call fails if they delete records that this builder's keep |
 /// | [`open_or_create_strict`](Self::open_or_create_strict) | keeps its settings, and the call fails |
 /// | [`create_or_alter`](Self::create_or_alter) | gets this builder's settings |
 ///
@@ -204,7 +204,8 @@ impl TopicBuilder {
         self.choosing(&[], |from, to| to.atomic_batches = from.atomic_batches)
     }
 
-    /// Replaces the whole configuration, for example with one that was parsed from text.
+    /// Replaces the whole configuration, for example with one that was parsed from text. Every setting then counts as
+    /// set on this builder, also one that has its default.
     pub fn config(mut self, config: TopicConfig) -> Self {
         self.config = config;
         self.choosing(&DELETION_SETTINGS, |from, to| to.clone_from(from))
@@ -230,19 +231,38 @@ impl TopicBuilder {
     /// # Errors
     /// - [`Denied`](Error::Denied) if the caller lacks permission, whether or not the topic exists.
     /// - [`UnknownTopic`](Error::UnknownTopic) if the topic does not exist.
+    /// - [`InvalidConfig`](Error::InvalidConfig) if the topic's retention or compaction deletes records that the settings of
+    ///   this builder keep. Only those that were set on the builder count. To compare a retention or a cleanup policy, a remote
+    ///   broker needs the permission `DescribeConfigs`.
     /// - [`Damaged`](Error::Damaged) if corruption hides the end of a partition and the broker is not configured
     ///   to skip corrupt data.
     /// - [`UnsupportedVersion`](Error::UnsupportedVersion) or [`Io`](Error::Io).
     pub fn open(self) -> Result<Topic> {
-        self.get(OpenMode::Open)
+        self.get_keeping_records(OpenMode::Open)
     }
 
-    /// Opens the topic, or creates it if it does not exist. An existing topic keeps its settings, even if they differ
-    /// from this builder's.
+    /// Opens the topic, or creates it if it does not exist. An existing topic keeps its settings. The call fails if they
+    /// delete records that this builder's keep; [`create_or_alter`](Self::create_or_alter) changes them.
+    ///
+    /// ```
+    /// # use headwater::Retention;
+    /// # let broker = headwater::Broker::in_memory()?;
+    /// let audit = |days| broker.topic("audit").retention(Retention::days(days));
+    /// audit(7).open_or_create()?;
+    /// assert_eq!(audit(90).open_or_create().unwrap_err().kind(), "invalid_config");
+    /// audit(90).create_or_alter()?;
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
     ///
     /// # Errors
     /// See [`open`](Self::open) and [`create`](Self::create).
     pub fn open_or_create(self) -> Result<Topic> {
+        self.get_keeping_records(OpenMode::OpenOrCreate)
+    }
+
+    /// Opens the topic whatever its settings, or creates it. This is for a caller whose settings the application has not
+    /// named, or that alters the topic next.
+    pub(crate) fn open_or_create_with_defaults(self) -> Result<Topic> {
         self.get(OpenMode::OpenOrCreate)
     }
 
@@ -282,7 +302,7 @@ impl TopicBuilder {
     /// ```
     ///
     /// # Errors
-    /// The errors of [`open_or_create`](Self::open_or_create), [`Topic::try_config`] and [`Topic::alter`]. In particular,
+    /// The errors of opening or creating the topic, of [`Topic::try_config`] and of [`Topic::alter`]. In particular,
     /// [`InvalidConfig`](Error::InvalidConfig) if the topic has more partitions than this builder asks for.
     pub fn create_or_alter(self) -> Result<Topic> {
         let topic = self.get(OpenMode::OpenOrCreate)?;
@@ -305,6 +325,19 @@ impl TopicBuilder {
         let mut wanted = TopicConfig::clone(&stored);
         self.apply_chosen(&mut wanted);
         Ok(wanted.first_difference(&stored))
+    }
+
+    /// Gets the topic, and fails if its settings delete records that the chosen ones keep.
+    fn get_keeping_records(&self, want: OpenMode) -> Result<Topic> {
+        let topic = self.get(want)?;
+        if self.names.iter().any(|name| DELETION_SETTINGS.contains(name)) {
+            // A node has its own copy of the settings, and can open its topics without a quorum.
+            let stored = if self.registry.context().role().is_remote() { topic.try_config()? } else { topic.config() };
+            let mut wanted = TopicConfig::clone(&stored);
+            self.apply_chosen(&mut wanted);
+            wanted.check_kept_by(&self.name, &stored)?;
+        }
+        Ok(topic)
     }
 
     fn get(&self, want: OpenMode) -> Result<Topic> {

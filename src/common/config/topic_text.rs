@@ -5,9 +5,9 @@
 //! while it agrees with its field, so assigning the field in Rust replaces it.
 
 use crate::common::config::syntax::{Syntax, trim};
-use crate::common::config::topic::{Given, TopicConfig};
+use crate::common::config::topic::{Given, Retention, TopicConfig, millis};
 use crate::common::config::topic_settings::{
-    ATOMIC_BATCHES, Effect, FIRST_RELEASE_COUNT, LONG_MAX, NEVER, PARTITIONS, SETTINGS, Setting,
+    AGE_FROM_APPEND, ATOMIC_BATCHES, Effect, FIRST_RELEASE_COUNT, LONG_MAX, NEVER, PARTITIONS, SETTINGS, Setting,
 };
 use crate::common::error::{Error, Result};
 
@@ -197,6 +197,43 @@ impl TopicConfig {
     pub(crate) fn first_difference(&self, other: &Self) -> Option<(&'static str, String, String)> {
         let setting = SETTINGS.iter().find(|setting| setting.field_text(self) != setting.field_text(other))?;
         Some((setting.name, setting.field_value(self), setting.field_value(other)))
+    }
+
+    /// Fails if the `stored` settings of `topic` delete records that this configuration keeps.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`], with the setting and both its values.
+    #[doc(hidden)]
+    pub fn check_kept_by(&self, topic: &str, stored: &Self) -> Result<()> {
+        let Some(setting) = self.first_shorter_in(stored).and_then(Setting::find) else { return Ok(()) };
+        let (name, stored) = (setting.name, setting.field_value(stored));
+        let limit = format!(
+            "the topic {topic} exists with {name} = {stored}, which deletes records that this value keeps; change the topic \
+             with `create_or_alter` or `headwater topics alter`, or omit the setting"
+        );
+        Err(Error::InvalidConfig { setting: name, value: setting.field_value(self), limit })
+    }
+
+    /// Returns the first setting by which `stored` deletes records that this configuration keeps.
+    fn first_shorter_in(&self, stored: &Self) -> Option<&'static str> {
+        let (own, theirs) =
+            (self.retention, if stored.has_retention() { stored.retention } else { Retention::forever() });
+        let is_lower =
+            |theirs: Option<u64>, own: Option<u64>| theirs.is_some_and(|limit| own.is_none_or(|own| limit < own));
+        let compacts = stored.cleanup_policy.compacts();
+        // Durations are stored in whole milliseconds.
+        let is_shorter = [
+            ("cleanup.policy", compacts && !self.cleanup_policy.compacts()),
+            ("cleanup.policy", stored.has_retention() && !self.cleanup_policy.deletes()),
+            ("retention.ms", is_lower(theirs.age.map(millis), own.age.map(millis))),
+            ("retention.bytes", is_lower(theirs.bytes, own.bytes)),
+            ("retention.records", is_lower(theirs.records, own.records)),
+            ("retention.consumed", theirs.until_consumed && !own.until_consumed),
+            (AGE_FROM_APPEND, theirs.age.is_some() && self.age_from_append && !stored.age_from_append),
+            ("min.compaction.lag.ms", compacts && millis(stored.min_compaction_lag) < millis(self.min_compaction_lag)),
+            ("delete.retention.ms", compacts && millis(stored.delete_retention) < millis(self.delete_retention)),
+        ];
+        is_shorter.into_iter().find_map(|(name, is_shorter)| is_shorter.then_some(name))
     }
 
     /// Returns whether both configurations behave alike and are also described alike.

@@ -59,7 +59,7 @@ impl SourceTopics {
         };
         let topic = match broker.topic(name).open() {
             Err(Error::UnknownTopic { .. }) => {
-                broker.topic(name).config(wanted(self, TopicConfig::default())).open_or_create()?
+                broker.topic(name).config(wanted(self, TopicConfig::default())).open_or_create_with_defaults()?
             }
             opened => opened?,
         };

@@ -11,6 +11,7 @@ use crate::transactions::TransactionalProducer;
 
 anywhere! {
     topic_keeps_its_settings_and_name,
+    longer_retention_than_the_stored_one_is_refused,
     changes_of_another_handle_are_seen_at_once,
     open_handles_follow_new_partitions_and_new_topics,
     recreated_topic_gets_nothing_from_old_handles,
@@ -34,6 +35,17 @@ fn topic_keeps_its_settings_and_name(site: &Site) -> Result<()> {
     assert_eq!(topic.producer()?.produce(Record::new(&[0; 2000])).expect_err("refused").kind(), "record_too_large");
     site.broker.delete_topic("t")?;
     assert_eq!(site.broker.delete_topic("t").expect_err("refused").kind(), "unknown_topic");
+    Ok(())
+}
+
+fn longer_retention_than_the_stored_one_is_refused(site: &Site) -> Result<()> {
+    let audit = |days| site.broker.topic("audit").retention(Retention::days(days)).open_or_create();
+    audit(90)?;
+    site.connect().topic("audit").retention(Retention::days(7)).create_or_alter()?;
+    wait_until("the refusal", || audit(90).is_err_and(|error| error.kind() == "invalid_config"));
+    audit(7)?;
+    // A channel names no retention.
+    site.broker.channel("audit", headwater::codec::Utf8).open_sender()?;
     Ok(())
 }
 

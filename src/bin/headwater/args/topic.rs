@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 
 use clap::Args;
-use headwater::TopicName;
+use headwater::{TopicConfig, TopicName};
 
 use crate::exit::Failure;
 
@@ -77,4 +77,18 @@ pub(crate) fn parse_topic(name: &str) -> Result<TopicName, Failure> {
 
 fn missing_topic() -> Failure {
     Failure::usage("no topic was given; pass it as the first operand, or with --topic TOPIC")
+}
+
+/// Fails if the `stored` settings of an existing topic delete records that the `named` ones keep.
+pub(crate) fn check_records_are_kept(
+    topic: &TopicName,
+    stored: &TopicConfig,
+    named: &[(String, String)],
+) -> headwater::Result<()> {
+    let mut wanted = stored.clone();
+    for (name, value) in named {
+        // The broker judges the settings, and another one may have some that Headwater lacks.
+        let _ = wanted.set(name, value);
+    }
+    wanted.check_kept_by(topic.as_str(), stored)
 }

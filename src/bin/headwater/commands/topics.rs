@@ -8,7 +8,7 @@ use headwater::client::{Replicas, TopicSetting};
 use headwater::{Offset, PartitionId, TopicConfig, TopicName};
 use serde::Serialize;
 
-use crate::args::topic::TopicArg;
+use crate::args::topic::{TopicArg, check_records_are_kept};
 use crate::args::units::parse_setting;
 use crate::backend::target::{IfMissing, Target};
 use crate::backend::{Backend, ReadBackend, UnknownRange, if_permitted};
@@ -48,7 +48,7 @@ pub(crate) enum Command {
         /// Number of copies of each partition [default: the broker's]
         #[arg(long, short, alias = "replication-factor", value_name = "NUMBER", value_parser = value_parser!(i16).range(1..))]
         replicas: Option<i16>,
-        /// Succeed without a change if the topic exists
+        /// Succeed without a change if the topic exists, unless it deletes records that the settings of --set keep
         #[arg(long)]
         if_not_exists: bool,
     },
@@ -237,6 +237,9 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
             let (topic, change) = (topic.name()?, change.normalized()?);
             match store.create_replicated(&topic, change.partitions, *replicas, &change.settings) {
                 Err(Failure::Error { kind: "topic_exists", .. }) if *if_not_exists => {
+                    if !change.settings.is_empty() {
+                        check_records_are_kept(&topic, &store.config(&topic)?, &change.settings)?;
+                    }
                     print_change(&topic, ("unchanged", "already exists"), None, output)?;
                 }
                 created => {
