@@ -80,9 +80,10 @@ fn read_committed_skips_aborted_and_stops_at_stable_offset() {
     write(&mut second, &[7]);
     send_plain(&topic, 8);
 
-    let mut all = topic.consumer(Start::Earliest).build().expect("a consumer");
+    let all = topic.consumer(Start::Earliest).isolation_level(IsolationLevel::ReadUncommitted);
+    let mut all = all.build().expect("a consumer");
     assert_eq!((all.lag(), poll_now(&mut all)), (6, vec![0, 1, 2, 5, 7, 8]));
-    let mut reader = committed(topic.consumer(Start::Earliest));
+    let mut reader = topic.consumer(Start::Earliest).build().expect("a consumer");
     assert_eq!((reader.lag(), poll_now(&mut reader)), (2, vec![1, 5]));
     assert_eq!((reader.lag(), reader.positions()[0].1), (0, 7));
     assert_eq!(committed(topic.consumer(Start::Latest)).positions()[0].1, 7);

@@ -116,7 +116,7 @@ impl FollowerConsumerBuilder {
     }
 
     /// Sets which records of Kafka clients' transactions the consumer reads. Default:
-    /// [`IsolationLevel::ReadUncommitted`].
+    /// [`IsolationLevel::ReadCommitted`].
     ///
     /// With [`IsolationLevel::ReadCommitted`] a poll skips aborted records, and waits at the first record of an open
     /// transaction until a broker ends it. [`Start::Latest`] is then the last stable offset.

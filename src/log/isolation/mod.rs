@@ -22,10 +22,10 @@ pub(crate) const TRANSACTION_TOPIC: &str = "__transaction_state"; // F-23
 #[doc(alias = "isolation.level")]
 pub enum IsolationLevel {
     /// Reads every record, including those of open and aborted transactions.
-    #[default]
     ReadUncommitted,
     /// Skips the records of aborted transactions, and stops at the first record of an open transaction (the last stable
     /// offset).
+    #[default]
     ReadCommitted,
 }
 

@@ -208,7 +208,7 @@ impl Client {
             producer: None,
             sessions: SortedMap::new(),
             is_cluster: false,
-            isolation_level: IsolationLevel::default(),
+            isolation_level: IsolationLevel::ReadUncommitted,
             pause: None,
             quick_probes: None,
         };
