@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use headwater::{Broker, Consumer, Record, Start, Visibility};
+use headwater::{Broker, Consumer, Record, Start};
 use rusqlite::{Connection, Transaction, params};
 
 const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.csv");
@@ -58,10 +58,7 @@ fn move_all(dir: &str) -> Result<()> {
     let mut database = open_database(Path::new(dir))?;
     let broker = Broker::open(broker_dir(Path::new(dir)))?;
     let topic = broker.topic(TOPIC).open()?;
-    // A power loss can remove a record that is not yet fsynced, and give its offset to another. A stored position would
-    // skip that one, so read only fsynced records.
-    let reader = topic.consumer(Start::Earliest).visibility(Visibility::Durable);
-    let mut reader = reader.max_poll_records(ROWS_PER_TRANSACTION).build()?;
+    let mut reader = topic.consumer(Start::Earliest).max_poll_records(ROWS_PER_TRANSACTION).build()?;
     seek_to_positions(&mut reader, &database)?;
     println!("reading"); // signals the parent to start the kill timer
 

@@ -359,6 +359,18 @@ pub enum Error {
         /// The consumer's position.
         position: Offset,
     },
+    /// A commit found a batch that was dropped without being committed, rewound or
+    /// [marked as processed](crate::Batch::mark_processed). The commit has not covered that batch, and its records are
+    /// delivered again.
+    #[error(
+        "cannot commit: the batch at offset {offset} of {partition} was dropped, and its records will be delivered again; call `mark_processed` on a batch that a later commit should cover"
+    )]
+    BatchDropped {
+        /// A partition of the dropped batch.
+        partition: TopicPartition,
+        /// The batch's first offset in that partition.
+        offset: Offset,
+    },
     /// A conditional append failed because the log end offset was not the expected one. Nothing was appended.
     #[error(
         "{partition} ends at offset {end}, not at {expected}; nothing was appended: read the new records from {expected}, then retry if the write still applies"
@@ -672,6 +684,7 @@ impl Error {
                 self,
                 Self::Throttled { .. } | Self::GroupNotEmpty { .. } | Self::Evicted { may_rejoin: true, .. }
             )
+            || matches!(self, Self::BatchDropped { .. })
             || matches!(self, Self::NotCoordinator { .. } | Self::OutOfTouch | Self::NotEnoughReplicas { .. })
             || matches!(self, Self::Io { source, .. } if matches!(source.kind(), io::ErrorKind::Interrupted | io::ErrorKind::OutOfMemory) || is_shortage(source))
     }
@@ -771,6 +784,7 @@ impl Error {
             Self::Evicted { .. } => "evicted",
             Self::Revoked { .. } => "revoked",
             Self::CommitAhead { .. } => "commit_ahead",
+            Self::BatchDropped { .. } => "batch_dropped",
             Self::UnexpectedOffset { .. } => "unexpected_offset",
             Self::OutOfOrderSequence { .. } => "out_of_order_sequence",
             Self::ProducerFenced { .. } => "producer_fenced",

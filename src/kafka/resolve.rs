@@ -11,9 +11,8 @@ use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::wire::protocol::error_code;
 
-/// The point at which Kafka clients can read a record: as soon as it is appended, even before fsync. In-process
-/// consumers have the same default.
-pub(crate) const VISIBILITY: Visibility = Visibility::APPENDED;
+/// The point at which Kafka clients can read a record: once it has met its acks. In-process consumers have the same default.
+pub(crate) const VISIBILITY: Visibility = Visibility::Committed;
 
 /// Returns the topic that a request names, after authorizing `operation` on it. An empty `name` selects the topic by
 /// `id`.

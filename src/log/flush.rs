@@ -18,6 +18,7 @@ use crate::common::error::{Error, Result, is_full};
 use crate::common::types::Offset;
 use crate::log::failure::{LogFailure, io_error, write_refusal};
 use crate::log::group_commit::{GroupCommit, Turn};
+use crate::log::high_watermark::HighWatermark;
 use crate::log::sync_retry::{self, SyncRetry};
 use crate::log::waiting_tasks::WaitingTasks;
 use crate::log::{Log, LogSpec};
@@ -51,6 +52,7 @@ pub(crate) struct Flush {
     tasks: WaitingTasks,
     /// Wakes the readers that see only durable records.
     synced: Notify,
+    high_watermark: HighWatermark,
     /// The control file and its last written state. This lock is taken by the group commit leader, by the first append,
     /// and when the log is closed or dropped. It is held while the file is written, but not while the file is fsynced.
     /// A thread that holds it takes no other lock of `Flush`.
@@ -72,6 +74,8 @@ pub(crate) struct Flush {
     schedule_barrier: Barrier,
     /// Whether an immediate background flush has been requested.
     is_requested: AtomicBool,
+    /// Whether a background flush is scheduled for the batches that hold back the high watermark.
+    is_scheduled_for_hold: AtomicBool,
 }
 
 /// The trigger of a background flush.
@@ -81,6 +85,8 @@ pub(crate) enum FlushReason {
     Scheduled,
     /// An immediate flush was requested.
     Requested,
+    /// A batch may have held back the high watermark for too long.
+    Held,
 }
 
 /// The shutdown state that the control file holds on disk when a log is opened.
@@ -162,6 +168,7 @@ impl Flush {
             group: GroupCommit::default(),
             tasks: WaitingTasks::default(),
             synced: Notify::new(),
+            high_watermark: HighWatermark::new(),
             control: Mutex::new(ControlFileState {
                 checkpoint,
                 log_start: 0,
@@ -184,6 +191,7 @@ impl Flush {
             is_scheduled: AtomicBool::new(false),
             schedule_barrier: Barrier::new(),
             is_requested: AtomicBool::new(false),
+            is_scheduled_for_hold: AtomicBool::new(false),
         }
     }
 
@@ -205,6 +213,8 @@ impl Flush {
         if (end.offset, end.segment) >= (state.durable.offset, state.durable.segment) {
             state.durable = end;
         }
+        // This comes first, so that a sender that has its ack can read its records.
+        self.high_watermark.release(end.offset);
         // Release: pairs with the Acquire in `durable`.
         self.durable.fetch_max(end.offset, Ordering::Release);
         self.changes.record();
@@ -310,12 +320,14 @@ impl Flush {
     pub(super) fn wake_waiters(&self) {
         self.tasks.wake_up_to(self.durable());
         self.synced.notify_all();
+        self.high_watermark.advanced().notify_all();
     }
 
     /// Wakes the readers and all tasks, because an fsync has failed or the log is closed.
     pub(crate) fn wake_all_waiters(&self) {
         self.tasks.wake_up_to(Offset::MAX);
         self.synced.notify_all();
+        self.high_watermark.advanced().notify_all();
     }
 
     /// Returns the active segment, or `None` if the log has none yet.
@@ -326,6 +338,12 @@ impl Flush {
     /// Returns the [`Notify`] that tells readers when the durable offset advances or the log fails.
     pub(crate) fn synced(&self) -> &Notify {
         &self.synced
+    }
+
+    /// Returns the log's high watermark.
+    #[inline(always)]
+    pub(crate) fn high_watermark(&self) -> &HighWatermark {
+        &self.high_watermark
     }
 
     /// Registers a new active segment. Must be called before any record in the segment is published.
@@ -354,12 +372,19 @@ impl Flush {
         raise(&self.is_requested, Barrier::SYMMETRIC)
     }
 
+    /// Marks a background flush for held batches as scheduled. Returns `true` if none was pending, in which case the caller
+    /// must submit the job.
+    pub(super) fn schedule_for_hold(&self) -> bool {
+        raise(&self.is_scheduled_for_hold, Barrier::SYMMETRIC)
+    }
+
     /// Marks the background flush that `why` triggered as no longer pending, so that later appends ask for another
     /// flush. Called when that flush starts.
     pub(crate) fn begin_background(&self, why: FlushReason) {
         let (flag, barrier) = match why {
             FlushReason::Scheduled => (&self.is_scheduled, self.schedule_barrier),
             FlushReason::Requested => (&self.is_requested, Barrier::SYMMETRIC),
+            FlushReason::Held => (&self.is_scheduled_for_hold, Barrier::SYMMETRIC),
         };
         // Relaxed: ordered by the barrier.
         flag.store(false, Ordering::Relaxed);

@@ -1,8 +1,7 @@
 //! A partition's log: a sequence of segments with one writer, any number of readers, and group commit.
 //!
 //! ```text
-//! log_start ≤ recovery point ≤ flushed offset ≤ durable offset ≤ log end
-//! log_start ≤ high watermark ≤ log end
+//! log_start ≤ recovery point ≤ flushed offset ≤ durable offset ≤ high watermark ≤ log end
 //! base offset of segment n+1 = end offset of segment n, even if compaction has removed the last records
 //! ```
 //! The log deals only with offsets and batches. Producers and consumers belong to higher layers.
@@ -21,6 +20,7 @@
 //!
 //! - Segments are preallocated for a fast stream or a quickly filled segment, so that a roll neither waits nor fails.
 //! - Records that no caller waits for are fsynced after `flush.ms`, after `flush.messages` or after 32 MiB.
+//! - A batch that holds back the high watermark is fsynced within five seconds, even if its sender has gone.
 //! - Their write-back starts after each MiB or folio. Otherwise those 32 MiB would hold up the fsyncs of all other logs.
 //! - The control file is fsynced one second after the recovery point has moved.
 //! - The segments behind a file of the shared log are fsynced when that file is full, has 2 MiB per partition, or is
@@ -36,6 +36,7 @@ pub(crate) mod segments;
 pub(crate) mod sync_retry;
 pub(crate) mod group_commit;
 mod waiting_tasks;
+mod high_watermark;
 pub(crate) mod flush;
 pub(crate) mod shared_log;
 pub(crate) mod sync_many;
@@ -72,14 +73,14 @@ use std::time::Duration;
 
 use crate::alert::{Alert, Alerts};
 use crate::batch::BatchError;
-use crate::common::config::{OnCorruption, Start, Visibility};
+use crate::common::config::{Acks, OnCorruption, Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::sorted::SortedSet;
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 use crate::log::compaction::Compactor;
 use crate::log::config::Settings;
 use crate::log::disk_budget::Budget;
-use crate::log::failure::LogFailure;
+use crate::log::failure::{LogFailure, write_refusal};
 use crate::log::flush::{Flush, FlushReason, InitialState};
 use crate::log::holds::Holds;
 use crate::log::proxy::ProxyLog;
@@ -92,6 +93,7 @@ use crate::log::writer::LogWriter;
 use crate::platform::blocking::Threads;
 use crate::platform::fs::Fs;
 use crate::platform::fs::cache::{FileCache, Pools};
+use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::{Clock, ClockObserver, Deadline};
@@ -110,6 +112,9 @@ pub(crate) use cursor::{Cursor, Fetched};
 
 /// The delay before the flush thread retries an fsync that failed for lack of disk space or file descriptors.
 const SYNC_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after which a held batch is fsynced in the background. Its sender normally does that at once, but a cancelled or
+/// failed request may end between the append and the fsync. The default `flush.ms` needs no second timer for this.
+const HOLD_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The configuration of a log, and the shared services that it uses.
 #[derive(Clone, Debug)]
@@ -155,9 +160,9 @@ pub(crate) struct Workers {
     sync: Arc<SyncThreads>,
     /// The shared write-ahead log, from which logs are recovered.
     pub(crate) wal: Option<Arc<SharedLog>>,
-    /// Whether new syncs may use the shared write-ahead log. On a cluster node the Raft log has that job, and in memory
-    /// an fsync costs nothing.
-    commits_to_wal: bool,
+    /// Whether an fsync of these logs is what acknowledges a record, so that it may use the shared write-ahead log. On a cluster
+    /// node the Raft log has that job, and in memory an fsync saves nothing.
+    acks_by_fsync: bool,
     /// The thread that fsyncs control files. It is separate from the flush thread, so that a long fsync of a segment
     /// does not delay it.
     pub(crate) checkpoint: Arc<Worker<Weak<Log>>>,
@@ -196,7 +201,7 @@ impl Workers {
             flush: Arc::new(Worker::new("headwater-flush", flush)),
             sync: Arc::new(SyncThreads::new()),
             wal: None,
-            commits_to_wal: false,
+            acks_by_fsync: false,
             repair_queue: Arc::new(RepairQueue::new()),
             holds: Arc::default(),
             pools: Pools::new(),
@@ -208,11 +213,11 @@ impl Workers {
     /// Creates the workers of a broker, which has a shared write-ahead log.
     pub(crate) fn with_wal(
         wal: Arc<SharedLog>,
-        commits_to_wal: bool,
+        acks_by_fsync: bool,
         activity: Option<Arc<ActivityWriter>>,
         threads: Threads,
     ) -> Self {
-        Self { wal: Some(wal), commits_to_wal, activity, threads, ..Self::new() }
+        Self { wal: Some(wal), acks_by_fsync, activity, threads, ..Self::new() }
     }
 
     /// Tells followers to check their topics and files, after a change other than an append or a roll.
@@ -240,7 +245,7 @@ impl Workers {
     }
 
     fn wal_for_commits(&self) -> Option<&SharedLog> {
-        self.wal.as_deref().filter(|_| self.commits_to_wal)
+        self.wal.as_deref().filter(|_| self.acks_by_fsync)
     }
 }
 
@@ -372,19 +377,32 @@ impl Log {
         }
         let writer = LogWriter::new(Arc::clone(&log), tail, &recovered.preallocated);
         if is_unsettled || log.flush.flushed() < log.end() {
-            // Fsync the records that a crashed process left in the page cache, so that readers of durable records can
-            // see them.
-            if log.spec.fs.allows_threads() {
-                // If the thread cannot be started, the first producer that waits for an fsync runs it.
-                let _ = log.spec.workers.flush.submit((Arc::downgrade(&log), FlushReason::Requested));
-            } else {
-                log.flush.catch_up(&log).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })?;
-            }
+            log.sync_recovered()?;
         }
         if let Some(wal) = &log.spec.workers.wal {
             wal.adopt(&log);
         }
         Ok((log, writer))
+    }
+
+    /// Fsyncs the records that a crashed process has left in the page cache. Their acks are unknown, so they are held until then.
+    /// Most of them were acknowledged, so the open waits: otherwise a first poll would take the hold for the end of the log.
+    fn sync_recovered(self: &Arc<Self>) -> Result<()> {
+        let unsynced = self.flush.durable()..self.end();
+        let is_held = !unsynced.is_empty() && self.holds_for(Acks::Synced);
+        if is_held {
+            self.flush.high_watermark().hold(unsynced);
+        }
+        if !self.spec.fs.allows_threads() {
+            return self.flush.catch_up(self).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) });
+        }
+        if is_held {
+            blocking(|| self.flush_in_background(FlushReason::Requested));
+        } else {
+            // If the thread cannot be started, the first producer that waits for an fsync runs it.
+            let _ = self.spec.workers.flush.submit((Arc::downgrade(self), FlushReason::Requested));
+        }
+        Ok(())
     }
 
     /// Adds the segments that a crashed process may have left only in the page cache to the next fsync: those from base
@@ -508,11 +526,36 @@ impl Log {
         self.spec.is_replica
     }
 
-    /// Returns the high watermark: the offset after the last record that a reader with this `visibility` may see.
+    /// Returns the offset after the last record that a reader with this `visibility` may see.
     pub(crate) fn visible_end(&self, visibility: Visibility) -> Offset {
         match visibility {
             Visibility::APPENDED if self.flush.failure().is_none() => self.end(),
+            Visibility::Committed if self.flush.failure().is_none() => self.flush.high_watermark().at(self.end()),
             _ => self.durable_end(),
+        }
+    }
+
+    /// Returns whether a batch with these `acks` stays hidden until its fsync. A replica has only committed batches, and a log in
+    /// memory has nothing that an fsync could save.
+    #[inline(always)]
+    fn holds_for(&self, acks: Acks) -> bool {
+        acks != Acks::Appended && self.spec.workers.acks_by_fsync
+    }
+
+    /// Hides `offsets`, which are about to be published, until they are durable. They get an fsync within [`HOLD_TIME_MAX`].
+    #[inline(never)]
+    fn hold(&self, offsets: Range<Offset>) {
+        self.flush.high_watermark().hold(offsets);
+        self.limit_hold();
+    }
+
+    fn limit_hold(&self) {
+        let is_flushed_anyway = self.spec.settings.flush_interval().is_some_and(|interval| interval <= HOLD_TIME_MAX);
+        if !is_flushed_anyway && self.spec.fs.allows_threads() && self.flush.schedule_for_hold() {
+            let job = (Weak::clone(&self.this), FlushReason::Held);
+            if self.spec.workers.flush.submit_at(Deadline::after(HOLD_TIME_MAX), job).is_err() {
+                self.flush.begin_background(FlushReason::Held);
+            }
         }
     }
 
@@ -787,12 +830,19 @@ impl Log {
     /// error marks the log as failed, and later callers get that error.
     fn flush_in_background(self: &Arc<Self>, why: FlushReason) {
         self.flush.begin_background(why);
+        if why == FlushReason::Held && !self.flush.high_watermark().is_held() {
+            return;
+        }
         // Records in the shared write-ahead log already meet `flush.ms`, and its checkpoint fsyncs their segment.
         if why == FlushReason::Scheduled && self.flush.durable() >= self.end() && !self.flush.retry().is_failing() {
             return;
         }
         if self.flush.catch_up(self).is_err() && self.flush.is_abandoned() {
             self.flush.wake_all_waiters();
+        }
+        // The fsync may have failed, or have missed a batch that was held but not yet published.
+        if why == FlushReason::Held && self.flush.high_watermark().is_held() && write_refusal(self).is_none() {
+            self.limit_hold();
         }
         if self.flush.retry().is_failing() && self.failure().is_none() && self.flush.flushed() < self.end() {
             self.schedule_flush_after(Some(SYNC_RETRY_INTERVAL));

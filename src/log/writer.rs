@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use crate::batch;
 use crate::batch::header::LEADER_EPOCH_AT;
-use crate::common::config::PAGE;
-use crate::common::config::SEGMENT_BYTES_MIN;
+use crate::common::config::{Acks, PAGE, SEGMENT_BYTES_MIN};
 use crate::common::error::{Error, Result, is_full, is_not_started};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 use crate::log::append_times::needs_append_time;
@@ -112,12 +111,22 @@ impl LogWriter {
         }
     }
 
-    /// Appends a batch and returns its first offset. When this returns the batch is in the page cache and readable.
+    /// Appends a batch that is readable at once; see [`append_with`](Self::append_with).
+    ///
+    /// # Errors
+    /// The errors of `append_with`.
+    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "only a cluster appends without acks"))]
+    pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
+        self.append_with(appending, Acks::Appended)
+    }
+
+    /// Appends a batch and returns its first offset. When this returns the batch is in the page cache. Consumers see it once
+    /// it has met `acks`, so the caller must go on to request the fsync that they need.
     ///
     /// # Errors
     /// [`Error::StorageFull`] and [`Error::Io`]: nothing was appended, and a later append may succeed.
     /// [`Error::Fenced`]: this or an earlier write failed, and no later one will succeed.
-    pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
+    pub(crate) fn append_with(&mut self, appending: EncodedBatch<'_>, acks: Acks) -> Result<Offset> {
         let EncodedBatch { bytes, count, max_timestamp } = appending;
         self.close_window();
         let changes = self.log.changes();
@@ -171,7 +180,7 @@ impl LogWriter {
         self.shared_batch_bytes =
             if current.segment().reserves_blocks() { SHARED_BATCH_BYTES_IN_PLACE } else { SHARED_BATCH_BYTES };
         self.begun.get_or_insert(now);
-        self.publish(span.end_offset, bytes.len(), now);
+        self.publish(span.end_offset, bytes.len(), now, acks);
         self.ask_for_flush(bytes.len() as u64, count);
         if pace == WritePattern::Stream {
             self.window = AppendWindow::open(self.window_end(now), now, changes);
@@ -182,7 +191,12 @@ impl LogWriter {
     /// Appends a batch like [`append`](Self::append) if it is inside the [window](AppendWindow). Returns `None`, and has
     /// appended nothing, if it is not. `now` is the time at which the caller has just encoded the batch.
     #[inline(always)]
-    pub(crate) fn append_in_window(&mut self, batch: &mut EncodedBatch<'_>, now: Timestamp) -> Option<Offset> {
+    pub(crate) fn append_in_window(
+        &mut self,
+        batch: &mut EncodedBatch<'_>,
+        now: Timestamp,
+        acks: Acks,
+    ) -> Option<Offset> {
         let Self { log, current, window, .. } = self;
         let current = current.as_mut()?;
         let len = batch.bytes.len();
@@ -201,7 +215,7 @@ impl LogWriter {
         }
         window.record(len);
         self.records_unflushed += u64::from(batch.count);
-        self.publish(end_offset, len, now);
+        self.publish(end_offset, len, now, acks);
         self.log.schedule_flush();
         Some(base_offset)
     }
@@ -232,9 +246,12 @@ impl LogWriter {
         self.bytes_unflushed += bytes;
     }
 
-    /// Makes the records below `end` visible. The last batch of them has `len` bytes.
+    /// Moves the log end to `end`, after a batch of `len` bytes that was sent with `acks`.
     #[inline(always)]
-    fn publish(&mut self, end: Offset, len: usize, now: Timestamp) {
+    fn publish(&mut self, end: Offset, len: usize, now: Timestamp, acks: Acks) {
+        if self.log.holds_for(acks) {
+            self.log.hold(self.end..end);
+        }
         self.end = end;
         // Relaxed: only a hint for the choice of an fsync.
         self.log.has_small_batches.store(len < self.shared_batch_bytes, Ordering::Relaxed);

@@ -739,7 +739,7 @@ impl Gauge {
         );
         let counted = || lines.values().filter(|line| read.is_empty() || read.contains(&line.topic().id()));
         let ends = || {
-            counted().map(|line| line.partition().log().visible_end(Visibility::default())).fold(0, u64::saturating_add)
+            counted().map(|line| line.partition().log().visible_end(Visibility::APPENDED)).fold(0, u64::saturating_add)
         };
         let ends_before = ends();
         store_deaths(&Vec::from_iter(lines.values().cloned()));

@@ -263,7 +263,7 @@ fn members_keep_partitions_when_coordinator_changes() {
     });
     until("a partition for each", || {
         [&mut busy, &mut polling].map(|member| {
-            member.poll(Duration::ZERO).expect("polled");
+            member.poll(Duration::ZERO).expect("polled").into_iter().for_each(|batch| batch.mark_processed());
             member.positions().len()
         }) == [1, 1]
             && busy.generation() == polling.generation()
@@ -295,7 +295,7 @@ fn members_of_killed_process_do_not_delay_its_successor() {
     let disk = Simulated::memory();
     let node = open(&disk);
     node.topic("orders").partitions(2).create().expect("created");
-    let old = join(&node);
+    let mut old = join(&node);
     // `kill` copies file by file, so the node must be idle. This commit waits for everything that the member has sent.
     old.commit_offsets(old.positions()).expect("committed");
     let next = open(&disk.kill());

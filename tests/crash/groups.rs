@@ -286,6 +286,7 @@ impl Group {
                     let committed = batch.commit();
                     return self.note_commit(id, was_late, &ends, committed, tally);
                 }
+                batch.mark_processed();
                 return Ok(());
             }
             Some(Event::Assigned(assigned)) => assigned,
@@ -438,7 +439,7 @@ impl Group {
             }
         }
         // Commit the records that earlier polls returned without a commit.
-        for MemberModel { id, consumer, reads, .. } in &people {
+        for MemberModel { id, consumer, reads, .. } in &mut people {
             self.note_commit(*id, false, reads, consumer.commit_offsets(consumer.positions()), tally)?;
         }
         let read: BTreeSet<u32> = people.iter().flat_map(|person| person.reads.keys().copied()).collect();

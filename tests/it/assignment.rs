@@ -148,8 +148,7 @@ fn member_waiting_in_poll_survives_timeout_and_clock_jump() {
 fn revoked_partition_can_be_committed_before_release() {
     let (broker, _) = broker_with(2, 10);
     let mut first = member(&broker);
-    let lent = first.poll(Duration::ZERO).expect("a poll").expect("records").len();
-    assert_eq!(lent, 10, "all records are in flight");
+    assert_eq!(drain(&mut first).len(), 10, "all records are in flight");
     let mut second = member(&broker);
     let revoked = next_revoked(&mut first).expect("one partition is revoked");
     assert_eq!(revoked.positions().map(|(_, at)| at).collect::<Vec<_>>(), [5]);
@@ -190,7 +189,7 @@ fn member_holding_revoked_partition_too_long_is_evicted() {
 fn revoked_partition_stays_owned_after_consumer_is_dropped() {
     let (broker, _) = broker_with(2, 10);
     let mut first = member(&broker);
-    assert_eq!(first.poll(Duration::ZERO).expect("a poll").expect("records").len(), 10);
+    assert_eq!(drain(&mut first).len(), 10);
     let mut second = member(&broker);
     let revoked = next_revoked(&mut first).expect("one partition is revoked");
     drop(first);
@@ -379,7 +378,9 @@ fn async_member_receives_revocation_and_can_commit() {
         let assigned = first.poll_event_async().await.expect("a poll");
         assert!(matches!(&assigned, Event::Assigned(partitions) if partitions.len() == 2), "{assigned:?}");
         let records = first.poll_event_async().await.expect("a poll");
-        assert!(matches!(&records, Event::Records(batch) if batch.len() == 4), "{records:?}");
+        let Event::Records(batch) = records else { panic!("{records:?}") };
+        assert_eq!(batch.len(), 4);
+        batch.mark_processed();
     });
     let mut second = None;
     let revoked = block_on(async {

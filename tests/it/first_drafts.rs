@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use headwater::{
-    Alert, AtomicBatch, Broker, CleanupPolicy, Error, IdempotentProducer, PartitionId, Partitioner, Record, Retention,
-    Topic, TopicName,
+    AtomicBatch, Broker, CleanupPolicy, Error, IdempotentProducer, PartitionId, Partitioner, Record, Retention, Topic,
+    TopicName,
 };
 
 use crate::support::{SMALL, block_on, open_on, simulated_fs, values};
@@ -107,26 +107,19 @@ fn adding_partitions_raises_the_alert_if_the_producer_names_are_unreadable() -> 
     Ok(())
 }
 
-fn false_duplicates(alerts: &mut headwater::memory::Consumer<Alert>) -> Vec<u64> {
-    let sequence = |alert| if let Alert::FalseDuplicate { sequence, .. } = alert { Some(sequence) } else { None };
-    std::iter::from_fn(|| alerts.try_recv().expect("no alert is lost")).filter_map(sequence).collect()
-}
-
 #[test]
-fn offsets_of_several_sources_under_one_name_raise_one_alert_and_a_replay_raises_none() -> anyhow::Result<()> {
-    let broker = Broker::in_memory()?;
-    let (mut alerts, topic) = (broker.alerts()?, broker.topic("t").create()?);
+fn second_source_under_one_name_is_refused_and_a_replay_is_not() -> anyhow::Result<()> {
+    let topic = Broker::in_memory()?.topic("t").create()?;
     let mut copier = topic.producer_builder().build_idempotent("copier")?;
-    let mut copy = |source: u32, count: u64| {
-        (0..count).try_for_each(|offset| copier.produce(offset, Record::new(&format!("{source}/{offset}"))).map(drop))
-    };
-    copy(0, 265)?;
-    copy(0, 266)?;
-    assert_eq!(false_duplicates(&mut alerts), [0; 0]);
-    for (source, count) in [(1, 250), (2, 244), (3, 240)] {
-        copy(source, count)?;
+    for count in [265, 266] {
+        (0..count).try_for_each(|offset| copier.produce(offset, Record::new(&format!("0/{offset}"))).map(drop))?;
     }
-    assert_eq!((topic.offsets(0)?, false_duplicates(&mut alerts)), (0..266, vec![0]));
+    for offset in 0..250 {
+        assert!(is_refused(&mut copier, offset, Record::new(&format!("1/{offset}"))), "offset {offset}");
+    }
+    let mut trusting = topic.producer_builder().trust_sequence_numbers().build_idempotent("copier")?;
+    assert!(!is_refused(&mut trusting, 0, Record::new("resent at another time")));
+    assert_eq!(topic.offsets(0)?, 0..266);
     Ok(())
 }
 

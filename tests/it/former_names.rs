@@ -4,7 +4,7 @@ use std::any::TypeId;
 use std::time::Duration;
 
 use headwater as hw;
-use headwater::{Acl, Broker, Operation, Principal, Record, Resource, ResourcePattern, Start, Visibility};
+use headwater::{Acl, Broker, Operation, Principal, Record, Resource, ResourcePattern, Start};
 
 macro_rules! assert_same_types {
     ($($former:ty = $current:ty),* $(,)?) => {
@@ -52,7 +52,6 @@ fn former_type_names_are_aliases() {
 fn variants_can_be_imported_through_a_former_name() {
     use headwater::OnDamage::Skip;
     assert!(matches!(hw::OnCorruption::Skip, Skip));
-    assert!(matches!(Visibility::Committed, Visibility::APPENDED));
 }
 
 #[test]

@@ -22,6 +22,8 @@ fn take(consumer: &mut Consumer, commits: bool) -> Vec<u64> {
     let offsets = batch.iter().map(|record| record.offset()).collect();
     if commits {
         batch.commit().expect("committed");
+    } else {
+        batch.mark_processed();
     }
     offsets
 }
@@ -119,7 +121,7 @@ fn commit_covers_only_partitions_of_its_batch() {
     let mut consumer = member(&broker, "g");
     let batch = block_on(consumer.poll_async()).expect("a poll");
     assert_eq!(batch.iter().map(|record| record.partition()).collect::<Vec<_>>(), [0, 0, 0]);
-    drop(batch);
+    batch.mark_processed();
     let batch = block_on(consumer.poll_async()).expect("a poll");
     assert_eq!(batch.iter().map(|record| record.partition()).collect::<Vec<_>>(), [1, 1, 1]);
     block_on(batch.commit_async()).expect("committed");

@@ -88,7 +88,7 @@ fn describe_reports_members_assignments_and_lag() {
     let mut first = joining().group_instance_id("first").assignor(Assignor::Range).build().expect("joined");
     let mut second = joining().assignor(Assignor::Range).build().expect("joined");
     for _ in 0..4 {
-        let _ = first.poll(Duration::ZERO).expect("a poll");
+        first.poll(Duration::ZERO).expect("a poll").into_iter().for_each(|batch| batch.mark_processed());
         let _ = second.poll(Duration::ZERO).expect("a poll");
     }
     first.seek(&partition_of("t", 0), 0).expect("a valid offset");
@@ -99,6 +99,7 @@ fn describe_reports_members_assignments_and_lag() {
             batch.commit().expect("committed");
             break;
         }
+        batch.mark_processed();
     }
     let described = broker.group("g").describe().expect("described");
     assert_eq!((&*described.group, described.state), ("g", GroupState::Stable));

@@ -20,12 +20,14 @@ mod codec;
 mod compaction;
 mod consumer;
 mod damage;
+mod dropped_batch;
 mod fault;
 mod first_drafts;
 mod footprint;
 mod former_names;
 mod group;
 mod group_admin;
+mod high_watermark;
 #[cfg(target_os = "linux")]
 mod host;
 #[cfg(unix)]

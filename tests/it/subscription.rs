@@ -212,7 +212,7 @@ fn commit_offsets_is_atomic_and_rejects_unread_offsets() {
     let mut member =
         broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_records(3).build().expect("a consumer");
     let t = partition_of("t", 0);
-    drop(member.poll(Duration::ZERO).expect("a poll").expect("records"));
+    member.poll(Duration::ZERO).expect("a poll").expect("records").mark_processed();
     member.commit_offsets([(t.clone(), 2)]).expect("done with two");
     assert_eq!(member.committed(&t), Some(2));
     let refusal = member.commit_offsets([(t.clone(), 4)]).expect_err("not read yet");
@@ -222,7 +222,7 @@ fn commit_offsets_is_atomic_and_rejects_unread_offsets() {
     assert_eq!(member.committed(&t), Some(2), "all or nothing");
     member.commit_offsets([(t.clone(), 1)]).expect("committing backwards is allowed");
     assert_eq!(member.committed(&t), Some(1));
-    let alone = topic.consumer(Start::Earliest).build().expect("a consumer");
+    let mut alone = topic.consumer(Start::Earliest).build().expect("a consumer");
     assert_eq!(alone.commit_offsets([(t, 0)]).expect_err("no group").kind(), "no_group");
 }
 

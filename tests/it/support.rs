@@ -101,6 +101,7 @@ pub(crate) fn drain(consumer: &mut Consumer) -> Vec<ReadRecord> {
             offset: record.offset(),
             value: String::from_utf8_lossy(record.value()).into_owned(),
         }));
+        batch.mark_processed();
     }
     read
 }

@@ -57,7 +57,7 @@ fn timer_keeps_firing_while_consumers_drain_a_backlog() {
         assert_fair!(events.poll_event_async().await?);
         assert_fair!(typed.poll_async().await?);
 
-        let member = broker.consumer("g", Start::Earliest).topics(["t"]).commit_acks(Acks::Appended).build()?;
+        let mut member = broker.consumer("g", Start::Earliest).topics(["t"]).commit_acks(Acks::Appended).build()?;
         assert_fair!(member.commit_offsets_async(member.positions()).await?);
         Ok(())
     });

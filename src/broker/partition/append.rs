@@ -6,6 +6,7 @@ use crate::batch::BatchBuilder;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::appender::Appender;
+use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::writer::EncodedBatch;
@@ -109,14 +110,14 @@ fn wait_for_commit(completion: &Completion, partition: &Partition, gives_up: &dy
 impl Partition {
     /// Starts to append a batch after all previously submitted ones. With `expected`, the batch is appended only if the
     /// log ends at that offset. On a standalone broker this does the whole append. The caller must hold no lock, because
-    /// readers are woken.
+    /// readers are woken. They see the batch once it has met `acks`, so the caller must go on to [wait](Self::wait_for) for that.
     ///
     /// # Errors
     /// The errors of [`LogWriter::append`](crate::log::writer::LogWriter::append),
     /// [`Error::UnexpectedOffset`] or [`Error::Closed`].
     #[inline(always)]
-    pub(crate) fn start_append(&self, batch: impl Appendable, expected: Option<Offset>) -> Result<Append> {
-        let started = self.start_silently(batch, expected);
+    pub(crate) fn start_append(&self, batch: impl Appendable, expected: Option<Offset>, acks: Acks) -> Result<Append> {
+        let started = self.start_silently(batch, expected, acks);
         self.notify_waiters();
         started
     }
@@ -127,23 +128,28 @@ impl Partition {
     /// # Errors
     /// The errors of `start_append`.
     #[inline(always)]
-    pub(crate) fn start_plain_append(&self, batch: EncodedBatch<'_>, now: Timestamp) -> Result<Append> {
+    pub(crate) fn start_plain_append(&self, batch: EncodedBatch<'_>, now: Timestamp, acks: Acks) -> Result<Append> {
         if self.is_replicated() || self.settings().has_codec() {
-            return self.start_append_out_of_line(batch);
+            return self.start_append_out_of_line(batch, acks);
         }
-        let appended = self.append_plain_locally(batch, now);
+        let appended = self.append_plain_locally(batch, now, acks);
         self.notify_waiters_inline();
         appended.map(Append::Done).map_err(|error| *error)
     }
 
     #[inline(always)]
-    fn append_plain_locally(&self, mut batch: EncodedBatch<'_>, now: Timestamp) -> Result<Offset, Box<Error>> {
+    fn append_plain_locally(
+        &self,
+        mut batch: EncodedBatch<'_>,
+        now: Timestamp,
+        acks: Acks,
+    ) -> Result<Offset, Box<Error>> {
         self.log.wake_followers_early();
         self.appender.with(
             #[inline(always)]
-            |appender| match appender.append_in_window(&mut batch, now) {
+            |appender| match appender.append_in_window(&mut batch, now, acks) {
                 Some(base) => Ok(base),
-                None => append_fully(appender, None, batch.encoded()),
+                None => append_fully(appender, None, batch.encoded(), acks),
             },
         )
     }
@@ -153,23 +159,23 @@ impl Partition {
         if self.is_replicated() || self.settings().has_codec() {
             return self.append(batch);
         }
-        self.append_plain_locally(batch, now).map_err(|error| *error)
+        self.append_plain_locally(batch, now, Acks::Appended).map_err(|error| *error)
     }
 
     #[inline(never)]
-    fn start_append_out_of_line(&self, batch: EncodedBatch<'_>) -> Result<Append> {
-        self.start_append(batch, None)
+    fn start_append_out_of_line(&self, batch: EncodedBatch<'_>, acks: Acks) -> Result<Append> {
+        self.start_append(batch, None, acks)
     }
 
     /// Appends a batch like [`start_append`](Self::start_append) and waits for its base offset, but wakes nobody. This is
     /// for internal topics, whose writers hold locks and on which no consumer waits.
     pub(crate) fn append(&self, batch: EncodedBatch<'_>) -> Result<Offset> {
-        self.start_silently(batch, None)?.wait(self)
+        self.start_silently(batch, None, Acks::Appended)?.wait(self)
     }
 
     /// Appends a batch like [`append`](Self::append), but only if the log end offset is `expected`.
     pub(crate) fn append_at(&self, expected: Offset, batch: EncodedBatch<'_>) -> Result<Offset> {
-        self.start_silently(batch, Some(expected))?.wait(self)
+        self.start_silently(batch, Some(expected), Acks::Appended)?.wait(self)
     }
 
     /// Allocates the space for a batch of `len` bytes in the local log. Another batch may take it first.
@@ -199,30 +205,30 @@ impl Partition {
         self.log().wake_followers_early();
         self.with_appender(|appender| {
             reserve_committed(appender, batch.bytes.len())?;
-            appender.append(batch).map(drop)
+            appender.append(batch, Acks::Synced).map(drop)
         })
     }
 
     #[inline(always)]
-    fn start_silently(&self, mut batch: impl Appendable, expected: Option<Offset>) -> Result<Append> {
+    fn start_silently(&self, mut batch: impl Appendable, expected: Option<Offset>, acks: Acks) -> Result<Append> {
         if self.is_replicated() {
             let proposal = batch.proposal();
             let append = Append::Proposed { completion: Arc::clone(&proposal.completion), count: proposal.count };
             match expected {
                 Some(expected) => self.submit_at(expected, proposal),
-                None => self.submit(proposal),
+                None => self.submit(proposal, acks),
             }
             return Ok(append);
         }
-        self.append_locally(expected, batch.encoded()).map(Append::Done)
+        self.append_locally(expected, batch.encoded(), acks).map(Append::Done)
     }
 
     #[inline]
-    fn append_locally(&self, expected: Option<Offset>, batch: EncodedBatch<'_>) -> Result<Offset> {
+    fn append_locally(&self, expected: Option<Offset>, batch: EncodedBatch<'_>, acks: Acks) -> Result<Offset> {
         let mut compressed = self.compress(batch.bytes);
         let batch = EncodedBatch { bytes: compressed.as_deref_mut().unwrap_or(batch.bytes), ..batch };
         self.log().wake_followers_early();
-        self.appender.with(|appender| append_fully(appender, expected, batch)).map_err(|error| *error)
+        self.appender.with(|appender| append_fully(appender, expected, batch, acks)).map_err(|error| *error)
     }
 }
 
@@ -232,8 +238,9 @@ fn append_fully(
     appender: &mut Appender,
     expected: Option<Offset>,
     batch: EncodedBatch<'_>,
+    acks: Acks,
 ) -> Result<Offset, Box<Error>> {
-    appender.append_at(expected, batch).map_err(Box::new)
+    appender.append_at(expected, batch, acks).map_err(Box::new)
 }
 
 fn reserve_committed(appender: &mut Appender, len: usize) -> Result<()> {
@@ -253,8 +260,8 @@ impl<T: AsRef<Partition>> Submissions<T> {
     }
 
     /// Submits a batch without waiting for the result, which is delivered through `request.completion`.
-    pub(crate) fn submit(&mut self, target: Arc<T>, request: AppendRequest) {
-        (*target).as_ref().submit(request);
+    pub(crate) fn submit(&mut self, target: Arc<T>, request: AppendRequest, acks: Acks) {
+        (*target).as_ref().submit(request, acks);
         self.0.push(target);
     }
 

@@ -7,6 +7,7 @@ use crate::batch::{BatchError, BatchView, has_producer};
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::producer_state::snapshot::{Loaded, Snapshots};
 use crate::broker::partition::producer_state::state::{BatchSequence, ProducerStates, SequenceCheck};
+use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::failure::write_refusal;
@@ -94,19 +95,29 @@ impl Appender {
 
     /// Appends a batch. If `expected` is given, fails unless the batch would start at that offset.
     #[inline]
-    pub(crate) fn append_at(&mut self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
+    pub(crate) fn append_at(
+        &mut self,
+        expected: Option<Offset>,
+        appending: EncodedBatch<'_>,
+        acks: Acks,
+    ) -> Result<Offset> {
         match expected {
             Some(expected) if expected != self.end() => Err(self.unexpected(expected)),
-            _ => self.append(appending),
+            _ => self.append(appending, acks),
         }
     }
 
     /// Appends a batch that has no producer ID and was encoded at `now`, if the log needs no decision for it. Returns `None`,
     /// and has appended nothing, otherwise.
     #[inline(always)]
-    pub(crate) fn append_in_window(&mut self, batch: &mut EncodedBatch<'_>, now: Timestamp) -> Option<Offset> {
+    pub(crate) fn append_in_window(
+        &mut self,
+        batch: &mut EncodedBatch<'_>,
+        now: Timestamp,
+        acks: Acks,
+    ) -> Option<Offset> {
         debug_assert!(!has_producer(batch.bytes), "a batch with a producer ID needs a sequence check");
-        let base = self.writer.append_in_window(batch, now)?;
+        let base = self.writer.append_in_window(batch, now, acks)?;
         self.count_batch(batch.count, batch.bytes.len());
         Some(base)
     }
@@ -125,11 +136,11 @@ impl Appender {
     }
 
     #[inline]
-    pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
+    pub(crate) fn append(&mut self, appending: EncodedBatch<'_>, acks: Acks) -> Result<Offset> {
         let appended = match () {
             () if self.is_closed => Err(Error::Closed { what: "the broker" }),
-            () if has_producer(appending.bytes) => self.append_idempotent(appending),
-            () => self.write(appending),
+            () if has_producer(appending.bytes) => self.append_idempotent(appending, acks),
+            () => self.write(appending, acks),
         };
         // Unlike `inspect_err`, this copies only the offset on success, and not the whole large `Result`.
         appended.map_err(|error| self.count_refusal(error))
@@ -143,7 +154,7 @@ impl Appender {
     }
 
     #[inline]
-    fn write(&mut self, mut appending: EncodedBatch<'_>) -> Result<Offset> {
+    fn write(&mut self, mut appending: EncodedBatch<'_>, acks: Acks) -> Result<Offset> {
         let (count, len) = (appending.count, appending.bytes.len());
         // After a failed copy, the replay offset can equal the log end, and then the batch has to be written.
         if let Some(base) = self.replay_offset.take().filter(|base| *base != self.log.end()) {
@@ -163,7 +174,7 @@ impl Appender {
         if self.log.settings().stamps_append_time() {
             self.stamp(&mut appending);
         }
-        let base = self.writer.append(appending)?;
+        let base = self.writer.append_with(appending, acks)?;
         self.count_batch(count, len);
         if self.producers.is_used {
             self.producers.snapshot_on_roll(self.writer.segment());
@@ -183,7 +194,7 @@ impl Appender {
 
     /// Appends an idempotent producer's batch. For a duplicate, returns the base offset of the original instead.
     #[cold]
-    fn append_idempotent(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
+    fn append_idempotent(&mut self, appending: EncodedBatch<'_>, acks: Acks) -> Result<Offset> {
         let invalid = |error: BatchError| Error::InvalidRecord { what: error.to_string() };
         let batch = BatchView::parse(appending.bytes).map_err(invalid)?;
         self.shared.transactions.note(&batch);
@@ -193,7 +204,7 @@ impl Appender {
         // A batch without a sequence is a transaction marker, which needs no sequence check.
         let Some(claim) = BatchSequence::of(&batch).map_err(invalid)? else {
             let (producer_id, epoch) = (batch.header().producer_id, batch.header().producer_epoch);
-            let offset = self.write(appending)?;
+            let offset = self.write(appending, acks)?;
             self.producers.states.end_transaction(producer_id, epoch);
             self.producers.states.transactions.record_marker(producer_id, offset);
             return Ok(offset);
@@ -206,7 +217,7 @@ impl Appender {
             SequenceCheck::Append => {
                 self.producers.ensure_initial_snapshot(&self.log)?;
                 let count = u64::from(appending.count);
-                let base = self.write(appending)?;
+                let base = self.write(appending, acks)?;
                 self.producers.states.apply(&claim, base..base + count, now);
                 self.producers.is_used = true;
                 Ok(base)
@@ -302,13 +313,13 @@ impl Drop for CompletionGuard<'_> {
 }
 
 impl ring::Writer for Appender {
-    type Item = AppendRequest;
+    type Item = (AppendRequest, Acks);
 
-    fn write(&mut self, submission: AppendRequest) {
+    fn write(&mut self, (submission, acks): (AppendRequest, Acks)) {
         let AppendRequest { mut bytes, count, max_timestamp, completion } = submission;
         let shared = Arc::clone(&self.shared);
         let answered = CompletionGuard { completion: &completion, shared: &shared };
-        match self.append(EncodedBatch { bytes: &mut bytes, count, max_timestamp }) {
+        match self.append(EncodedBatch { bytes: &mut bytes, count, max_timestamp }, acks) {
             Ok(base) => {
                 completion.complete(Ok(base..base + u64::from(count)));
                 completion.recycle(bytes);

@@ -430,13 +430,13 @@ impl Partition {
     /// already appending to the partition.
     ///
     /// This wakes nobody. Use it through [`Submissions`](append::Submissions), which does.
-    pub(crate) fn submit(&self, mut submission: AppendRequest) {
+    pub(crate) fn submit(&self, mut submission: AppendRequest, acks: Acks) {
         match &self.replicated {
             None => {
                 if let Some(compressed) = self.compress(&submission.bytes) {
                     submission.bytes = compressed;
                 }
-                self.appender.submit(submission);
+                self.appender.submit((submission, acks));
             }
             Some(replicated) => {
                 if seeded_bug!("cluster_ack_before_apply") {
@@ -507,7 +507,9 @@ impl Partition {
         if !self.shared.appended.is_idle() {
             self.shared.appended.notify(self.count_unannounced());
         }
-        self.log().wake_followers();
+        let log = self.log();
+        log.flush().high_watermark().wake_unless_held();
+        log.wake_followers();
     }
 
     /// Returns how many idle takers of a queue to wake: one for each record since the last call, and at least one.
@@ -530,12 +532,12 @@ impl Partition {
         }
     }
 
-    /// Returns the [`Notify`] that fires when the high watermark for `visibility` advances.
+    /// Returns the [`Notify`] that fires when more records become readable with `visibility`.
     pub(crate) fn visibility_notify(&self, visibility: Visibility) -> &Notify {
         match visibility {
-            Visibility::APPENDED => &self.shared.appended,
+            Visibility::Committed if self.replicated.is_none() => self.log().flush().high_watermark().advanced(),
             Visibility::Durable if self.replicated.is_none() => self.log().flush().synced(),
-            Visibility::Durable => &self.shared.appended,
+            _ => &self.shared.appended,
         }
     }
 
@@ -743,7 +745,8 @@ mod tests {
         let partition = partition();
         let mut builder = BatchBuilder::new();
         builder.push(&Record::new("v"), Timestamp(0)).expect("taken");
-        let mut send = || partition.start_plain_append((&mut builder).encoded(), Timestamp(0)).map(drop);
+        let mut send =
+            || partition.start_plain_append((&mut builder).encoded(), Timestamp(0), Acks::Appended).map(drop);
         (0..3).for_each(|_| send().expect("appended"));
         partition.stop();
         assert!(matches!(send(), Err(Error::Closed { .. })));
@@ -760,7 +763,8 @@ mod tests {
             let mut batch = BatchBuilder::new();
             batch.push(&Record::new("v"), Timestamp(0)).expect("taken");
             let (bytes, completion) = (batch.take(), Arc::clone(&completion));
-            partition.submit(AppendRequest { bytes, count: 1, max_timestamp: Timestamp(0), completion });
+            partition
+                .submit(AppendRequest { bytes, count: 1, max_timestamp: Timestamp(0), completion }, Acks::Appended);
             partition.notify_waiters();
         };
         partition.with_appender(|_| {

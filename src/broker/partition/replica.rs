@@ -9,6 +9,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::appender::NO_RECORDS;
 use crate::broker::partition::producer_state::transactions::OpenTransactions;
 use crate::broker::partition::replication::ReplicaPoint;
+use crate::common::config::Acks;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedSet;
@@ -81,7 +82,7 @@ impl Partition {
         if batch.bytes().len() != appending.bytes.len() || offsets != u64::from(appending.count) {
             return Err(invalid(format!("expected exactly one batch of {} offsets", appending.count)));
         }
-        self.with_appender(|appender| appender.append_at(expected, appending))
+        self.with_appender(|appender| appender.append_at(expected, appending, Acks::Replicated))
     }
 
     /// Applies a committed batch of which only the header is known, padded to its length. That is enough to reject it, or to
@@ -98,7 +99,7 @@ impl Partition {
         self.with_appender(|appender| {
             let end = appender.end() + u64::from(padded.count);
             appender.lacks_records = true;
-            let applied = appender.append_at(expected, padded);
+            let applied = appender.append_at(expected, padded, Acks::Replicated);
             appender.lacks_records = false;
             match applied {
                 Err(Error::Closed { what: NO_RECORDS }) => Ok(Err(end)),

@@ -17,6 +17,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::state_store::prepared_gaps;
+use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::writer::EncodedBatch;
@@ -104,7 +105,7 @@ impl WriterFence {
         let end = match prepared_gaps::get(partition.name().topic.as_str())? {
             Some(end) => end,
             None if partition.log().partition_key().0.is_spread() => {
-                partition.start_append(gap, None)?.wait_for_ack(partition)? + u64::from(GAP)
+                partition.start_append(gap, None, Acks::Replicated)?.wait_for_ack(partition)? + u64::from(GAP)
             }
             None => partition.append(gap)? + u64::from(GAP),
         };

@@ -20,9 +20,6 @@ impl Batch<'_> {
     /// Commits this batch and appends `output` atomically: either both take effect or neither does. Blocks until the
     /// result is on disk, in a cluster on a quorum of nodes. `output` may be empty.
     ///
-    /// Call this for every polled batch. If you drop a batch instead, the next commit covers its records although they
-    /// have no output.
-    ///
     /// # Errors
     /// [`AtomicBatchError`] contains the output records. **Do not resend them; keep polling.** Unless the commit
     /// may still take effect, a failed call rewinds the consumer to the start of this batch. The partition's owner, this
@@ -30,6 +27,7 @@ impl Batch<'_> {
     ///
     /// - After [`Error::Evicted`] (the consumer is no longer a member), [`Error::Closed`] or a failed write or fsync, the
     ///   commit and the output may both have taken effect.
+    /// - After [`Error::BatchDropped`], neither has, and the consumer also returns to the earlier batch that was dropped.
     /// - After [`Error::NoGroup`], [`Error::Revoked`], [`Error::Denied`], [`Error::TopicDeleted`] or
     ///   [`Error::InvalidRecord`], neither has. `InvalidRecord` means that `output` belongs to another broker, or that
     ///   the batch spans more than 4,000 partitions.
@@ -62,7 +60,7 @@ impl Batch<'_> {
     /// ```
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn commit_with(self, mut output: AtomicBatch) -> Result<(), AtomicBatchError> {
-        let mut attempt = Attempt { batch: self, must_rewind: true };
+        let mut attempt = Attempt::new(self);
         attempt.commit(&mut output).map_err(|error| output.fail_with(error))
     }
 
@@ -74,7 +72,7 @@ impl Batch<'_> {
     /// # Errors
     /// Returns the same errors as [`commit_with`](Self::commit_with).
     pub async fn commit_with_async(self, mut output: AtomicBatch) -> Result<(), AtomicBatchError> {
-        let mut attempt = Attempt { batch: self, must_rewind: true };
+        let mut attempt = Attempt::new(self);
         attempt.commit_async(&mut output).await.map_err(|error| output.fail_with(error))
     }
 }
@@ -96,7 +94,12 @@ enum Submitted {
     Local(Threads, Arc<LocalMember>, Vec<PartitionOffset>, Vec<PartitionBatch>),
 }
 
-impl Attempt<'_> {
+impl<'a> Attempt<'a> {
+    fn new(batch: Batch<'a>) -> Self {
+        batch.consumer.fetcher.is_unsettled = false;
+        Self { batch, must_rewind: true }
+    }
+
     fn commit(&mut self, output: &mut AtomicBatch) -> Result<()> {
         match self.submit(output)? {
             Submitted::Remote(outcome) => outcome.wait().inspect(|()| self.must_rewind = false),
@@ -125,7 +128,8 @@ impl Attempt<'_> {
 
     /// Checks the commit and, in a cluster, sends it to the group coordinator. The consumed records need no fsync there,
     /// because consumers see only records that a quorum has already stored.
-    fn submit(&self, output: &mut AtomicBatch) -> Result<Submitted> {
+    fn submit(&mut self, output: &mut AtomicBatch) -> Result<Submitted> {
+        self.batch.consumer.fetcher.dropped().check_none()?;
         let (committer, done) = self.batch.consumer.committer()?;
         let context = self.batch.consumer.registry.as_ref().ok_or(Error::NoGroup)?.context();
         committer.permit.check()?;
@@ -161,6 +165,7 @@ impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         if self.must_rewind {
             self.batch.consumer.fetcher.rewind_fetched();
+            self.batch.consumer.fetcher.return_to_dropped();
         }
     }
 }

@@ -6,24 +6,30 @@ use std::ops::Deref;
 use crate::batch::locate::RecordLocation;
 use crate::broker::group::membership::Membership;
 use crate::clients::consumer::Consumer;
+use crate::clients::consumer::commit::{Committer, PartitionOffset};
+use crate::clients::consumer::dropped::DroppedBatches;
 use crate::clients::consumer::poll_size::PollSize;
-
 use crate::common::error::{Corruption, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{PartitionId, TopicName};
 
 /// The records returned by one poll, borrowed from the log.
 ///
-/// Call [`commit`](Self::commit) after processing them, or [`rewind`](Self::rewind) to receive them again. Dropping the
-/// batch does neither: the next poll returns the records that follow, and their commit also covers these. Iteration is
-/// zero-copy and cannot fail, because the poll has already validated the data.
-#[must_use = "the consumer has advanced past these records; call `rewind` to receive them again"]
+/// Call [`commit`](Self::commit) after processing them, [`mark_processed`](Self::mark_processed) to commit them later, or
+/// [`rewind`](Self::rewind) to receive them again. Iteration is zero-copy and cannot fail, because the poll has already validated
+/// the data.
+///
+/// After a batch is dropped, as by a `?`, polls go on with the records that follow, so a loop that never commits still ends. No
+/// commit covers the dropped records. The next one fails with [`Error::BatchDropped`](crate::Error::BatchDropped), and the
+/// consumer returns to them.
+#[must_use = "the consumer has advanced past these records; call `commit`, `mark_processed` or `rewind`"]
 pub struct Batch<'a> {
     pub(super) consumer: &'a mut Consumer,
 }
 
 impl<'a> Batch<'a> {
     pub(crate) fn new(consumer: &'a mut Consumer) -> Self {
+        consumer.fetcher.is_unsettled = consumer.joined.is_some();
         Self { consumer }
     }
 
@@ -74,23 +80,49 @@ impl<'a> Batch<'a> {
         self.consumer.fetcher.rewind_fetched();
     }
 
-    /// Commits the offsets after this batch, marking its records and all earlier records of their partitions as
-    /// processed.
+    /// Marks the records as processed without committing them, so that a later commit may cover them. That is the commit of a
+    /// later batch of their partition, [`Consumer::commit_offsets`], or one of [`Revoked`](crate::Revoked). Until then, a restart
+    /// or a rebalance delivers them again.
+    ///
+    /// Call this too if you hand the records to other threads, and commit the offsets that they have finished.
+    ///
+    /// ```
+    /// # use headwater::{Broker, Record, Start};
+    /// # use std::time::Duration;
+    /// # let broker = Broker::in_memory()?;
+    /// # broker.topic("orders").create()?.producer()?.produce(Record::new("paid 19.90"))?;
+    /// let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
+    /// while let Some(batch) = billing.poll(Duration::ZERO)? {
+    ///     batch.iter().for_each(|order| println!("{}", order.offset()));
+    ///     batch.mark_processed();
+    /// }
+    /// billing.commit_offsets(billing.positions())?; // one commit for all batches
+    /// # assert_eq!(broker.group("billing").describe()?.lag(), 0);
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    #[doc(alias = "store_offset")]
+    pub fn mark_processed(self) {
+        self.consumer.fetcher.is_unsettled = false;
+    }
+
+    /// Commits the offsets after this batch. That covers its records, and the earlier batches of their partitions that were
+    /// [marked as processed](Self::mark_processed).
     ///
     /// Blocks until the commit is as durable as [`commit_acks`](crate::ConsumerBuilder::commit_acks) requires. The
     /// records themselves are made durable first.
     ///
     /// # Errors
     /// - [`Error::NoGroup`](crate::Error::NoGroup) if the consumer has no group.
+    /// - [`Error::BatchDropped`](crate::Error::BatchDropped) if an earlier batch was dropped. The commit has stopped before the
+    ///   dropped records, and the next polls return them and all records that follow them in their partitions.
     /// - [`Error::Evicted`](crate::Error::Evicted) if the consumer is no longer a member. Nothing was committed.
     /// - [`Error::Revoked`](crate::Error::Revoked) if a partition now belongs to another member. The other partitions
     ///   were committed.
     /// - Any error from storing the commit. The committed offsets are then unchanged, unless only the fsync failed, in
     ///   which case the commit may have taken effect.
     pub fn commit(self) -> Result<()> {
-        self.consumer.poll_size.iter_mut().for_each(PollSize::record_commit);
-        let (committer, done) = self.consumer.committer()?;
-        committer.commit(&done)
+        let (committer, done, dropped) = self.prepare_commit()?;
+        committer.commit(&done).and_then(|()| dropped.check_none())
     }
 
     /// Commits the batch asynchronously; see [`commit`](Self::commit). If the future is cancelled, the commit may or
@@ -99,9 +131,19 @@ impl<'a> Batch<'a> {
     /// # Errors
     /// Returns the same errors as [`commit`](Self::commit).
     pub async fn commit_async(self) -> Result<()> {
-        self.consumer.poll_size.iter_mut().for_each(PollSize::record_commit);
-        let (committer, done) = self.consumer.committer()?;
-        committer.commit_async(&done).await
+        let (committer, done, dropped) = self.prepare_commit()?;
+        committer.commit_async(&done).await.and_then(|()| dropped.check_none())
+    }
+
+    /// Returns the offsets that the commit may store, and the dropped batches to which the consumer has returned.
+    fn prepare_commit(self) -> Result<(&'a Committer, Vec<PartitionOffset>, DroppedBatches)> {
+        let consumer = self.consumer;
+        consumer.poll_size.iter_mut().for_each(PollSize::record_commit);
+        consumer.fetcher.is_unsettled = false;
+        let dropped = consumer.fetcher.return_to_dropped();
+        // These are the positions, so they stop before the dropped batches.
+        let (committer, done) = consumer.committer()?;
+        Ok((committer, done, dropped))
     }
 }
 

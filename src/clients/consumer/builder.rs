@@ -89,8 +89,7 @@ impl Broker {
     }
 
     /// Returns a builder for a consumer without a group, which can read several topics. The consumer begins at `start`
-    /// and cannot commit, so the application must store positions itself if it needs them. Stored positions are valid
-    /// after a power loss only with [`Visibility::Durable`], or if they come from [`Consumer::positions`].
+    /// and cannot commit, so the application must store positions itself if it needs them.
     ///
     /// See [`Topic::consumer`] to read a single topic.
     pub fn reader(&self, start: Start) -> ConsumerBuilder {
@@ -100,8 +99,7 @@ impl Broker {
 
 impl Topic {
     /// Returns a builder for a consumer of this topic without a group. The consumer begins at `start` and cannot
-    /// commit, so the application must store positions itself if it needs them. Stored positions are valid
-    /// after a power loss only with [`Visibility::Durable`], or if they come from [`Consumer::positions`].
+    /// commit, so the application must store positions itself if it needs them.
     ///
     /// ```
     /// use headwater::{Broker, Record, Start};
@@ -224,10 +222,8 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how durable a record must be before the consumer can read it. Default: [`Visibility::APPENDED`].
-    ///
-    /// Use [`Visibility::Durable`] if you store offsets outside the broker or use them as sequence numbers. Otherwise a
-    /// power loss can give an offset that you have read to a new record.
+    /// Sets how durable a record must be before the consumer can read it. Default: [`Visibility::Committed`], which is as
+    /// durable as its producer has asked for.
     pub fn visibility(mut self, visibility: Visibility) -> Self {
         self.visibility = visibility;
         self.is_visibility_chosen = true;
@@ -235,7 +231,7 @@ impl ConsumerBuilder {
     }
 
     /// Sets which records of Kafka clients' transactions the consumer reads. Default:
-    /// [`IsolationLevel::ReadUncommitted`], as in Kafka's Java client. Typed consumers and
+    /// [`IsolationLevel::ReadCommitted`], as in librdkafka. Typed consumers and
     /// [`for_each_key`](Consumer::for_each_key) use the level of the underlying consumer.
     ///
     /// With [`IsolationLevel::ReadCommitted`] a poll skips aborted records, and waits at the first record of an open
@@ -247,8 +243,7 @@ impl ConsumerBuilder {
     ///   the log is corrupt between a batch and its marker, the batch is also reported as corrupt.
     /// - A build without the feature `network` cannot end an open transaction, so a `ReadCommitted` poll fails there
     ///   with [`Error::Unsupported`].
-    /// - In such a build, and with `Broker::connect`, `Start::Latest` is the log end offset even if a transaction is
-    ///   open.
+    /// - In such a build, `Start::Latest` is the high watermark even if a transaction is open.
     ///
     /// ```
     /// use headwater::{Broker, IsolationLevel, Record, Start};
@@ -257,8 +252,8 @@ impl ConsumerBuilder {
     /// let broker = Broker::in_memory()?;
     /// broker.topic("orders").create()?.producer()?.produce(Record::new(b"paid 19.90"))?;
     /// let billing = broker.consumer("billing", Start::Earliest).topics(["orders"]);
-    /// let mut billing = billing.isolation_level(IsolationLevel::ReadCommitted).build()?;
-    /// assert!(billing.poll(Duration::ZERO)?.is_some()); // a record outside a transaction is committed
+    /// let mut billing = billing.isolation_level(IsolationLevel::ReadUncommitted).build()?;
+    /// assert!(billing.poll(Duration::ZERO)?.is_some()); // both levels return a record outside a transaction
     /// # Ok(())
     /// # }
     /// ```

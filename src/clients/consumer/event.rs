@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::clients::consumer::batch::Batch;
 use crate::clients::consumer::commit::{Committer, PartitionOffset};
+use crate::clients::consumer::dropped::DroppedBatches;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::CompactSort;
 use crate::common::types::{Offset, TopicName, TopicPartition};
@@ -51,7 +52,7 @@ pub enum Event<'a> {
 /// }
 /// let join = || broker.consumer("billing", Start::Earliest).topics(["orders"]).build();
 /// let mut first = join()?;
-/// assert_eq!(first.poll(Duration::ZERO)?.expect("both records").len(), 2); // processed but not committed
+/// first.poll(Duration::ZERO)?.expect("both records").mark_processed(); // not committed yet
 ///
 /// let mut second = join()?;
 /// while let Some(event) = first.poll_event(Duration::ZERO)? {
@@ -70,13 +71,14 @@ pub struct Revoked {
     left: Vec<PartitionOffset>,
     /// The indexes in `left`, sorted by partition name.
     by_name: Vec<usize>,
+    dropped: DroppedBatches,
 }
 
 impl Revoked {
-    pub(crate) fn new(committer: Committer, left: Vec<PartitionOffset>) -> Self {
+    pub(crate) fn new(committer: Committer, left: Vec<PartitionOffset>, dropped: DroppedBatches) -> Self {
         let mut by_name = Vec::from_iter(0..left.len());
         by_name.compact_sort_by_key(|at| left[*at].partition.name());
-        Self { committer, left, by_name }
+        Self { committer, left, by_name, dropped }
     }
 
     /// Returns the revoked partitions, each with the offset after the last record that was polled.
@@ -87,10 +89,12 @@ impl Revoked {
     /// Commits every record polled from these partitions as processed, then releases the partitions.
     ///
     /// # Errors
-    /// Returns [`Error::Evicted`] if the consumer has been evicted, and the other errors of
-    /// [`Batch::commit`](crate::Batch::commit).
+    /// - [`Error::BatchDropped`] if a batch of these partitions was not [marked as processed](crate::Batch::mark_processed).
+    ///   The commit has stopped before it, so the next owner receives its records.
+    /// - [`Error::Evicted`] if the consumer has been evicted.
+    /// - The other errors of [`Batch::commit`](crate::Batch::commit).
     pub fn commit_positions(self) -> Result<()> {
-        self.committer.commit(&self.left)
+        self.committer.commit(&self.processed()).and_then(|()| self.dropped.check_none())
     }
 
     /// Commits and releases the partitions asynchronously; see [`commit_positions`](Self::commit_positions). If the
@@ -99,7 +103,16 @@ impl Revoked {
     /// # Errors
     /// Returns the same errors as [`commit_positions`](Self::commit_positions).
     pub async fn commit_positions_async(self) -> Result<()> {
-        self.committer.commit_async(&self.left).await
+        self.committer.commit_async(&self.processed()).await.and_then(|()| self.dropped.check_none())
+    }
+
+    /// Returns the positions, each moved back to its partition's first dropped batch.
+    fn processed(&self) -> Vec<PartitionOffset> {
+        let limited = |left: &PartitionOffset| PartitionOffset {
+            offset: self.dropped.limit(left.partition.name(), left.offset),
+            ..left.clone()
+        };
+        self.left.iter().map(limited).collect()
     }
 
     /// Commits `offset` for one of the revoked partitions, without releasing it.
@@ -107,6 +120,7 @@ impl Revoked {
     /// # Errors
     /// - [`Error::NotAssigned`] if the partition is not one of the revoked partitions.
     /// - [`Error::CommitAhead`] if `offset` is greater than the partition's position.
+    /// - [`Error::BatchDropped`] if `offset` would cover a batch that was dropped.
     /// - [`Error::Evicted`] if the consumer has been evicted.
     /// - The other errors of [`Batch::commit`](crate::Batch::commit).
     pub fn commit(&self, partition: &TopicPartition, offset: Offset) -> Result<()> {
@@ -128,6 +142,7 @@ impl Revoked {
         if offset > left.offset {
             return Err(Error::CommitAhead { partition: partition.clone(), offset, position: left.offset });
         }
+        self.dropped.check(partition, offset)?;
         Ok(PartitionOffset { offset, ..left.clone() })
     }
 }

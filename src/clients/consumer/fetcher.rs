@@ -11,6 +11,7 @@ use crate::broker::partition::offset_lookups::{OffsetLookups, Position};
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::knowledge::{Freshness, Knowledge};
 use crate::clients::consumer::commit::PartitionOffset;
+use crate::clients::consumer::dropped::DroppedBatches;
 use crate::clients::reader::active::ActivePartitions;
 use crate::clients::reader::runs::{MAPPED_MAX, READ_AHEAD_MAX, Run, RunBuffer};
 use crate::clients::reader::{Limits, PartitionReader};
@@ -61,6 +62,9 @@ pub(crate) struct Fetcher {
     /// The demand of the partitions on a remote broker, from the first one on.
     demand: Option<Arc<Demand>>,
     rewound: Vec<(Arc<Partition>, Range<Offset>)>,
+    /// Whether the last fetch is a batch of a group's consumer that the application has neither finished nor rewound.
+    pub(super) is_unsettled: bool,
+    dropped: DroppedBatches,
     /// Whether nothing is read, because the group may have given the partitions to another member.
     pub(super) is_suspended: bool,
 }
@@ -174,6 +178,8 @@ impl Fetcher {
             touched: Vec::new(),
             demand: None,
             rewound: Vec::new(),
+            is_unsettled: false,
+            dropped: DroppedBatches::default(),
             is_suspended: false,
         }
     }
@@ -240,6 +246,9 @@ impl Fetcher {
         let Assigned { partition, reader, .. } = &self.assigned[at];
         let offsets = offset.min(reader.position())..reader.position();
         let reader = self.reader_at(partition, offsets.start, reader.cursor.context.clone());
+        if let Some(first) = self.dropped.remove(partition.name()).filter(|first| *first < offsets.start) {
+            self.dropped.add(partition.name(), first);
+        }
         if !offsets.is_empty() {
             self.rewound.push((Arc::clone(partition), offsets));
         }
@@ -265,6 +274,14 @@ impl Fetcher {
     /// Removes the partitions selected by `is_theirs` and returns their positions. The last fetch must have been
     /// released with [`release_fetched`](Self::release_fetched).
     pub(crate) fn unassign(&mut self, is_theirs: impl Fn(TopicId, PartitionId) -> bool) -> Vec<PartitionOffset> {
+        self.unassign_with_dropped(is_theirs).0
+    }
+
+    /// Removes partitions like [`unassign`](Self::unassign), and also returns their dropped batches.
+    pub(super) fn unassign_with_dropped(
+        &mut self,
+        is_theirs: impl Fn(TopicId, PartitionId) -> bool,
+    ) -> (Vec<PartitionOffset>, DroppedBatches) {
         debug_assert!(
             self.fetched.runs.is_empty(),
             "partitions unassigned while {} runs are still held",
@@ -286,14 +303,45 @@ impl Fetcher {
             partition,
             offset: reader.position(),
         };
-        Vec::into_iter(gone).map(left).collect()
+        let left: Vec<_> = Vec::into_iter(gone).map(left).collect();
+        let mut dropped = DroppedBatches::default();
+        for name in left.iter().map(|left| left.partition.name()) {
+            if let Some(first) = self.dropped.remove(name) {
+                dropped.add(name, first);
+            }
+        }
+        (left, dropped)
     }
 
     /// Drops the record batches and corruption reports that the previous `fetch` call kept for the consumer to read.
     pub(crate) fn release_fetched(&mut self) {
+        self.note_dropped();
         self.fetched.clear();
         self.skipped.clear();
         self.touched.clear();
+    }
+
+    /// Counts the last fetch as dropped if the application has not settled it. The application no longer has the batch.
+    fn note_dropped(&mut self) {
+        if std::mem::take(&mut self.is_unsettled) {
+            for (at, offset) in self.fetched.starts_of_last(self.len()) {
+                self.dropped.add(self.assigned[at].partition.name(), offset);
+            }
+        }
+    }
+
+    /// Returns the batches that the application has dropped.
+    pub(super) fn dropped(&mut self) -> &DroppedBatches {
+        self.note_dropped();
+        &self.dropped
+    }
+
+    /// Moves back to the first dropped batch of each partition, so that its records are fetched again. Returns those batches.
+    pub(super) fn return_to_dropped(&mut self) -> DroppedBatches {
+        self.note_dropped();
+        let dropped = std::mem::take(&mut self.dropped);
+        dropped.iter().for_each(|(partition, offset)| self.rewind_to(partition, offset));
+        dropped
     }
 
     /// Stops keeping any segment mapped. Call it when a poll fails, because the caller may not poll again.
@@ -589,8 +637,11 @@ impl Fetcher {
         lookups.wait_for(log.partition_key())
     }
 
-    /// Moves to a position that the application has chosen, and returns its offset.
+    /// Moves to a position that the application has chosen, and returns its offset. The application thereby answers for the
+    /// batches that it has dropped in the partition.
     pub(crate) fn move_to(&mut self, partition: &TopicPartition, (offset, epoch): Position) -> Result<Offset> {
+        self.note_dropped();
+        self.dropped.remove(partition);
         let reader = &mut self.find_mut(partition)?.reader;
         reader.seek(offset);
         // The application may be answering a divergence, so the earlier epochs no longer count.
@@ -791,6 +842,7 @@ impl Fetcher {
 
     /// Rewinds the positions, so that the next poll returns the records of the last fetch again.
     pub(crate) fn rewind_fetched(&mut self) {
+        self.is_unsettled = false;
         for (at, offset) in self.fetched.starts_of_last(self.len()) {
             self.assigned[at].reader.seek(offset);
         }

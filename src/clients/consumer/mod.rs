@@ -3,6 +3,7 @@
 
 pub(crate) mod commit;
 pub(crate) mod subscription;
+mod dropped;
 pub(crate) mod fetcher;
 mod poll_size;
 pub(crate) mod batch;
@@ -62,8 +63,8 @@ use crate::ring::{Notify, SharedBackoff, wait_any_with};
 /// the position, and [`Batch::commit`] stores it as the group's committed offset. There is no auto-commit.
 ///
 /// Delivery is at least once: after a restart or a reassignment, the partition's next owner starts at the committed
-/// offset and receives the uncommitted records again. A running consumer does not receive them again unless it
-/// [rewinds](Batch::rewind) or [seeks](Self::seek) back, and its next commit in that partition covers them.
+/// offset and receives the uncommitted records again. A commit never covers a [`Batch`] that was dropped, as by a `?`: it fails,
+/// and the consumer returns to that batch.
 ///
 /// A group assigns each partition of its topics to one member at a time. It rebalances when a member joins, leaves, or
 /// does not poll within [`max_poll_interval`](ConsumerBuilder::max_poll_interval). A member releases revoked partitions
@@ -502,9 +503,10 @@ impl Consumer {
         self.granted = granted;
         joined.member().release(&Vec::from_iter::<Vec<TopicIdPartition>>(never_read));
         // A revoked partition that is neither granted nor in the fetcher already belongs to an earlier `Revoked`.
-        let left = self.fetcher.unassign(|topic, partition| revoke.contains(&(topic, partition)));
+        let (left, dropped) =
+            self.fetcher.unassign_with_dropped(|topic, partition| revoke.contains(&(topic, partition)));
         if !left.is_empty() {
-            self.changes.push_back(Change::Revoked(Revoked::new(joined.committer.clone(), left)));
+            self.changes.push_back(Change::Revoked(Revoked::new(joined.committer.clone(), left, dropped)));
         }
         Ok(())
     }
@@ -675,7 +677,8 @@ impl Consumer {
             }
     }
 
-    /// Sets the position in a partition, so that the next poll starts at `offset`. Does not commit.
+    /// Sets the position in a partition, so that the next poll starts at `offset`. Does not commit. A later commit covers all
+    /// records before `offset`, also those of dropped batches.
     ///
     /// # Errors
     /// - [`Error::OffsetOutOfRange`] if `offset` is before the start or past the end of the log.
@@ -763,9 +766,9 @@ impl Consumer {
 
     /// Returns the assigned partitions with their positions.
     ///
-    /// For a consumer without a group, storing these takes the place of a commit. Like a commit, the call therefore
-    /// blocks until the records that were read are fsynced, so that a power loss cannot give their offsets to other
-    /// records. If the fsync fails, the position is that of the first record that is not durable.
+    /// For a consumer without a group, storing these takes the place of a commit. If it has read records that were sent with
+    /// [`Acks::Appended`](crate::Acks::Appended), the call therefore blocks until they are fsynced, so that a power loss cannot
+    /// give their offsets to other records. If the fsync fails, the position is that of the first record that is not durable.
     ///
     /// The call never blocks if the consumer has a group, reads from a cluster or another host, or was built with a
     /// [`visibility`](ConsumerBuilder::visibility). Neither does [`position`](Self::position).
@@ -819,8 +822,9 @@ impl Consumer {
 
     /// Commits the given offsets, marking all records before each offset as processed. Blocks like [`Batch::commit`].
     ///
-    /// Use this when records finish in a different order than they were polled. An offset below the current committed
-    /// offset moves the committed offset back.
+    /// Use this to commit several batches at once, or when records finish in a different order than they were polled. Call
+    /// [`Batch::mark_processed`] on each of those batches. An offset below the current committed offset moves the committed
+    /// offset back.
     ///
     /// # Errors
     /// Nothing is committed after any of these errors:
@@ -829,9 +833,11 @@ impl Consumer {
     /// - [`Error::NotAssigned`] if a partition is not assigned to this consumer.
     /// - [`Error::CommitAhead`] if an offset is greater than the consumer's position.
     /// - [`Error::OffsetOutOfRange`] if an offset is no longer in the log.
+    /// - [`Error::BatchDropped`] if an offset would cover a dropped batch. The consumer returns to the dropped batches.
     ///
     /// Also returns the errors of [`Batch::commit`].
-    pub fn commit_offsets(&self, offsets: impl IntoIterator<Item = (TopicPartition, Offset)>) -> Result<()> {
+    pub fn commit_offsets(&mut self, offsets: impl IntoIterator<Item = (TopicPartition, Offset)>) -> Result<()> {
+        let offsets = self.check_not_dropped(offsets)?;
         let joined = self.joined.as_ref().ok_or(Error::NoGroup)?;
         let done: Result<Vec<_>> =
             offsets.into_iter().map(|(name, offset)| self.fetcher.prepare_commit(&name, offset)).collect();
@@ -844,12 +850,13 @@ impl Consumer {
     /// # Errors
     /// Returns the same errors as [`commit_offsets`](Self::commit_offsets).
     pub async fn commit_offsets_async(
-        &self,
+        &mut self,
         offsets: impl IntoIterator<Item = (TopicPartition, Offset)>,
     ) -> Result<()> {
+        let offsets = self.check_not_dropped(offsets)?;
         let joined = self.joined.as_ref().ok_or(Error::NoGroup)?;
         let mut done = Vec::new();
-        for (name, offset) in Vec::from_iter(offsets) {
+        for (name, offset) in offsets {
             done.push(if self.fetcher.must_look_up(&name, offset) {
                 let fetcher = self.fetcher.copy_of(&name)?;
                 self.threads.unblock(move || fetcher.prepare_commit(&name, offset)).await?
@@ -858,6 +865,20 @@ impl Consumer {
             });
         }
         joined.committer.commit_async(&done).await
+    }
+
+    /// Returns `offsets` if a commit of them covers no dropped batch. Otherwise the consumer returns to its dropped batches.
+    fn check_not_dropped(
+        &mut self,
+        offsets: impl IntoIterator<Item = (TopicPartition, Offset)>,
+    ) -> Result<Vec<(TopicPartition, Offset)>> {
+        let offsets = Vec::from_iter(offsets);
+        let dropped = self.fetcher.dropped();
+        if let Err(error) = offsets.iter().try_for_each(|(partition, offset)| dropped.check(partition, *offset)) {
+            self.fetcher.return_to_dropped();
+            return Err(error);
+        }
+        Ok(offsets)
     }
 
     /// Returns the number of records between the consumer's positions and the ends of the logs, summed over its

@@ -77,9 +77,10 @@ struct Progress {
 }
 
 impl Consumer {
-    /// Converts this consumer into a stream of owned records that starts at the current positions; see
+    /// Converts this consumer into a stream of owned records that starts at the current positions, or at a dropped batch; see
     /// [`ConsumerStream`]. Requires the `stream` feature.
-    pub fn into_stream(self) -> ConsumerStream {
+    pub fn into_stream(mut self) -> ConsumerStream {
+        self.fetcher.return_to_dropped();
         let committer = self.joined.as_ref().map(|joined| joined.committer.clone());
         let has_group = committer.is_some();
         let threads = self.threads;
@@ -111,7 +112,12 @@ async fn fetch(consumer: &mut Consumer, progress: &Mutex<Progress>) -> Result<Ve
     };
     let records = loop {
         match consumer.poll_event_async().await? {
-            Event::Records(batch) => break batch.iter().map(OwnedConsumerRecord::from).collect(),
+            Event::Records(batch) => {
+                let records = batch.iter().map(OwnedConsumerRecord::from).collect();
+                // `Progress` decides what may be committed.
+                batch.mark_processed();
+                break records;
+            }
             Event::Assigned(_) => {}
             Event::Revoked(revoked) => revoked.positions().for_each(|(partition, _)| forget(partition)),
             Event::Lost(partitions) => partitions.iter().for_each(forget),

@@ -218,7 +218,8 @@ impl Accumulator {
             let count = builder.count();
             let max_timestamp = builder.max_timestamp();
             let completion = Arc::clone(completion);
-            submissions.submit(receipt, AppendRequest { bytes: builder.take(), count, max_timestamp, completion });
+            let request = AppendRequest { bytes: builder.take(), count, max_timestamp, completion };
+            submissions.submit(receipt, request, self.config.acks);
             submitted.collect_completed();
         }
         submissions.finish(unflushed)

@@ -28,6 +28,7 @@ use crate::broker::topic::handle::Topic;
 use crate::broker::topic::partitions::FirstAppend;
 use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected};
 use crate::clients::producer::append::{batch_bytes_max, check_record_size, check_size, invalid, wait_for_all};
+use crate::clients::producer::idempotent::conflict::DuplicateCheck;
 use crate::clients::producer::partitioner::partition_for;
 use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
@@ -115,7 +116,7 @@ impl Topic {
             batch_bytes: self.context().role().properties().batch_bytes.unwrap_or(64 << 10),
             partitioner: None,
             on_throttle: OnThrottle::default(),
-            verifies_duplicates: false,
+            duplicate_check: DuplicateCheck::Spot(0),
         }
     }
 }
@@ -142,7 +143,7 @@ pub struct ProducerBuilder {
     batch_bytes: u32,
     partitioner: Option<Arc<dyn Partitioner>>,
     on_throttle: OnThrottle,
-    verifies_duplicates: bool,
+    duplicate_check: DuplicateCheck,
 }
 
 impl ProducerBuilder {
@@ -311,7 +312,8 @@ impl Producer {
             Some(short) => self.builder.encode_short(short, max_timestamp),
             None => encode_alone(&mut self.builder, record, now)?,
         };
-        let append = partition.start_plain_append(EncodedBatch { bytes, count: 1, max_timestamp }, now)?;
+        let append =
+            partition.start_plain_append(EncodedBatch { bytes, count: 1, max_timestamp }, now, self.collecting.acks)?;
         let offset = append.wait_for_ack(partition)?;
         partition.wait_for(self.collecting.acks, offset + 1)?;
         Ok(RecordMetadata { partition: id, offset })
@@ -437,7 +439,7 @@ impl Producer {
         let Self { topic, accumulator, collecting, builder, .. } = self;
         let topic = &*topic;
         let now = collecting.clock.now();
-        let mut batches = Batches { records, sent, now, started: Vec::new(), ends: Vec::new() };
+        let mut batches = Batches { records, sent, now, acks: collecting.acks, started: Vec::new(), ends: Vec::new() };
         let started = routes.chunk_by(|one, next| one.partition == next.partition).try_for_each(|routes| {
             let id = routes[0].partition;
             accumulator.iter().for_each(|accumulator| accumulator.submit_partition(id));
@@ -526,7 +528,8 @@ impl Producer {
         self.builder.clear();
         let now = self.collecting.clock.now();
         records.iter().try_for_each(|record| self.builder.push(record, now).map(drop)).map_err(invalid)?;
-        let base = partition.start_append(&mut self.builder, Some(expected))?.wait_for_ack(partition)?;
+        let base =
+            partition.start_append(&mut self.builder, Some(expected), self.collecting.acks)?.wait_for_ack(partition)?;
         partition.wait_for(self.collecting.acks, base + records.len() as u64)?;
         Ok(base)
     }
@@ -679,6 +682,7 @@ struct Batches<'a, 'r> {
     records: &'a [Record<'r>],
     sent: &'a mut [Option<RecordMetadata>],
     now: Timestamp,
+    acks: Acks,
     /// The appends whose results have not been collected, each with the records of its batch.
     started: Vec<(&'a Partition, &'a [Route], Append)>,
     /// The offset after the last appended record of each partition.
@@ -704,7 +708,7 @@ impl<'a> Batches<'a, '_> {
             // A batch must not follow one that was rejected, or a retry would reorder the records.
             self.finish_from(others)?;
             let (batch, rest) = routes.split_at(builder.count() as usize);
-            let append = partition.start_plain_append((&mut *builder).encoded(), self.now)?;
+            let append = partition.start_plain_append((&mut *builder).encoded(), self.now, self.acks)?;
             self.started.push((partition, batch, append));
             routes = rest;
         }

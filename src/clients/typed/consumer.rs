@@ -15,8 +15,7 @@ use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 ///
 /// A record that fails to decode does not fail the poll. The batch yields a [`DecodeError`] in its place, which
 /// contains the raw record. You can skip it, forward its bytes to another topic, or return the error without
-/// committing. An uncommitted record is delivered again only after a [rewind](TypedBatch::rewind), a seek, a
-/// reassignment or a restart; if you keep polling, this consumer continues after the batch.
+/// committing. No later commit covers a batch that was dropped in that way; see [`Batch`].
 ///
 /// ```
 /// use headwater::{Broker, Record, Start, codec::Utf8};
@@ -178,9 +177,9 @@ impl<T, C> fmt::Debug for TypedEvent<'_, T, C> {
 
 /// The records returned by one typed poll. They borrow from the log and are decoded during iteration.
 ///
-/// Call [`commit`](Self::commit) after processing them. Dropping the batch commits nothing and does not rewind the
-/// consumer. To receive the records again after a failure, call [`rewind`](Self::rewind).
-#[must_use = "the consumer has advanced past these records; call `rewind` to receive them again"]
+/// Call [`commit`](Self::commit) after processing them, [`mark_processed`](Self::mark_processed) to commit them later, or
+/// [`rewind`](Self::rewind) to receive them again. As with a [`Batch`], no commit covers them if you drop the batch.
+#[must_use = "the consumer has advanced past these records; call `commit`, `mark_processed` or `rewind`"]
 pub struct TypedBatch<'a, T, C> {
     batch: Batch<'a>,
     coder: &'a Coder<T, C>,
@@ -198,8 +197,12 @@ impl<'a, T, C: Codec<T>> TypedBatch<'a, T, C> {
         self.iter().map(|record| record.map_err(Error::from))
     }
 
-    /// Commits the offsets after this batch, marking its records and all earlier records of their partitions as
-    /// processed. This includes records that failed to decode. See [`Batch::commit`].
+    /// Marks the records as processed without committing them; see [`Batch::mark_processed`].
+    pub fn mark_processed(self) {
+        self.batch.mark_processed();
+    }
+
+    /// Commits the offsets after this batch. That also covers the records that failed to decode. See [`Batch::commit`].
     ///
     /// # Errors
     /// Returns the same errors as [`Batch::commit`].

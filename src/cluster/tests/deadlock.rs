@@ -52,7 +52,10 @@ fn held_back_appends_are_dropped_after_next_fence() {
     let claim = Arc::new(WriterFence::new(&partition).expect("claimed"));
     node.shard(0).state.between_entries(|| {
         let (bytes, completion) = (filler(GAP).to_vec(), Arc::new(Completion::new()));
-        partition.submit(AppendRequest { bytes, count: GAP, max_timestamp: Timestamp(0), completion });
+        partition.submit(
+            AppendRequest { bytes, count: GAP, max_timestamp: Timestamp(0), completion },
+            crate::Acks::Replicated,
+        );
         flood(&claim);
     });
     assert_eq!(claim.confirm().map_err(|error| error.kind()), Err("not_coordinator"));

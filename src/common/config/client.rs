@@ -187,29 +187,28 @@ impl std::fmt::Display for Assignor {
 
 /// The point in the log up to which consumers may read.
 ///
-/// Positions that you store outside the broker must be those of fsynced records, because a power loss can give the
-/// offsets of other records to new ones. A failed fsync also hides the records that were not yet durable.
+/// By default a record is visible once it has met its own [`Acks`], so a consumer never acts on a record that its producer
+/// could still be told is lost. A power loss can remove only records that were sent with [`Acks::Appended`], or by a Kafka
+/// client with `acks=0` or `acks=1`. New records then take their offsets. In a cluster, every readable record is durable.
 ///
-/// | You read from | What makes a stored position safe |
-/// |---|---|
-/// | A broker in this process | `Durable`, or the [`Consumer::positions`](crate::Consumer::positions) of a consumer without a group |
-/// | A [`Follower`](crate::Follower) | Store a [`Bookmark`](crate::Bookmark), which detects the loss |
-/// | A cluster | Every readable record is durable |
-/// | A single broker on another host | Nothing: the client cannot tell what is fsynced. Commit to a group before you store the position |
+/// A failed fsync hides all records that were not yet durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Visibility {
-    /// Consumers see every appended record, even before it is fsynced, so a power loss can remove records that were
-    /// already read. This is unrelated to Kafka's `read_committed`. Prefer the name `Visibility::APPENDED`.
+    /// Consumers read up to the high watermark: they see a record once it and all records before it have met their acks.
+    /// Whether they see those of transactions depends on their [`IsolationLevel`](crate::IsolationLevel).
     #[default]
     Committed,
-    /// Consumers see only records that are fsynced, so a power loss never removes a record that was read.
+    /// Consumers see only records that are fsynced, whatever their acks. Choose this if you store offsets outside the broker
+    /// and a producer uses [`Acks::Appended`]. It has no effect on a remote broker.
     Durable,
+    /// The value of [`Visibility::APPENDED`].
+    #[doc(hidden)]
+    Appended,
 }
 
 impl Visibility {
-    /// Records are visible as soon as they are appended, possibly before they are fsynced. This is the default.
-    ///
-    /// It is a clearer name for [`Visibility::Committed`], which is unrelated to Kafka's `read_committed`.
-    pub const APPENDED: Self = Self::Committed;
+    /// Consumers see a record as soon as it is appended, even if its producer still waits for the fsync. That saves the
+    /// fsync's latency, but a power loss can remove a record that was read. It has no effect on a remote broker.
+    pub const APPENDED: Self = Self::Appended;
 }

@@ -66,7 +66,8 @@ impl Destination {
     /// # Errors
     /// Those of [`build_idempotent`](crate::ProducerBuilder::build_idempotent).
     pub(in crate::connect) fn open(topic: &Topic, producer: &str) -> Result<Self> {
-        let producer = topic.producer_builder().acks(Acks::Appended).build_idempotent(producer)?;
+        let producer =
+            topic.producer_builder().acks(Acks::Appended).trust_sequence_numbers().build_idempotent(producer)?;
         let partitions = topic.partition_count();
         let highest =
             (0..partitions).try_fold(None, |highest, id| Ok::<_, Error>(producer.last_sequence(id)?.max(highest)))?;

@@ -22,6 +22,7 @@ use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
+use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, PartitionId, TopicId};
@@ -399,7 +400,8 @@ impl Open {
         }
         let mut diverging_epoch = None;
         if asked.last_fetched_epoch >= 0 {
-            let ended = leaders.epoch_end(log, log.visible_end(VISIBILITY), asked.last_fetched_epoch, current)?;
+            let ended =
+                leaders.epoch_end(log, log.visible_end(Visibility::APPENDED), asked.last_fetched_epoch, current)?;
             let (epoch, end) = ended.ok_or(error_code::OFFSET_OUT_OF_RANGE)?;
             let has_diverged = offset >= log.start() && (epoch < asked.last_fetched_epoch || end < offset);
             diverging_epoch = has_diverged.then_some((epoch, end));

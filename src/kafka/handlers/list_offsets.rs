@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
+use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, Timestamp};
@@ -193,7 +194,7 @@ fn epoch_end(
     topic.check_open().map_err(code)?;
     let log = topic.partition(asked.partition.cast_unsigned()).map_err(code)?.log();
     let current = session.leader_epoch(log.partition_key(), asked.current_leader_epoch)?;
-    session.leaders().epoch_end(log, log.visible_end(VISIBILITY), asked.leader_epoch, current)
+    session.leaders().epoch_end(log, log.visible_end(Visibility::APPENDED), asked.leader_epoch, current)
 }
 
 // ── DeleteRecords ──

@@ -30,6 +30,7 @@ use crate::broker::partition::Partition;
 use crate::broker::state_store::changelog::{Changelog, Replay};
 use crate::broker::state_store::owned::{Access, OwnedStore};
 use crate::broker::topic::registry::Registry;
+use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
@@ -599,7 +600,8 @@ impl TransactionCoordinator {
                 partition => partition?,
             };
             let bytes = &mut marker(producer.id, producer.epoch, self.coordinator_epoch(), outcome)[..];
-            let append = partition.start_append(EncodedBatch { bytes, count: 1, max_timestamp: Timestamp(-1) }, None);
+            let batch = EncodedBatch { bytes, count: 1, max_timestamp: Timestamp(-1) };
+            let append = partition.start_append(batch, None, Acks::Synced);
             asked.push((partition, append));
         }
         let mut marked = Vec::new();

@@ -91,7 +91,7 @@ fn append(topic: &Topic, partition: &Partition, records: &[Record<'_>], expected
         topic.check_record(record)?;
         batch.push(record, now).map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
     }
-    let base = partition.start_append(&mut batch, expected)?.wait_for_ack(partition)?;
+    let base = partition.start_append(&mut batch, expected, Acks::Synced)?.wait_for_ack(partition)?;
     partition.wait_for(Acks::Synced, base + records.len() as u64)?;
     Ok(base)
 }

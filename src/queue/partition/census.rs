@@ -1,5 +1,6 @@
 //! Counts the jobs of one partition, and finds the oldest.
 
+use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
@@ -27,7 +28,7 @@ impl Census<'_> {
         count.delayed += jobs.parking.schedule.waiting_len() as u64;
         count.failed += jobs.parking.failed().len();
         let log = self.partition().log();
-        let unread = next.max(log.start())..log.visible_end(Default::default());
+        let unread = next.max(log.start())..log.visible_end(Visibility::APPENDED);
         let undone = unread.start.max(jobs.state.unread_base())..unread.end;
         let (passed, ahead) = self.read_row(|row| (row.parked.count_in(&(first..next)), row.parked.count_in(&undone)));
         count.done_beyond = count.done_beyond.saturating_sub(passed);
@@ -72,7 +73,7 @@ impl Census<'_> {
     /// call it while holding the `jobs` lock.
     fn committed_from(&self, offset: Offset) -> u64 {
         let log = self.partition().log();
-        let offsets = offset.max(log.start())..log.visible_end(Default::default());
+        let offsets = offset.max(log.start())..log.visible_end(Visibility::APPENDED);
         self.partition().transactions().lag(log, offsets, Counted::Committed)
     }
 
@@ -116,7 +117,7 @@ impl Census<'_> {
             next.filter(|next| in_window.is_none() && log.remote().is_none() && self.committed_from(*next) > 0)
         {
             let next = self.partition().transactions().next_readable(log, next.max(log.start()), LAG_SCAN_BYTES);
-            times.extend(log.time_of_next(next, log.visible_end(Default::default()))?);
+            times.extend(log.time_of_next(next, log.visible_end(Visibility::APPENDED))?);
         }
         Ok(times.into_iter().min())
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::alert::Alert;
 use crate::broker::partition::replication::Capability;
+use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
@@ -159,7 +160,7 @@ impl<'a> Dispatch<'a> {
     }
 
     fn unread(&self, jobs: &Jobs) -> u64 {
-        self.partition().log().visible_end(Default::default()).saturating_sub(jobs.state.next())
+        self.partition().log().visible_end(Visibility::APPENDED).saturating_sub(jobs.state.next())
     }
 
     /// Returns the highest priority of a job that is known to be ready. Workers pass over suspects, so those count only

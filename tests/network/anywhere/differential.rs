@@ -150,6 +150,7 @@ fn read_all(consumer: &mut Consumer, topic: &Topic) -> headwater::Result<Vec<Str
                     .or_default()
                     .push(format!("{} {key:?} {value} {time}", record.offset()));
             }
+            batch.into_iter().for_each(|batch| batch.mark_processed());
         });
         let position = |partition| consumer.position(&partition_of(topic.name().as_str(), partition));
         polled.is_err() || (0..).zip(&ends).all(|(partition, end)| position(partition) == Some(*end))

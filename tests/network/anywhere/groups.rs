@@ -12,6 +12,7 @@ use crate::support::waiting::until_some;
 
 anywhere! {
     group_reads_to_the_end_and_resumes_at_its_commit,
+    commit_returns_to_a_dropped_batch,
     closing_leaves_the_group,
     revoked_partition_moves_only_after_its_commit,
     classic_member_commits_before_its_partition_moves,
@@ -62,7 +63,10 @@ pub(super) fn read_to_end(consumer: &mut Consumer) -> Result<Vec<u8>> {
 
 /// Polls once without a commit.
 fn poll(consumer: &mut Consumer) -> Result<Vec<u8>> {
-    Ok(consumer.poll(SHORT)?.map(|batch| batch.iter().map(|record| record.value()[0]).collect()).unwrap_or_default())
+    let Some(batch) = consumer.poll(SHORT)? else { return Ok(Vec::new()) };
+    let numbers = batch.iter().map(|record| record.value()[0]).collect();
+    batch.mark_processed();
+    Ok(numbers)
 }
 
 /// Polls without a commit until `count` records have arrived, and returns the sorted numbers.
@@ -85,6 +89,17 @@ fn group_reads_to_the_end_and_resumes_at_its_commit(site: &Site) -> Result<()> {
         assert_eq!(read_to_end(&mut consumer)?, Vec::from_iter(sent));
         assert_eq!(consumer.lag(), 0);
     }
+    Ok(())
+}
+
+fn commit_returns_to_a_dropped_batch(site: &Site) -> Result<()> {
+    send(&site.broker.topic("orders").create()?, 0..3)?;
+    let mut consumer = billing(&site.broker, Start::Earliest).max_poll_records(1).build()?;
+    until("a batch to drop", || Ok(consumer.poll(SHORT)?.is_some()))?;
+    let error =
+        consumer.poll(Duration::from_secs(30))?.expect("the second record").commit().expect_err("a batch was dropped");
+    assert_eq!(error.kind(), "batch_dropped");
+    assert_eq!(read_to_end(&mut consumer)?, [0, 1, 2]);
     Ok(())
 }
 

@@ -192,6 +192,7 @@ pub(crate) fn read(consumer: &mut Consumer, count: usize) -> Vec<String> {
     while values.len() < count {
         let batch = consumer.poll(TEST_TIMEOUT).expect("a poll").expect("more records");
         values.extend(batch.iter().map(|record| String::from_utf8_lossy(record.value()).into_owned()));
+        batch.mark_processed();
     }
     values
 }

@@ -178,7 +178,7 @@ fn requests_of_a_group_do_not_grow_with_its_partitions_or_commits() -> Result<()
     let proxy = Proxy::start(site.addresses[0])?;
     let remote = proxy.connect()?;
     remote.group("g").reset(Start::Earliest, ["t"])?;
-    let consumer = remote.consumer("g", Start::Latest).topics(["t"]).build()?;
+    let mut consumer = remote.consumer("g", Start::Latest).topics(["t"]).build()?;
     // The reset and the start take two each. So does each refresh of the lag, which is due every few seconds.
     let lookups = proxy.requests(LIST_OFFSETS).len();
     assert!(consumer.positions().len() == 100 && (4..=20).contains(&lookups), "{lookups} lookups");

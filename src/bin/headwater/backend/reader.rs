@@ -33,7 +33,7 @@ pub(crate) struct ConsumerReader {
 pub(crate) fn without_group(broker: &Broker) -> ConsumerBuilder {
     // A reader that stays at the end has the leader epoch there, which a seek to that offset would not give it. The CLI stores
     // no positions, so asking for them need not wait for an fsync.
-    broker.reader(Start::Latest).visibility(Visibility::APPENDED)
+    broker.reader(Start::Latest).visibility(Visibility::Committed)
 }
 
 /// Returns a builder for a consumer of only the partitions in `from`.
@@ -123,7 +123,7 @@ impl ConsumerReader {
     /// The group may have removed the member while its output blocked. It then joins again and repeats the commit, or a slow
     /// reader of the output would get the same records for ever.
     fn commit_or_rejoin(&mut self, done: &Positions) -> Result<(), Error> {
-        let (consumer, mut done) = (&self.consumer, done.clone());
+        let (consumer, mut done) = (&mut self.consumer, done.clone());
         done.retain(|place, offset| consumer.position(place).is_some() && consumer.committed(place) != Some(*offset));
         if done.is_empty() {
             return Ok(());
@@ -184,6 +184,8 @@ impl Reader for ConsumerReader {
             let has_records = match self.consumer.poll_event(wait).map_err(to_failure)? {
                 Some(Event::Records(batch)) => {
                     batch.iter().try_for_each(|record| see(record.topic(), record.partition(), *record))?;
+                    // The caller commits the offsets that it has written out.
+                    batch.mark_processed();
                     Some(true)
                 }
                 event => event.map(|_| false),

@@ -173,6 +173,7 @@ impl ForEachKey<'_> {
     ) -> Result<KeyedReport, ForEachKeyError<E>> {
         let Self { consumer, settings } = self;
         settings.check()?;
+        consumer.fetcher.return_to_dropped();
         let pool = Pool::new(settings.in_flight_max);
         let mut feeder = Dispatcher::new(consumer, &settings, &pool);
         let mut last_records = None;

@@ -22,16 +22,14 @@ const SPOT_CHECK_BATCHES: usize = 256;
 /// The longest wait for a batch of a log that is stored elsewhere.
 const READ_WAIT: Duration = Duration::from_secs(30);
 
-/// A producer's choice of which duplicates to compare with the log.
+/// A producer's choice of which duplicates to compare with the log. A conflict fails the send.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum DuplicateCheck {
-    /// Every duplicate is compared, and a conflict fails the send.
+pub(crate) enum DuplicateCheck {
     All,
     /// Of consecutive sends with duplicates, the 1st, 2nd, 4th, 8th and so on are compared, so that a long replay stays
-    /// fast. The value counts those sends. A conflict raises an alert.
+    /// fast. The value counts those sends since the last conflict.
     Spot(u64),
-    /// The alert has been raised, and nothing more is compared.
-    Reported,
+    None,
 }
 
 impl DuplicateCheck {
@@ -43,7 +41,14 @@ impl DuplicateCheck {
                 *count = if has_duplicates { *count + 1 } else { 0 };
                 count.is_power_of_two().then_some(SPOT_CHECK_BATCHES)
             }
-            Self::Reported => None,
+            Self::None => None,
+        }
+    }
+
+    /// Makes the next send with duplicates be compared too, so that a retry does not pass.
+    pub(super) fn note_conflict(&mut self) {
+        if let Self::Spot(count) = self {
+            *count = 0;
         }
     }
 }

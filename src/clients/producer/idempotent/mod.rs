@@ -8,14 +8,13 @@
 //! This builds on Kafka's idempotence protocol: each batch carries a producer ID, an epoch and a base sequence, and the
 //! epoch fences older instances with the same name.
 
-mod conflict;
+pub(super) mod conflict;
 mod names;
 mod send_async;
 
 use std::fmt;
 use std::sync::Arc;
 
-use crate::alert::Alert;
 use crate::batch::{BatchBuilder, HEADER_LEN, ProducerStamp, encoded_len};
 use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::auth::quota::{Meter, QuotaType};
@@ -74,9 +73,9 @@ impl SendOutcome {
 /// or from the beginning, without creating duplicates.
 ///
 /// - *One name serves one source.* The offsets of several upstream partitions, or the lines of several files, do not
-///   increase when they are merged, so most of their records would be discarded as duplicates. Use a name for each, as
-///   in the [recipe](#copying-from-another-topic). A spot check reports this mistake as
-///   [`Alert::FalseDuplicate`], and [`verify_duplicates`](ProducerBuilder::verify_duplicates) makes it an error.
+///   increase when they are merged, so most of their records would count as duplicates. Use a name for each, as
+///   in the [recipe](#copying-from-another-topic). The producer [compares](ProducerBuilder::verify_duplicates) duplicates with
+///   the log, and fails the send of one that was never stored.
 /// - *After an error,* resend the same record with the same number. Until you do, higher numbers for that partition
 ///   fail with [`Error::OutOfOrderSequence`], because storing them would make the failed record look like a duplicate.
 ///   You may skip only a record that is itself invalid, for example too large.
@@ -122,8 +121,8 @@ impl SendOutcome {
 /// An upstream offset is a valid sequence number only under these conditions:
 ///
 /// - Each upstream partition has its own producer name, because offsets increase only within one partition.
-/// - The upstream offsets are never reused. Read with `Visibility::Durable`, and take new names if the topic is created
-///   again.
+/// - The upstream offsets are never reused. Read with `Visibility::Durable` if the upstream topic is written with
+///   `Acks::Appended`, and take new names if it is created again.
 /// - Each input gives at most one record per output partition. For up to `n`, number them `offset * n + index`.
 ///
 /// ```
@@ -205,15 +204,23 @@ struct Numbered<'r, 'b> {
 }
 
 impl ProducerBuilder {
-    /// Makes an [`IdempotentProducer`] compare each duplicate with the log before it discards it. The send fails with
+    /// Makes an [`IdempotentProducer`] compare every duplicate with the log before it discards it. By default, it compares the
+    /// 1st, 2nd, 4th, 8th and so on of consecutive sends with duplicates, if it can read the topic. Either way, the send fails with
     /// [`Error::InvalidRecord`] if no record was stored with that sequence number, or one with another key or value.
     /// Headers and timestamps are not compared. A plain [`Producer`](crate::Producer) ignores this setting.
     ///
-    /// Use it if a resent record always has the same bytes. New records cost nothing extra, and a send with duplicates
-    /// costs a binary search of the partition. A record that retention has deleted, or that is missing from a compacted
-    /// topic, cannot be compared and passes.
+    /// New records cost nothing extra, and a send with duplicates costs a binary search of the partition. A record that retention
+    /// has deleted, or that is missing from a compacted topic, cannot be compared and passes.
     pub fn verify_duplicates(mut self) -> Self {
-        self.verifies_duplicates = true;
+        self.duplicate_check = DuplicateCheck::All;
+        self
+    }
+
+    /// Makes an [`IdempotentProducer`] discard duplicates by their sequence numbers alone, without
+    /// [comparing](Self::verify_duplicates) any with the log. Use it if a resent record can have other bytes than the original, such
+    /// as the current time. If two sources then share a producer name, their records are discarded without an error.
+    pub fn trust_sequence_numbers(mut self) -> Self {
+        self.duplicate_check = DuplicateCheck::None;
         self
     }
 
@@ -231,7 +238,7 @@ impl ProducerBuilder {
     /// - [`Error::Io`] or [`Error::StorageFull`] if the epoch cannot be stored.
     /// - [`Error::NoCluster`] if [`Acks::Replicated`] is used on a standalone broker.
     pub fn build_idempotent(self, name: &str) -> Result<IdempotentProducer> {
-        let Self { topic, acks, partitioner, on_throttle, verifies_duplicates, .. } = self;
+        let Self { topic, acks, partitioner, on_throttle, duplicate_check, .. } = self;
         let context = topic.context();
         context.admit_producer(topic.id(), acks)?;
         let permit = topic.caller().permit([(Operation::Write, topic.resource())])?;
@@ -263,7 +270,7 @@ impl ProducerBuilder {
             builder,
             partitions,
             must_resend: owed,
-            duplicate_check: if verifies_duplicates { DuplicateCheck::All } else { DuplicateCheck::Spot(0) },
+            duplicate_check,
             in_flight: None,
         })
     }
@@ -410,7 +417,7 @@ impl IdempotentProducer {
                 self.topic.check_budget(|| builder.len())?;
                 partition.check_in_sync(self.acks)?;
                 builder.stamp(ProducerStamp { id: self.identity.id(), epoch: self.identity.epoch, base_sequence });
-                started.push((partition.start_append(builder, None)?, partition));
+                started.push((partition.start_append(builder, None, self.acks)?, partition));
             }
             Ok(())
         });
@@ -507,8 +514,9 @@ impl IdempotentProducer {
             // A batch must not follow one that was rejected.
             self.finish(progress, stored)?;
             self.builder.stamp(ProducerStamp { id: self.identity.id(), epoch: self.identity.epoch, base_sequence });
-            let started =
-                self.fill(&opened, rest).and_then(|count| Ok((count, opened.start_append(&mut self.builder, None)?)));
+            let started = self
+                .fill(&opened, rest)
+                .and_then(|count| Ok((count, opened.start_append(&mut self.builder, None, self.acks)?)));
             let (count, append) = started.inspect_err(|error| self.record_failure(partition, first.number, error))?;
             progress.started = Some((&rest[..count], append));
             base_sequence = sequence_after(base_sequence, count as u32);
@@ -523,22 +531,19 @@ impl IdempotentProducer {
         let duplicates: Vec<_> = duplicates.iter().map(|one| (one.number, one.record)).collect();
         let compacts = self.topic.config().cleanup_policy.compacts();
         let found = StoredRecords::new(opened, &self.identity.ids, end, compacts, budget).first_conflict(&duplicates);
-        let alert = |sequence| Alert::FalseDuplicate {
-            producer: self.name.clone(),
-            partition: opened.name().clone(),
-            sequence,
-        };
-        match (self.duplicate_check, found) {
-            (DuplicateCheck::All, Ok(Some(sequence))) => {
-                Err(Error::InvalidRecord { what: alert(sequence).to_string() })
+        match found {
+            Ok(Some(sequence)) => {
+                self.duplicate_check.note_conflict();
+                let (producer, partition) = (&self.name, opened.name());
+                let what = format!(
+                    "producer {producer:?} sent sequence number {sequence} to {partition} after an equal or higher one, with a \
+                     record that was never stored; use one producer name per source and increasing numbers, or \
+                     `trust_sequence_numbers` if a resent record can differ"
+                );
+                Err(Error::InvalidRecord { what })
             }
-            (DuplicateCheck::All, Err(error)) => Err(error),
-            (_, Ok(Some(sequence))) => {
-                self.topic.context().alerts.raise(alert(sequence));
-                self.duplicate_check = DuplicateCheck::Reported;
-                Ok(())
-            }
-            // A spot check never fails a send.
+            Err(error) if matches!(self.duplicate_check, DuplicateCheck::All) => Err(error),
+            // A spot check that cannot read the log, as without the permission, has found no conflict.
             _ => Ok(()),
         }
     }

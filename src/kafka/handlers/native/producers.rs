@@ -153,7 +153,7 @@ fn append_at(session: &RequestContext, batch: &PartitionBatch, expected: Offset,
         let stored = partition.wait_until_applied(end).map(|()| partition.header_at(expected));
         stored.map(|stored| stored.is_some_and(|stored| stamp(&stored) == stamp(&sent)))
     };
-    match partition.start_append(encoded, Some(expected)).and_then(|append| append.wait_for_ack(&partition)) {
+    match partition.start_append(encoded, Some(expected), acks).and_then(|append| append.wait_for_ack(&partition)) {
         // An earlier attempt has stored it.
         Err(Error::UnexpectedOffset { end, .. }) if end > expected && sent.producer_id >= 0 && is_stored(end)? => {}
         appended => drop(appended?),

@@ -256,7 +256,7 @@ impl<'a> Storing<'a> {
         checked: &ValidatedBatch,
         latch: Option<FailureLatch>,
     ) -> Result<Stored, ProduceError> {
-        let Self { writer, buffer, version, .. } = self;
+        let Self { writer, buffer, version, acks, .. } = self;
         let (count, end_before) = (checked.count, partition.log().end());
         let batch = SubmittedBatch { partition: Arc::clone(partition), count, end_before };
         let _transaction = match checked.transaction {
@@ -264,10 +264,12 @@ impl<'a> Storing<'a> {
             // The partition's replicas check that the transaction is open.
             _ => None,
         };
-        Ok(match partition.start_append(ProducedBatch { buffer, checked, latch: &latch, _transaction }, None)? {
-            Append::Done(base_offset) => Stored::Here { batch, base_offset },
-            append => Stored::Undecided(ProposedBatch { batch, append, latch, version: *version }),
-        })
+        Ok(
+            match partition.start_append(ProducedBatch { buffer, checked, latch: &latch, _transaction }, None, *acks)? {
+                Append::Done(base_offset) => Stored::Here { batch, base_offset },
+                append => Stored::Undecided(ProposedBatch { batch, append, latch, version: *version }),
+            },
+        )
     }
 }
 
