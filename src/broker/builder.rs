@@ -34,7 +34,7 @@ use crate::log::shared_log::SharedLog;
 use crate::log::shared_log::files::WalSpec;
 use crate::platform::blocking::Threads;
 use crate::platform::fs::adapter::{adapt, for_reading};
-use crate::platform::fs::{Disk, Fs, Simulated};
+use crate::platform::fs::{Disk, Fs, Simulated, has_lost_name};
 use crate::platform::parallel::Parallel;
 use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::Mutex;
@@ -378,8 +378,8 @@ impl BrokerBuilder {
     }
 
     /// Allows every operation on a resource that no [ACL](crate::Acl) matches, and enforces the ACLs on the others, as
-    /// Kafka does with `allow.everyone.if.no.acl.found=true`. Every client may then change the ACLs, until an ACL on the
-    /// cluster resource restricts that. Of this method and [`deny_by_default`](Self::deny_by_default), the last call
+    /// Kafka does with `allow.everyone.if.no.acl.found=true`. Changing ACLs or users still needs a super user, or an
+    /// ACL that allows it. Of this method and [`deny_by_default`](Self::deny_by_default), the last call
     /// applies. It is not stored, so set it at every start and on every node of a cluster.
     #[doc(alias = "allow.everyone.if.no.acl.found")]
     pub fn allow_if_no_acl_found(mut self) -> Self {
@@ -499,10 +499,8 @@ impl BrokerBuilder {
             if is_backup { MetadataStore::open(Arc::clone(&fs), dir.clone()) } else { data_dir::check(&fs, &dir) }?;
         let topics = dir.join(TOPICS);
         fs.create_subdir(&topics).map_err(|e| Error::io("create", &topics, e))?;
-        lock.lock_sibling(&topics).map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => Error::Locked { path: dir.clone(), holder: None },
-            _ => Error::io("lock", &topics, error),
-        })?;
+        lock.lock_sibling(&topics).map_err(|error| lock_error(&*fs, &dir, &topics, error))?;
+        let restricted = fs.restrict_access(&dir, data_dir::is_own_name);
         if !is_node {
             meta.begin_leader_epoch(clock.now());
         }
@@ -527,6 +525,10 @@ impl BrokerBuilder {
         let (alerts, partitions) = (Arc::new(Alerts::new()), meta.partition_counts());
         if let Some(warning) = takeover_warning {
             alerts.raise_and_retain(warning);
+        }
+        if let Err(error) = restricted {
+            let reason = format!("other users can read the files ({error}); give them to the broker's user");
+            alerts.raise_and_retain(Alert::StorageWarning { path: dir.clone(), reason });
         }
         if !fs.can_sync_dir(&dir) {
             let reason = "the directory cannot be fsynced, so a power loss can take new files with their acknowledged \
@@ -629,20 +631,35 @@ fn absolute_dir(fs: &dyn Fs, dir: Option<PathBuf>) -> Result<PathBuf> {
     if dir.is_absolute() { Ok(dir) } else { fs.resolve(&dir).map_err(|e| Error::io("resolve", &dir, e)) }
 }
 
-/// Locks the data directory and takes its lease. The operating system releases the lock when the process exits.
+/// Locks the data directory and takes its lease. The operating system releases the locks when the process exits.
+///
+/// If `LOCK` has been deleted or replaced, only the lock on `topics/` shows that a broker is running. Taking the lease writes, so
+/// it comes after both locks.
 fn lock(fs: &dyn Fs, dir: &Path, on_takeover: Option<&mut dyn FnMut()>) -> Result<Arc<dyn crate::platform::fs::File>> {
-    let path = dir.join(LOCK);
-    let file = match fs.lock(&path).and_then(|file| file.take_lease(dir, on_takeover).map(|()| file)) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-            return Err(Error::Locked { path: dir.into(), holder: holder(fs, &path) });
-        }
-        Err(error) => return Err(Error::io("lock", &path, error)),
-    };
+    let (path, topics) = (dir.join(LOCK), dir.join(TOPICS));
+    let failed = |error| lock_error(fs, dir, &path, error);
+    // Locking a missing file creates it.
+    if fs.is_native() && has_lost_name(fs, None, &path) && fs.is_dir_locked(&topics) {
+        return Err(failed(io::ErrorKind::WouldBlock.into()));
+    }
+    let file = fs.lock(&path).map_err(failed)?;
+    // The check of the directory explains any other error, and `topics/` is locked again once it is known to exist.
+    if let Some(held) = file.lock_sibling(&topics).err().filter(|error| error.kind() == io::ErrorKind::WouldBlock) {
+        return Err(failed(held));
+    }
+    file.take_lease(dir, on_takeover).map_err(failed)?;
     // The process ID only improves the error that a second broker gets, so a failed write is ignored.
     let line = format!("{:<11}\n", std::process::id());
     let _ = file.write_at(line.as_bytes(), 0);
     Ok(file)
+}
+
+/// Converts the error of locking `path` in the data directory `dir`.
+fn lock_error(fs: &dyn Fs, dir: &Path, path: &Path, error: io::Error) -> Error {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => Error::Locked { path: dir.into(), holder: holder(fs, &dir.join(LOCK)) },
+        _ => Error::io("lock", path, error),
+    }
 }
 
 /// Returns the ID of the process that has locked the data directory, as recorded in the lock file at `path`.

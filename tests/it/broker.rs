@@ -29,44 +29,80 @@ fn open_creates_parent_directories_and_reopen_keeps_data() {
     assert_eq!(values(&small_topic(&broker, "orders")), ["v0"]);
 }
 
+#[cfg(unix)]
+fn mode(path: &Path) -> u32 {
+    std::os::unix::fs::MetadataExt::mode(&fs::metadata(path).expect("the file exists")) & 0o777
+}
+
+#[cfg(unix)]
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode)).expect("mode set");
+}
+
+/// Returns `path` and everything below it whose mode has any of `bits`.
+#[cfg(unix)]
+fn with_bits(path: &Path, bits: u32) -> Vec<std::path::PathBuf> {
+    let below = fs::read_dir(path).into_iter().flatten().flat_map(|it| with_bits(&it.expect("listed").path(), bits));
+    below.chain((mode(path) & bits != 0).then(|| path.to_owned())).collect()
+}
+
 /// Otherwise other users of the machine could read all records and guess passwords offline.
 #[test]
 #[cfg(unix)]
-fn new_directories_are_private_and_existing_modes_are_kept() {
-    use std::os::unix::fs::PermissionsExt;
+fn data_directory_and_backup_are_private_whoever_has_made_the_directory() {
     let dir = directory();
-    let mode = |path: &str| fs::metadata(dir.path().join(path)).expect("the file exists").permissions().mode() & 0o777;
-    let open = |path: &str| {
-        let broker = open_dir(&dir.path().join(path));
-        unsynced_producer(&small_topic(&broker, "orders")).send(Record::new("v")).expect("sent");
+    for (name, exists) in [("new", false), ("old", true)] {
+        let (data, backup) = (dir.path().join(name), dir.path().join(format!("{name}-backup")));
+        for path in [&data, &backup].into_iter().filter(|_| exists) {
+            fs::create_dir(path).expect("made");
+            set_mode(path, 0o775);
+        }
+        let broker = open_dir(&data);
+        let mut producer = broker.topic("orders").partitions(2).create().unwrap().producer().unwrap();
+        producer.send_batch(&[0, 1].map(|partition| Record::new("v").partition(partition))).expect("sent");
+        broker.backup(&backup).expect("backed up");
         close(broker);
-    };
-    open("new");
-    assert_eq!(mode("new"), 0o700);
-    fs::create_dir(dir.path().join("old")).expect("made");
-    fs::set_permissions(dir.path().join("old"), fs::Permissions::from_mode(0o755)).expect("mode set");
-    open("old");
-    assert_eq!((mode("old"), mode("old/topics")), (0o755, 0o700));
+        assert_eq!([with_bits(&data, 0o077), with_bits(&backup, 0o077)].concat(), [] as [&Path; 0]);
+    }
+}
+
+#[test]
+#[cfg(unix)]
+fn open_closes_its_own_files_that_others_could_read() {
+    // The mode of the directory before and after, and that of `meta` after. A sticky directory is a common one, like /tmp.
+    for (before, after, meta) in [(0o755, 0o700, 0o600), (0o2755, 0o750, 0o640), (0o1777, 0o777, 0o600)] {
+        let dir = directory();
+        let path = |name| dir.path().join(name);
+        let broker = open_dir(dir.path());
+        small_topic(&broker, "orders");
+        close(broker);
+        fs::write(path("notes.txt"), "").expect("written");
+        for (name, mode) in [("", before), ("topics", 0o755), ("meta", 0o644), ("notes.txt", 0o644)] {
+            set_mode(&path(name), mode);
+        }
+        close(open_dir(dir.path()));
+        let modes = ["", "meta", "notes.txt"].map(|name| mode(&path(name)));
+        assert_eq!((modes, mode(&path("topics")) & 0o007), ([after, meta, 0o644], 0), "{before:o}");
+    }
 }
 
 #[test]
 #[cfg(target_os = "linux")]
-fn set_group_id_bit_shares_subdirectories_but_not_a_new_data_directory() {
-    use std::os::unix::fs::PermissionsExt;
+fn set_group_id_bit_shares_the_contents_but_not_a_new_data_directory() {
     let dir = directory();
-    let mode = |path: &Path| fs::metadata(path).expect("the file exists").permissions().mode() & 0o777;
     let modes = |data: &Path| {
         let broker = open_dir(data);
         let partition = data.join(format!("topics/{}-0", small_topic(&broker, "orders").id()));
         close(broker);
-        [data, &data.join("topics"), &partition].map(mode)
+        [data, &data.join("topics"), &partition, &data.join("meta"), &partition.join("control")].map(mode)
     };
     let shared = dir.path().join("shared");
     fs::create_dir(&shared).expect("made");
     let allowed_by_umask = mode(&shared);
-    fs::set_permissions(&shared, fs::Permissions::from_mode(0o2750)).expect("mode set");
-    assert_eq!(modes(&shared), [0o750, 0o750 & allowed_by_umask, 0o750 & allowed_by_umask]);
-    assert_eq!(modes(&shared.join("new")), [0o700; 3]);
+    set_mode(&shared, 0o2750);
+    let (subdirectory, file) = (0o750 & allowed_by_umask, 0o640 & allowed_by_umask);
+    assert_eq!(modes(&shared), [0o750, subdirectory, subdirectory, file, file]);
+    assert_eq!(modes(&shared.join("new")), [0o700, 0o700, 0o700, 0o600, 0o600]);
 }
 
 #[test]

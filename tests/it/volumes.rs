@@ -179,6 +179,33 @@ fn deleted_lock_file_admits_no_second_broker() {
 }
 
 #[test]
+fn refused_open_changes_nothing_after_the_lock_file_was_replaced_or_deleted() {
+    let dir = directory();
+    let lock = dir.path().join("LOCK");
+    let broker = open_dir(dir.path());
+    send(&broker, "before").expect("sent");
+    // Without its trailing blanks, the file has the token of a broker with another scope.
+    let trimmed = std::fs::read_to_string(&lock).expect("read").replace(' ', "");
+    let refuse = || {
+        let files = || {
+            let inode = |name| dir.path().join(name).metadata().expect("there").ino();
+            (std::fs::read(&lock).ok(), inode("meta"))
+        };
+        let before = files();
+        assert!(matches!(Broker::open(dir.path()), Err(Error::Locked { .. })));
+        assert_eq!(files(), before);
+    };
+    std::fs::remove_file(&lock).expect("removed");
+    std::fs::write(&lock, trimmed).expect("written");
+    refuse();
+    std::fs::remove_file(&lock).expect("removed");
+    refuse();
+    send(&broker, "after").expect("sent");
+    close(broker);
+    assert_eq!(values(&small_topic(&open_dir(dir.path()), "t")), ["before", "after"]);
+}
+
+#[test]
 fn other_programs_may_lock_the_directory() {
     let dir = directory();
     let other = std::fs::File::open(dir.path()).expect("opened");

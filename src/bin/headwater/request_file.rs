@@ -12,7 +12,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use headwater::connect::ConnectorError;
-use headwater::fs::disk::sync_file;
+use headwater::fs::disk::{create_file, sync_file};
 use headwater::fs::{Disk, Fs};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -177,10 +177,14 @@ pub(crate) fn withdraw_snapshots(dir: &Path, name: &str) {
 }
 
 fn write_temporary(dir: &Path, object: &impl Serialize) -> io::Result<tempfile::NamedTempFile> {
-    let mut file = tempfile::Builder::new().prefix("pipeline-temporary.").rand_bytes(12).tempfile_in(dir)?;
-    // The other process may be another user's. The directory's permissions control access to the file.
+    let mut file = tempfile::Builder::new().prefix("pipeline-temporary.").rand_bytes(12).make_in(dir, create_file)?;
+    // Root's request is for a `serve` that runs as another user. Nobody else can give a file away, or needs to.
     #[cfg(unix)]
-    file.as_file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
+    if let Ok(lock) = dir.join(crate::status_file::LOCK).metadata()
+        && rustix::process::geteuid().is_root()
+    {
+        let _ = std::os::unix::fs::fchown(file.as_file(), Some(std::os::unix::fs::MetadataExt::uid(&lock)), None);
+    }
     file.write_all(&serde_json::to_vec(object)?)?;
     Ok(file)
 }

@@ -14,11 +14,15 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use headwater::connect::PipelineStatus;
+use headwater::fs::disk::create_file;
+use headwater::fs::{Disk, Fs};
 use serde::{Deserialize, Serialize};
 
 const NAME: &str = "pipeline-status";
 /// The broker's lock file; see F-2 in the description of the format.
-const LOCK: &str = "LOCK";
+pub(crate) const LOCK: &str = "LOCK";
+/// The directory that a broker also locks, in case that file is deleted or replaced.
+const TOPICS: &str = "topics";
 /// The space that is reserved for each pipeline. It holds the counters and an error message.
 const BYTES_PER_PIPELINE: usize = 4096;
 /// How often, and at what interval, a reader tries. This also covers a `serve` that has only just taken the lock.
@@ -59,7 +63,8 @@ impl StatusFile {
             Some((file, _)) => file,
             None => {
                 bytes.resize(bytes.len().max(pipelines.len() * BYTES_PER_PIPELINE), b' ');
-                File::create(&self.path)?
+                let _ = fs::remove_file(&self.path);
+                create_file(&self.path)?
             }
         };
         file.rewind()?;
@@ -117,4 +122,5 @@ fn read_contents(dir: &Path) -> Option<Contents> {
 /// Returns whether a broker has `dir` open. Unlike an attempt to open it, this also works for a cluster node.
 pub(crate) fn is_locked(dir: &Path) -> bool {
     File::open(dir.join(LOCK)).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+        || Disk.is_dir_locked(&dir.join(TOPICS))
 }

@@ -51,6 +51,8 @@ impl<'a> Target<'a> {
         // Of two backups into one directory, only one can create the marker.
         fs.create(&marker).map_err(|e| Error::io("create", &marker, e))?;
         self.check_empty(BACKUP_UNFINISHED).inspect_err(|_| _ = fs.remove(&marker))?;
+        // The files are private even in a directory that cannot be closed.
+        let _ = fs.restrict_access(dir, |name| name == BACKUP_UNFINISHED);
 
         let written = data_dir::sync_names(*fs, dir).and_then(|()| write());
         let timeline = dir.join(NEW_TIMELINE);

@@ -91,6 +91,8 @@ impl Fs for Adapter {
         open(path: &Path) -> io::Result<Arc<dyn File>>;
         create_dir(path: &Path) -> io::Result<()>;
         create_subdir(path: &Path) -> io::Result<()>;
+        restrict_access(dir: &Path, is_own: fn(&str) -> bool) -> io::Result<()>;
+        is_dir_locked(dir: &Path) -> bool;
         remove_dir(path: &Path) -> io::Result<()>;
         sync_dir(path: &Path) -> io::Result<()>;
         can_sync_dir(path: &Path) -> bool;

@@ -5,7 +5,6 @@
 //! ([`has_unified_cache`](Fs::has_unified_cache) is false). Errors from the operating system keep their error code.
 
 use std::fs::OpenOptions;
-use std::hash::BuildHasher;
 use std::io;
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
@@ -16,18 +15,14 @@ use std::time::Duration;
 use crate::platform::fs::checked::{Origin, vouch};
 use crate::platform::fs::file_system::{FileSystem, file_system};
 use crate::platform::fs::fork::{HeldLock, is_locked_here};
+use crate::platform::fs::identifiers::{boot_id, random_u64};
 use crate::platform::fs::lease::{HeldLease, Permit};
+#[cfg(unix)]
+use crate::platform::fs::modes;
 use crate::platform::fs::volume::{
     free_space, has_sparse_files, link_count, or_plain_fsync, retry_for, retry_interrupted, sync_dir, when_unshared,
 };
 use crate::platform::fs::{File, Fs, Region};
-
-/// The mode of new directories. Only the owner may enter them, which also protects the files inside.
-#[cfg(unix)]
-const OWNER_ONLY_MODE: u32 = 0o700;
-/// The bits with which an operator shares a data directory with its group: set-group-ID, read and search.
-#[cfg(unix)]
-const SHARED_BITS: u32 = 0o2050;
 
 /// How long to wait for a lock that may be about to be released.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
@@ -41,7 +36,7 @@ pub struct Disk;
 impl Fs for Disk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let permit = Permit::to_change(path)?;
-        let file = open(OpenOptions::new().read(true).write(true).create_new(true), path)?;
+        let file = create_file(path)?;
         Ok(Arc::new(DiskFile { permit, ..DiskFile::new(file, Access::ReadWrite) }))
     }
 
@@ -70,7 +65,7 @@ impl Fs for Disk {
         Permit::to_change(path).map(drop).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
         let mut builder = std::fs::DirBuilder::new();
         #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut builder, OWNER_ONLY_MODE);
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, modes::PRIVATE_DIR);
         builder.recursive(true);
         when_unshared(|| builder.create(path)).map_err(|error| {
             let dangling = path.ancestors().filter(|path| !path.exists()).find_map(|path| path.read_link().ok());
@@ -81,15 +76,19 @@ impl Fs for Disk {
 
     #[cfg(unix)]
     fn create_subdir(&self, path: &Path) -> io::Result<()> {
-        use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-        let parent = path.parent().and_then(|parent| std::fs::metadata(parent).ok());
-        if parent.is_none_or(|parent| parent.mode() & SHARED_BITS != SHARED_BITS) || path.is_dir() {
+        use std::os::unix::fs::DirBuilderExt;
+        let mode = modes::for_subdir(path);
+        if mode == modes::PRIVATE_DIR || path.is_dir() {
             return self.create_dir(path);
         }
         Permit::to_change(path)?;
-        // The directory inherits the set-group-ID bit. systemd's `RestrictSUIDSGID` refuses a mode that has it.
-        let mode = OWNER_ONLY_MODE | SHARED_BITS & if cfg!(target_os = "linux") { 0o777 } else { 0o7777 };
         when_unshared(|| std::fs::DirBuilder::new().mode(mode).recursive(true).create(path))
+    }
+
+    #[cfg(unix)]
+    fn restrict_access(&self, dir: &Path, is_own: fn(&str) -> bool) -> io::Result<()> {
+        Permit::to_change(dir)?;
+        modes::restrict(dir, is_own)
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
@@ -118,7 +117,9 @@ impl Fs for Disk {
 
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         // Do not truncate: until this process has the lock, the file's content belongs to the current holder.
-        let open = || open(OpenOptions::new().read(true).write(true).create(true).truncate(false), path);
+        let mut options = options_to_create(path);
+        options.create(true).truncate(false);
+        let open = || open(&options, path);
         let locked = open()?;
         // The lock has an open file to itself, which a forked child closes. On Windows only that file may write.
         let file = if cfg!(unix) { open()? } else { locked.try_clone()? };
@@ -128,6 +129,12 @@ impl Fs for Disk {
         retry_for(wait, io::ErrorKind::WouldBlock, || Ok(locked.try_lock()?))?;
         let lock = HeldLock::register(locked, path)?;
         Ok(Arc::new(DiskFile { _lock: Some(lock), ..DiskFile::new(file, Access::ReadWrite) }))
+    }
+
+    #[cfg(unix)]
+    fn is_dir_locked(&self, dir: &Path) -> bool {
+        let lock = open(OpenOptions::new().read(true), dir).and_then(|file| HeldLock::lock_dir(file, dir));
+        lock.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
@@ -238,6 +245,22 @@ enum Access {
 #[doc(hidden)]
 pub fn sync_file(file: &std::fs::File) -> io::Result<()> {
     or_plain_fsync(file, file.sync_all())
+}
+
+/// Creates a file as [`Fs::create`] does, for the files that the command line keeps in a data directory.
+#[doc(hidden)]
+pub fn create_file(path: &Path) -> io::Result<std::fs::File> {
+    open(options_to_create(path).create_new(true), path)
+}
+
+/// Returns the options to read and write `path`, with the mode that it gets if it is created.
+#[cfg_attr(not(unix), allow(unused_variables, reason = "only Unix has modes"))]
+fn options_to_create(path: &Path) -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, modes::for_file(path));
+    options
 }
 
 /// Opens a file. std sets close-on-exec, and retries when a signal interrupts the call.
@@ -426,6 +449,9 @@ impl File for DiskFile {
 
     #[cfg(unix)]
     fn lock_sibling(&self, dir: &Path) -> io::Result<()> {
+        if self.sibling_lock.get().is_some() {
+            return Ok(());
+        }
         let file = open(OpenOptions::new().read(true), dir)?;
         let Some(lock) = HeldLock::lock_dir(file, dir)? else { return Ok(()) };
         self.sibling_lock.set(lock).map_err(|_| io::ErrorKind::AlreadyExists.into())
@@ -688,47 +714,6 @@ fn write_some(file: &std::fs::File, bytes: &[u8], at: u64) -> io::Result<usize> 
     std::os::windows::fs::FileExt::seek_write(file, bytes, at)
 }
 
-/// Returns the kernel's ID for the current boot.
-///
-/// If there is none (other platforms, or a sandbox without /proc), returns a random ID that is fixed for this process.
-/// Recovery then assumes a reboot after every process exit, and trusts only fsynced data. That is slower, but always
-/// safe.
-fn boot_id() -> u128 {
-    static OF_THIS_PROCESS: OnceLock<u128> = OnceLock::new();
-    // Kept once it is read: reading it needs a file descriptor, and the process may have none left later.
-    static OF_THE_KERNEL: OnceLock<u128> = OnceLock::new();
-    let kernel = OF_THE_KERNEL.get().copied().or_else(|| kernel_boot_id().map(|id| *OF_THE_KERNEL.get_or_init(|| id)));
-    kernel.unwrap_or_else(|| {
-        *OF_THIS_PROCESS.get_or_init(|| u128::from(random_u64()) << 64 | u128::from(random_u64()) | 1)
-    })
-}
-
-#[cfg(target_os = "linux")]
-fn kernel_boot_id() -> Option<u128> {
-    parse_boot_id(&std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn kernel_boot_id() -> Option<u128> {
-    None
-}
-
-/// Parses a UUID of 32 hexadecimal digits. Returns `None` for any other text, and for the nil UUID.
-#[cfg(any(target_os = "linux", test))]
-fn parse_boot_id(text: &str) -> Option<u128> {
-    let digits = text.trim().replace('-', "");
-    if !(digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
-        return None;
-    }
-    u128::from_str_radix(&digits, 16).ok().filter(|id| *id != 0)
-}
-
-/// Returns an unpredictable number, derived from the random keys of std's hash maps. Each call uses new keys, and
-/// SipHash does not reveal them.
-pub(super) fn random_u64() -> u64 {
-    std::hash::RandomState::new().hash_one(std::process::id())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -900,15 +885,6 @@ mod tests {
         let first = Disk.boot_id().expect("boot_id");
         assert_eq!(first, Disk.boot_id().expect("boot_id"));
         assert_ne!(first, 0);
-    }
-
-    #[test]
-    fn parse_boot_id_accepts_only_a_nonzero_uuid() {
-        let id = "01234567-89ab-cdef-0123-456789abcdef\n";
-        assert_eq!(parse_boot_id(id), Some(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef));
-        for wrong in ["", "x", "0123", "00000000-0000-0000-0000-000000000000", "+1234567-89ab-cdef-0123-456789abcdef"] {
-            assert_eq!(parse_boot_id(wrong), None, "{wrong:?}");
-        }
     }
 
     #[test]

@@ -21,6 +21,11 @@ pub(crate) mod lease;
 mod volume;
 #[allow(clippy::disallowed_types, reason = "this module wraps `std::fs`")]
 mod file_system;
+#[cfg(unix)]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps `std::fs`")]
+mod modes;
+#[allow(clippy::disallowed_methods, reason = "this module reads the kernel's boot ID")]
+mod identifiers;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps `std::fs`")]
 pub mod disk;
 pub mod simulated;
@@ -43,7 +48,8 @@ pub use simulated::Simulated;
 
 /// A real or simulated file system.
 pub trait Fs: Send + Sync + fmt::Debug + 'static {
-    /// Creates an empty file for reading and writing. Fails with `AlreadyExists` if the path exists.
+    /// Creates an empty file for reading and writing. Fails with `AlreadyExists` if the path exists. The file is accessible only
+    /// to its owner, and to the group of a [shared](Self::create_subdir) directory, if the platform supports that.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
@@ -61,6 +67,12 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     fn create_subdir(&self, path: &Path) -> io::Result<()> {
         self.create_dir(path)
     }
+    /// Takes from the directory `dir`, and from its entries whose names match `is_own`, the access that new files would not give
+    /// to other users. Fails if both the directory and such an entry stay open to them. The default does nothing.
+    #[doc(hidden)]
+    fn restrict_access(&self, _dir: &Path, _is_own: fn(&str) -> bool) -> io::Result<()> {
+        Ok(())
+    }
     /// Removes a directory and everything in it.
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
     /// Returns the names of a directory's entries, in no particular order. Fails with `NotFound` if the directory is
@@ -76,6 +88,12 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     /// Takes an exclusive lock on `path`, creating the file if necessary. Fails with `WouldBlock` if the lock is held,
     /// even by this process. The lock is released when the returned file is dropped or the process exits.
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>>;
+    /// Returns whether a broker has extended its lock to the directory `dir`: see [`File::lock_sibling`]. The default returns
+    /// `false`.
+    #[doc(hidden)]
+    fn is_dir_locked(&self, _dir: &Path) -> bool {
+        false
+    }
     /// Returns the number of free bytes on the file system that contains `path`, or `u64::MAX` if it reports no size.
     fn free_space(&self, path: &Path) -> io::Result<u64>;
     /// Returns the size in bytes of the file system that contains `path`, which need not exist yet. The default returns
@@ -255,7 +273,8 @@ pub trait File: Send + Sync + fmt::Debug {
         Ok(())
     }
     /// Extends the lock of a file from [`Fs::lock`] to the directory `dir` beside it, so that it outlasts a deletion of the
-    /// file. Fails with `WouldBlock` if another broker has done so. Does nothing if `dir` cannot be locked, and by default.
+    /// file. Fails with `WouldBlock` if another broker has done so. Does nothing if `dir` is locked already or cannot be
+    /// locked, and by default.
     #[doc(hidden)]
     fn lock_sibling(&self, _dir: &Path) -> io::Result<()> {
         Ok(())

@@ -41,7 +41,7 @@ pub use fault::{Fault, FaultKind, OpKind, Operation, Times};
 pub use tree::Platform;
 
 use crate::platform::fs::checked::{Origin, vouch};
-use crate::platform::fs::disk;
+use crate::platform::fs::identifiers;
 use crate::platform::fs::simulated::blocks::Blocks;
 use crate::platform::fs::simulated::crash::{Item, survivors};
 use crate::platform::fs::simulated::inode::{FileId, Inode, SECTOR_BYTES};
@@ -122,8 +122,8 @@ impl Simulated {
     /// Creates a plain in-memory file system without the cost of crash simulation. Extending a file does not touch the new
     /// memory. Readers borrow from a copy of each segment that they read, which `Broker::in_memory()` does not need.
     pub fn memory() -> Self {
-        let boot_id = u128::from(disk::random_u64()) << 64 | 1;
-        Self::with(Tree::new(Durability::Nothing), boot_id, disk::random_u64())
+        let boot_id = u128::from(identifiers::random_u64()) << 64 | 1;
+        Self::with(Tree::new(Durability::Nothing), boot_id, identifiers::random_u64())
     }
 
     /// Creates a file system like [`memory`](Self::memory), from whose files readers borrow directly. Neither it nor its
@@ -646,7 +646,7 @@ impl Fs for Simulated {
     }
 
     fn random(&self) -> u64 {
-        if self.0.has_crash_model { self.draw().next() } else { disk::random_u64() }
+        if self.0.has_crash_model { self.draw().next() } else { identifiers::random_u64() }
     }
 
     fn has_unified_cache(&self) -> bool {
