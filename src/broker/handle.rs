@@ -431,7 +431,7 @@ impl Broker {
     ///   or if a shard of the cluster has no quorum.
     /// - [`Error::Denied`] without `Alter` on the cluster; [`Error::Closed`]; [`Error::Io`].
     pub fn backup(&self, target: impl AsRef<Path>) -> Result<BackupReport> {
-        self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
+        self.caller.check_administrator()?;
         let context = self.registry.context();
         context.check_open()?;
         if self.role().properties().has_login {

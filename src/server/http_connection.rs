@@ -91,7 +91,10 @@ async fn log_in(
     if !peer.is_known() && !sasl::log_in_plainly(&session(), &request.plain_login()?).await {
         return None;
     }
-    Some(session().caller().clone())
+    let session = session();
+    // A node without a quorum may have missed the user's removal. Stale ACLs deny everything, but a custom authorizer does not.
+    let is_in_doubt = session.is_auth_stale() && session.registry().context().guard.has_authorizer();
+    (!is_in_doubt || session.sasl().is_none()).then(|| session.caller().clone())
 }
 
 /// Calls `sample` on the HTTP handler `pages` every `interval`, so that it can record a history of the broker's

@@ -6,6 +6,9 @@
 //!
 //! Nothing is read while the pipeline is full or a response is being written. A client that sends too fast or does not
 //! read therefore blocks only itself: further requests wait in the kernel's socket buffer (backpressure).
+//!
+//! When the client's login is revoked, the connection closes without another response. A fetch is cancelled. Any other request that
+//! is being handled runs to its end first, so that it leaves nothing half done.
 
 #![allow(clippy::disallowed_types, reason = "the server owns the sockets")]
 
@@ -35,6 +38,8 @@ use crate::server::produce_pipeline::{ProducePipeline, Responses};
 use crate::wire::protocol::messages::groups::JoinGroupResponse;
 use crate::wire::protocol::messages::header::{read_request, response_frame};
 use crate::wire::protocol::messages::produce::ProduceRequest;
+use crate::wire::protocol::messages::scram::AlterUserScramCredentialsRequest;
+use crate::wire::protocol::messages::share_fetch::ShareFetchRequest;
 use crate::wire::protocol::wire::Message;
 
 /// Time for which an idle connection keeps its read buffer. The next request usually arrives sooner.
@@ -49,6 +54,7 @@ const CONTENTION_CHECK: Duration = Duration::from_secs(1);
 const UNAUTHENTICATED_FRAME_MAX: usize = 64 << 10;
 const LOGIN_FAILED: CloseReason =
     CloseReason::Denied("SASL authentication failed: wrong user name, password or mechanism");
+const REVOKED: CloseReason = CloseReason::Denied("the user has been removed, or its password has changed");
 
 /// Serves Kafka requests on one connection until it closes, fails or times out.
 pub(super) async fn serve_kafka(
@@ -82,7 +88,10 @@ pub(super) async fn serve_kafka(
         Ok(())
     };
     let served = served.await;
-    // Whatever ends the connection, the client learns the results of the requests that were appended before.
+    if peer.is_revoked() {
+        return Err(REVOKED);
+    }
+    // Whatever else ends the connection, the client learns the results of the requests that were appended before.
     let drained = drain(stream, &mut inbox, &mut pipeline).await;
     if let (Err(CloseReason::Refused(FrameError::Recordless { .. })), Ok(true)) = (&served, &drained) {
         // The connection ends for the first reason in any case.
@@ -180,7 +189,7 @@ async fn handle_next_request(
     pipeline: &mut ProducePipeline,
 ) -> Result<bool, CloseReason> {
     let (listener, peer, late) = (inbox.listener, inbox.peer, inbox.login_by);
-    if !receive_and_respond(stream, inbox, pipeline).await? {
+    if !unless(peer.revoked(), receive_and_respond(stream, inbox, pipeline)).await.ok_or(REVOKED)?? {
         return Ok(false);
     }
     // An injected fault acts on a request from its start to its response.
@@ -228,10 +237,18 @@ async fn handle_next_request(
         pipeline.push(&request.header, appended, work.take(), listener);
         Ok(None)
     } else {
-        let waits = request.header.api_key == FETCH;
+        let api_key = request.header.api_key;
         let answering = Box::pin(fault::answer(&listener.faults, &session, &request.header, &mut request.body));
-        let ended = first(disconnected(stream.socket(), waits), listener.memory.share_work(&mut work, &session));
+        let revoked = async {
+            if matches!(api_key, FETCH | ShareFetchRequest::KEY) { peer.revoked().await } else { pending().await }
+        };
+        let left = first(disconnected(stream.socket(), api_key == FETCH), revoked);
+        let ended = first(left, listener.memory.share_work(&mut work, &session));
         let Some(answer) = unless(ended, answering).await else { return Ok(false) };
+        // A user that changes its own password learns the result.
+        if peer.is_revoked() && api_key != AlterUserScramCredentialsRequest::KEY {
+            return Err(REVOKED);
+        }
         answer
     };
     let (is_last, pause) = (session.is_last(), session.pause());
@@ -240,7 +257,8 @@ async fn handle_next_request(
     match answer {
         Ok(Some(answer)) => {
             let _memory = inbox.reserve_response(answer.memory(), work).await?;
-            in_time(late, send(stream, answer, listener.limits.idle_timeout)).await?;
+            let sending = in_time(late, send(stream, answer, listener.limits.idle_timeout));
+            unless(peer.revoked(), sending).await.ok_or(REVOKED)??;
         }
         Ok(None) => drop(work),
         Err(Disconnect::Malformed(error)) => return Err(FrameError::from(error).into()),
@@ -254,7 +272,7 @@ async fn handle_next_request(
             return Ok(false);
         }
         // The response carried the throttle time. Read nothing from the client until that time has passed.
-        let quiet = unless(disconnected(stream.socket(), true), sleep(pause));
+        let quiet = unless(first(disconnected(stream.socket(), true), peer.revoked()), sleep(pause));
         let _ = unless(shutdown_signal(&mut inbox.shut), quiet).await;
     }
     Ok(!is_last)

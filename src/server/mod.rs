@@ -19,7 +19,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::extensions::BrokerService;
 use crate::common::error::{Error, Result};
 use crate::common::metrics::ListenerMetrics;
@@ -434,8 +433,8 @@ impl ListenerBuilder {
         self
     }
 
-    /// Allows two insecure setups: a non-loopback address without both TLS and authentication, and SASL/PLAIN without
-    /// TLS.
+    /// Allows two insecure setups for this one listener: a non-loopback address without both TLS and authentication, and
+    /// SASL/PLAIN without TLS.
     pub fn allow_insecure(mut self) -> Self {
         self.is_insecure_allowed = true;
         self
@@ -452,8 +451,8 @@ impl ListenerBuilder {
             self.limits.idle_timeout = usable_timeout("connections.max.idle.ms", self.limits.idle_timeout)?;
         }
         self.limits.frame_timeout = usable_timeout("frame_timeout", self.limits.frame_timeout)?;
-        // Clients act as their own principals and not as this handle's, so opening a listener needs cluster permission.
-        self.broker.caller().check(Operation::Alter, &Resource::CLUSTER)?;
+        // Clients act as their own principals and not as this handle's, so only an administrator may open a listener.
+        self.broker.caller().check_administrator()?;
         self.broker.registry().context().check_not_cluster_client()?;
         if self.settings.sasl.is_some() {
             // Load the users now, so that the first login does not wait for them.

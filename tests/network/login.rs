@@ -3,10 +3,10 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use headwater::{Broker, Listener, Quota, QuotaEntity, Sasl};
+use headwater::{Acl, Backoff, Broker, Listener, Operation, Principal, Quota, QuotaEntity, Record, Resource, Sasl};
 
-use crate::client::{API_VERSIONS, Client, METADATA, SASL_HANDSHAKE, frame, metadata_v4};
-use crate::support::TEST_TIMEOUT;
+use crate::client::{API_VERSIONS, Client, FETCH, METADATA, SASL_HANDSHAKE, fetch_v4, frame, metadata_v4};
+use crate::support::{TEST_TIMEOUT, directory, wait_until};
 
 /// Opens a broker with the user alice, and a listener that requires SASL.
 fn open(frame_timeout: Duration) -> (Broker, Listener) {
@@ -56,8 +56,100 @@ fn correct_password_authenticates_and_wrong_one_disconnects() {
     assert_eq!(port.metrics().denied, 2);
 
     broker.users().remove("alice").unwrap();
-    assert!(is_served(&mut alice), "an authenticated connection outlives its user");
     assert_eq!(Client::connect(port.addr()).log_in("alice", "open sesame"), 58);
+}
+
+fn logged_in(port: &Listener, user: &str, password: &str) -> Client {
+    let mut client = Client::connect(port.addr());
+    assert_eq!(client.log_in(user, password), 0);
+    client
+}
+
+#[test]
+fn removing_a_user_closes_idle_connections_and_waiting_fetches() {
+    let (broker, port) = open(TEST_TIMEOUT);
+    broker.users().add("bob", "hunter2").unwrap();
+    broker.topic("orders").create().unwrap();
+    let [idle, mut waiting] = [0; 2].map(|_| logged_in(&port, "alice", "open sesame"));
+    let mut bob = logged_in(&port, "bob", "hunter2");
+    let requests = port.metrics().requests;
+    waiting.send(FETCH, 4, 1, &fetch_v4("orders", 0, 10 * TEST_TIMEOUT));
+    wait_until("the fetch", || port.metrics().requests > requests);
+
+    broker.users().remove("alice").unwrap();
+    assert!(idle.until_closed().is_empty() && waiting.until_closed().is_empty());
+    assert!(is_served(&mut bob));
+}
+
+#[test]
+fn new_password_closes_the_connections_and_the_same_one_keeps_them() {
+    let (broker, port) = open(TEST_TIMEOUT);
+    let mut alice = logged_in(&port, "alice", "open sesame");
+    broker.users().add("alice", "open sesame").unwrap();
+    assert!(is_served(&mut alice));
+    broker.users().add("alice", "better").unwrap();
+    assert!(alice.until_closed().is_empty());
+    assert!(is_served(&mut logged_in(&port, "alice", "better")));
+}
+
+#[test]
+fn removing_a_user_closes_its_connections_to_every_node() {
+    let nodes = crate::cluster::open();
+    nodes[0].1.users().add("alice", "open sesame").unwrap();
+    let connect = |(_, node): &(Listener, Broker)| {
+        let port = node.port().sasl(Sasl::scram().and_plain()).allow_insecure().listen("127.0.0.1:0").unwrap();
+        wait_until("the user", || node.users().list().is_ok_and(|users| users.len() == 1));
+        (logged_in(&port, "alice", "open sesame"), port)
+    };
+    let clients = Vec::from_iter(nodes.iter().map(connect));
+    nodes[1].1.users().remove("alice").unwrap();
+    for (client, _port) in clients {
+        assert!(client.until_closed().is_empty());
+    }
+}
+
+#[test]
+fn job_of_a_removed_user_returns_to_the_queue() -> anyhow::Result<()> {
+    let (broker, port) = open(TEST_TIMEOUT);
+    broker.topic("jobs").create()?.producer()?.produce(Record::new("job"))?;
+    let queue = |broker: &Broker| {
+        let builder = broker.queue("mailers").topic("jobs").backoff(Backoff::fixed(Duration::ZERO));
+        builder.visibility_timeout(Duration::from_secs(3600)).build()
+    };
+    let alice = Broker::connect([port.addr().to_string()]).insecure().user("alice", "open sesame").open()?;
+    let (remote, local) = (queue(&alice)?, queue(&broker)?);
+    let held = remote.take(TEST_TIMEOUT)?.expect("the job");
+    broker.users().remove("alice")?;
+    local.take(TEST_TIMEOUT)?.expect("the job").ack()?;
+    drop(held);
+    Ok(())
+}
+
+#[test]
+fn only_a_super_user_or_an_acl_gives_the_right_to_change_access() -> anyhow::Result<()> {
+    let (alice, dir) = (Principal::user("alice"), directory());
+    let grant = Acl::allow(alice.clone(), Operation::Alter, Resource::CLUSTER);
+    for builder in [Broker::builder(), Broker::builder().allow_if_no_acl_found()] {
+        let broker = builder.in_memory().open()?;
+        ["alice", "bob"].iter().try_for_each(|name| broker.users().add(name, "open sesame"))?;
+        let port = broker.port().sasl(Sasl::scram()).listen("127.0.0.1:0")?;
+        let remote = Broker::connect([port.addr().to_string()]).insecure().user("alice", "open sesame").open()?;
+        let plugin = broker.as_principal(alice.clone())?;
+        for handle in [&remote, &plugin] {
+            assert_eq!(handle.users().add("bob", "stolen").unwrap_err().kind(), "denied");
+            assert_eq!(handle.users().remove("bob").unwrap_err().kind(), "denied");
+            handle.acls().add([grant.clone()]).unwrap_err();
+        }
+        // The clients of a listener have other principals, and a backup has all records and password hashes.
+        assert_eq!(plugin.listen("127.0.0.1:0").unwrap_err().kind(), "denied");
+        assert_eq!(plugin.backup(dir.path()).unwrap_err().kind(), "denied");
+
+        broker.acls().add([grant.clone()])?;
+        assert!(remote.users().remove("bob")?);
+        // This closes the connection, but only after the response.
+        remote.users().add("alice", "better")?;
+    }
+    Ok(())
 }
 
 /// All unauthenticated clients would share one quota, so any of them could exhaust it.

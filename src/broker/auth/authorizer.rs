@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::broker::auth::acl_index::AclIndex;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::ResourceKind;
-use crate::broker::auth::resource::{Operation, Resource, ResourcePattern};
+use crate::broker::auth::resource::{Operation, PatternType, Resource, ResourcePattern};
 use crate::common::sorted::SortedSet;
 use crate::platform::sync::plain::RwLock;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -135,6 +135,27 @@ impl AccessControl {
         }
     }
 
+    /// Returns whether the principal may perform `operation` on every resource of `kind`, including those that no longer exist. A
+    /// custom authorizer is asked about the name `*`.
+    pub(crate) fn allows_every(
+        &self,
+        principal: &Principal,
+        host: IpAddr,
+        operation: Operation,
+        kind: ResourceKind,
+    ) -> bool {
+        // The ACLs can only tell apart the names that they have, the other names with each of their prefixes, and the rest.
+        let mut names = SortedSet::from([ResourcePattern::EVERY.to_owned()]);
+        for acl in self.rules.read().iter().filter(|acl| acl.resource.kind == kind && !self.has_authorizer()) {
+            let suffix = if acl.resource.matches == PatternType::Prefixed { "\0" } else { "" };
+            names.insert(format!("{}{suffix}", acl.resource.name));
+        }
+        let allows = |name: &String| {
+            self.allows(&Action { principal, host, operation, resource: &Resource::new(kind, name.as_str()) })
+        };
+        names.iter().all(allows)
+    }
+
     /// Returns whether the principal may perform `operation` on at least one resource of `kind`. A custom authorizer
     /// cannot answer this, so with one installed only super users get `true`.
     pub(crate) fn allows_any(
@@ -164,22 +185,13 @@ impl AccessControl {
         self.super_users.contains(principal)
     }
 
-    /// Returns whether a principal that has `Alter` on the cluster may also change the ACLs.
-    ///
-    /// While authorization is off, every principal has `Alter`, so this method allows only super users. Otherwise the
-    /// first client to connect could lock out or impersonate the others.
-    pub(crate) fn may_change_access(&self, principal: &Principal) -> bool {
-        self.is_on() || self.is_super(principal)
-    }
-
-    /// Returns whether a principal that has `Alter` on the cluster may also change the credentials of `user`.
-    ///
-    /// Only a super user may change a super user's credentials, because knowing that password makes a client a super
-    /// user. While authorization is off, only super users may change any credentials. The exception is a broker without
-    /// super users, where no account has extra privileges to protect.
-    pub(crate) fn may_alter_user(&self, principal: &Principal, user: &Principal) -> bool {
-        let may_any = self.super_users.is_empty() || self.may_change_access(principal);
-        may_any && (!self.is_super(user) || self.is_super(principal))
+    /// Returns whether the operator has given the principal `Alter` on the cluster: as a super user, by an ACL, or by a custom
+    /// authorizer. That no ACL forbids it is not enough.
+    pub(crate) fn is_administrator(&self, principal: &Principal, host: IpAddr) -> bool {
+        let (operation, resource) = (Operation::Alter, &Resource::CLUSTER);
+        let is_named = || self.rules.read().allow((principal, host), operation, resource);
+        self.allows(&Action { principal, host, operation, resource })
+            && (self.is_super(principal) || self.has_authorizer() || is_named())
     }
 
     /// Returns whether a custom authorizer replaces the ACLs.
@@ -305,6 +317,23 @@ mod tests {
     }
 
     #[test]
+    fn every_resource_is_allowed_only_if_no_acl_hides_a_possible_name() {
+        let (alice, bob, host) = (Principal::user("alice"), Principal::user("bob"), IpAddr::from([127, 0, 0, 1]));
+        let sees_all = |strictness, acls: &[&Acl]| {
+            let guard = AccessControl::new(AccessControlConfig { strictness, ..AccessControlConfig::default() });
+            guard.change(|rules| acls.iter().for_each(|acl| rules.insert(Acl::clone(acl))));
+            guard.allows_every(&alice, host, Operation::Describe, ResourceKind::Topic)
+        };
+        let all = Acl::allow(alice.clone(), Operation::Read, Resource::topic("*"));
+        let one = Acl::allow(alice.clone(), Operation::Read, Resource::topic("pay"));
+        let denied = Acl::deny(alice.clone(), Operation::All, Resource::topic("pay").prefixed());
+        let of_bob = Acl::allow(bob, Operation::Read, Resource::topic("pay").prefixed());
+        assert!(sees_all(Strictness::FromTheStart, &[&all, &of_bob]) && sees_all(Strictness::PerResource, &[&one]));
+        assert!(!sees_all(Strictness::FromTheStart, &[&one]) && !sees_all(Strictness::FromTheStart, &[&all, &denied]));
+        assert!(!sees_all(Strictness::PerResource, &[&one, &of_bob]));
+    }
+
+    #[test]
     fn per_resource_enforcement_restricts_only_resources_that_have_acls() {
         let strictness = Strictness::PerResource;
         let guard = AccessControl::new(AccessControlConfig { strictness, ..AccessControlConfig::default() });
@@ -313,7 +342,7 @@ mod tests {
             guard.allows(&Action { principal, host, operation, resource: &Resource::topic(topic) })
         };
         let may_write_any = |principal| guard.allows_any(principal, host, Operation::Write, ResourceKind::Topic);
-        assert!(guard.may_change_access(&bob) && may(&bob, Operation::Write, "pay-eu"));
+        assert!(!guard.is_administrator(&bob, host) && may(&bob, Operation::Write, "pay-eu"));
 
         let prefixed = Acl::allow(alice.clone(), Operation::Read, Resource::topic("pay").prefixed());
         guard.change(|rules| rules.insert(prefixed.clone()));

@@ -81,15 +81,45 @@ impl Caller {
         self.identity.as_ref().map_or(Ok(()), |somebody| somebody.check(operation, resource))
     }
 
-    /// Checks that the caller may change the credentials of the user `name`.
+    /// Checks that the caller may describe every topic and every group. Only then may it see what can concern any of them, such as
+    /// the text of an alert.
     ///
     /// # Errors
     /// [`Error::Denied`].
-    pub(crate) fn check_alter_user(&self, name: &str) -> Result<()> {
+    pub(crate) fn check_describe_all(&self) -> Result<()> {
+        let Some(somebody) = self.identity.as_deref() else { return Ok(()) };
+        let may = |kind| somebody.guard.allows_every(&somebody.principal, somebody.host, Operation::Describe, kind);
+        if may(ResourceKind::Topic) && may(ResourceKind::Group) {
+            return Ok(());
+        }
+        Err(somebody.denied(Operation::Describe, &"all topics and groups"))
+    }
+
+    /// Checks that the caller may do what gives it the rights of others: change ACLs or users, open a listener, run a pipeline or
+    /// make a backup. A broker that is open to all still keeps these for [administrators](AccessControl::is_administrator).
+    ///
+    /// # Errors
+    /// As [`check`](Self::check).
+    pub(crate) fn check_administrator(&self) -> Result<()> {
         self.check(Operation::Alter, &Resource::CLUSTER)?;
+        match self.identity.as_deref() {
+            Some(somebody) if !somebody.guard.is_administrator(&somebody.principal, somebody.host) => {
+                Err(somebody.denied(Operation::Alter, &Resource::CLUSTER))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the caller may change the credentials of the user `name`. Only a super user may change those of a super user,
+    /// because that password makes a client one.
+    ///
+    /// # Errors
+    /// As [`check`](Self::check).
+    pub(crate) fn check_alter_user(&self, name: &str) -> Result<()> {
+        self.check_administrator()?;
         let user = Principal::user(name);
         match self.identity.as_deref() {
-            Some(somebody) if !somebody.guard.may_alter_user(&somebody.principal, &user) => {
+            Some(somebody) if somebody.guard.is_super(&user) && !somebody.guard.is_super(&somebody.principal) => {
                 Err(somebody.denied(Operation::Alter, &user))
             }
             _ => Ok(()),

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::extensions::BrokerService;
 use crate::broker::pipeline_status::{PipelineState, PipelineStatus, PipelineStatuses, ReportsStatus};
 use crate::common::error::{Error, Result};
@@ -203,7 +202,7 @@ impl fmt::Debug for Pipeline {
 /// # Errors
 /// [`Error::Denied`], an invalid name, or the error from loading the state of pipelines.
 pub(in crate::connect) fn authorize(broker: &Broker, name: &str) -> Result<Broker> {
-    broker.caller().check(Operation::Alter, &Resource::CLUSTER)?;
+    broker.caller().check_administrator()?;
     check_name(name)?;
     PipelineStore::of(broker)?;
     Ok(broker.detached())

@@ -87,6 +87,20 @@ impl ConnectionState {
         self.auth_state.lock().is_authenticated()
     }
 
+    /// Returns whether the client's user has been removed, or has another password, since it logged in.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.auth_state.lock().is_revoked()
+    }
+
+    /// Completes when the client's current login [is revoked](Self::is_revoked).
+    pub(crate) async fn revoked(&self) {
+        let revocation = self.auth_state.lock().revocation().cloned();
+        match revocation {
+            Some(revocation) => revocation.wait().await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// Returns whether the next frame is a raw SASL token rather than a request.
     pub(crate) fn expects_token(&self) -> bool {
         self.auth_state.lock().expects_token()

@@ -120,10 +120,15 @@ fn gone(acl: &Acl) -> DeleteAclsMatchingAcl<'static> {
 fn check_allowed(session: &RequestContext, operation: Operation) -> Result<(), ApiError> {
     check(session, operation, &Resource::CLUSTER).map_err(denied)?;
     let guard = &session.registry().context().guard;
-    if !session.caller().principal().is_some_and(|principal| guard.may_change_access(principal)) {
+    if !session.caller().principal().is_some_and(|principal| guard.is_on() || guard.is_super(principal)) {
         let message = "No Authorizer is configured: the broker was not opened to deny by default, and has no ACLs yet. \
             Only a super user (`serve --super-user`) can add the first one.";
         return Err(ApiError::new(error_code::SECURITY_DISABLED, message));
+    }
+    if operation == Operation::Alter && session.caller().check_administrator().is_err() {
+        let message = "Only a super user (`serve --super-user`) can change ACLs, or a principal that an ACL allows Alter on \
+            the cluster.";
+        return Err(ApiError::new(error_code::CLUSTER_AUTHORIZATION_FAILED, message));
     }
     Ok(())
 }

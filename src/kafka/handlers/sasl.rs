@@ -3,6 +3,7 @@
 //! Every failed login gets the same error after the same delay, and the connection is closed. This hides which users
 //! exist and slows down password guessing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -11,6 +12,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use crate::kafka::context::RequestContext;
 use crate::net::security::auth_state::SaslExchange;
 use crate::net::security::random::random;
+use crate::net::security::revocation::Revocation;
 use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::{ClientFirst, Exchange};
 use crate::net::security::users;
@@ -116,7 +118,7 @@ async fn judge(session: &RequestContext, proof: SaslExchange, token: &[u8]) -> O
             let (user, password) = read_plain(token)?;
             let credential = users.any_credential(user);
             let is_right = session.compute(|| credential.matches_password(password)).await;
-            is_right.then(|| let_in(session, user, mechanism))??;
+            is_right.then(|| let_in(session, user, mechanism, users.revocation(user, &credential)?))??;
             Some(Vec::new())
         }
         (Some(hash), None) => {
@@ -127,17 +129,18 @@ async fn judge(session: &RequestContext, proof: SaslExchange, token: &[u8]) -> O
             Some(answer.into())
         }
         (Some(_), Some((user, exchange))) => {
+            let credential = exchange.credential().clone();
             let answer = exchange.finish(token)?;
-            let_in(session, &user, mechanism)?;
+            let_in(session, &user, mechanism, users.revocation(&user, &credential)?)?;
             Some(answer.into())
         }
     }
 }
 
-fn let_in(session: &RequestContext, user: &str, mechanism: SaslMechanism) -> Option<()> {
+fn let_in(session: &RequestContext, user: &str, mechanism: SaslMechanism, revocation: Arc<Revocation>) -> Option<()> {
     let lifetime = session.sasl()?.session_lifetime;
     let until = lifetime.map(|lifetime| session.clock().uptime().saturating_add(lifetime));
-    session.auth_state().complete_login(user, mechanism, until)
+    session.auth_state().complete_login(user, mechanism, until, revocation)
 }
 
 /// Parses the user name and password of a PLAIN message (RFC 4616). Rejects a request to act as another user.

@@ -176,6 +176,10 @@ mod tests {
     use crate::kafka::context::testing::run;
     use crate::wire::protocol::messages::scram::{ScramCredentialDeletion, UserName};
 
+    fn administered_by_anonymous() -> Broker {
+        Broker::builder().in_memory().super_users([Principal::anonymous()]).open().unwrap()
+    }
+
     fn upsertion(name: &'static str, mechanism: i8, iterations: i32) -> ScramCredentialUpsertion<'static> {
         let salted = ScramHash::Sha256.salted(b"open sesame", b"salt", 4096);
         ScramCredentialUpsertion {
@@ -220,7 +224,7 @@ mod tests {
 
     #[test]
     fn upserted_credential_is_described_and_verifies_password() {
-        let broker = Broker::in_memory().unwrap();
+        let broker = administered_by_anonymous();
         let session = RequestContext::for_test(&broker);
         assert_eq!(describe(&session, None), []);
         assert_eq!(alter(&session, vec![], vec![upsertion("alice", 1, 4096)]), [("alice".into(), 0)]);
@@ -252,6 +256,7 @@ mod tests {
             let reply = alter(&RequestContext::for_test(broker), vec![], upsertions);
             reply.into_iter().map(|(_, code)| code).collect::<Vec<_>>()
         };
+        assert_eq!(alter_both(&open(&[])), [31, 31], "nobody is an administrator");
         let broker = open(&["User:admin"]);
         assert_eq!(alter_both(&broker), [31, 31], "there are no ACLs yet");
         let anonymous = Principal::anonymous();
@@ -264,7 +269,7 @@ mod tests {
 
     #[test]
     fn invalid_credential_changes_are_not_applied() {
-        let broker = Broker::in_memory().unwrap();
+        let broker = administered_by_anonymous();
         let session = RequestContext::for_test(&broker);
         let short = ScramCredentialUpsertion { salted_password: b"short".into(), ..upsertion("short", 1, 4096) };
         let upsertions = vec![

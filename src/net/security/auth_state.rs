@@ -1,8 +1,10 @@
 //! The authentication state of a connection. Nothing here blocks, and the caller passes in the time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::auth::principal::Principal;
+use crate::net::security::revocation::Revocation;
 use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::Exchange;
 
@@ -22,6 +24,8 @@ struct Login {
     mechanism: Option<SaslMechanism>,
     /// The time at which this login expires, measured as the broker's uptime. `None` if it never expires.
     until: Option<Duration>,
+    /// Ends the login when its credential is removed or replaced. `None` if the listener needs no login.
+    revocation: Option<Arc<Revocation>>,
 }
 
 /// A SASL exchange in progress.
@@ -38,7 +42,7 @@ pub(crate) struct SaslExchange {
 impl AuthState {
     /// Creates the state of a connection that is already authenticated as `principal`, for a listener without SASL.
     pub(crate) fn known(principal: Principal) -> Self {
-        Self { login: Some(Login { principal, mechanism: None, until: None }), exchange: None }
+        Self { login: Some(Login { principal, mechanism: None, until: None, revocation: None }), exchange: None }
     }
 
     /// Returns the client's principal, or the anonymous principal before it has authenticated.
@@ -52,10 +56,21 @@ impl AuthState {
     }
 
     /// Returns whether the client may send requests of every kind, not only those needed to log in. Returns `false`
-    /// before login, during re-authentication, and if the login has expired by `uptime`, the broker's current uptime.
+    /// before login, during re-authentication, and if the login is revoked or has expired by `uptime`, the broker's
+    /// current uptime.
     pub(crate) fn is_served(&self, uptime: Duration) -> bool {
         let is_valid = |login: &Login| login.until.is_none_or(|until| uptime < until);
-        self.exchange.is_none() && self.login.as_ref().is_some_and(is_valid)
+        self.exchange.is_none() && self.login.as_ref().is_some_and(is_valid) && !self.is_revoked()
+    }
+
+    /// Returns the signal that ends the client's SASL login.
+    pub(crate) fn revocation(&self) -> Option<&Arc<Revocation>> {
+        self.login.as_ref()?.revocation.as_ref()
+    }
+
+    /// Returns whether the credential with which the client has logged in has been removed or replaced.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.revocation().is_some_and(|revocation| revocation.is_revoked())
     }
 
     /// Returns whether the next frame is a raw SASL token instead of a Kafka request.
@@ -81,8 +96,10 @@ impl AuthState {
         user: &str,
         mechanism: SaslMechanism,
         until: Option<Duration>,
+        revocation: Arc<Revocation>,
     ) -> Option<()> {
-        let login = Login { principal: Principal::user(user), mechanism: Some(mechanism), until };
+        let login =
+            Login { principal: Principal::user(user), mechanism: Some(mechanism), until, revocation: Some(revocation) };
         let is_same = |old: &Login| (&old.principal, old.mechanism) == (&login.principal, login.mechanism);
         self.login.as_ref().is_none_or(is_same).then(|| self.login = Some(login))
     }

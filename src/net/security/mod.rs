@@ -2,6 +2,7 @@
 
 pub(crate) mod random;
 pub(crate) mod scram;
+pub(crate) mod revocation;
 #[cfg_attr(not(feature = "network"), allow(unreachable_pub, reason = "only the listener exports these items"))]
 pub(crate) mod sasl;
 #[cfg(feature = "network")]

@@ -51,8 +51,7 @@ impl Sasl {
     }
 
     /// Sets how long a login is valid. A connection that has not re-authenticated by then is closed at its next
-    /// request. Clients since Kafka 2.2 re-authenticate automatically. Minimum: 1 ms. Default: unlimited. A removed
-    /// user stays connected until the login expires.
+    /// request. Clients since Kafka 2.2 re-authenticate automatically. Minimum: 1 ms. Default: unlimited.
     #[doc(alias = "connections.max.reauth.ms")]
     pub fn session_lifetime(mut self, lifetime: Duration) -> Self {
         self.session_lifetime = Some(lifetime);

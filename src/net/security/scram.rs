@@ -192,6 +192,11 @@ impl Exchange {
         (Self { credential, nonce, header: STANDARD.encode(first.header), transcript: said }, answer)
     }
 
+    /// Returns the credential against which the client's proof is verified.
+    pub(crate) fn credential(&self) -> &Credential {
+        &self.credential
+    }
+
     /// Verifies the client's proof and returns the server's final message, or `None` if the proof is invalid.
     pub(crate) fn finish(self, message: &[u8]) -> Option<String> {
         let message = str::from_utf8(message).ok()?;

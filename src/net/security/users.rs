@@ -11,6 +11,7 @@ use crate::common::byte_reader::ByteReader;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::net::security::random::random;
+use crate::net::security::revocation::Revocation;
 use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::{Credential, ITERATIONS_MIN, ScramHash};
 use crate::platform::sync::plain::Mutex;
@@ -37,8 +38,7 @@ impl Broker {
 /// Manages a broker's SASL users, which are stored in its data directory. Passwords are never stored, only SCRAM
 /// credentials derived with 4,096 PBKDF2 iterations of SHA-256 and of SHA-512.
 ///
-/// Changes apply to later logins. Authenticated connections stay open until the listener's [session
-/// lifetime](crate::Sasl::session_lifetime) ends.
+/// Removing a user or changing its password closes the user's connections, in a cluster as soon as the change reaches a node.
 ///
 /// ```
 /// use headwater::Broker;
@@ -85,11 +85,13 @@ pub(crate) trait RemoteUsers: Send + Sync {
 impl Users {
     /// Adds a user, or changes the password of an existing user. The change is on disk when the call returns.
     ///
+    /// A user that has this password already keeps its connections, unless the broker is remote: that gets only a newly salted hash.
+    ///
     /// # Errors
     /// - [`Error::InvalidConfig`] for an empty password, or a name that is empty, longer than 249 bytes or has a
     ///   control character.
-    /// - [`Error::Denied`] if the caller may not `Alter` the cluster. Only a super user may change a super user, or
-    ///   change any user while there are super users but no ACLs.
+    /// - [`Error::Denied`] unless the caller is the application or a super user, or an ACL allows it `Alter` on the cluster. An
+    ///   ACL does not allow changing a super user.
     /// - [`Error::Closed`], [`Error::StorageFull`], [`Error::Io`]: nothing has changed.
     /// - [`Error::Fenced`]: the change is in effect, but a power failure may undo it.
     /// - [`Error::Timeout`] if the cluster has no quorum: the change may still take effect.
@@ -108,7 +110,11 @@ impl Users {
         if let Some(remote) = self.remote.clone()? {
             return remote.add(name, password);
         }
-        let credential = |hash| Ok(Credential::new(hash, password, random::<SALT_LEN>()?.to_vec(), ITERATIONS_MIN));
+        let store = credential_store(&self.broker)?;
+        let credential = |hash| match store.table().credential(name, hash) {
+            current if current.matches_password(password) => Ok(current),
+            _ => Ok(Credential::new(hash, password, random::<SALT_LEN>()?.to_vec(), ITERATIONS_MIN)),
+        };
         let credentials = ScramHash::ALL.map(credential).into_iter().collect::<Result<Vec<_>>>()?;
         alter(&self.broker, name, &[], credentials).map(drop)
     }
@@ -225,6 +231,8 @@ pub(crate) struct Credentials(Mutex<CredentialsInner>);
 #[derive(Debug)]
 struct CredentialsInner {
     by_name: SortedMap<(String, ScramHash), Credential>,
+    /// The credentials with which clients have logged in. Each equals the one in `by_name`.
+    in_use: SortedMap<(String, ScramHash), (Credential, Arc<Revocation>)>,
     /// The key from which fake credentials for unknown users are derived, so that a login attempt does not reveal
     /// whether a user exists.
     secret: Secret,
@@ -245,7 +253,8 @@ impl Credentials {
     /// Creates an empty credential table. `secret` is the key for deriving fake credentials for unknown users. If the
     /// topic `__users` already holds such a key, loading the topic replaces `secret` with it.
     fn new(secret: Secret) -> Self {
-        Self(Mutex::new(CredentialsInner { by_name: SortedMap::new(), secret, is_secret_persisted: false }))
+        let (by_name, in_use) = (SortedMap::new(), SortedMap::new());
+        Self(Mutex::new(CredentialsInner { by_name, in_use, secret, is_secret_persisted: false }))
     }
 
     /// Returns a user's credential. For an unknown user, returns a fake credential that matches no password. The fake
@@ -265,6 +274,17 @@ impl Credentials {
     pub(crate) fn any_credential(&self, name: &str) -> Credential {
         let hash = ScramHash::ALL.into_iter().find(|hash| self.has(name, *hash));
         self.credential(name, hash.unwrap_or(ScramHash::Sha256))
+    }
+
+    /// Returns the signal that ends a login with `credential`, or `None` if the user has lost it while the client was logging in.
+    pub(crate) fn revocation(&self, name: &str, credential: &Credential) -> Option<Arc<Revocation>> {
+        let (mut kept, key) = (self.0.lock(), (name.to_owned(), credential.hash));
+        if kept.by_name.get(&key) != Some(credential) {
+            return None;
+        }
+        let (_, revocation) =
+            kept.in_use.entry(key).or_insert_with(|| (credential.clone(), Arc::new(Revocation::new())));
+        Some(Arc::clone(revocation))
     }
 
     /// Returns all users with their credentials, sorted by name.
@@ -331,6 +351,11 @@ impl Table for Credentials {
                 Entry::Secret(secret) => (kept.secret, kept.is_secret_persisted) = (secret, true),
             }
         }
+        // Only the result counts, because a replay of the changelog passes through old credentials.
+        let CredentialsInner { by_name, in_use, .. } = &mut *kept;
+        let ended = Vec::from_iter(in_use.extract_if(.., |key, (credential, _)| by_name.get(key) != Some(credential)));
+        drop(kept);
+        ended.into_iter().for_each(|(_, (_, revocation))| revocation.revoke());
     }
 
     fn entries(&self) -> Vec<Entry> {
@@ -434,6 +459,20 @@ mod tests {
         let [alice, nobody, none] = after;
         assert_eq!((alice.iterations, alice.salt.len()), (nobody.iterations, nobody.salt.len()));
         assert_ne!(nobody.salt, none.salt);
+    }
+
+    #[test]
+    fn only_a_credential_that_is_gone_after_a_replay_ends_logins() {
+        let table = Credentials::new([0; 32]);
+        let [old, new] = ["old", "new"].map(|it| Credential::new(ScramHash::Sha256, it.as_bytes(), vec![1], 1));
+        let put = |credential: &Credential| Entry::Put("alice".into(), credential.clone());
+        table.apply(vec![put(&new)]);
+        let login = table.revocation("alice", &new).unwrap();
+        table.apply(vec![put(&old), put(&new)]);
+        assert!(!login.is_revoked());
+        assert!(table.revocation("alice", &old).is_none(), "the exchange began before the change");
+        table.apply(vec![Entry::Delete("alice".into(), ScramHash::Sha256)]);
+        assert!(login.is_revoked());
     }
 
     #[test]

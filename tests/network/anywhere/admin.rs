@@ -89,6 +89,12 @@ fn quotas_and_users_are_changed(site: &Site) -> Result<()> {
     site.broker.quotas().set(entity, Quota::default())?;
     assert_eq!(site.broker.quotas().list()?, []);
 
+    // On Kafka the tests run as a super user.
+    if site.is_remote() && !site.is_kafka() {
+        site.server.acls().add([Acl::allow(Principal::anonymous(), Operation::Alter, Resource::CLUSTER)])?;
+        let has_acl = |(_, node): &(_, headwater::Broker)| node.acls().list().is_ok_and(|acls| acls.len() == 1);
+        until("every node to have the ACL", || Ok(site.nodes.iter().all(has_acl)))?;
+    }
     site.broker.users().add("alice", "open sesame")?;
     assert_eq!(site.broker.users().list()?[0].name, "alice");
     until("the server to have the user", || Ok(site.server.users().list()?.len() == 1))?;

@@ -28,7 +28,7 @@ Use `headwater acls` to grant permissions to users.";
 pub(crate) enum Command {
     /// List the users and their SASL mechanisms (the default subcommand)
     List,
-    /// Add a user, or change a user's password
+    /// Add a user, or change a user's password and close the user's connections
     #[command(after_help = EXAMPLES)]
     Add {
         /// User name for SASL authentication
@@ -42,7 +42,7 @@ pub(crate) enum Command {
         #[arg(long)]
         allow_insecure: bool,
     },
-    /// Remove a user. Open connections stay authenticated; to revoke access immediately, change the ACLs
+    /// Remove a user, and close the user's connections
     Remove {
         /// User to remove
         name: String,

@@ -68,7 +68,7 @@ impl Acls {
     /// Adding an existing ACL has no effect. A call with up to a few hundred ACLs is atomic with respect to crashes.
     ///
     /// # Errors
-    /// - [`Error::Denied`] without `Alter` permission on the cluster.
+    /// - [`Error::Denied`] unless the caller is the application or a super user, or an ACL allows it `Alter` on the cluster.
     /// - [`Error::InvalidConfig`] if a resource name is empty, or the cluster resource is not named `kafka-cluster`.
     /// - [`Error::Unsupported`] if the broker uses a custom [authorizer](crate::BrokerBuilder::authorizer).
     /// - [`Error::Closed`], [`Error::StorageFull`] or [`Error::Io`]. Nothing has changed.
@@ -114,7 +114,7 @@ impl Acls {
     }
 
     fn check_may_change(&self) -> Result<()> {
-        self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
+        self.caller.check_administrator()?;
         if self.guard().has_authorizer() {
             let what =
                 "this broker uses a custom authorizer, which ignores ACLs; change the authorizer's rules instead"

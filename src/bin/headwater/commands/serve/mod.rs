@@ -99,8 +99,8 @@ pub(crate) struct Serve {
     /// Deny operations that no ACL allows, even before the first ACL is added
     #[arg(long)]
     deny_by_default: bool,
-    /// Allow every operation on a resource that has no ACL, like Kafka's allow.everyone.if.no.acl.found. Any client can
-    /// then change the ACLs, until an ACL on the cluster restricts that
+    /// Allow every operation on a resource that has no ACL, like Kafka's allow.everyone.if.no.acl.found. Changing ACLs
+    /// or users still needs a super user, or an ACL that allows it
     #[arg(long, conflicts_with = "deny_by_default")]
     allow_if_no_acl_found: bool,
     /// Time allowed at shutdown for finishing requests in flight and flushing data
@@ -242,6 +242,10 @@ impl Ports {
         let kafka = listeners.open(broker, &options.settings)?;
         if listeners.requires_login() && broker.users().list().is_ok_and(|users| users.is_empty()) {
             let advice = match options.dir {
+                _ if broker.cluster().is_ok() => {
+                    "start one node with `--listen PLAINTEXT://127.0.0.1:9092 --super-user ANONYMOUS` until you have run \
+                     `headwater users add NAME` on its host"
+                }
                 Some(_) => "stop the broker and run `headwater users add NAME --dir DIR`",
                 None => "start the broker with --add-user NAME:PASSWORD",
             };
