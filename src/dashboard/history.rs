@@ -111,6 +111,22 @@ impl History {
         self.all.to_history()
     }
 
+    /// Returns the rates of these topics together.
+    pub(super) fn sum<'a>(&self, names: impl Iterator<Item = &'a TopicName>) -> RateHistory {
+        let mut sums = [Rates::default(); MAX_SAMPLES];
+        for series in names.filter_map(|name| self.topics.get(name)) {
+            // All series end with the latest sample.
+            for (sum, rates) in sums.iter_mut().rev().zip(series.rates.iter().rev()) {
+                sum.records_in += rates.records_in;
+                sum.bytes_in += rates.bytes_in;
+                sum.bytes_out += rates.bytes_out;
+            }
+        }
+        let mut series = Series::default();
+        sums.into_iter().for_each(|sum| series.push(sum));
+        series.to_history()
+    }
+
     /// Returns the current append rate and read rate of a topic, in bytes per second.
     pub(super) fn byte_rates(&self, name: &TopicName) -> (u64, u64) {
         // Rates are never negative and fit in a `u64`.
@@ -175,6 +191,17 @@ mod tests {
     fn flows(records_in: u64) -> HashMap<TopicName, TopicCounters> {
         let name = TopicName::new("t").expect("a name");
         HashMap::from([(name, TopicCounters { records_in, ..TopicCounters::default() })])
+    }
+
+    #[test]
+    fn sum_has_only_the_named_topics() {
+        let names = ["early", "late", "hidden"].map(|name| TopicName::new(name).expect("a name"));
+        let mut history = History::default();
+        for (second, records) in (0..).zip([[0, 0, 0], [1, 0, 100], [3, 10, 200]]) {
+            let counters = records.map(|records_in| TopicCounters { records_in, ..TopicCounters::default() });
+            history.sample(Duration::from_secs(second), names.iter().cloned().zip(counters).collect());
+        }
+        assert_eq!(history.sum(names[..2].iter()).records_in, [1.0, 12.0]);
     }
 
     #[test]

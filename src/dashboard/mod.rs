@@ -86,7 +86,8 @@ impl Broker {
     /// # Permissions and limits
     ///
     /// ACLs apply, and an unauthenticated browser is `User:ANONYMOUS`. The UI needs `Describe` on the cluster, and
-    /// browsing records needs `Read` on the topic. A queue's page needs the permissions of `headwater queues describe`
+    /// shows only [what the ACLs let the user see](crate::docs::security#monitoring).
+    /// Browsing records needs `Read` on the topic. A queue's page needs the permissions of `headwater queues describe`
     /// and `queues peek`, and shows the first 20 jobs in each state, which count against fetch quotas. The page loads
     /// no external resources. The listener samples the counters every 2 seconds, and opens the topics that it displays.
     ///

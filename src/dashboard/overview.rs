@@ -126,12 +126,18 @@ pub(super) fn health(broker: &Broker) -> Result<Health> {
 
 impl Dashboard {
     pub(super) fn overview(&self, broker: &Broker) -> Result<Overview> {
-        let (snapshot, are_groups_known) = self.sampler.snapshot_with_groups(broker)?;
+        let sampler::View { snapshot, has_groups: are_groups_known, restriction } = self.sampler.view(broker)?;
         let topics = || snapshot.topics.iter().filter(|topic| !topic.topic.is_internal());
         let lags: Vec<u64> = snapshot.groups.iter().map(|group| group.lag()).filter(|lag| *lag > 0).collect();
         let clients = || snapshot.ports.iter().flat_map(|port| &port.clients);
         // The snapshot may be some seconds old.
         let view = broker.cluster_snapshot();
+        let alerts = self.sampler.alerts(snapshot.at, restriction);
+        let mut cluster = self.cluster().map(|status| ClusterOverview::new(status, view.as_ref()));
+        // The error that has stopped a node can name any topic.
+        if let Some(failure) = cluster.as_mut().and_then(|it| it.failure.as_mut()).filter(|_| restriction.is_some()) {
+            *failure = "the node's alerts have the reason".into();
+        }
         let history = self.sampler.history.lock();
         Ok(Overview {
             version: env!("CARGO_PKG_VERSION"),
@@ -146,17 +152,17 @@ impl Dashboard {
             groups: snapshot.groups.len(),
             groups_behind: lags.len(),
             lag: lags.iter().sum(),
-            rates: history.all(),
+            rates: if restriction.is_some() { history.sum(topics().map(|it| &it.topic)) } else { history.all() },
             looks: history.sample_count(),
             step: STEP.as_secs(),
-            alerts: self.sampler.alerts(snapshot.at),
+            alerts,
             ports: snapshot.ports.iter().map(|port| ListenerRow { addr: port.addr, metrics: port.metrics }).collect(),
             clients: clients().take(ROWS_MAX).cloned().collect(),
             client_count: clients().count(),
             queues: snapshot.queues.iter().take(ROWS_MAX).cloned().collect(),
             memory_topics: snapshot.memory_topics.iter().take(ROWS_MAX).cloned().collect(),
             pipelines: snapshot.pipelines.clone(),
-            cluster: self.cluster().map(|status| ClusterOverview::new(status, view.as_ref())),
+            cluster,
         })
     }
 }

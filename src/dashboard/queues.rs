@@ -235,7 +235,10 @@ impl Dashboard {
 
     /// Returns the queue named in `query`, with one page of its partitions.
     pub(super) fn queue(&self, broker: &Broker, query: &Query<'_>) -> Result<Queue> {
-        let queue = self.queue_cache.describe(broker, query.required("name")?)?;
+        let mut queue = self.queue_cache.describe(broker, query.required("name")?)?;
+        queue
+            .dead_letter_topics
+            .retain(|name| broker.caller().may(Operation::Describe, &Resource::topic(name.as_str())));
         let partition = |(topic, partition, jobs)| Partition { topic, partition, jobs };
         Ok(Queue {
             row: Row::new(&queue, &local::owner(broker, &queue.queue)?),

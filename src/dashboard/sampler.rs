@@ -8,12 +8,14 @@ use serde::Serialize;
 
 use crate::alert::Alert;
 use crate::broker::Broker;
+use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Result;
 use crate::common::types::{Timestamp, TopicName};
 use crate::dashboard::history::{History, TopicCounters};
 use crate::memory;
 use crate::monitoring::MetricsSnapshot;
+use crate::monitoring::visibility::Restriction;
 use crate::platform::sync::plain::Mutex;
 
 /// The number of recent alerts that are kept for display.
@@ -42,7 +44,7 @@ pub(super) struct Sampler {
 struct Alerts {
     receiver: memory::Consumer<Alert>,
     /// The recent alerts, newest first.
-    recent: VecDeque<AlertEntry>,
+    recent: VecDeque<(Timestamp, Alert)>,
 }
 
 /// A broker alert, as the web UI's JSON API returns it.
@@ -62,9 +64,68 @@ struct CachedSnapshot {
     fresh_until: Duration,
 }
 
+/// A metrics snapshot as one user sees it.
+pub(super) struct View<'a> {
+    pub(super) snapshot: Arc<MetricsSnapshot>,
+    pub(super) has_groups: bool,
+    /// `None` if the user sees everything.
+    pub(super) restriction: Option<Restriction<'a>>,
+}
+
+impl Alerts {
+    /// Takes the new alerts, which get the timestamp `now`, and returns the recent ones.
+    fn collect(&mut self, now: Timestamp) -> &VecDeque<(Timestamp, Alert)> {
+        // Ignore lag errors: the receiver lags only after more alerts than the UI keeps.
+        for alert in self.receiver.try_iter().flatten() {
+            self.recent.push_front((now, alert));
+        }
+        self.recent.truncate(ALERTS_MAX);
+        &self.recent
+    }
+}
+
+fn is_good(alert: &Alert) -> bool {
+    matches!(
+        alert,
+        Alert::GroupCaughtUp { .. }
+            | Alert::PipelineInfo { .. }
+            | Alert::PipelineRecovered { .. }
+            | Alert::NodeJoined { .. }
+            | Alert::NodeUp { .. }
+            | Alert::QuorumRestored
+            | Alert::ReplicasInSync
+    )
+}
+
+/// Returns whether `alert` is known to tell only of what the user may describe. The text of the others can name any topic.
+fn is_shown(alert: &Alert, restriction: Restriction<'_>) -> bool {
+    match alert {
+        Alert::PartitionFenced { partition, .. } | Alert::LogTruncated { partition, .. } => {
+            restriction.shows_topic(&partition.topic)
+        }
+        Alert::CorruptionFound { damage } | Alert::SegmentRepaired { damage } => {
+            restriction.shows_topic(&damage.partition.topic)
+        }
+        Alert::RecordsSkipped { group, partition, .. } | Alert::CommitBeyondEnd { group, partition, .. } => {
+            restriction.shows_group(group) && restriction.shows_topic(&partition.topic)
+        }
+        Alert::MemberEvicted { group, .. } => restriction.shows_group(group),
+        Alert::NodeJoined { .. }
+        | Alert::NodeLeft { .. }
+        | Alert::NodeDown { .. }
+        | Alert::NodeUp { .. }
+        | Alert::QuorumLost { .. }
+        | Alert::QuorumRestored
+        | Alert::LeadersChanged { .. }
+        | Alert::ReplicasOutOfSync { .. }
+        | Alert::ReplicasInSync => true,
+        _ => false,
+    }
+}
+
 impl Sampler {
     pub(super) fn new(broker: &Broker) -> Result<Self> {
-        let alerts = Alerts { receiver: broker.alerts()?, recent: VecDeque::new() };
+        let alerts = Alerts { receiver: broker.for_caller(Caller::default()).alerts()?, recent: VecDeque::new() };
         Ok(Self { history: Mutex::default(), alerts: Mutex::new(alerts), latest: Mutex::default() })
     }
 
@@ -77,32 +138,19 @@ impl Sampler {
             flows.entry(partition.name().topic.clone()).or_default().add(&partition.metrics());
         }
         self.history.lock().sample(context.clock.uptime(), flows);
-        self.alerts(context.clock.now());
+        self.alerts.lock().collect(context.clock.now());
     }
 
-    /// Returns the recent alerts, newest first. Alerts that arrived since the last call get the timestamp `now`.
-    pub(super) fn alerts(&self, now: Timestamp) -> Vec<AlertEntry> {
-        let Alerts { receiver: news, recent: kept } = &mut *self.alerts.lock();
-        // Ignore lag errors: the receiver lags only after more alerts than the UI keeps.
-        for alert in news.try_iter().flatten() {
-            let is_good = matches!(
-                alert,
-                Alert::GroupCaughtUp { .. }
-                    | Alert::PipelineInfo { .. }
-                    | Alert::PipelineRecovered { .. }
-                    | Alert::NodeJoined { .. }
-                    | Alert::NodeUp { .. }
-                    | Alert::QuorumRestored
-                    | Alert::ReplicasInSync
-            );
-            kept.push_front(AlertEntry { at: now, is_good, text: alert.to_string() });
-        }
-        kept.truncate(ALERTS_MAX);
-        kept.iter().cloned().collect()
+    /// Returns the recent alerts that `restriction` does not hide, newest first. Alerts that arrived since the last call get the
+    /// timestamp `now`.
+    pub(super) fn alerts(&self, now: Timestamp, restriction: Option<Restriction<'_>>) -> Vec<AlertEntry> {
+        // The restriction may call the application's authorizer, so it runs without the lock.
+        let recent = self.alerts.lock().collect(now).clone();
+        let shown = recent.iter().filter(|(_, alert)| restriction.is_none_or(|it| is_shown(alert, it)));
+        shown.map(|(at, alert)| AlertEntry { at: *at, is_good: is_good(alert), text: alert.to_string() }).collect()
     }
 
-    /// Returns a metrics snapshot, which may come from the cache. Checks the caller's `Describe` permission on the
-    /// cluster in either case.
+    /// Returns the part of a metrics snapshot that the caller may see. The snapshot may come from the cache.
     ///
     /// # Errors
     /// The same errors as [`Broker::snapshot`].
@@ -112,7 +160,22 @@ impl Sampler {
 
     /// Returns the [`snapshot`](Self::snapshot), and whether its groups are known. A node needs the coordinator for that.
     pub(super) fn snapshot_with_groups(&self, broker: &Broker) -> Result<(Arc<MetricsSnapshot>, bool)> {
+        self.view(broker).map(|view| (view.snapshot, view.has_groups))
+    }
+
+    /// Returns the [`snapshot`](Self::snapshot) with all that is known about it.
+    pub(super) fn view<'a>(&self, broker: &'a Broker) -> Result<View<'a>> {
         broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
+        // All users share the cache.
+        let (mut snapshot, has_groups) = self.whole_snapshot(&broker.for_caller(Caller::default()))?;
+        let restriction = Restriction::of(broker.caller(), &snapshot);
+        if let Some(restriction) = restriction {
+            restriction.apply(Arc::make_mut(&mut snapshot));
+        }
+        Ok(View { snapshot, has_groups, restriction })
+    }
+
+    fn whole_snapshot(&self, broker: &Broker) -> Result<(Arc<MetricsSnapshot>, bool)> {
         let clock = &broker.registry().context().clock;
         let mut latest = self.latest.lock();
         let began = clock.uptime();

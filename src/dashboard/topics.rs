@@ -19,6 +19,7 @@ use crate::dashboard::Dashboard;
 use crate::dashboard::history::{self, History};
 use crate::dashboard::query::{Query, invalid_parameter, page};
 use crate::monitoring::{PartitionSnapshot, TopicSnapshot};
+use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
 /// The time that one request for the topic list may spend opening topics, whose size is unknown until they are opened.
@@ -51,6 +52,14 @@ impl Sum for Size {
     }
 }
 
+/// A topic's settings by name. Empty if the user may not see them.
+type Settings = SortedMap<&'static str, String>;
+
+fn settings(broker: &Broker, topic: &TopicSnapshot) -> Settings {
+    let is_shown = broker.caller().may(Operation::DescribeConfigs, &Resource::topic(topic.topic.as_str()));
+    topic.config.entries().into_iter().filter(|_| is_shown).collect()
+}
+
 #[derive(Serialize)]
 pub(super) struct Topics {
     /// The number of topics whose name matches the request's `filter` parameter, across all pages.
@@ -68,21 +77,21 @@ struct Row {
     /// The number of partitions that have failed and reject writes.
     fenced: usize,
     rates: history::RateHistory,
-    settings: SortedMap<&'static str, String>,
+    settings: Settings,
     /// The error from opening the topic, if that failed.
     error: Option<String>,
 }
 
 impl Row {
-    fn new(topic: &TopicSnapshot, history: &History) -> Self {
+    fn new(broker: &Broker, topic: &TopicSnapshot, history: &Mutex<History>) -> Self {
         let sizes = topic.partitions.iter().map(|partition| Size::of(&partition.metrics));
         Self {
             name: topic.topic.clone(),
             partitions: topic.config.partitions,
             size: (!topic.partitions.is_empty()).then(|| sizes.sum()),
             fenced: topic.partitions.iter().filter(|partition| partition.is_fenced).count(),
-            rates: history.topic(&topic.topic),
-            settings: topic.config.entries().into_iter().collect(),
+            settings: settings(broker, topic),
+            rates: history.lock().topic(&topic.topic),
             error: None,
         }
     }
@@ -101,7 +110,7 @@ pub(super) struct Topic {
     name: TopicName,
     /// Whether the web UI can show this topic's records. False for internal topics.
     is_readable: bool,
-    settings: SortedMap<&'static str, String>,
+    settings: Settings,
     size: Size,
     rates: history::RateHistory,
     looks: usize,
@@ -188,9 +197,9 @@ impl Dashboard {
             }
         }
         let (matching, looks) = (topics.len(), history.sample_count());
-        let topics = page(topics, question.rows()?);
-        let mut topics: Vec<Row> = topics.into_iter().map(|(topic, _)| Row::new(topic, &history)).collect();
         drop(history);
+        let topics = page(topics, question.rows()?).into_iter();
+        let mut topics: Vec<Row> = topics.map(|(topic, _)| Row::new(broker, topic, &self.sampler.history)).collect();
         let late = Deadline::after(OPENING_MAX);
         let closed = topics.iter_mut().filter(|topic| topic.size.is_none() && !topic.name.is_internal());
         closed.take_while(|_| late.left().is_some()).for_each(|topic| topic.open(broker));
@@ -244,11 +253,12 @@ impl Dashboard {
             is_fenced: *is_fenced,
             leader: leader(*partition),
         };
+        let settings = settings(broker, topic);
         let history = self.sampler.history.lock();
         Ok(Topic {
             name: topic.topic.clone(),
             is_readable: !topic.topic.is_internal(),
-            settings: topic.config.entries().into_iter().collect(),
+            settings,
             size: topic.partitions.iter().map(|partition| Size::of(&partition.metrics)).sum(),
             rates: history.topic(&topic.topic),
             looks: history.sample_count(),

@@ -49,9 +49,11 @@ impl Broker {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Denied`](crate::Error::Denied), [`Error::Closed`](crate::Error::Closed).
+    /// [`Error::Denied`](crate::Error::Denied) without `Describe` on the cluster and on all topics and groups.
+    /// [`Error::Closed`](crate::Error::Closed).
     pub fn alerts(&self) -> Result<memory::Consumer<Alert>> {
         self.check_operator(Operation::Describe)?;
+        self.caller().check_describe_all()?;
         let alerts = self.registry().context().alerts.subscribe()?;
         self.watch();
         Ok(alerts)

@@ -3,6 +3,7 @@
 //! - `cluster`: the state and health of a cluster.
 //! - `metric_families`: the exported metric names. `prometheus` and `recorder` export them.
 //! - `alerting`: the lag and disk budget checks that run in each housekeeping pass.
+//! - `visibility`: the part of the metrics that a principal may see.
 
 pub(crate) mod cluster;
 mod metric_families;
@@ -10,6 +11,7 @@ mod prometheus;
 #[cfg(feature = "metrics")]
 mod recorder;
 mod alerting;
+pub(crate) mod visibility;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -327,7 +329,8 @@ impl Broker {
     /// partition, committed offset and connection, and reads one batch per partition in which a group lags. In a
     /// partition with transactions or scheduled jobs it also reads up to 16 MiB of backlog that no earlier call has
     /// scanned. The first call loads the state of the work queues, and each call passes over their waiting jobs in memory.
-    /// The snapshot is not atomic: its parts are read one after another.
+    /// The snapshot is not atomic: its parts are read one after another. That of a [principal](Self::as_principal) has only
+    /// [what the ACLs let it see](crate::docs::security#monitoring).
     ///
     /// ```
     /// use headwater::{Broker, Record, Start};
@@ -356,7 +359,11 @@ impl Broker {
     pub fn snapshot(&self) -> Result<MetricsSnapshot> {
         self.check_operator(Operation::Describe)?;
         self.all_groups().load_for_metrics();
-        Ok(self.collect_metrics())
+        let mut snapshot = self.collect_metrics();
+        if let Some(restriction) = visibility::Restriction::of(self.caller(), &snapshot) {
+            restriction.apply(&mut snapshot);
+        }
+        Ok(snapshot)
     }
 
     /// Returns a [`snapshot`](Self::snapshot) that has the groups on every node of a cluster. The metrics have them only on
@@ -410,7 +417,9 @@ impl Broker {
     pub fn readiness_problems(&self) -> Result<Vec<NotReadyReason>> {
         self.check_operator(Operation::Describe)?;
         let partitions = self.registry().context().maintenance.open_partitions();
-        Ok(self.unready_of(partitions.iter(), &self.disk()))
+        let mut reasons = self.unready_of(partitions.iter(), &self.disk());
+        visibility::retain_visible_reasons(self.caller(), &mut reasons);
+        Ok(reasons)
     }
 
     /// The former name of [`readiness_problems`](Self::readiness_problems).

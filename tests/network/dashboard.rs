@@ -6,7 +6,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use headwater::{
-    Acl, Broker, ClusterConfig, Operation, Principal, Quota, QuotaEntity, Record, Resource, Start, Timestamp, TopicName,
+    Acl, Broker, ClusterConfig, Operation, Principal, Quota, QuotaEntity, Record, Resource, Sasl, Start, Timestamp,
+    TopicName,
 };
 use serde_json::{Value, json};
 
@@ -439,6 +440,61 @@ fn api_enforces_acls_and_quotas() {
     broker.quotas().set(QuotaEntity::Topic(Some(TopicName::new("orders").unwrap())), none).unwrap();
     assert_eq!(api_response(port.addr(), "records?topic=orders").0, 429);
     assert_eq!(api_response(port.addr(), "browse?topic=orders&text=n").0, 429);
+}
+
+#[test]
+fn api_shows_nothing_that_the_acls_hide() -> anyhow::Result<()> {
+    let (broker, page) = broker_with_ui();
+    let mut producer = broker.topic("secret-topic").create()?.producer()?;
+    producer.produce(Record::new("v"))?;
+    let consumer = |group| broker.consumer(group, Start::Earliest).topics(["orders", "secret-topic"]).build();
+    let mut consumers = [consumer("billing")?, consumer("secret-group")?];
+    for consumer in &mut consumers {
+        consumer.poll(Duration::ZERO)?.expect("records").commit()?;
+    }
+    producer.produce(Record::new("v"))?;
+    let _queues = [
+        broker.queue("secret-queue").topic("orders").build()?,
+        broker.queue("mailers").topic("orders").dead_letter("secret-dead").build()?,
+    ];
+    let _memory = broker.memory_topic::<u8>("secret-memory").create()?;
+    broker.users().add("secret-user", "open sesame")?;
+    let port = broker.port().sasl(Sasl::scram().and_plain()).allow_insecure().listen("127.0.0.1:0")?;
+    let mut client = Client::connect(port.addr());
+    assert_eq!(client.log_in("secret-user", "open sesame"), 0);
+    broker.topic("secret-deleted").create()?.producer()?.produce(Record::new("v"))?;
+    let mut reader = broker.consumer("secret-reader", Start::Earliest).topics(["secret-deleted"]).build()?;
+    reader.poll(Duration::ZERO)?.expect("a record").commit()?;
+    drop(reader);
+    broker.delete_topic("secret-deleted")?;
+    broker.housekeep()?;
+    let overview = || api_ok(page.addr(), "overview");
+    wait_until("an alert", || overview()["alerts"].to_string().contains("secret"));
+
+    let allow = |resource| Acl::allow(Principal::anonymous(), Operation::Describe, resource);
+    let visible =
+        [Resource::CLUSTER, Resource::topic("orders"), Resource::group("billing"), Resource::group("mailers")];
+    broker.acls().add(visible.map(allow))?;
+    let lists = ["overview", "health", "topics?own=1", "groups", "queues"];
+    for path in lists.into_iter().chain(["topic?name=orders", "group?name=billing", "queue?name=mailers"]) {
+        let answer = api_ok(page.addr(), path).to_string();
+        assert!(!answer.contains("secret") && !answer.contains("retention"), "{path}: {answer}");
+    }
+    let all = overview();
+    assert_eq!([&all["topics"], &all["size"]["records"], &all["client_count"]], [&json!(1), &json!(100), &json!(0)]);
+    assert_eq!(api_ok(page.addr(), "group?name=billing")["lag"], 0);
+    for path in ["group?name=secret-group", "topic?name=__users"] {
+        assert_eq!(api_response(page.addr(), path).0, 404, "{path}");
+    }
+    // The same holds for a plugin.
+    let plugin = broker.as_principal(Principal::anonymous())?;
+    assert!(!plugin.snapshot()?.to_prometheus().contains("secret"));
+    assert_eq!(plugin.alerts().err().map(|error| error.kind()), Some("denied"));
+
+    broker.acls().add([Resource::topic("*"), Resource::group("*")].map(allow))?;
+    let all = overview();
+    assert!(["alerts", "clients", "queues", "memory_topics"].iter().all(|it| all[it].to_string().contains("secret")));
+    Ok(())
 }
 
 #[test]

@@ -217,7 +217,7 @@ export const topic = {
     figures(
       ["Records", recordCount(it.name, it.size.records)],
       ["Size on disk", bytes(it.size.bytes)],
-      ["Partitions", count(it.partition_count || it.settings.partitions)],
+      ["Partitions", count(it.partition_count || it.settings.partitions || 0)],
       ["Retention", retention(it.settings)],
     ),
     it.is_readable && h("p", {}, h("a", { class: "button main", href: to(["records", it.name]) }, "Browse records")),
@@ -244,7 +244,7 @@ export const topic = {
         { head: "Oldest unread", is: "number", cell: ({ oldest_unread_age }) => age(oldest_unread_age) },
       ], it.are_groups_known ? it.groups : [], it.are_groups_known ? "No consumer group reads this topic." : "The groups are unknown, because this node cannot ask their coordinator."),
       it.are_groups_known && rest(it.group_count, it.groups)),
-    section("Settings", h("dl", { class: "settings" }, Object.entries(it.settings).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))))),
+    Object.keys(it.settings).length > 0 && section("Settings", h("dl", { class: "settings" }, Object.entries(it.settings).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))))),
   ],
 };
 

@@ -55,6 +55,7 @@ export function time(ms) {
 /** What is kept of a topic, by its settings. */
 export function retention(settings) {
   const policy = settings["cleanup.policy"];
+  if (policy === undefined) return "not shown"; // the user lacks DescribeConfigs
   const parts = [];
   if (policy.includes("compact")) parts.push("compacted");
   if (policy !== "compact") {

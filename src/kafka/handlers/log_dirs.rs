@@ -16,7 +16,8 @@ use crate::wire::protocol::messages::log_dirs::{
     DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 
-/// Handles DescribeLogDirs, listing the size of the requested partitions that this node stores.
+/// Handles DescribeLogDirs, listing the size of the requested partitions that this node stores. Unlike Kafka, it
+/// omits the topics that the client may not describe.
 pub(crate) async fn describe_log_dirs(
     session: &RequestContext,
     request: DescribeLogDirsRequest<'_>,
@@ -31,7 +32,10 @@ pub(crate) async fn describe_log_dirs(
     });
     let describe = || {
         let context = session.registry().context();
-        let topics = context.meta.topics().into_iter().filter(|(name, _)| !name.is_internal()).map(|(name, entry)| {
+        let is_shown = |name: &TopicName| {
+            !name.is_internal() && session.caller().may(Operation::Describe, &Resource::topic(name.as_str()))
+        };
+        let topics = context.meta.topics().into_iter().filter(|(name, _)| is_shown(name)).map(|(name, entry)| {
             let is_requested =
                 |index: &i32| requested.as_ref().is_none_or(|requested| requested.contains(&(name.as_str(), *index)));
             let indexes = (0..entry.config.partitions).map(PartitionId::cast_signed).filter(is_requested);

@@ -134,6 +134,19 @@ fn log_dir_reports_stored_bytes_and_accepts_no_other_directory() {
     assert_eq!(moves.map(|(path, name, partition)| move_replica(&session, path, name, partition)), [0, 57, 3, 3]);
 }
 
+/// Kafka lists every topic to a client that may describe the cluster.
+#[test]
+fn log_dir_omits_topics_that_the_acls_hide() {
+    let broker = broker(None);
+    let session = RequestContext::for_test(&broker);
+    let topics_after_allowing = |resource| {
+        broker.acls().add([Acl::allow(Principal::anonymous(), Operation::Describe, resource)]).unwrap();
+        let request = message!(dirs::DescribeLogDirsRequest { topics: None });
+        run(describe_log_dirs(&session, request, 4)).unwrap().results[0].topics.len()
+    };
+    assert_eq!([Resource::CLUSTER, Resource::topic("t")].map(topics_after_allowing), [0, 1]);
+}
+
 #[test]
 fn standalone_broker_needs_no_election_or_reassignment() {
     let broker = broker(None);
