@@ -7,8 +7,9 @@
 #   kubectl create secret tls headwater-cluster --cert tls.crt --key tls.key
 #   kubectl apply --filename statefulset.yaml
 #
-# Clients connect to headwater.default.svc:9092, WITHOUT TLS or authentication: every pod that reaches this port has full
-# access. Restrict it with a NetworkPolicy, or add --tls-cert, --tls-key and --sasl.
+# Clients connect to headwater.default.svc:9092, WITHOUT TLS or authentication, and have full access. The NetworkPolicy admits
+# only the pods of this namespace that have the label `headwater-client: "true"`. If your network plugin does not enforce
+# policies, or not all clients are trusted, replace --allow-insecure with --tls-cert, --tls-key and --sasl.
 #
 # To scale up, raise `replicas`. Scaling never deletes a volume, so you can scale to zero and back to the same number.
 #
@@ -32,6 +33,29 @@ spec:
   selector: {app: headwater}
   ports:
     - {name: kafka, port: 9092}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: headwater
+spec:
+  podSelector:
+    matchLabels: {app: headwater}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app: headwater}
+    - from:
+        - podSelector:
+            matchLabels: {headwater-client: "true"}
+      ports:
+        - {port: kafka}
+    # The metrics, for a Prometheus in any namespace. They show the names of topics and groups.
+    - from:
+        - namespaceSelector: {}
+      ports:
+        - {port: observe}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -87,9 +111,10 @@ spec:
             - --dir=/var/lib/headwater
             - --stop-within=30
             - --listen=0.0.0.0:9092
+            - --allow-insecure # for --listen; remove it when you add TLS and SASL
             - --advertised=$(POD).$(SERVICE):9092
             - --observe=0.0.0.0:9090
-            - --allow-insecure # for --listen and --observe
+            - --observe-insecure # the probes come from outside the pod
             - --node=$(POD)
             - --cluster=$(POD).$(SERVICE):7400
             - --cluster-listen=0.0.0.0:7400

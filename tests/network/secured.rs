@@ -98,10 +98,13 @@ fn secured_broker_is_set_up_and_used_through_cli() {
 #[test]
 fn daemon_can_allow_everything_on_resources_without_acls() {
     let files = Files::new();
+    let acl = "acls add --allow billing --operation read --topic salaries";
+    for words in ["topics create salaries", acl] {
+        assert_eq!(files.run(words, &["--dir", &files.path("data")]).0, 0);
+    }
     let (_daemon, address) = files.serve("127.0.0.1:0 --allow-if-no-acl-found");
     let exit_code = |words: &str| files.run(words, &["--broker", &address]).0;
-    assert_eq!(exit_code("topics create salaries"), 0);
-    assert_eq!(exit_code("acls add --allow billing --operation read --topic salaries"), 0);
+    assert_eq!(exit_code(acl), 7, "no ACL allows changing the ACLs");
     assert_eq!(exit_code("topics create orders"), 0, "the cluster has no ACL, so everyone may create topics");
     assert_eq!(exit_code("produce orders paid"), 0);
     assert_eq!(exit_code("produce salaries raised"), 7);
@@ -138,7 +141,7 @@ fn wildcard_listener_prints_usable_url_and_protects_passwords() {
     let files = Files::new();
     let dir = files.path("data");
     let mut arguments = vec!["serve", "--dir", &dir, "--listen", "0.0.0.0:0", "--allow-insecure"];
-    arguments.extend(["--deny-by-default", "--super-user", "ANONYMOUS", "--ui", "0.0.0.0:0"]);
+    arguments.extend(["--deny-by-default", "--super-user", "ANONYMOUS", "--ui", "0.0.0.0:0", "--ui-insecure"]);
     let mut daemon = Daemon::start(&arguments);
     let address = daemon.address().to_string();
     let page = daemon.wait_for_line("page http://localhost:");
@@ -155,12 +158,29 @@ fn wildcard_listener_prints_usable_url_and_protects_passwords() {
 }
 
 #[test]
+fn each_insecure_listener_needs_its_own_option() {
+    let files = Files::new();
+    let consents = [("--listen", "--allow-insecure"), ("--observe", "--observe-insecure"), ("--ui", "--ui-insecure")];
+    for (exposed, needed) in consents {
+        let mut words = vec!["serve", "--in-memory"];
+        for (option, consent) in consents {
+            words.extend([option, if option == exposed { "0.0.0.0:0" } else { "127.0.0.1:0" }]);
+            words.extend(Some(consent).filter(|_| option != exposed));
+        }
+        let (code, _, told) = files.run("", &words);
+        assert!(code == 2 && told.contains(needed) && told.contains("0.0.0.0:0"), "{exposed}: {code}: {told}");
+    }
+    let (mut daemon, _) = files.serve("127.0.0.1:0 --observe 0.0.0.0:0 --observe-insecure");
+    daemon.wait_for_line("observed at ");
+}
+
+#[test]
 fn dashboard_requires_login_if_a_listener_uses_sasl() {
     let files = Files::new();
     let dir = files.path("data");
     for (listener, status) in [("SASL_PLAINTEXT://127.0.0.1:0", "401"), ("PLAINTEXT://127.0.0.1:0", "200")] {
         let mut daemon =
-            Daemon::start(&["serve", "--dir", &dir, "--listen", listener, "--ui", "127.0.0.1:0", "--allow-insecure"]);
+            Daemon::start(&["serve", "--dir", &dir, "--listen", listener, "--ui", "127.0.0.1:0", "--ui-insecure"]);
         let page = daemon.wait_for_line("page http://");
         let page = page.trim_end_matches('/');
         let answer =

@@ -72,7 +72,8 @@ pub(crate) const SERVE: &str = "\
 Listeners:
   Add the first user with `headwater users add NAME --dir DIR` before the broker starts. A super user can add the \
   others while it runs. A non-loopback address requires TLS, and either SASL or --tls-client-ca, unless you pass \
-  --allow-insecure. Clients connect to the --advertised host name, so the certificate must contain it. A reloaded \
+  --allow-insecure. That opens only the Kafka listeners: --observe, --ui and --cluster each have an option of their own. \
+  Clients connect to the --advertised host name, so the certificate must contain it. A reloaded \
   certificate applies to new connections.
 
 Pipelines:
@@ -392,6 +393,9 @@ JSON fields:
   `remove` adds done (removed).";
 
 pub(crate) const USERS: &str = "\
+With --dir, you can always change users. With --broker, that requires a super user, or an ACL that allows Alter on the \
+cluster.
+
 JSON fields:
   list: user, mechanisms.
   add, remove: user, done (added, altered, removed).";

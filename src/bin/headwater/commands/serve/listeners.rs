@@ -34,9 +34,15 @@ pub(crate) struct Listeners {
     /// Require SASL authentication, with the credentials from `headwater users`
     #[arg(long, value_enum)]
     sasl: Option<SaslMode>,
-    /// Allow a non-loopback listener without both TLS and authentication, and allow passwords to be sent without TLS
+    /// Allow a non-loopback --listen without both TLS and authentication, and allow --sasl plain without TLS
     #[arg(long)]
     allow_insecure: bool,
+    /// Allow a non-loopback --observe, which shows the names of topics and groups to everyone who reaches it
+    #[arg(long, requires = "observe")]
+    observe_insecure: bool,
+    /// Allow a non-loopback --ui without both TLS and authentication, and allow its login without TLS
+    #[arg(long, requires = "ui")]
+    ui_insecure: bool,
     /// Accept requests to create a topic with more replicas than exist, for tools that always ask for 3
     #[arg(long)]
     any_replication_factor: bool,
@@ -148,7 +154,8 @@ impl Listeners {
                     Some(SaslMode::Scram) | None => Sasl::scram(),
                 });
             }
-            open.ports.push(port.listen(address).map_err(|error| explain_insecure(address, error))?);
+            open.ports
+                .push(port.listen(address).map_err(|error| explain_insecure(address, "--allow-insecure", error))?);
         }
         let bound = Vec::from_iter(open.ports.iter().map(|port| port.addr()));
         for (address, own) in self.listen.iter().map(|listener| &listener.address).zip(&bound) {
@@ -174,12 +181,14 @@ impl Listeners {
 
     /// Opens the HTTP listener for metrics and health checks, which has neither TLS nor authentication.
     pub(crate) fn monitoring(&self, broker: &Broker, address: &str) -> Result<MetricsListener, Failure> {
-        self.http_listener_builder(broker, address).serve_metrics(address).map_err(|error| match error {
-            Error::InvalidConfig { setting: "listeners", .. } => Failure::usage(format!(
-                "--observe {address} would expose topic and group names to other machines without authentication; \
-                 use a loopback address, or pass --allow-insecure"
-            )),
-            error => error.into(),
+        self.http_listener_builder(broker, address, self.observe_insecure).serve_metrics(address).map_err(|error| {
+            match error {
+                Error::InvalidConfig { setting: "listeners", .. } => Failure::usage(format!(
+                    "--observe {address} would expose topic and group names to other machines without authentication; \
+                 use a loopback address, or pass --observe-insecure; --allow-insecure opens only the Kafka listeners"
+                )),
+                error => error.into(),
+            }
         })
     }
 
@@ -191,7 +200,7 @@ impl Listeners {
         open: &OpenListeners,
         address: &str,
     ) -> Result<(String, MetricsListener), Failure> {
-        let mut port = self.http_listener_builder(broker, address);
+        let mut port = self.http_listener_builder(broker, address, self.ui_insecure);
         let Protocol { has_tls, has_sasl: has_logins } = self.default_protocol();
         if has_tls {
             port = self.with_tls(port, open)?;
@@ -202,9 +211,9 @@ impl Listeners {
         let port = port.dashboard(address).map_err(|error| match error {
             Error::InvalidConfig { setting: "sasl.enabled.mechanisms", .. } => Failure::usage(format!(
                 "browsers would send passwords unencrypted to the web UI at {address}; pass --tls-cert and --tls-key, \
-                 or --allow-insecure"
+                 or --ui-insecure"
             )),
-            error => explain_insecure(address, error),
+            error => explain_insecure(address, "--ui-insecure", error),
         })?;
         let protocol = if has_tls { "https" } else { "http" };
         Ok((format!("{protocol}://{}/", self.display_address(port.addr())), port))
@@ -212,8 +221,8 @@ impl Listeners {
 
     /// Returns a builder for an HTTP listener on `address`. Besides IP addresses and `localhost`, its DNS rebinding
     /// check accepts one name in the `Host` header: the host name in `address`, or else the first `--advertised` host.
-    fn http_listener_builder(&self, broker: &Broker, address: &str) -> ListenerBuilder {
-        let port = if self.allow_insecure { broker.port().allow_insecure() } else { broker.port() };
+    fn http_listener_builder(&self, broker: &Broker, address: &str, is_insecure: bool) -> ListenerBuilder {
+        let port = if is_insecure { broker.port().allow_insecure() } else { broker.port() };
         // IP addresses and `localhost` are always accepted as the `Host` header.
         let is_name = |host: &str| !host.starts_with('[') && host != "localhost" && host.parse::<IpAddr>().is_err();
         let named = address.rsplit_once(':').filter(|(host, _)| is_name(host));
@@ -271,16 +280,17 @@ impl OpenListeners {
     }
 }
 
-/// Rewrites the library's errors about insecure listeners in terms of command-line options.
-fn explain_insecure(address: &str, error: Error) -> Failure {
+/// Rewrites the library's errors about insecure listeners in terms of command-line options. `consent` is the option that
+/// would allow this listener.
+fn explain_insecure(address: &str, consent: &str, error: Error) -> Failure {
     match error {
         Error::InvalidConfig { setting: "listeners", .. } => Failure::usage(format!(
             "{address} is reachable from other machines, so it needs both TLS and authentication; pass --tls-cert, \
-             --tls-key and --sasl scram, or --allow-insecure"
+             --tls-key and --sasl scram, or {consent}"
         )),
         Error::InvalidConfig { setting: "sasl.enabled.mechanisms", .. } => Failure::usage(format!(
             "--sasl plain would send passwords unencrypted to {address}; pass --tls-cert and --tls-key, use \
-             --sasl scram, or pass --allow-insecure"
+             --sasl scram, or pass {consent}"
         )),
         error => error.into(),
     }
