@@ -29,7 +29,7 @@ fn main() -> anyhow::Result<()> {
     ctrlc::set_handler(move || on_signal.stop())?;
     queue.worker(Json).concurrency(4).until(&stop).run(|mail: Job<Mail>| {
         if mail.subject == "Welcome" && mail.delivery_count() == 1 {
-            anyhow::bail!("the mail server is busy"); // retried with backoff; a dead letter after five failures
+            anyhow::bail!("the mail server is busy"); // retried with backoff; a dead letter after 25 failures
         }
         println!("{} to {}, attempt {}", mail.subject, mail.to, mail.delivery_count());
         anyhow::Ok(())

@@ -22,6 +22,9 @@ pub struct Backoff {
 }
 
 impl Backoff {
+    /// The default of a channel, and of a queue without a delivery limit. There, longer delays would keep no job alive.
+    pub(crate) const BRIEF: Self = Self::exponential(Duration::from_secs(1), Duration::from_secs(300));
+
     /// Creates a backoff that waits `first` before the second delivery, and doubles the delay for each further
     /// delivery, up to `max`. Each delay is shortened by a random jitter of up to 20%, so that jobs that failed
     /// together are not retried together.
@@ -58,10 +61,10 @@ impl Backoff {
     }
 }
 
-/// Exponential backoff from 1 second to 5 minutes.
+/// Exponential backoff from 1 second to 1 hour.
 impl Default for Backoff {
     fn default() -> Self {
-        Self::exponential(Duration::from_secs(1), Duration::from_secs(300))
+        Self::exponential(Duration::from_secs(1), Duration::from_secs(3600))
     }
 }
 

@@ -70,7 +70,7 @@ pub struct QueueBuilder {
     dead_letter: Option<String>,
     max_deliveries: Option<u32>,
     visibility_timeout: Duration,
-    backoff: Backoff,
+    backoff: Option<Backoff>,
     ack_acks: Acks,
     pub(crate) max_in_flight: Option<usize>,
     pub(crate) is_channel: bool,
@@ -355,7 +355,7 @@ impl QueueBuilder {
             dead_letter: None,
             max_deliveries: None,
             visibility_timeout: VISIBILITY_TIMEOUT_DEFAULT,
-            backoff: Backoff::default(),
+            backoff: None,
             ack_acks: Acks::default(),
             max_in_flight: None,
             is_channel: false,
@@ -390,7 +390,8 @@ impl QueueBuilder {
     }
 
     /// Sets how many times a job is delivered before it is dead-lettered. Must be at least 1, and requires a
-    /// [`dead_letter`](Self::dead_letter) topic. Default: 5 with a dead-letter topic, otherwise unlimited.
+    /// [`dead_letter`](Self::dead_letter) topic. Default: 25 with a dead-letter topic, otherwise unlimited. With the default
+    /// [`backoff`](Self::backoff), 25 deliveries last 10 to 13 hours.
     ///
     /// A delivery is counted before the worker receives the job, so a job that crashes the process also reaches the
     /// limit. The jobs that ran beside it do not. Once a job has used half of its deliveries, it is taken in ever smaller
@@ -413,9 +414,10 @@ impl QueueBuilder {
     }
 
     /// Sets the delay before redelivering a job that was dropped, or retried without an explicit delay. Default:
-    /// exponential from 1 s to 5 min, with up to 20% jitter.
+    /// exponential from 1 s to 1 h, with up to 20% jitter. Without a [`dead_letter`](Self::dead_letter) topic, and in a channel, the
+    /// longest default delay is 5 min.
     pub fn backoff(mut self, backoff: Backoff) -> Self {
-        self.backoff = backoff;
+        self.backoff = Some(backoff);
         self
     }
 
@@ -502,12 +504,14 @@ impl QueueBuilder {
         if let Some(topic) = dead_letter.as_ref().filter(|topic| topics.contains(topic)) {
             return refuse("dead_letter", topic, "must not be one of the queue's source topics");
         }
+        let default_backoff =
+            if dead_letter.is_none() || self.is_channel { Backoff::BRIEF } else { Backoff::default() };
         Ok(Settings {
             topics,
             max_deliveries: self.max_deliveries,
             dead_letter,
             visibility_timeout: self.visibility_timeout,
-            backoff: self.backoff,
+            backoff: self.backoff.unwrap_or(default_backoff),
             // Acks in the background have to become durable too.
             ack_acks: match self.ack_acks {
                 Acks::Appended if self.unsynced_acks_max.is_some() => Acks::Synced,

@@ -13,7 +13,7 @@ use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::state::{IN_FLIGHT_DEFAULT, Rules};
 
 /// Default `max_deliveries` of a queue that has a dead-letter topic.
-pub(crate) const DELIVERIES_DEFAULT: u32 = 5;
+pub(crate) const DELIVERIES_DEFAULT: u32 = 25;
 
 /// The rules that some handles have set for `topics`.
 pub(crate) struct Wish {

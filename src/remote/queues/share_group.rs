@@ -89,7 +89,8 @@ fn unsupported(what: &str) -> Error {
 }
 
 fn check_settings(settings: &Settings) -> Result<()> {
-    let has_own_backoff = ![Backoff::default(), Backoff::fixed(Duration::ZERO)].contains(&settings.backoff);
+    let has_own_backoff =
+        ![Backoff::BRIEF, Backoff::default(), Backoff::fixed(Duration::ZERO)].contains(&settings.backoff);
     let default_in_flight = if settings.is_channel { IN_FLIGHT_MAX } else { IN_FLIGHT_DEFAULT };
     let own = [
         (settings.dead_letter.is_some(), "a queue with a `dead_letter` topic"),

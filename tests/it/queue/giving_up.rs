@@ -116,7 +116,7 @@ fn healthy_jobs_beside_a_crashing_one_keep_deliveries_for_their_own_errors() {
 fn crashing_job_makes_no_dead_letter_in_another_queue() {
     let (mut fs, clock) = (simulated_fs(), Clock::manual(NOW));
     send(&small_topic(&open(&fs, &clock), "orders"), &numbered(0..1));
-    for _ in 0..8 {
+    for _ in 0..28 {
         let broker = open(&fs, &clock);
         let build = |name| broker.queue(name).topic("orders").dead_letter(name).build().expect("the queue opens");
         let (healthy, crashing) = (build("healthy"), build("crashing"));
