@@ -29,15 +29,15 @@ impl<T> DurableSender<T> {
 
     #[inline(never)]
     pub(super) fn send(&self, value: &T, timeout: Duration) -> Sent {
-        self.send_encoded(&[self.encode(value)?], timeout)
+        self.send_encoded(&[self.encode(value)?], timeout).map(drop)
     }
 
-    fn send_encoded(&self, values: &[Vec<u8>], timeout: Duration) -> Sent {
+    fn send_encoded(&self, values: &[Vec<u8>], timeout: Duration) -> Sent<usize> {
         let _room = self.bytes.admit(values, timeout)?;
         self.bytes.store(values)
     }
 
-    pub(super) async fn send_encoded_async(&self, values: &[Vec<u8>]) -> Sent {
+    pub(super) async fn send_encoded_async(&self, values: &[Vec<u8>]) -> Sent<usize> {
         let _room = self.bytes.admit_async(values).await?;
         self.bytes.store_async(values).await
     }
@@ -83,11 +83,11 @@ impl<'a, T> Batch<'a, T> {
         (self.part_len > 0).then(|| &self.encoded[..self.part_len])
     }
 
-    fn note(&mut self, sent: Sent) -> Sent {
+    fn note(&mut self, sent: Sent<usize>) -> Sent {
         match sent {
-            Ok(()) => {
-                self.encoded.drain(..self.part_len);
-                self.values.drain(..self.part_len);
+            Ok(stored) => {
+                self.encoded.drain(..stored);
+                self.values.drain(..stored);
             }
             Err(SendError::Rejected(..)) if self.part_len > 1 => self.part_len /= 2,
             Err(error) => return Err(error),

@@ -14,7 +14,7 @@ pub enum SendError<T> {
     /// the wait for room. The value was not sent.
     #[error("the channel is closed and accepts no more values")]
     Closed(T),
-    /// A durable channel has rejected the value, for example because it is too large. The value was not sent.
+    /// A durable channel has rejected the value, for example because it is too large, or the disk budget is used up. The value was not sent.
     #[error("{1}")]
     Rejected(T, Box<Error>),
     /// A durable channel may or may not have stored the value, for example after a timeout or a failed fsync. Sending it again

@@ -29,7 +29,7 @@ impl<T> Permit<'_, T> {
             Flavor::Memory(reservation) => reservation.put(value).map_err(SendError::Closed),
             Flavor::Durable(sender, _room) => {
                 let sent = sender.encode(&value).and_then(|bytes| sender.bytes.store(&[bytes]));
-                sent.map_err(|error| error.map(|()| value))
+                sent.map(drop).map_err(|error| error.map(|()| value))
             }
         }
     }
@@ -45,7 +45,7 @@ impl<T> Permit<'_, T> {
             Flavor::Durable(sender, _room) => {
                 let encoded = sender.encode(&value);
                 let sent = async { sender.bytes.store_async(&[encoded?]).await };
-                sent.await.map_err(|error| error.map(|()| value))
+                sent.await.map(drop).map_err(|error| error.map(|()| value))
             }
         }
     }

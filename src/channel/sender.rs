@@ -100,7 +100,7 @@ impl<T> Sender<T> {
                 let encoded = sender.encode(&value);
                 // The box keeps this future small for a memory channel.
                 let sent = Box::pin(async { sender.send_encoded_async(&[encoded?]).await }).await;
-                sent.map_err(|error| error.map(|()| value))
+                sent.map(drop).map_err(|error| error.map(|()| value))
             }
         }
     }

@@ -32,20 +32,37 @@ impl Sink {
         Lease { sink: self, producer: self.idle.lock().pop() }
     }
 
-    /// Converts the error of a producer.
-    fn failed(&self, error: Error) -> SendError<()> {
-        // A remote client retries, so a denial can follow an attempt whose response was lost.
-        let is_denied =
-            matches!(error, Error::Denied { .. } | Error::NoQuota { .. }) && !self.broker.role().is_remote();
-        if is_denied || error.is_invalid_input() {
-            rejected(error)
-        } else {
-            SendError::Unconfirmed((), Box::new(error))
+    /// Rejects a send to a partition that has failed. A failure during the send would leave its outcome open.
+    fn check_writable(&self) -> Sent {
+        let partition = self.template.topic().partition(0).map_err(rejected)?;
+        match partition.log().failure().filter(|_| self.broker.role().is_standalone()) {
+            Some(failure) => Err(rejected(failure.error(partition.name()))),
+            None => Ok(()),
         }
     }
 
-    fn batch_failed(&self, SendBatchError { sent, error }: SendBatchError) -> SendError<()> {
-        if sent.iter().any(Option::is_some) { SendError::Unconfirmed((), error) } else { self.failed(*error) }
+    /// Converts the error of a producer.
+    fn failed(&self, error: Error) -> SendError<()> {
+        let is_refused = match error {
+            Error::Denied { .. } => true,
+            // A remote client retries, so these can follow an attempt whose response was lost.
+            Error::NoQuota { .. } | Error::OutOfTouch | Error::NotEnoughReplicas { .. } => {
+                !self.broker.role().is_remote()
+            }
+            _ => error.is_invalid_input() || is_refused_for_space(&error),
+        };
+        if is_refused { rejected(error) } else { SendError::Unconfirmed((), Box::new(error)) }
+    }
+
+    /// Returns the number of leading values that are stored, if the others were refused for lack of space.
+    fn batch_failed(&self, SendBatchError { sent, error }: SendBatchError) -> Sent<usize> {
+        let stored = sent.iter().flatten().count();
+        match stored {
+            0 => Err(self.failed(*error)),
+            // A failed wait for the fsync would have taken the place of this error.
+            _ if is_refused_for_space(&error) && sent[..stored].iter().all(Option::is_some) => Ok(stored),
+            _ => Err(SendError::Unconfirmed((), error)),
+        }
     }
 }
 
@@ -65,23 +82,26 @@ impl ByteSender for Sink {
         })
     }
 
-    fn store(&self, values: &[Vec<u8>]) -> Sent {
+    fn store(&self, values: &[Vec<u8>]) -> Sent<usize> {
+        self.check_writable()?;
         let mut lease = self.lease();
-        match values {
-            [value] => lease.producer().produce(record(value)).map(drop).map_err(|error| self.failed(error)),
-            _ => lease.producer().send_batch(&records(values)).map(drop).map_err(|error| self.batch_failed(error)),
+        if let [value] = values {
+            return lease.producer().produce(record(value)).map(|_| 1).map_err(|error| self.failed(error));
         }
+        let sent = lease.producer().send_batch(&records(values));
+        sent.map_or_else(|error| self.batch_failed(error), |sent| Ok(sent.len()))
     }
 
     #[inline]
-    fn store_async<'a>(&'a self, values: &'a [Vec<u8>]) -> BoxFuture<'a, Sent> {
+    fn store_async<'a>(&'a self, values: &'a [Vec<u8>]) -> BoxFuture<'a, Sent<usize>> {
         Box::pin(async move {
+            self.check_writable()?;
             let mut lease = self.lease();
             if let [value] = values {
-                return lease.producer().send_async(record(value)).await.map(drop).map_err(|error| self.failed(error));
+                return lease.producer().send_async(record(value)).await.map(|_| 1).map_err(|error| self.failed(error));
             }
             let sent = lease.producer().send_batch_async(&records(values)).await;
-            sent.map(drop).map_err(|error| self.batch_failed(error))
+            sent.map_or_else(|error| self.batch_failed(error), |sent| Ok(sent.len()))
         })
     }
 
@@ -112,6 +132,12 @@ impl ByteSender for Sink {
     fn duplicate(&self) -> Box<dyn ByteSender> {
         Box::new(Self::new(self.broker.clone(), self.limit.clone(), self.template.clone()))
     }
+}
+
+/// Returns whether a check for space has refused a write, which therefore has stored nothing. The operating system's own error has
+/// no sizes, and can also come from an fsync.
+fn is_refused_for_space(error: &Error) -> bool {
+    error.is_full() && !matches!(error, Error::StorageFull { free: 0, needed: 0, min_free: 0, budget: None, .. })
 }
 
 /// Returns the record for an encoded value. It names a partition, so that the order holds if the topic has several.

@@ -24,9 +24,10 @@ pub(super) trait ByteSender: Send + Sync {
     /// Takes room for `values`, and blocks for up to `timeout` while the channel is full.
     fn admit(&self, values: &[Vec<u8>], timeout: Duration) -> Sent<Room<'_>>;
     fn admit_async<'a>(&'a self, values: &[Vec<u8>]) -> BoxFuture<'a, Sent<Room<'a>>>;
-    /// Stores `values` with one fsync. Only after [`SendError::Unconfirmed`] can some of them be stored.
-    fn store(&self, values: &[Vec<u8>]) -> Sent;
-    fn store_async<'a>(&'a self, values: &'a [Vec<u8>]) -> BoxFuture<'a, Sent>;
+    /// Stores `values` with one fsync, and returns their number. If space runs out, those are only the first ones, but at least one.
+    /// After an error, some can be stored only if that is [`SendError::Unconfirmed`].
+    fn store(&self, values: &[Vec<u8>]) -> Sent<usize>;
+    fn store_async<'a>(&'a self, values: &'a [Vec<u8>]) -> BoxFuture<'a, Sent<usize>>;
     fn topic(&self) -> &TopicName;
     fn lag(&self) -> Result<u64>;
     fn check_open(&self) -> Result<()>;

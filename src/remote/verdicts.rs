@@ -20,6 +20,8 @@ use crate::wire::protocol::error_code;
 
 /// The start of the message of [`Error::StorageFull`], which a Headwater broker puts into its response.
 const STORAGE_FULL: &str = "no space left for ";
+/// The words before the sizes in that message, if a check for space has refused the write.
+const SIZES: &str = ": the write needs ";
 
 /// Sends the only batch, which must start at `expected`, and waits for its verdict.
 pub(super) fn append_at(client: &mut Client, outgoing: &Outgoing, expected: Offset) -> Result<Verdict, ClientError> {
@@ -62,11 +64,21 @@ pub(super) fn new_producer_id(client: &mut Client, is_standalone: bool) -> Resul
 }
 
 /// Returns the error for a send to `place`, if `refusal` says that the broker's disk is full. The protocol has one code
-/// for a full disk and a failed one, and no room for the sizes.
+/// for a full disk and a failed one, so this and the sizes come from the message.
 pub(super) fn full_disk(place: &Place, refusal: &ClientError) -> Option<Error> {
     let ClientError::Refused { code, reason, .. } = refusal else { return None };
-    (code.0 == error_code::KAFKA_STORAGE_ERROR && reason.starts_with(STORAGE_FULL))
-        .then(|| Error::io("append", format!("{} on the broker", place.name), std::io::ErrorKind::StorageFull.into()))
+    if code.0 != error_code::KAFKA_STORAGE_ERROR || !reason.starts_with(STORAGE_FULL) {
+        return None;
+    }
+    let path = std::path::PathBuf::from(format!("{} on the broker", place.name));
+    let sizes = reason.rsplit_once(SIZES).map_or("", |(_, sizes)| sizes);
+    Some(match Vec::from_iter(sizes.split(' ').filter_map(|word| word.parse().ok()))[..] {
+        [needed, budget, free] if sizes.contains("disk budget") => {
+            Error::StorageFull { path, free, needed, min_free: 0, budget: Some(budget) }
+        }
+        [needed, min_free, free] => Error::StorageFull { path, free, needed, min_free, budget: None },
+        _ => Error::io("append", path, std::io::ErrorKind::StorageFull.into()),
+    })
 }
 
 /// Returns the verdict on a batch, with the errors that a local broker would have.

@@ -99,6 +99,7 @@ fn failed_durable_batch_shows_what_was_stored() -> Result<()> {
     let mut values = vec![vec![5], vec![6]];
     assert!(matches!(sender.send_batch(&mut values), Err(SendError::Unconfirmed(..))));
     assert_eq!(values.len(), 2);
+    assert!(matches!(sender.send(vec![7]), Err(SendError::Rejected(..))), "a failed partition takes nothing");
     Ok(())
 }
 

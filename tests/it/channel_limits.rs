@@ -214,3 +214,26 @@ fn second_open_of_a_directory_points_to_the_first_broker() -> Result<()> {
     assert!(error.contains("clones of that `Broker`") && error.contains("channels"), "{error}");
     Ok(())
 }
+
+#[test]
+fn send_that_the_disk_budget_refuses_is_rejected_here_and_remotely() -> Result<()> {
+    let check = |broker: &Broker, name: &str| {
+        let (sender, receiver) = broker.channel(name, Bytes).open()?;
+        let mut values = vec![vec![7; 300_000]; 200];
+        let refused = sender.send_batch(&mut values);
+        assert!(matches!(&refused, Err(SendError::Rejected(_, error)) if error.is_full()), "{refused:?}");
+        let refused = sender.send(vec![7; 300_000]);
+        assert!(matches!(&refused, Err(SendError::Rejected(_, error)) if error.is_full()), "{refused:?}");
+        assert_eq!(receiver.lag()?, 200 - values.len() as u64, "exactly the unsent values are left");
+        anyhow::Ok(())
+    };
+    let open = || crate::support::builder_on(&simulated_fs()).disk_budget(32 << 20).open();
+    check(&open()?, "local")?;
+    #[cfg(feature = "network")]
+    {
+        let owner = open()?;
+        let listener = owner.listen("127.0.0.1:0")?;
+        check(&Broker::connect([listener.addr().to_string()]).insecure().open()?, "remote")?;
+    }
+    Ok(())
+}

@@ -249,7 +249,9 @@ impl PartitionQueue {
 
     /// Fails the batches that are not in flight.
     pub(crate) fn fail_waiting(&mut self, error: &Error, finished: &mut Finished) {
-        self.fail_first(self.batches.waiting().len(), error, finished);
+        let error =
+            if self.batches.is_in_doubt() { for_sends_in_doubt(error.clone(), self.timeout) } else { error.clone() };
+        self.fail_first(self.batches.waiting().len(), &error, finished);
     }
 
     fn fail_first(&mut self, count: usize, error: &Error, finished: &mut Finished) {
@@ -265,6 +267,8 @@ fn for_sends_in_doubt(refusal: Error, after: Duration) -> Error {
         Error::InvalidRecord { .. } | Error::RecordTooLarge { .. } | Error::Denied { .. } => {
             timed_out(SEND_IN_DOUBT, after, &refusal)
         }
+        // The sizes would say that a check has refused them.
+        Error::StorageFull { path, .. } => Error::io("append", path, std::io::ErrorKind::StorageFull.into()),
         refusal => refusal,
     }
 }
