@@ -6,6 +6,13 @@ use std::fmt;
 use crate::common::error::Error;
 use crate::common::types::{Offset, PartitionId, Timestamp};
 
+/// The header with a job's ID.
+pub(crate) const JOB_ID_HEADER: &str = "headwater.job.id"; // F-53
+/// The header that names the dead letter from which a redrive has made a record. The redrive adds it last.
+pub(crate) const JOB_LETTER_HEADER: &str = "headwater.job.letter"; // F-53
+/// The first of the headers that a dead letter adds to its job. It names the queue.
+pub(crate) const DEAD_QUEUE_HEADER: &str = "headwater.dead.queue"; // F-53
+
 /// A record header: a name and an optional value. Headers keep their order, and names may repeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header<'a> {
@@ -34,6 +41,15 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
+    /// Returns whether the sender has given the record an empty job ID. A dead letter, or a redrive's copy of it, only keeps the ID
+    /// of its job.
+    #[inline]
+    pub(crate) fn has_empty_job_id(&self) -> bool {
+        let own =
+            self.headers.iter().rev().take_while(|it| it.name != DEAD_QUEUE_HEADER && it.name != JOB_LETTER_HEADER);
+        own.filter(|it| it.name == JOB_ID_HEADER).any(|it| it.value.is_none_or(<[u8]>::is_empty))
+    }
+
     /// Creates a record with this value and no key. Its timestamp defaults to the time of sending.
     pub fn new<V: AsRef<[u8]> + ?Sized>(value: &'a V) -> Self {
         Self { key: None, value: Some(value.as_ref()), headers: Vec::new(), timestamp: None, partition: None }

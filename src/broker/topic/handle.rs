@@ -468,11 +468,21 @@ impl Topic {
         })
     }
 
-    /// Checks that a record from an in-process producer fits the disk budget and [is valid](Self::check_content).
+    /// Checks that a record from an in-process producer fits the disk budget, has no empty job ID, and
+    /// [is valid](Self::check_content).
     #[inline(always)]
     pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_budget(|| encoded_len(record))?;
+        if record.has_empty_job_id() {
+            return Err(Self::empty_job_id());
+        }
         self.check_content(record)
+    }
+
+    #[cold]
+    fn empty_job_id() -> Error {
+        let what = "a job's ID must not be empty; give it at least one byte, or send the job without an ID";
+        Error::InvalidRecord { what: what.into() }
     }
 
     /// Checks that a record has a timestamp within the topic's limits, and a key if the topic is compacted.
