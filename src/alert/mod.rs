@@ -120,12 +120,24 @@ pub enum Alert {
     /// - One of its topics was deleted, with any unfinished jobs, or is denied on Apache Kafka.
     /// - A new queue will miss waiting jobs that only another queue still has, for example after a renaming.
     /// - A [worker](crate::Worker) cannot take or settle jobs, or a handle has lost its queue or cannot get its metrics.
-    /// - A blocking handler has exceeded its [time limit](crate::Worker::timeout), or a job runs without its invalid options.
+    /// - A blocking handler has exceeded its [time limit](crate::Worker::timeout).
     QueueProblem {
         /// The queue's name.
         queue: String,
         /// What has failed, and why.
         problem: String,
+    },
+    /// Jobs of a [queue](crate::Queue) have failed for good. They stay as dead jobs, which [`Queue::peek`](crate::Queue::peek) lists
+    /// with their errors, and [`Queue::redrive`](crate::Queue::redrive) runs again. An open queue raises this at most once a minute,
+    /// and once more for the rest when it closes.
+    #[non_exhaustive]
+    JobsDied {
+        /// The queue's name.
+        queue: String,
+        /// The number of deaths since the last such alert.
+        count: u64,
+        /// The reason for the last of them, as in the header `headwater.dead.reason`.
+        last_reason: &'static str,
     },
     /// The committed offsets of a group have [expired](crate::BrokerBuilder::offsets_retention). A Kafka client that
     /// returns to the group starts at its `auto.offset.reset`. The alert is retained for later subscribers.
@@ -467,6 +479,11 @@ impl fmt::Display for Alert {
                 producer.as_ref().map(|name| format!(" such as {name:?}")).unwrap_or_default()
             ),
             Self::QueueProblem { queue, problem } => write!(f, "queue {queue:?}: {problem}"),
+            Self::JobsDied { queue, count, last_reason } => {
+                let jobs = if *count == 1 { "job has" } else { "jobs have" };
+                let remedy = "list the dead jobs, and redrive or purge them";
+                write!(f, "queue {queue:?}: {count} {jobs} died ({last_reason}); {remedy}")
+            }
             Self::OffsetsExpired { group, partitions } => {
                 write!(f, "the committed offsets of group {group:?} in {partitions} partitions have expired")
             }

@@ -274,7 +274,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
     ),
     counter(
         "headwater_queue_archived_total",
-        "Jobs of a share group that failed and were dropped, because the queue has no dead-letter topic",
+        "Jobs that have died without a dead letter, because the queue has no dead-letter topic",
         Queue(|it| Some(float(it.archived))),
     ),
     counter("headwater_memory_sent_total", "Values sent", MemoryTopic(|it| float(it.sent))),

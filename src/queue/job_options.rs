@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::clients::typed::producer::TypedRecord;
 use crate::common::error::Error;
-use crate::common::record::{Record, RecordView};
+use crate::common::record::{DEAD_QUEUE_HEADER, JOB_ID_HEADER, JOB_LETTER_HEADER, Record, RecordView};
 use crate::common::types::{Timestamp, TopicId};
 use crate::queue::store::job_ids::{Claim, JobId};
 
@@ -14,15 +14,13 @@ pub(crate) const PREFIX: &str = "headwater.job.";
 const AT: &str = "headwater.job.at"; // F-53
 const DELAY: &str = "headwater.job.delay"; // F-53
 pub(crate) const PRIORITY: &str = "headwater.job.priority"; // F-53
-pub(crate) const ID: &str = "headwater.job.id"; // F-53
+pub(crate) const ID: &str = JOB_ID_HEADER;
 const UNIQUE_FOR: &str = "headwater.job.unique_for"; // F-53
 const UNIQUE_UNTIL: &str = "headwater.job.unique_until"; // F-53
 /// The header of a record that only the named queue runs, whatever its ID. A redrive writes it.
 pub(crate) const QUEUE: &str = "headwater.job.queue"; // F-53
-/// The header that names the dead letter from which a redrive has made a record.
-pub(crate) const LETTER: &str = "headwater.job.letter"; // F-53
-/// The first of the headers that a dead letter adds to its job. It names the queue.
-pub(crate) const DEAD_QUEUE: &str = "headwater.dead.queue"; // F-53
+pub(crate) const LETTER: &str = JOB_LETTER_HEADER;
+pub(crate) const DEAD_QUEUE: &str = DEAD_QUEUE_HEADER;
 const FINISHED: &str = "finished"; // F-53
 
 /// How long an ID drops duplicates after its job is due, unless the job says otherwise.
@@ -53,9 +51,7 @@ pub(crate) fn is_about_id(name: &str) -> bool {
 /// A dead letter keeps the headers of its job, but a queue that reads the letter does not obey them, so it gets each letter at once.
 /// If you copy a letter's headers to a new record, add your own options after them.
 ///
-/// If a header is repeated, the last one applies. A job with an invalid value becomes a dead letter without running. A
-/// queue without a dead-letter topic delivers it as if it had no options, and raises
-/// [`Alert::QueueProblem`](crate::Alert::QueueProblem).
+/// If a header is repeated, the last one applies. A job with an invalid value dies without running.
 ///
 /// ```
 /// use headwater::{Broker, JobOptions, Record};
@@ -109,16 +105,16 @@ impl JobOptions {
     }
 
     /// Drops every other job with this ID that is sent to the same topic, in any partition, from this job's timestamp
-    /// until [`unique_for`](Self::unique_for) after it is due. That holds whether this job is waiting, finished or dead.
+    /// until [`unique_for`](Self::unique_for) after it is due. That holds while this job is unfinished, and after its ack.
+    /// Its death or cancellation frees the ID, so that a corrected job runs.
     /// Within a partition the first job runs; across partitions, the one that the queue reads first.
     ///
     /// The ID is part of the record, so no crash can store one without the other, and a failed send can be repeated
     /// safely. The send of a duplicate succeeds; the queue skips the record and
     /// [counts](crate::QueueMetrics::duplicates) it.
     ///
-    /// An empty ID is invalid. Its send succeeds, and the job becomes a dead letter with the reason `invalid-header`. In a
-    /// queue without a dead-letter topic, it runs without any of its options. If the ID comes from input, use
-    /// [`try_id`](Self::try_id), which fails before the send.
+    /// A send with an empty ID fails with [`Error::InvalidRecord`]. If a Kafka producer sends one, the job dies with the reason
+    /// `invalid-header`.
     ///
     /// The manual's page on work queues uses IDs for periodic jobs.
     #[doc(alias = "unique", alias = "deduplicate")]
@@ -152,7 +148,7 @@ impl JobOptions {
     }
 
     /// Makes the job's [`id`](Self::id) drop duplicates until the job is acked, dead or cancelled, however long that
-    /// takes. The ID is free from then on, unless [`unique_for`](Self::unique_for) is set too.
+    /// takes. The ID is free from then on. After an ack, it stays unique if [`unique_for`](Self::unique_for) is set too.
     ///
     /// A duplicate is dropped if it is on disk before the job finishes. The queue must be able to read it by then: in
     /// a cluster, its node must have fetched it, and its state must be below the limit. A handler that sends the next job with its own ID returns it in an

@@ -37,9 +37,8 @@ pub struct QueueMetrics {
     pub dead_lettered: u64,
     /// Failed writes to the dead-letter topic since the queue was opened. The jobs are kept and the writes are retried.
     pub dead_letters_refused: u64,
-    /// Jobs that were dropped since the queue was opened, because it has no dead-letter topic and Kafka's share
-    /// consumers rejected them or used up their deliveries. The latter also raises an
-    /// [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped).
+    /// Jobs that have died without a dead letter since the queue was opened, because it has no dead-letter topic. They stay in the
+    /// queue as dead jobs.
     pub archived: u64,
     /// Records that were skipped since the queue was opened, because another job has their [ID](crate::JobOptions::id).
     pub duplicates: u64,

@@ -36,6 +36,7 @@ pub(crate) mod shared;
 pub(crate) mod ownership;
 pub(crate) mod idle_taker;
 pub(crate) mod settlement;
+mod death_alerts;
 pub(crate) mod delivery;
 pub(crate) mod resume;
 mod atomic;
@@ -110,8 +111,8 @@ pub(crate) const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// Kafka's share consumers take jobs from the same queue if their group has its name. The queue's `max_deliveries`,
 /// `dead_letter` and `max_in_flight` then apply to them too, even while no worker has the queue open, until workers
-/// open it with other settings or its group is deleted. A job that share consumers reject is dropped and
-/// [counted](QueueMetrics::archived) if the queue has no dead-letter topic.
+/// open it with other settings or its group is deleted. A job that share consumers reject stays as a dead job, with
+/// or without a dead-letter topic.
 ///
 /// On a broker from [`Broker::connect`], the queue is open on the other side; see
 /// [workers on other hosts](#workers-on-other-hosts).

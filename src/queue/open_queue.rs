@@ -28,12 +28,13 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering};
 use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::queue::backlog::Backlog;
+use crate::queue::death_alerts::DeathAlerts;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::death::{Death, store_deaths, store_deaths_in};
 use crate::queue::partition::mover::copy_jobs;
-use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpec, Rules, frees_id};
+use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpec, Rules};
 use crate::queue::store::state_record::{Key, PersistedState};
 use crate::queue::store::state_store::{Pin, Table, WorkerSettings};
 use crate::queue::store::stored_state::RowId;
@@ -64,6 +65,7 @@ pub(crate) struct OpenQueue {
     pub(crate) backlog: Arc<Backlog>,
     pub(crate) counters: Arc<Counters>,
     pub(super) wishes: Wishes,
+    pub(super) death_alerts: Arc<DeathAlerts>,
     /// The typed workers that have been started. No other lock is taken while this one is held.
     workers: Arc<Mutex<Vec<Weak<WorkerStatus>>>>,
     /// Whether the last attempt to write to the job store has failed.
@@ -114,7 +116,6 @@ impl WorkerStatus {
 pub(crate) struct Counters {
     pub(crate) delivered: Counter,
     pub(crate) acked: Counter,
-    pub(crate) archived: Counter,
     pub(crate) failed: Counter,
     pub(crate) cancelled: Counter,
     /// Grows whenever running deliveries are signalled for another reason than a cancellation.
@@ -122,6 +123,7 @@ pub(crate) struct Counters {
     /// The number of acks whose outputs are being written.
     pub(super) pending_outputs: AtomicUsize,
     dead_lettered: Counter,
+    archived: Counter,
     dead_letters_refused: Counter,
 }
 
@@ -149,6 +151,7 @@ impl OpenQueue {
             changed,
             backlog: Backlog::new(),
             wishes: Wishes::default(),
+            death_alerts: Arc::default(),
             workers: Arc::default(),
             is_store_failing: AtomicBool::new(false),
             is_denial_reported: AtomicBool::new(false),
@@ -305,6 +308,7 @@ impl OpenQueue {
                     expired: if let Some(Start::Offset(offset)) = resume_point { Some(offset) } else { None },
                     rules: rules.clone(),
                     changed: Arc::clone(&self.changed),
+                    death_alerts: Arc::clone(&self.death_alerts),
                 };
                 let line = Arc::new(QueuePartition::open(spec)?);
                 // Every reset replaces or deletes the queue's own commit.
@@ -485,7 +489,8 @@ impl OpenQueue {
     }
 
     /// Writes the dead letter of the failed job at offset `wanted` of `line`, or of up to `most` of the oldest, and blocks until
-    /// their deaths are durable. Returns whether there was such a job.
+    /// their deaths are durable. Without a dead-letter topic, all failed jobs are kept as dead ones instead. Returns whether there was
+    /// such a job.
     ///
     /// # Errors
     /// The first write error. That job stays failed, and a later call tries it again.
@@ -496,17 +501,37 @@ impl OpenQueue {
         most: usize,
     ) -> Result<bool> {
         let deaths = std::iter::from_fn(|| line.deaths().begin(wanted)).take(most);
-        let Some(written) = deaths.map(|death| self.write_dead_letter(line, &death)).reduce(Result::and) else {
-            return Ok(false);
-        };
+        let written = deaths.map(|death| self.write_dead_letter(line, &death)).reduce(Result::and);
+        let Some(written) = written.or_else(|| self.keep_without_letters(line)) else { return Ok(false) };
         let synced = line.deaths().sync();
+        self.report_deaths(self.context.clock.uptime());
         line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         self.changed.notify_all();
         written.and(synced).map(|()| true)
     }
 
+    /// Keeps the failed jobs of `line` as dead ones, without an fsync, if there is no dead-letter topic. Returns `None` if there is
+    /// no such job.
+    fn keep_without_letters(&self, line: &QueuePartition) -> Option<Result<()>> {
+        let failed = line.deaths().without_letter_topic();
+        if failed.is_empty() || !line.may_steer() {
+            return None;
+        }
+        if line.deaths().may_free_id(&failed) {
+            self.drop_duplicates(line);
+        }
+        Some(line.deaths().keep(&failed).map(|count| self.counters.archived.add(count)))
+    }
+
+    /// Raises the alert for the deaths so far, if that is due at the uptime `now`.
+    fn report_deaths(&self, now: Duration) {
+        if let Some(alert) = self.death_alerts.take_due(self.membership.group(), now) {
+            self.context.alerts.raise(alert);
+        }
+    }
+
     fn write_dead_letter(&self, line: &QueuePartition, death: &Death<'_>) -> Result<()> {
-        if frees_id(&death.letter.record) {
+        if line.claim_of(&death.letter.record).is_some() {
             self.drop_duplicates(line);
         }
         let written = line.deaths().write_letter(death);
@@ -527,27 +552,33 @@ impl OpenQueue {
         ended
     }
 
-    /// Writes all failed jobs of the partition `line` to the dead-letter topic, or archives them if there is none, and
-    /// commits the progress. Returns the offset up to which to fsync the queue's state topic.
+    /// Makes the deaths of all failed jobs of the partition `line` durable, and commits the progress.
     ///
     /// # Errors
     /// The first write error. The remaining jobs stay failed, and a later call retries them.
     #[cfg(feature = "network")]
-    pub(crate) fn remove_failed(&self, line: &QueuePartition) -> Result<Offset> {
-        let (end, archived) = line.share_locks().archive_failed()?;
-        if archived > 0 {
-            self.counters.archived.add(archived);
-            self.changed.notify_all();
-        }
+    pub(crate) fn remove_failed(&self, line: &QueuePartition) -> Result<()> {
+        drop(line.lock_and_tick());
         while self.write_dead_letters(line, None, 1)? {}
         line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
-        Ok(end)
+        Ok(())
     }
 
-    /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records, commit or free space, if it has to.
+    /// Copies the dead and waiting jobs that retention might delete while the queue is closed. Blocks.
+    #[cfg(feature = "network")]
+    pub(crate) fn copy_before_close(&self) {
+        let lines = self.partitions();
+        if lines.iter().any(|line| line.rows().next_copy().is_some()) {
+            // After a failure, the committed offset stays before those jobs.
+            let _ = copy_jobs(&self.table, &self.registry, &lines);
+        }
+    }
+
+    /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records, commit, free space or report deaths, if it has to.
     pub(crate) fn next_maintenance(&self, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
         let collection = self.table.needs_collection(&self.context.clock).then_some(Duration::ZERO);
-        lines.iter().filter_map(|line| line.committer().next_maintenance()).chain(collection).min()
+        let others = [collection, self.death_alerts.next_due()].into_iter().flatten();
+        lines.iter().filter_map(|line| line.committer().next_maintenance()).chain(others).min()
     }
 
     /// Does a bounded amount of the work that keeps the queue's files and memory small, as far as it is due. Blocks, so
@@ -557,6 +588,7 @@ impl OpenQueue {
     pub(crate) fn maintain(&self, lines: &[Arc<QueuePartition>], has_time: bool) {
         let clock = &self.context.clock;
         if self.next_maintenance(lines).is_some_and(|at| at <= clock.uptime()) {
+            self.report_deaths(clock.uptime());
             let is_due = lines.iter().any(|line| line.rows().next_copy().is_some_and(|at| at <= clock.uptime()));
             let copied = if is_due { copy_jobs(&self.table, &self.registry, lines) } else { Ok(()) };
             let synced = lines.iter().try_for_each(|line| line.committer().sync_ids());
@@ -617,7 +649,7 @@ impl OpenQueue {
     }
 
     /// Reads the records that were sent to the topic of `line` while its jobs ran. Call it before finishing a job that
-    /// [frees its ID](frees_id), or its duplicates would run whenever no worker has taken meanwhile. Blocks.
+    /// frees its ID, or its duplicates would run whenever no worker has taken meanwhile. Blocks.
     pub(crate) fn drop_duplicates(&self, line: &QueuePartition) {
         self.unscanned(line).iter().for_each(|other| other.intake().scan_to_end(Blocking::Allowed));
     }
@@ -683,6 +715,7 @@ impl Drop for OpenQueue {
             }
             self.table.changelog().wait_for_writes(Deadline::after(LAST_WRITES_WAIT));
         });
+        self.report_deaths(Duration::MAX);
     }
 }
 

@@ -711,10 +711,13 @@ impl Shared {
 
     /// Writes the dead letter of a job that has just failed. If that fails, the background timer tries again.
     fn write_dead_letter(&self, line: &QueuePartition, answered: DeliveryId) -> Result<()> {
-        match self.queue.write_dead_letters(line, Some(answered.offset), 1).inspect_err(|_| self.set_timer())? {
-            true => Ok(()),
-            false => line.deaths().store_claimed(answered.offset),
+        if !self.queue.write_dead_letters(line, Some(answered.offset), 1).inspect_err(|_| self.set_timer())? {
+            line.deaths().store_claimed(answered.offset)?;
         }
+        if let Some(at) = self.queue.death_alerts.next_due() {
+            self.set_timer_at(at);
+        }
+        Ok(())
     }
 
     /// Returns a job to the queue without counting its delivery. Without a `delay`, it keeps its place.
@@ -817,8 +820,10 @@ impl Shared {
                 || caller.may(Operation::Read, &Resource::topic(topic.name().as_str()))
         };
         let sent = self.control(caller, |mut control| {
+            // The dead jobs of a queue without a dead-letter topic can only return in place.
+            let needs_letters = how == Redrive::AsNew || !control.dead_letters.is_empty();
             control.dead_letters.retain(may_read);
-            if control.dead_letters.is_empty() {
+            if needs_letters && control.dead_letters.is_empty() {
                 let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
                 return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
             }

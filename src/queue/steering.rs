@@ -76,7 +76,7 @@ impl Queue {
 
     /// Brings back up to `max` of this queue's dead jobs, oldest first, and returns the count. Each keeps its position, ID,
     /// priority and timestamp, and its delivery count starts again. No other queue or group sees it. A job with an invalid
-    /// option does not run, and becomes a dead letter again. A job whose ID now belongs to another stays dead, and the
+    /// option does not run, and dies again. A job whose ID now belongs to another stays dead, and the
     /// call raises an alert. That includes any job sent before the call, so a job with an ID also stays dead while a partition of
     /// its topic cannot be read. The dead jobs of the queue's other topics are left for a handle that names those.
     ///
@@ -87,12 +87,12 @@ impl Queue {
     /// deletes them. A crash during the call neither loses nor repeats a job.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic, or its
+    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue's
     /// [state limit](crate::BrokerBuilder::queue_state_limit) leaves room for no job.
     /// [`Error::StorageFull`](crate::Error::StorageFull) if the disk or its budget has room for no job. If it has room for some,
     /// the call brings those back, and raises an alert.
     /// [`Error::Denied`](crate::Error::Denied) without `Read` on
-    /// that topic and `Write` on the queue's topics. Any error from reading or storing the jobs.
+    /// the dead-letter topic and `Write` on the queue's topics. Any error from reading or storing the jobs.
     pub fn redrive(&self, max: u64) -> Result<u64> {
         self.bring_back(max, Redrive::InPlace)
     }
@@ -105,7 +105,8 @@ impl Queue {
     /// reads goes to the handle's first topic, or from a remote handle to its own.
     ///
     /// # Errors
-    /// As [`redrive`](Self::redrive). [`Error::Unsupported`](crate::Error::Unsupported) if a remote broker is older than 0.1.4.
+    /// As [`redrive`](Self::redrive). [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic.
+    /// [`Error::Unsupported`](crate::Error::Unsupported) if a remote broker is older than 0.1.4.
     pub fn redrive_as_new(&self, max: u64) -> Result<u64> {
         self.bring_back(max, Redrive::AsNew)
     }

@@ -2,6 +2,7 @@
 //! restart.
 
 mod dead_rows;
+mod deaths;
 mod deploys;
 mod giving_up;
 mod options;
@@ -292,7 +293,8 @@ fn without_dead_letter_topic_retries_are_unlimited_and_reject_fails() {
         }
         clock.advance(SECOND);
     }
-    assert_eq!(queue.redrive(1).expect_err("no dead-letter topic").kind(), "invalid_config");
+    assert_eq!(queue.redrive(1).expect("no job is dead"), 0);
+    assert_eq!(queue.redrive_as_new(1).expect_err("no dead-letter topic").kind(), "invalid_config");
 }
 
 #[test]
@@ -743,7 +745,7 @@ fn delivery_counts_survive_restart() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let mut fs = fs;
     send(&small_topic(&open(&fs, &clock), "orders"), &numbered(0..1));
-    for deliveries in 1..=5 {
+    for deliveries in 1..=25 {
         let broker = open(&fs, &clock);
         let queue = mailers(&broker).build().expect("the queue opens");
         let job = take(&queue);

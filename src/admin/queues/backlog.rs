@@ -142,10 +142,12 @@ impl StoredQueue {
         let reset = committed.filter(|committed| !is_by_queue(committed));
         let reset = reset.map(|committed| if committed.offset <= log.start { log.start } else { 0 });
         let base = committed.map_or(0, |committed| committed.offset);
+        let gets_letters = self.worker_topics.get(&place.0).is_some_and(Option::is_some);
         let stored = self.state.read(|state| {
             let row = state.row(&key).filter(|_| reset.is_none())?;
             let in_log = row.parked.count_in(&(row.saved.base().max(base).max(log.start)..log.end));
-            Some((row.saved.clone(), row.scanned, row.parked.len() as u64, in_log))
+            let ended = if gets_letters { 0 } else { row.failures.verdicts() };
+            Some((row.saved.clone(), row.scanned, row.parked.len() as u64 - ended, in_log))
         });
         let (mut saved, scanned, parked, parked_in_ranges) = stored.unwrap_or_default();
         saved.add(&StateUpdate::Base(base));
@@ -163,7 +165,7 @@ impl StoredQueue {
         ranges.push(from..log.end);
         ranges.retain(|range| !range.is_empty());
         let state = self.state.clone();
-        Backlog { key, state, reset, saved, ranges, tried, scanned, parked, parked_in_ranges }
+        Backlog { key, state, reset, saved, ranges, tried, scanned, gets_letters, parked, parked_in_ranges }
     }
 }
 
@@ -198,6 +200,9 @@ pub(crate) struct Backlog {
     pub(crate) tried: Vec<(Offset, JobFacts)>,
     /// The offset before which every job with a due time or a priority has been parked.
     pub(crate) scanned: Offset,
+    /// Whether the queue has a dead-letter topic. A dead job is then unfinished until its letter is written.
+    gets_letters: bool,
+    /// The number of parked jobs that are unfinished.
     parked: u64,
     parked_in_ranges: u64,
 }
@@ -211,7 +216,7 @@ pub(crate) struct JobFacts {
     pub(crate) due: Option<Timestamp>,
     /// Whether the job was delivered, and nothing says that the delivery has ended.
     pub(crate) may_be_running: bool,
-    /// Whether the job has failed for good, and its dead letter has yet to be written.
+    /// Whether the job has failed for good, and has no dead letter.
     pub(crate) is_dead: bool,
 }
 
@@ -255,9 +260,14 @@ impl Backlog {
     pub(crate) fn lag(&self, log: &dyn JobLog) -> Result<u64> {
         let mut parked = self.parked;
         if self.reset.is_some() {
-            self.for_each_parked(0, |_, _| parked += 1);
+            self.for_each_parked(0, |_, failure| parked += u64::from(self.is_unfinished(failure)));
         }
         Ok(log.count(&self.ranges)?.saturating_sub(self.parked_in_ranges) + parked)
+    }
+
+    /// Returns whether a parked job with this `failure` counts towards the lag.
+    pub(crate) fn is_unfinished(&self, failure: Option<&Failure>) -> bool {
+        self.gets_letters || failure.is_none_or(|it| it.verdict.is_none())
     }
 
     /// Visits the parked jobs from the offset `from` on, in order, each with its failure. `visit` runs under the lock of the state.

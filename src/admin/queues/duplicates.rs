@@ -8,7 +8,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId};
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 use crate::queue::job_options::JobHeaders;
-use crate::queue::store::job_ids::{Claim, JobIds};
+use crate::queue::store::job_ids::{Claim, Claimant, JobIds};
 use crate::queue::store::state_record::Key;
 
 /// The number of IDs that are looked up under one hold of the lock of the state.
@@ -58,7 +58,8 @@ impl Duplicates {
                     let row = state.row(key);
                     for (offset, claim) in jobs {
                         let is_new = |claim: &Claim| {
-                            !unread_ids.is_duplicate(claim, None, |_, _| true) && !state.is_duplicate(key, claim)
+                            !unread_ids.is_duplicate(claim, None, |_, _| Claimant::Live)
+                                && !state.is_duplicate(key, claim)
                         };
                         if let Some(row) = row.filter(|row| *offset < row.scanned) {
                             // The queue has read the record meanwhile, and may have stored the ID for this very job.

@@ -71,7 +71,8 @@ impl Backlog {
     /// jobs count. Ignores read errors.
     pub(super) fn due_since(&self, log: Option<&dyn JobLog>, runs: &WaitingRuns, now: Timestamp) -> Option<Timestamp> {
         let (mut scheduled, mut other) = ((Timestamp(i64::MAX), 0), Timestamp(i64::MAX));
-        self.for_each_parked(0, |job, _| match job.wait.follows_wall_clock() {
+        self.for_each_parked(0, |job, failure| match job.wait.follows_wall_clock() {
+            _ if !self.is_unfinished(failure) => {}
             true => scheduled = scheduled.min((job.wait.not_before, job.offset)),
             false => other = other.min(job.wait.not_before),
         });

@@ -215,7 +215,7 @@ impl<'a> QueueView<'a> {
         }
     }
 
-    /// Counts the unfinished jobs of a partition, and those among them whose dead letters have yet to be written.
+    /// Counts the unfinished jobs of a partition, and its dead jobs that have no letters.
     fn count(&mut self, name: &TopicPartition, place: TopicIdPartition) -> Result<(JobCounts, u64)> {
         let log = self.source.log(name, self.queue.is_read_committed(place.0))?;
         let backlog = self.queue.backlog(place, &*log);
@@ -226,8 +226,11 @@ impl<'a> QueueView<'a> {
             waiting += u64::from(status == Some(JobStatus::Waiting));
             dead += u64::from(status == Some(JobStatus::Dead));
         };
-        backlog
-            .for_each_parked(0, |job, failure| add(self.status(place, job.offset, JobFacts::of_parked(job, failure))));
+        let mut ended = 0;
+        backlog.for_each_parked(0, |job, failure| match backlog.is_unfinished(failure) {
+            true => add(self.status(place, job.offset, JobFacts::of_parked(job, failure))),
+            false => ended += 1,
+        });
         backlog.tried.iter().for_each(|(offset, facts)| add(self.status(place, *offset, *facts)));
         // Only the headers of the records that the queue has not looked at can make further jobs wait.
         self.scan(&*log, &backlog, &backlog.unparked(backlog.scanned), &mut |_, facts, status| {
@@ -241,7 +244,7 @@ impl<'a> QueueView<'a> {
         let waiting = waiting.min(lag - running);
         let ready = (lag - running - waiting).saturating_sub(dead);
         let running = self.activity.as_ref().map(|_| running);
-        Ok((JobCounts { lag: Some(lag), ready: Some(ready), running, waiting: Some(waiting) }, dead))
+        Ok((JobCounts { lag: Some(lag), ready: Some(ready), running, waiting: Some(waiting) }, dead + ended))
     }
 
     /// Returns a job's state, or `None` if it is unknown whether a worker holds it.

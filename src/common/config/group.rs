@@ -57,7 +57,9 @@ const GROUP_SETTINGS: &[ResourceSetting] = &[
     ResourceSetting::new("share.assignment.interval.ms", ASSIGNMENT, "0", ASSIGNMENT_DOC),
     ResourceSetting::new("share.record.lock.duration.ms", Syntax::Int(1000, 60_000), "30000",
         "How long a member holds a record before it is delivered again."),
-    ResourceSetting::new("share.delivery.count.limit", Syntax::Int(2, 10), "5", "How often a record is delivered at most."),
+    // The default is that of a queue's workers. It cannot be stored, because release 0.1.5 reads no value above 10.
+    ResourceSetting::new("share.delivery.count.limit", Syntax::Int(2, 10), "25",
+        "How often a record is delivered before it becomes a dead job."),
     ResourceSetting::new("share.partition.max.record.locks", Syntax::Int(100, 4000), "2000",
         "The most records of one partition that members may hold at a time."),
     ResourceSetting::new("share.auto.offset.reset", OFFSET_RESET, "latest",

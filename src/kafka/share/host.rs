@@ -245,6 +245,7 @@ impl QueueHost {
         if is_fetched || queue.partitions().iter().any(|line| line.share_locks().has_pending_jobs()) {
             return;
         }
+        queue.copy_before_close();
         let mut hosted = self.hosted.lock();
         // A member may have arrived while the lock was not held.
         let closed = if hosted.get_mut(group).is_some_and(has_members) { None } else { hosted.remove(group) };
@@ -434,15 +435,13 @@ fn acknowledge_partition(
     }
     let acknowledged = line.share_locks().acknowledge(holder, acknowledgements, config.share_record_lock_duration);
     match acknowledged.map_err(|error| Refusal::in_partition(&error))? {
-        Acknowledged::Applied { end, accepted, archived } => {
+        Acknowledged::Applied { end, accepted } => {
             queue.counters.acked.add(accepted);
-            queue.counters.archived.add(archived);
             let has_reject = acknowledgements.iter().any(|it| it.verdict == Verdict::Reject);
             match queue.remove_failed(line) {
-                Ok(removed) => Ok(end.max(removed)),
-                // A reject is not durable without its dead letter. The write is retried in any case.
+                // The reject may not be durable. The write is retried in any case.
                 Err(error) if has_reject => Err(Refusal::in_partition(&error)),
-                Err(_) => Ok(end),
+                _ => Ok(end),
             }
         }
         Acknowledged::NotHeld(offset) => {

@@ -30,6 +30,8 @@ use crate::log::writer::EncodedBatch;
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
 use crate::queue::builder::metrics;
+use crate::queue::job_info::{JobFilter, JobState};
+use crate::queue::job_options::JobOptions;
 use crate::wire::protocol::error_code::*;
 use crate::wire::protocol::messages::group_admin::{DeleteGroupsRequest, ListGroupsRequest};
 use crate::wire::protocol::messages::groups::ConsumerGroupHeartbeatRequest;
@@ -229,8 +231,9 @@ fn lock_times_out_unless_it_is_renewed() {
 }
 
 #[test]
-fn failing_records_are_isolated_and_then_archived() {
+fn failing_records_are_isolated_and_then_dead() {
     let setup = Setup::new();
+    setup.configure(&[("share.delivery.count.limit", "5")]);
     setup.send(4);
     let mut a = setup.join("a");
     let mut deliveries = Vec::new();
@@ -241,6 +244,63 @@ fn failing_records_are_isolated_and_then_archived() {
     assert_eq!(deliveries[..6], [(0, 3, 1), (0, 3, 2), (0, 3, 3), (0, 1, 4), (0, 0, 5), (1, 1, 5)]);
     assert_eq!(deliveries.last(), Some(&(3, 3, 5)));
     assert_eq!((setup.offsets(), metrics(&setup.broker)[0].1.archived), (vec![(4, 0)], 4));
+}
+
+#[test]
+fn released_record_backs_off_where_kafka_would_archive_it() {
+    let setup = Setup::new();
+    setup.send(1);
+    let mut a = setup.join("a");
+    for delivery in 1..=25 {
+        let mut fetch = || ranges(&a.fetch_with(|request| request.max_wait_ms = 0));
+        if delivery > 5 {
+            assert_eq!((fetch(), setup.offsets()[0].1), (vec![], 1), "before delivery {delivery}");
+            setup.clock.advance(Duration::from_secs(1 << (delivery - 2)).min(Duration::from_secs(3600)));
+        }
+        assert_eq!(fetch(), [(0, 0, delivery)]);
+        assert_eq!(a.acknowledge(&[(0, 0, &[RELEASE])]), 0);
+        // This keeps the member in its group.
+        a.heartbeat(heartbeat_of("a", 0));
+    }
+    assert_eq!((setup.offsets(), metrics(&setup.broker)[0].1.archived), (vec![(1, 0)], 1));
+}
+
+#[test]
+fn dead_job_without_a_letter_outlasts_its_record_and_a_power_cut() {
+    let setup = Setup::new();
+    setup.configure(&[("share.delivery.count.limit", "2")]);
+    let topic = setup.broker.topic("t").open().unwrap();
+    let id = JobOptions::new().id("welcome-7");
+    topic.producer().unwrap().send_batch(&[Record::new("rejected").job(&id), Record::new("released")]).unwrap();
+    let mut a = setup.join("a");
+    assert_eq!((a.fetch(), a.acknowledge(&[(0, 1, &[REJECT, RELEASE])])), (vec![(0, 1, 1)], 0));
+    assert_eq!(a.fetch(), [(1, 1, 2)]);
+    a.close(&[(1, 1, &[RELEASE])]);
+    assert_eq!((setup.offsets(), metrics(&setup.broker).len()), (vec![(2, 0)], 0));
+    topic.delete_records_before(0, 2).unwrap();
+
+    let setup = Setup::open(setup.fs.crash(0));
+    setup.broker.topic("t").open().unwrap().producer().unwrap().produce(Record::new("corrected").job(&id)).unwrap();
+    let mut a = setup.join("a");
+    assert_eq!((a.fetch(), a.acknowledge(&[(2, 2, &[ACCEPT])])), (vec![(2, 2, 1)], 0));
+    let queue = setup.broker.queue("g").topic("t").build().unwrap();
+    let dead = queue.peek(JobFilter::new(JobState::Dead)).unwrap();
+    assert_eq!(Vec::from_iter(dead.iter().map(|job| job.value.as_deref().unwrap())), [b"rejected", b"released"]);
+    assert_eq!((queue.metrics().unfinished(), queue.metrics().oldest_age), (0, None));
+    assert_eq!((queue.redrive(9).unwrap(), a.fetch()), (1, vec![(1, 1, 1)]), "the corrected job has the other's ID");
+}
+
+#[test]
+fn empty_id_from_a_kafka_producer_makes_a_dead_letter() {
+    let setup = Setup::new();
+    let mut batch = BatchBuilder::new();
+    (0..2).for_each(|_| _ = batch.push(&Record::new("job").header("headwater.job.id", ""), Timestamp(1)).unwrap());
+    let batch = EncodedBatch { bytes: batch.seal(), count: 2, max_timestamp: Timestamp(1) };
+    setup.broker.topic("t").open().unwrap().partition(0).unwrap().append(batch).unwrap();
+    let queue = setup.broker.queue("g").topic("t").dead_letter("dead").build().unwrap();
+    assert!(queue.take(Duration::ZERO).unwrap().is_none());
+    assert_eq!((queue.metrics().dead_lettered, queue.metrics().duplicates), (2, 0));
+    assert_eq!((queue.redrive_as_new(1).unwrap(), queue.redrive(1).unwrap()), (1, 1));
 }
 
 #[test]

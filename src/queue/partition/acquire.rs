@@ -1,14 +1,15 @@
 //! Delivers the jobs of a partition to the members of a share group (KIP-932).
 //!
 //! A member *acquires* jobs, usually whole record batches, and later acknowledges ranges of offsets. Kafka calls the
-//! visibility timeout the *acquisition lock*. A job that fails is *archived*, which means dropped, unless in-process
-//! workers have given the queue a dead-letter topic.
+//! visibility timeout the *acquisition lock*. Where Kafka *archives* a job, which means dropping it, the job
+//! [dies](super::death).
 
 use std::time::Duration;
 
 use crate::common::config::group::GroupConfig;
 use crate::common::error::Result;
 use crate::common::types::Offset;
+use crate::queue::backoff::Backoff;
 use crate::queue::partition::reader::Reach;
 use crate::queue::partition::run::Holder;
 use crate::queue::partition::state::{Blocking, QueuePartition, Rules, Taken, frees_id};
@@ -16,15 +17,15 @@ use crate::queue::partition::take::{Budget, Recipient, select};
 use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::failure::Reason;
 
-/// The alert reason for jobs that are archived.
-const EXHAUSTED: &str = "they reached the share group's delivery limit, and the queue has no dead-letter topic";
+/// Kafka's default delivery limit. Until a job has had that many, a release returns it at once, as clients expect.
+const DELIVERIES_WITHOUT_BACKOFF: u32 = 5;
 
 /// A member's verdict on a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) enum Verdict {
     Accept,
-    /// Makes the job available again at once.
+    /// Makes the job available again, at first at once, and later after the default backoff.
     Release,
     Reject,
     /// Restarts the acquisition lock.
@@ -44,7 +45,7 @@ pub(crate) struct Acknowledgement {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Acknowledged {
     /// All were applied, and are durable once the queue's state topic is fsynced up to `end`.
-    Applied { end: Offset, accepted: u64, archived: u64 },
+    Applied { end: Offset, accepted: u64 },
     /// None was applied, because the member does not hold the job at this offset.
     NotHeld(Offset),
     /// None was applied, because this offset is after all jobs that were delivered.
@@ -141,7 +142,10 @@ impl ShareLocks<'_> {
             // A parked job can wait before the window. Its answer must not be ignored as if it were finished.
             let waiting = self.read_row(|row| {
                 let mut parked = row.parked.iter_from(first).map(|job| job.offset).take_while(|offset| *offset <= last);
-                parked.find(|offset| jobs.state.job(*offset).is_none())
+                let is_resent = |offset| {
+                    verdict == Verdict::Reject && jobs.parking.lacks_letter_topic && jobs.parking.is_failed(offset)
+                };
+                parked.find(|offset| jobs.state.job(*offset).is_none() && !is_resent(*offset))
             });
             if let Some(offset) = waiting {
                 return Ok(Acknowledged::NotHeld(offset));
@@ -161,12 +165,9 @@ impl ShareLocks<'_> {
                 verdicts.push((offset, verdict));
             }
         }
-        let archives = jobs.rules.dead_letters().is_none();
-        let with = |wanted| Vec::from_iter(verdicts.iter().filter(|it| it.1 == wanted).map(|(offset, _)| *offset));
-        let mut end = self.finish(&mut jobs, &with(Verdict::Accept), Some(JobOutcome::Succeeded))?;
-        if archives {
-            end = end.max(self.finish(&mut jobs, &with(Verdict::Reject), Some(JobOutcome::Failed))?);
-        }
+        let accepted = verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Accept);
+        let accepted = Vec::from_iter(accepted.map(|(offset, _)| *offset));
+        let end = self.finish(&mut jobs, &accepted, Some(JobOutcome::Succeeded))?;
         // An ignored offset may come from a resent request, whose first copy is applied but not yet durable.
         let has_ignored = acknowledgements.iter().any(|it| it.first < start);
         let end = if has_ignored { self.table.changelog().end() } else { end };
@@ -174,18 +175,28 @@ impl ShareLocks<'_> {
             acknowledgements.iter().any(|it| it.verdict != Verdict::Renew && (it.first..=it.last).contains(&offset))
         };
         jobs.cancelled.retain(|(member, offset)| *member != holder || !is_answered(*offset));
-        let mut accepted = 0;
-        let mut archived = 0;
+        // The jobs of one answer get the same jitter, so that they come back together.
+        let mut random = None;
+        let backoff = if jobs.state.deliveries_max() < u32::MAX { Backoff::default() } else { Backoff::BRIEF };
         for (offset, verdict) in verdicts {
+            let deliveries = jobs.state.job(offset).map_or(0, |(_, deliveries)| deliveries);
             match verdict {
-                Verdict::Accept => accepted += 1,
-                Verdict::Reject if archives => archived += 1,
+                Verdict::Accept => {}
                 Verdict::Reject => jobs.state.mark_failed(offset, Reason::Rejected),
-                Verdict::Release => jobs.state.release(offset, Reason::Retried),
+                Verdict::Release if deliveries < DELIVERIES_WITHOUT_BACKOFF => {
+                    jobs.state.release(offset, Reason::Retried)
+                }
+                Verdict::Release => {
+                    let delay =
+                        backoff.delay(deliveries, *random.get_or_insert_with(|| self.topic().context().fs.random()));
+                    jobs.state.schedule_retry(offset, now.saturating_add(delay), Reason::Retried);
+                    jobs.parking.has_stragglers = true;
+                }
                 Verdict::Renew => jobs.state.extend(offset, now.saturating_add(lock)),
             }
         }
-        Ok(Acknowledged::Applied { end, accepted, archived })
+        self.outcomes().park_stragglers(&mut jobs, now);
+        Ok(Acknowledged::Applied { end, accepted: accepted.len() as u64 })
     }
 
     /// Returns whether `holder` has a job that [frees its ID](frees_id).
@@ -210,23 +221,5 @@ impl ShareLocks<'_> {
     pub(crate) fn has_pending_jobs(&self) -> bool {
         let (jobs, _) = self.lock_and_tick();
         jobs.state.acquired().next().is_some() || jobs.state.failed().next().is_some()
-    }
-
-    /// Drops the failed jobs and raises an alert for them, unless there is a dead-letter topic. Returns the offset up to
-    /// which to fsync the queue's state topic, and the number of jobs.
-    ///
-    /// # Errors
-    /// Any error from appending to the state topic. The jobs stay failed then.
-    pub(crate) fn archive_failed(&self) -> Result<(Offset, u64)> {
-        let (mut jobs, _) = self.lock_and_tick();
-        if jobs.rules.dead_letters().is_some() {
-            return Ok((0, 0));
-        }
-        let failed: Vec<Offset> = jobs.state.failed().collect();
-        let Some((first, last)) = failed.first().zip(failed.last()) else { return Ok((0, 0)) };
-        let end = self.finish(&mut jobs, &failed, Some(JobOutcome::Failed))?;
-        drop(jobs);
-        self.alert(*first..*last + 1, failed.len() as u64, EXHAUSTED);
-        Ok((end, failed.len() as u64))
     }
 }

@@ -26,7 +26,9 @@ impl Census<'_> {
         let next = jobs.state.next();
         count.ready += (jobs.parking.schedule.ready_len() + jobs.parking.schedule.loading_len()) as u64;
         count.delayed += jobs.parking.schedule.waiting_len() as u64;
-        count.failed += jobs.parking.failed().len();
+        if !jobs.parking.lacks_letter_topic {
+            count.failed += jobs.parking.failed().len();
+        }
         let log = self.partition().log();
         let unread = next.max(log.start())..log.visible_end(Visibility::APPENDED);
         let undone = unread.start.max(jobs.state.unread_base())..unread.end;
@@ -94,7 +96,9 @@ impl Census<'_> {
                 };
                 let next = (jobs.state.next()..).find(is_unread);
                 let others = others.into_iter().flatten().filter_map(|offset| row.parked.get(offset));
-                (next, Vec::from_iter(row.parked.iter().take(1).chain(others)))
+                let is_ended = |offset| jobs.parking.lacks_letter_topic && jobs.parking.is_failed(offset);
+                let first = row.parked.iter().find(|job| !is_ended(job.offset));
+                (next, Vec::from_iter(first.into_iter().chain(others)))
             };
             let (next, parked) = self.read_row(look);
             (jobs.state.oldest().map(|record| record.timestamp()), next, parked)

@@ -4,6 +4,8 @@
 //! 2. The letter is written. After a failure or a crash, the next attempt first looks for it from that end on.
 //! 3. One append replaces the parked job with an [entry](crate::queue::store::dead_jobs) that refers to the letter.
 //!
+//! A queue without a dead-letter topic stops after step 1. The job stays parked, and its record is copied to the job store.
+//!
 //! - DEATH-1: a letter counts only through that entry. A job can thus be cancelled or redriven between any two steps.
 //! - DEATH-2: the entry is durable before the queue's committed offset passes the job.
 //! - DEATH-3: a job that has failed for good is in step 1 before anyone is told that it is dead, because that frees its ID.
@@ -17,7 +19,7 @@ use crate::queue::partition::dead_letter::{DeadLetter, DeadLetters};
 use crate::queue::partition::parking::DEAD_LETTER_RETRY;
 use crate::queue::partition::run::Phase;
 use crate::queue::partition::settle::Wait;
-use crate::queue::partition::state::{Jobs, QueuePartition, frees_id};
+use crate::queue::partition::state::{Jobs, QueuePartition};
 use crate::queue::store::dead_jobs::{DeadJob, LetterPlace, topic_tag};
 use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::failure::{Failure, Reason};
@@ -72,7 +74,6 @@ impl<'a> Deaths<'a> {
     /// Claims the failed job at offset `wanted`, or the oldest. The caller must pass the result of
     /// [`write_letter`](Self::write_letter) to [`end`](Self::end).
     pub(crate) fn begin(&self, wanted: Option<Offset>) -> Option<Death<'a>> {
-        // Without a dead-letter topic, only a share group fails jobs, and it archives them itself.
         let mut jobs = Some(self.jobs.lock()).filter(|jobs| jobs.rules.dead_letters().is_some())?;
         let now = jobs.tick(&self.clock);
         if wanted.is_none() && jobs.state.failed().next().is_none() && jobs.parking.due_failed(now).is_some() {
@@ -133,21 +134,40 @@ impl<'a> Deaths<'a> {
         dead
     }
 
-    fn may_free_id(&self, offsets: &[Offset]) -> bool {
+    /// Returns whether one of the window's jobs at `offsets` has an ID.
+    pub(crate) fn may_free_id(&self, offsets: &[Offset]) -> bool {
         let jobs = self.jobs.lock();
-        offsets.iter().any(|offset| jobs.state.job(*offset).is_some_and(|(record, _)| frees_id(record)))
+        offsets.iter().any(|offset| jobs.state.job(*offset).is_some_and(|(record, _)| self.claim_of(record).is_some()))
     }
 
     /// Does step 1 without an fsync for the jobs at `offsets` that have failed for good. After an error, writing their letters
     /// tries again.
     fn store_failed(&self, offsets: &[Offset]) {
         let mut jobs = self.jobs.lock();
-        if jobs.rules.dead_letters().is_some() && !jobs.is_closed && self.may_steer() {
+        if !jobs.is_closed && self.may_steer() {
             let _ = offsets.iter().try_for_each(|offset| self.store(&mut jobs, *offset, None));
         }
     }
 
-    /// Takes the dead jobs out of the window of a queue that has no dead-letter topic any more, so that they stay dead.
+    /// Returns the failed jobs in the window, unless the queue has a dead-letter topic for them.
+    pub(crate) fn without_letter_topic(&self) -> Vec<Offset> {
+        let jobs = self.jobs.lock();
+        if jobs.parking.lacks_letter_topic { jobs.state.failed().collect() } else { Vec::new() }
+    }
+
+    /// Does step 1 without an fsync for [those jobs](Self::without_letter_topic), and takes them out of the window. Returns their number.
+    ///
+    /// # Errors
+    /// Any error from appending to the state topic. The jobs stay failed then.
+    pub(crate) fn keep(&self, offsets: &[Offset]) -> Result<u64> {
+        let mut jobs = self.jobs.lock();
+        offsets.iter().try_for_each(|offset| self.store(&mut jobs, *offset, None))?;
+        let before = jobs.parking.failed().len();
+        self.set_aside(&mut jobs);
+        Ok(jobs.parking.failed().len() - before)
+    }
+
+    /// Takes the dead jobs out of the window of a queue that has no dead-letter topic, so that they stay dead.
     pub(super) fn set_aside(&self, jobs: &mut Jobs) {
         let is_unclaimed = |offset: &Offset| matches!(jobs.state.phase_of(*offset), Some(Phase::Failed { .. }));
         let unclaimed = jobs.state.dead().filter(is_unclaimed);
@@ -168,6 +188,7 @@ impl<'a> Deaths<'a> {
         else {
             return Ok(());
         };
+        let was_dead = self.read_row(|row| row.has_verdict(offset));
         self.table.update(self.row, |state| {
             let row = state.at(self.row);
             let last = row.failures.get(offset);
@@ -176,6 +197,9 @@ impl<'a> Deaths<'a> {
             failure.letter_from = letter_from.or_else(|| last?.letter_from);
             row.parking(jobs.entry_of(offset, row.parked.get(offset)), Some(failure)).collect()
         })?;
+        if !was_dead {
+            self.death_alerts.note_death(reason);
+        }
         if jobs.state.is_in_order(offset) {
             jobs.state.turn_into_loaded(offset);
             jobs.parking.hold_record(offset);
@@ -210,7 +234,10 @@ impl<'a> Deaths<'a> {
         let entry = StateUpdate::Dead(DeadJob { topic: topic_tag(self.topic().id()), ..job });
         let row = death.topic.row_of(place);
         let entry = self.table.read(|state| state.at(row).dead.is_tracking()).then_some((row, entry));
-        let end = self.finish_with(jobs, &[record.offset()], Some(JobOutcome::Failed), entry.as_slice())?;
+        // So far the verdict has kept the ID free, and that goes with the parked job.
+        let freed = self.single_jobs().freeing(record).filter(|_| self.may_steer()).map(|update| (self.row, update));
+        let updates = Vec::from_iter(entry.into_iter().chain(freed));
+        let end = self.finish_with(jobs, &[record.offset()], Some(JobOutcome::Failed), &updates)?;
         jobs.unsynced_acks.push((record.offset(), end)); // DEATH-2
         Ok(())
     }

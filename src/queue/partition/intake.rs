@@ -99,12 +99,9 @@ impl Intake<'_> {
             reader.seek(jobs.state.next());
             return applied;
         }
-        let invalid = self.admit(&mut jobs, records);
+        self.admit(&mut jobs, records);
         jobs.state.advance_to(position);
         drop((jobs, reader));
-        if let Some(problem) = invalid {
-            self.topic().context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
-        }
         self.report_size();
         Ok(position > before)
     }
@@ -123,9 +120,8 @@ impl Intake<'_> {
         }
     }
 
-    /// Adds the records that are not parked to the window. Returns the text of an alert if a record has invalid options
-    /// and cannot become a dead letter.
-    fn admit(&self, jobs: &mut Jobs, mut records: Vec<JobRecord>) -> Option<String> {
+    /// Adds the records that are not parked to the window, and fails those with invalid options.
+    fn admit(&self, jobs: &mut Jobs, mut records: Vec<JobRecord>) {
         self.read_row(|row| {
             if row.parked.len() > 0 {
                 records.retain(|record| row.parked.get(record.offset()).is_none());
@@ -142,17 +138,14 @@ impl Intake<'_> {
         let now = self.clock.uptime();
         let timers = jobs.state.timer_count();
         jobs.state.admit(records, describe, now, self.clock.now(), |ready| jobs.read_bytes += ready.size() as u64);
-        let mut alert = None;
         for (offset, invalid) in invalid_jobs {
-            if jobs.state.is_in_order(offset) && !jobs.fail_invalid(offset, &invalid) {
-                let partition = self.partition().name();
-                alert = Some(format!("the job at offset {offset} of {partition} runs without its options: {invalid}"));
+            if jobs.state.is_in_order(offset) {
+                jobs.fail_invalid(offset, &invalid);
             }
         }
         // Some jobs were waiting for a retry when the queue was last open.
         jobs.parking.has_stragglers |= jobs.state.timer_count() > timers;
         self.outcomes().park_stragglers(jobs, now);
-        alert
     }
 
     /// Returns the number of durable records whose options have not been applied.
@@ -378,6 +371,7 @@ impl Intake<'_> {
                     StateUpdate::Failed(offset, _) => {
                         self.scheduled(jobs, &[offset]).iter().for_each(|job| jobs.parking.remove(job));
                         jobs.parking.add_failed(offset, true);
+                        self.death_alerts.note_death(Reason::StateLimit);
                     }
                     StateUpdate::Done(duplicate) | StateUpdate::Ended(duplicate, _) => {
                         jobs.state.mark_done(duplicate.start);

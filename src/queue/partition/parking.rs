@@ -32,9 +32,9 @@ pub(in crate::queue) struct Parking {
     pub(in crate::queue) schedule: Schedule,
     /// Whether a retried job comes before all later ones, because the partition is processed in order.
     pub(in crate::queue) keeps_order: bool,
-    /// The jobs whose dead letters could not be written. They are not in the schedule.
+    /// The dead jobs that have no letters. They are not in the schedule.
     failed: Ranges,
-    /// Whether those jobs wait for the queue to get a dead-letter topic again.
+    /// Whether the queue has no dead-letter topic. Those jobs are then simply dead, and no longer count as unfinished.
     pub(in crate::queue) lacks_letter_topic: bool,
     /// The uptime of the next attempt to write one, and the offset from which to pick it.
     next_failed: (Duration, Offset),

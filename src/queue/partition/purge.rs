@@ -43,7 +43,7 @@ impl Purge<'_> {
             let current = jobs.in_state(state, end);
             offsets.retain(|offset| current.binary_search(offset).is_ok());
             for offsets in offsets.chunks(JOBS_PER_APPEND) {
-                let freed = offsets.iter().filter_map(|offset| ids.get(offset).copied()).map(StateUpdate::Unclaimed);
+                let freed = offsets.iter().filter_map(|offset| ids.get(offset).cloned());
                 let freed = Vec::from_iter(freed.map(|update| (self.row, update)));
                 synced = self.finish_with(&mut jobs, offsets, Some(JobOutcome::Cancelled), &freed)?;
                 count += offsets.len() as u64;
@@ -77,9 +77,9 @@ impl Purge<'_> {
         }
     }
 
-    /// Returns the IDs of the jobs at `offsets`. A record that cannot be read must not prevent its purge, so its ID stays
+    /// Returns the updates that free the IDs of the jobs at `offsets`. A record that cannot be read must not prevent its purge, so its ID stays
     /// until its window ends.
-    fn read_ids(&self, offsets: &[Offset]) -> Result<SortedMap<Offset, JobId>> {
+    fn read_ids(&self, offsets: &[Offset]) -> Result<SortedMap<Offset, StateUpdate>> {
         let mut ids = SortedMap::new();
         let mut loader = Loader::new(self.topic().context(), self.partition());
         if self.table.read(|state| state.ids(self.row).len()) == 0 {
@@ -87,7 +87,7 @@ impl Purge<'_> {
         }
         for &offset in offsets {
             match self.rows().wait_for_parked(&mut loader, offset) {
-                Ok(record) => ids.extend(record.and_then(|record| self.id_of(&record)).map(|id| (offset, id))),
+                Ok(record) => ids.extend(record.and_then(|it| self.single_jobs().freeing(&it)).map(|it| (offset, it))),
                 // Every other record would take as long.
                 Err(error @ Error::Timeout { .. }) if self.partition().log().remote().is_some() => return Err(error),
                 Err(_) => {}

@@ -72,7 +72,9 @@ impl Rows<'_> {
                             loaded_bytes += record.size();
                             jobs.state.load(&job, rank, record);
                             // A redrive has brought back a job that would run too early without its options.
-                            invalid.inspect(|invalid| _ = jobs.fail_invalid(job.offset, invalid));
+                            if let Some(invalid) = invalid {
+                                jobs.fail_invalid(job.offset, &invalid);
+                            }
                         }
                         Loaded::Pending => {
                             is_pending = true;
@@ -216,14 +218,10 @@ impl Rows<'_> {
 }
 
 impl Jobs {
-    /// Fails the window's job at `offset`, which has an invalid option. Returns `false` if there is no dead-letter topic.
-    pub(super) fn fail_invalid(&mut self, offset: Offset, invalid: &str) -> bool {
-        let can_fail = self.rules.dead_letters().is_some();
-        if can_fail {
-            self.state.mark_failed(offset, Reason::InvalidHeader);
-            self.state.set_error(offset, Some(invalid));
-        }
-        can_fail
+    /// Fails the window's job at `offset`, which has an invalid option.
+    pub(super) fn fail_invalid(&mut self, offset: Offset, invalid: &str) {
+        self.state.mark_failed(offset, Reason::InvalidHeader);
+        self.state.set_error(offset, Some(invalid));
     }
 
     /// Removes the jobs from the schedule that are among the next `wanted` to be delivered. Each comes with what the window's jobs

@@ -236,7 +236,12 @@ impl Outcomes<'_> {
     /// Parks the jobs that wait in the window, because they could not be parked when they were retried.
     pub(in crate::queue) fn park_stragglers(&self, jobs: &mut Jobs, now: Duration) {
         if jobs.parking.has_stragglers && self.may_park() {
-            let waits = jobs.state.delayed().map(|(offset, due)| Wait::new(offset, Some(due.saturating_sub(now))));
+            // A parked job is not filtered again, so a worker could get one whose transaction has been aborted.
+            let may_be_aborted = |offset| {
+                !jobs.rules.is_read_committed() && jobs.state.job(offset).is_some_and(|(job, _)| job.is_transactional())
+            };
+            let delayed = jobs.state.delayed().filter(|(offset, _)| !may_be_aborted(*offset));
+            let waits = delayed.map(|(offset, due)| Wait::new(offset, Some(due.saturating_sub(now))));
             let waits = Vec::from_iter(waits);
             jobs.parking.has_stragglers = self.park(jobs, &waits, now).is_err();
         }

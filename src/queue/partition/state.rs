@@ -21,6 +21,7 @@ use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
+use crate::queue::death_alerts::DeathAlerts;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::loader::Loader;
@@ -56,6 +57,7 @@ pub(crate) struct QueuePartition {
     pub(in crate::queue) clock: Clock,
     /// The queue's notifier for consumers that wait for a job.
     pub(in crate::queue) changed: Arc<Notify>,
+    pub(super) death_alerts: Arc<DeathAlerts>,
     /// Serializes offset commits, so that an older offset cannot overwrite a newer one. Lock order: take this lock
     /// before the lock of the committed-offsets table.
     pub(super) committing: Mutex<()>,
@@ -85,7 +87,7 @@ pub(crate) enum Rules {
 }
 
 impl Rules {
-    fn is_read_committed(&self) -> bool {
+    pub(super) fn is_read_committed(&self) -> bool {
         !matches!(self, Self::Share { is_read_committed: false, .. })
     }
 
@@ -164,6 +166,7 @@ pub(crate) struct QueuePartitionSpec {
     pub(crate) expired: Option<Offset>,
     pub(crate) rules: Rules,
     pub(crate) changed: Arc<Notify>,
+    pub(in crate::queue) death_alerts: Arc<DeathAlerts>,
 }
 
 /// A job that was delivered to a worker, or a run of jobs that was delivered to a channel.
@@ -225,7 +228,7 @@ impl DeliveryId {
     }
 }
 
-/// Returns whether the job of `record` has an ID that is unique only until the job has finished.
+/// Returns whether the job of `record` has an ID that an ack frees. Death frees every ID.
 pub(crate) fn frees_id(record: &JobRecord) -> bool {
     record.may_have_headers() && JobHeaders::parse(&record.view()).is_ok_and(|options| options.until_finished)
 }
@@ -234,7 +237,18 @@ impl QueuePartition {
     /// Opens one partition of a queue, resuming from its stored acks and delivery counts and from the committed offset
     /// of the queue's consumer group.
     pub(crate) fn open(spec: QueuePartitionSpec) -> Result<Self> {
-        let QueuePartitionSpec { queue, topic, partition, table, row, committed, expired, rules, changed } = spec;
+        let QueuePartitionSpec {
+            queue,
+            topic,
+            partition,
+            table,
+            row,
+            committed,
+            expired,
+            rules,
+            changed,
+            death_alerts,
+        } = spec;
         let partition = Arc::clone(topic.partition(partition)?);
         // These jobs must not run again, because retention no longer keeps their records. If the append fails, they are
         // given up later, without an alert.
@@ -329,6 +343,7 @@ impl QueuePartition {
             row,
             clock,
             changed,
+            death_alerts,
         };
         line.apply_rules(&mut line.jobs.lock());
         line.report_skip(deleted, missed, DELETED);
@@ -417,15 +432,10 @@ impl QueuePartition {
     pub(in crate::queue) fn report_skip(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
         if count > 0 {
             self.skipped.add(count);
-            self.alert(offsets, count, reason);
+            let group = self.queue.clone();
+            let partition = self.partition.name().clone();
+            self.topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
         }
-    }
-
-    /// Raises an alert for `count` jobs in `offsets` that the queue has given up.
-    pub(in crate::queue) fn alert(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
-        let group = self.queue.clone();
-        let partition = self.partition.name().clone();
-        self.topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
     }
 
     /// Calls `read` with the partition's stored state.

@@ -599,11 +599,12 @@ impl<R> State<R> {
     }
 
     /// Sets the delivery limit of in-process workers, and applies it to the waiting jobs as if the queue had been
-    /// reopened. `None` means that there is no limit and no dead-letter topic, so failed jobs become ready again.
+    /// reopened. `None` means that there is no limit and no dead-letter topic, so failed jobs that can run become ready again.
     pub(crate) fn set_worker_limit(&mut self, limit: Option<u32>) {
         self.deliveries_max = limit.unwrap_or(u32::MAX);
         self.is_lenient = false;
         let changed = self.jobs.values().chain(self.loaded.values()).filter_map(|run| match run.phase {
+            Phase::Failed { reason: Reason::InvalidHeader, .. } => None,
             Phase::Failed { .. } if limit.is_none() => Some((run.offsets(), Phase::Ready)),
             Phase::Ready if run.deliveries >= self.deliveries_max => Some((run.offsets(), run.used_up())),
             // Whether the job is a suspect depends on the limit.

@@ -90,7 +90,7 @@ impl SingleJobs<'_> {
             (JobAction::RunAt(time), JobState::Ready | JobState::Waiting) => time.max(wall),
             (JobAction::Redrive, JobState::Dead) => {
                 let claim = self.reclaim(&record);
-                if claim.is_some_and(|claim| self.is_duplicate(&claim, rivals)) {
+                if claim.is_some_and(|claim| self.is_taken(&claim, rivals)) {
                     return Err(id_is_taken(&job));
                 }
                 updates.push(StateUpdate::Failed(offset, Failure::default()));
@@ -340,6 +340,15 @@ impl SingleJobs<'_> {
             || self.table.read(|state| state.is_duplicate_of_other(self.row, claim))
     }
 
+    /// Returns whether another job has the ID of a dead one. The dead job's own window may have ended long before its correction
+    /// was sent.
+    fn is_taken(&self, claim: &Claim, others: &[Claim]) -> bool {
+        let now = self.clock.now();
+        self.is_duplicate(claim, others)
+            || others.iter().any(|other| other.id.hash == claim.id.hash && other.id.is_unique_at(now))
+            || self.table.read(|state| state.is_held_by_other(self.row, claim, now))
+    }
+
     /// Stores `rows` and then `updates`, and schedules the jobs in place of whatever they were. A row without a copy keeps
     /// the one that is stored. The same append ends the entries of `letters`.
     fn repark(
@@ -371,7 +380,7 @@ impl SingleJobs<'_> {
 
     /// Returns whether another job, which may be one of `rivals`, has the ID of the dead job `record`.
     pub(crate) fn has_rival(&self, record: &JobRecord, rivals: &[Claim]) -> bool {
-        self.may_steer() && self.reclaim(record).is_some_and(|claim| self.is_duplicate(&claim, rivals))
+        self.may_steer() && self.reclaim(record).is_some_and(|claim| self.is_taken(&claim, rivals))
     }
 
     /// Returns how many entries the queue's state gains if the dead job `record` returns.
@@ -400,9 +409,7 @@ impl SingleJobs<'_> {
                 (_, Some(earlier)) if is_same_job(earlier.record, record) => {}
                 (_, Some(_)) => refused.push((index, Obstacle::Offset)),
                 (Some(Phase::Taken { .. }), _) => {}
-                _ if claim.is_some_and(|claim| self.is_duplicate(&claim, &claims)) => {
-                    refused.push((index, Obstacle::Id))
-                }
+                _ if claim.is_some_and(|claim| self.is_taken(&claim, &claims)) => refused.push((index, Obstacle::Id)),
                 _ => {
                     let priority = JobHeaders::parse(&record.view()).map_or(0, |options| options.priority);
                     rows.push(ParkedJob::new(offset, priority, RetryDelay::until(*due)).with_copy(*copy));

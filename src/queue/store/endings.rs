@@ -27,8 +27,7 @@ pub enum JobOutcome {
     Cancelled,
     /// The job has never run, because another job had its ID, or it was redriven for another queue.
     Duplicate,
-    /// The job has failed for good, and its dead letter was deleted, purged or sent as a new job. A share group without a
-    /// dead-letter topic gives such a job up.
+    /// The job has failed for good, and its dead letter was deleted, purged or sent as a new job.
     Failed,
 }
 

@@ -24,7 +24,7 @@ pub(crate) fn shorten(error: &str) -> &str {
 /// The stored failure of a parked job (F-74). The default means that there is none.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Failure {
-    /// Set if the job has failed for good, and its dead letter has yet to be written.
+    /// Set if the job has failed for good, and has no dead letter yet.
     pub(crate) verdict: Option<Reason>,
     /// The error's text. It is empty if there was no room for it.
     pub(in crate::queue) error: Option<Box<str>>,
@@ -58,6 +58,7 @@ pub(crate) struct Failures {
     slots: Vec<Option<(Arc<Failure>, usize)>>,
     free: Vec<usize>,
     bytes: usize,
+    verdicts: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -93,6 +94,11 @@ impl Failures {
         self.bytes
     }
 
+    /// Returns the number of jobs that have failed for good.
+    pub(crate) fn verdicts(&self) -> u64 {
+        self.verdicts
+    }
+
     /// Sets the failure of a job that has none.
     pub(super) fn insert(&mut self, offset: Offset, failure: &Failure) {
         let slot = self.distinct.get(failure).copied().or_else(|| self.free.pop()).unwrap_or_else(|| {
@@ -106,6 +112,7 @@ impl Failures {
             (new, 0)
         });
         *jobs += 1;
+        self.verdicts += u64::from(failure.verdict.is_some());
         self.by_job.insert(Entry { offset, slot });
     }
 
@@ -113,6 +120,7 @@ impl Failures {
         let Some(Entry { slot, .. }) = self.by_job.remove(offset) else { return };
         let (failure, jobs) = self.slots[slot].as_mut().expect("a job's slot has its failure");
         *jobs -= 1;
+        self.verdicts -= u64::from(failure.verdict.is_some());
         if *jobs == 0 {
             self.bytes -= failure.bytes();
             self.distinct.remove(&**failure);

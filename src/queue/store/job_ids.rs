@@ -27,11 +27,27 @@ impl JobId {
         Self { hash: (hash.h1, hash.h2 as u32), sent, until }
     }
 
+    /// Returns whether the ID's window includes the time `now`.
+    pub(crate) fn is_unique_at(&self, now: Timestamp) -> bool {
+        (self.sent..self.until).contains(&now)
+    }
+
     /// Returns whether only one of two jobs may run. The rule is symmetric and uses only the records, so the result does
     /// not depend on when or in which order the queue reads its partitions.
     pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
         self.hash == other.hash && self.sent < other.until && other.sent < self.until
     }
+}
+
+/// What has become of the job that has claimed an ID.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Claimant {
+    /// The job can still run.
+    Live,
+    /// The job has finished, and keeps its ID until the end of its window.
+    Finished,
+    /// The job has failed for good, so its ID is free.
+    Dead,
 }
 
 /// The ID of an accepted job, and the job's place in its partition.
@@ -143,19 +159,32 @@ impl JobIds {
         self.entries.len()
     }
 
-    /// Returns whether the job of `claim` must not run. `is_live` tells whether the job at a place can still run. `own` is the
-    /// job's partition, if its own claim may be stored already.
+    /// Returns whether the job of `claim` must not run. `claimant` describes the job at a place. `own` is the job's partition, if
+    /// its own claim may be stored already.
     pub(crate) fn is_duplicate(
         &self,
         claim: &Claim,
         own: Option<PartitionId>,
-        is_live: impl Fn(PartitionId, Offset) -> bool,
+        claimant: impl Fn(PartitionId, Offset) -> Claimant,
     ) -> bool {
+        self.rivals(claim, own, claimant).any(|(other, claimant)| match claimant {
+            Claimant::Live => other.excludes(claim),
+            Claimant::Finished => other.id.conflicts_with(&claim.id),
+            Claimant::Dead => false,
+        })
+    }
+
+    /// Returns the other claims to the ID of `claim`. The arguments are those of [`is_duplicate`](Self::is_duplicate).
+    pub(super) fn rivals(
+        &self,
+        claim: &Claim,
+        own: Option<PartitionId>,
+        claimant: impl Fn(PartitionId, Offset) -> Claimant,
+    ) -> impl Iterator<Item = (Claim, Claimant)> {
         let is_own =
-            |(partition, other): &(PartitionId, Claim)| Some(*partition) == own && other.is_of_same_record(claim);
-        self.with_hash(claim.id.hash).filter(|other| !is_own(other)).any(|(partition, other)| {
-            other.id.conflicts_with(&claim.id)
-                || (other.excludes(claim) && other.offset.is_some_and(|offset| is_live(partition, offset)))
+            move |(partition, other): &(PartitionId, Claim)| Some(*partition) == own && other.is_of_same_record(claim);
+        self.with_hash(claim.id.hash).filter(move |other| !is_own(other)).map(move |(partition, other)| {
+            (other, other.offset.map_or(Claimant::Finished, |offset| claimant(partition, offset)))
         })
     }
 

@@ -9,9 +9,9 @@ use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::queue::store::dead_jobs::DeadJobs;
-use crate::queue::store::endings::{Ending, Endings, KEPT_MINUTES, TRIM_FROM, oldest_kept};
+use crate::queue::store::endings::{Ending, Endings, JobOutcome, KEPT_MINUTES, TRIM_FROM, oldest_kept};
 use crate::queue::store::failure::{ERRORS_BYTES_MAX, Failure, Failures};
-use crate::queue::store::job_ids::{Claim, JobIds};
+use crate::queue::store::job_ids::{Claim, Claimant, JobIds};
 use crate::queue::store::parked::{ParkedJob, ParkedJobs};
 use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key};
 
@@ -89,6 +89,11 @@ fn place<T>(list: &mut Vec<T>, free: Option<usize>, value: T) -> usize {
     at
 }
 
+/// Returns a function that describes the job at a place. The arguments are those of [`job_is`].
+fn claimants<'a>(rows: &'a [Row], topic: &'a BTreeMap<PartitionId, RowId>) -> impl Fn(PartitionId, Offset) -> Claimant {
+    move |partition, offset| topic.get(&partition).map_or(Claimant::Finished, |row| rows[row.0].claimant(offset))
+}
+
 /// The state of one queue in one partition.
 #[derive(Debug)]
 pub(crate) struct Row {
@@ -125,6 +130,16 @@ impl Row {
     /// Returns whether the job at `offset` can still run: it is unfinished, and waits neither for its death nor for its letter.
     pub(crate) fn is_live(&self, offset: Offset) -> bool {
         self.is_unfinished(offset) && !self.has_verdict(offset) && !self.used_up.contains(&offset)
+    }
+
+    fn claimant(&self, offset: Offset) -> Claimant {
+        if self.is_live(offset) {
+            Claimant::Live
+        } else if self.is_unfinished(offset) || self.endings.outcome(offset) == Some(JobOutcome::Failed) {
+            Claimant::Dead
+        } else {
+            Claimant::Finished
+        }
     }
 
     pub(crate) fn has_verdict(&self, offset: Offset) -> bool {
@@ -372,13 +387,20 @@ impl StoredState {
             None => self.by_topic.get(&(key.queue.clone(), key.topic)).copied(),
         };
         let topic = topic.map(|at| &self.topics[at]);
-        topic.is_some_and(|topic| topic.ids.is_duplicate(claim, None, job_is(Row::is_live, &self.rows, &topic.rows)))
+        topic.is_some_and(|topic| topic.ids.is_duplicate(claim, None, claimants(&self.rows, &topic.rows)))
     }
 
     /// Returns whether another job excludes `claim`, whose job in `row` may have made it earlier.
     pub(in crate::queue) fn is_duplicate_of_other(&self, row: RowId, claim: &Claim) -> bool {
         let TopicState { ids, rows, .. } = self.topic(row);
-        ids.is_duplicate(claim, Some(self.at(row).key.partition), job_is(Row::is_live, &self.rows, rows))
+        ids.is_duplicate(claim, Some(self.at(row).key.partition), claimants(&self.rows, rows))
+    }
+
+    /// Returns whether the ID of `claim`, whose job is in `row`, is in the window of another job at the time `now`.
+    pub(in crate::queue) fn is_held_by_other(&self, row: RowId, claim: &Claim, now: Timestamp) -> bool {
+        let TopicState { ids, rows, .. } = self.topic(row);
+        let mut rivals = ids.rivals(claim, Some(self.at(row).key.partition), claimants(&self.rows, rows));
+        rivals.any(|(other, claimant)| claimant != Claimant::Dead && other.id.is_unique_at(now))
     }
 
     /// Notes which jobs of a row are [used up](super::used_up) under the delivery limit `limit`, from the time `from` on. A job that `is_in_window` is left

@@ -142,6 +142,7 @@ final class ShareConsumers extends Checks {
     }
 
     private static void deliveryCountLimit() throws Exception {
+        configureGroup("limit", "share.delivery.count.limit", "5");
         var partition = createQueue("limit", "poison");
         checkDeliveries(drain(partition, 1, record -> AcknowledgeType.RELEASE), "poison/1", "poison/2", "poison/3",
             "poison/4", "poison/5");

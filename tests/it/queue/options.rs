@@ -177,10 +177,10 @@ fn ids_within_their_window_survive_sweeps_and_rewrites() {
 }
 
 #[test]
-fn invalid_option_makes_a_dead_letter_or_an_alert() {
+fn invalid_option_makes_a_dead_job_with_or_without_a_letter() {
     let broker = open_on(&simulated_fs());
     let mut producer = small_topic(&broker, "orders").producer().expect("a producer");
-    let invalid = [("at", "tomorrow"), ("delay", "1.5"), ("priority", "128"), ("id", ""), ("unique_for", "1h")];
+    let invalid = [("at", "tomorrow"), ("delay", "1.5"), ("priority", "128"), ("unique_for", "1h")];
     for (name, text) in invalid {
         producer.produce(Record::new(name).header(&format!("headwater.job.{name}"), text)).expect("sent");
     }
@@ -196,24 +196,18 @@ fn invalid_option_makes_a_dead_letter_or_an_alert() {
         );
     }
 
-    let mut alerts = broker.alerts().expect("the alerts");
-    assert_eq!(run_all(&broker.queue("lenient").topic("orders").build().expect("the queue opens")).len(), 5);
-    let alert = alerts.try_recv().expect("no lag").expect("an alert");
-    assert!(matches!(&alert, Alert::QueueProblem { queue, .. } if queue == "lenient"), "{alert}");
+    let queue = broker.queue("plain").topic("orders").build().expect("the queue opens");
+    assert_eq!(run_all(&queue), [""; 0]);
+    let dead = queue.peek(headwater::JobFilter::new(headwater::JobState::Dead)).expect("listed");
+    assert_eq!((dead.len(), queue.metrics().unfinished()), (invalid.len(), 0));
 }
 
 #[test]
-fn empty_id_fails_try_id_and_is_still_sent_by_id() {
+fn empty_id_fails_try_id() {
     let error = JobOptions::new().try_id("").expect_err("the ID is empty");
     assert_eq!(error.kind(), "invalid_config");
     assert!(error.to_string().starts_with("job ID = \"\" is rejected: an ID must not be empty"), "{error}");
     assert_eq!(JobOptions::new().priority(1).try_id("a").expect("a valid ID"), JobOptions::new().priority(1).id("a"));
-
-    // Programs for 0.1.2 can rely on this: without a dead-letter topic, such jobs run, and are no duplicates.
-    let broker = open_on(&simulated_fs());
-    let orders = small_topic(&broker, "orders");
-    ["a", "b"].into_iter().for_each(|value| enqueue(&orders, value, JobOptions::new().id("")));
-    assert_eq!(run_all(&broker.queue("lenient").topic("orders").build().expect("the queue opens")), ["a", "b"]);
 }
 
 #[test]

@@ -124,6 +124,8 @@ impl Run {
                 self.tally.deploys += 1;
             }
             Call::Retire => {
+                // A lower limit frees the IDs of the jobs that have reached it, so their duplicates have to be read first.
+                machine.queue().metrics();
                 machine.queues.remove(0);
                 machine.queue().take_batch(0, Duration::ZERO).expect("a take applies the remaining rules");
                 table.deploy(table.rules.newer.expect("a deploy is running"), None);
@@ -360,7 +362,7 @@ impl Run {
         match verdict {
             _ if result.is_err() => {}
             Verdict::Accept => table.finish(row, true),
-            Verdict::Release => table.retry(row, 0, false),
+            Verdict::Release => table.release_by_member(row),
             Verdict::Reject => self.expect_letter(row),
         }
     }

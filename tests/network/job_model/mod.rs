@@ -145,8 +145,11 @@ impl Run {
         let call = match self.random.below(120) {
             0..3 if uses_kafka => Call::SendFromKafka { partition, draft: self.draft(0) },
             0..16 => {
-                let drafts = (0..=self.random.index(4)).map(|index| self.draft(index)).collect();
-                Call::Send { partition, drafts, acks: self.random.pick(&[Acks::Synced, Acks::Synced, Acks::Appended]) }
+                let drafts = Vec::from_iter((0..=self.random.index(4)).map(|index| self.draft(index)));
+                let acks = self.random.pick(&[Acks::Synced, Acks::Synced, Acks::Appended]);
+                // A duplicate that is not on disk when its job dies would run.
+                let has_duplicate = drafts.iter().any(|draft| matches!(draft, Draft::Duplicate(_)));
+                Call::Send { partition, drafts, acks: if has_duplicate { Acks::Synced } else { acks } }
             }
             16..24 if uses_kafka => Call::Fetch {
                 member: self.random.index(2),
@@ -283,14 +286,22 @@ impl Run {
             let id_of = |row: usize| jobs[row].spec.id.map(|(id, _)| id);
             let same = with_id.iter().filter(|other| id_of(**other) == id_of(row)).map(|row| &jobs[*row]);
             let is_known = same.clone().all(|job| !job.is_id_in_doubt);
+            // Death frees an ID, and a dead job cannot return while another one has its ID.
+            let rows = || with_id.iter().copied().filter(|other| id_of(*other) == id_of(row));
             if is_known
+                && !self.table.may_have_died(row)
                 && !jobs[row].records.is_empty()
                 && jobs[row].records.iter().all(|sent| *now < sent.unique_until)
             {
                 return Draft::Duplicate(row);
             }
             // The ID is free again. Only the first record of a batch reuses one, so that two cannot choose the same.
-            if is_known && index == 0 && same.flat_map(|job| &job.records).all(|sent| *now >= sent.unique_until) {
+            let is_over = rows().all(|row| self.table.is_over(row));
+            if is_known
+                && is_over
+                && index == 0
+                && same.flat_map(|job| &job.records).all(|sent| *now >= sent.unique_until)
+            {
                 id = jobs[row].spec.id;
             }
         }

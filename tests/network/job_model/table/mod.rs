@@ -357,6 +357,19 @@ impl Table {
         self.wait(job, if is_last { 0 } else { delay }, is_stored);
     }
 
+    /// Returns a job that a share consumer has released. From its fifth delivery on, it waits for the default backoff.
+    pub(super) fn release_by_member(&mut self, job: usize) {
+        let deliveries = self.jobs[job].deliveries.0;
+        if deliveries < 5 || deliveries >= self.rules.max_deliveries() {
+            return self.retry(job, 0, false);
+        }
+        let longest = min(SECOND << min(deliveries - 1, 12), 3600 * SECOND);
+        self.wait(job, longest, true);
+        let (job, earliest) = (&mut self.jobs[job], self.now + longest * 4 / 5);
+        job.wait.0 = earliest;
+        job.rank.0 = earliest;
+    }
+
     fn wait(&mut self, job: usize, delay: i64, is_stored: bool) {
         let (job, until) = (&mut self.jobs[job], self.now + delay);
         (job.wait, job.is_wait_stored, job.locked_until) = ((until, until), is_stored, 0);

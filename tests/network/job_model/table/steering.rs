@@ -23,6 +23,16 @@ impl Table {
         (0..self.jobs.len()).filter(|row| !self.jobs[*row].is_finished() || self.letters_of(*row).count() > 0).collect()
     }
 
+    /// Returns whether the job in `row` may have died at some time, or be in its last delivery.
+    pub(crate) fn may_have_died(&self, row: usize) -> bool {
+        self.may_have_failed(&self.jobs[row]) || self.letters.iter().any(|letter| letter.job == row)
+    }
+
+    /// Returns whether the job in `row` can neither run nor be redriven, whatever crash follows.
+    pub(crate) fn is_over(&self, row: usize) -> bool {
+        self.jobs[row].fate == Fate::Finished { is_durable: true } && self.letters_of(row).count() == 0
+    }
+
     /// Returns the ID of the job in `row`, unless another job has had it too.
     fn own_id(&self, row: usize) -> Option<u64> {
         let id_of = |job: &super::Job| job.spec.id.map(|(id, _)| id);

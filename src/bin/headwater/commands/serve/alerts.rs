@@ -106,6 +106,7 @@ impl From<Alert> for AlertJson {
                 Self { topic: Some(topic), ..Self::new("resends_may_duplicate") }
             }
             Alert::QueueProblem { queue, .. } => Self { group: Some(queue), ..Self::new("queue_problem") },
+            Alert::JobsDied { queue, .. } => Self { group: Some(queue), ..Self::new("jobs_died") },
             Alert::ClientRejected { peer, .. } => Self { peer: Some(peer.to_string()), ..Self::new("client_rejected") },
             Alert::StorageWarning { .. } => Self::new("storage_warning"),
             Alert::WalCorrupt { .. } => Self::new("wal_corrupt"),
