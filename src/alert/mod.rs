@@ -21,7 +21,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::storage::truncation::QuarantinedTail;
 
 /// An event that the broker's operator should know about; see [`Broker::alerts`](crate::Broker::alerts). Its `Display`
-/// output describes the event in one sentence.
+/// output describes the event in one sentence, which also goes to the application's [logger](crate::docs::services#alerts).
 ///
 /// No alert about a pipeline makes the broker unready, so watch these alerts or the metric `headwater_pipeline_state`.
 /// A sink's lag raises the same alerts as that of any other group.
@@ -680,7 +680,7 @@ impl Alerts {
         Ok(consumer)
     }
 
-    /// Sends `alert` to the current subscribers. This calls wakers, which may run user code.
+    /// Sends `alert` to the current subscribers. This calls the logger and wakers, which may run user code.
     pub(crate) fn raise(&self, alert: Alert) {
         self.publish(alert, false);
     }
@@ -708,7 +708,7 @@ impl Alerts {
     }
 
     fn publish(&self, alert: Alert, is_kept: bool) {
-        event!(target: "headwater::alert", WARN, "alert", alert = alert);
+        write_to_log(&alert);
         if matches!(alert, Alert::MemberEvicted { .. }) {
             self.evicted.add(1);
         }
@@ -749,6 +749,30 @@ impl Alerts {
         let topics = std::mem::take(&mut self.listeners.lock().topics);
         topics.iter().for_each(memory::Topic::close);
     }
+}
+
+/// Passes `alert` to the application's `tracing` subscriber, or else to its logger. Not to both, because a subscriber usually gets
+/// the logger's records too.
+fn write_to_log(alert: &Alert) {
+    #[cfg(feature = "tracing")]
+    if !::tracing::dispatcher::get_default(::tracing::Dispatch::is::<::tracing::subscriber::NoSubscriber>) {
+        event!(target: "headwater::alert", WARN, "alert", alert = alert);
+        return;
+    }
+    let level = match alert {
+        Alert::PartitionFenced { .. }
+        | Alert::RepairOverdue { .. }
+        | Alert::LogTruncated { .. }
+        | Alert::CorruptionFound { .. }
+        | Alert::WalCorrupt { .. }
+        | Alert::PipelineFailed { .. }
+        | Alert::AtomicBatchStalled { .. }
+        | Alert::NodeStopped { .. }
+        | Alert::QuorumLost { .. }
+        | Alert::SendsAbandoned { .. } => ::log::Level::Error,
+        _ => ::log::Level::Warn,
+    };
+    ::log::log!(target: "headwater", level, "{alert}");
 }
 
 fn send(topic: &memory::Topic<Alert>, alert: &Alert) {

@@ -1,6 +1,7 @@
 //! Durable topics as work queues: the effect of acking, retrying and rejecting a job, immediately, later, and after a
 //! restart.
 
+mod alert_log;
 mod dead_rows;
 mod deaths;
 mod deploys;
