@@ -65,7 +65,7 @@ fn bill(broker: &Broker, stop: &StopHandle) -> Result<()> {
 }
 
 fn mail(broker: &Broker, stop: &StopHandle) -> Result<()> {
-    let queue = broker.queue("mailers").topic("mails").dead_letter("mails.dead").max_deliveries(25).build()?;
+    let queue = broker.queue("mailers").topic("mails").dead_letter("mails.dead").build()?;
     queue.worker(Utf8).concurrency(4).until(stop).run(|order: Job<String>| {
         println!("mailed {}", *order);
         JobResult::Ok(())

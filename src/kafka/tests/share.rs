@@ -243,6 +243,9 @@ fn failing_records_are_isolated_and_then_dead() {
     }
     assert_eq!(deliveries[..6], [(0, 3, 1), (0, 3, 2), (0, 3, 3), (0, 1, 4), (0, 0, 5), (1, 1, 5)]);
     assert_eq!(deliveries.last(), Some(&(3, 3, 5)));
+    // The start offset passes the dead jobs with the next round of copying.
+    setup.clock.advance(Duration::from_secs(1));
+    assert_eq!(a.fetch(), []);
     assert_eq!((setup.offsets(), metrics(&setup.broker)[0].1.archived), (vec![(4, 0)], 4));
 }
 
@@ -574,11 +577,14 @@ fn member_joins_the_queue_of_workers() {
     let setup = Setup::new();
     setup.broker.set_group_config("g", &[("share.auto.offset.reset", "latest")]);
     setup.send(2);
-    let queue = setup.broker.queue("g").topic("t").build().unwrap();
+    let queue = setup.broker.queue("g").topic("t").visibility_timeout(Duration::from_secs(3600)).build().unwrap();
     let job = queue.take(Duration::ZERO).unwrap().unwrap();
     let mut a = setup.join("a");
     for delivery in 1..=7 {
         assert_eq!((a.fetch(), a.acknowledge(&[(1, 1, &[RELEASE])])), (vec![(1, 1, delivery)], 0), "no limit applies");
+        // The backoff, from the fifth delivery on.
+        setup.clock.advance(Duration::from_secs(if delivery < 5 { 0 } else { 1 << (delivery - 1) }));
+        a.heartbeat(heartbeat_of("a", 0));
     }
     job.ack().unwrap();
     a.close(&[]);

@@ -210,7 +210,7 @@ fn builder_errors_are_typed(site: &Site) -> Result<()> {
         return Ok(());
     }
     assert_eq!(take(&plain)?.reject().map_err(|error| error.kind()), Err("invalid_config"));
-    assert_eq!(plain.redrive(1).map_err(|error| error.kind()), Err("invalid_config"));
+    assert_eq!(plain.redrive(1)?, 0);
     assert_eq!(take(&plain)?.delivery_count(), 2);
     assert_eq!(kind(builder(&site.connect())), Ok(()));
     Ok(())
