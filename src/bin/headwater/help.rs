@@ -333,7 +333,7 @@ Permissions:
 
 JSON fields:
   state, position, deliveries, priority, due, reason, error, id, truncated, and the fields of a record as in `consume`. \
-  The record of a dead job is its letter, and position is the job's own, as in the table and for --position. reason \
+  The record of a dead job is its letter if it has one, and position is the job's own, as in the table and for --position. reason \
   is the value of the header headwater.dead.reason, where retried means that the job's last allowed delivery has failed.";
 
 pub(crate) const QUEUES_JOB: &str = "\
