@@ -166,6 +166,16 @@ impl Outcomes {
         Some((damage, doubt.may_skip))
     }
 
+    /// Returns whether the transactional `batch` is known to be committed.
+    pub(crate) fn is_committed(&self, batch: &BatchView<'_>) -> bool {
+        let header = batch.header();
+        let offsets = header.base_offset..header.end_offset();
+        let open = self.open.get(&header.producer_id).and_then(|batches| batches.first());
+        offsets.end <= open.map_or(self.next, |first| first.start)
+            && self.aborted.end_of(offsets.start).is_none()
+            && self.doubt(offsets).is_none()
+    }
+
     /// Adds the next batch of the partition.
     pub(crate) fn add(&mut self, batch: &BatchView<'_>) {
         let header = batch.header();

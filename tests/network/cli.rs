@@ -465,6 +465,10 @@ fn isolation_level_applies_to_a_directory_in_use() {
         assert_eq!(offsets(&["--isolation-level", "read_uncommitted"]), (0, "0 2 4 6 8 ".into(), String::new()));
         let (code, records, said) = run(&["export", "t", "--dir", path]);
         assert_eq!((code, records.lines().count(), &*said), (0, 2, warning));
+        let dump = |more: &[&str]| run(&[&["dump", path, "--format", "%o "], more].concat());
+        let (code, records, said) = dump(&[]);
+        assert!(code == 0 && records == "0 4 " && said.contains("3 records of t-0 are left out"), "{records}: {said}");
+        assert_eq!(dump(&["--isolation-level", "read_uncommitted"]), (0, "0 2 4 6 8 ".into(), String::new()));
     };
     check();
     drop((port, broker));

@@ -201,13 +201,17 @@ Ranges and formats:
   that has been deleted gives a warning. --last prints its records in each partition's order. With --follow, \
   partitions that are added later are read too, unless -p is given.
 
+  Times select records by timestamp, in whatever order they are stored, so a time in --until reads to the end of the \
+  log. Without --follow, a partition ends at its first open transaction, with a warning.
+
   A format string may contain escapes such as \\n, and {hex} or {base64} may follow a key or value. The length of a \
   null key or value is -1. `--format csv` takes its columns from the first record, and fails at a record that does \
   not fit unless you pass --metadata.
 
 Groups:
   A group cannot be combined with -p, --last or a relative offset. If its committed offset is outside the log, the \
-  command fails. With --from, it continues there instead and prints a warning.
+  command fails. With --from, it continues there instead and prints a warning. A group passes over no record: a time \
+  stands for the first record at or after it.
 
   With --dir, the command first evicts the Kafka clients that were members when the broker stopped. With --broker, it \
   uses the KIP-848 protocol, or the classic one if the broker or the group needs it.
@@ -218,7 +222,7 @@ Failures:
 
   Reading a directory fails with exit code 1 if retention deletes records before they are read, if the topic is \
   deleted, or if recovery removes records that the command has read or was about to read. Only a broker ends a \
-  transaction that has timed out, so read_committed stops there until one runs.
+  transaction that has timed out, so reading stops there until one runs.
 
 Permissions:
   Read on the topics, and with --group on the group.";

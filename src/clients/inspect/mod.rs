@@ -46,7 +46,7 @@ use std::sync::Arc;
 use crate::broker::partition::producer_state::ids;
 use crate::broker::topic::data_dir::{self, TOPICS};
 use crate::broker::topic::metadata::{Entry, MetadataStore};
-use crate::clients::inspect::scan::PartitionScan;
+use crate::clients::inspect::scan::{PartitionScan, Wanted};
 use crate::common::config::{PARTITIONS_MAX, TopicConfig};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;
@@ -93,6 +93,8 @@ pub struct PartitionReport {
     pub offsets: Range<Offset>,
     /// The number of records read.
     pub records: u64,
+    /// The number of records that [`read_committed`](Directory::read_committed) has left out.
+    pub uncommitted: u64,
     /// The number of segments read.
     pub segments: usize,
     /// The number of corrupt ranges found.
@@ -222,6 +224,28 @@ impl Directory {
         partition: &TopicPartition,
         mut see: impl FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
+        self.scan(partition, Wanted::AllRecords, &mut see)
+    }
+
+    /// Reads a partition like [`read`](Self::read), but leaves out the records of transactions that are aborted or open, or whose
+    /// marker may be in a corrupt range. It continues behind them, and [counts](PartitionReport::uncommitted) them.
+    ///
+    /// # Errors
+    /// The errors of [`read`](Self::read).
+    pub fn read_committed(
+        &self,
+        partition: &TopicPartition,
+        mut see: impl FnMut(Item<'_>) -> ControlFlow<()>,
+    ) -> Result<PartitionReport> {
+        self.scan(partition, Wanted::CommittedRecords(None), &mut see)
+    }
+
+    fn scan(
+        &self,
+        partition: &TopicPartition,
+        mut wanted: Wanted,
+        see: &mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
+    ) -> Result<PartitionReport> {
         let TopicPartition { topic, partition: number } = partition;
         let entry = self.topics.get(topic).ok_or_else(|| Error::UnknownTopic { topic: topic.to_string() })?;
         let partitions = entry.config.partitions;
@@ -238,7 +262,8 @@ impl Directory {
             })
         };
         let mut was_deleted = false;
-        let report = self.read_log(dir.clone(), partition, owner, &mut |seen| {
+        let files = PartitionDir { fs: &*self.fs, path: &dir, owner, name: partition };
+        let report = PartitionScan::run(files, &self.wal, &mut wanted, &mut |seen| {
             was_deleted = matches!(seen, Item::Damage(_)) && is_deleted();
             if was_deleted { ControlFlow::Break(()) } else { see(seen) }
         });
@@ -250,6 +275,7 @@ impl Directory {
 
     /// Reads the partition log in the directory `dir`, which need not belong to a listed topic, and calls `see` for
     /// each record and each corrupt range. `owner` is the topic ID and partition number that the files must carry.
+    #[cfg(feature = "network")]
     pub(crate) fn read_log(
         &self,
         dir: PathBuf,
@@ -257,7 +283,8 @@ impl Directory {
         owner: Owner,
         see: &mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
-        PartitionScan::run(PartitionDir { fs: &*self.fs, path: &dir, owner, name: partition }, &self.wal, see)
+        let files = PartitionDir { fs: &*self.fs, path: &dir, owner, name: partition };
+        PartitionScan::run(files, &self.wal, &mut Wanted::AllRecords, see)
     }
 }
 

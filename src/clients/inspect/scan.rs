@@ -4,6 +4,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use crate::batch::outcomes::Outcomes;
 use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::clients::inspect::{Item, PartitionReport};
 use crate::common::error::{Corruption, Error, Result};
@@ -16,9 +17,19 @@ use crate::storage::view::{
     Absence, Found, FramePosition, LogTail, OpenSegment, Opened, PartitionDir, PartitionView, SHORT_FILE, WalkEnd,
 };
 
+/// What a scan looks for.
+pub(super) enum Wanted {
+    AllRecords,
+    /// The outcomes come from a second scan, which starts at the first transactional batch that this one finds.
+    CommittedRecords(Option<Outcomes>),
+    Outcomes(Outcomes),
+}
+
 /// The state of a scan through a partition's segment files.
 pub(super) struct PartitionScan<'a> {
     dir: PartitionDir<'a>,
+    wal: &'a Arc<WalView>,
+    wanted: &'a mut Wanted,
     callback: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     /// Whether the callback has stopped the scan.
     is_stopped: bool,
@@ -30,7 +41,8 @@ impl<'a> PartitionScan<'a> {
     /// Scans the partition in `dir`, and calls `callback` for each record and each corrupt range.
     pub(super) fn run(
         dir: PartitionDir<'a>,
-        wal: &Arc<WalView>,
+        wal: &'a Arc<WalView>,
+        wanted: &'a mut Wanted,
         callback: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
         let mut view = PartitionView::open(dir)?.with_wal(wal);
@@ -47,13 +59,14 @@ impl<'a> PartitionScan<'a> {
             partition,
             offsets,
             records: 0,
+            uncommitted: 0,
             segments: 0,
             damaged: 0,
             torn: None,
             behind_torn: None,
             has_unknown_bounds: false,
         };
-        let mut scan = Self { dir, callback, is_stopped: false, report };
+        let mut scan = Self { dir, wal, wanted, callback, is_stopped: false, report };
         while !scan.read_all(&view)? {
             let now = PartitionView::open(dir)?.with_wal(wal);
             let next = scan.report.offsets.end;
@@ -138,6 +151,40 @@ impl<'a> PartitionScan<'a> {
 
     fn read_batch(&mut self, batch: &BatchView<'_>, segment: &OpenSegment, position: u64) -> Result<()> {
         let end = batch.header().end_offset();
+        if self.wants_records_of(batch)? {
+            self.read_records(batch, segment, position)?;
+        }
+        self.report.offsets.end = self.report.offsets.end.max(end);
+        Ok(())
+    }
+
+    /// Notes the part that `batch` has in a transaction, and returns whether its records go to the callback.
+    fn wants_records_of(&mut self, batch: &BatchView<'_>) -> Result<bool> {
+        let header = batch.header();
+        match self.wanted {
+            Wanted::Outcomes(outcomes) => {
+                if header.end_offset() > outcomes.next {
+                    outcomes.add(batch);
+                }
+                Ok(false)
+            }
+            Wanted::CommittedRecords(known) if header.is_transactional_data() => {
+                let outcomes = match known {
+                    Some(outcomes) => outcomes,
+                    None => known.insert(scan_outcomes(self.dir, self.wal)?),
+                };
+                let is_committed = outcomes.is_committed(batch);
+                if !is_committed && header.end_offset() > self.report.offsets.end {
+                    self.report.uncommitted += u64::try_from(header.records_count).unwrap_or(0);
+                }
+                Ok(is_committed)
+            }
+            Wanted::AllRecords | Wanted::CommittedRecords(_) => Ok(true),
+        }
+    }
+
+    fn read_records(&mut self, batch: &BatchView<'_>, segment: &OpenSegment, position: u64) -> Result<()> {
+        let end = batch.header().end_offset();
         let inflated = match batch.header().compression() {
             Compression::None => None,
             _ => match compression::inflate(batch) {
@@ -167,7 +214,6 @@ impl<'a> PartitionScan<'a> {
                 }
             }
         }
-        self.report.offsets.end = self.report.offsets.end.max(end);
         Ok(())
     }
 
@@ -193,9 +239,20 @@ impl<'a> PartitionScan<'a> {
     }
 
     fn report_damage(&mut self, corruption: Corruption) {
+        if let Wanted::Outcomes(outcomes) = self.wanted {
+            outcomes.doubt_open(&Arc::new(corruption.clone()), true);
+        }
         if !self.is_stopped {
             self.report.damaged += 1;
             self.is_stopped = (self.callback)(Item::Damage(corruption)).is_break();
         }
     }
+}
+
+/// Returns the outcomes of all transactions in the partition.
+fn scan_outcomes(dir: PartitionDir<'_>, wal: &Arc<WalView>) -> Result<Outcomes> {
+    let mut wanted = Wanted::Outcomes(Outcomes::new(0));
+    PartitionScan::run(dir, wal, &mut wanted, &mut |_| ControlFlow::Continue(()))?;
+    let Wanted::Outcomes(outcomes) = wanted else { unreachable!("a scan does not change what it looks for") };
+    Ok(outcomes)
 }

@@ -3,6 +3,7 @@
 pub(crate) mod units;
 pub(crate) mod position;
 pub(crate) mod offset;
+pub(crate) mod isolation;
 pub(crate) mod topic;
 pub(crate) mod storage;
 pub(crate) mod recovery;

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use headwater::inspect::{Directory, Item, PartitionReport};
-use headwater::{Corruption, Error, Offset, PartitionId, TopicPartition};
+use headwater::{Corruption, Error, IsolationLevel, Offset, PartitionId, TopicPartition};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
+use crate::args::isolation::IsolationOption;
 use crate::backend::target::DEFAULT_DIR;
 use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::{Layout, PrintOptions, Printer};
@@ -38,6 +39,8 @@ pub(crate) struct InspectOptions {
 pub(crate) struct Dump {
     #[command(flatten)]
     files: InspectOptions,
+    #[command(flatten)]
+    isolation: IsolationOption,
     /// Output format, as in `consume`. Corrupt ranges are always reported on standard error, and with json also among
     /// the records
     #[arg(long, short, value_parser = Layout::parse, default_value = "json")]
@@ -147,15 +150,27 @@ pub(crate) fn dump(options: &Dump, output: &mut Output) -> Result<(), Failure> {
             printer = new_printer()?;
         }
         let mut written = Ok(());
-        let report = directory.read(&place, |seen| {
+        let print = |seen: Item<'_>| {
             written = match &seen {
                 Item::Record(record) => printer.print(output, &place.topic, place.partition, *record),
                 Item::Damage(damage) => report_corruption(&CorruptionReport::from(damage), &printer, output),
             };
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
+        };
+        let report = match options.isolation.level() {
+            IsolationLevel::ReadUncommitted => directory.read(&place, print),
+            _ => directory.read_committed(&place, print),
+        };
         written?;
-        damaged += unless_deleted(report)?.map_or(0, |report| report.damaged);
+        let Some(report) = unless_deleted(report)? else { continue };
+        damaged += report.damaged;
+        if report.uncommitted > 0 {
+            print_stderr(format_args!(
+                "warning: {} records of {place} are left out, because their transactions are not known to be committed; \
+                 `--isolation-level read_uncommitted` includes them",
+                report.uncommitted
+            ));
+        }
     }
     output.flush()?;
     directory.check()?;

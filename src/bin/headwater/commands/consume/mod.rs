@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write, stdout};
 use std::time::{Duration, Instant};
 
-use clap::{ArgGroup, Args, ValueEnum};
+use clap::{ArgGroup, Args};
 use headwater::client::Positions;
 use headwater::{IsolationLevel, Offset, PartitionId, Search, Start, TopicName, TopicPartition};
 
+use crate::args::isolation::IsolationOption;
 use crate::args::offset::{OffsetRange, Origin, TimeRange, parse_offset_range, parse_origin};
 use crate::args::position::parse_position;
 use crate::args::topic::TopicsArg;
@@ -126,30 +127,11 @@ pub(crate) struct RangeOptions {
     #[arg(long, short = 'n', visible_short_alias = 'c', value_name = "RECORDS")]
     #[arg(visible_alias = "max-messages", aliases = ["num", "count"])]
     pub(crate) limit: Option<u64>,
-    /// Whether to read the records of open and aborted transactions
-    #[arg(long, value_enum, value_name = "LEVEL", default_value = "read_committed")]
-    isolation_level: Isolation,
-}
-
-/// Kafka's `isolation.level`.
-#[derive(Clone, Copy, ValueEnum)]
-enum Isolation {
-    /// Read all records, including those of open and aborted transactions
-    #[value(name = "read_uncommitted", alias = "read-uncommitted")]
-    ReadUncommitted,
-    /// Skip aborted records, and stop at the first record of an open transaction
-    #[value(name = "read_committed", alias = "read-committed")]
-    ReadCommitted,
+    #[command(flatten)]
+    isolation: IsolationOption,
 }
 
 impl RangeOptions {
-    fn isolation_level(&self) -> IsolationLevel {
-        match self.isolation_level {
-            Isolation::ReadUncommitted => IsolationLevel::ReadUncommitted,
-            Isolation::ReadCommitted => IsolationLevel::ReadCommitted,
-        }
-    }
-
     /// Returns the start and the end that the options give, and fails if they give either one twice.
     fn bounds(&self) -> Result<OffsetRange, Failure> {
         let beginning = self.from_beginning.then_some(Origin::At(Start::Earliest));
@@ -192,7 +174,7 @@ impl RangeOptions {
                 Vec::from_iter(ends.keys().filter(|place| place.topic == *topic).map(|place| place.partition));
             starts.extend(store.positions_in(topic, &partitions, start)?);
         }
-        store.set_isolation_level(self.isolation_level());
+        store.set_isolation_level(self.isolation.level());
         if let Some(place) = ends.keys().find(|place| !starts.contains_key(place)) {
             let message = format!("partition {place} was deleted while the command was starting");
             return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
@@ -241,7 +223,7 @@ impl RangeOptions {
     ) -> Result<Positions, Failure> {
         store.set_isolation_level(IsolationLevel::ReadUncommitted);
         let written = store.positions_in(topic, partitions, end)?;
-        if self.isolation_level() == IsolationLevel::ReadUncommitted {
+        if self.isolation.level() == IsolationLevel::ReadUncommitted {
             return Ok(written);
         }
         store.set_isolation_level(IsolationLevel::ReadCommitted);
@@ -277,7 +259,7 @@ impl Consume {
 
     /// Sets the isolation level of `store`, and returns the exclusive end offset of each selected partition.
     fn ends(&self, store: &mut dyn ReadBackend, topics: &[TopicName]) -> Result<Positions, Failure> {
-        store.set_isolation_level(self.range.isolation_level());
+        store.set_isolation_level(self.range.isolation.level());
         let end = match self.group {
             // A group commits its position, so it stops at the first record that is too late.
             Some(_) => self.range.bounds()?.until.unwrap_or(Start::Latest),
@@ -370,7 +352,7 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
             failure => failure,
         })?;
         let ends = options.ends(&mut *store, &topics)?;
-        let reader = join(&mut *store, group, &topics, bounds.from, options.range.isolation_level())?;
+        let reader = join(&mut *store, group, &topics, bounds.from, options.range.isolation.level())?;
         is_interrupted = print(reader, ends)?;
         store.close()?;
     } else {
