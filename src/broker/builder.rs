@@ -560,6 +560,7 @@ impl BrokerBuilder {
             dirs: Mutex::default(),
             refused: Default::default(),
             linger_timer: Arc::new(timers.create("headwater-linger", &Clock::system())),
+            unseen_errors: Arc::default(),
             wake_timer: Arc::new(timers.create("headwater-wake", &clock)),
             timers,
             fs,

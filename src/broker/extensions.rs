@@ -3,7 +3,6 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use crate::common::error::Result;
 use crate::platform::blocking::Threads;
 use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
@@ -31,10 +30,6 @@ pub(crate) trait BrokerService: Any + Send + Sync {
     /// Returns whether stopping may wait for other hosts or for the application, so that an async close needs a thread for it.
     fn stops_slowly(&self) -> bool {
         false
-    }
-    /// Returns an error if the service has given up writes since [`end`](Self::end). A close calls this last.
-    fn outcome(&self) -> Result<()> {
-        Ok(())
     }
 }
 

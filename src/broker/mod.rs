@@ -2,6 +2,7 @@
 
 pub(crate) mod extensions;
 pub(crate) mod auth;
+pub(crate) mod unseen_errors;
 pub(crate) mod partition;
 pub(crate) mod topic;
 pub(crate) mod atomic;

@@ -44,8 +44,10 @@ impl Broker {
     /// # Errors
     /// - [`Error::Timeout`] if closing takes longer than `timeout`. It continues in the background.
     /// - [`Error::Fenced`] or [`Error::Io`] if a write failed.
-    /// - With a remote broker or a cluster node, the error of the first pending send that was refused or was not
-    ///   acknowledged within the request timeout. The handle is closed all the same.
+    /// - The first error of a record that [`produce_nowait`](crate::Producer::produce_nowait) has accepted, unless a
+    ///   [`SendFuture`](crate::SendFuture) of its batch or a [`flush`](crate::Producer::flush) of its producer has returned an
+    ///   error for it. That includes producers that were dropped. The broker is closed all the same.
+    /// - [`Error::Timeout`] if a remote broker has not acknowledged the pending sends within the request timeout.
     /// - [`Error::Denied`] if this handle's principal lacks `Alter` on the cluster. The broker then stays open.
     pub fn close(self, timeout: Duration) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
@@ -118,7 +120,7 @@ impl Broker {
                 }
                 let closed = registry.close();
                 services.services().iter().for_each(|service| service.wait_ended());
-                let closed = closed.and_then(|()| services.services().iter().try_for_each(|service| service.outcome()));
+                let closed = closed.and_then(|()| registry.context().unseen_errors.check());
                 registry.context().workers.wal.iter().for_each(|wal| wal.close());
                 registry.context().workers.close_activity();
                 registry.context().lock.lock().take();

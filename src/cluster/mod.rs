@@ -540,9 +540,7 @@ impl BrokerService for RunningNode {
         crate::platform::runtime_thread::blocking(|| self.drain(Deadline::never()));
     }
 
-    fn end(&self) {
-        self.node.proposals().close_failures().begin();
-    }
+    fn end(&self) {}
 
     fn settle(&self) {
         self.stop(self.node.config().request_timeout);
@@ -550,10 +548,6 @@ impl BrokerService for RunningNode {
 
     fn wait_ended(&self) {
         self.stop(END_WAIT);
-    }
-
-    fn outcome(&self) -> Result<()> {
-        self.node.proposals().close_failures().outcome()
     }
 }
 

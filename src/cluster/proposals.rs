@@ -18,7 +18,6 @@ use crate::batch::HEADER_LEN;
 use crate::broker::group::store::MEMBERS_TOPIC;
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::close_failures::CloseFailures;
 use crate::broker::partition::replication::{
     Capability, ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication,
 };
@@ -103,12 +102,11 @@ pub(crate) struct Proposals {
 struct PendingCount {
     count: AtomicUsize,
     none: Notify,
-    close_failures: CloseFailures,
 }
 
 impl PendingCount {
     fn new() -> Arc<Self> {
-        Arc::new(Self { count: AtomicUsize::new(0), none: Notify::new(), close_failures: CloseFailures::default() })
+        Arc::new(Self { count: AtomicUsize::new(0), none: Notify::new() })
     }
 
     /// Blocks until the count is zero. Returns `false` if the deadline passes first.
@@ -187,7 +185,7 @@ pub(crate) struct Proposal {
     /// The handle through which the proposal's caller gets the result. `None` once the result has been delivered.
     responder: Option<Responder>,
     /// The guard that makes shutdown wait for this proposal. `None` if shutdown need not wait.
-    open: Option<PendingGuard>,
+    _pending: Option<PendingGuard>,
 }
 
 #[derive(Debug)]
@@ -248,10 +246,6 @@ impl Proposal {
         match self.responder.take() {
             None => {}
             Some(Responder::Batch { completion, count }) => {
-                // Any other batch has a caller that waits for it, such as a Kafka client or the broker itself.
-                if let (Err(error), Some(open), true) = (&result, &self.open, completion.is_buffered()) {
-                    open.0.close_failures.add(count.into(), error);
-                }
                 let outcome = result.map(|base| base..base + u64::from(count));
                 completion.complete(outcome.map_err(|error| (error, batch_of(&mut self.item))));
                 completion.done().notify_all();
@@ -488,10 +482,10 @@ impl Proposals {
         };
         let is_membership =
             matches!(&item, Item::Append { place: (topic, _), .. } if self.members_topic.get() == Some(topic));
-        let open =
+        let pending =
             has_records.then(|| PendingGuard::new(if is_membership { &self.open_memberships } else { &self.open }));
         let is_awaited = responder.is_some();
-        let asked = Proposal { item, key, since: Instant::now(), responder, open };
+        let asked = Proposal { item, key, since: Instant::now(), responder, _pending: pending };
         // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
         let ended = self.ended.lock();
         let rejection = match (self.queue_to_join(key), &*ended) {
@@ -508,10 +502,6 @@ impl Proposals {
         };
         drop(ended);
         asked.complete(Err(rejection));
-    }
-
-    pub(crate) fn close_failures(&self) -> &CloseFailures {
-        &self.open.close_failures
     }
 
     /// Closes the queues. Queued and future proposals fail with `reason`.

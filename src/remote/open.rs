@@ -61,10 +61,6 @@ impl BrokerService for Connection {
         self.parts.iter().for_each(|part| part.wait_ended());
         self.connector.close();
     }
-
-    fn outcome(&self) -> Result<()> {
-        self.parts.iter().try_for_each(|part| part.outcome())
-    }
 }
 
 impl Drop for Connection {

@@ -223,7 +223,7 @@ pub(super) struct RemoteShutdown {
 
 impl BrokerService for RemoteShutdown {
     fn end(&self) {
-        self.remote.sender.close_failures.begin();
+        self.remote.sender.begin_close();
     }
 
     fn settle(&self) {
@@ -232,14 +232,10 @@ impl BrokerService for RemoteShutdown {
 
     fn wait_ended(&self) {
         self.remote.sender.wait_until_idle(Deadline::after(DROP_WAIT));
-        let records = self.remote.sender.close();
+        let records = self.remote.sender.close(&self.context.unseen_errors);
         self.remote.fetcher.close();
         if records > 0 {
             self.context.alerts.raise(Alert::SendsAbandoned { records });
         }
-    }
-
-    fn outcome(&self) -> Result<()> {
-        self.remote.sender.close_failures.outcome()
     }
 }

@@ -14,7 +14,7 @@ use super::verdicts::{append_at, full_disk, new_producer_id, verdict};
 use crate::batch::Compression;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::append_request::AppendRequest;
-use crate::broker::partition::close_failures::CloseFailures;
+use crate::broker::unseen_errors::UnseenErrors;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
@@ -44,7 +44,7 @@ thread_local! {
 #[derive(Debug)]
 pub(super) struct Sender {
     mirror: Arc<TopicMirror>,
-    /// No other lock is taken while this one is held, and no batch is finished.
+    /// No batch is finished while this lock is held. Lock order: this lock, then the broker's [`UnseenErrors`].
     state: Mutex<State>,
     /// Wakes the threads when a queue may have work for them.
     work: Notify,
@@ -52,11 +52,12 @@ pub(super) struct Sender {
     drained: Notify,
     /// Whether the buffer is full, for a look without the lock.
     is_full: AtomicBool,
-    pub(super) close_failures: CloseFailures,
 }
 
 #[derive(Debug, Default)]
 struct State {
+    /// The number of records that have failed since the close began, or `None` before that.
+    failed_in_close: Option<u64>,
     queues: SortedMap<TopicIdPartition, PartitionQueue>,
     /// The queues that have batches.
     active: SortedSet<TopicIdPartition>,
@@ -81,7 +82,6 @@ impl Sender {
             work,
             drained,
             is_full: AtomicBool::new(false),
-            close_failures: CloseFailures::default(),
         })
     }
 
@@ -181,9 +181,15 @@ impl Sender {
         }
     }
 
+    /// Starts to count the records that fail.
+    pub(super) fn begin_close(&self) {
+        self.state.lock().failed_in_close.get_or_insert(0);
+    }
+
     /// Fails the batches that are not in flight, and ends the threads. The first call returns the number of records
-    /// that have failed since the close began or are still unacknowledged, and later calls return 0.
-    pub(super) fn close(&self) -> u64 {
+    /// that have failed since the close began or are still unacknowledged, and later calls return 0. Unacknowledged
+    /// records add an error to `unseen_errors`.
+    pub(super) fn close(&self, unseen_errors: &UnseenErrors) -> u64 {
         let (what, after) = ("sending the pending records, which may be lost,", self.connector().request_timeout());
         self.update(|state, _| {
             if std::mem::replace(&mut state.is_closed, true) {
@@ -192,10 +198,9 @@ impl Sender {
             if state.records > 0 {
                 let unexplained = Error::Timeout { what, after, way_out: "flush the producers before the close" };
                 let cause = state.active.iter().find_map(|key| state.queues[key].cause());
-                self.close_failures
-                    .add(state.records, &cause.map_or(unexplained, |cause| timed_out(what, after, cause)));
+                unseen_errors.add(cause.map_or(unexplained, |cause| timed_out(what, after, cause)));
             }
-            self.close_failures.records()
+            state.failed_in_close.unwrap_or(0) + state.records
         })
     }
 
@@ -203,7 +208,7 @@ impl Sender {
     fn update<R>(&self, change: impl FnOnce(&mut State, &mut Finished) -> R) -> R {
         let (mut finished, mut state) = (Vec::new(), self.state.lock());
         let result = change(&mut state, &mut finished);
-        let State { queues, active, bytes, records, is_closed, .. } = &mut *state;
+        let State { queues, active, bytes, records, is_closed, failed_in_close, .. } = &mut *state;
         if *is_closed {
             let closed = Error::Closed { what: "the broker" };
             queues.values_mut().for_each(|queue| queue.fail_waiting(&closed, &mut finished));
@@ -211,9 +216,8 @@ impl Sender {
         *bytes -= finished.iter().map(|(batch, _)| batch.weight).sum::<usize>();
         for (batch, result) in &finished {
             *records -= u64::from(batch.count);
-            // `close` has counted the records that were pending then.
-            if let (false, Err(error)) = (*is_closed, result) {
-                self.close_failures.add(batch.count.into(), error);
+            if let (Some(failed), Err(_)) = (&mut *failed_in_close, result) {
+                *failed += u64::from(batch.count);
             }
         }
         self.note_size(*bytes);

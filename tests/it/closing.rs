@@ -282,3 +282,58 @@ fn cancelled_close_async_continues_in_background() {
         (numbered(0..2), ShutdownKind::Closed)
     );
 }
+
+/// Returns a broker without space, and a producer whose sends are accepted and then fail.
+fn full_broker() -> (Broker, headwater::Producer) {
+    let broker = builder_on(&simulated_fs()).disk_budget(1 << 20).open().expect("a broker");
+    let mut producer = unsynced_producer(&small_topic(&broker, "t"));
+    while producer.produce(Record::new(&[0; 10_000])).is_ok() {}
+    (broker, producer)
+}
+
+fn accept(producer: &mut headwater::Producer) -> headwater::SendFuture {
+    producer.produce_nowait(Record::new(&[0; 10_000])).expect("accepted")
+}
+
+#[test]
+fn close_returns_the_error_of_an_accepted_send_that_nobody_has_seen() {
+    let (broker, mut producer) = full_broker();
+    let _never_awaited = accept(&mut producer);
+    assert_eq!(broker.close(TEST_TIMEOUT).expect_err("a record is lost").kind(), "storage_full");
+
+    let (broker, mut producer) = full_broker();
+    drop(accept(&mut producer));
+    drop(producer);
+    assert_eq!(block_on(broker.close_async()).expect_err("its producer is gone").kind(), "storage_full");
+
+    let (broker, producer) = full_broker();
+    drop(accept(&mut lingering_producer(producer.topic(), Acks::Synced)));
+    broker.close(TEST_TIMEOUT).expect_err("the drop has submitted the batch");
+
+    let (broker, producer) = full_broker();
+    let mut lingering = lingering_producer(producer.topic(), Acks::Synced);
+    drop(accept(&mut lingering));
+    broker.close(TEST_TIMEOUT).expect_err("the close has submitted the batch");
+
+    let (broker, mut producer) = full_broker();
+    drop(accept(&mut producer));
+    accept(&mut producer).wait().expect_err("full");
+    let mut other = producer.clone();
+    drop(accept(&mut other));
+    other.flush().expect_err("full");
+    broker.close(TEST_TIMEOUT).expect_err("neither another future nor another producer reports the first batch");
+}
+
+#[test]
+fn close_does_not_repeat_an_error_that_a_flush_or_a_future_has_returned() {
+    let (broker, mut producer) = full_broker();
+    let _never_awaited = accept(&mut producer);
+    drop(accept(&mut producer));
+    producer.flush().expect_err("full");
+    accept(&mut producer).wait().expect_err("full");
+    block_on(accept(&mut producer)).expect_err("full");
+    let outlives_its_producer = accept(&mut producer);
+    drop(producer);
+    outlives_its_producer.wait().expect_err("full");
+    close(broker);
+}

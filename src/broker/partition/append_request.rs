@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use crate::batch::compression::inflate;
 use crate::batch::{BatchView, Compression};
+use crate::broker::unseen_errors::{BatchErrors, ProducerErrors};
 use crate::common::error::{Error, Result};
 use crate::common::record::{DeliveryError, OwnedRecord};
 use crate::common::types::{Offset, Timestamp};
@@ -30,6 +31,8 @@ pub(crate) struct Completion {
     done: Notify,
     /// The pool that gets the batch's buffer back after the append.
     pool: Weak<BufferPool>,
+    /// Set if the batch comes from a producer's buffer.
+    errors: Option<BatchErrors>,
     latch: Option<FailureLatch>,
     /// The result of each range of records, if a remote broker has made the sender split the batch.
     pieces: OnceLock<Box<[Piece]>>,
@@ -120,7 +123,14 @@ pub(crate) type Outcome = std::result::Result<Range<Offset>, (Error, Vec<u8>)>;
 
 impl Completion {
     pub(crate) fn new() -> Self {
-        Self { outcome: OnceLock::new(), done: Notify::new(), pool: Weak::new(), latch: None, pieces: OnceLock::new() }
+        Self {
+            outcome: OnceLock::new(),
+            done: Notify::new(),
+            pool: Weak::new(),
+            errors: None,
+            latch: None,
+            pieces: OnceLock::new(),
+        }
     }
 
     /// Creates the completion of a batch that shares `latch` with the neighbouring batches of its producer.
@@ -134,12 +144,12 @@ impl Completion {
 
     /// Returns whether the batch comes from a producer's buffer, so that its senders may never look at the outcome.
     pub(crate) fn is_buffered(&self) -> bool {
-        !self.pool.ptr_eq(&Weak::new())
+        self.errors.is_some()
     }
 
-    /// Creates the completion of a batch whose buffer goes back to `pool` after the append.
-    pub(crate) fn recycling(pool: &Arc<BufferPool>) -> Self {
-        Self { pool: Arc::downgrade(pool), ..Self::new() }
+    /// Creates the completion of a batch from a producer's buffer, which goes back to `pool` after the append.
+    pub(crate) fn buffered(pool: &Arc<BufferPool>, errors: &Arc<ProducerErrors>) -> Self {
+        Self { pool: Arc::downgrade(pool), errors: Some(BatchErrors::new(errors)), ..Self::new() }
     }
 
     /// Returns the buffer of the appended batch to its pool, or frees it if there is none.
@@ -166,6 +176,15 @@ impl Completion {
                 Err(DeliveryError { record: record_of(batch, index).map(Box::new), error: Box::new(error.clone()) })
             }
         })
+    }
+
+    /// Returns the [`outcome`](Self::outcome) for the application, which thereby sees the batch's error.
+    pub(crate) fn report(&self, index: u32) -> Option<std::result::Result<Offset, DeliveryError>> {
+        let outcome = self.outcome(index)?;
+        if let (Err(_), Some(errors)) = (&outcome, &self.errors) {
+            errors.mark_seen();
+        }
+        Some(outcome)
     }
 
     /// Returns whether the batch was sent in pieces, so that its offsets need not be consecutive.
@@ -201,6 +220,9 @@ impl Completion {
         if let (Err((error, _)), Some(latch)) = (&outcome, &self.latch) {
             latch.record(error);
         }
+        if let (Err((error, _)), Some(errors)) = (&outcome, &self.errors) {
+            errors.fail(error);
+        }
         let is_first = self.outcome.set(outcome).is_ok();
         debug_assert!(is_first, "a batch was completed twice");
     }
@@ -223,7 +245,7 @@ mod tests {
     #[test]
     fn pool_keeps_a_bounded_number_of_bytes_and_no_completion_keeps_it_alive() {
         let pool = Arc::new(BufferPool::default());
-        let completion = Completion::recycling(&pool);
+        let completion = Completion::buffered(&pool, &ProducerErrors::new(&Arc::default()));
         for _ in 0..2 {
             (0..10).for_each(|_| completion.recycle(Vec::with_capacity(POOL_BYTES_MAX / 4)));
             assert_eq!(std::iter::repeat_with(|| pool.take()).take_while(|buffer| buffer.capacity() > 0).count(), 4);

@@ -10,8 +10,6 @@ pub(crate) mod atomic_batch;
 pub(crate) mod offset_lookups;
 pub(crate) mod replication;
 pub(crate) mod pending_batch;
-#[cfg(feature = "client")]
-pub(crate) mod close_failures;
 mod appender;
 pub(crate) mod append;
 mod replica;

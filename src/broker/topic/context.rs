@@ -14,6 +14,7 @@ use crate::broker::topic::knowledge::Knowledge;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::broker::topic::refused::RefusedPartitions;
+use crate::broker::unseen_errors::UnseenErrors;
 use crate::common::config::{Acks, OnCorruption, PARTITIONS_MAX};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
@@ -80,6 +81,7 @@ pub(crate) struct BrokerContext {
     pub(crate) workers: Workers,
     /// Sends producers' batches when their linger time ends, in real time.
     pub(crate) linger_timer: Arc<Timer>,
+    pub(crate) unseen_errors: Arc<UnseenErrors>,
     /// Wakes async tasks that wait for a time on the broker's clock. Its targets do no I/O.
     pub(crate) wake_timer: Arc<Timer>,
     /// The source of the broker's timers, whose threads end when it closes.

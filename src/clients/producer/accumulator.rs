@@ -15,6 +15,8 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::append::Submissions;
 use crate::broker::partition::append_request::{AppendRequest, BufferPool, Completion};
 use crate::broker::partition::pending_batch::PendingBatch;
+use crate::broker::topic::handle::Topic;
+use crate::broker::unseen_errors::{ProducerErrors, UnseenErrors};
 use crate::clients::producer::append::{batch_bytes_max, check_record_size, invalid, wait_for_all};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
@@ -50,6 +52,7 @@ pub(crate) struct Accumulator {
     /// The open batches. This lock is never held during I/O, so the producer goes on while the timer submits batches.
     filling: Mutex<Filling>,
     buffers: Arc<BufferPool>,
+    errors: Arc<ProducerErrors>,
 }
 
 /// The handle for awaiting one batch, shared by the `SendFuture`s of its records.
@@ -99,17 +102,25 @@ struct Unflushed {
 }
 
 impl Accumulator {
-    pub(crate) fn new(config: BatchingConfig) -> Arc<Self> {
-        Arc::new(Self { config, unflushed: Mutex::default(), filling: Mutex::default(), buffers: Arc::default() })
+    pub(crate) fn new(config: BatchingConfig, unseen_errors: &Arc<UnseenErrors>) -> Arc<Self> {
+        let errors = ProducerErrors::new(unseen_errors);
+        Arc::new(Self {
+            config,
+            unflushed: Mutex::default(),
+            filling: Mutex::default(),
+            buffers: Arc::default(),
+            errors,
+        })
     }
 
     /// Adds a record to the open batch of `partition`, whose number is `id`, and submits that batch if it is full.
     ///
     /// # Errors
-    /// Returns a validation error, in which case the record is not added.
+    /// Returns a validation error, or fails if `topic` has just been closed or deleted. The record is then not added.
     #[inline]
     pub(crate) fn collect(
         self: &Arc<Self>,
+        topic: &Topic,
         id: PartitionId,
         partition: &Arc<Partition>,
         record: &Record<'_>,
@@ -135,7 +146,7 @@ impl Accumulator {
         let mut builder = BatchBuilder::with_buffer(self.buffers.take());
         builder.push(record, now).map_err(invalid)?;
         let is_full = self.config.linger.is_zero() || builder.len() >= limit;
-        let receipt = self.open_batch(id, partition, builder, is_full);
+        let receipt = self.open_batch(topic, id, partition, builder, is_full)?;
         Ok(Collected { receipt, index: 0, has_sent: has_no_room || is_full })
     }
 
@@ -143,14 +154,15 @@ impl Accumulator {
     /// started.
     fn open_batch(
         self: &Arc<Self>,
+        topic: &Topic,
         id: PartitionId,
         partition: &Arc<Partition>,
         builder: BatchBuilder,
         is_full: bool,
-    ) -> Arc<Receipt> {
+    ) -> Result<Arc<Receipt>> {
         let receipt = Arc::new(Receipt {
             partition: Arc::clone(partition),
-            completion: Arc::new(Completion::recycling(&self.buffers)),
+            completion: Arc::new(Completion::buffered(&self.buffers, &self.errors)),
             acks: self.config.acks,
             threads: self.config.threads,
             accumulator: Arc::downgrade(self),
@@ -164,13 +176,15 @@ impl Accumulator {
             filling = self.filling.lock();
             filling.hooks.insert(id, hook);
         }
+        // A close sets its flag before it calls the hook, which takes this lock. So it submits every batch that passes here.
+        topic.check_open()?;
         filling.open.insert(id, OpenBatch { builder, receipt: Arc::clone(&receipt) });
         let lingers = !is_full && self.linger(&mut filling);
         drop(filling);
         if !lingers {
             self.submit_partition(id);
         }
-        receipt
+        Ok(receipt)
     }
 
     /// Makes sure that the timer submits the open batches within `linger.ms`. Returns `false` if the timer could not be
@@ -258,7 +272,7 @@ impl Accumulator {
                 self.unflushed.lock().insert(id, some);
             }
         }
-        flushed
+        flushed.inspect_err(|_| self.errors.mark_seen())
     }
 
     /// Submits all open batches, and waits until [`flush`](Self::flush) has nothing left to wait for. Errors are left

@@ -345,8 +345,9 @@ impl Producer {
         if let Some(replicated) = partition.replicated() {
             replicated.others.wait_for_room()?;
         }
-        let accumulator = self.accumulator.get_or_insert_with(|| Accumulator::new(self.collecting.clone()));
-        let Collected { receipt, index, has_sent } = accumulator.collect(id, partition, record)?;
+        let create = || Accumulator::new(self.collecting.clone(), &self.topic.context().unseen_errors);
+        let accumulator = self.accumulator.get_or_insert_with(create);
+        let Collected { receipt, index, has_sent } = accumulator.collect(&self.topic, id, partition, record)?;
         // The producer moves on when its batch has been sent, because it was full or its linger time was over (KIP-480).
         let opens_sticky_batch = index == 0 && record.key.is_none() && record.partition.is_none();
         if opens_sticky_batch && (has_sent || std::mem::replace(&mut self.has_sticky_batch, true)) {
@@ -559,7 +560,7 @@ impl Producer {
     }
 
     /// Flushes with a timeout and closes the producer. Dropping a producer also sends its buffered records, but does
-    /// not wait for them.
+    /// not wait for them, and leaves their errors to [`Broker::close`](crate::Broker::close).
     ///
     /// # Errors
     /// Returns the same errors as [`flush_timeout`](Self::flush_timeout).

@@ -26,7 +26,8 @@ use crate::ring::{Notify, Waiting};
 /// producer's acks are satisfied. Waiting sends the record's batch immediately, regardless of the linger time. The
 /// producer's batches for other partitions are sent with it, so that they share one fsync.
 ///
-/// Dropping the future does not cancel the send. The next [`flush`](crate::Producer::flush) reports any error.
+/// Dropping the future does not cancel the send. The next [`flush`](crate::Producer::flush) reports any error, and
+/// without one, [`Broker::close`](crate::Broker::close) does.
 #[must_use = "this future reports whether the send succeeded; wait for it, or `drop` it to ignore the result"]
 #[doc(alias = "Ticket")]
 pub struct SendFuture {
@@ -90,7 +91,7 @@ impl SendFuture {
     fn wait_until(&self, deadline: Deadline) -> Option<Result<Offset, DeliveryError>> {
         let submitted = self.receipt.submit_if_open();
         let Receipt { partition, completion, acks, .. } = &*self.receipt;
-        let outcome = completion.done().wait(deadline, || completion.outcome(self.index))?;
+        let outcome = completion.done().wait(deadline, || completion.report(self.index))?;
         Some(outcome.and_then(|offset| {
             let synced = if submitted.len() <= 1 {
                 partition.wait_for(*acks, offset + 1)
@@ -132,7 +133,7 @@ impl SendFuture {
             ready!(first_poll.poll_proceed(cx));
             *pacer = None;
         }
-        let offset = match appended.poll_ready(cx, || receipt.completion.outcome(*index)) {
+        let offset = match appended.poll_ready(cx, || receipt.completion.report(*index)) {
             Poll::Ready(Ok(offset)) => offset,
             Poll::Ready(Err(refused)) => return Poll::Ready(Err(refused)),
             Poll::Pending => return Poll::Pending,

@@ -119,7 +119,6 @@ impl GroupTransport for ClusterClient {
 
 impl BrokerService for ClusterClient {
     fn end(&self) {
-        self.connection.proposals().close_failures().begin();
         self.tasks.leave_groups();
     }
 
@@ -131,10 +130,6 @@ impl BrokerService for ClusterClient {
 
     fn wait_ended(&self) {
         self.stop(END_WAIT);
-    }
-
-    fn outcome(&self) -> Result<()> {
-        self.connection.proposals().close_failures().outcome()
     }
 }
 
