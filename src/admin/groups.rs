@@ -125,16 +125,8 @@ impl GroupOffset {
 /// # How long offsets are kept
 ///
 /// Commits are stored in the internal topic `__consumer_offsets`, and are deleted with the topic that they refer to.
-/// Whether they expire after a time without members and commits depends on the group:
-///
-/// | Group | By default | With [`BrokerBuilder::offsets_retention`](crate::BrokerBuilder::offsets_retention) |
-/// |---|---|---|
-/// | It is a pipeline's, or has an offset in an `until_consumed` topic | Never | Never |
-/// | Only Kafka clients have ever committed for it | As in Kafka | After that time |
-/// | The Rust API, the CLI, a queue or an earlier release has committed for it, or it is a share group | Never | After that time |
-///
-/// A Kafka client with the `client.id` `headwater` counts as the CLI. Other brokers, and a coordinator that still runs
-/// an earlier release, apply their own expiry to every group.
+/// They expire only if you set [`BrokerBuilder::offsets_retention`](crate::BrokerBuilder::offsets_retention). Other brokers apply
+/// their own expiry: Apache Kafka's is 7 days.
 ///
 /// # Through a listener
 ///

@@ -13,7 +13,7 @@ use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::QuotaManager;
 use crate::broker::backup::{Backup, BackupReport};
 use crate::broker::extensions::UpperServices;
-use crate::broker::group::{GroupCoordinator, OffsetsRetention};
+use crate::broker::group::GroupCoordinator;
 use crate::broker::handle::Broker;
 use crate::broker::loader::RedoService;
 use crate::broker::partition::producer_state::ids::ProducerIds;
@@ -55,8 +55,6 @@ const TOPICS_MAX_DEFAULT: usize = 10_000;
 const REQUEST_MEMORY_MIN: usize = 64 << 10;
 /// Default housekeeping interval. It is shorter than Kafka's 5 minutes, so that size limits take effect promptly.
 const HOUSEKEEPING_INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
-/// Default time for which the offsets of an inactive group of Kafka clients are kept (Kafka's `offsets.retention.minutes`).
-const OFFSETS_RETENTION_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 
 impl Broker {
     /// Returns a builder with the default settings.
@@ -71,7 +69,7 @@ impl Broker {
             queue_state_limit: QUEUE_STATE_LIMIT_DEFAULT,
             disk_budget: None,
             housekeeping_interval: HOUSEKEEPING_INTERVAL_DEFAULT,
-            offsets_retention: OffsetsRetention { time: OFFSETS_RETENTION_DEFAULT, is_chosen: false },
+            offsets_retention: None,
             compaction_memory: None,
             request_memory: None,
             policy: Policy {
@@ -105,7 +103,7 @@ pub struct BrokerBuilder {
     min_free: Option<u64>,
     disk_budget: Option<u64>,
     housekeeping_interval: Duration,
-    offsets_retention: OffsetsRetention,
+    offsets_retention: Option<Duration>,
     compaction_memory: Option<usize>,
     request_memory: Option<usize>,
     queue_state_limit: usize,
@@ -269,16 +267,16 @@ impl BrokerBuilder {
     }
 
     /// Sets how long a group's committed offsets are kept after its last commit, once the group has no members.
-    /// Default: 7 days for a group in which only Kafka clients have committed, and for ever for all others.
+    /// Default: as long as their topic.
     ///
-    /// A value that is set here applies to every group, also to those of the Rust API and the CLI. Only pipelines and
-    /// groups with an offset in an [`until_consumed`](crate::Retention::until_consumed) topic never expire.
+    /// The value applies to the groups of all clients. Only pipelines and groups with an offset in an
+    /// [`until_consumed`](crate::Retention::until_consumed) topic never expire.
     ///
     /// The value must be at least 16 housekeeping intervals, so that an active group is never mistaken for an idle one.
     /// Offsets can outlast it by an eighth of the value that applied when their group was last active.
     #[doc(alias = "offsets.retention.minutes")]
     pub fn offsets_retention(mut self, retention: Duration) -> Self {
-        self.offsets_retention = OffsetsRetention { time: retention, is_chosen: true };
+        self.offsets_retention = Some(retention);
         self
     }
 
@@ -468,10 +466,12 @@ impl BrokerBuilder {
         let fs = adapt(fs, declines_stores);
         let threads = if never_blocks || fs.never_blocks() { Threads::INLINE } else { Threads::ALLOWED };
         let dir = absolute_dir(&*fs, data_dir)?;
-        if offsets_retention.time < housekeeping_interval.saturating_mul(16) {
+        if let Some(retention) =
+            offsets_retention.filter(|retention| *retention < housekeeping_interval.saturating_mul(16))
+        {
             return Err(Error::InvalidConfig {
                 setting: "offsets.retention.minutes",
-                value: format!("{:?}", offsets_retention.time),
+                value: format!("{retention:?}"),
                 limit: format!(
                     "it must be at least sixteen housekeeping intervals of {housekeeping_interval:?}; raise it, or lower log.retention.check.interval.ms"
                 ),

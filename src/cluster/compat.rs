@@ -129,9 +129,7 @@ impl FeatureLevels {
             Capability::StoredMembers | Capability::ForwardedTransactions => Some(!self.has_older_member()),
             // Relaxed: see `set_level_committed`.
             Capability::ParkedJobs if self.is_level_committed.load(Ordering::Relaxed) => Some(true),
-            Capability::ParkedJobs | Capability::ClientRecords | Capability::GroupLeaders => {
-                self.feature_level().map(|level| level >= 2)
-            }
+            Capability::ParkedJobs | Capability::GroupLeaders => self.feature_level().map(|level| level >= 2),
             Capability::SteeredJobs | Capability::TableStates => self.feature_level().map(|level| level >= 4),
             // A silent member may be older, and one such record would lock it out of the queue or the groups.
             // Acquire: pairs with the store in `set_feature_levels_known`.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::offsets::{Commit, METADATA_BYTES_MAX, OffsetAndMetadata, Offsets};
+use crate::broker::state_store::changelog::Change;
 use crate::common::error::Result;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Timestamp, TopicId};
@@ -349,4 +350,19 @@ fn queue_commits_never_fsync() {
     let synced = fs.operations_of(OpKind::SyncData);
     (1..5_000).for_each(note);
     assert_eq!(fs.operations_of(OpKind::SyncData), synced);
+}
+
+/// F-67.
+#[test]
+fn client_record_of_the_previous_release_is_deleted_and_its_offsets_stay() {
+    let (fs, world) = world();
+    world.commit("g", 0, 5);
+    let client_record = Change { key: vec![3, 0, b'g'], value: Some(vec![1, 0]) };
+    world.offsets.changelog().append([client_record]).expect("appended");
+    let (fs, world) = world.restart(&fs);
+    let end = world.offsets.changelog().end();
+    assert_eq!((world.expire(&[]), world.offsets.changelog().end()), (0, end + 1));
+    let (_fs, world) = world.restart(&fs);
+    assert_eq!((world.expire(&[]), world.offsets.changelog().end()), (0, end + 1));
+    assert_eq!(world.offset("g", 0), Some(5));
 }

@@ -63,7 +63,7 @@ fn broker_settings() {
         row("BrokerBuilder::offsets_retention", Fails("offsets.retention"), Works, |v| broker(|b| b.offsets_retention(v))),
         row("BrokerBuilder::compaction_memory", Works, Works, |v| broker(|b| b.compaction_memory(v))),
         row("BrokerBuilder::queue_state_limit", Works, Works, queue_state_limit),
-        row("BrokerBuilder::housekeeping_interval", Fails("check.interval.ms"), MayFail("housekeeping interval"), |v| {
+        row("BrokerBuilder::housekeeping_interval", Fails("check.interval.ms"), Works, |v| {
             broker(|b| b.housekeeping_interval(v))
         }),
         row("BrokerBuilder::housekeeping_interval with offsets_retention", Fails("check.interval.ms"), Works, |v| {

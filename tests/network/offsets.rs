@@ -1,4 +1,4 @@
-//! Which groups' offsets expire (format rule F-67), and the alerts for a Kafka client that loses its place.
+//! When a group's offsets expire, and the alerts for a Kafka client that loses its place.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -73,7 +73,7 @@ fn taken(alerts: &mut memory::Consumer<Alert>) -> Vec<Alert> {
 }
 
 #[test]
-fn only_groups_of_kafka_clients_expire_by_default() {
+fn offsets_expire_only_with_a_chosen_retention() {
     let world = Fixture::new();
     let reset = |broker: &Broker, group| drop(broker.group(group).reset(Start::Earliest, ["orders"]).expect("reset"));
     world.commit("kafka", "orders", 1);
@@ -106,12 +106,16 @@ fn only_groups_of_kafka_clients_expire_by_default() {
     });
 
     let world = world.restart(|builder| builder);
-    assert_eq!(world.groups_later(), ["kafka-awaited", "kafka-first", "kafka-last", "local", "remote", "remote-reset"]);
-    let expired = ["kafka", "kafka-txn"].map(|group| Alert::OffsetsExpired { group: group.into(), partitions: 1 });
-    assert_eq!(taken(&mut world.broker.alerts().expect("open")), expired, "a late subscriber gets them");
+    let mut all =
+        vec!["kafka", "kafka-awaited", "kafka-first", "kafka-last", "kafka-txn", "local", "remote", "remote-reset"];
+    assert_eq!(world.groups_later(), all);
+    assert_eq!(taken(&mut world.broker.alerts().expect("open")), []);
 
     let world = world.restart(|builder| builder.offsets_retention(DAY));
     assert_eq!(world.groups_later(), ["kafka-awaited"]);
+    all.retain(|group| *group != "kafka-awaited");
+    let expired = Vec::from_iter(all.iter().map(|&group| Alert::OffsetsExpired { group: group.into(), partitions: 1 }));
+    assert_eq!(taken(&mut world.broker.alerts().expect("open")), expired, "a late subscriber gets them");
 }
 
 #[test]

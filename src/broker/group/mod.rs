@@ -58,13 +58,8 @@ use crate::common::types::{Offset, PIPELINE_GROUP_PREFIX, TopicIdPartition, chec
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timer;
 
-/// How long committed offsets are kept after their group was last active.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct OffsetsRetention {
-    pub(crate) time: Duration,
-    /// Whether the user has chosen the time. Otherwise it applies only to the groups of Kafka clients.
-    pub(crate) is_chosen: bool,
-}
+/// The retention that spaces the records of a group's activity while no offsets expire. Those records count once a retention is set.
+const NOMINAL_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 
 /// The coordinator of all consumer groups of one broker.
 #[derive(Debug)]
@@ -72,7 +67,8 @@ pub(crate) struct GroupCoordinator {
     registry: Arc<Registry>,
     topics: Arc<TopicsCache>,
     timer: Arc<Timer>,
-    retention: OffsetsRetention,
+    /// How long committed offsets are kept after their group was last active. `None` means for ever.
+    retention: Option<Duration>,
     /// The committed offsets and persisted members of all groups. They are loaded on first use, and again each time
     /// this node becomes the coordinator. Lock order: this lock, then the `state` lock.
     loaded_state: Mutex<Option<Arc<OffsetExpiry>>>,
@@ -98,7 +94,7 @@ struct OffsetExpiry {
     /// Members that were persisted before a restart or a change of coordinator and have not reconnected yet. The lock
     /// guards only these members.
     restored: Mutex<Restored>,
-    retention: OffsetsRetention,
+    retention: Option<Duration>,
     /// The groups that have members or are reserved for exclusive use. Shared with the `GroupCoordinator`.
     state: Arc<Mutex<State>>,
     /// The Raft term in which this node became the coordinator, or 0 on a standalone broker.
@@ -128,7 +124,7 @@ struct State {
 }
 
 impl GroupCoordinator {
-    pub(crate) fn new(registry: Arc<Registry>, retention: OffsetsRetention) -> Self {
+    pub(crate) fn new(registry: Arc<Registry>, retention: Option<Duration>) -> Self {
         let timer = Arc::new(registry.context().timers.create("headwater-group", &registry.context().clock));
         let (caretaker, opening, carrier, state) = Default::default();
         let share_groups = Arc::new(ShareGroupNames::new(Arc::clone(&registry)));
@@ -559,8 +555,8 @@ impl Drop for GroupCoordinator {
 impl OffsetExpiry {
     /// Keeps the offsets of `group` from expiring in the pass that ends a short run, when its members have left.
     fn note_use(&self, group: &str) {
-        if self.retention.is_chosen && self.registry.context().role().is_standalone() {
-            self.offsets.keep_alive(group, self.retention.time);
+        if let Some(retention) = self.retention.filter(|_| self.registry.context().role().is_standalone()) {
+            self.offsets.keep_alive(group, retention);
         }
     }
 
@@ -610,7 +606,7 @@ impl MaintenanceTask for OffsetExpiry {
     }
 
     /// Evicts timed-out members, and deletes the offsets of deleted topics and of groups that have been idle for the
-    /// offsets retention. [`Offsets::lasting_groups`] and [`Offsets::expire`] have the exact rules.
+    /// offsets retention, if there is one. [`Offsets::expire`] has the exact rules.
     fn run_maintenance(&self, kept: &mut HousekeepingReport) -> Result<()> {
         self.evict_expired();
         self.expire_restored();
@@ -627,8 +623,8 @@ impl MaintenanceTask for OffsetExpiry {
         }
         offsets.check_ends();
         let topics = self.registry.context().meta.topics().into_iter().map(|(_, entry)| entry);
-        let awaited = topics.filter(|entry| entry.config.retention.until_consumed).map(|entry| entry.id).collect();
-        let lasting = offsets.lasting_groups(&awaited, self.retention.is_chosen);
+        let keeping = topics.filter(|entry| self.retention.is_none() || entry.config.retention.until_consumed);
+        let lasting = offsets.groups(&keeping.map(|entry| entry.id).collect());
         if let Some(now) = self.registry.context().deletion_time() {
             // Hold the lock throughout, so that no member can join a group while its offsets expire.
             let state = self.state.lock();
@@ -636,7 +632,7 @@ impl MaintenanceTask for OffsetExpiry {
             let is_live = |group: &str| has_members(group) || state.reserved.contains_key(group);
             let is_kept =
                 |group: &str| is_live(group) || lasting.contains(group) || group.starts_with(PIPELINE_GROUP_PREFIX);
-            kept.offsets_expired += offsets.expire(now, self.retention.time, is_kept)? as u64;
+            kept.offsets_expired += offsets.expire(now, self.retention.unwrap_or(NOMINAL_RETENTION), is_kept)? as u64;
         }
         offsets.rewrite_if_due();
         self.expire_stored(&known)

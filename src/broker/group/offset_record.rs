@@ -87,8 +87,8 @@ pub(crate) enum Entry {
     /// The rank of an offset that a transaction has sent but not committed yet. A later offset has a higher rank, and 0
     /// means that it has been superseded. `None` deletes the record. It is encoded like the `Alive` variant.
     Pending { key: Key, transaction: TransactionKey, rank: Option<u64> },
-    /// Whether only Kafka clients have committed for a group, so that its offsets expire by default. `false` deletes
-    /// the record.
+    /// A client record, for which a coordinator of the previous release would expire the group's offsets. It is only read and
+    /// deleted, which is what `false` does.
     KafkaGroup { group: Arc<str>, is_set: bool },
 }
 

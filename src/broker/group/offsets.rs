@@ -9,9 +9,8 @@
 //!   later wins. The transaction coordinator stores a pending offset, and this table stores its rank. A plain commit
 //!   can therefore supersede it in the same write, even if the coordinator has not loaded its state.
 //!
-//! By default, only the offsets of a *Kafka group* expire (F-67). A group becomes one if its first commit comes from a
-//! Kafka client, and stops being one at the first commit of a Headwater client. A lost or missing record therefore
-//! never makes an offset expire.
+//! Offsets expire only if the user has chosen a retention for them. Even an offset whose records are all deleted still has a use:
+//! without it, a Kafka client that resets to `latest` would skip the records that arrive before it returns.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -66,8 +65,8 @@ pub(crate) struct Offsets {
 #[derive(Debug, Default)]
 struct Table {
     commits: GroupMap<Committed>,
-    /// The groups for which only Kafka clients have committed.
-    kafka_groups: SortedSet<Arc<str>>,
+    /// The groups with a client record (F-67), until [`Offsets::expire`] deletes those records.
+    client_records: SortedSet<Arc<str>>,
     /// The offsets that a standalone broker has loaded, until they are compared with their logs.
     unchecked: SortedMap<Key, Offset>,
     /// For each group that was seen with members, the time until which it counts as active for offset expiry. Until a
@@ -92,7 +91,6 @@ struct Copied {
     group: Option<Arc<str>>,
     resume: Option<Key>,
     rank: Option<(Key, TransactionKey)>,
-    kafka_group: Option<Arc<str>>,
 }
 
 /// An offset to commit for one partition: the next offset that the group will process.
@@ -104,15 +102,6 @@ pub(crate) struct Commit {
     pub(crate) offset: Offset,
 }
 
-/// The kind of client that commits an offset.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "network"), allow(dead_code, reason = "Kafka clients need a listener"))]
-pub(crate) enum ClientKind {
-    /// The Rust API or the CLI, in process or over any port.
-    Headwater,
-    Kafka,
-}
-
 /// An offset to commit, with its leader epoch and metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct OffsetAndMetadata<'a> {
@@ -122,12 +111,11 @@ pub(crate) struct OffsetAndMetadata<'a> {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// Free-form text from the committer. The offsets table does not interpret it.
     pub(crate) metadata: &'a str,
-    pub(crate) client: ClientKind,
 }
 
 impl From<Commit> for OffsetAndMetadata<'_> {
     fn from(commit: Commit) -> Self {
-        Self { commit, negative: None, leader_epoch: None, metadata: "", client: ClientKind::Headwater }
+        Self { commit, negative: None, leader_epoch: None, metadata: "" }
     }
 }
 
@@ -178,16 +166,6 @@ impl Offsets {
         Ok(Self { store, clock, maintenance, alerts, end_check, context })
     }
 
-    /// Returns the entry that must accompany a commit of `client`. A group becomes a Kafka group only if every node can
-    /// read that record and keeps it up to date.
-    fn client_entry(&self, table: &Table, group: &Arc<str>, client: ClientKind) -> Option<Entry> {
-        let is_understood =
-            |context: Arc<BrokerContext>| context.role().supports(Capability::ClientRecords) == Some(true);
-        let is_allowed =
-            |_: &Entry| client == ClientKind::Headwater || self.context.upgrade().is_some_and(is_understood);
-        table.client_entry(group, client).filter(is_allowed)
-    }
-
     /// Returns the check for committed offsets beyond the log end.
     pub(crate) fn end_check(&self) -> &Arc<EndCheck> {
         &self.end_check
@@ -222,30 +200,6 @@ impl Offsets {
         for (key, offset, partition, end) in suspects {
             self.end_check.check(key, offset, partition, end);
         }
-    }
-
-    /// Returns the groups whose offsets must not expire: those with a commit in one of `awaited_topics`, and, unless
-    /// `all_expire`, those that are not Kafka groups.
-    pub(crate) fn lasting_groups(&self, awaited_topics: &SortedSet<TopicId>, all_expire: bool) -> SortedSet<Arc<str>> {
-        let mut lasting = self.groups(awaited_topics);
-        if !all_expire {
-            let table = self.store.table.lock();
-            lasting.extend(
-                table.commits.keys().map(|key| &key.group).filter(|it| !table.kafka_groups.contains(*it)).cloned(),
-            );
-        }
-        lasting
-    }
-
-    /// Records the kind of client that has sent offsets for `group` in a transaction.
-    ///
-    /// # Errors
-    /// An append error.
-    #[cfg(feature = "network")]
-    pub(crate) fn record_client(&self, group: &str, client: ClientKind) -> Result<()> {
-        let mut table = self.store.table.lock();
-        let entries = self.client_entry(&table, &group.into(), client).into_iter().collect();
-        self.apply(&mut table, entries).map(drop)
     }
 
     /// Returns a group's committed offset in a partition.
@@ -515,9 +469,7 @@ impl Offsets {
         let group: Arc<str> = group.into();
         let mut table = self.store.table.lock();
         let committed_at = self.clock.now().max(table.latest);
-        let client = notes.first().and_then(|note| self.client_entry(&table, &group, note.client));
-        let mut entries: Vec<_> =
-            client.into_iter().chain(notes.iter().map(|note| note.entry(&group, committed_at))).collect();
+        let mut entries: Vec<_> = notes.iter().map(|note| note.entry(&group, committed_at)).collect();
         table.supersede_pending(&mut entries);
         self.apply(&mut table, entries)
     }
@@ -596,7 +548,6 @@ impl Offsets {
         let committed_at = self.clock.now().max(table.latest);
         let mut entries: Vec<_> =
             commits.iter().map(|commit| OffsetAndMetadata::from(*commit).entry(&group, committed_at)).collect();
-        entries.extend(table.client_entry(&group, ClientKind::Headwater));
         table.supersede_pending(&mut entries);
         table.separate_negative(&mut entries);
         let end = self.store.changelog.append_with(entries.iter().map(Entry::encode), batches)?;
@@ -666,7 +617,7 @@ impl Offsets {
     ///
     /// The caller must block joins during the call, or a new member could read an offset that is being deleted.
     /// `is_live` reports whether a group is in use or must be kept, and is called without the offsets lock. Such a group
-    /// is recorded as active, so that a coordinator of an earlier release does not expire it at once either.
+    /// is recorded as active, so that a coordinator with another retention does not expire it at once.
     ///
     /// # Errors
     /// An append error. Some groups may have expired by then, each of them completely.
@@ -710,13 +661,11 @@ impl Offsets {
             self.apply(&mut table, resumes)?;
             expired.push((group.to_string(), self.remove_keys(&mut table, theirs)?.offsets));
         }
-        // An aborted transaction leaves a Kafka group without commits.
-        let has_pending: SortedSet<_> = table.pending.keys().map(|(key, _)| &key.group).collect();
-        let is_unused = |group: &&Arc<str>| !table.commits.has_group(group) && !has_pending.contains(group);
-        let unused = table.kafka_groups.iter().filter(is_unused);
-        let unused = unused.map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: false }).collect();
+        let obsolete =
+            table.client_records.iter().map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: false });
+        let obsolete = obsolete.collect();
         // The alerts must follow even if this fails. The next pass tries again.
-        let _ = self.apply(&mut table, unused);
+        let _ = self.apply(&mut table, obsolete);
         drop(table);
         let offsets = expired.iter().map(|(_, partitions)| partitions).sum();
         expired
@@ -775,11 +724,7 @@ impl Offsets {
     fn is_mostly_old(&self) -> bool {
         let live = {
             let table = self.store.table.lock();
-            table.commits.len()
-                + table.alive_until.len()
-                + table.resumes.len()
-                + table.pending.len()
-                + table.kafka_groups.len()
+            table.commits.len() + table.alive_until.len() + table.resumes.len() + table.pending.len()
         };
         self.store.changelog.needs_rewrite(live)
     }
@@ -814,17 +759,14 @@ impl Offsets {
         self.apply(table, entries).map(drop)
     }
 
-    /// Deletes the committed offsets with the given keys. For a group that has no commit left, also deletes the records
-    /// of when it was last active and of its clients.
+    /// Deletes the committed offsets with the given keys. For a group that has no commit left, also deletes the record
+    /// of when it was last active.
     fn remove_keys(&self, table: &mut Table, keys: Vec<Key>) -> Result<Removed> {
         let offsets = keys.len();
         let mut removed = SortedMap::<Arc<str>, usize>::new();
         keys.iter().for_each(|key| *removed.entry(Arc::clone(&key.group)).or_default() += 1);
         let mut entries: Vec<_> = keys.into_iter().map(|key| Entry::Commit { key, committed: None }).collect();
         for (group, _) in removed.into_iter().filter(|(group, count)| table.commits.of_group(group).count() == *count) {
-            if table.kafka_groups.contains(&group) {
-                entries.push(Entry::KafkaGroup { group: Arc::clone(&group), is_set: false });
-            }
             if table.alive_until.contains_key(&group) {
                 entries.push(Entry::Alive { group, until: None });
             }
@@ -843,7 +785,7 @@ impl<'a> OffsetAndMetadata<'a> {
         metadata: &'a str,
     ) -> Self {
         let commit = Commit { topic, partition, offset: offset.max(0).cast_unsigned() };
-        Self { commit, negative: (offset < 0).then_some(offset), leader_epoch, metadata, client: ClientKind::Kafka }
+        Self { commit, negative: (offset < 0).then_some(offset), leader_epoch, metadata }
     }
 
     fn entry(&self, group: &Arc<str>, committed_at: Timestamp) -> Entry {
@@ -863,8 +805,8 @@ impl Table {
                 self.commits.insert(key, committed);
             }
             Entry::Commit { key, committed: None } => self.commits.remove(key),
-            Entry::KafkaGroup { group, is_set: true } => _ = self.kafka_groups.insert(group),
-            Entry::KafkaGroup { group, is_set: false } => _ = self.kafka_groups.remove(&group),
+            Entry::KafkaGroup { group, is_set: true } => _ = self.client_records.insert(group),
+            Entry::KafkaGroup { group, is_set: false } => _ = self.client_records.remove(&group),
             Entry::Alive { group, until: Some(until) } => _ = self.alive_until.insert(group, until),
             Entry::Alive { group, until: None } => _ = self.alive_until.remove(&group),
             Entry::Resume { key, resume: Some(resume) } => self.resumes.insert(key, resume),
@@ -875,16 +817,6 @@ impl Table {
             Entry::Pending { key, transaction, rank: Some(rank) } => _ = self.pending.insert((key, transaction), rank),
             Entry::Pending { key, transaction, rank: None } => _ = self.pending.remove(&(key, transaction)),
         }
-    }
-
-    /// Returns the entry that must accompany a commit of `client`, if it changes whether `group` is a Kafka group.
-    fn client_entry(&self, group: &Arc<str>, client: ClientKind) -> Option<Entry> {
-        let is_set = self.kafka_groups.contains(group);
-        let changes = match client {
-            ClientKind::Headwater => is_set,
-            ClientKind::Kafka => !is_set && !self.commits.has_group(group),
-        };
-        changes.then(|| Entry::KafkaGroup { group: Arc::clone(group), is_set: !is_set })
     }
 
     /// Returns whether `group` has neither commits, current or expired, nor the time of a first start.
@@ -991,27 +923,13 @@ impl OwnedTable for Table {
         Entry::decode(key, value, self.loaded_at).map(|entry| self.read(entry))
     }
 
-    fn next_chunk(
-        &mut self,
-        Copied { commit, group, resume, rank, kafka_group }: &mut Copied,
-    ) -> (Vec<Change>, ControlFlow<()>) {
+    fn next_chunk(&mut self, Copied { commit, group, resume, rank }: &mut Copied) -> (Vec<Change>, ControlFlow<()>) {
         let commits = next_chunk(&self.commits, commit, ENTRIES_PER_CHUNK);
         let groups = next_chunk(&self.alive_until, group, ENTRIES_PER_CHUNK - commits.len());
         let room = ENTRIES_PER_CHUNK - commits.len() - groups.len();
         let resumes = next_chunk(&self.resumes, resume, room);
         let ranks = next_chunk(&self.pending, rank, room - resumes.len());
-        let room = room - resumes.len() - ranks.len();
-        let kafka_groups = Vec::from_iter(
-            self.kafka_groups
-                .range((kafka_group.clone().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
-                .take(room),
-        );
-        if let Some(last) = kafka_groups.last() {
-            *kafka_group = Some(Arc::clone(last));
-        }
-        let is_last = kafka_groups.len() < room;
-        let kafka_groups =
-            kafka_groups.into_iter().map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: true });
+        let is_last = resumes.len() + ranks.len() < room;
         let ranks = ranks.into_iter().map(|((key, transaction), rank)| Entry::Pending {
             key: key.clone(),
             transaction: *transaction,
@@ -1024,7 +942,7 @@ impl OwnedTable for Table {
         });
         let groups =
             groups.into_iter().map(|(group, until)| Entry::Alive { group: Arc::clone(group), until: Some(*until) });
-        let entries = commits.chain(groups).chain(resumes).chain(ranks).chain(kafka_groups);
+        let entries = commits.chain(groups).chain(resumes).chain(ranks);
         (
             entries.map(|entry| entry.encode()).collect(),
             if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) },

@@ -186,7 +186,7 @@ impl OffsetExpiry {
         let mut keep = self.offsets.groups(topics);
         let live = self.state.lock().all_live();
         keep.extend(live.keys().map(|group| group.as_str().into()));
-        self.store.expire(EMPTY_GROUP_RETENTION.min(self.retention.time), &keep)?;
+        self.store.expire(EMPTY_GROUP_RETENTION.min(self.retention.unwrap_or(Duration::MAX)), &keep)?;
         self.store.rewrite_if_due()
     }
 

@@ -129,8 +129,6 @@ pub(crate) enum Capability {
     ForwardedTransactions,
     /// Reading the state of parked jobs (F-51).
     ParkedJobs,
-    /// Reading the record that marks a group of Kafka clients (F-67).
-    ClientRecords,
     /// Restoring a group that has both a leader and owner entries (F-69).
     GroupLeaders,
     /// Reading the failures of jobs, the offsets of their IDs and the pause of a queue (F-74), and their messages.

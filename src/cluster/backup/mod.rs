@@ -116,7 +116,7 @@ impl ClusterBackup {
         target.fill(|| {
             let source = Source::connect(&self.seeds, security, request_timeout)?;
             let builder = Broker::builder().data_dir(&target.dir).for_backup(Arc::clone(&self.fs), self.min_free);
-            let broker = builder.housekeeping_interval(NEVER).offsets_retention(16 * NEVER).open()?;
+            let broker = builder.housekeeping_interval(NEVER).open()?;
             let mut copy = ClusterCopy { source: &source, target: &broker, bytes: 0 };
             let report = copy.run().map(|incomplete| BackupReport {
                 topics: broker.registry().context().meta.count(),

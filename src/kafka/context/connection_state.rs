@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::batch::ProducerStamp;
-use crate::broker::group::offsets::ClientKind;
 use crate::broker::listener_stats::ClientSnapshot;
 use crate::broker::partition::append_request::FailureLatch;
 use crate::kafka::context::misdirection::Refusals;
@@ -15,6 +14,14 @@ use crate::net::security::auth_state::AuthState;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::wire::protocol::messages::queue_admin::CLI_CLIENT_ID;
+
+/// The kind of client on a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ClientKind {
+    /// The Rust API or the CLI.
+    Headwater,
+    Kafka,
+}
 
 /// The maximum number of failed or undecided batches that a connection remembers. They take a few MiB.
 const PREVIOUS_BATCHES_MAX: usize = 32 << 10;

@@ -13,10 +13,11 @@ use std::sync::Arc;
 
 use crate::alert::Alert;
 use crate::broker::group::offset_record::Key;
-use crate::broker::group::offsets::{ClientKind, Offsets};
+use crate::broker::group::offsets::Offsets;
 use crate::broker::partition::Partition;
 use crate::common::types::Offset;
 use crate::kafka::context::RequestContext;
+use crate::kafka::context::connection_state::ClientKind;
 use crate::platform::sync::plain::Mutex;
 
 /// The maximum number of refused fetches that a broker remembers. They take about 3 MiB.

@@ -6,12 +6,12 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::offsets::ClientKind;
 use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::metadata::Entry;
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
+use crate::kafka::context::connection_state::ClientKind;
 
 use super::APIS;
 use crate::kafka::authorize::operations;

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use super::error_response::{Refuse, TopicFilter};
-use crate::broker::group::offsets::ClientKind;
 use crate::kafka::context::RequestContext;
+use crate::kafka::context::connection_state::ClientKind;
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::consumer_groups::ConsumerGroupDescribeRequest;
 use crate::wire::protocol::messages::group_admin::{DeleteGroupsRequest, DescribeGroupsRequest};

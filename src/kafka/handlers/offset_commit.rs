@@ -89,7 +89,6 @@ pub(crate) async fn offset_commit(
                 Ok(partition) => {
                     let (log, epoch) = (Arc::clone(partition.log()), leader_epoch(commit.committed_leader_epoch));
                     let note = OffsetAndMetadata::signed(log.partition_key(), commit.committed_offset, epoch, metadata);
-                    let note = OffsetAndMetadata { client: session.client_kind(), ..note };
                     wanted.push(ValidatedCommit { at, note, partition: Arc::clone(partition), log });
                 }
                 Err(_) => {}

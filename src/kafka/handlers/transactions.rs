@@ -275,7 +275,6 @@ async fn add_commits(
     });
     added.await?;
     let offsets = session.groups().cached_offsets().map_err(|error| coordinator_code(&error))?;
-    offsets.record_client(group, session.client_kind()).map_err(|error| coordinator_code(&error))?;
     for (partition, offset) in &sent {
         CommitCheck::new(&offsets, group, partition, *offset).raise_alerts(session, &offsets);
     }

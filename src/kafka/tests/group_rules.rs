@@ -587,25 +587,6 @@ impl Replication for FeatureLevel {
     }
 }
 
-/// F-67.
-#[test]
-fn group_gets_no_client_record_while_a_node_cannot_read_it() {
-    use crate::broker::group::offsets::{ClientKind, Commit, OffsetAndMetadata};
-    let (broker, _) = broker();
-    let commit = Commit { topic: broker.topic("other").create().unwrap().id(), partition: 0, offset: 0 };
-    let offsets = broker.all_groups().offsets().unwrap();
-    let level = Arc::new(FeatureLevel(AtomicU32::new(1)));
-    broker.cluster_hooks().set_role(Role::Node(Arc::clone(&level) as _));
-    let records_of_first_commit = |group| {
-        let (before, note) =
-            (offsets.changelog().end(), OffsetAndMetadata { client: ClientKind::Kafka, ..commit.into() });
-        offsets.commit_with_metadata(group, &[note]).unwrap() - before
-    };
-    assert_eq!(records_of_first_commit("during"), 1);
-    level.0.store(2, Ordering::SeqCst); // SeqCst: a test's setting
-    assert_eq!(records_of_first_commit("after"), 2);
-}
-
 /// F-69.
 #[test]
 fn broker_assigns_while_a_node_cannot_restore_a_leader() {

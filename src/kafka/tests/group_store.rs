@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::membership_record::{ClassicGroup, Clients};
-use crate::broker::group::offsets::{ClientKind, Commit, OffsetAndMetadata};
+use crate::broker::group::offsets::Commit;
 use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore};
 use crate::broker::state_store::changelog::Changelog;
 use crate::common::types::Timestamp;
@@ -14,7 +14,7 @@ use crate::platform::time::Clock;
 
 fn open(fs: &Simulated, clock: &Clock) -> (Broker, Arc<MembershipStore>) {
     let builder = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).clock(clock.clone());
-    let broker = builder.open().unwrap();
+    let broker = builder.offsets_retention(Duration::from_hours(7 * 24)).open().unwrap();
     broker.all_groups().prepare_store().unwrap();
     let store = broker.all_groups().store_if_loaded().unwrap();
     (broker, store)
@@ -63,8 +63,7 @@ fn deleted_and_expired_groups_leave_no_state() {
         put(&store, group, 4, 0);
     }
     for group in ["deleted", "expires"] {
-        let note = OffsetAndMetadata { client: ClientKind::Kafka, ..commit.into() };
-        broker.all_groups().offsets().unwrap().commit_with_metadata(group, &[note]).unwrap();
+        broker.all_groups().offsets().unwrap().commit(group, &[commit]).unwrap();
     }
     let after = |minutes: u64| {
         clock.advance(Duration::from_secs(60 * minutes));

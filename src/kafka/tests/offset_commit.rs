@@ -276,7 +276,7 @@ fn repeated_partition_in_a_transaction_is_stored_once() {
     let offsets = world.broker.all_groups().offsets().expect("loaded");
     let before = offsets.changelog().end();
     assert_eq!(world.send_in_txn(request, 5), 0);
-    assert_eq!(offsets.changelog().end(), before + 2, "one rank, and the client record (F-67)");
+    assert_eq!(offsets.changelog().end(), before + 1, "one rank");
     assert_eq!(world.committed_after(loader), 100);
 }
 

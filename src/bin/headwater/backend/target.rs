@@ -82,7 +82,7 @@ pub(crate) enum IfMissing {
 /// Turns off retention and the expiry of offsets. A command that does not create the directory must not run them as a
 /// side effect.
 pub(crate) fn without_housekeeping(builder: BrokerBuilder) -> BrokerBuilder {
-    builder.housekeeping_interval(NEVER).offsets_retention(16 * NEVER)
+    builder.housekeeping_interval(NEVER)
 }
 
 impl Target {

@@ -118,7 +118,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "COUNT")]
     queue_state_limit: Option<std::num::NonZeroUsize>,
     /// Time after which the offsets of any group without members and commits expire: at least 8m, such as 30d. Groups that
-    /// until-consumed retention waits for never expire [default: 7d for groups of Kafka clients, never for others]
+    /// until-consumed retention waits for never expire [default: never]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     offsets_retention: Option<Duration>,
     /// Limit on the memory for all client requests in flight, in bytes; accepts K, M or G, at least 16M. Requests wait
