@@ -64,7 +64,7 @@ const GROUP_SETTINGS: &[ResourceSetting] = &[
         "The most records of one partition that members may hold at a time."),
     ResourceSetting::new("share.auto.offset.reset", OFFSET_RESET, "latest",
         "Where the group starts in a partition that is new to it."),
-    ResourceSetting::new("share.isolation.level", Syntax::OneOf(&["read_committed", "read_uncommitted"]), "read_uncommitted",
+    ResourceSetting::new("share.isolation.level", Syntax::OneOf(&["read_committed", "read_uncommitted"]), "read_committed",
         "Whether the records of open and aborted transactions are delivered."),
     ResourceSetting::new("share.renew.acknowledge.enable", Syntax::Boolean, "true",
         "Whether a member may renew its lock on a record."),

@@ -469,8 +469,19 @@ fn deleted_records_are_skipped_and_counted() {
 }
 
 #[test]
+fn aborted_transactions_are_skipped_by_default() {
+    let setup = Setup::new();
+    let (session, mut a) = (setup.session(), setup.join("a"));
+    let mut loader = Loader::begin(&session);
+    loader.load(&session, &["aborted"], false);
+    loader.load(&session, &["committed"], true);
+    assert_eq!(a.fetch(), [(2, 2, 1)]);
+}
+
+#[test]
 fn isolation_level_decides_on_aborted_and_open_transactions() {
     let setup = Setup::new();
+    setup.configure(&[("share.isolation.level", "read_uncommitted")]);
     let (session, mut a) = (setup.session(), setup.join("a"));
     let mut loader = Loader::begin(&session);
     loader.load(&session, &["aborted"], false);
