@@ -93,17 +93,6 @@ pub enum Alert {
         /// The reason why the records were skipped.
         reason: &'static str,
     },
-    /// An [`IdempotentProducer`](crate::IdempotentProducer) has discarded a record as a duplicate, but the log has no
-    /// record or a different one with that sequence number. The application probably merges several sources under one
-    /// producer name. The alert comes from a spot check, and is raised at most once per producer.
-    FalseDuplicate {
-        /// The producer's name.
-        producer: String,
-        /// The partition to which the record was sent.
-        partition: TopicPartition,
-        /// The sequence number of the discarded record.
-        sequence: u64,
-    },
     /// Partitions were added to a topic that has the name of an [`IdempotentProducer`](crate::IdempotentProducer). If it resends an
     /// earlier record, another partition may get that record and store it again.
     ResendsMayDuplicate {
@@ -467,11 +456,6 @@ impl fmt::Display for Alert {
             Self::RecordsSkipped { group, partition, offsets: Range { start, end }, count, reason } => {
                 write!(f, "group {group:?} skips {count} records of {partition} (offsets {start}..{end}): {reason}")
             }
-            Self::FalseDuplicate { producer, partition, sequence } => write!(
-                f,
-                "producer {producer:?} sent sequence number {sequence} to {partition} after an equal or higher one, with \
-                 a record that was never stored; use one producer name per source, and increasing numbers"
-            ),
             Self::ResendsMayDuplicate { topic, producer } => write!(
                 f,
                 "topic {topic:?} has new partitions, so earlier records that a named producer{} resends may be stored twice; \

@@ -101,7 +101,6 @@ impl From<Alert> for AlertJson {
             Alert::CommitBeyondEnd { group, partition, .. } => {
                 Self { group: Some(group), ..Self::of_partition("commit_beyond_end", &partition) }
             }
-            Alert::FalseDuplicate { partition, .. } => Self::of_partition("false_duplicate", &partition),
             Alert::ResendsMayDuplicate { topic, .. } => {
                 Self { topic: Some(topic), ..Self::new("resends_may_duplicate") }
             }
@@ -195,17 +194,5 @@ fn priority_of(alert: &Alert) -> Priority {
         | Alert::LeadersChanged { .. }
         | Alert::ReplicasInSync => Priority::Info,
         _ => Priority::Warning,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn false_duplicate_has_its_own_kind() {
-        let partition = TopicPartition { topic: headwater::TopicName::new("orders").unwrap(), partition: 3 };
-        let json = AlertJson::from(Alert::FalseDuplicate { producer: "p".into(), partition, sequence: 7 });
-        assert_eq!((json.alert, json.topic.as_deref(), json.partition), ("false_duplicate", Some("orders"), Some(3)));
     }
 }
