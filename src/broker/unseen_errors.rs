@@ -19,6 +19,8 @@ struct State {
     last_number: u64,
     /// Each holder's error, with a number that orders the errors by time.
     errors: SortedMap<Holder, (u64, Error)>,
+    /// Whether a close has asked for the errors.
+    is_checked: bool,
 }
 
 /// The owner of an unseen error. Producers and batches get their numbers when they first fail.
@@ -30,6 +32,10 @@ enum Holder {
 }
 
 impl State {
+    fn earliest(&self) -> Option<&Error> {
+        self.errors.values().min_by_key(|(number, _)| *number).map(|(_, error)| error)
+    }
+
     fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -55,8 +61,19 @@ impl UnseenErrors {
 
     /// Returns the earliest unseen error.
     pub(crate) fn check(&self) -> Result<()> {
-        let state = self.0.lock();
-        state.errors.values().min_by_key(|(number, _)| *number).map_or(Ok(()), |(_, error)| Err(error.clone()))
+        let mut state = self.0.lock();
+        state.is_checked = true;
+        state.earliest().map_or(Ok(()), |error| Err(error.clone()))
+    }
+}
+
+/// A program that ends without a close, as through `?`, has no call left that could return the error.
+impl Drop for UnseenErrors {
+    fn drop(&mut self) {
+        let state = self.0.get_mut();
+        if let Some(error) = state.earliest().filter(|_| !state.is_checked) {
+            ::log::error!(target: "headwater", "records that `produce_nowait` had accepted were not stored: {error}");
+        }
     }
 }
 

@@ -3,12 +3,15 @@
 use std::sync::Mutex;
 
 use anyhow::{Context, Result};
+use headwater::fs::simulated::{Fault, FaultKind};
 use headwater::{Broker, Record};
 use log::{Level, LevelFilter, Log, Metadata};
 
+use crate::support::{open_on, simulated_fs};
+
 const QUEUE: &str = "queue-of-the-logger";
 
-/// The lines about [`QUEUE`]. Other tests raise alerts too.
+/// The lines about [`QUEUE`] and lost records that this test has caused. Other tests log too.
 struct Lines(Mutex<Vec<(Level, String)>>);
 
 impl Log for Lines {
@@ -17,7 +20,9 @@ impl Log for Lines {
     }
 
     fn log(&self, record: &log::Record<'_>) {
-        if record.args().to_string().contains(QUEUE) {
+        if [QUEUE, "had accepted were not stored"].iter().any(|text| record.args().to_string().contains(text))
+            && std::thread::current().name().is_some_and(|name| name == "main" || name.contains("alert_log"))
+        {
             self.0.lock().expect("not poisoned").push((record.level(), record.target().into()));
         }
     }
@@ -26,7 +31,7 @@ impl Log for Lines {
 }
 
 #[test]
-fn alert_is_logged_once_without_a_subscriber() -> Result<()> {
+fn alert_and_unseen_error_are_logged_once_without_a_subscriber() -> Result<()> {
     static LINES: Lines = Lines(Mutex::new(Vec::new()));
     log::set_logger(&LINES).expect("the only logger");
     log::set_max_level(LevelFilter::Warn);
@@ -39,5 +44,13 @@ fn alert_is_logged_once_without_a_subscriber() -> Result<()> {
     let queue = broker.queue(QUEUE).topic("mails").dead_letter("dead").build()?;
     queue.take(std::time::Duration::ZERO)?.context("a job")?.reject()?;
     assert_eq!(*LINES.0.lock().expect("not poisoned"), [(Level::Warn, "headwater".into())]);
+
+    // An accepted record is lost, and the program ends without a flush or a close.
+    let disk = simulated_fs();
+    let mut producer = open_on(&disk).topic(QUEUE).create()?.producer()?;
+    drop(producer.produce_nowait(Record::new("ann"))?);
+    disk.fail(Fault::forever(FaultKind::Enospc));
+    drop(producer);
+    assert_eq!(LINES.0.lock().expect("not poisoned")[1..], [(Level::Error, "headwater".into())]);
     Ok(())
 }
