@@ -1,5 +1,7 @@
 //! The fetcher: reads record batches at a consumer's positions and indexes the records in them.
 
+mod lag;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +22,16 @@ use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;
 use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicPartition};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::epoch_history::EpochHistory;
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::TransactionCoordinator;
-use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::isolation::log_markers::LogMarkers;
 use crate::log::prefetch_budget::Demand;
 use crate::log::proxy::ReadContext;
 use crate::log::sync_many::sync_all;
 use crate::log::{Cursor, Fetched, skipped};
-use crate::platform::time::Deadline;
-use crate::ring::{Notify, wait_any};
+use crate::ring::Notify;
 
 /// One consumer's assigned partitions, and the result of its last fetch.
 pub(crate) struct Fetcher {
@@ -149,14 +149,6 @@ impl Assigned {
         }
         reader.cursor.park();
     }
-}
-
-/// The timestamp of a partition's next committed record.
-enum NextTime {
-    At(Timestamp),
-    NoRecord,
-    /// The search has taken too long, because much has been written behind an open transaction.
-    Unknown,
 }
 
 impl Fetcher {
@@ -677,49 +669,6 @@ impl Fetcher {
         paused.map(|assigned| assigned.partition.name().clone()).collect()
     }
 
-    /// Returns the age of the next unread record in a partition, or `None` if there is none.
-    pub(crate) fn age_of_next(&self, partition: &TopicPartition) -> Result<Option<Duration>> {
-        let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
-        let log = assigned.partition.log();
-        let is_remote = assigned.topic.context().role().is_remote();
-        if is_remote && assigned.reader.filter.is_some() {
-            match self.copy_of(partition)?.read_next_time()? {
-                NextTime::At(time) => return Ok(Some(assigned.topic.context().clock.since(time))),
-                NextTime::NoRecord => return Ok(None),
-                NextTime::Unknown => {}
-            }
-        }
-        let position = match assigned.reader.filter {
-            Some(_) if is_remote => assigned.reader.position(),
-            Some(_) if log.remote().is_none() && self.lag_of(assigned) == 0 => return Ok(None),
-            Some(_) => assigned.partition.transactions().next_readable(log, assigned.reader.position(), LAG_SCAN_BYTES),
-            None => assigned.partition.transactions().skip_released(assigned.reader.position()),
-        };
-        let next = log.time_of_next(position, log.visible_end(self.visibility))?;
-        Ok(next.map(|time| assigned.topic.context().clock.since(time)))
-    }
-
-    /// Reads the next record from a remote broker, and returns its timestamp. Only reading shows which records are committed.
-    fn read_next_time(mut self) -> Result<NextTime> {
-        const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
-        let deadline = Deadline::after(SEARCH_TIME_MAX);
-        while deadline.left().is_some() {
-            self.fetch_at_most(1)?;
-            if let Some(run) = self.run(0) {
-                return Ok(run
-                    .records
-                    .first()
-                    .map_or(NextTime::NoRecord, |record| NextTime::At(record.view(run.buffer).timestamp())));
-            }
-            if !self.expects_more() {
-                return Ok(NextTime::NoRecord);
-            }
-            let has_news = || (self.is_ready() || !self.expects_more()).then_some(());
-            wait_any(&Vec::from_iter(self.notifiers()), deadline, has_news);
-        }
-        Ok(NextTime::Unknown)
-    }
-
     /// Returns whether [`prepare_commit`](Self::prepare_commit) may ask another host about `offset`.
     pub(crate) fn must_look_up(&self, partition: &TopicPartition, offset: Offset) -> bool {
         let log = self.find(partition).map(|assigned| assigned.partition.log());
@@ -784,21 +733,6 @@ impl Fetcher {
         self.find(partition).map(|assigned| assigned.topic.id())
     }
 
-    pub(crate) fn lag(&self) -> u64 {
-        self.assigned.iter().map(|assigned| self.lag_of(assigned)).sum()
-    }
-
-    pub(crate) fn partition_lag(&self, partition: &TopicPartition) -> Option<u64> {
-        self.find(partition).map(|assigned| self.lag_of(assigned))
-    }
-
-    fn lag_of(&self, assigned: &Assigned) -> u64 {
-        let is_unknown = assigned.partition.log().remote().is_some_and(|remote| remote.is_end_unknown());
-        let is_behind =
-            assigned.topic.context().knowledge.freshness([assigned.partition.shard()]) != Freshness::Current;
-        self.known_lag(assigned).max((is_unknown || is_behind).into())
-    }
-
     /// Returns whether a node may have yet to receive records of the partitions that are not paused, or to learn whether they
     /// are still the consumer's.
     pub(crate) fn is_catching_up(&self, knowledge: &Knowledge) -> bool {
@@ -815,19 +749,6 @@ impl Fetcher {
     /// Returns the shard of each partition that is not paused.
     pub(crate) fn shards(&self) -> impl Iterator<Item = ShardKey> {
         self.assigned.iter().filter(|it| !it.is_paused).map(|it| it.partition.shard())
-    }
-
-    fn known_lag(&self, assigned: &Assigned) -> u64 {
-        if assigned.reader.can_unblock() == Some(false) {
-            return 0;
-        }
-        let log = assigned.partition.log();
-        let counted = if assigned.reader.filter.is_some() { Counted::Committed } else { Counted::All };
-        assigned.partition.transactions().consumer_lag(
-            log,
-            assigned.reader.position()..log.visible_end(self.visibility),
-            counted,
-        )
     }
 
     fn find(&self, partition: &TopicPartition) -> Option<&Assigned> {
