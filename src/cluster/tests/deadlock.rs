@@ -54,7 +54,7 @@ fn held_back_appends_are_dropped_after_next_fence() {
         let (bytes, completion) = (filler(GAP).to_vec(), Arc::new(Completion::new()));
         partition.submit(
             AppendRequest { bytes, count: GAP, max_timestamp: Timestamp(0), completion },
-            crate::Acks::Replicated,
+            crate::common::config::Acks::Replicated,
         );
         flood(&claim);
     });

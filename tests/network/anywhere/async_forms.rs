@@ -53,10 +53,11 @@ fn access_is_administered(site: &Site) -> Result<()> {
         quotas.set_async(entity.clone(), quota).await?;
         assert_eq!(quotas.list_async().await?, [(entity.clone(), quota)]);
         quotas.set_async(entity, Quota::default()).await?;
+        assert_eq!(site.broker.acls().list_async().await?, []);
+        super::admin::allow_user_changes(site)?;
         users.add_async("alice", "open sesame").await?;
         assert_eq!(users.list_async().await?[0].name, "alice");
         assert!(users.remove_async("alice").await?);
-        assert_eq!(site.broker.acls().list_async().await?, []);
         Ok(())
     })
 }
