@@ -66,6 +66,39 @@ fn acls_are_added_and_removed(site: &Site) -> Result<()> {
     site.broker.acls().add([read, shop.clone()])?;
     assert!(site.broker.acls().list()?.contains(&shop));
     until("the server to have the ACL", || Ok(site.server.acls().list()?.contains(&shop)))?;
+    // On Kafka the tests run as a super user.
+    if site.is_remote() && !site.is_kafka() {
+        let refused = billing(&site.broker, Start::Earliest).build().expect_err("no ACL allows the group");
+        assert!(matches!(refused, Error::Denied { .. }), "{refused}");
+        assert!(matches!(site.broker.group("billing").describe(), Err(Error::Denied { .. })));
+    }
+    assert_eq!(site.broker.acls().remove(|acl| acl.principal.name() == "shop")?, [shop]);
+    assert_eq!(site.broker.acls().list()?.len(), 2);
+    if site.is_kafka() {
+        site.broker.acls().remove(|_| true)?;
+    }
+    Ok(())
+}
+
+/// Lets the site's client change users. On Kafka the tests run as a super user.
+pub(super) fn allow_user_changes(site: &Site) -> Result<()> {
+    if site.is_remote() && !site.is_kafka() {
+        site.server.acls().add([Acl::allow(Principal::anonymous(), Operation::Alter, Resource::CLUSTER)])?;
+        let has_acl = |(_, node): &(_, headwater::Broker)| node.acls().list().is_ok_and(|acls| acls.len() == 1);
+        until("every node to have the ACL", || Ok(site.nodes.iter().all(has_acl)))?;
+    }
+    Ok(())
+}
+
+fn quotas_and_users_are_changed(site: &Site) -> Result<()> {
+    let entity = QuotaEntity::Client(Some("loader".into()));
+    let quota = Quota { produce_bytes: Some(10_000), ..Quota::default() };
+    site.broker.quotas().set(entity.clone(), quota)?;
+    assert_eq!(site.broker.quotas().list()?, [(entity.clone(), quota)]);
+    until("the server to have the quota", || Ok(site.server.quotas().list()?.len() == 1))?;
+    site.broker.quotas().set(entity, Quota::default())?;
+    assert_eq!(site.broker.quotas().list()?, []);
+
     allow_user_changes(site)?;
     site.broker.users().add("alice", "open sesame")?;
     assert_eq!(site.broker.users().list()?[0].name, "alice");
