@@ -109,7 +109,7 @@ fn is_shown(alert: &Alert, restriction: Restriction<'_>) -> bool {
         Alert::RecordsSkipped { group, partition, .. } | Alert::CommitBeyondEnd { group, partition, .. } => {
             restriction.shows_group(group) && restriction.shows_topic(&partition.topic)
         }
-        Alert::MemberEvicted { group, .. } => restriction.shows_group(group),
+        Alert::MemberEvicted { group, .. } | Alert::JobsDied { queue: group, .. } => restriction.shows_group(group),
         Alert::NodeJoined { .. }
         | Alert::NodeLeft { .. }
         | Alert::NodeDown { .. }
