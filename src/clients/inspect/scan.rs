@@ -175,7 +175,7 @@ impl<'a> PartitionScan<'a> {
                 };
                 let is_committed = outcomes.is_committed(batch);
                 if !is_committed && header.end_offset() > self.report.offsets.end {
-                    self.report.uncommitted += u64::try_from(header.records_count).unwrap_or(0);
+                    self.report.uncommitted += u64::from(header.records_count);
                 }
                 Ok(is_committed)
             }
