@@ -359,7 +359,7 @@ pub enum Error {
         /// The consumer's position.
         position: Offset,
     },
-    /// A commit found a batch that was dropped without being committed, rewound or
+    /// A commit found a batch, or a record of a stream, that was dropped without being committed, rewound or
     /// [marked as processed](crate::Batch::mark_processed). The commit has not covered that batch, and its records are
     /// delivered again.
     #[error(

@@ -37,7 +37,8 @@ fn commit_covers_returned_records_and_not_buffered_ones() {
         let mut records = join(&broker).await?;
         records.commit_async().await?;
         for _ in 0..3 {
-            records.next().await.expect("a record")?;
+            let record = records.next().await.expect("a record")?;
+            records.mark_processed(&record);
         }
         records.commit_async().await?;
         assert_eq!(committed(&broker)?, [3]);
@@ -49,11 +50,42 @@ fn commit_covers_returned_records_and_not_buffered_ones() {
 }
 
 #[test]
+fn commit_fails_and_the_stream_returns_to_a_dropped_record() {
+    // The stream has buffered records after the fourth, and none after the ninth.
+    for (uses_committer, dropped) in [(false, 3), (true, 3), (false, 8), (true, 8)] {
+        run(async {
+            let (broker, _topic) = backlog(1, 10).await?;
+            let mut stream = join(&broker).await?;
+            let (mut seen, mut errors) = (Vec::new(), Vec::new());
+            while seen.len() < 12 {
+                let record = stream.next().await.expect("a record")?;
+                seen.push(record.offset());
+                if seen.len() as u64 == dropped + 1 {
+                    continue;
+                }
+                if record.offset() == 9 {
+                    assert!(stream.next().now_or_never().is_none(), "the stream now waits for records");
+                }
+                let outcome = match uses_committer {
+                    true => stream.committer().commit_async(&record).await,
+                    false => stream.commit_async().await,
+                };
+                errors.extend(outcome.err().map(|error| error.kind()));
+            }
+            assert_eq!(seen, Vec::from_iter((0..dropped + 2).chain(dropped..10)));
+            assert_eq!((errors, committed(&broker)?), (vec!["batch_dropped"], vec![10]));
+            Ok(())
+        });
+    }
+}
+
+#[test]
 fn committer_commits_single_records_and_never_moves_back() {
     run(async {
         let (broker, _topic) = backlog(1, 10).await?;
         let mut stream = join(&broker).await?;
         let (committer, records) = (stream.committer(), stream.by_ref().take(5).try_collect::<Vec<_>>().await?);
+        [1, 0].into_iter().for_each(|at| committer.mark_processed(&records[at]));
         committer.commit_async(&records[2]).await?;
         committer.commit_async(&records[0]).await?;
         assert_eq!(committed(&broker)?, [3]);
@@ -74,6 +106,7 @@ fn next_owner_receives_the_uncommitted_records_of_a_revoked_partition() {
         let (broker, _topic) = backlog(2, 2).await?;
         let mut first = join(&broker).await?;
         let records: Vec<_> = first.by_ref().take(4).try_collect().await?;
+        records.iter().for_each(|record| first.mark_processed(record));
         let mut second = join(&broker).await?;
         assert!(first.next().now_or_never().is_none());
         let again = second.next().await.expect("a record")?;

@@ -15,6 +15,8 @@ mod start_offsets;
 mod poll_async;
 pub(crate) mod owned_record;
 #[cfg(feature = "stream")]
+mod stream_progress;
+#[cfg(feature = "stream")]
 pub(crate) mod stream;
 #[cfg(test)]
 mod tests;

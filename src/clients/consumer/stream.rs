@@ -1,30 +1,34 @@
 //! A consumer as a `Stream` of owned records, and the commits of what that stream has returned.
 
 use std::fmt;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use futures_core::stream::{FusedStream, Stream};
+use futures_util::future::{Either, select};
 
 use crate::clients::consumer::Consumer;
 use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::clients::consumer::event::Event;
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
+use crate::clients::consumer::stream_progress::Progress;
 use crate::common::error::{Error, Result};
-use crate::common::sorted::SortedMap;
 use crate::common::types::TopicPartition;
 use crate::platform::blocking::Threads;
 use crate::platform::cooperative::Pacer;
 use crate::platform::sync::plain::Mutex;
+use crate::ring::Notify;
 
 /// A [`Stream`] of a consumer's records, created by [`Consumer::into_stream`]. Requires the `stream` feature.
 ///
 /// The stream polls one batch at a time and returns copies of its records. Waiting for the next item is cancel-safe.
 /// Nothing is committed automatically, and a record that the stream has only buffered is never committed.
 ///
-/// - *Commits.* [`commit_async`](Self::commit_async) commits every record returned so far. If combinators or other tasks
-///   hold records that are not processed yet, commit record by record with a [`StreamCommitter`].
+/// - *Commits.* Call [`commit_async`](Self::commit_async) after you have processed a record, or
+///   [`mark_processed`](Self::mark_processed) to commit it later. No commit covers a record that got neither call, as after a `?`:
+///   it fails with [`Error::BatchDropped`], and the stream returns to that record. If combinators or other tasks hold records that
+///   are not processed yet, commit record by record with a [`StreamCommitter`].
 /// - *Rebalances.* The stream releases revoked partitions when it needs the next batch. Their next owner receives the
 ///   uncommitted records again. Process each batch within the group's
 ///   [`max_poll_interval`](crate::ConsumerBuilder::max_poll_interval). A stream that is waiting for records counts as
@@ -59,7 +63,7 @@ pub struct ConsumerStream {
     /// The next poll, which owns the consumer and starts once `buffered` is empty. `None` after the stream has ended.
     /// The mutex is never locked: it makes the stream `Sync`.
     next_poll: Option<Mutex<NextPoll>>,
-    progress: Arc<Mutex<Progress>>,
+    shared: Arc<Shared>,
     has_group: bool,
     threads: Threads,
     pacer: Pacer,
@@ -67,13 +71,17 @@ pub struct ConsumerStream {
 
 type NextPoll = Pin<Box<dyn Future<Output = (Consumer, Result<Vec<OwnedConsumerRecord>>)> + Send>>;
 
-/// What a stream may commit. No other lock is taken while the lock around this is held.
-#[derive(Default)]
-struct Progress {
-    committer: Option<Committer>,
-    /// The assigned partitions from which the stream has fetched records, each with the offset after the last record
-    /// that it has returned, or 0 if it has returned none.
-    returned: SortedMap<TopicPartition, PartitionOffset>,
+/// The state that a stream shares with its pending poll and its committers.
+struct Shared {
+    progress: Mutex<Progress>,
+    /// Ends the wait for records when a commit has found a dropped one.
+    rewound: Notify,
+}
+
+impl Shared {
+    fn mark_processed(&self, record: &OwnedConsumerRecord) {
+        self.progress.lock().mark_processed(record.topic_partition(), record.offset());
+    }
 }
 
 impl Consumer {
@@ -84,12 +92,13 @@ impl Consumer {
         let committer = self.joined.as_ref().map(|joined| joined.committer.clone());
         let has_group = committer.is_some();
         let threads = self.threads;
-        let progress = Arc::new(Mutex::new(Progress { committer, ..Progress::default() }));
-        let next_poll = Some(next_poll(self, Arc::clone(&progress)));
+        let shared = Arc::new(Shared { progress: Mutex::default(), rewound: Notify::new() });
+        shared.progress.lock().committer = committer;
+        let next_poll = Some(next_poll(self, Arc::clone(&shared)));
         ConsumerStream {
             buffered: Vec::new().into_iter(),
             next_poll,
-            progress,
+            shared,
             has_group,
             threads,
             pacer: Pacer::for_stream(),
@@ -97,21 +106,26 @@ impl Consumer {
     }
 }
 
-fn next_poll(mut consumer: Consumer, progress: Arc<Mutex<Progress>>) -> Mutex<NextPoll> {
+fn next_poll(mut consumer: Consumer, shared: Arc<Shared>) -> Mutex<NextPoll> {
     Mutex::new(Box::pin(async move {
-        let records = fetch(&mut consumer, &progress).await;
+        let records = fetch(&mut consumer, &shared).await;
         (consumer, records)
     }))
 }
 
-/// Waits for the next batch and copies its records. Keeps `progress` in step with the consumer's assignment.
-async fn fetch(consumer: &mut Consumer, progress: &Mutex<Progress>) -> Result<Vec<OwnedConsumerRecord>> {
+/// Waits for the next batch and copies its records. Keeps the progress in step with the consumer's assignment and positions.
+async fn fetch(consumer: &mut Consumer, shared: &Shared) -> Result<Vec<OwnedConsumerRecord>> {
     let forget = |partition: &TopicPartition| {
-        let removed = progress.lock().returned.remove(partition);
+        let removed = shared.progress.lock().remove_partition(partition);
         drop(removed);
     };
     let records = loop {
-        match consumer.poll_event_async().await? {
+        let rewinds = std::mem::take(&mut shared.progress.lock().rewinds);
+        rewinds.iter().for_each(|(partition, offset)| consumer.fetcher.rewind_to(partition, offset));
+        let rewound = pin!(shared.rewound.until(|| shared.progress.lock().rewinds.check_none().err()));
+        let polled = pin!(consumer.poll_event_async());
+        let Either::Left((event, _)) = select(polled, rewound).await else { continue };
+        match event? {
             Event::Records(batch) => {
                 let records = batch.iter().map(OwnedConsumerRecord::from).collect();
                 // `Progress` decides what may be committed.
@@ -125,11 +139,8 @@ async fn fetch(consumer: &mut Consumer, progress: &Mutex<Progress>) -> Result<Ve
         }
     };
     if let Ok((committer, fetched)) = consumer.committer() {
-        let mut progress = progress.lock();
-        for fetched in fetched {
-            let name = fetched.partition.name().clone();
-            progress.returned.entry(name).or_insert(PartitionOffset { offset: 0, ..fetched });
-        }
+        let mut progress = shared.progress.lock();
+        fetched.into_iter().for_each(|fetched| progress.add_partition(fetched));
         // The consumer is a new member after an eviction. Dropping the old one takes the group's lock.
         let _previous = progress.committer.replace(committer.clone());
         drop(progress);
@@ -138,22 +149,30 @@ async fn fetch(consumer: &mut Consumer, progress: &Mutex<Progress>) -> Result<Ve
 }
 
 impl ConsumerStream {
-    /// Commits every record that the stream has returned as processed, in the partitions that it still owns. If the future
-    /// is cancelled, the commit may or may not take effect.
+    /// Commits the record that the stream has returned last, and the earlier ones that are
+    /// [marked as processed](Self::mark_processed), in the partitions that it still owns. If the future is cancelled, the commit
+    /// may or may not take effect.
     ///
     /// # Errors
-    /// Returns the same errors as [`Batch::commit`](crate::Batch::commit).
+    /// Returns the same errors as [`Batch::commit`](crate::Batch::commit). [`Error::BatchDropped`] means that an earlier record was
+    /// neither committed nor marked. The stream returns it again, with the later records of its partition.
     pub async fn commit_async(&self) -> Result<()> {
-        let (committer, returned) = {
-            let progress = self.progress.lock();
-            (progress.committer.clone().ok_or(Error::NoGroup)?, progress.returned.values().cloned().collect())
+        let (committer, (offsets, dropped)) = {
+            let mut progress = self.shared.progress.lock();
+            (progress.committer.clone().ok_or(Error::NoGroup)?, progress.commit_all())
         };
-        commit_forward(&committer, returned).await
+        self.shared.rewound.notify_all();
+        commit_forward(&committer, offsets).await.and_then(|()| dropped.check_none())
+    }
+
+    /// Marks a record of this stream as processed without committing it, so that a later commit may cover it.
+    pub fn mark_processed(&self, record: &OwnedConsumerRecord) {
+        self.shared.mark_processed(record);
     }
 
     /// Returns a handle that commits single records, and can be used while a combinator or another task has the stream.
     pub fn committer(&self) -> StreamCommitter {
-        StreamCommitter { progress: Arc::downgrade(&self.progress) }
+        StreamCommitter { shared: Arc::downgrade(&self.shared) }
     }
 }
 
@@ -173,18 +192,14 @@ impl Stream for ConsumerStream {
             ready!(this.pacer.poll_proceed(cx));
         }
         loop {
-            if let Some(record) = this.buffered.next() {
-                if this.has_group
-                    && let Some(returned) = this.progress.lock().returned.get_mut(record.topic_partition())
-                {
-                    returned.offset = record.offset() + 1;
-                }
+            if let Some(record) = this.buffered.find(|it| !this.has_group || this.shared.progress.lock().try_return(it))
+            {
                 return Poll::Ready(Some(Ok(record)));
             }
             let Some(polling) = &mut this.next_poll else { return Poll::Ready(None) };
             let (consumer, fetched) = ready!(polling.get_mut().as_mut().poll(cx));
             let has_ended = matches!(fetched, Err(Error::Closed { .. } | Error::TopicDeleted { .. }));
-            this.next_poll = (!has_ended).then(|| next_poll(consumer, Arc::clone(&this.progress)));
+            this.next_poll = (!has_ended).then(|| next_poll(consumer, Arc::clone(&this.shared)));
             match fetched {
                 Ok(records) => this.buffered = records.into_iter(),
                 Err(Error::Closed { .. }) => {}
@@ -210,31 +225,38 @@ impl fmt::Debug for ConsumerStream {
 /// the stream in its group. Requires the `stream` feature.
 #[derive(Clone, Debug)]
 pub struct StreamCommitter {
-    progress: Weak<Mutex<Progress>>,
+    shared: Weak<Shared>,
 }
 
 impl StreamCommitter {
-    /// Commits `record` and all earlier records of its partition as processed, so call this in the stream's order. Does
-    /// nothing if the group has already committed past the record. If the future is cancelled, the commit may or may not
-    /// take effect.
+    /// Commits `record`, and the earlier records of its partition that are [marked as processed](Self::mark_processed), so call this
+    /// in the stream's order. Does nothing if the group has already committed past the record. If the future is cancelled, the commit
+    /// may or may not take effect.
     ///
     /// # Errors
+    /// - [`Error::BatchDropped`] if an earlier record of the partition was neither committed nor marked. The stream returns it again,
+    ///   with the records after it.
     /// - [`Error::NotAssigned`] if the stream has been dropped, or has released the partition in a rebalance. The
     ///   partition's next owner receives the record again.
-    /// - [`Error::CommitAhead`] if the stream has not returned the record since it was last assigned the partition.
+    /// - [`Error::CommitAhead`] if the stream has not returned the record since it was last assigned the partition, or went back in it.
     /// - The errors of [`Batch::commit`](crate::Batch::commit).
     pub async fn commit_async(&self, record: &OwnedConsumerRecord) -> Result<()> {
-        let (partition, offset) = (record.topic_partition(), record.offset() + 1);
-        let not_assigned = || Error::NotAssigned { partition: partition.clone() };
-        let (committer, returned) = {
-            let progress = self.progress.upgrade().ok_or_else(not_assigned)?;
-            let progress = progress.lock();
+        let (committer, offset) = {
+            let not_assigned = || Error::NotAssigned { partition: record.topic_partition().clone() };
+            let shared = self.shared.upgrade().ok_or_else(not_assigned)?;
+            let mut progress = shared.progress.lock();
             let committer = progress.committer.clone().ok_or(Error::NoGroup)?;
-            (committer, progress.returned.get(partition).cloned().ok_or_else(not_assigned)?)
+            let offset = progress.commit_one(record);
+            drop(progress);
+            (committer, offset.inspect_err(|_| shared.rewound.notify_all())?)
         };
-        if offset > returned.offset {
-            return Err(Error::CommitAhead { partition: partition.clone(), offset, position: returned.offset });
+        commit_forward(&committer, vec![offset]).await
+    }
+
+    /// Marks a record as processed without committing it, so that the commit of a later record may cover it.
+    pub fn mark_processed(&self, record: &OwnedConsumerRecord) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.mark_processed(record);
         }
-        commit_forward(&committer, vec![PartitionOffset { offset, ..returned }]).await
     }
 }

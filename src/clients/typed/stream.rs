@@ -48,12 +48,17 @@ impl<T, C: Codec<T>> TypedConsumer<T, C> {
 }
 
 impl<T, C: Codec<T>> TypedStream<T, C> {
-    /// Commits every record that the stream has returned; see [`ConsumerStream::commit_async`].
+    /// Commits the record that the stream has returned last; see [`ConsumerStream::commit_async`].
     ///
     /// # Errors
     /// Returns the same errors as [`ConsumerStream::commit_async`].
     pub async fn commit_async(&self) -> Result<()> {
         self.stream.commit_async().await
+    }
+
+    /// Marks a record as processed without committing it; see [`ConsumerStream::mark_processed`].
+    pub fn mark_processed(&self, record: &OwnedConsumerRecord) {
+        self.stream.mark_processed(record);
     }
 
     /// Returns a handle that commits single records; see [`ConsumerStream::committer`].
@@ -65,6 +70,8 @@ impl<T, C: Codec<T>> TypedStream<T, C> {
         match record.value.as_deref().map(|bytes| self.coder.codec.decode(bytes)).transpose() {
             Ok(value) => Ok(OwnedTypedRecord { record, value }),
             Err(cause) => {
+                // It would fail again, and the caller gets its bytes.
+                self.stream.mark_processed(&record);
                 let error = decode_failed::<T>(record.topic(), record.partition(), record.offset(), &cause);
                 Err(TypedStreamError { record: Some(Box::new(record)), error: Box::new(error) })
             }
