@@ -131,7 +131,7 @@ fn open(home: &Path) -> Broker {
 }
 
 fn producer(topic: &Topic, name: &str) -> IdempotentProducer {
-    topic.producer_builder().build_idempotent(name).expect("a producer")
+    topic.producer_builder().trust_sequence_numbers().build_idempotent(name).expect("a producer")
 }
 
 fn fresh() -> TempDir {

@@ -1,5 +1,5 @@
 //! The manual's recipes under power cuts and killed processes. The exactly-once recipes also run in their obvious but
-//! wrong forms, which must lose records: that shows that the crashes reach the faults which the recipes avoid.
+//! wrong forms, which must lose records or fail: that shows that the crashes reach the faults which the recipes avoid.
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
 use std::collections::BTreeMap;
@@ -99,6 +99,15 @@ fn assert_loses_records<R: Recipe>(recipe: impl Fn() -> R) {
     assert!(seeds().any(|seed| run_with_crashes(seed, recipe()).is_ok_and(lacks_an_order)), "no seed lost a record");
 }
 
+/// Asserts that a recipe meets a false duplicate, and that no run loses a record without that error.
+#[track_caller]
+fn assert_is_refused<R: Recipe>(recipe: impl Fn() -> R) {
+    let (refused, finished): (Vec<_>, Vec<_>) =
+        seeds().map(|seed| run_with_crashes(seed, recipe())).partition(Result::is_err);
+    assert!(!refused.is_empty() && refused.iter().all(|run| matches!(run, Err(Error::InvalidRecord { .. }))));
+    assert!(!finished.into_iter().flatten().any(lacks_an_order), "a record was lost without an error");
+}
+
 /// A database that stores results and positions in one transaction, and survives every crash.
 #[derive(Default)]
 struct StoredPositions {
@@ -170,9 +179,8 @@ fn member(broker: &Broker, orders: &Topic, visibility: Visibility) -> Result<Con
 fn upstream_offsets_give_each_record_once_with_a_name_per_partition_and_durable_input() {
     let per_partition = |source: &TopicPartition| format!("billing-{}", source.partition);
     assert_exactly_once(|| UpstreamOffsets { visibility: Visibility::Durable, name_of: per_partition });
-    assert_loses_records(|| UpstreamOffsets { visibility: Visibility::Durable, name_of: |_| "billing".into() });
-    let unsynced = || UpstreamOffsets { visibility: Visibility::APPENDED, name_of: per_partition };
-    assert_loses_records(unsynced);
+    assert_is_refused(|| UpstreamOffsets { visibility: Visibility::Durable, name_of: |_| "billing".into() });
+    assert_is_refused(|| UpstreamOffsets { visibility: Visibility::APPENDED, name_of: per_partition });
 }
 
 /// The loop of the README: a group that commits after processing, with the default visibility.

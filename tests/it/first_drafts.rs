@@ -114,8 +114,10 @@ fn second_source_under_one_name_is_refused_and_a_replay_is_not() -> anyhow::Resu
     for count in [265, 266] {
         (0..count).try_for_each(|offset| copier.produce(offset, Record::new(&format!("0/{offset}"))).map(drop))?;
     }
+    // The second source starts with the same records.
     for offset in 0..250 {
-        assert!(is_refused(&mut copier, offset, Record::new(&format!("1/{offset}"))), "offset {offset}");
+        let value = format!("{}/{offset}", u8::from(offset >= 90));
+        assert_eq!(is_refused(&mut copier, offset, Record::new(&value)), offset >= 90, "offset {offset}");
     }
     let mut trusting = topic.producer_builder().trust_sequence_numbers().build_idempotent("copier")?;
     assert!(!is_refused(&mut trusting, 0, Record::new("resent at another time")));
@@ -124,7 +126,7 @@ fn second_source_under_one_name_is_refused_and_a_replay_is_not() -> anyhow::Resu
 }
 
 fn verifying(topic: &Topic) -> IdempotentProducer {
-    topic.producer_builder().verify_duplicates().build_idempotent("copier").expect("a producer")
+    topic.producer_builder().build_idempotent("copier").expect("a producer")
 }
 
 fn is_refused(producer: &mut IdempotentProducer, number: u64, record: Record<'_>) -> bool {

@@ -116,7 +116,7 @@ impl Topic {
             batch_bytes: self.context().role().properties().batch_bytes.unwrap_or(64 << 10),
             partitioner: None,
             on_throttle: OnThrottle::default(),
-            duplicate_check: DuplicateCheck::Spot(0),
+            duplicate_check: DuplicateCheck::IfPermitted,
         }
     }
 }

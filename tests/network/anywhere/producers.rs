@@ -45,7 +45,7 @@ fn deleted_name_fences_its_producer_and_starts_again(site: &Site) -> Result<()> 
 
 fn named_producer_finds_a_false_duplicate(site: &Site) -> Result<()> {
     let topic = site.broker.topic("t").create()?;
-    let mut producer = topic.producer_builder().verify_duplicates().build_idempotent("loader")?;
+    let mut producer = topic.producer_builder().build_idempotent("loader")?;
     (0..4).try_for_each(|number| producer.produce(number, Record::new("first")).map(drop))?;
     assert!(!producer.produce(2, Record::new("first"))?.is_new());
     assert_eq!(producer.produce(2, Record::new("other")).expect_err("refused").kind(), "invalid_record");

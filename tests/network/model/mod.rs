@@ -238,7 +238,8 @@ impl Run {
         let stored = if self.random.one_in(2) {
             topic.producer().expect("a producer").send(record()).expect("sent")
         } else {
-            let mut producer = topic.producer_builder().build_idempotent("loader").expect("a producer");
+            let mut producer =
+                topic.producer_builder().trust_sequence_numbers().build_idempotent("loader").expect("a producer");
             if self.sequence > 0 {
                 assert!(!producer.send(self.sequence, record()).expect("sent").is_new(), "a number was stored twice");
             }

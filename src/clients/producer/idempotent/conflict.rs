@@ -17,40 +17,24 @@ use crate::log::{Cursor, Log};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// The number of batches that a spot check may read. It bounds the time that the check adds to a send.
-const SPOT_CHECK_BATCHES: usize = 256;
 /// The longest wait for a batch of a log that is stored elsewhere.
 const READ_WAIT: Duration = Duration::from_secs(30);
 
-/// A producer's choice of which duplicates to compare with the log. A conflict fails the send.
-#[derive(Clone, Copy, Debug)]
+/// A producer's choice of whether to compare duplicates with the log. A conflict fails the send.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DuplicateCheck {
-    All,
-    /// Of consecutive sends with duplicates, the 1st, 2nd, 4th, 8th and so on are compared, so that a long replay stays
-    /// fast. The value counts those sends since the last conflict.
-    Spot(u64),
-    None,
+    Always,
+    /// Duplicates pass if the producer may not read the topic.
+    IfPermitted,
+    Never,
 }
 
-impl DuplicateCheck {
-    /// Notes a send to one partition, and returns how many batches may be read to check it.
-    pub(super) fn budget(&mut self, has_duplicates: bool) -> Option<usize> {
-        match self {
-            Self::All => has_duplicates.then_some(usize::MAX),
-            Self::Spot(count) => {
-                *count = if has_duplicates { *count + 1 } else { 0 };
-                count.is_power_of_two().then_some(SPOT_CHECK_BATCHES)
-            }
-            Self::None => None,
-        }
-    }
-
-    /// Makes the next send with duplicates be compared too, so that a retry does not pass.
-    pub(super) fn note_conflict(&mut self) {
-        if let Self::Spot(count) = self {
-            *count = 0;
-        }
-    }
+/// The end of an earlier search: before `offset`, the producer has stored no number above `number`. A replay goes on from there,
+/// so it needs no binary search for each send.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Compared {
+    number: u64,
+    offset: Offset,
 }
 
 /// A search among the records that one producer name has stored in a partition. Their numbers increase with the offset.
@@ -62,8 +46,8 @@ pub(super) struct StoredRecords<'a> {
     ids: &'a [i64],
     /// The offset after the name's last record.
     end: Offset,
-    batches_left: usize,
-    /// Whether batches may have escaped the search: compacted, corrupt, or beyond its budget.
+    compared: &'a mut Option<Compared>,
+    /// Whether batches may have escaped the search, because they are compacted or corrupt.
     has_gaps: bool,
 }
 
@@ -75,9 +59,15 @@ struct StoredBatch {
 }
 
 impl<'a> StoredRecords<'a> {
-    pub(super) fn new(partition: &'a Partition, ids: &'a [i64], end: Offset, compacts: bool, budget: usize) -> Self {
+    pub(super) fn new(
+        partition: &'a Partition,
+        ids: &'a [i64],
+        end: Offset,
+        compacts: bool,
+        compared: &'a mut Option<Compared>,
+    ) -> Self {
         let arrived = partition.visibility_notify(Visibility::APPENDED);
-        Self { log: partition.log(), arrived, ids, end, batches_left: budget, has_gaps: compacts }
+        Self { log: partition.log(), arrived, ids, end, compared, has_gaps: compacts }
     }
 
     /// Returns the number of the first of `duplicates` that was never stored, or was stored with another key or value.
@@ -93,9 +83,10 @@ impl<'a> StoredRecords<'a> {
     }
 
     fn compare(&mut self, mut duplicates: &[(u64, &Record<'_>)]) -> Result<Option<u64>> {
-        let Some((first, _)) = duplicates.first() else { return Ok(None) };
+        let (Some((first, _)), Some(&(last, _))) = (duplicates.first(), duplicates.last()) else { return Ok(None) };
         let start = self.log.start();
-        let from = self.skip_below(*first, start)?;
+        let passed = self.compared.filter(|it| it.number < *first && it.offset <= self.end);
+        let from = self.skip_below(*first, passed.map_or(start, |it| it.offset.max(start)))?;
         // A missing number may have been deleted, until the search has seen a lower one or the whole log.
         let mut is_past_deleted = start == 0 || from > start;
         let mut cursor = Cursor::new(Arc::clone(self.log), from);
@@ -113,9 +104,12 @@ impl<'a> StoredRecords<'a> {
                     duplicates = &rest[1..];
                 }
             })?;
-            if batch.is_none() {
-                break;
-            }
+            let Some(batch) = batch else { break };
+            // The next send may have further numbers of this batch.
+            *self.compared = Some(match last < batch.last_number {
+                true => Compared { number: last, offset: batch.base },
+                false => Compared { number: batch.last_number, offset: batch.end },
+            });
             conflict = missing.filter(|_| !self.has_gaps).into_iter().chain(differs).min();
         }
         Ok(conflict)
@@ -124,8 +118,10 @@ impl<'a> StoredRecords<'a> {
     /// Returns an offset from `low` on, before which the producer has stored only numbers below `number`.
     fn skip_below(&mut self, number: u64, mut low: Offset) -> Result<Offset> {
         let mut high = self.end;
+        let mut is_first_step = true;
         while low < high {
-            let middle = low + (high - low) / 2;
+            // In a replay, the very next batch has the number.
+            let middle = if std::mem::take(&mut is_first_step) { low } else { low + (high - low) / 2 };
             match self.next_batch(&mut Cursor::new(Arc::clone(self.log), middle), high, |_, _| ())? {
                 Some(batch) if batch.last_number < number => low = batch.end,
                 Some(batch) => high = batch.base.min(middle),
@@ -155,8 +151,7 @@ impl<'a> StoredRecords<'a> {
         end: Offset,
         mut visit: impl FnMut(u64, (Option<&[u8]>, Option<&[u8]>)),
     ) -> Result<Option<StoredBatch>> {
-        while self.batches_left > 0 {
-            self.batches_left -= 1;
+        loop {
             let fetched = self.read(cursor, end)?;
             self.has_gaps |= !cursor.take_skipped().is_empty();
             let Some(mut fetched) = fetched else { return Ok(None) };
@@ -174,6 +169,5 @@ impl<'a> StoredRecords<'a> {
                 return Ok(Some(StoredBatch { base: fetched.base_offset(), end: fetched.end_offset(), last_number }));
             }
         }
-        Ok(None)
     }
 }

@@ -25,7 +25,7 @@ use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::state::{ProducerEntry, SEQUENCE_HEADER, number_of, sequence_after};
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
-use crate::clients::producer::idempotent::conflict::{DuplicateCheck, StoredRecords};
+use crate::clients::producer::idempotent::conflict::{Compared, DuplicateCheck, StoredRecords};
 use crate::clients::producer::partitioner::{Partitioner, partition_for};
 use crate::clients::producer::{ProducerBuilder, RecordMetadata};
 use crate::common::config::{Acks, OnThrottle, Visibility};
@@ -74,8 +74,10 @@ impl SendOutcome {
 ///
 /// - *One name serves one source.* The offsets of several upstream partitions, or the lines of several files, do not
 ///   increase when they are merged, so most of their records would count as duplicates. Use a name for each, as
-///   in the [recipe](#copying-from-another-topic). The producer [compares](ProducerBuilder::verify_duplicates) duplicates with
-///   the log, and fails the send of one that was never stored.
+///   in the [recipe](#copying-from-another-topic).
+/// - *A duplicate is compared with the log.* The send fails with [`Error::InvalidRecord`] if no record was stored with its number,
+///   or one with another key or value, unless you [trust the numbers](ProducerBuilder::trust_sequence_numbers). Headers and timestamps
+///   are not compared. A record that retention has deleted, or that is missing from a compacted topic, passes.
 /// - *After an error,* resend the same record with the same number. Until you do, higher numbers for that partition
 ///   fail with [`Error::OutOfOrderSequence`], because storing them would make the failed record look like a duplicate.
 ///   You may skip only a record that is itself invalid, for example too large.
@@ -144,7 +146,7 @@ impl SendOutcome {
 ///             Entry::Occupied(known) => known.into_mut(),
 ///             Entry::Vacant(new) => {
 ///                 let name = format!("billing-{}", order.partition());
-///                 new.insert(invoices.producer_builder().verify_duplicates().build_idempotent(&name)?)
+///                 new.insert(invoices.producer_builder().build_idempotent(&name)?)
 ///             }
 ///         };
 ///         copier.produce(order.offset(), Record::new(order.value()))?;
@@ -178,6 +180,8 @@ pub struct IdempotentProducer {
     /// Higher numbers are rejected until that record is resent.
     must_resend: SortedMap<PartitionId, u64>,
     duplicate_check: DuplicateCheck,
+    /// The place in each partition at which the last comparison of duplicates has ended.
+    compared: SortedMap<PartitionId, Option<Compared>>,
     /// The async send that is running on the blocking pool, on a copy of this producer. It outlives a cancelled future,
     /// and the next send takes over the copy's state.
     in_flight: Option<BlockingTask<PoolSend>>,
@@ -204,23 +208,19 @@ struct Numbered<'r, 'b> {
 }
 
 impl ProducerBuilder {
-    /// Makes an [`IdempotentProducer`] compare every duplicate with the log before it discards it. By default, it compares the
-    /// 1st, 2nd, 4th, 8th and so on of consecutive sends with duplicates, if it can read the topic. Either way, the send fails with
-    /// [`Error::InvalidRecord`] if no record was stored with that sequence number, or one with another key or value.
-    /// Headers and timestamps are not compared. A plain [`Producer`](crate::Producer) ignores this setting.
-    ///
-    /// New records cost nothing extra, and a send with duplicates costs a binary search of the partition. A record that retention
-    /// has deleted, or that is missing from a compacted topic, cannot be compared and passes.
+    /// Makes an [`IdempotentProducer`] fail the send of a duplicate if it may not read the topic. Without this, a producer on a
+    /// remote broker that has only the permission to write discards its duplicates without comparing them with the log. A plain
+    /// [`Producer`](crate::Producer) ignores this setting.
     pub fn verify_duplicates(mut self) -> Self {
-        self.duplicate_check = DuplicateCheck::All;
+        self.duplicate_check = DuplicateCheck::Always;
         self
     }
 
     /// Makes an [`IdempotentProducer`] discard duplicates by their sequence numbers alone, without
-    /// [comparing](Self::verify_duplicates) any with the log. Use it if a resent record can have other bytes than the original, such
+    /// comparing any with the log. Use it if a resent record can have other bytes than the original, such
     /// as the current time. If two sources then share a producer name, their records are discarded without an error.
     pub fn trust_sequence_numbers(mut self) -> Self {
-        self.duplicate_check = DuplicateCheck::None;
+        self.duplicate_check = DuplicateCheck::Never;
         self
     }
 
@@ -271,6 +271,7 @@ impl ProducerBuilder {
             partitions,
             must_resend: owed,
             duplicate_check,
+            compared: SortedMap::new(),
             in_flight: None,
         })
     }
@@ -527,13 +528,15 @@ impl IdempotentProducer {
 
     /// Compares `duplicates` with the producer's records in the log, which end at `end`.
     fn check_duplicates(&mut self, opened: &Partition, duplicates: &[Numbered<'_, '_>], end: Offset) -> Result<()> {
-        let Some(budget) = self.duplicate_check.budget(!duplicates.is_empty()) else { return Ok(()) };
+        if duplicates.is_empty() || self.duplicate_check == DuplicateCheck::Never {
+            return Ok(());
+        }
         let duplicates: Vec<_> = duplicates.iter().map(|one| (one.number, one.record)).collect();
         let compacts = self.topic.config().cleanup_policy.compacts();
-        let found = StoredRecords::new(opened, &self.identity.ids, end, compacts, budget).first_conflict(&duplicates);
+        let compared = self.compared.entry(opened.name().partition).or_default();
+        let found = StoredRecords::new(opened, &self.identity.ids, end, compacts, compared).first_conflict(&duplicates);
         match found {
             Ok(Some(sequence)) => {
-                self.duplicate_check.note_conflict();
                 let (producer, partition) = (&self.name, opened.name());
                 let what = format!(
                     "producer {producer:?} sent sequence number {sequence} to {partition} after an equal or higher one, with a \
@@ -542,9 +545,8 @@ impl IdempotentProducer {
                 );
                 Err(Error::InvalidRecord { what })
             }
-            Err(error) if matches!(self.duplicate_check, DuplicateCheck::All) => Err(error),
-            // A spot check that cannot read the log, as without the permission, has found no conflict.
-            _ => Ok(()),
+            Err(Error::Denied { .. }) if self.duplicate_check == DuplicateCheck::IfPermitted => Ok(()),
+            found => found.map(drop),
         }
     }
 

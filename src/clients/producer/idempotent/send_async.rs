@@ -128,6 +128,7 @@ impl IdempotentProducer {
             partitions: self.partitions,
             must_resend: self.must_resend.clone(),
             duplicate_check: self.duplicate_check,
+            compared: self.compared.clone(),
             in_flight: None,
         }
     }
