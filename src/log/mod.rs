@@ -385,18 +385,14 @@ impl Log {
         Ok((log, writer))
     }
 
-    /// Fsyncs the records that a crashed process has left in the page cache. Their acks are unknown, so they are held until then.
-    /// Most of them were acknowledged, so the open waits: otherwise a first poll would take the hold for the end of the log.
+    /// Fsyncs the records that a crashed process has left in the page cache. Their acks are unknown, so the open waits for that
+    /// before a consumer can see them. If a full disk prevents it, they are visible all the same: nearly all of them were
+    /// acknowledged, and a reader would take their absence for the end of the log.
     fn sync_recovered(self: &Arc<Self>) -> Result<()> {
-        let unsynced = self.flush.durable()..self.end();
-        let is_held = !unsynced.is_empty() && self.holds_for(Acks::Synced);
-        if is_held {
-            self.flush.high_watermark().hold(unsynced);
-        }
         if !self.spec.fs.allows_threads() {
             return self.flush.catch_up(self).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) });
         }
-        if is_held {
+        if self.flush.durable() < self.end() && self.holds_for(Acks::Synced) {
             blocking(|| self.flush_in_background(FlushReason::Requested));
         } else {
             // If the thread cannot be started, the first producer that waits for an fsync runs it.
