@@ -41,6 +41,10 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
+    /// The reason for refusing a record that [has an empty job ID](Self::has_empty_job_id).
+    pub(crate) const EMPTY_JOB_ID: &'static str =
+        "a job's ID must not be empty; give it at least one byte, or send the job without an ID";
+
     /// Returns whether the sender has given the record an empty job ID. A dead letter, or a redrive's copy of it, only keeps the ID
     /// of its job.
     #[inline]

@@ -481,8 +481,7 @@ impl Topic {
 
     #[cold]
     fn empty_job_id() -> Error {
-        let what = "a job's ID must not be empty; give it at least one byte, or send the job without an ID";
-        Error::InvalidRecord { what: what.into() }
+        Error::InvalidRecord { what: Record::EMPTY_JOB_ID.into() }
     }
 
     /// Checks that a record has a timestamp within the topic's limits, and a key if the topic is compacted.

@@ -15,6 +15,7 @@ use crate::common::record::{Record, RecordView};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 use crate::platform::time::Clock;
+use crate::wire::protocol::error_code;
 
 /// The next offset to fetch in each partition.
 pub type Positions = BTreeMap<TopicPartition, Offset>;
@@ -77,6 +78,13 @@ impl Client {
         let Sending { topic, acks, records, .. } = *sending;
         if acks == Acks::Replicated {
             self.check_cluster()?;
+        }
+        if records.iter().any(Record::has_empty_job_id) {
+            return Err(ClientError::refused(
+                error_code::INVALID_RECORD,
+                Some(Record::EMPTY_JOB_ID),
+                format!("topic {topic}"),
+            ));
         }
         if !sending.is_queued {
             // Records of an earlier send that failed must not be stored now.

@@ -1,4 +1,4 @@
-//! `headwater consume --broker` while the topics change under it.
+//! `headwater consume --broker` while the topics change under it, and `produce --broker` with an invalid job.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -109,5 +109,17 @@ fn partition_without_a_leader_keeps_no_command_from_the_others() -> Result<()> {
             });
         }
     });
+    Ok(())
+}
+
+#[test]
+fn job_with_an_empty_id_is_not_produced() -> Result<()> {
+    let site = Site::single();
+    let topic = site.server.topic("t").create()?;
+    let broker = site.addresses[0].to_string();
+    let (code, _, errors) =
+        decode_output(&program(&["produce", "t", "v", "-H", "headwater.job.id=", "-b", &broker]).output()?);
+    assert!(code != 0 && errors.contains("ID must not be empty"), "{code}: {errors}");
+    assert_eq!(topic.offsets(0)?, 0..0);
     Ok(())
 }
