@@ -323,6 +323,8 @@ fn poll(session: &mut Session, model: &mut Model, random: &mut Random, what: &st
             let position = model.position[partition] as usize;
             model.durable[partition] = model.durable[partition].max(position);
         }
+    } else {
+        batch.mark_processed();
     }
 }
 

@@ -466,7 +466,7 @@ impl fmt::Display for Alert {
             Self::JobsDied { queue, count, last_reason } => {
                 let jobs = if *count == 1 { "job has" } else { "jobs have" };
                 let remedy = "list the dead jobs, and redrive or purge them";
-                write!(f, "queue {queue:?}: {count} {jobs} died ({last_reason}); {remedy}")
+                write!(f, "queue {queue:?}: {count} {jobs} died, the last with the reason {last_reason:?}; {remedy}")
             }
             Self::OffsetsExpired { group, partitions } => {
                 write!(f, "the committed offsets of group {group:?} in {partitions} partitions have expired")

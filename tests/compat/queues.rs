@@ -73,8 +73,8 @@ fn queue_opens_with_its_waiting_jobs_ids_and_dead_letters() -> headwater::Result
             let job = queue.job(*id, JobAction::LookUp)?.expect(id);
             assert_eq!((job.offset, job.state, job.error.as_deref()), (offset, state, error), "{id}, {is_v3}");
         }
-        // All of these are duplicates.
-        IDS.iter().try_for_each(|id| send(&topic, id, JobOptions::new()))?;
+        // All of these are duplicates. Only death has freed an ID.
+        IDS.iter().filter(|id| **id != "dead").try_for_each(|id| send(&topic, id, JobOptions::new()))?;
         assert_eq!(queue.redrive(9)?, 1);
         let run = |wait| -> headwater::Result<_> {
             clock.advance(wait);

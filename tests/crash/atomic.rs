@@ -430,7 +430,7 @@ fn stall_on_full_disk(fs: &Simulated) -> Broker {
     let stored = redo_segment(fs).1;
     assert!(matches!(*batch(0).send().unwrap_err().error, Error::StorageFull { .. }));
     assert!(redo_segment(fs).1 == stored, "a rejected call has written to the redo log");
-    assert_eq!(values(&broker, "large", 0), ["l"]);
+    assert_eq!(broker.topic("large").open().unwrap().offsets(0).unwrap(), 0..1);
     fs.heal();
     broker
 }

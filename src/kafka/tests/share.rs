@@ -498,6 +498,7 @@ fn isolation_level_decides_on_aborted_and_open_transactions() {
 #[test]
 fn worker_gets_no_aborted_record_that_a_member_has_released() {
     let setup = Setup::new();
+    setup.configure(&[("share.isolation.level", "read_uncommitted")]);
     let (session, mut a) = (setup.session(), setup.join("a"));
     Loader::begin(&session).load(&session, &["aborted"], false);
     setup.send(1);

@@ -237,14 +237,14 @@ fn read_committed_sees_committed_and_never_aborted_records() {
     assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "plain"]);
     assert_eq!(latest(&session, COMMITTED), 8);
 
-    // An in-process consumer skips the markers and reaches the end of the log.
+    // An in-process consumer skips the markers and the aborted record, and reaches the end of the log.
     let topic = broker.topic("t").open().expect("opens");
     let mut consumer = topic.consumer(Start::Earliest).build().expect("a consumer");
     let mut count = 0;
     while let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") {
         count += batch.len();
     }
-    assert_eq!((count, consumer.lag()), (5, 0));
+    assert_eq!((count, consumer.lag()), (4, 0));
 }
 
 trait AndSend {

@@ -50,7 +50,9 @@ fn deaths_raise_one_alert_a_minute_that_counts_them() {
     let mut new_alerts =
         || Vec::from_iter(std::iter::from_fn(|| Some(alerts.try_recv().expect("no lag")?.to_string())));
     let alert = |jobs: &str| {
-        [format!("queue \"mailers\": {jobs} died (rejected); list the dead jobs, and redrive or purge them")]
+        [format!(
+            "queue \"mailers\": {jobs} died, the last with the reason \"rejected\"; list the dead jobs, and redrive or purge them"
+        )]
     };
     let queue = with_jobs(&broker, 6);
     (0..4).for_each(|_| take(&queue).reject().expect("rejected"));

@@ -287,7 +287,7 @@ fn redrive(store: &mut Opened, queue: &str, limit: Option<u64>, as_new: bool) ->
         if jobs < chunk && dead < u64::MAX {
             let left = wanted - sent;
             warn(&format!(
-                "{left} jobs were not redriven; other jobs may have their IDs, their dead letters may not be written yet, or \
+                "{left} jobs were not redriven; other jobs may have their IDs, --as-new may lack their dead letters, or \
                  the queue's state or the disk budget may be full"
             ));
         }
