@@ -53,7 +53,7 @@ fn commit_covers_returned_records_and_not_buffered_ones() {
 fn commit_fails_and_the_stream_returns_to_a_dropped_record() {
     // The stream has buffered records after the fourth, and none after the ninth.
     for (uses_committer, dropped) in [(false, 3), (true, 3), (false, 8), (true, 8)] {
-        run(async {
+        run(async move {
             let (broker, _topic) = backlog(1, 10).await?;
             let mut stream = join(&broker).await?;
             let (mut seen, mut errors) = (Vec::new(), Vec::new());
