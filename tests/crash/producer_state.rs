@@ -170,9 +170,11 @@ fn resend(
     size: usize,
     is_one_call: bool,
 ) -> Result<u64, String> {
-    let value = |number: u64| format!("{number:08}").into_bytes().repeat(1 + size / 8);
-    let values: Vec<_> = numbers.map(|number| (number, value(number))).collect();
-    let records: Vec<_> = values.iter().map(|(number, value)| (*number, Record::new(value))).collect();
+    // The size changes between sessions, and a duplicate's key and value must not.
+    let filler = vec![b'x'; size];
+    let values: Vec<_> = numbers.map(|number| (number, format!("{number:08}"))).collect();
+    let records: Vec<_> =
+        values.iter().map(|(number, value)| (*number, Record::new(value).header("filler", &filler))).collect();
     let step = if is_one_call { records.len().max(1) } else { 1 };
     let mut duplicates = 0;
     for some in records.chunks(step) {

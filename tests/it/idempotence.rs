@@ -58,8 +58,8 @@ fn duplicate_returns_original_offset_and_is_not_stored() {
     let again = send_batch(&mut producer, 11..14).expect("stored");
     assert_eq!(again, [SendOutcome::Before(Some(at(2))), SendOutcome::Now(at(3)), SendOutcome::Now(at(4))]);
     assert_eq!(send(&mut producer, 12..13)[0].metadata(), Some(at(3)));
-    // A number below the last one counts as a duplicate even if it was never sent. Its offset is unknown.
-    assert_eq!(send(&mut producer, 5..6), [SendOutcome::Before(None)]);
+    // A number below the last one that was never sent can be neither stored nor discarded.
+    assert_eq!(send_batch(&mut producer, 5..6).expect_err("no duplicate").kind(), "invalid_record");
     assert_eq!(values(&topic), ["v", "v10", "v11", "v12", "v13"]);
     assert_eq!(producer.last_sequence(0).expect("the last sequence"), Some(13));
 }
