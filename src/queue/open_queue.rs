@@ -520,7 +520,7 @@ impl OpenQueue {
         if line.deaths().may_free_id(&failed) {
             self.drop_duplicates(line);
         }
-        Some(line.deaths().keep(&failed).map(|count| self.counters.archived.add(count)))
+        Some(line.deaths().keep(&failed, || self.copy_now()).map(|count| self.counters.archived.add(count)))
     }
 
     /// Raises the alert for the deaths so far, if that is due at the uptime `now`.
@@ -564,9 +564,8 @@ impl OpenQueue {
         Ok(())
     }
 
-    /// Copies the dead and waiting jobs that retention might delete while the queue is closed. Blocks.
-    #[cfg(feature = "network")]
-    pub(crate) fn copy_before_close(&self) {
+    /// Copies the dead and waiting jobs that retention might delete before the next round, or while the queue is closed. Blocks.
+    pub(crate) fn copy_now(&self) {
         let lines = self.partitions();
         if lines.iter().any(|line| line.rows().next_copy().is_some()) {
             // After a failure, the committed offset stays before those jobs.

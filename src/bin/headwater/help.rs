@@ -294,7 +294,7 @@ Figures:
   running  jobs that a worker or a share consumer holds
   waiting  jobs that are scheduled for later, or wait for a retry
   lag      the three above together, as in `groups describe` and the metrics
-  dead     this queue's dead letters that have been neither redriven nor purged
+  dead     this queue's dead jobs that have been neither redriven nor purged
 
 The commands work whether a queue is open or closed. In a cluster, any node answers.
 

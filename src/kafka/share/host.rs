@@ -245,7 +245,7 @@ impl QueueHost {
         if is_fetched || queue.partitions().iter().any(|line| line.share_locks().has_pending_jobs()) {
             return;
         }
-        queue.copy_before_close();
+        queue.copy_now();
         let mut hosted = self.hosted.lock();
         // A member may have arrived while the lock was not held.
         let closed = if hosted.get_mut(group).is_some_and(has_members) { None } else { hosted.remove(group) };

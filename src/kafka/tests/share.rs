@@ -294,6 +294,21 @@ fn dead_job_without_a_letter_outlasts_its_record_and_a_power_cut() {
 }
 
 #[test]
+fn rejected_job_outlasts_a_deletion_of_its_record_right_after_the_reject() {
+    let setup = Setup::new();
+    let mut a = setup.join("a");
+    // The first round of copying starts the interval until the next.
+    for offset in 0..2 {
+        setup.send(1);
+        assert_eq!((a.fetch(), a.acknowledge(&[(offset, offset, &[REJECT])])), (vec![(offset, offset, 1)], 0));
+        setup.broker.topic("t").open().unwrap().delete_records_before(0, offset as u64 + 1).unwrap();
+    }
+    a.close(&[]);
+    let queue = setup.broker.queue("g").topic("t").build().unwrap();
+    assert_eq!(queue.redrive(9).unwrap(), 2);
+}
+
+#[test]
 fn empty_id_from_a_kafka_producer_makes_a_dead_letter() {
     let setup = Setup::new();
     let mut batch = BatchBuilder::new();

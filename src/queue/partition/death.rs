@@ -156,12 +156,19 @@ impl<'a> Deaths<'a> {
     }
 
     /// Does step 1 without an fsync for [those jobs](Self::without_letter_topic), and takes them out of the window. Returns their number.
+    /// In between, `copy` gets the chance to copy their records while the window still has them, whatever retention does.
     ///
     /// # Errors
     /// Any error from appending to the state topic. The jobs stay failed then.
-    pub(crate) fn keep(&self, offsets: &[Offset]) -> Result<u64> {
+    pub(crate) fn keep(&self, offsets: &[Offset], copy: impl FnOnce()) -> Result<u64> {
         let mut jobs = self.jobs.lock();
-        offsets.iter().try_for_each(|offset| self.store(&mut jobs, *offset, None))?;
+        for offset in offsets {
+            self.store(&mut jobs, *offset, None)?;
+            jobs.parking.hurry_copy(*offset);
+        }
+        drop(jobs);
+        copy();
+        let mut jobs = self.jobs.lock();
         let before = jobs.parking.failed().len();
         self.set_aside(&mut jobs);
         Ok(jobs.parking.failed().len() - before)

@@ -126,12 +126,20 @@ impl Parking {
         self.long.insert(offset..offset + 1);
     }
 
+    /// Puts the job at `offset` into the next round of copying, unless it has a copy.
+    pub(in crate::queue) fn hurry_copy(&mut self, offset: Offset) {
+        if self.uncopied.contains(offset) {
+            self.add_long(offset);
+        }
+    }
+
     /// Adds a job that waits for its dead letter to be written. `is_new` says that it starts to hold back the commit.
     pub(in crate::queue) fn add_failed(&mut self, offset: Offset, is_new: bool) {
         self.failed.insert(offset..offset + 1);
-        if is_new || self.uncopied.contains(offset) {
-            self.add_long(offset);
+        if is_new {
+            self.hold_record(offset);
         }
+        self.hurry_copy(offset);
     }
 
     pub(in crate::queue) fn failed(&self) -> &Ranges {

@@ -289,7 +289,7 @@ impl<'a> Dispatch<'a> {
         let partition = self.partition().name();
         if jobs.is_at_state_limit() && !std::mem::replace(&mut jobs.has_reported_state_limit, true) {
             return Some(format!(
-                "the failed jobs of {partition} have reached `queue_state_limit`; new ones wait until they finish"
+                "the failed jobs of {partition} have reached `queue_state_limit`; new ones wait until they finish, or until the dead ones are purged"
             ));
         }
         let is_full = max >= IN_FLIGHT_DEFAULT && jobs.deliverable() == 0;

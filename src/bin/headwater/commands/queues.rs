@@ -96,8 +96,7 @@ pub(crate) enum Command {
     },
     /// Run the dead jobs of a queue again, oldest first, or one of them
     ///
-    /// Only this queue runs them. They are due at once, except that a job with an invalid option becomes a dead letter
-    /// again.
+    /// Only this queue runs them. They are due at once, except that a job with an invalid option dies again.
     #[command(after_long_help = [help::QUEUES_REDRIVE, help::QUEUES_CHANGE].join("\n\n"))]
     Redrive {
         /// Queue name
