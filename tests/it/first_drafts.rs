@@ -178,3 +178,23 @@ fn verified_duplicate_passes_if_retention_or_compaction_removed_the_original() -
     }
     Ok(())
 }
+
+#[test]
+fn replay_passes_deleted_records_and_meets_the_same_errors() -> anyhow::Result<()> {
+    let topic = Broker::in_memory()?.topic("t").max_message_bytes(1000).create()?;
+    let (mut copier, mut other) = (verifying(&topic), topic.producer()?);
+    let mut copy = |number| {
+        let value = vec![b'x'; if number == 8 { 2000 } else { 10 }];
+        copier.produce(number, Record::new(&value)).map(|outcome| outcome.is_new()).map_err(|error| error.kind())
+    };
+    for number in 0..10 {
+        assert_eq!(copy(number), if number == 8 { Err("record_too_large") } else { Ok(true) });
+        other.produce(Record::new("other"))?;
+    }
+    // The log now starts with a record of the other producer.
+    topic.delete_records_before(0, 11)?;
+    for number in 0..10 {
+        assert_eq!(copy(number), if number == 8 { Err("record_too_large") } else { Ok(false) }, "number {number}");
+    }
+    Ok(())
+}

@@ -91,6 +91,8 @@ impl<'a> StoredRecords<'a> {
         let mut is_past_deleted = start == 0 || from > start;
         let mut cursor = Cursor::new(Arc::clone(self.log), from);
         let mut conflict = None;
+        // A later search may start after this one only if no number above `last` can have been deleted.
+        let mut covers_later_numbers = is_past_deleted;
         while conflict.is_none() && !duplicates.is_empty() {
             let mut missing = None;
             let mut differs = None;
@@ -99,6 +101,7 @@ impl<'a> StoredRecords<'a> {
                 missing = missing.or(skipped.first().filter(|_| is_past_deleted).map(|(sent, _)| *sent));
                 duplicates = rest;
                 is_past_deleted = true;
+                covers_later_numbers |= number <= last;
                 if let Some((_, record)) = rest.first().filter(|(sent, _)| *sent == number) {
                     differs = differs.or((stored != (record.key, record.value)).then_some(number));
                     duplicates = &rest[1..];
@@ -106,7 +109,7 @@ impl<'a> StoredRecords<'a> {
             })?;
             let Some(batch) = batch else { break };
             // The next send may have further numbers of this batch.
-            *self.compared = Some(match last < batch.last_number {
+            *self.compared = covers_later_numbers.then_some(match last < batch.last_number {
                 true => Compared { number: last, offset: batch.base },
                 false => Compared { number: batch.last_number, offset: batch.end },
             });

@@ -339,9 +339,6 @@ impl IdempotentProducer {
         let mut all = Vec::with_capacity(records.len());
         for (at, (number, record)) in records.iter().enumerate() {
             let partition = self.choose_partition(*number, record)?;
-            // Validate first, so that an oversized record fails the call before any record is sent.
-            let opened = self.topic.partition(partition)?;
-            check_size(opened, batch_bytes_max(opened), encoded_len(&with_number(record, &[0; 8])))?;
             all.push(Numbered { partition, at, number: *number, record });
         }
         // The sort is stable, so each partition's records keep their order.
@@ -451,7 +448,11 @@ impl IdempotentProducer {
         self.topic.context().check_open()?;
         self.topic.check_record(record)?;
         let chosen = partition_for(self.partitioner.as_deref(), &self.topic, record)?;
-        Ok(chosen.unwrap_or_else(|| (number % u64::from(self.topic.partition_count())) as PartitionId))
+        let id = chosen.unwrap_or_else(|| (number % u64::from(self.topic.partition_count())) as PartitionId);
+        // An oversized record fails before any record is sent, and in the same way when it is resent.
+        let partition = self.topic.partition(id)?;
+        check_size(partition, batch_bytes_max(partition), encoded_len(&with_number(record, &[0; 8])))?;
+        Ok(id)
     }
 
     /// Appends the records in `all`, which are grouped by partition, and then waits for the acks of all partitions.
