@@ -80,6 +80,19 @@ fn commit_fails_and_the_stream_returns_to_a_dropped_record() {
 }
 
 #[test]
+fn commit_at_a_stop_covers_only_the_marked_records() {
+    run(async {
+        let (broker, _topic) = backlog(1, 10).await?;
+        let mut stream = join(&broker).await?;
+        let records: Vec<_> = stream.by_ref().take(4).try_collect().await?;
+        records[..3].iter().for_each(|record| stream.mark_processed(record));
+        assert!(matches!(stream.commit_async().await, Err(Error::BatchDropped { offset: 3, .. })));
+        assert_eq!(committed(&broker)?, [3]);
+        Ok(())
+    });
+}
+
+#[test]
 fn committer_commits_single_records_and_never_moves_back() {
     run(async {
         let (broker, _topic) = backlog(1, 10).await?;

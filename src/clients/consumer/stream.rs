@@ -25,8 +25,8 @@ use crate::ring::Notify;
 /// The stream polls one batch at a time and returns copies of its records. Waiting for the next item is cancel-safe.
 /// Nothing is committed automatically, and a record that the stream has only buffered is never committed.
 ///
-/// - *Commits.* Call [`commit_async`](Self::commit_async) after you have processed a record, or
-///   [`mark_processed`](Self::mark_processed) to commit it later. No commit covers a record that got neither call, as after a `?`:
+/// - *Commits.* Call [`commit_async`](Self::commit_async) after each record that you have processed, or call
+///   [`mark_processed`](Self::mark_processed) for each and commit later. No commit covers a record that got neither call, as after a `?`:
 ///   it fails with [`Error::BatchDropped`], and the stream returns to that record. If combinators or other tasks hold records that
 ///   are not processed yet, commit record by record with a [`StreamCommitter`].
 /// - *Rebalances.* The stream releases revoked partitions when it needs the next batch. Their next owner receives the
@@ -149,12 +149,12 @@ async fn fetch(consumer: &mut Consumer, shared: &Shared) -> Result<Vec<OwnedCons
 }
 
 impl ConsumerStream {
-    /// Commits the record that the stream has returned last, and the earlier ones that are
-    /// [marked as processed](Self::mark_processed), in the partitions that it still owns. If the future is cancelled, the commit
-    /// may or may not take effect.
+    /// Commits the record that the stream has returned last, so call this after processing each record. Once you have called
+    /// [`mark_processed`](Self::mark_processed), it commits the marked records instead, and you can call it at any time. It covers
+    /// only the partitions that the stream still owns. If the future is cancelled, the commit may or may not take effect.
     ///
     /// # Errors
-    /// Returns the same errors as [`Batch::commit`](crate::Batch::commit). [`Error::BatchDropped`] means that an earlier record was
+    /// Returns the same errors as [`Batch::commit`](crate::Batch::commit). [`Error::BatchDropped`] means that a record was
     /// neither committed nor marked. The stream returns it again, with the later records of its partition.
     pub async fn commit_async(&self) -> Result<()> {
         let (committer, (offsets, dropped)) = {

@@ -18,8 +18,8 @@ use crate::common::error::{Error, Result};
 /// A [`ConsumerStream`] that decodes record values as `T`, created by [`TypedConsumer::into_stream`]. Requires the
 /// `stream` feature.
 ///
-/// A record that fails to decode is returned inside a [`TypedStreamError`], and the stream continues after it. Later
-/// commits cover that record too.
+/// A record that fails to decode is returned inside a [`TypedStreamError`], and the stream continues after it. To skip
+/// it, pass it to [`mark_processed`](Self::mark_processed), or commit it. Otherwise the next commit makes the stream return to it.
 ///
 /// ```
 /// use futures_util::StreamExt;
@@ -48,7 +48,7 @@ impl<T, C: Codec<T>> TypedConsumer<T, C> {
 }
 
 impl<T, C: Codec<T>> TypedStream<T, C> {
-    /// Commits the record that the stream has returned last; see [`ConsumerStream::commit_async`].
+    /// Commits the last record, or those that are marked as processed; see [`ConsumerStream::commit_async`].
     ///
     /// # Errors
     /// Returns the same errors as [`ConsumerStream::commit_async`].
@@ -70,8 +70,6 @@ impl<T, C: Codec<T>> TypedStream<T, C> {
         match record.value.as_deref().map(|bytes| self.coder.codec.decode(bytes)).transpose() {
             Ok(value) => Ok(OwnedTypedRecord { record, value }),
             Err(cause) => {
-                // It would fail again, and the caller gets its bytes.
-                self.stream.mark_processed(&record);
                 let error = decode_failed::<T>(record.topic(), record.partition(), record.offset(), &cause);
                 Err(TypedStreamError { record: Some(Box::new(record)), error: Box::new(error) })
             }
