@@ -88,7 +88,7 @@ fn root_is_warned_in_the_directory_of_another_user_whose_broker_then_names_the_c
     let mut command = as_user("serve --listen 127.0.0.1:0");
     let mut daemon = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
     let (log, (sender, lines)) = (BufReader::new(daemon.stderr.take().expect("piped")), std::sync::mpsc::channel());
-    std::thread::spawn(move || sender.send(log.lines().map_while(Result::ok).find(|line| line.contains("not ready"))));
+    std::thread::spawn(move || sender.send(log.lines().map_while(Result::ok).find(|line| line.contains("denied"))));
     let line = lines.recv_timeout(std::time::Duration::from_secs(60));
     daemon.kill().and_then(|()| daemon.wait()).expect("it ends");
     assert!(matches!(&line, Ok(Some(line)) if line.contains("Permission denied")), "{line:?}");
