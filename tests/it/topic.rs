@@ -677,8 +677,7 @@ fn open_fails_if_the_stored_settings_delete_what_the_named_ones_keep() {
         config.set(name, value).expect("a valid setting");
         config
     }
-    let rows: [(Settings, Settings, Option<&str>); 19] = [
-        (week, |topic| topic.disk_priority(9), Some("disk.priority")),
+    let rows: [(Settings, Settings, Option<&str>); 18] = [
         (week, |topic| topic.retention(Retention::days(90)), Some("retention.ms")),
         (week, |topic| topic.retention_age(FOREVER * 100), Some("retention.ms")),
         (week, forever, Some("retention.ms")),

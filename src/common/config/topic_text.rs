@@ -230,7 +230,6 @@ impl TopicConfig {
             ("retention.records", is_lower(theirs.records, own.records)),
             ("retention.consumed", theirs.until_consumed && !own.until_consumed),
             (AGE_FROM_APPEND, theirs.age.is_some() && self.age_from_append && !stored.age_from_append),
-            ("disk.priority", stored.has_retention() && stored.disk_priority < self.disk_priority),
             ("min.compaction.lag.ms", compacts && millis(stored.min_compaction_lag) < millis(self.min_compaction_lag)),
             ("delete.retention.ms", compacts && millis(stored.delete_retention) < millis(self.delete_retention)),
         ];
