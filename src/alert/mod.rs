@@ -400,6 +400,35 @@ pub enum Alert {
     },
 }
 
+impl Alert {
+    /// Returns the level at which the alert is logged.
+    #[doc(hidden)]
+    pub fn level(&self) -> ::log::Level {
+        match self {
+            Self::PartitionFenced { .. }
+            | Self::RepairOverdue { .. }
+            | Self::LogTruncated { .. }
+            | Self::CorruptionFound { .. }
+            | Self::WalCorrupt { .. }
+            | Self::PipelineFailed { .. }
+            | Self::AtomicBatchStalled { .. }
+            | Self::NodeStopped { .. }
+            | Self::QuorumLost { .. }
+            | Self::SendsAbandoned { .. } => ::log::Level::Error,
+            Self::GroupCaughtUp { .. }
+            | Self::PipelineInfo { .. }
+            | Self::PipelineRecovered { .. }
+            | Self::NodeJoined { .. }
+            | Self::NodeLeft { .. }
+            | Self::NodeUp { .. }
+            | Self::QuorumRestored
+            | Self::LeadersChanged { .. }
+            | Self::ReplicasInSync => ::log::Level::Info,
+            _ => ::log::Level::Warn,
+        }
+    }
+}
+
 /// Displays sorted numbers after a noun, as in `shard 3` or `shards 0-2, 5`.
 pub(crate) struct Numbers<'a>(pub(crate) &'a str, pub(crate) &'a [u32]);
 
@@ -743,20 +772,7 @@ fn write_to_log(alert: &Alert) {
         event!(target: "headwater::alert", WARN, "alert", alert = alert);
         return;
     }
-    let level = match alert {
-        Alert::PartitionFenced { .. }
-        | Alert::RepairOverdue { .. }
-        | Alert::LogTruncated { .. }
-        | Alert::CorruptionFound { .. }
-        | Alert::WalCorrupt { .. }
-        | Alert::PipelineFailed { .. }
-        | Alert::AtomicBatchStalled { .. }
-        | Alert::NodeStopped { .. }
-        | Alert::QuorumLost { .. }
-        | Alert::SendsAbandoned { .. } => ::log::Level::Error,
-        _ => ::log::Level::Warn,
-    };
-    ::log::log!(target: "headwater", level, "{alert}");
+    ::log::log!(target: "headwater", alert.level(), "{alert}");
 }
 
 fn send(topic: &memory::Topic<Alert>, alert: &Alert) {

@@ -175,24 +175,9 @@ fn print_alerts(mut alerts: Consumer<Alert>) {
 }
 
 fn priority_of(alert: &Alert) -> Priority {
-    match alert {
-        Alert::PartitionFenced { .. }
-        | Alert::AtomicBatchStalled { .. }
-        | Alert::CorruptionFound { .. }
-        | Alert::RepairOverdue { .. }
-        | Alert::WalCorrupt { .. }
-        | Alert::NodeStopped { .. }
-        | Alert::QuorumLost { .. }
-        | Alert::PipelineFailed { .. } => Priority::Error,
-        Alert::GroupCaughtUp { .. }
-        | Alert::PipelineInfo { .. }
-        | Alert::PipelineRecovered { .. }
-        | Alert::NodeJoined { .. }
-        | Alert::NodeLeft { .. }
-        | Alert::NodeUp { .. }
-        | Alert::QuorumRestored
-        | Alert::LeadersChanged { .. }
-        | Alert::ReplicasInSync => Priority::Info,
-        _ => Priority::Warning,
+    match alert.level() {
+        ::log::Level::Error => Priority::Error,
+        ::log::Level::Warn => Priority::Warning,
+        _ => Priority::Info,
     }
 }
