@@ -28,6 +28,8 @@ pub(crate) async fn first<T>(one: impl Future<Output = T>, other: impl Future<Ou
 
 /// Returns the output of `future`, or `None` if `end` completes first. Polls `future` first.
 pub(crate) async fn unless<F: Future>(end: impl Future<Output = ()>, future: F) -> Option<F::Output> {
+    // Each async layer below would otherwise hold and move its own copy of both futures.
+    let (end, future) = (pin!(end), pin!(future));
     first(async { Some(future.await) }, async {
         end.await;
         None

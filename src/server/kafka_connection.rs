@@ -14,6 +14,7 @@
 
 use std::future::pending;
 use std::ops::ControlFlow::{Break, Continue};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -189,7 +190,7 @@ async fn handle_next_request(
     pipeline: &mut ProducePipeline,
 ) -> Result<bool, CloseReason> {
     let (listener, peer, late) = (inbox.listener, inbox.peer, inbox.login_by);
-    if !unless(peer.revoked(), receive_and_respond(stream, inbox, pipeline)).await.ok_or(REVOKED)?? {
+    if !unless(peer.revoked(), pin!(receive_and_respond(stream, inbox, pipeline))).await.ok_or(REVOKED)?? {
         return Ok(false);
     }
     // An injected fault acts on a request from its start to its response.
