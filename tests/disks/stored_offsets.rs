@@ -1,8 +1,8 @@
-//! A producer and a consumer with default settings: `stored_offsets DIR OFFSET RUN`.
+//! Producers and a consumer with default settings: `stored_offsets DIR OFFSET RUN`.
 //!
 //! The consumer starts at `OFFSET`, and prints the offset and the value of each record. The caller stands for the database that
-//! stores them. The producer sends values that start with `RUN`, for ever. With the `RUN` `last`, it sends none, and the program ends at the
-//! end of the log.
+//! stores them. The producers send values that start with `RUN`, for ever. With the `RUN` `last`, there are none, and the program ends
+//! at the end of the log.
 
 use std::io::Write;
 use std::time::Duration;
@@ -15,9 +15,11 @@ fn main() -> Result<()> {
         <[String; 3]>::try_from(Vec::from_iter(std::env::args().skip(1))).ok().context("three arguments")?;
     let topic = Broker::open(dir)?.topic("orders").open_or_create()?;
     let is_last = run == "last";
-    if !is_last {
-        let producer = topic.producer()?;
-        std::thread::spawn(move || send(producer, &run).expect("the producer should not fail"));
+    // A lone producer's record is on its way to the disk at once. With several, records wait in memory for the next fsync.
+    for number in 0..if is_last { 0 } else { 8 } {
+        let (producer, prefix) = (topic.producer()?, format!("{run}-{number}"));
+        // The power cut ends the thread with an error.
+        std::thread::spawn(move || send(producer, &prefix));
     }
     let mut consumer = topic.consumer(Start::Offset(offset.parse()?)).build()?;
     let patience = if is_last { Duration::ZERO } else { Duration::from_secs(60) };
@@ -30,9 +32,9 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-fn send(mut producer: Producer, run: &str) -> Result<()> {
+fn send(mut producer: Producer, prefix: &str) -> Result<()> {
     for number in 0_u64.. {
-        producer.produce(Record::new(&format!("{run}-{number}")))?;
+        producer.produce(Record::new(&format!("{prefix}-{number}")))?;
     }
     Ok(())
 }
