@@ -230,6 +230,20 @@ fn directory_is_locked_until_holding_process_dies() {
 }
 
 #[test]
+fn replacing_or_deleting_the_lock_file_admits_no_second_broker() {
+    let dir = directory();
+    let (lock, other) = (dir.path().join("LOCK"), dir.path().join("other"));
+    let broker = open_dir(dir.path());
+    fs::write(&other, "").expect("written");
+    // Windows refuses both changes. Elsewhere, the lock on `topics/` remains.
+    assert_eq!(fs::rename(&other, &lock).is_err(), cfg!(windows));
+    assert_eq!(fs::remove_file(&lock).is_err(), cfg!(windows));
+    assert!(matches!(Broker::open(dir.path()), Err(Error::Locked { .. })));
+    close(broker);
+    close(open_dir(dir.path()));
+}
+
+#[test]
 fn files_of_newer_version_are_rejected_and_left_unchanged() {
     let meta = |fs: &Simulated| {
         fs.corrupt("/data/meta", |bytes| {

@@ -169,16 +169,6 @@ fn write_of_a_paused_broker_does_not_reach_its_successor() {
 }
 
 #[test]
-fn deleted_lock_file_admits_no_second_broker() {
-    let dir = directory();
-    let broker = open_dir(dir.path());
-    std::fs::remove_file(dir.path().join("LOCK")).expect("removed");
-    assert!(matches!(Broker::open(dir.path()), Err(Error::Locked { .. })));
-    close(broker);
-    close(open_dir(dir.path()));
-}
-
-#[test]
 fn refused_open_changes_nothing_after_the_lock_file_was_replaced_or_deleted() {
     let dir = directory();
     let lock = dir.path().join("LOCK");

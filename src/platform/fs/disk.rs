@@ -119,6 +119,12 @@ impl Fs for Disk {
         // Do not truncate: until this process has the lock, the file's content belongs to the current holder.
         let mut options = options_to_create(path);
         options.create(true).truncate(false);
+        // Windows cannot lock a directory as well. Without FILE_SHARE_DELETE, it lets nobody delete or replace this file.
+        #[cfg(windows)]
+        {
+            const FILE_SHARE_READ_AND_WRITE: u32 = 0x1 | 0x2;
+            std::os::windows::fs::OpenOptionsExt::share_mode(&mut options, FILE_SHARE_READ_AND_WRITE);
+        }
         let open = || open(&options, path);
         let locked = open()?;
         // The lock has an open file to itself, which a forked child closes. On Windows only that file may write.
