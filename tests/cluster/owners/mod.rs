@@ -98,7 +98,7 @@ const SETTLEMENTS: [(&str, Settle, JobState); 9] = [
     ("ack_with", |_, job| or_unknown(job.ack_with(AtomicBatch::new()).map_err(Into::into)), JobState::Finished),
     ("retry", |_, job| or_unknown(job.retry()), JobState::Dead),
     ("reject", |_, job| or_unknown(job.reject()), JobState::Dead),
-    ("release", |_, job| Ok(job.release(HOUR)?), JobState::Waiting),
+    ("release", |_, job| or_unknown(job.release(HOUR)), JobState::Waiting),
     ("extend", |_, mut job| Ok(job.extend(HOUR).and_then(|()| job.ack())?), JobState::Finished),
     ("long job", run_for_long, JobState::Finished),
 ];
@@ -230,6 +230,13 @@ fn every_call_waits_for_the_next_owner(test: &str, fault: Fault) -> Result<()> {
         reports.extend(alerts.try_iter().flatten().map(|alert| format!("{who}: {alert}")));
     }
     assert_eq!(failures, [""; 0], "with the alerts {reports:#?}");
+    // A job also waits while it is reserved for its worker. The long job has outlasted that time.
+    for caller in CALLERS {
+        let settled = queue(&nodes[0], caller, "settle")?;
+        for (name, _, state) in SETTLEMENTS {
+            assert_eq!(state_after(&settled, name, JobAction::LookUp)?, Some(state), "{name} from a {caller}");
+        }
+    }
     Ok(())
 }
 

@@ -66,6 +66,14 @@ fn acls_deny_every_operation_with_its_name() -> Result<()> {
     assert_eq!(denied(producer.send_batch_if_next_offset(0, 1, &[Record::new("v")]).err()), "Write");
     assert_eq!(values(&stored), ["allowed"]);
 
+    // A producer that may not read cannot tell a duplicate from the record of a second source.
+    allow(Operation::Write)?;
+    let mut loader = topic.producer_builder().build_idempotent("loader")?;
+    loader.produce(1, Record::new("first source"))?;
+    assert_eq!(denied(loader.produce(1, Record::new("second source")).err()), "Read");
+    let mut trusting = topic.producer_builder().trust_sequence_numbers().build_idempotent("loader")?;
+    assert!(!trusting.produce(1, Record::new("first source"))?.is_new());
+
     allow(Operation::Read)?;
     let mut consumer = reader(&topic);
     assert!(consumer.poll(TEST_TIMEOUT)?.is_some());
