@@ -358,7 +358,8 @@ impl Delivery {
     }
 
     /// Returns the job to the queue for redelivery after `delay`, without counting this delivery. Use it for a job that
-    /// has not failed: it is deferred, or the worker is shutting down. Does not wait for the disk.
+    /// has not failed: it is deferred, or the worker is shutting down. It does not wait for the disk, except in a cluster, where it
+    /// waits like an ack.
     ///
     /// ```
     /// # use headwater::{Broker, Record};

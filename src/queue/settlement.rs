@@ -34,6 +34,15 @@ impl Settlement {
     pub(crate) const IN_PLACE: Duration = Duration::from_nanos(1);
     /// The start of the error of a `Reject` with the reason `undecodable`. Release 0.1.3 would retry a job that `is_undecodable`.
     pub(crate) const UNDECODABLE: &str = "headwater.undecodable: ";
+
+    /// Returns whether the application has asked for a later delivery. It waits for the result of such a call.
+    pub(crate) fn postpones(&self) -> bool {
+        match self {
+            Self::Retry { .. } => true,
+            Self::Release(delay) => *delay != Self::IN_PLACE,
+            _ => false,
+        }
+    }
 }
 
 /// Decodes the lists of a request with a limit, because an element can take much more memory than bytes on the wire.

@@ -109,6 +109,12 @@ impl Direct {
         }
     }
 
+    /// Blocks until `settlement`, which has just succeeded, would survive a takeover. In a session, the owner does the waiting.
+    pub(super) fn wait_for_quorum(&self, settlement: &Settlement) -> Result<()> {
+        let Some(shared) = self.shared() else { return Ok(()) };
+        shared.end_to_replicate(settlement).map_or(Ok(()), |end| shared.wait_for(end))
+    }
+
     /// Returns how current the handle's view of its jobs is. In a session, the owner does the waiting.
     pub(super) fn freshness(&self) -> Freshness {
         self.shared().map_or(Freshness::Current, |shared| shared.freshness())

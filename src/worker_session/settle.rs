@@ -173,7 +173,7 @@ impl HeldElsewhere for RoutedJobs {
                 Some(delivery) if !direct.is_lost() => {
                     let (result, delivery) = delivery.settle(settlement.clone());
                     put_back(&direct, delivery);
-                    match (result, &settlement) {
+                    match (result.and_then(|()| direct.wait_for_quorum(&settlement)), &settlement) {
                         (Ok(()), Settlement::Extend(by)) => {
                             self.jobs.set_lock_end(Deadline::after(*by));
                             return Ok(());

@@ -116,7 +116,7 @@ struct Lane {
 #[derive(Clone)]
 struct Applied {
     answers: Vec<WorkerAnswer>,
-    /// The indexes of the acks that have been written, and the offset up to which those need an fsync.
+    /// The indexes of the acks, retries and releases that have been written, and the offset up to which those need an fsync.
     acks: Vec<usize>,
     end: Offset,
 }
@@ -357,6 +357,7 @@ impl WorkerSession {
 
     fn apply(&self, calls: &[WorkerCall]) -> Applied {
         let (mut answers, mut acked, mut acks, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let (mut postponed, mut postponed_end) = (Vec::new(), 0);
         for call in calls {
             let answer = match call {
                 WorkerCall::Take { .. } if bytes >= REPLY_BYTES_MAX => Ok(WorkerAnswer::Postponed),
@@ -372,7 +373,13 @@ impl WorkerSession {
                         acks.push(answers.len());
                         Ok(WorkerAnswer::Done)
                     }
-                    (Some(job), settlement) => self.settle(*number, job, settlement).map(|()| WorkerAnswer::Done),
+                    (Some(job), settlement) => self.settle(*number, job, settlement).map(|()| {
+                        if let Some(end) = self.shared.end_to_replicate(settlement) {
+                            postponed.push(answers.len());
+                            postponed_end = end;
+                        }
+                        WorkerAnswer::Done
+                    }),
                 },
                 WorkerCall::Redrive(max) => {
                     self.shared.redrive(*max, Redrive::InPlace, &self.caller).map(WorkerAnswer::Redriven)
@@ -392,7 +399,8 @@ impl WorkerSession {
         if calls.iter().any(|call| matches!(call, WorkerCall::Settle(..))) {
             self.isolation.note_delivery_end();
         }
-        Applied { answers, acks, end }
+        acks.extend(postponed);
+        Applied { answers, acks, end: end.max(postponed_end) }
     }
 
     fn is_catching_up(&self) -> bool {
