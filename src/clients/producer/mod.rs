@@ -28,7 +28,6 @@ use crate::broker::topic::handle::Topic;
 use crate::broker::topic::partitions::FirstAppend;
 use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected};
 use crate::clients::producer::append::{batch_bytes_max, check_record_size, check_size, invalid, wait_for_all};
-use crate::clients::producer::idempotent::conflict::DuplicateCheck;
 use crate::clients::producer::partitioner::partition_for;
 use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
@@ -116,7 +115,7 @@ impl Topic {
             batch_bytes: self.context().role().properties().batch_bytes.unwrap_or(64 << 10),
             partitioner: None,
             on_throttle: OnThrottle::default(),
-            duplicate_check: DuplicateCheck::IfPermitted,
+            trusts_numbers: false,
         }
     }
 }
@@ -143,7 +142,7 @@ pub struct ProducerBuilder {
     batch_bytes: u32,
     partitioner: Option<Arc<dyn Partitioner>>,
     on_throttle: OnThrottle,
-    duplicate_check: DuplicateCheck,
+    trusts_numbers: bool,
 }
 
 impl ProducerBuilder {

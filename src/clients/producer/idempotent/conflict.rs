@@ -20,15 +20,6 @@ use crate::ring::Notify;
 /// The longest wait for a batch of a log that is stored elsewhere.
 const READ_WAIT: Duration = Duration::from_secs(30);
 
-/// A producer's choice of whether to compare duplicates with the log. A conflict fails the send.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DuplicateCheck {
-    Always,
-    /// Duplicates pass if the producer may not read the topic.
-    IfPermitted,
-    Never,
-}
-
 /// The end of an earlier search: before `offset`, the producer has stored no number above `number`. A replay goes on from there,
 /// so it needs no binary search for each send.
 #[derive(Clone, Copy, Debug)]

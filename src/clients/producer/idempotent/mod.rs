@@ -25,7 +25,7 @@ use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::state::{ProducerEntry, SEQUENCE_HEADER, number_of, sequence_after};
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
-use crate::clients::producer::idempotent::conflict::{Compared, DuplicateCheck, StoredRecords};
+use crate::clients::producer::idempotent::conflict::{Compared, StoredRecords};
 use crate::clients::producer::partitioner::{Partitioner, partition_for};
 use crate::clients::producer::{ProducerBuilder, RecordMetadata};
 use crate::common::config::{Acks, OnThrottle, Visibility};
@@ -77,7 +77,8 @@ impl SendOutcome {
 ///   in the [recipe](#copying-from-another-topic).
 /// - *A duplicate is compared with the log.* The send fails with [`Error::InvalidRecord`] if no record was stored with its number,
 ///   or one with another key or value, unless you [trust the numbers](ProducerBuilder::trust_sequence_numbers). Headers and timestamps
-///   are not compared. A record that retention has deleted, or that is missing from a compacted topic, passes.
+///   are not compared. A record that retention has deleted, or that is missing from a compacted topic, passes. On a remote broker, the
+///   comparison needs the permission to read the topic. Without it, the send of a duplicate fails with [`Error::Denied`].
 /// - *After an error,* resend the same record with the same number. Until you do, higher numbers for that partition
 ///   fail with [`Error::OutOfOrderSequence`], because storing them would make the failed record look like a duplicate.
 ///   You may skip only a record that is itself invalid, for example too large.
@@ -179,7 +180,7 @@ pub struct IdempotentProducer {
     /// For each partition, the lowest sequence number whose send failed and whose record has not been stored since.
     /// Higher numbers are rejected until that record is resent.
     must_resend: SortedMap<PartitionId, u64>,
-    duplicate_check: DuplicateCheck,
+    trusts_numbers: bool,
     /// The place in each partition at which the last comparison of duplicates has ended.
     compared: SortedMap<PartitionId, Option<Compared>>,
     /// The async send that is running on the blocking pool, on a copy of this producer. It outlives a cancelled future,
@@ -208,19 +209,18 @@ struct Numbered<'r, 'b> {
 }
 
 impl ProducerBuilder {
-    /// Makes an [`IdempotentProducer`] fail the send of a duplicate if it may not read the topic. Without this, a producer on a
-    /// remote broker that has only the permission to write discards its duplicates without comparing them with the log. A plain
-    /// [`Producer`](crate::Producer) ignores this setting.
+    /// Makes an [`IdempotentProducer`] compare each duplicate with the log. This is the default, and the opposite of
+    /// [`trust_sequence_numbers`](Self::trust_sequence_numbers). A plain [`Producer`](crate::Producer) ignores both.
     pub fn verify_duplicates(mut self) -> Self {
-        self.duplicate_check = DuplicateCheck::Always;
+        self.trusts_numbers = false;
         self
     }
 
     /// Makes an [`IdempotentProducer`] discard duplicates by their sequence numbers alone, without
     /// comparing any with the log. Use it if a resent record can have other bytes than the original, such
-    /// as the current time. If two sources then share a producer name, their records are discarded without an error.
+    /// as the current time, or if the producer may not read the topic. If two sources then share a producer name, their records are discarded without an error.
     pub fn trust_sequence_numbers(mut self) -> Self {
-        self.duplicate_check = DuplicateCheck::Never;
+        self.trusts_numbers = true;
         self
     }
 
@@ -238,7 +238,7 @@ impl ProducerBuilder {
     /// - [`Error::Io`] or [`Error::StorageFull`] if the epoch cannot be stored.
     /// - [`Error::NoCluster`] if [`Acks::Replicated`] is used on a standalone broker.
     pub fn build_idempotent(self, name: &str) -> Result<IdempotentProducer> {
-        let Self { topic, acks, partitioner, on_throttle, duplicate_check, .. } = self;
+        let Self { topic, acks, partitioner, on_throttle, trusts_numbers, .. } = self;
         let context = topic.context();
         context.admit_producer(topic.id(), acks)?;
         let permit = topic.caller().permit([(Operation::Write, topic.resource())])?;
@@ -270,7 +270,7 @@ impl ProducerBuilder {
             builder,
             partitions,
             must_resend: owed,
-            duplicate_check,
+            trusts_numbers,
             compared: SortedMap::new(),
             in_flight: None,
         })
@@ -529,26 +529,21 @@ impl IdempotentProducer {
 
     /// Compares `duplicates` with the producer's records in the log, which end at `end`.
     fn check_duplicates(&mut self, opened: &Partition, duplicates: &[Numbered<'_, '_>], end: Offset) -> Result<()> {
-        if duplicates.is_empty() || self.duplicate_check == DuplicateCheck::Never {
+        if duplicates.is_empty() || self.trusts_numbers {
             return Ok(());
         }
         let duplicates: Vec<_> = duplicates.iter().map(|one| (one.number, one.record)).collect();
         let compacts = self.topic.config().cleanup_policy.compacts();
         let compared = self.compared.entry(opened.name().partition).or_default();
         let found = StoredRecords::new(opened, &self.identity.ids, end, compacts, compared).first_conflict(&duplicates);
-        match found {
-            Ok(Some(sequence)) => {
-                let (producer, partition) = (&self.name, opened.name());
-                let what = format!(
-                    "producer {producer:?} sent sequence number {sequence} to {partition} after an equal or higher one, with a \
-                     record that was never stored; use one producer name per source and increasing numbers, or \
-                     `trust_sequence_numbers` if a resent record can differ"
-                );
-                Err(Error::InvalidRecord { what })
-            }
-            Err(Error::Denied { .. }) if self.duplicate_check == DuplicateCheck::IfPermitted => Ok(()),
-            found => found.map(drop),
-        }
+        let Some(sequence) = found? else { return Ok(()) };
+        let (producer, partition) = (&self.name, opened.name());
+        let what = format!(
+            "producer {producer:?} sent sequence number {sequence} to {partition} after an equal or higher one, with a \
+             record that was never stored; use one producer name per source and increasing numbers, or \
+             `trust_sequence_numbers` if a resent record can differ"
+        );
+        Err(Error::InvalidRecord { what })
     }
 
     /// Waits for the append that was last started in a partition, if there is one, and records its outcome.

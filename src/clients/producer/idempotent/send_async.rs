@@ -127,7 +127,7 @@ impl IdempotentProducer {
             builder: BatchBuilder::new(),
             partitions: self.partitions,
             must_resend: self.must_resend.clone(),
-            duplicate_check: self.duplicate_check,
+            trusts_numbers: self.trusts_numbers,
             compared: self.compared.clone(),
             in_flight: None,
         }
