@@ -25,7 +25,7 @@ fn owned_record_keeps_its_location_and_content() {
         assert_eq!((record.topic().as_str(), record.partition(), record.offset()), ("t", 1, 1));
         assert_eq!((record.key(), record.is_tombstone(), record.timestamp), (Some(&b"k"[..]), true, Timestamp(7)));
         assert_eq!(record.headers, [("trace".to_owned(), Some(b"4bf9".to_vec()))]);
-        assert!(matches!(records.commit_async().await, Err(Error::NoGroup)));
+        assert!(matches!(records.commit_async(&record).await, Err(Error::NoGroup)));
         Ok(())
     });
 }
@@ -35,12 +35,12 @@ fn commit_covers_returned_records_and_not_buffered_ones() {
     run(async {
         let (broker, _topic) = backlog(2, 10).await?;
         let mut records = join(&broker).await?;
-        records.commit_async().await?;
+        records.commit_processed_async().await?;
         for _ in 0..3 {
             let record = records.next().await.expect("a record")?;
             records.mark_processed(&record);
         }
-        records.commit_async().await?;
+        records.commit_processed_async().await?;
         assert_eq!(committed(&broker)?, [3]);
         drop(records);
         let rest: Vec<_> = join(&broker).await?.take(17).try_collect().await?;
@@ -68,7 +68,7 @@ fn commit_fails_and_the_stream_returns_to_a_dropped_record() {
                 }
                 let outcome = match uses_committer {
                     true => stream.committer().commit_async(&record).await,
-                    false => stream.commit_async().await,
+                    false => stream.commit_async(&record).await,
                 };
                 errors.extend(outcome.err().map(|error| error.kind()));
             }
@@ -81,15 +81,22 @@ fn commit_fails_and_the_stream_returns_to_a_dropped_record() {
 
 #[test]
 fn commit_at_a_stop_covers_only_the_marked_records() {
-    run(async {
-        let (broker, _topic) = backlog(1, 10).await?;
-        let mut stream = join(&broker).await?;
-        let records: Vec<_> = stream.by_ref().take(4).try_collect().await?;
-        records[..3].iter().for_each(|record| stream.mark_processed(record));
-        assert!(matches!(stream.commit_async().await, Err(Error::BatchDropped { offset: 3, .. })));
-        assert_eq!(committed(&broker)?, [3]);
-        Ok(())
-    });
+    for marked in [0, 3] {
+        run(async move {
+            let (broker, _topic) = backlog(1, 10).await?;
+            let mut stream = join(&broker).await?;
+            let records: Vec<_> = stream.by_ref().take(marked + 1).try_collect().await?;
+            records[..marked].iter().for_each(|record| stream.mark_processed(record));
+            let outcome = stream.commit_processed_async().await;
+            assert!(
+                matches!(outcome, Err(Error::BatchDropped { offset, .. }) if offset == marked as u64),
+                "{outcome:?}"
+            );
+            drop(stream);
+            assert_eq!(join(&broker).await?.next().await.expect("a record")?.offset(), marked as u64);
+            Ok(())
+        });
+    }
 }
 
 #[test]
@@ -126,7 +133,7 @@ fn next_owner_receives_the_uncommitted_records_of_a_revoked_partition() {
         assert!(again.offset() == 0 && records.contains(&again));
 
         assert!(matches!(first.committer().commit_async(&again).await, Err(Error::NotAssigned { .. })));
-        first.commit_async().await?;
+        first.commit_processed_async().await?;
         assert_eq!(committed(&broker)?, [2], "only the partition that was kept is committed");
         Ok(())
     });

@@ -25,10 +25,10 @@ use crate::ring::Notify;
 /// The stream polls one batch at a time and returns copies of its records. Waiting for the next item is cancel-safe.
 /// Nothing is committed automatically, and a record that the stream has only buffered is never committed.
 ///
-/// - *Commits.* Call [`commit_async`](Self::commit_async) after each record that you have processed, or call
-///   [`mark_processed`](Self::mark_processed) for each and commit later. No commit covers a record that got neither call, as after a `?`:
-///   it fails with [`Error::BatchDropped`], and the stream returns to that record. If combinators or other tasks hold records that
-///   are not processed yet, commit record by record with a [`StreamCommitter`].
+/// - *Commits.* Pass each record that you have processed to [`commit_async`](Self::commit_async). To commit less often, pass it to
+///   [`mark_processed`](Self::mark_processed), and call [`commit_processed_async`](Self::commit_processed_async) later. No commit covers
+///   a record that got neither call, as after a `?`: it fails with [`Error::BatchDropped`], and the stream returns to that record. If a
+///   combinator or another task has the stream, use a [`StreamCommitter`].
 /// - *Rebalances.* The stream releases revoked partitions when it needs the next batch. Their next owner receives the
 ///   uncommitted records again. Process each batch within the group's
 ///   [`max_poll_interval`](crate::ConsumerBuilder::max_poll_interval). A stream that is waiting for records counts as
@@ -48,8 +48,9 @@ use crate::ring::Notify;
 ///
 /// let billing = || broker.consumer("billing", Start::Earliest).topics(["orders"]).build_async();
 /// let mut records = billing().await?.into_stream();
-/// assert_eq!(records.next().await.expect("a record")?.value(), b"paid");
-/// records.commit_async().await?; // does not cover the second record
+/// let record = records.next().await.expect("a record")?;
+/// assert_eq!(record.value(), b"paid");
+/// records.commit_async(&record).await?; // does not cover the second record
 /// drop(records);
 ///
 /// let mut records = billing().await?.into_stream();
@@ -149,14 +150,21 @@ async fn fetch(consumer: &mut Consumer, shared: &Shared) -> Result<Vec<OwnedCons
 }
 
 impl ConsumerStream {
-    /// Commits the record that the stream has returned last, so call this after processing each record. Once you have called
-    /// [`mark_processed`](Self::mark_processed), it commits the marked records instead, and you can call it at any time. It covers
-    /// only the partitions that the stream still owns. If the future is cancelled, the commit may or may not take effect.
+    /// Commits `record`, so call this after processing each one. It is short for [`StreamCommitter::commit_async`].
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn commit_async(&self, record: &OwnedConsumerRecord) -> Result<()> {
+        self.committer().commit_async(record).await
+    }
+
+    /// Commits the records that are [marked as processed](Self::mark_processed), as on a timer or at a stop. It covers only the
+    /// partitions that the stream still owns. If the future is cancelled, the commit may or may not take effect.
     ///
     /// # Errors
     /// Returns the same errors as [`Batch::commit`](crate::Batch::commit). [`Error::BatchDropped`] means that a record was
     /// neither committed nor marked. The stream returns it again, with the later records of its partition.
-    pub async fn commit_async(&self) -> Result<()> {
+    pub async fn commit_processed_async(&self) -> Result<()> {
         let (committer, (offsets, dropped)) = {
             let mut progress = self.shared.progress.lock();
             (progress.committer.clone().ok_or(Error::NoGroup)?, progress.commit_all())

@@ -20,10 +20,6 @@ pub(super) struct Progress {
     pub(super) committer: Option<Committer>,
     /// The assigned partitions from which the stream has fetched records.
     partitions: SortedMap<TopicPartition, Returned>,
-    /// The record that the stream has returned last.
-    last: Option<(TopicPartition, Offset)>,
-    /// Whether the application has marked a record. Its commits then follow a timer or a stop, and say nothing about `last`.
-    uses_marks: bool,
     /// The dropped records to which the consumer has yet to return. Until then, the stream discards their partitions' records.
     pub(super) rewinds: DroppedBatches,
 }
@@ -87,12 +83,10 @@ impl Progress {
         if let Some(returned) = self.partitions.get_mut(partition) {
             returned.add(record.offset());
         }
-        self.last = Some((partition.clone(), record.offset()));
         true
     }
 
     pub(super) fn mark_processed(&mut self, partition: &TopicPartition, offset: Offset) {
-        self.uses_marks = true;
         if let Some(returned) = self.partitions.get_mut(partition) {
             returned.mark_processed(offset);
         }
@@ -101,11 +95,6 @@ impl Progress {
     /// Returns the offsets that a commit of all returned records may store. They stop before
     /// the dropped records, which are the second result.
     pub(super) fn commit_all(&mut self) -> (Vec<PartitionOffset>, DroppedBatches) {
-        if let Some((partition, offset)) = self.last.take().filter(|_| !self.uses_marks)
-            && let Some(returned) = self.partitions.get_mut(&partition)
-        {
-            returned.mark_processed(offset);
-        }
         let mut dropped = DroppedBatches::default();
         for returned in self.partitions.values_mut() {
             if let Some(first) = returned.rewind_before(Offset::MAX) {

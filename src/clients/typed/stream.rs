@@ -48,12 +48,20 @@ impl<T, C: Codec<T>> TypedConsumer<T, C> {
 }
 
 impl<T, C: Codec<T>> TypedStream<T, C> {
-    /// Commits the last record, or those that are marked as processed; see [`ConsumerStream::commit_async`].
+    /// Commits a record; see [`ConsumerStream::commit_async`].
     ///
     /// # Errors
-    /// Returns the same errors as [`ConsumerStream::commit_async`].
-    pub async fn commit_async(&self) -> Result<()> {
-        self.stream.commit_async().await
+    /// Returns the same errors as that method.
+    pub async fn commit_async(&self, record: &OwnedConsumerRecord) -> Result<()> {
+        self.stream.commit_async(record).await
+    }
+
+    /// Commits the records that are marked as processed; see [`ConsumerStream::commit_processed_async`].
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn commit_processed_async(&self) -> Result<()> {
+        self.stream.commit_processed_async().await
     }
 
     /// Marks a record as processed without committing it; see [`ConsumerStream::mark_processed`].
