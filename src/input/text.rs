@@ -1,18 +1,16 @@
 //! Turns the bytes of a file into UTF-8 text, in one pass and in constant memory.
 //!
-//! Unless the start of the file settles the encoding, the first byte that is not ASCII does. All text before it is the
-//! same in every candidate, so it can come at any distance. The rest of the file must then agree with that decision.
+//! The file is in the encoding of its byte order mark, else in the one that the user names, and else in UTF-8.
 
 use std::io::{self, BufRead, ErrorKind, Read, Seek};
 
+use encoding_rs::{Decoder, DecoderResult};
 use memchr::{memchr_iter, memchr2, memmem};
 
 use super::compression::{Bytes, Compression, binary_format, invalid, peek};
-use super::encoding::{Decoder, Encoding};
+use super::encoding::Encoding;
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// How much text a guess of the encoding is based on.
-const SAMPLE_BYTES: u64 = 256 << 10;
 /// The longest run of padding characters inside a text. At its end any number is accepted.
 const PADDING_BYTES_MAX: usize = 1 << 20;
 /// NUL, and the Ctrl-Z with which DOS programs end a file.
@@ -28,9 +26,8 @@ pub struct TextReader<'a> {
     source: Bytes<'a>,
     compression: Option<Compression>,
     file_name: Option<String>,
-    /// `None` while all bytes have been ASCII.
-    decoder: Option<(Encoding, Decoder)>,
-    is_detected_late: bool,
+    encoding: Encoding,
+    decoder: Decoder,
     raw: Vec<u8>,
     /// The caller has consumed `text[..start]`. `text[end..]` is padding, unless more text follows.
     text: String,
@@ -48,7 +45,7 @@ pub struct TextReader<'a> {
 }
 
 impl<'a> TextReader<'a> {
-    /// Reads a stream, which may be compressed with gzip, zstd or xz. Detects the encoding if none is given.
+    /// Reads a stream, which may be compressed with gzip, zstd or xz.
     ///
     /// # Errors
     ///
@@ -83,12 +80,13 @@ impl<'a> TextReader<'a> {
     fn decode(source: Bytes<'a>, compression: Option<Compression>, given: Option<Encoding>) -> io::Result<Self> {
         let (head, source) = peek(source)?;
         let encoding = examine(&head, given).map_err(|problem| invalid(format!("it is {problem}")))?;
+        let encoding = encoding.unwrap_or(Encoding::UTF_8);
         Ok(Self {
             source,
             compression,
             file_name: None,
-            decoder: encoding.map(|encoding| (encoding, encoding.decoder())),
-            is_detected_late: encoding.is_none(),
+            encoding,
+            decoder: encoding.0.new_decoder_without_bom_handling(),
             raw: Vec::new(),
             text: String::new(),
             start: 0,
@@ -113,14 +111,9 @@ impl<'a> TextReader<'a> {
         self.file_name.as_deref()
     }
 
-    /// Returns the encoding of the text that has been read. ASCII counts as UTF-8.
+    /// Returns the encoding of the file.
     pub fn encoding(&self) -> Encoding {
-        self.decoder.as_ref().map_or(Encoding::UTF_8, |(encoding, _)| *encoding)
-    }
-
-    /// Returns whether the encoding is a statistical guess, which the user should be told.
-    pub fn is_guessed(&self) -> bool {
-        self.is_detected_late && self.encoding() != Encoding::UTF_8
+        self.encoding
     }
 
     /// Returns the number of the line that [`next_line`](Self::next_line) has returned last, from 1.
@@ -175,20 +168,13 @@ impl<'a> TextReader<'a> {
         let count = self.source.read(&mut self.raw)?;
         self.raw.truncate(count);
         self.is_finished = count == 0;
-        if self.decoder.is_none() && !self.raw.is_ascii() {
-            let encoding = self.choose_encoding()?;
-            self.decoder = Some((encoding, encoding.decoder()));
-        }
 
         self.text.drain(..self.end);
         self.text.truncate(PADDING_BYTES_MAX);
-        let (held, encoding) = (self.text.len(), self.encoding());
-        let utf8_start = if self.is_guessed() { encoding.find_utf8(&self.raw) } else { None };
-        let raw = &self.raw[..utf8_start.unwrap_or(self.raw.len())];
-        let is_valid = match &mut self.decoder {
-            Some((_, decoder)) => decoder.decode(raw, self.is_finished, &mut self.text),
-            None => str::from_utf8(raw).map(|ascii| self.text.push_str(ascii)).is_ok(),
-        };
+        let held = self.text.len();
+        self.text.reserve(self.decoder.max_utf8_buffer_length_without_replacement(count).unwrap_or(0));
+        let (result, _) =
+            self.decoder.decode_to_string_without_replacement(&self.raw, &mut self.text, self.is_finished);
         self.remove_byte_order_marks();
         let new = &self.text[held..];
         self.line_ends.0 += memchr_iter(b'\n', new.as_bytes()).count();
@@ -197,31 +183,16 @@ impl<'a> TextReader<'a> {
         (self.start, self.end) = (0, if length == 0 { 0 } else { held + length });
 
         let line = 1 + if self.line_ends.0 > 0 { self.line_ends.0 } else { self.line_ends.1 };
-        let mixed = "correct that line, or pass --encoding to read the whole file in one encoding";
         if held == PADDING_BYTES_MAX && length > 0 {
             self.end = 0;
             self.failure = Some(format!("more than {held} NUL bytes interrupt the text; the file is corrupt"));
-        } else if utf8_start.is_some() {
-            self.failure = Some(format!("line {line} is in UTF-8, but earlier text is in {encoding}; {mixed}"));
-        } else if !is_valid && self.is_detected_late && !self.is_guessed() {
-            self.failure = Some(format!("line {line} is not valid UTF-8, but other text in the file is; {mixed}"));
-        } else if !is_valid {
-            self.failure =
-                Some(format!("line {line} is not valid {encoding}; correct it, or pass the right --encoding"));
+        } else if result != DecoderResult::InputEmpty {
+            self.failure = Some(format!(
+                "line {line} is not valid {}; correct it, or name the file's encoding, as in `--encoding windows-1252`",
+                self.encoding
+            ));
         }
         Ok(())
-    }
-
-    /// Decides on the encoding at the first chunk that is not ASCII, and reads ahead if that is necessary.
-    fn choose_encoding(&mut self) -> io::Result<Encoding> {
-        // A few bytes of another encoding can be valid UTF-8 by chance, but whole lines from a pipe must not wait.
-        if self.raw.ends_with(b"\n") && str::from_utf8(&self.raw).is_ok() {
-            return Ok(Encoding::UTF_8);
-        }
-        let is_utf8 = |bytes: &[u8]| str::from_utf8(bytes).err().is_none_or(|error| error.error_len().is_none());
-        let is_whole = self.source.by_ref().take(SAMPLE_BYTES).read_to_end(&mut self.raw)? < SAMPLE_BYTES as usize;
-        let is_valid = if is_whole { str::from_utf8(&self.raw).is_ok() } else { is_utf8(&self.raw) };
-        Ok(if is_valid { Encoding::UTF_8 } else { Encoding::guess(&self.raw) })
     }
 
     /// Removes the marks at the start of a line, where joining files leaves them.
@@ -242,19 +213,38 @@ impl<'a> TextReader<'a> {
     }
 }
 
-/// Returns the encoding of the uncompressed file that starts with `head`, if that or `given` settles it.
+/// Returns the encoding of the uncompressed file that starts with `head`: that of its byte order mark, or else `given`.
 ///
 /// # Errors
 ///
-/// If the file is not text, returns what it is and the remedy.
+/// If the file is not text that can be read, returns what it is and the remedy.
 pub fn examine(head: &[u8], given: Option<Encoding>) -> Result<Option<Encoding>, &'static str> {
     if let Some(format) = binary_format(head) {
         return Err(format);
     }
-    let encoding = Encoding::detect(head, given);
+    if matches!(head, [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..]) {
+        return Err("in UTF-32; convert it to UTF-8, as with `iconv -f utf-32 -t utf-8`");
+    }
+    let encoding = Encoding::of_mark(head).or(given);
     // Text may use a few control characters as separators, but not many different ones.
     let controls = (0..=6).chain(0x0e..=0x19).filter(|control| head.contains(control)).count();
-    if encoding.is_none() && controls > 5 { Err("a binary file; choose a text file") } else { Ok(encoding) }
+    match encoding {
+        None if has_wide_characters(head) => Err(
+            "not in UTF-8, because it has zero bytes from line 1 on; name its encoding, as in `--encoding utf-16le`",
+        ),
+        None if controls > 5 => Err("a binary file; choose a text file"),
+        _ => Ok(encoding),
+    }
+}
+
+/// Returns whether `head` has the zero bytes of UTF-16 or UTF-32. Such text can be valid UTF-8, so the decoder would accept it.
+fn has_wide_characters(head: &[u8]) -> bool {
+    // Longer runs of zeros are holes in the file, or padding.
+    let runs = head.chunk_by(|one, next| (*one == 0) == (*next == 0));
+    let short_runs = runs.filter(|run| run[0] == 0 && run.len() < 4).count();
+    let line_ends = head.windows(3).filter(|three| three[1] == b'\n');
+    let (wide, narrow): (Vec<_>, Vec<_>) = line_ends.partition(|three| three.contains(&0));
+    short_runs > 1 && (wide.len() > narrow.len() || 4 * short_runs >= head.len())
 }
 
 impl BufRead for TextReader<'_> {
@@ -358,50 +348,48 @@ mod tests {
     }
 
     #[test]
-    fn unicode_is_recognised_with_and_without_a_mark() {
-        for text in [TEXT, "имя,город\nАнна,Москва\n", "名前\t都市\n山田\t東京\n"] {
-            for marked in [text.into(), format!("{BOM}{text}")] {
-                let files: [Vec<u8>; 5] = [
-                    marked.bytes().collect(),
-                    marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-                    marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-                    marked.chars().flat_map(|character| u32::from(character).to_le_bytes()).collect(),
-                    marked.chars().flat_map(|character| u32::from(character).to_be_bytes()).collect(),
-                ];
-                for bytes in files {
-                    assert_eq!(read(&bytes).as_deref(), Ok(text), "{bytes:x?}");
-                }
+    fn utf16_needs_a_mark_or_its_name_and_utf32_is_refused() {
+        for text in [TEXT, "id,name", "имя,город\nАнна,Москва\n", "名前\t都市\n山田\t東京\n"]
+        {
+            let marked = format!("{BOM}{text}");
+            assert_eq!(read(marked.as_bytes()).as_deref(), Ok(text));
+            for (label, unit) in [("utf-16le", u16::to_le_bytes as fn(u16) -> [u8; 2]), ("utf-16be", u16::to_be_bytes)]
+            {
+                let bytes = Vec::from_iter(marked.encode_utf16().flat_map(unit));
+                assert_eq!(read_as(&bytes, Some("latin1")).unwrap().0, text);
+                assert_eq!(read_as(&bytes[2..], Some(label)).unwrap().0, text);
+                assert!(read(&bytes[2..]).unwrap_err().contains("--encoding"), "{label} {text}");
+            }
+            for unit in [u32::to_le_bytes, u32::to_be_bytes] {
+                let bytes = Vec::from_iter(marked.chars().map(u32::from).flat_map(unit));
+                assert!(read(&bytes).unwrap_err().contains("UTF-32"));
+                assert!(read(&bytes[4..]).is_err(), "{text}");
             }
         }
     }
 
     #[test]
-    fn legacy_encodings_are_guessed() {
+    fn legacy_encoding_is_refused_until_it_is_named() {
         for (label, text) in [
             ("windows-1252", "id,name\n1,Zoë"),
-            ("windows-1252", "a\n£5\n20 €\n"),
-            ("windows-1252", "a\n„Gruß“\n"),
-            ("windows-1252", "São Paulo;Århus;Muñoz;Crème brûlée;Müller;Øre;Straße;garçon\n"),
             ("macintosh", "name\rRenée Müller\r"),
-            ("windows-1250", "miasto\nŁódź\nWrocław\nBiałystok\nCzęstochowa\n"),
-            ("windows-1251", "имя,город\nАнна,Москва\nИван,Новосибирск\n"),
-            ("Shift_JIS", "名前,都市\nやまだ,東京\nスズキ,大阪\n"),
-            ("GBK", "姓名,城市\n张三,北京\n李四,上海\n"),
+            ("windows-1250", "miasto\nŁódź\nWrocław\n"),
+            ("Shift_JIS", "name,city\nやまだ,東京\n"),
         ] {
             let bytes = encoding_rs::Encoding::for_label(label.as_bytes()).unwrap().encode(text).0;
-            assert_eq!(read_as(&bytes, None), Ok((text.into(), label.into())));
+            let error = read(&bytes).unwrap_err();
+            assert!(
+                error.starts_with("line 2 is not valid UTF-8") && error.contains("--encoding windows-1252"),
+                "{error}"
+            );
+            assert_eq!(read_as(&bytes, Some(label)), Ok((text.into(), label.into())));
         }
     }
 
     #[test]
     fn encoding_is_checked_in_the_whole_file() {
         let filler = b"0123456789\n".repeat(40_000);
-        assert!(read(&[&filler[..], b"Zo\xeb\n"].concat()).unwrap().ends_with("9\nZoë\n"));
-        for (first, last) in [(&b"Zo\xeb\n"[..], "Zoë\n".as_bytes()), ("Zoë\n".as_bytes(), b"Zo\xeb\n")] {
-            assert!(read(&[first, &filler, last].concat()).unwrap_err().starts_with("line 40002 is"));
-            assert!(read(&[first, last].concat()).unwrap_err().contains("is not valid UTF-8"));
-        }
-        assert!(read_as(b"a\nZo\xeb", Some("utf8")).unwrap_err().starts_with("line 2 is not valid UTF-8"));
+        assert!(read(&["Zoë\n".as_bytes(), &filler, b"Zo\xeb\n"].concat()).unwrap_err().starts_with("line 40002 is"));
     }
 
     #[test]

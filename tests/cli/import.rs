@@ -84,10 +84,13 @@ fn format_is_detected_from_name_and_content() {
 #[test]
 fn json_output_has_the_detection_and_leaves_stderr_empty() {
     let scratch = Scratch::new();
-    let (code, said, told) = scratch.import("a.csv", b"id,name\n1,Ren\xe9e Fran\xe7ois\n", &["--json", "--dry-run"]);
+    let content = b"id,name\n1,Ren\xe9e Fran\xe7ois\n";
+    let (code, _, told) = scratch.import("a.csv", content, &[]);
+    assert!(code == 1 && told.contains("line 2") && told.contains("--encoding windows-1252"), "{told}");
+    let (code, said, told) = scratch.import("a.csv", content, &["--json", "--dry-run", "--encoding", "latin1"]);
     assert_eq!((code, &*told), (0, ""));
     let said = parse(&said);
-    assert_eq!((&said["records"], &said["detected"]["encoding_guessed"]), (&1.into(), &true.into()));
+    assert_eq!((&said["records"], &said["detected"]["encoding"]), (&1.into(), &"windows-1252".into()));
     assert!(!scratch.0.path().join("data").exists());
 }
 

@@ -630,7 +630,7 @@ fn other_encodings_and_line_ends_are_converted_wherever_a_write_ends() {
     let utf16 = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
     for (bytes, encoding) in [
         (utf16("\u{feff}one\r\nZoë\r\n\r\n\u{feff}two\r\n", u16::to_le_bytes), None),
-        (utf16("one\nZoë\n\ntwo\n", u16::to_be_bytes), None),
+        (utf16("one\nZoë\n\ntwo\n", u16::to_be_bytes), Some("utf-16be")),
         ("one\rZoë\r\n\rtwo\r".into(), None),
         ("one\r\r\nZoë\r\r\n\r\r\ntwo\r\r\n".into(), None),
         (b"one\nZo\xeb\n\ntwo\n".into(), Some("latin1")),

@@ -494,10 +494,8 @@ Compression and encoding:
   gzip, Zstandard, xz and a zip archive with one file are recognised by their content. Other archives and binary \
   formats are rejected.
 
-  A byte order mark decides the encoding, and UTF-16 and UTF-32 are also recognised without one. Otherwise the first \
-  non-ASCII byte decides between UTF-8 and a legacy encoding, which is guessed from the next 256 KiB. Invalid bytes \
-  and mixed encodings are errors. --encoding takes the WHATWG names and aliases such as latin1 and cp1252. Lines may \
-  end with LF, CRLF or CR.
+  A file is in UTF-8, unless it has the byte order mark of UTF-16, or you pass --encoding. That takes the WHATWG names \
+  and aliases such as latin1 and cp1252. Invalid bytes are an error. Lines may end with LF, CRLF or CR.
 
 Layout of a table:
   The layout is detected from the first 500 rows or 256 KiB.
@@ -560,7 +558,7 @@ Permissions:
 
 JSON fields:
   topic, records, skipped (records without a timestamp), expired (records past the retention), time (the timestamp \
-  column), seconds, dry_run, notes, detected (format, compression, encoding, encoding_guessed, time_format, table).";
+  column), seconds, dry_run, notes, detected (format, compression, encoding, time_format, table).";
 
 pub(crate) const EXPORT: &str = "\
 File names:

@@ -55,7 +55,7 @@ impl Table {
         }
         let Some(layout) = Layout::detect(&decoded, is_whole, options).map_err(explain)? else { return Ok(None) };
         if layout.names.iter().any(|name| name.contains(char::REPLACEMENT_CHARACTER)) {
-            return Err("its header is in another encoding; set `encoding`".into());
+            return Err("its header is not valid UTF-8; name its encoding, as in `encoding = \"windows-1252\"`".into());
         }
         let data_start = starts.iter().find(|(start, _)| *start >= layout.data_start);
         let plan = scan(&decoded, &layout, options).map_err(explain)?;
@@ -202,13 +202,15 @@ fn explain(error: InputError) -> String {
     })
 }
 
-fn with_keys(message: String) -> String {
+/// Replaces the flags of `headwater import` in `message` by the keys of a pipeline.
+pub(super) fn with_keys(message: String) -> String {
     let keys = [
         ("--type COLUMN=text", "`types`"),
         ("--type", "`types`"),
         ("--decimal point or --decimal comma", "`decimal`"),
         ("--decimal comma", "`decimal = \"comma\"`"),
         ("--decimal", "`decimal`"),
+        ("--encoding utf-16le", "encoding = \"utf-16le\""),
         ("--delimiter", "`delimiter`"),
         ("--skip-rows", "`skip_rows`"),
         ("--no-header", "`header = false`"),

@@ -91,8 +91,8 @@ impl TextFormat {
         }
         let mark = match (self.width, self.low) {
             (1, _) => BOM.as_bytes(),
-            (width, 0) => &[0xff, 0xfe, 0, 0][..width],
-            (width, _) => &[0, 0, 0xfe, 0xff][4 - width..],
+            (_, 0) => &[0xff, 0xfe],
+            _ => &[0xfe, 0xff],
         };
         line.strip_prefix(mark).unwrap_or(line)
     }
@@ -107,13 +107,11 @@ impl TextFormat {
 
     /// Converts text to UTF-8. If it is invalid, returns the encoding that it should have had.
     pub(super) fn decode(self, bytes: &[u8]) -> Result<Cow<'_, [u8]>, Encoding> {
-        match self.encoding {
-            None => Ok(bytes.into()),
-            Some(encoding) if encoding == Encoding::UTF_8 => {
-                str::from_utf8(bytes).map(|_| bytes.into()).or(Err(encoding))
-            }
-            Some(encoding) => encoding.decode(bytes).map(|text| text.into_bytes().into()).ok_or(encoding),
-        }
+        let Some(encoding) = self.encoding else { return Ok(bytes.into()) };
+        Ok(match encoding.decode(bytes).ok_or(encoding)? {
+            Cow::Borrowed(text) => text.as_bytes().into(),
+            Cow::Owned(text) => text.into_bytes().into(),
+        })
     }
 }
 

@@ -148,8 +148,8 @@ fn emit_lines(
         // A writer without `O_APPEND` keeps its offset when its file is truncated, and so leaves a hole.
         used = bytes.iter().take_while(|byte| **byte == 0).count() / text.width * text.width;
         if used == bytes.len() && !is_file_end {
-            // The last zeros can be the start of a character in big-endian UTF-16 or UTF-32.
-            return Ok(used / 4 * 4);
+            // The last zeros can be the start of a character in big-endian UTF-16.
+            return Ok(used / 2 * 2);
         }
     }
     // The state before the first line of the open records.
@@ -335,5 +335,7 @@ pub(super) fn expecting_after(text: TextFormat, bytes: &[u8]) -> Expecting {
 }
 
 fn decode(text: TextFormat, line: &[u8]) -> Result<Cow<'_, [u8]>, String> {
-    text.decode(line).map_err(|encoding| format!("it is not valid {encoding}; set `encoding` to that of the file"))
+    text.decode(line).map_err(|encoding| {
+        format!("it is not valid {encoding}; name the file's encoding, as in `encoding = \"windows-1252\"`")
+    })
 }

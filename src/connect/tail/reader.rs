@@ -7,7 +7,7 @@ use crate::connect::runtime::dead_letter::stopping_error;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::tail::archive::Unpacker;
-use crate::connect::tail::csv::Table;
+use crate::connect::tail::csv::{Table, with_keys};
 use crate::connect::tail::file::{Interruption, at, read_at};
 use crate::connect::tail::followed::{Expecting, Followed, WINDOW};
 use crate::connect::tail::format::TextFormat;
@@ -148,7 +148,7 @@ fn changed(file: &mut Followed) -> Interruption {
 fn detect_format(file: &mut Followed, sample: &[u8], is_whole: bool, options: &Options, out: &Emitter<'_>) {
     let text = match TextFormat::detect(sample, options) {
         Ok(text) => text,
-        Err(problem) => return lines::reject_file(file, &format!("it is {problem}"), out),
+        Err(problem) => return lines::reject_file(file, &with_keys(format!("it is {problem}")), out),
     };
     if options.format != TailFormat::Csv {
         file.text = Some(text);

@@ -45,8 +45,8 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// the name of the machine. Byte order marks at the start of a line and zero bytes at the start of a file are skipped. A
 /// line waits for its end, unless its file has been rotated, truncated or deleted, or is [finished](Self::last_line_wait).
 ///
-/// UTF-16 and UTF-32 are recognised and converted to UTF-8. Other lines are stored as they are, unless you set the
-/// [`encoding`](Self::encoding). A binary file is a bad record.
+/// UTF-16 with a byte order mark is converted to UTF-8. Other lines are stored as they are, unless you set the
+/// [`encoding`](Self::encoding). A file is refused if it is binary, in UTF-32, or in UTF-16 without a mark or that option.
 ///
 /// # Bad records
 /// By default a bad line is skipped and counts as a gap, because rotation would delete the lines that wait behind it. The
@@ -74,7 +74,7 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// [`keep_as_text`](Self::keep_as_text). Set [`column_type`](Self::column_type) where all rows must agree.
 /// A row that does not fit such a declared type, or has the wrong number of cells, is a bad record.
 ///
-/// A CSV file must be in Unicode unless you set the [`encoding`](Self::encoding). A quote that is never closed holds up
+/// A CSV file must be in UTF-8 or have a byte order mark, unless you set the [`encoding`](Self::encoding). A quote that is never closed holds up
 /// its file for [`max_line_bytes`](Self::max_line_bytes), or until the file is rotated. Its line is then a bad record.
 ///
 /// # Rotation

@@ -53,7 +53,7 @@ pub(super) struct ReadOptions {
     /// Input format [default: from the file's name and content]
     #[arg(long, value_enum, ignore_case = true)]
     pub(super) format: Option<InputFormat>,
-    /// Text encoding, such as utf-8, utf-16le, windows-1252 or shift_jis [default: detected]
+    /// Text encoding, such as utf-16le, windows-1252 or shift_jis, of a file without a byte order mark [default: utf-8]
     #[arg(long, value_name = "NAME")]
     pub(super) encoding: Option<Encoding>,
     /// JSON field that holds the array of records, such as `data` or `result.items`; `.` means top-level arrays

@@ -37,27 +37,24 @@ pub(super) struct Detected {
     pub(super) format: &'static str,
     pub(super) compression: Option<String>,
     pub(super) encoding: Option<String>,
-    pub(super) encoding_guessed: bool,
     /// How the timestamps were read, unless they were ISO 8601 with an offset.
     pub(super) time_format: Option<String>,
     pub(super) table: Option<Plan>,
 }
 
 impl Detected {
-    /// Notes the compression and the encoding, which is known only after the end of `text`.
+    /// Notes the compression and the encoding of `text`.
     pub(super) fn note_text(&mut self, text: &TextReader<'_>) {
         self.compression = text.compression().map(|compression| compression.to_string());
         self.encoding = Some(text.encoding().to_string());
-        self.encoding_guessed = text.is_guessed();
     }
 
     /// Returns one line for people.
     pub(super) fn summary(&self) -> String {
-        let guess = if self.encoding_guessed { " (a guess; see --encoding)" } else { "" };
         let parts = [
             Some(self.format.to_owned()),
             self.compression.clone(),
-            self.encoding.as_ref().map(|encoding| format!("{encoding}{guess}")),
+            self.encoding.clone(),
             self.table.as_ref().map(describe_table),
             self.time_format.as_ref().map(|format| format!("timestamps: {format}")),
         ];
