@@ -501,8 +501,8 @@ Layout of a table:
   The layout is detected from the first 500 rows or 256 KiB.
   - The delimiter is a comma, semicolon, tab or pipe, or is named by Excel's sep= line. It is always a tab in a .tsv \
   file. A file may have just one column.
-  - A quote inside a quoted cell is doubled. An unclosed quote, or text after a closing one, is an error. Spaces \
-  around unquoted cells are removed.
+  - A quote inside a quoted cell is doubled. An unclosed quote, or text after a closing one, is an error. So is \
+  a quoted cell whose lines look like rows, unless you pass --quote. Spaces around unquoted cells are removed.
   - Titles and # comments above the header are skipped. A first row of text is the header, and one that looks like \
   data needs --header or --no-header.
   - A repeated column name gets _2, and a missing one is column_N. A column without a name and values is dropped.

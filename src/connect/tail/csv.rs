@@ -23,8 +23,6 @@ pub(super) struct Table {
     pub(super) data_start: u64,
     /// How separators in numbers were read, where the file leaves doubt.
     pub(super) guesses: Vec<String>,
-    /// Whether a row has been reported that may be several rows with stray quotes.
-    pub(super) has_doubtful_row: bool,
     dialect: Dialect,
     encoder: RowEncoder,
     row: RawRow,
@@ -71,7 +69,6 @@ impl Table {
                 .filter(|note| note.contains("--decimal"))
                 .map(|note| with_keys(note.clone()))
                 .collect(),
-            has_doubtful_row: false,
             dialect: layout.dialect,
             encoder,
             row: RawRow::default(),
@@ -88,9 +85,6 @@ impl Table {
             let has_quote =
                 self.dialect.quote.is_some_and(|quote| bytes.get(start..end).is_some_and(|line| line.contains(&quote)));
             match has_quote.then(|| self.quoting(text, &bytes[..end])) {
-                Some(Quoting::Closed) if self.may_be_rows(text, &bytes[..end]) && !self.is_row(text, &bytes[..end]) => {
-                    return Some(first);
-                }
                 Some(Quoting::Closed) => return Some(end),
                 // An unclosed quote may have met the opening quote of a later row, so only the first line is bad.
                 Some(Quoting::Malformed) if self.starts_row(text, &bytes[start..end]) => return Some(first),
@@ -105,40 +99,8 @@ impl Table {
 
     /// Returns whether a line is a valid row by itself, or can be the first line of one.
     fn starts_row(&mut self, text: TextFormat, line: &[u8]) -> bool {
-        self.quoting(text, line) == Quoting::Open || self.is_row(text, line)
-    }
-
-    fn is_row(&mut self, text: TextFormat, bytes: &[u8]) -> bool {
-        self.fits_guesses(text, bytes).is_some()
-    }
-
-    /// Returns whether each cell of a row has the type that was guessed for its column, or `None` if it is no valid row.
-    fn fits_guesses(&mut self, text: TextFormat, bytes: &[u8]) -> Option<bool> {
-        let row = text.decode(text.trim(bytes)).ok()?;
-        Some(self.encode(&row).ok()?.is_none_or(|value| value.misfits.is_empty()))
-    }
-
-    /// Returns whether a row has further lines, and each is a valid row by itself. Its quotes may then be two stray ones.
-    ///
-    /// If the row as a whole fits the guessed types, its lines must fit them too. Otherwise any text with line breaks and
-    /// delimiters, such as an address, would look like rows.
-    pub(super) fn may_be_rows(&mut self, text: TextFormat, row: &[u8]) -> bool {
-        let mut rest = text.trim(row);
-        let (mut has_further_row, mut lines_fit) = (false, true);
-        while let Some(end) = text.find_end(rest) {
-            rest = &rest[end + text.width..];
-            let line = text.trim(&rest[..text.find_end(rest).unwrap_or(rest.len())]);
-            if line.is_empty() {
-                continue;
-            }
-            if !line.contains(&self.dialect.delimiter) {
-                return false;
-            }
-            let Some(fits) = self.fits_guesses(text, line) else { return false };
-            has_further_row = true;
-            lines_fit &= fits;
-        }
-        has_further_row && (lines_fit || self.fits_guesses(text, row) != Some(true))
+        self.quoting(text, line) == Quoting::Open
+            || text.decode(text.trim(line)).is_ok_and(|row| self.encode(&row).is_ok())
     }
 
     pub(super) fn quoting(&mut self, text: TextFormat, bytes: &[u8]) -> Quoting {
@@ -217,6 +179,7 @@ pub(super) fn with_keys(message: String) -> String {
         ("--header", "`header = true`"),
         ("--columns NAMES", "`columns`"),
         ("--quote none", "`quote = \"none\"`"),
+        ("--quote '\"'", "`quote = '\"'`"),
         ("--pad-rows", "`pad_rows`"),
         ("--null", "`nulls`"),
         (", or --skip-footer N if the last N rows are not data", ""),

@@ -187,16 +187,6 @@ fn emit_lines(
                 None => Some(first),
                 found => found,
             };
-            if length != Some(first)
-                && !table.has_doubtful_row
-                && table.may_be_rows(text, &rest[..length.unwrap_or(rest.len())])
-            {
-                table.has_doubtful_row = true;
-                out.context().control.warn([format!(
-                    "the row at byte {byte} of {path} has a quoted cell whose lines look like rows, and is stored as one record; if the \
-                     file does not quote its cells, set `quote = \"none\"`"
-                )]);
-            }
         }
         let (mut end, mut is_cut) = (length.map_or(bytes.len(), |length| used + length + text.width), false);
         let mut line = &rest[..length.unwrap_or(rest.len())];

@@ -196,7 +196,8 @@ impl TailSource {
         self
     }
 
-    /// Sets the quote character of CSV files, or `none`. Default: `"`.
+    /// Sets the quote character of CSV files, or `none`. By default it is `"`, but a quoted cell whose lines look like rows
+    /// makes a bad record, because two stray quotes may have merged them.
     pub fn quote(mut self, quote: &str) -> Self {
         self.options.table.quote = self.accept(quote.parse());
         self

@@ -5,6 +5,7 @@ use super::layout::Layout;
 use super::number::is_number;
 use super::options::TableOptions;
 use super::split::{Form, RawRow};
+use super::stray_quotes;
 use crate::input::error::InputError;
 
 /// What a row below the header is.
@@ -24,8 +25,12 @@ pub(super) fn is_blank(row: &RawRow, layout: &Layout, options: &TableOptions) ->
     row.iter().all(is_empty) && !(options.keep_all_rows && row.width() == layout.names.len())
 }
 
-/// Classifies `row`. Fails if it is data, and its cells do not match the columns.
+/// Classifies `row`. Fails if it is data whose cells do not match the columns, or if it may be several rows.
 pub(super) fn classify(row: &RawRow, layout: &Layout, options: &TableOptions) -> Result<RowKind, InputError> {
+    // A user who names the quote knows that the file has quoted cells.
+    if row.has_several_lines() && options.quote.is_none() {
+        stray_quotes::check(row, layout)?;
+    }
     if is_blank(row, layout, options) {
         return Ok(RowKind::Blank);
     }

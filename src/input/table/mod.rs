@@ -30,6 +30,7 @@ mod cell;
 mod delimiter;
 mod header;
 mod layout;
+mod stray_quotes;
 mod filter;
 mod column;
 mod encoder;

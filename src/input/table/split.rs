@@ -46,6 +46,7 @@ pub struct RawRow {
     text: String,
     cells: Vec<(Range<usize>, Form)>,
     line_breaks: u64,
+    has_line_end: bool,
     /// The line on which the row starts, counted from 1. The caller of [`split_row`] sets it.
     pub(super) line: u64,
 }
@@ -54,6 +55,11 @@ impl RawRow {
     /// Returns the number of line ends in the row, including the one that ends it.
     pub fn line_breaks(&self) -> u64 {
         self.line_breaks
+    }
+
+    /// Returns whether a quoted cell has a line end.
+    pub(super) fn has_several_lines(&self) -> bool {
+        self.line_breaks > u64::from(self.has_line_end)
     }
 
     pub(super) fn width(&self) -> usize {
@@ -177,7 +183,8 @@ pub fn split_row(dialect: &Dialect, bytes: &[u8], at_end: bool, row: &mut RawRow
         return Err(too_long());
     }
     let text = str::from_utf8(&bytes[..at]).map_err(|_| InputError::invalid("invalid UTF-8; pass --encoding"))?;
-    row.line_breaks += u64::from(line_end > 0);
+    row.has_line_end = line_end > 0;
+    row.line_breaks += u64::from(row.has_line_end);
     row.text.push_str(text);
     if let Some(quote) = quote.filter(|_| has_escapes) {
         row.unescape(text, char::from(quote));

@@ -286,6 +286,37 @@ fn every_short_file_is_refused_or_gives_valid_json() {
     }
 }
 
+#[test]
+fn rows_that_stray_quotes_would_merge_are_refused_with_the_line_and_the_option() {
+    for (text, rows) in [
+        ("id\ttitle\tviews\n1\ta\t5\n2\t\"\t6\n3\t\"\t7\n", 3),
+        ("id,title\r\n1,a\r\n2,\"\r\n3,b\r\n\r\n4,\"", 4),
+        ("size,id\nbig,1\n\"about,2\nsmall,3\n12\",4\n", 4),
+        ("a,b,c\nx,y,z\nx,\",z\nx,y,\"\n", 3),
+        ("name\nAnn\n\"\nBob\n\"\n", 4),
+    ] {
+        let error = read_with(text, |_| {}).unwrap_err().to_string();
+        assert!(error.starts_with("line 3: ") && error.contains("--quote none"), "{text}: {error}");
+        let (json, _) = read_with(text, |options| options.quote = Some(Quote::None)).unwrap();
+        assert_eq!(json.matches('{').count(), rows, "{json}");
+    }
+    let (json, _) =
+        read_with("id,title\n1,a\n2,\"\n3,\"\n", |options| options.quote = Some(Quote::Char(b'"'))).unwrap();
+    assert_eq!(json, r#"{"id":1,"title":"a"}{"id":2,"title":"\n3,"}"#);
+}
+
+#[test]
+fn ordinary_cells_of_several_lines_are_not_taken_for_rows() {
+    for text in [
+        "name,address\nAnn,\"12 Main St\nSpringfield, IL\"\n",
+        "id,address\n1,\"12 Main St\nSpringfield,IL\"\n",
+        "id,note,n\n1,\"one\ntwo\",2\n",
+        "note\n\"one\ntwo\"\n",
+    ] {
+        assert_eq!(read_with(text, |_| {}).unwrap().0.matches('{').count(), 1, "{text}");
+    }
+}
+
 #[cfg(feature = "cli")]
 mod workbooks {
     use std::io::{Cursor, Write};
