@@ -511,7 +511,7 @@ Layout of a table:
   - A short or long row is an error, but a delimiter at the end of every row is accepted.
   - Backslash escapes, fixed-width columns and delimiters of several characters are not supported.
   - A workbook is read from its first visible sheet with a table. Dates become ISO 8601 text, a formula gives its \
-  stored result, and number formats are not applied. A merged cell has its value in the first cell only.
+  stored result, and a number format adds only its leading zeros. A merged cell has its value in the first cell only.
 
 Types in a table:
   A column holds numbers or booleans if each of its cells in all rows is one, and otherwise text.

@@ -35,6 +35,8 @@ mod filter;
 mod column;
 mod encoder;
 #[cfg(feature = "cli")]
+mod padding;
+#[cfg(feature = "cli")]
 mod ods;
 #[cfg(feature = "cli")]
 mod workbook;

@@ -402,6 +402,38 @@ mod workbooks {
     }
 
     #[test]
+    fn numbers_of_an_ods_file_keep_the_zeros_that_they_show() {
+        let text = |text: &str| {
+            format!(r#"<table:table-cell office:value-type="string"><text:p>{text}</text:p></table:table-cell>"#)
+        };
+        let number = |value: &str, shown: &str, repeats: u8| {
+            format!(
+                r#"<table:table-cell table:number-columns-repeated="{repeats}" office:value-type="float" office:value="{value}">
+                <office:annotation><text:p>007</text:p></office:annotation><text:p>{shown}</text:p></table:table-cell>"#
+            )
+        };
+        let row = |repeats: u8, cells: &[String]| {
+            format!(r#"<table:table-row table:number-rows-repeated="{repeats}">{}</table:table-row>"#, cells.concat())
+        };
+        let table = [
+            row(1, &["n", "from", "to"].map(text)),
+            row(2, &[number("0", "0.00", 1), number("2134", "<text:span>02134</text:span>", 2)]),
+            row(1, &[number("7", "7", 1), number("75201", "75201", 1), number("501", "00501", 1)]),
+        ];
+        let content = format!(
+            r#"<table:table table:name="A"></table:table><table:table table:name="B">{}</table:table>"#,
+            table.concat()
+        );
+        let parts = [
+            ("mimetype", "application/vnd.oasis.opendocument.spreadsheet"),
+            ("META-INF/manifest.xml", "<manifest:manifest/>"),
+            ("content.xml", &content),
+        ];
+        let padded = r#"{"n":0,"from":"02134","to":"02134"}"#;
+        assert_eq!(read(&archive(&parts), None).0, [padded, padded, r#"{"n":7,"from":"75201","to":"00501"}"#].concat());
+    }
+
+    #[test]
     fn an_ods_file_that_expands_beyond_the_limit_is_refused() {
         let read_ods = |gap_rows: u32, gap_columns: u32| {
             let cell = r#"<table:table-cell office:value-type="string"><text:p>a</text:p></table:table-cell>"#;

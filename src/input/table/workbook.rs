@@ -14,8 +14,9 @@ use zip::ZipArchive;
 use super::cell::{excerpt, filled};
 use super::delimiter::SAMPLE_ROWS;
 use super::layout::Layout;
-use super::ods;
+use super::ods::{self, PaddedCells};
 use super::options::{NO_DELIMITER, TableOptions};
+use super::padding::{Padding, find_padded_format};
 use super::split::{Dialect, Form, MAX_COLUMNS, MAX_ROW_BYTES, RawRow};
 use crate::input::error::InputError;
 
@@ -23,9 +24,6 @@ use crate::input::error::InputError;
 const MAX_LOADED_BYTES: u64 = 256 << 20;
 /// The first bytes of a compound file, the container of xls files and of encrypted workbooks.
 const COMPOUND_FILE_MAGIC: [u8; 8] = [0xd0, 0xcf, 0x11, 0xe0, 0xa1, 0xb1, 0x1a, 0xe1];
-/// The note for the kinds of workbook whose number formats `calamine` does not give.
-const FORMATS_NOT_READ: &str = "number formats are not read, so a number that is shown as 02134 becomes 2134; to keep \
-    such zeros, save the sheet as xlsx or CSV";
 
 /// A source of bytes with random access.
 pub trait ReadSeek: Read + Seek {}
@@ -33,9 +31,14 @@ pub trait ReadSeek: Read + Seek {}
 impl<T: Read + Seek> ReadSeek for T {}
 
 type Input<'a> = Box<dyn ReadSeek + 'a>;
-type Workbook<'a> = Sheets<BufReader<Input<'a>>>;
 /// A cell's row and column, counted from 0, its value, and the padding of its number format.
 type SheetCell = ((u32, u32), Data, Padding);
+
+struct Workbook<'a> {
+    sheets: Sheets<BufReader<Input<'a>>>,
+    /// The numbers with leading zeros in each sheet of an ods file.
+    padded: Vec<PaddedCells>,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Format {
@@ -76,14 +79,16 @@ fn unreadable(error: impl Display) -> InputError {
 fn open(mut input: Input<'_>) -> Result<Workbook<'_>, InputError> {
     let format =
         detect_format(&mut input).ok_or_else(|| unreadable("it is not a complete xlsx, xlsb, xls or ods file"))?;
+    let padded = if format == Format::Ods { survey_ods(&mut input)? } else { Vec::new() };
     input.rewind()?;
     let input = BufReader::new(input);
-    match format {
+    let sheets = match format {
         Format::Xlsx => Xlsx::new(input).map(Sheets::Xlsx).map_err(unreadable),
         Format::Xlsb => Xlsb::new(input).map(Sheets::Xlsb).map_err(unreadable),
         Format::Xls => Xls::new(input).map(Sheets::Xls).map_err(unreadable),
         Format::Ods => Ods::new(input).map(Sheets::Ods).map_err(unreadable),
-    }
+    };
+    Ok(Workbook { sheets: sheets?, padded })
 }
 
 /// Fails if reading the archive would need too much memory. It inflates every part, because stated sizes can be false.
@@ -118,17 +123,37 @@ fn check_sizes(input: &mut dyn ReadSeek) -> Result<(), InputError> {
             part.consume(length);
         }
     }
-    if let Ok(content) = archive.by_name("content.xml")
-        && !ods::fits(BufReader::new(content), MAX_LOADED_BYTES).map_err(unreadable)?
-    {
-        return Err(InputError::invalid(format_args!(
+    Ok(())
+}
+
+/// Returns the padded numbers of an ods file. Fails if the file is too large to be loaded.
+fn survey_ods(input: &mut dyn ReadSeek) -> Result<Vec<PaddedCells>, InputError> {
+    let mut archive = ZipArchive::new(input).map_err(unreadable)?;
+    let content = BufReader::new(archive.by_name("content.xml").map_err(unreadable)?);
+    ods::survey(content, MAX_LOADED_BYTES).map_err(unreadable)?.ok_or_else(|| {
+        InputError::invalid(format_args!(
             "the ods file is too large: with the empty cells between their values, its sheets exceed {} MiB, {} rows \
              or {MAX_COLUMNS} columns; save it as xlsx or CSV",
             MAX_LOADED_BYTES >> 20,
             ods::MAX_ROWS
-        )));
+        ))
+    })
+}
+
+/// Fails if an xls or xlsb file has a number format with leading zeros, because nothing tells which cells have it.
+fn check_no_padding(input: &mut dyn ReadSeek, format: Format) -> Result<(), InputError> {
+    let mut bytes = Vec::new();
+    input.rewind()?;
+    if format == Format::Xls {
+        input.read_to_end(&mut bytes)?;
+    } else if let Ok(mut styles) = ZipArchive::new(input).map_err(unreadable)?.by_name("xl/styles.bin") {
+        styles.read_to_end(&mut bytes).map_err(unreadable)?;
     }
-    Ok(())
+    let Some(code) = find_padded_format(&bytes) else { return Ok(()) };
+    Err(InputError::invalid(format_args!(
+        "the workbook has the number format {}, whose leading zeros cannot be read from xls or xlsb; save it as xlsx, ods or CSV",
+        excerpt(&code)
+    )))
 }
 
 /// Returns the layout and the name of the sheet that `options` select, or else of the first visible one with a table.
@@ -136,11 +161,15 @@ pub(super) fn detect(
     mut input: Input<'_>,
     options: &TableOptions,
 ) -> Result<Option<(Layout, Option<String>)>, InputError> {
-    if detect_format(&mut input).is_some_and(|format| format != Format::Xls) {
+    let format = detect_format(&mut input);
+    if format.is_some_and(|format| format != Format::Xls) {
         check_sizes(&mut input)?;
     }
+    if let Some(format @ (Format::Xls | Format::Xlsb)) = format {
+        check_no_padding(&mut input, format)?;
+    }
     let mut workbook = open(input)?;
-    let mut sheets = workbook.sheets_metadata().to_vec();
+    let mut sheets = workbook.sheets.sheets_metadata().to_vec();
     sheets.retain(|sheet| sheet.typ == SheetType::WorkSheet);
     let list = |except: Option<&str>| {
         let names = sheets.iter().filter(|sheet| Some(sheet.name.as_str()) != except);
@@ -180,9 +209,6 @@ pub(super) fn detect(
     if options.sheet.is_none() && sheets.len() > 1 {
         layout.notes.insert(0, format!("the other sheets are not read: {} (see --sheet)", list(Some(&sheet.name))));
     }
-    if !matches!(workbook, Sheets::Xlsx(_)) {
-        layout.notes.push(FORMATS_NOT_READ.into());
-    }
     Ok(Some((layout, Some(sheet.name.clone()))))
 }
 
@@ -204,7 +230,7 @@ fn read_sheet<E: From<InputError>>(
     sheet: &str,
     visit: &mut dyn FnMut(&RawRow) -> Result<bool, E>,
 ) -> Result<(), E> {
-    match workbook {
+    match &mut workbook.sheets {
         Sheets::Xlsx(workbook) => read_xlsx_sheet(workbook, sheet, visit),
         Sheets::Xlsb(workbook) => {
             let mut cells = workbook.worksheet_cells_reader(sheet).map_err(unreadable)?;
@@ -219,8 +245,11 @@ fn read_sheet<E: From<InputError>>(
         loaded => {
             let range = loaded.worksheet_range(sheet).map_err(unreadable)?;
             let (top, left) = range.start().unwrap_or_default();
+            let index = loaded.sheets_metadata().iter().position(|known| known.name == sheet);
+            let padded = index.and_then(|index| workbook.padded.get(index));
             let mut cells = range.used_cells().map(|(row, column, value)| {
-                ((top + row as u32, left + column as u32), value.clone(), Padding::default())
+                let place = (top + row as u32, left + column as u32);
+                (place, value.clone(), padded.map(|cells| cells.at(place)).unwrap_or_default())
             });
             group_into_rows(|| Ok(cells.next()), visit)
         }
@@ -236,7 +265,7 @@ fn read_xlsx_sheet<E: From<InputError>>(
     let formats = cells.styles().iter().map(|style| style.number_format.as_ref());
     let paddings =
         Vec::from_iter(formats.map(|format| format.map(|it| Padding::of(&it.format_code)).unwrap_or_default()));
-    if paddings.iter().all(|padding| padding.zeros(1) == 0) {
+    if !paddings.iter().any(|padding| padding.has_zeros()) {
         return group_into_rows(|| next_computed_cell(&mut cells), visit);
     }
     let mut has_empty_cell = false;
@@ -270,47 +299,6 @@ fn next_computed_cell(cells: &mut XlsxCellReader<'_, impl Read + Seek>) -> Resul
             ),
         )),
         cell => Ok(cell.map(|cell| (cell.pos, cell.value.into(), Padding::default()))),
-    }
-}
-
-/// The leading zeros with which a number format shows a whole number.
-#[derive(Clone, Copy, Default)]
-struct Padding {
-    /// The zeros that the format has as text, as in `"0"0000`.
-    literal: usize,
-    /// The number of digits to which it pads: 5 for `00000`, and 9 for `000\-00\-0000`.
-    width: usize,
-}
-
-impl Padding {
-    /// Returns no padding for the format of a quantity, which has decimals, thousands, an exponent, a fraction or a percent sign.
-    fn of(format: &str) -> Self {
-        let (mut characters, mut padding, mut has_digit) = (format.chars(), Self::default(), false);
-        while let Some(character) = characters.next() {
-            let mut text = String::new();
-            match character {
-                '0' => padding.width += 1,
-                '#' if padding.width > 0 => padding.width += 1,
-                '"' => text.extend(characters.by_ref().take_while(|it| *it != '"')),
-                '\\' => text.extend(characters.next()),
-                '[' => _ = characters.find(|it| *it == ']'),
-                '_' | '*' => _ = characters.next(),
-                '.' | ',' | 'E' | 'e' | '/' | '%' => return Self::default(),
-                // The other sections are for negative numbers, zero and text.
-                ';' => break,
-                _ => {}
-            }
-            if !has_digit && text.bytes().all(|byte| byte == b'0') {
-                padding.literal += text.len();
-            }
-            has_digit |= matches!(character, '0' | '#');
-        }
-        if has_digit { padding } else { Self::default() }
-    }
-
-    /// Returns the number of zeros before a number of `digits` digits.
-    fn zeros(self, digits: usize) -> usize {
-        self.literal + self.width.saturating_sub(digits)
     }
 }
 
