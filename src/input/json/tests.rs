@@ -52,7 +52,8 @@ fn path_selects_the_array_of_each_value() {
 #[test]
 fn errors_name_the_line_and_the_cause() {
     let unclosed = format!("{{\"a\":1\n{}", "{\"a\":2}\n".repeat(50_000));
-    let (deep, long) = ("{\"a\":".repeat(DEPTH_MAX + 1), format!("[\n[{}1]]", "-1.5,".repeat(30_000)));
+    let (deep, long) =
+        ("[".repeat(DEPTH_MAX + 2) + &"]".repeat(DEPTH_MAX + 2), format!("[\n[{}1]]", "-1.5,".repeat(30_000)));
     for (text, expected) in [
         ("id,name\n", "line 1: invalid JSON: expected value at column 1"),
         ("1\n2 3\n", "line 2: invalid JSON: trailing characters at column 3"),
@@ -61,7 +62,7 @@ fn errors_name_the_line_and_the_cause() {
         ("// note\n{}", "no comments"),
         ("[1,\n2,\n]", "line 3: invalid JSON: trailing comma"),
         ("{\"a\":1,}", "trailing comma"),
-        ("[1,,2]", "expected a value"),
+        ("[1,,2]", "expected value at column 4"),
         ("[{},\n{}", "line 2: invalid JSON: the input ends"),
         ("{}\n{\"a\":", "line 2: invalid JSON: the input ends"),
         ("{\"a\":\"b\n{}\n", "line 1: invalid JSON: a string has no closing quote"),
