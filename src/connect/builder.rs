@@ -10,7 +10,7 @@ use crate::common::error::{Error, Result};
 use crate::common::record::OwnedRecord;
 use crate::common::types::{Offset, TopicName, TopicPartition};
 use crate::connect::runtime::admin::{forget, prepare_change, reset, take};
-use crate::connect::runtime::dead_letter::OnBadRecord;
+use crate::connect::runtime::dead_letter::{OnBadRecord, Policy};
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::ownership::Ownership;
 use crate::connect::runtime::pipeline::Pipeline;
@@ -93,9 +93,9 @@ impl SourceBuilder {
     }
 
     /// Sets what happens to a record that cannot be stored. Default: [`OnBadRecord::Stop`], except that the tail source
-    /// skips a bad line and counts a gap.
+    /// writes it to the dead-letter topic `TOPIC.dead`.
     pub fn on_bad_record(mut self, policy: OnBadRecord) -> Self {
-        self.settings.on_bad_record = Some(policy);
+        self.settings.on_bad_record = Policy { action: policy, is_chosen: true };
         self
     }
 
@@ -136,10 +136,13 @@ impl SourceBuilder {
     ///   type of connector, or if the [topic configuration](Self::topic_config) is invalid.
     /// - [`Error::Denied`] without `Alter` on the cluster, [`Error::Unsupported`] on a cluster client,
     ///   [`Error::Closed`], or an error of the log.
-    pub fn start(self) -> Result<Pipeline> {
+    pub fn start(mut self) -> Result<Pipeline> {
         TopicName::new_for_users(&self.task.topics.default)?;
+        if self.task.source.cannot_wait() && !self.settings.on_bad_record.is_chosen {
+            self.settings.on_bad_record.action = OnBadRecord::DeadLetter(format!("{}.dead", self.task.topics.default));
+        }
         self.task.topics.configured(TopicConfig::default()).check()?;
-        check_distinct(self.settings.on_bad_record.as_ref(), |dead| dead == self.task.topics.default)?;
+        check_distinct(&self.settings.on_bad_record.action, |dead| dead == self.task.topics.default)?;
         Pipeline::start(self.broker, &self.name, self.settings, self.task)
     }
 
@@ -183,7 +186,7 @@ impl SinkBuilder {
     /// Sets what happens to a record that cannot be delivered. Default: [`OnBadRecord::Stop`].
     pub fn on_bad_record(mut self, policy: OnBadRecord) -> Self {
         self.task.subscription.excluded = policy.topic().map(Into::into);
-        self.settings.on_bad_record = Some(policy);
+        self.settings.on_bad_record = Policy { action: policy, is_chosen: true };
         self
     }
 
@@ -271,13 +274,13 @@ impl SinkBuilder {
             return Err(Error::InvalidConfig { setting: "number of topics", value: "0".into(), limit });
         }
         names.iter().try_for_each(|name| TopicName::new_for_users(name).map(drop))?;
-        check_distinct(self.settings.on_bad_record.as_ref(), |dead| names.contains(dead))
+        check_distinct(&self.settings.on_bad_record.action, |dead| names.contains(dead))
     }
 }
 
 /// Rejects a dead-letter topic for which `is_own` returns `true`.
-fn check_distinct(policy: Option<&OnBadRecord>, is_own: impl Fn(&str) -> bool) -> Result<()> {
-    policy.and_then(OnBadRecord::topic).filter(|topic| is_own(topic)).map_or(Ok(()), |topic| {
+fn check_distinct(policy: &OnBadRecord, is_own: impl Fn(&str) -> bool) -> Result<()> {
+    policy.topic().filter(|topic| is_own(topic)).map_or(Ok(()), |topic| {
         let limit = "it must differ from the pipeline's own topics".into();
         Err(Error::InvalidConfig { setting: "dead-letter topic", value: topic.into(), limit })
     })

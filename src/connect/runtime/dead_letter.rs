@@ -73,6 +73,13 @@ impl OnBadRecord {
     }
 }
 
+/// A pipeline's [`OnBadRecord`], and whether the user has chosen it.
+#[derive(Clone, Default)]
+pub(in crate::connect) struct Policy {
+    pub(in crate::connect) action: OnBadRecord,
+    pub(in crate::connect) is_chosen: bool,
+}
+
 /// Returns the error for a source's bad record if there is no dead-letter topic.
 pub(in crate::connect) fn stopping_error(reason: &str) -> ConnectorError {
     let reason = shorten(reason);
@@ -133,8 +140,7 @@ pub(in crate::connect) fn make_room(topic: &Topic, record: &Record<'_>) -> Resul
 pub(in crate::connect) struct Rejects {
     broker: Broker,
     control: Arc<Control>,
-    /// The policy that the user has set.
-    policy: Option<OnBadRecord>,
+    policy: Policy,
     writer: Mutex<Option<DeadLetterWriter>>,
     /// The record that stops the pipeline, with the message.
     stopped_by: Mutex<Option<(SinkOffset, String)>>,
@@ -152,8 +158,8 @@ struct DeadLetterWriter {
 }
 
 impl Rejects {
-    pub(in crate::connect) fn new(broker: &Broker, control: &Arc<Control>, policy: Option<&OnBadRecord>) -> Self {
-        let (broker, control, policy) = (broker.clone(), Arc::clone(control), policy.cloned());
+    pub(in crate::connect) fn new(broker: &Broker, control: &Arc<Control>, policy: &Policy) -> Self {
+        let (broker, control, policy) = (broker.clone(), Arc::clone(control), policy.clone());
         Self {
             broker,
             control,
@@ -165,13 +171,13 @@ impl Rejects {
     }
 
     pub(in crate::connect) fn policy(&self) -> &OnBadRecord {
-        self.policy.as_ref().unwrap_or(&OnBadRecord::Stop)
+        &self.policy.action
     }
 
     /// Returns whether the user has set no policy.
     #[cfg(feature = "files")]
     pub(in crate::connect) fn is_default(&self) -> bool {
-        self.policy.is_none()
+        !self.policy.is_chosen
     }
 
     /// Returns and forgets the record that was last rejected without a dead-letter topic.

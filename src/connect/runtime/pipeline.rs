@@ -10,7 +10,6 @@ use crate::broker::pipeline_status::{PipelineState, PipelineStatus, PipelineStat
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::connect::runtime::control::Control;
-use crate::connect::runtime::dead_letter::OnBadRecord;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::ownership::check_name;
 use crate::connect::runtime::state::PipelineStore;
@@ -53,7 +52,7 @@ impl Pipeline {
     ) -> Result<Self> {
         let Settings { on_bad_record, retained_bytes_max, starts_paused } = settings;
         let own = authorize(&broker, name)?;
-        if let Some(OnBadRecord::DeadLetter(topic)) = &on_bad_record {
+        if let Some(topic) = on_bad_record.action.topic() {
             TopicName::new_for_users(topic)?;
         }
         let context = own.registry().context();

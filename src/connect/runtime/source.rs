@@ -112,6 +112,13 @@ pub trait Source: Send {
         false
     }
 
+    /// Returns whether the other system may delete unread data while the pipeline waits at a bad record, as the rotation of a log
+    /// does. Bad records then go to a dead-letter topic by default.
+    #[doc(hidden)]
+    fn cannot_wait(&self) -> bool {
+        false
+    }
+
     /// Checks the settings, the connection and the privileges, and changes nothing. The pipeline may be running
     /// elsewhere.
     ///
@@ -173,6 +180,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
 
     fn takes_snapshots(&self) -> bool {
         (**self).takes_snapshots()
+    }
+
+    fn cannot_wait(&self) -> bool {
+        (**self).cannot_wait()
     }
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {

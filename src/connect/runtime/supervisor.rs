@@ -9,7 +9,7 @@ use crate::broker::pipeline_status::PipelineKind;
 use crate::common::error::{Error, Result};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::Control;
-use crate::connect::runtime::dead_letter::{OnBadRecord, Rejects};
+use crate::connect::runtime::dead_letter::{Policy, Rejects};
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::ownership::Ownership;
 use crate::connect::runtime::source::RetentionProbe;
@@ -67,7 +67,7 @@ pub(in crate::connect) trait Task: Send + 'static {
 
 /// The settings that sources and sinks share.
 pub(in crate::connect) struct Settings {
-    pub(in crate::connect) on_bad_record: Option<OnBadRecord>,
+    pub(in crate::connect) on_bad_record: Policy,
     /// The size above which the data that a source retains raises an alert.
     pub(in crate::connect) retained_bytes_max: u64,
     pub(in crate::connect) starts_paused: bool,
@@ -75,7 +75,7 @@ pub(in crate::connect) struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { on_bad_record: None, retained_bytes_max: 1 << 30, starts_paused: false }
+        Self { on_bad_record: Policy::default(), retained_bytes_max: 1 << 30, starts_paused: false }
     }
 }
 
@@ -83,7 +83,7 @@ impl Default for Settings {
 pub(in crate::connect) struct Supervisor<T> {
     pub(in crate::connect) broker: Broker,
     pub(in crate::connect) control: Arc<Control>,
-    pub(in crate::connect) on_bad_record: Option<OnBadRecord>,
+    pub(in crate::connect) on_bad_record: Policy,
     pub(in crate::connect) task: T,
     pub(in crate::connect) ownership: Option<Arc<Ownership>>,
     /// Whether the thread for the source's retention probe has started.
@@ -166,7 +166,7 @@ impl<T: Task> Supervisor<T> {
                 taken => self.ownership.insert(Arc::new(taken?)),
             },
         };
-        let rejects = Arc::new(Rejects::new(&self.broker, &self.control, self.on_bad_record.as_ref()));
+        let rejects = Arc::new(Rejects::new(&self.broker, &self.control, &self.on_bad_record));
         let context = Context { control: Arc::clone(&self.control), ownership: Arc::clone(ownership), rejects };
         match self.task.run(&context) {
             // Losing the ownership is no outage. This node or another takes it anew.

@@ -137,11 +137,6 @@ impl FileSet {
         reason.map(stopping_error).or_else(|| self.read_error.clone())
     }
 
-    /// Returns the message about the last skipped line of the newest file that has one.
-    pub(super) fn last_skip(&self) -> Option<String> {
-        self.list.iter().rev().find_map(|file| file.last_skip.as_deref()).map(String::from)
-    }
-
     /// Returns whether bad records hold up all files.
     pub(super) fn is_stuck(&self) -> bool {
         !self.list.is_empty() && self.list.iter().all(|file| file.is_refused && file.rejection.is_some())
@@ -415,8 +410,7 @@ impl FileSet {
 
     /// Returns whether to go on after a loss in `file`. Unless the user has asked for a stop, its successor does not wait.
     fn skips_loss(&self, file: &Followed, view: &View<'_>) -> bool {
-        let rejects = &self.context.rejects;
-        let wants_stop = !rejects.is_default() && rejects.policy().topic().is_none();
+        let wants_stop = self.context.rejects.policy().topic().is_none();
         self.options.skip_lost_data.unwrap_or(!wants_stop && view.at(&file.origin).is_some())
     }
 

@@ -169,11 +169,6 @@ pub(super) struct Followed {
     pub(super) holds_record: bool,
     /// Whether a record without a readable time has been reported.
     pub(super) lacks_times: bool,
-    /// How many bad lines this run has skipped, and the message about the last.
-    pub(super) skipped_lines: u64,
-    pub(super) last_skip: Option<Box<str>>,
-    /// How much of the present line has gone to the dead letters in this run, because it is too long.
-    pub(super) long_line_bytes: u32,
     /// Why the file is rejected or refused, unless that was in an earlier run.
     pub(super) rejection: Option<Box<str>>,
     /// What to report if the file can now be read, although a bad record had held it up.
@@ -221,9 +216,6 @@ impl Followed {
             before_half_line: Vec::new(),
             holds_record: false,
             lacks_times: false,
-            skipped_lines: 0,
-            last_skip: None,
-            long_line_bytes: 0,
             rejection: None,
             replacement_doubt: None,
             idle: Stopwatch::start(),

@@ -17,12 +17,10 @@ use crate::input::compression::Compression;
 
 /// The largest dead letter with a piece of a long line or of a rejected file.
 const PIECE_BYTES: usize = 128 << 10;
-/// How much of a rejected file, or of a line that is too long, goes to the dead letters.
+/// How much of a rejected file goes to the dead letters.
 pub(super) const REJECTED_BYTES_MAX: u64 = 16 << 20;
 /// The most lines that are emitted together.
 const RUN_LINES: usize = 1024;
-/// How many skipped lines of a file each raise an alert. After that, one is raised whenever their number has doubled.
-const SKIP_ALERTS: u64 = 16;
 
 /// What follows the bytes that were read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,10 +35,12 @@ pub(super) enum Ending {
     FileEnd,
 }
 
-/// Rejects the rest of a file. With a dead-letter topic, the next reads write it there in pieces.
+/// Rejects the rest of a file. If the user has named a dead-letter topic, the next reads write it there in pieces. Otherwise
+/// the file waits, so that its rows are stored once the options fit.
 pub(super) fn reject_file(file: &mut Followed, problem: &str, out: &Emitter<'_>) {
     let reason = format!("cannot read {}: {problem}; `exclude` can leave the file out", file.path.display());
-    match out.context().rejects.policy().topic() {
+    let rejects = &out.context().rejects;
+    match rejects.policy().topic().filter(|_| !rejects.is_default()) {
         Some(_) => (file.expecting, file.rejection, file.unterminated) = (Expecting::Rejected, Some(reason.into()), 0),
         None => file.refuse(&reason),
     }
@@ -113,24 +113,8 @@ pub(super) fn emit(
             file.path.display()
         )]);
     }
-    report_skipped(file, &records.skipped, out);
     out.context().control.warn(file.replacement_doubt.take_if(|_| used > 0).map(String::from));
     Ok((used, records.refusal))
-}
-
-/// Counts a gap for each skipped line, and keeps the last reason for the status.
-fn report_skipped(file: &mut Followed, reasons: &[String], out: &Emitter<'_>) {
-    let Some(last) = reasons.last() else { return };
-    let (control, path) = (&out.context().control, file.path.display());
-    let describe = |count, reason| format!("skipped a bad line of {path} ({count} so far): {reason}");
-    control.update(|status| status.gaps += reasons.len() as u64);
-    for reason in reasons {
-        file.skipped_lines += 1;
-        if file.skipped_lines <= SKIP_ALERTS || file.skipped_lines.is_power_of_two() {
-            control.warn([describe(file.skipped_lines, reason)]);
-        }
-    }
-    file.last_skip = Some(describe(file.skipped_lines, last).into());
 }
 
 fn emit_lines(
@@ -143,7 +127,7 @@ fn emit_lines(
     let (is_file_end, joins_lines) = (ending == Ending::FileEnd, options.joins_lines());
     let bytes = if is_file_end { bytes } else { &bytes[..bytes.len() - bytes.len() % text.width] };
     let (mut used, mut was_continued) = (0, false);
-    let skips_bad_lines = out.context().rejects.is_default();
+    let keeps_as_text = options.keep_as_text.unwrap_or(out.context().rejects.is_default());
     if file.expecting == Expecting::FirstLine {
         // A writer without `O_APPEND` keeps its offset when its file is truncated, and so leaves a hole.
         used = bytes.iter().take_while(|byte| **byte == 0).count() / text.width * text.width;
@@ -216,12 +200,10 @@ fn emit_lines(
             );
             let reason =
                 if is_inside { format!("byte {byte} of {path} continues a line that is too long") } else { reason };
-            let is_counted = is_inside && skips_bad_lines;
-            if !line.is_empty() && !is_counted {
+            if !line.is_empty() {
                 outcome = records.reject(at(end, length.or(is_cut.then_some(0))), (line, Some(byte)), &reason, out);
             }
             is_cut |= length.is_none();
-            file.long_line_bytes = if is_inside { file.long_line_bytes } else { 0 } + line.len() as u32;
         } else if length.is_none() && !is_file_end {
             break;
         } else {
@@ -238,9 +220,7 @@ fn emit_lines(
                     .map(|is_first| settled = if is_first { before } else { settled }),
                 (Ok(_), None) => records.emit(at, line, Value { bytes: line, misfits: &[] }, out),
                 (Ok(_), Some(table)) => match table.encode(line) {
-                    Ok(Some(Value { misfits: names @ [_, ..], .. }))
-                        if !options.keep_as_text.unwrap_or(skips_bad_lines) =>
-                    {
+                    Ok(Some(Value { misfits: names @ [_, ..], .. })) if !keeps_as_text => {
                         let problem = format!(
                             "the cells of the columns {} do not fit their detected types; set `types` or `keep_as_text`",
                             String::from_utf8_lossy(names)
@@ -259,15 +239,6 @@ fn emit_lines(
         outcome?;
         file.expecting = match length {
             Some(length) => expecting_after(text, &rest[length..]),
-            None if is_cut && u64::from(file.long_line_bytes) >= REJECTED_BYTES_MAX => {
-                if !skips_bad_lines {
-                    out.context().control.warn([format!(
-                        "a line of {path} is too long, and its bytes from {} on are not in the dead letters",
-                        offset + end as u64
-                    )]);
-                }
-                Expecting::LineEnd
-            }
             None if is_cut => Expecting::LongLine,
             None if is_file_end => Expecting::Line,
             None => Expecting::LineEnd,

@@ -54,25 +54,13 @@ pub(super) struct Records<'a> {
     open_bytes: usize,
     /// Why a line was refused, because the user has asked for a stop.
     pub(super) refusal: Option<String>,
-    /// Why each line was skipped, for lack of a policy for bad records.
-    pub(super) skipped: Vec<String>,
     /// Why the first record without a readable time has none.
     pub(super) time_problem: Option<String>,
 }
 
 impl<'a> Records<'a> {
     pub(super) fn new(options: &'a Options, stream: u64, origin: String, now: Timestamp) -> Self {
-        Self {
-            options,
-            stream,
-            origin,
-            now,
-            open: Vec::new(),
-            open_bytes: 0,
-            refusal: None,
-            skipped: Vec::new(),
-            time_problem: None,
-        }
+        Self { options, stream, origin, now, open: Vec::new(), open_bytes: 0, refusal: None, time_problem: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -111,37 +99,12 @@ impl<'a> Records<'a> {
         let time = self.time_of(value.bytes).unwrap_or(self.now);
         let record = self.record(value.bytes).timestamp(time);
         let record = if value.misfits.is_empty() { record } else { record.header(TEXT_HEADER, value.misfits) };
-        let emitted = out.emit(SourcePosition { stream: self.stream, at }, record);
-        emitted.or_else(|error| self.skip_refused(at, error, out))
+        out.emit(SourcePosition { stream: self.stream, at }, record)
     }
 
     /// Emits a record for each position and line. They need no conversion, and have no time of their own.
-    pub(super) fn emit_run(&mut self, mut run: &[(u128, &[u8])], out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
-        loop {
-            let before = out.0.emitted();
-            let Err(error) = out.emit_run(self.stream, &self.record(b"").timestamp(self.now), run) else {
-                return Ok(());
-            };
-            // The count includes the line that was refused.
-            let (tried, rest) = run.split_at((out.0.emitted() - before) as usize);
-            let Some((at, _)) = tried.last() else { return Err(error) };
-            self.skip_refused(*at, error, out)?;
-            run = rest;
-        }
-    }
-
-    /// Skips a record that the topic or a transform has refused, unless the user has asked for a stop. Returns other errors.
-    #[cold]
-    fn skip_refused(&mut self, at: u128, error: ConnectorError, out: &Emitter<'_>) -> Result<(), ConnectorError> {
-        // A compacted topic refuses every line, for lack of a key.
-        if !matches!(error, ConnectorError::BadRecord(_))
-            || !out.context().rejects.is_default()
-            || out.is_topic_compacted()?
-        {
-            return Err(error);
-        }
-        self.skipped.push(format!("before byte {at}, {error}"));
-        Ok(())
+    pub(super) fn emit_run(&self, run: &[(u128, &[u8])], out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
+        out.emit_run(self.stream, &self.record(b"").timestamp(self.now), run)
     }
 
     /// Rejects a line, or with `byte` a piece of something longer.
@@ -153,10 +116,6 @@ impl<'a> Records<'a> {
         out: &mut Emitter<'_>,
     ) -> Result<(), ConnectorError> {
         self.check_rejectable(reason, out)?;
-        if out.context().rejects.is_default() {
-            self.skipped.push(stopping_error(reason).to_string());
-            return Ok(());
-        }
         // The first piece has the reason. After it, a hole of a sparse file says nothing.
         if byte > Some(0) && value.iter().all(|byte| *byte == 0) {
             return Ok(());
@@ -170,7 +129,6 @@ impl<'a> Records<'a> {
     fn check_rejectable(&mut self, reason: &str, out: &Emitter<'_>) -> Result<(), ConnectorError> {
         match out.context().rejects.policy().topic() {
             Some(_) => Ok(()),
-            None if out.context().rejects.is_default() => Ok(()),
             None => Err(stopping_error(self.refusal.insert(reason.into()))),
         }
     }
@@ -264,8 +222,7 @@ impl<'a> Records<'a> {
                 let record =
                     stream.iter().fold(self.record(&value), |record, name| record.header(STREAM_HEADER, *name));
                 let record = if is_partial { record.header(CUT_HEADER, "") } else { record };
-                let emitted = out.emit(SourcePosition { stream: self.stream, at }, record.timestamp(time));
-                emitted.or_else(|error| self.skip_refused(at, error, out))?;
+                out.emit(SourcePosition { stream: self.stream, at }, record.timestamp(time))?;
             }
         }
         (self.open, self.open_bytes) = (open, 0);

@@ -103,7 +103,7 @@ impl Session {
                 "the last line of {path} is waiting for its end; if the file is complete, set `last_line_wait`"
             ))
         };
-        context.control.set_notice(missing.or_else(unfinished).or_else(|| self.files.last_skip()));
+        context.control.set_notice(missing.or_else(unfinished));
     }
 }
 

@@ -49,15 +49,14 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// [`encoding`](Self::encoding). A file is refused if it is binary, in UTF-32, or in UTF-16 without a mark or that option.
 ///
 /// # Bad records
-/// By default a bad line is skipped and counts as a gap, because rotation would delete the lines that wait behind it. The
-/// status shows the last one while its file is followed. The first 16 of a file raise an alert each, and later ones
-/// whenever their number has doubled. Set a dead-letter topic to keep them.
+/// By default a bad line goes to the dead-letter topic `TOPIC.dead`, because rotation would delete the lines that wait behind it.
+/// If you set [`OnBadRecord::Stop`](crate::connect::OnBadRecord::Stop), it holds up its file until that is corrected or removed.
 ///
-/// If you set [`OnBadRecord::Stop`](crate::connect::OnBadRecord::Stop), a bad line holds up its file until that is corrected
-/// or removed. A file that is bad as a whole waits by default too. The pipeline fails if it has no other file.
+/// A file that cannot be read as text or CSV at all waits in the same way, because an option such as the encoding may be missing.
+/// The pipeline fails if it has no other file. If you name a dead-letter topic, the file's first 16 MiB go there instead, and an
+/// alert reports the rest.
 ///
-/// The dead letters get what is rejected, but of a line that is too long, or a file that cannot be read as text or CSV,
-/// only the first 16 MiB; an alert reports the rest. Both come in pieces of up to 128 KiB, whose header `hw-byte` has
+/// Such a file, and a line that is too long, come in pieces of up to 128 KiB, whose header `hw-byte` has
 /// their offset in the file. Pieces of only zeros, as in a sparse file, are left out.
 /// `headwater consume DEAD --from OFFSET -n COUNT -D ''` joins them. A CSV row comes without its file's header. Files
 /// in zip and bzip2 are bad records.
@@ -353,7 +352,7 @@ impl TailSource {
     }
 
     /// Sets whether a CSV cell that does not fit the detected type of its column stays text. Otherwise its row is a bad record.
-    /// Default: only if `on_bad_record` is not set, because the row would then be skipped.
+    /// Default: only if `on_bad_record` is not set.
     pub fn keep_as_text(mut self, keep: bool) -> Self {
         self.options.keep_as_text = Some(keep);
         self
@@ -424,6 +423,10 @@ impl Source for TailSource {
 
     fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
         self.session.as_mut().ok_or_else(|| ConnectorError::fatal("the tail source is not open"))?.poll(out, wait)
+    }
+
+    fn cannot_wait(&self) -> bool {
+        true
     }
 
     fn is_behind(&self) -> bool {
