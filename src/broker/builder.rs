@@ -353,9 +353,10 @@ impl BrokerBuilder {
     /// Sets the defaults of the topics that Kafka clients create, without turning auto-creation on. It replaces the
     /// configuration of [`create_topics_on_demand`](Self::create_topics_on_demand), and the other way round.
     ///
-    /// Existing topics keep their settings, and [`Broker::topic`] does not use these defaults.
+    /// A topic that was created from defaults follows these in every setting that is not its own, from the open on. A broker
+    /// that is opened without defaults changes no topic. [`Broker::topic`] does not use them.
     pub fn topic_defaults(mut self, config: TopicConfig) -> Self {
-        self.policy.topic_defaults = config;
+        self.policy.topic_defaults = config.into_defaults();
         self
     }
 

@@ -17,7 +17,7 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::maintenance::Loader;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
-use crate::common::config::OpenMode;
+use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::platform::runtime_thread::blocking;
@@ -32,6 +32,8 @@ struct BrokerLoader {
     groups: Arc<GroupCoordinator>,
     is_node: bool,
     is_ended: AtomicBool,
+    /// Whether a node has brought its topics up to date with its defaults.
+    has_applied_defaults: AtomicBool,
 }
 
 impl Broker {
@@ -40,10 +42,15 @@ impl Broker {
     pub(super) fn resume_housekeeping(&self, is_node: bool) {
         self.start_erasers(is_node);
         let context = self.registry.context();
+        // This comes before any retention, because the defaults may now keep records for longer.
+        if !is_node {
+            apply_topic_defaults(&self.registry);
+        }
         let has_topics = context.meta.partitions_with_cleanup() > 0;
         let has_wal = context.workers.wal.as_ref().is_some_and(|wal| !wal.inherited_topics().is_empty());
         let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
-        let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
+        let (is_ended, has_applied_defaults) = (AtomicBool::new(false), AtomicBool::new(!is_node));
+        let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended, has_applied_defaults });
         let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
         let has_work = is_node || has_topics || has_wal || Changelog::exists(&self.registry, OFFSETS_TOPIC);
         context.maintenance.set_loader(loader, has_work);
@@ -57,6 +64,31 @@ impl Broker {
             maintenance.catch_up(Deadline::never());
         }
     }
+}
+
+/// Brings the settings that topics have inherited up to date with the broker's defaults, if it has any. Raises an alert for each
+/// topic that cannot be changed. Returns whether another attempt would be in vain.
+fn apply_topic_defaults(registry: &Registry) -> bool {
+    let (context, defaults) = (registry.context(), &registry.policy().topic_defaults);
+    if defaults.inherited.is_empty() {
+        return true;
+    }
+    let mut is_done = true;
+    for (name, entry) in context.meta.topics().into_iter().filter(|(_, entry)| !entry.config.inherited.is_empty()) {
+        let mut wanted = TopicConfig::clone(&entry.config);
+        wanted.follow(defaults);
+        if wanted.is_identical(&entry.config) {
+            continue;
+        }
+        let topic = registry.topic(&name, OpenMode::Open, &entry.config);
+        if let Err(error) = topic.and_then(|topic| topic.alter(|config| config.follow(defaults))) {
+            is_done &= error.is_invalid_input();
+            let reason =
+                format!("the topic {name} keeps its settings, because it cannot take the broker's defaults: {error}");
+            context.alerts.raise(Alert::StorageWarning { path: context.dir.clone(), reason: reason.into() });
+        }
+    }
+    is_done
 }
 
 /// Runs an overdue pass of housekeeping in a broker that is about to end.
@@ -111,6 +143,10 @@ impl Loader for BrokerLoader {
         }
         if self.is_ended() {
             return Ok(true);
+        }
+        // Relaxed: the lock of the loader orders its calls.
+        if !self.has_applied_defaults.load(Ordering::Relaxed) {
+            self.has_applied_defaults.store(apply_topic_defaults(&self.registry), Ordering::Relaxed);
         }
         let (committed, failed) = match self.groups.offsets_if_any() {
             Ok(offsets) => (offsets.map(|offsets| offsets.topics()).unwrap_or_default(), None),

@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use crate::broker::partition::replication::Capability;
 use crate::common::config::PAGE;
-use crate::common::config::topic_settings::{AGE_FROM_APPEND, Effect, FIRST_RELEASE_COUNT, SETTINGS, Setting};
+use crate::common::config::topic_inherited::Inherited;
+use crate::common::config::topic_settings::{
+    AGE_FROM_APPEND, Effect, FIRST_RELEASE_COUNT, LEVEL_6_COUNT, SETTINGS, Setting,
+};
 use crate::common::config::{CleanupPolicy, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +22,8 @@ use crate::ring::Notify;
 /// adds splits, zones and staged batches. Level 4 adds the steering of jobs, the committed facts about members,
 /// queue state outside the metadata shard, and `retention.from.append`. Level 5 adds the deletion of producer names,
 /// the outcomes of jobs, and acks that follow a queue to its next node. Level 6 lets workers keep their jobs there.
-pub(crate) const FEATURE_LEVEL: u32 = 6;
+/// Level 7 adds the topic settings of Kafka 4.4, and the notes of what a topic has inherited.
+pub(crate) const FEATURE_LEVEL: u32 = 7;
 /// The feature level from which nodes report their versions and clocks.
 pub(crate) const REPORT_LEVEL: u32 = 4;
 /// The feature level from which nodes can split shards, place them by zone, and stage batches.
@@ -113,6 +117,12 @@ impl FeatureLevels {
                 return Err(needs_upgrade(AGE_FROM_APPEND, wanted.age_from_append.to_string()));
             }
         }
+        // A silent member may be older, unless the topic already has something that only level 7 can read.
+        let has_level_7 = || {
+            before.is_some_and(TopicConfig::needs_level_7)
+                || self.wait_for_feature_levels() && self.feature_level() >= Some(7)
+        };
+        let wanted = &if wanted.needs_level_7() && !has_level_7() { wanted.for_level_6()? } else { wanted.clone() };
         let suits_older = |config: &TopicConfig| config.for_mixed_cluster().is_ok_and(|it| it.is_identical(config));
         // If the topic already has something that the first release cannot read, no member runs that release.
         let is_in_doubt = !suits_older(wanted) && before.is_none_or(suits_older) && !self.wait_for_feature_levels();
@@ -180,6 +190,26 @@ fn needs_upgrade(setting: &'static str, value: String) -> Error {
 }
 
 impl TopicConfig {
+    fn needs_level_7(&self) -> bool {
+        !self.inherited.is_empty()
+            || SETTINGS[LEVEL_6_COUNT..].iter().any(|setting| setting.override_in(self).is_some())
+    }
+
+    /// Returns this configuration for the nodes of feature level 6. The values that it has inherited become its own.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if it changes a setting that they lack.
+    fn for_level_6(&self) -> Result<Self> {
+        let mut older = Self { inherited: Inherited::default(), ..self.clone() };
+        for setting in &SETTINGS[LEVEL_6_COUNT..] {
+            if let Some(value) = setting.own_value_in(self).filter(|value| *value != setting.default_value()) {
+                return Err(needs_upgrade(setting.name, value));
+            }
+            setting.reset(&mut older);
+        }
+        Ok(older)
+    }
+
     /// Returns the nearest configuration that the first release can read. It lacks the newer settings, and
     /// `segment_bytes` is rounded up to whole pages, and to at least four batches of `max_message_bytes`.
     pub(crate) fn for_older_nodes(&self) -> Self {
@@ -247,7 +277,11 @@ impl TopicConfig {
             return Ok(None);
         }
         let mut after = wanted.clone();
-        let untouched = SETTINGS.iter().filter(|setting| setting.override_in(seen) == setting.override_in(wanted));
+        // A client's view has no notes of what is inherited.
+        if seen.inherited.is_empty() && wanted.inherited.is_empty() {
+            after.inherited.clone_from(&self.inherited);
+        }
+        let untouched = SETTINGS.iter().filter(|setting| !setting.differs(seen, wanted));
         untouched.for_each(|setting| setting.copy(self, &mut after));
         // An older node keeps the rounded size, so this node must take it too.
         after.segment_bytes = wanted.segment_bytes;
@@ -274,6 +308,23 @@ mod tests {
         assert_eq!(stored(Some(&wanted)), wanted.stored());
         levels.set_feature_levels_known();
         assert_eq!(stored(None), wanted.stored());
+    }
+
+    #[test]
+    fn nodes_of_level_6_get_neither_notes_nor_settings_of_level_7() {
+        let levels = FeatureLevels::new();
+        levels.set_lowest_level(6);
+        levels.set_feature_levels_known();
+        let plain = with(&[("retention.ms", "5")]);
+        let (inheriting, newer) = (plain.clone().into_defaults(), with(&[("remote.copy.lag.ms", "5")]));
+        assert_eq!(levels.for_members(None, &inheriting).expect("storable").stored(), plain.stored());
+        assert!(
+            levels.for_members(None, &newer).expect_err("0.1.5 lacks it").to_string().contains("upgrade all nodes")
+        );
+        levels.set_lowest_level(7);
+        for wanted in [inheriting, newer] {
+            assert_eq!(levels.for_members(None, &wanted).expect("storable").stored(), wanted.stored());
+        }
     }
 
     #[test]

@@ -181,3 +181,39 @@ fn join_that_is_too_large_to_read_gets_an_error_code() {
     socket.read_exact(&mut response).unwrap();
     assert_eq!(response[4..], [0, 0, 0, 7, 0xff, 0xff]);
 }
+
+#[test]
+fn topics_follow_the_defaults_of_each_start_in_the_settings_that_are_not_their_own() {
+    let dir = directory();
+    let data = dir.path().join("data");
+    let hours = |hours: u64| Some(std::time::Duration::from_secs(3600 * hours));
+    let defaults = |age| {
+        let mut config = headwater::TopicConfig::default();
+        config.retention.age = age;
+        config
+    };
+    let start = |age| headwater::Broker::builder().data_dir(&data).topic_defaults(defaults(age)).open().unwrap();
+    let ages = |broker: headwater::Broker| {
+        ["plain", "own", "unset", "library"].map(|name| broker.topic(name).open().unwrap().config().retention.age)
+    };
+
+    let broker = start(hours(1));
+    let listener = broker.listen("127.0.0.1:0").unwrap();
+    let ask = |command: &str| {
+        let command = format!("topics {command} --broker {}", listener.addr());
+        let (code, stdout, stderr) = run(&Vec::from_iter(command.split(' ')));
+        assert_eq!(code, 0, "{command}: {stderr}");
+        stdout
+    };
+    ask("create plain");
+    ask("create own --set retention.ms=1h");
+    broker.topic("library").create().unwrap();
+    broker.topic("unset").retention(headwater::Retention::days(3)).create().unwrap();
+    ask("alter unset --unset retention.ms");
+    listener.close(std::time::Duration::from_secs(60)).unwrap();
+    assert_eq!(ages(broker), [hours(1), hours(1), hours(1), None]);
+
+    assert_eq!(ages(start(hours(9))), [hours(9), hours(1), hours(9), None]);
+    assert_eq!(ages(headwater::Broker::open(&data).unwrap()), [hours(9), hours(1), hours(9), None]);
+    assert_eq!(ages(start(None)), [None, hours(1), None, None]);
+}

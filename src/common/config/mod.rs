@@ -2,6 +2,7 @@
 
 pub(crate) mod syntax;
 pub(crate) mod topic;
+pub(crate) mod topic_inherited;
 pub(crate) mod topic_settings;
 mod topic_text;
 pub(crate) mod resource;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::common::config::topic_inherited::Inherited;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{TopicId, TopicName};
@@ -112,6 +113,7 @@ pub struct TopicConfig {
     /// Kafka's `internal.segment.bytes`, which replaces `segment_bytes`.
     pub(crate) internal_segment_bytes: Option<u64>,
     pub(crate) given: Given,
+    pub(crate) inherited: Inherited,
 }
 
 /// The values that were set by name and cannot be derived from the fields, in Kafka's notation.
@@ -401,6 +403,7 @@ impl Default for TopicConfig {
             min_insync_replicas: 1,
             internal_segment_bytes: None,
             given: Given::default(),
+            inherited: Inherited::default(),
         }
     }
 }

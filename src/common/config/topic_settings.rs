@@ -214,10 +214,13 @@ const ONE_FORMAT: &str = "Has no effect: only record format v2 is supported. Kaf
 
 /// The number of settings at the start of [`SETTINGS`] that the first release knows.
 pub(crate) const FIRST_RELEASE_COUNT: usize = 16;
+/// The number of settings at the start of [`SETTINGS`] that the nodes of feature level 6 know.
+#[cfg(feature = "network")]
+pub(crate) const LEVEL_6_COUNT: usize = 43;
 
 /// All topic settings, in the order in which they are stored.
 #[rustfmt::skip]
-pub(crate) static SETTINGS: [Setting; 43] = [
+pub(crate) static SETTINGS: [Setting; 47] = [
     Setting::new(PARTITIONS, Syntax::Int(0, INT_MAX), field!(partitions), "The number of partitions."),
     Setting::new("segment.bytes", SEGMENT_SIZE, field!(segment_bytes),
         "The size of a segment file. At least 64 KiB. A value above 1 GiB acts as 1 GiB.")
@@ -326,4 +329,11 @@ pub(crate) static SETTINGS: [Setting; 43] = [
     Setting::new("local.retention.ms", Syntax::Long(-2), inert("-2"), TIERED).broker("log.local.retention.ms"),
     Setting::new("message.format.version", FORMAT_VERSION, inert("3.0-IV1"), ONE_FORMAT).hidden(),
     Setting::new("message.downconversion.enable", Syntax::Boolean, inert("true"), ONE_FORMAT).hidden(),
+    Setting::new("remote.copy.lag.ms", Syntax::Long(-1), inert("0"), TIERED).broker("log.remote.copy.lag.ms"),
+    Setting::new("remote.copy.lag.bytes", Syntax::Long(-1), inert("-1"), TIERED).broker("log.remote.copy.lag.bytes"),
+    Setting::new("max.decompressed.message.bytes", Syntax::Int(1, INT_MAX - 8), inert("2147483639"),
+        "Has no effect: the broker limits what a whole request may decompress to.")
+        .broker("max.decompressed.message.bytes"),
+    Setting::new("errors.deadletterqueue.group.enable", Syntax::Boolean, inert("false"),
+        "Has no effect: a share group keeps its dead jobs in its queue."),
 ];

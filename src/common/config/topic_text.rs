@@ -6,6 +6,7 @@
 
 use crate::common::config::syntax::{Syntax, trim};
 use crate::common::config::topic::{Given, Retention, TopicConfig, millis};
+use crate::common::config::topic_inherited::Inherited;
 use crate::common::config::topic_settings::{
     AGE_FROM_APPEND, ATOMIC_BATCHES, Effect, FIRST_RELEASE_COUNT, LONG_MAX, NEVER, PARTITIONS, SETTINGS, Setting,
 };
@@ -13,6 +14,10 @@ use crate::common::error::{Error, Result};
 
 /// The prefix of the stored name of a [`Given`] value.
 const GIVEN: &str = "given."; // F-40
+/// The prefix of the stored names of the values that came from the broker's defaults.
+const INHERITED: &str = "inherited."; // F-40
+/// The stored name that marks a topic as created from the broker's defaults.
+const INHERITS: &str = "inherits"; // F-40
 
 impl Setting {
     /// Returns the value that a topic has unless it overrides this setting, in Kafka's notation.
@@ -33,6 +38,7 @@ impl Setting {
         let value = self.syntax.parse(self.name, self.unlimited.filter(|_| trim(text) == NEVER).unwrap_or(text))?;
         self.assign(config, &value).ok_or_else(|| self.unreadable(text))?;
         config.given.0.remove(self.name);
+        config.inherited.values.remove(self.name);
         if self.name != PARTITIONS && self.override_in(config).as_ref() != Some(&value) {
             config.given.0.insert(self.name, value);
         }
@@ -42,9 +48,21 @@ impl Setting {
     /// Removes the override of this setting from `config`.
     pub(crate) fn reset(&self, config: &mut TopicConfig) {
         self.copy(&TopicConfig::default(), config);
+        config.inherited.values.remove(self.name);
+    }
+
+    /// Returns whether this setting has another value or another origin in the two configurations.
+    pub(crate) fn differs(&self, one: &TopicConfig, other: &TopicConfig) -> bool {
+        self.override_in(one) != self.override_in(other)
+            || one.inherited.values.get(self.name) != other.inherited.values.get(self.name)
     }
 
     pub(crate) fn copy(&self, from: &TopicConfig, to: &mut TopicConfig) {
+        match from.inherited.values.get(self.name) {
+            Some(value) => drop(to.inherited.values.insert(self.name, value.clone())),
+            // The note stays beside another value, which it marks as the topic's own even if that is Headwater's default.
+            None => to.inherited.values.retain(|name, noted| *name != self.name || *noted != self.value_in(from)),
+        }
         if let Effect::Field { read, write } = self.effect {
             write(to, &read(from)).expect("a field's own text should parse");
         }
@@ -117,7 +135,7 @@ fn is_always_listed(index: usize) -> bool {
 }
 
 impl TopicConfig {
-    /// Parses `value` and assigns it to the setting called `name`. This accepts every topic setting of Kafka 4.3, parsed
+    /// Parses `value` and assigns it to the setting called `name`. This accepts every topic setting of Kafka 4.4, parsed
     /// as Kafka parses it, and Headwater's own. A limit also accepts `never`.
     ///
     /// Kafka clients then see the setting as the topic's own, even if the value is the default.
@@ -179,6 +197,7 @@ impl TopicConfig {
     /// Returns a copy that overrides the settings `names`, even where they have their default.
     pub(crate) fn with_explicit(&self, names: &[&str]) -> Self {
         let mut config = self.clone();
+        config.inherited.values.retain(|name, _| !names.contains(name));
         for setting in SETTINGS.iter().filter(|it| names.contains(&it.name) && it.override_in(self).is_none()) {
             config.given.0.insert(setting.name, setting.field_value(self));
         }
@@ -188,7 +207,7 @@ impl TopicConfig {
     /// Takes from `after` every setting in which it differs from `before`. The partition count never decreases.
     pub(crate) fn apply_difference(&mut self, before: &Self, after: &Self) {
         let partitions = self.partitions.max(after.partitions);
-        let changed = SETTINGS.iter().filter(|setting| setting.override_in(before) != setting.override_in(after));
+        let changed = SETTINGS.iter().filter(|setting| setting.differs(before, after));
         changed.for_each(|setting| setting.copy(after, self));
         self.partitions = partitions;
     }
@@ -238,7 +257,9 @@ impl TopicConfig {
 
     /// Returns whether both configurations behave alike and are also described alike.
     pub(crate) fn is_identical(&self, other: &Self) -> bool {
-        self == other && (self.given.0 == other.given.0 || self.overrides() == other.overrides())
+        self == other
+            && (self.given.0 == other.given.0 || self.overrides() == other.overrides())
+            && (self.inherited.is_whole, &self.inherited.values) == (other.inherited.is_whole, &other.inherited.values)
     }
 
     /// Returns the name-value pairs that are stored in `meta` and in the Raft log. No value contains white space.
@@ -247,7 +268,9 @@ impl TopicConfig {
             SETTINGS.iter().enumerate().filter(|(index, it)| is_always_listed(*index) || it.is_changed_in(self));
         let fields = fields.map(|(_, setting)| (setting.name.to_owned(), setting.field_text(self)));
         let given = SETTINGS.iter().filter_map(|it| Some((format!("{GIVEN}{}", it.name), it.given_in(self)?.clone())));
-        fields.chain(given).collect()
+        let inherits = self.inherited.is_whole.then(|| (INHERITS.to_owned(), "true".to_owned()));
+        let inherited = self.inherited.values.iter().map(|(name, value)| (format!("{INHERITED}{name}"), value.clone()));
+        fields.chain(given).chain(inherits).chain(inherited).collect()
     }
 
     /// Reads one of the pairs that [`stored`](Self::stored) returns. Their order does not matter.
@@ -260,6 +283,14 @@ impl TopicConfig {
             self.given.0.insert(setting.name, setting.syntax.parse(setting.name, text)?);
             return Ok(());
         }
+        if let Some(name) = name.strip_prefix(INHERITED) {
+            self.inherited.values.insert(find(name)?.name, text.into());
+            return Ok(());
+        }
+        if (name, text) == (INHERITS, "true") {
+            self.inherited.is_whole = true;
+            return Ok(());
+        }
         let setting = find(name)?;
         let Effect::Field { write, .. } = setting.effect else { return Err(setting.unreadable(text)) };
         write(self, text).ok_or_else(|| setting.unreadable(text))
@@ -267,7 +298,7 @@ impl TopicConfig {
 
     /// Returns this configuration without the values that only matter for describing it.
     pub(crate) fn fields_only(&self) -> Self {
-        Self { given: Given::default(), ..self.clone() }
+        Self { given: Given::default(), inherited: Inherited::default(), ..self.clone() }
     }
 }
 

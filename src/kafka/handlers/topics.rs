@@ -129,7 +129,7 @@ fn create(
         changes.insert(&*config.name, Change::set(&config.name, value));
     }
     let default = &registry.policy().topic_defaults;
-    let mut config = changed(default, &Vec::from_iter(changes.into_values()))?;
+    let mut config = changed(default, &Vec::from_iter(changes.into_values()), default)?;
     config.partitions = partitions(session, wanted, default.partitions)?;
     if is_trial {
         return Ok((config.id_from((u128::from(context.fs.random()) << 64) | u128::from(context.fs.random())), config));

@@ -84,10 +84,9 @@ impl TopicSetting {
     /// Returns the settings that a broker describes for a topic with this configuration.
     pub fn all_of(config: &TopicConfig) -> Vec<Self> {
         let describe = |setting: &Setting| {
-            let own = setting.override_in(config);
-            let (name, is_own) = (setting.name.into(), own.is_some());
-            let is_listed = setting.name != PARTITIONS && (is_own || !setting.is_hidden);
-            is_listed.then(|| Self { name, value: own.unwrap_or_else(|| setting.default_value()), is_own })
+            let is_own = setting.own_value_in(config).is_some();
+            let is_listed = setting.name != PARTITIONS && (setting.override_in(config).is_some() || !setting.is_hidden);
+            is_listed.then(|| Self { name: setting.name.into(), value: setting.value_in(config), is_own })
         };
         SETTINGS.iter().filter_map(describe).collect()
     }

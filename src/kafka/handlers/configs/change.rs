@@ -78,8 +78,13 @@ impl<'a> Change<'a> {
     }
 }
 
-/// Returns the topic configuration that results from applying `changes` to `before`, after validating it.
-pub(crate) fn changed(before: &TopicConfig, changes: &[Change<'_>]) -> Result<TopicConfig, ApiError> {
+/// Returns the topic configuration that results from applying `changes` to `before`, after validating it. A setting that
+/// is reset takes the broker's `defaults`.
+pub(crate) fn changed(
+    before: &TopicConfig,
+    changes: &[Change<'_>],
+    defaults: &TopicConfig,
+) -> Result<TopicConfig, ApiError> {
     let mut config = before.clone();
     for change in changes {
         let setting = match Setting::find(change.name).filter(|setting| setting.name != PARTITIONS) {
@@ -90,10 +95,10 @@ pub(crate) fn changed(before: &TopicConfig, changes: &[Change<'_>]) -> Result<To
                 return Err(ApiError::new(error_code::INVALID_CONFIG, message));
             }
         };
-        let current = setting.override_in(&config).unwrap_or_else(|| setting.default_value());
+        let current = setting.value_in(&config);
         match change.apply(setting.name, setting.syntax.value_type(), &current)? {
             Some(value) => setting.set(&mut config, &value)?,
-            None => setting.reset(&mut config),
+            None => setting.inherit(defaults, &mut config),
         }
     }
     config.check()?;

@@ -54,13 +54,16 @@ pub(super) fn entry(
 /// Returns the settings of a topic, sorted by name.
 pub(super) fn of_topic(config: &TopicConfig) -> Vec<Entry> {
     let describe = |setting: &Setting| {
-        let own = setting.override_in(config).map(|value| synonym(setting.name, value, Source::Topic));
-        if setting.name == PARTITIONS || setting.is_hidden && own.is_none() {
+        let own = setting.own_value_in(config).map(|value| synonym(setting.name, value, Source::Topic));
+        let inherited = setting.override_in(config).filter(|_| own.is_none());
+        if setting.name == PARTITIONS || setting.is_hidden && own.is_none() && inherited.is_none() {
             return None;
         }
+        let inherited =
+            inherited.map(|value| synonym(setting.broker_name.unwrap_or(setting.name), value, Source::StaticBroker));
         let default = setting.default_value();
-        let inherited = setting.broker_name.map(|name| synonym(name, default.clone(), Source::Default));
-        Some(entry((setting.name, setting.syntax.value_type(), setting.doc), default, [own, inherited]))
+        let built_in = setting.broker_name.map(|name| synonym(name, default.clone(), Source::Default));
+        Some(entry((setting.name, setting.syntax.value_type(), setting.doc), default, [own, inherited, built_in]))
     };
     let mut entries: Vec<_> = SETTINGS.iter().filter_map(describe).collect();
     entries.compact_sort_by(|a, b| a.name.cmp(&b.name));

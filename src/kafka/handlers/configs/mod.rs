@@ -269,10 +269,13 @@ fn alter_stored<C: ResourceConfig>(
 }
 
 fn alter_topic(session: &RequestContext, name: &TopicName, changes: &[Change<'_>], mode: Mode) -> Result<(), ApiError> {
+    let defaults = &session.registry().policy().topic_defaults;
     let after = |before: &TopicConfig| {
         let TopicConfig { partitions, atomic_batches, .. } = *before;
-        let empty = TopicConfig { partitions, atomic_batches, ..TopicConfig::default() };
-        changed(if mode.replaces { &empty } else { before }, changes)
+        // A topic that was not created from the defaults must not get their retention unasked.
+        let base = if before.inherited.is_whole { defaults.clone() } else { TopicConfig::default() };
+        let empty = TopicConfig { partitions, atomic_batches, ..base };
+        changed(if mode.replaces { &empty } else { before }, changes, defaults)
     };
     let before = topic_config(session, name);
     let wanted = after(before.as_deref().unwrap_or(&TopicConfig::default()))?;
