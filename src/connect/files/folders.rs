@@ -50,6 +50,11 @@ impl DateFolders {
         }
     }
 
+    /// Returns the folder before that of `now`, if there are folders. Records that are not late go to this one or a later one.
+    pub(super) fn previous(self, now: Timestamp) -> Option<String> {
+        self.path(self.period(Timestamp(self.period(now).saturating_mul(HOUR_MS).saturating_sub(1))))
+    }
+
     /// Returns the path of a [period](Self::period)'s folder, if there are folders.
     pub(super) fn path(self, period: i64) -> Option<String> {
         let time = jiff::Timestamp::from_millisecond(period.saturating_mul(HOUR_MS)).ok();

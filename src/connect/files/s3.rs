@@ -26,6 +26,11 @@ const SIGNATURE_LIFETIME: Duration = Duration::from_secs(15 * 60);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most redirects that one request follows.
 const REDIRECTS_MAX: usize = 5;
+/// The pauses before the further attempts to read one page of a listing.
+const LIST_PAUSES: [Duration; 3] = [Duration::from_millis(50), Duration::from_millis(250), Duration::from_secs(1)];
+/// The folder with an empty object for each [late](super::state::PlannedFile::is_late) file, so that a start need not search
+/// the old folders. Hive and its readers skip a name with an underscore.
+const LATE_FOLDER: &str = "_late";
 /// The longest prefix. An object's name has at most 1,024 bytes, including the topic's name and the file's.
 const PREFIX_BYTES_MAX: usize = 512;
 /// The object that is read to test the keys and the bucket. It does not have to exist.
@@ -193,6 +198,7 @@ pub(super) struct S3Client {
     bucket: Bucket,
     uploads: HttpClient,
     lookups: HttpClient,
+    context: Option<Context>,
 }
 
 impl S3Client {
@@ -212,6 +218,7 @@ impl S3Client {
                 context,
             )?,
             settings: settings.clone(),
+            context: context.cloned(),
             bucket,
         };
         // The answer to a `HEAD` has no body, so it would not name the error.
@@ -353,10 +360,9 @@ impl S3Client {
 }
 
 impl S3Client {
-    /// Returns the headers of a file's object, or `None` if there is none or the keys may not read it.
-    fn look_up(&self, file: &Part<'_>) -> Result<Option<Response<Vec<u8>>>, ConnectorError> {
-        let key = self.key_of(&format!("{}/{}", file.directory, file.plan.name));
-        let response = self.send(Method::Head, &key, &[], &[], &[])?;
+    /// Returns the headers of the object `name`, or `None` if there is none or the keys may not read it.
+    fn look_up(&self, name: &str) -> Result<Option<Response<Vec<u8>>>, ConnectorError> {
+        let response = self.send(Method::Head, &self.key_of(name), &[], &[], &[])?;
         match response.status().as_u16() {
             200 => Ok(Some(response)),
             403 | 404 => Ok(None),
@@ -371,40 +377,30 @@ fn tag(object: &Response<Vec<u8>>) -> Option<(u64, &str)> {
     Some((id.parse().ok()?, checksum))
 }
 
-impl Target for S3Client {
-    fn find_later_file(&self, name: &str, topic: &TopicState) -> Result<Option<String>, ConnectorError> {
-        let prefix = self.key_of(&format!("{name}/"));
-        let mut after = prefix.clone();
-        loop {
-            // This is ListObjectsV2. The library's own action needs an XML parser.
-            let query = [("list-type", "2"), ("prefix", &prefix), ("start-after", &after)];
-            let response = self.send(Method::Get, "", &query, &[], &[])?;
-            if !is_success(&response) {
-                return match self.refused(&response) {
-                    outage @ ConnectorError::Retry { .. } => Err(outage),
-                    _ => Ok(None),
-                };
+impl S3Client {
+    /// Returns a page of ListObjectsV2, or `None` if the keys may not list. The library's own action needs an XML parser.
+    fn list(&self, query: &[(&str, &str)]) -> Result<Option<String>, ConnectorError> {
+        let attempt = || match self.send(Method::Get, "", query, &[], &[])? {
+            response if is_success(&response) => Ok(Some(String::from_utf8_lossy(response.body()).into_owned())),
+            response => match self.refused(&response) {
+                outage @ ConnectorError::Retry { .. } => Err(outage),
+                _ => Ok(None),
+            },
+        };
+        // S3 fails single requests now and then. The pipeline's own retry would begin the listing again.
+        for pause in LIST_PAUSES {
+            match attempt() {
+                Err(ConnectorError::Retry { .. })
+                    if self.context.as_ref().is_some_and(|context| context.wait(pause)) => {}
+                result => return result,
             }
-            let (page, mut next) = (String::from_utf8_lossy(response.body()), String::new());
-            for (key, _) in page.split("<Key>").skip(1).filter_map(|rest| rest.split_once('<')) {
-                // XML may have escaped the prefix.
-                let path = key.splitn(prefix.matches('/').count() + 1, '/').last().unwrap_or_default();
-                let (folder, file) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
-                if topic.is_later_file(file) {
-                    return Ok(Some(file.into()));
-                }
-                // The next page skips the partition's other known files in this folder.
-                next = format!("{prefix}{folder}{}", topic.end_of_known_files(file).as_deref().unwrap_or(file));
-            }
-            if next <= after {
-                return Ok(None);
-            }
-            after = next;
         }
+        attempt()
     }
 
-    fn publish(&self, file: &Part<'_>, content: &[u8], is_repeat: bool) -> Result<Publication, ConnectorError> {
-        let key = self.key_of(&format!("{}/{}", file.directory, file.plan.name));
+    /// Stores `content` as the object `name`, unless that exists.
+    fn put(&self, name: &str, file: &Part<'_>, content: &[u8], is_repeat: bool) -> Result<Publication, ConnectorError> {
+        let key = self.key_of(name);
         let checksum = STANDARD.encode(Md5::digest(content));
         let own_tag = format!("{} {checksum}", file.plan.id.unwrap_or_default());
         let headers = [("content-md5", &*checksum), ("if-none-match", "*"), (TAG_HEADER, &own_tag)];
@@ -417,7 +413,7 @@ impl Target for S3Client {
                 Some((id, other)) => Some(id) == file.plan.id || other == checksum,
                 None => is_repeat && object.headers().get("content-length") == Some(&content.len().into()),
             };
-            match self.look_up(file)?.as_ref().map(is_own) {
+            match self.look_up(name)?.as_ref().map(is_own) {
                 None if is_unconditional => {
                     response = self.send(Method::Put, &key, &[], &[headers[0], headers[2]], content)?
                 }
@@ -433,10 +429,59 @@ impl Target for S3Client {
             _ => Err(self.refused(&response)),
         }
     }
+}
+
+impl Target for S3Client {
+    /// Lists the topic's own directory, its [`LATE_FOLDER`] and its recent folders, and skips the known files in each.
+    fn find_later_file(&self, name: &str, topic: &TopicState) -> Result<Option<String>, ConnectorError> {
+        let prefix = self.key_of(&format!("{name}/"));
+        let (mut after, mut token) = (prefix.clone(), None::<String>);
+        loop {
+            let (kind, scope) = (("list-type", "2"), ("prefix", &*prefix));
+            let query = match &token {
+                Some(token) => [("continuation-token", &**token), kind, scope],
+                None => [kind, scope, ("start-after", &*after)],
+            };
+            let Some(page) = self.list(&query)? else { return Ok(None) };
+            let mut next = String::new();
+            for key in elements(&page, "<Key>") {
+                // XML may have escaped the prefix.
+                let path = key.splitn(prefix.matches('/').count() + 1, '/').last().unwrap_or_default();
+                if topic.is_later_file(path.rsplit('/').next().unwrap_or_default()) {
+                    return Ok(path.rsplit('/').next().map(String::from));
+                }
+                next = format!("{prefix}{}", topic.end_of_search_at(path));
+            }
+            if elements(&page, "<IsTruncated>").next() != Some("true") {
+                return Ok(None);
+            }
+            // A page can be empty, as among deleted objects. Only its token then leads on.
+            let next_token = elements(&page, "<NextContinuationToken>").next().map(|token| token.replace("&amp;", "&"));
+            if next > after {
+                (after, token) = (next, None);
+            } else if next_token.is_some() && next_token != token {
+                token = next_token;
+            } else {
+                let url = self.bucket.base_url();
+                return Err(ConnectorError::retry(format!(
+                    "{url} answered with an incomplete listing, and no way to its next page"
+                )));
+            }
+        }
+    }
+
+    fn publish(&self, file: &Part<'_>, content: &[u8], is_repeat: bool) -> Result<Publication, ConnectorError> {
+        if file.plan.is_late {
+            let topic = file.directory.split('/').next().unwrap_or_default();
+            let stem = file.plan.name.split('.').next().unwrap_or_default();
+            self.put(&format!("{topic}/{LATE_FOLDER}/{stem}"), file, &[], true)?;
+        }
+        self.put(&file.path(), file, content, is_repeat)
+    }
 
     fn recover(&self, file: &Part<'_>) -> Result<Publication, ConnectorError> {
         let is_own = |object| tag(&object).map(|(id, _)| id) == file.plan.id;
-        Ok(if self.look_up(file)?.is_some_and(is_own) { Publication::Done } else { Publication::Unknown })
+        Ok(if self.look_up(&file.path())?.is_some_and(is_own) { Publication::Done } else { Publication::Unknown })
     }
 }
 
@@ -461,8 +506,12 @@ fn is_amazon_s3(host: &str) -> bool {
 
 /// Returns the text of the first XML element called `name` in an error response, if it is one word.
 fn element<'a>(response: &'a Response<Vec<u8>>, name: &str) -> Option<&'a str> {
-    let (_, rest) = str::from_utf8(response.body()).ok()?.split_once(&format!("<{name}>"))?;
-    word(rest.split_once('<')?.0)
+    word(elements(str::from_utf8(response.body()).ok()?, &format!("<{name}>")).next()?)
+}
+
+/// Returns the text of each XML element that starts with `tag`.
+fn elements<'a>(xml: &'a str, tag: &str) -> impl Iterator<Item = &'a str> {
+    xml.split(tag).skip(1).filter_map(|rest| Some(rest.split_once('<')?.0))
 }
 
 fn word(text: &str) -> Option<&str> {

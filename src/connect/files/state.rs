@@ -29,6 +29,10 @@ pub(super) struct TopicState {
     pub(super) next: SortedMap<PartitionId, Offset>,
     /// The file that starts at `next`, if it may have been published.
     pub(super) planned: SortedMap<PartitionId, PlannedFile>,
+    /// The folder by date from which a start looks for later files. It only moves forward, and a file that goes to an earlier
+    /// folder is [late](PlannedFile::is_late). It is empty if all folders must be searched.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) recent_from: String,
     #[cfg(feature = "parquet")]
     #[serde(default)]
     pub(super) schema: Schema,
@@ -51,6 +55,10 @@ pub(super) struct PlannedFile {
     /// The folders by date that get a part of the range under this name, largest part first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) folders: Vec<String>,
+    /// Whether one of those is before [`TopicState::recent_from`]. The plan is made again before each upload.
+    #[serde(skip)]
+    #[cfg_attr(not(feature = "s3"), expect(dead_code, reason = "a directory is always searched whole"))]
+    pub(super) is_late: bool,
 }
 
 impl PlannedFile {
@@ -71,6 +79,14 @@ pub(super) struct Part<'a> {
     pub(super) plan: &'a PlannedFile,
     /// Its index in the batch.
     pub(super) index: usize,
+}
+
+#[cfg(feature = "s3")]
+impl Part<'_> {
+    /// Returns the file's path below the target's root.
+    pub(super) fn path(&self) -> String {
+        format!("{}/{}", self.directory, self.plan.name)
+    }
 }
 
 impl State {
@@ -118,6 +134,18 @@ impl TopicState {
         let partition: PartitionId = name.strip_prefix(&self.series)?.split('-').nth(1)?.parse().ok()?;
         let next = self.planned.get(&partition).map(|file| file.last + 1).or(self.next.get(&partition).copied());
         Some(format!("{}-{partition:05}-{:020}", self.series, next.unwrap_or(0)))
+    }
+
+    /// Returns the path up to which a search for later files can skip, once it has reached `path` below the topic's directory.
+    #[cfg(feature = "s3")]
+    pub(super) fn end_of_search_at(&self, path: &str) -> String {
+        let (folder, file) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
+        if folder.starts_with("dt=") && path < self.recent_from.as_str() {
+            return self.recent_from.clone();
+        }
+        // The files of earlier series come first in a folder.
+        let known = self.end_of_known_files(file).unwrap_or_else(|| file.max(&self.series).into());
+        format!("{folder}{known}")
     }
 
     /// Returns whether the sink has published the file `name` after it had this state, in this series or after a reset.

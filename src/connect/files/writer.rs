@@ -117,6 +117,7 @@ impl Writer {
                 has_changed = true;
             }
             KnownSeries::add(context, topic);
+            has_changed |= topic.recent_from.is_empty() && advance_recent(topic, &options, context);
             for (partition, file) in topic.planned.clone() {
                 let outcomes = match file.parts(name).map(|part| target.recover(&part)).collect() {
                     // The file is built again, and then fails for its topic alone.
@@ -286,6 +287,7 @@ impl Writer {
                 topic.series = format!("{time}-{random}");
             }
             (topic.next, topic.planned) = (old.next, old.planned);
+            topic.recent_from = old.recent_from;
             topic.next.insert(*partition, *offset);
             topic.planned.remove(partition);
         }
@@ -413,7 +415,10 @@ impl Writer {
                 (format!("{}-{partition:05}-{first:020}-{last:020}{}", topic.series, encoder.extension()), last, None)
             }
         };
-        let plan = PlannedFile { name, last: planned_last, batch, index, id: id.or_else(|| Some(random())), folders };
+        advance_recent(topic, &self.options, &self.context);
+        let is_late = folders.iter().any(|folder| *folder < topic.recent_from);
+        let id = id.or_else(|| Some(random()));
+        let plan = PlannedFile { name, last: planned_last, batch, index, id, folders, is_late };
         KnownSeries::add(&self.context, topic);
         topic.next.insert(partition, first);
         let is_repeat = topic.planned.insert(partition, plan.clone()).is_some();
@@ -427,6 +432,12 @@ fn next_series(previous: &str, context: &Context) -> String {
     let previous = previous.split('-').next().and_then(|time| time.parse::<i64>().ok());
     let time = context.now().0.max(previous.map_or(0, |time| time.saturating_add(1)));
     format!("{time:013}-{:08x}", random() as u32)
+}
+
+/// Moves [`TopicState::recent_from`] along with the clock, and returns whether it has moved. A wrong clock only costs requests.
+fn advance_recent(topic: &mut TopicState, options: &Options, context: &Context) -> bool {
+    let later = options.folders.previous(context.now()).filter(|folder| *folder > topic.recent_from);
+    later.map(|folder| topic.recent_from = folder).is_some()
 }
 
 /// Drops a plan whose name is taken, and starts a new series. Returns the message for the operator.

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use headwater::connect::files::{FileSink, S3Bucket};
+use headwater::connect::files::{DateFolders, FileSink, S3Bucket};
 use headwater::connect::{ConnectorError, OnBadRecord, PipelineState, Secret, Sink};
 use headwater::{Broker, Record, Start};
 
@@ -42,6 +42,10 @@ struct Store {
     checksums: Vec<String>,
     /// The URL of each `PUT`.
     uploads: Vec<String>,
+    /// The number of requests for a listing.
+    listings: usize,
+    /// Whether a third of those fails, and another third gets an empty page.
+    lists_badly: bool,
 }
 
 struct Server {
@@ -118,6 +122,7 @@ fn serve(mut stream: &TcpStream, store: &Mutex<Store>) -> Option<()> {
     } else if store.is_write_only {
         (403, "AccessDenied")
     } else if url.contains("list-type=2") {
+        store.listings += 1;
         let page = list(&store, url);
         return write!(stream, "HTTP/1.1 200 X\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{page}", page.len())
             .ok();
@@ -138,7 +143,14 @@ fn list(store: &Store, url: &str) -> String {
     let decode = |text: &str| text.replace("%2F", "/").replace("%3D", "=");
     let parameter =
         |name| url.split(['?', '&', ' ']).find_map(|it| it.strip_prefix(name)).map(decode).unwrap_or_default();
-    let (prefix, after) = (parameter("prefix="), parameter("start-after="));
+    let (prefix, after) = (parameter("prefix="), parameter("start-after=") + &parameter("continuation-token="));
+    match store.listings % 3 {
+        1 if store.lists_badly => return "<Error><Code>InternalError</Code></Error>".into(),
+        2 if store.lists_badly => {
+            return format!("<IsTruncated>true</IsTruncated><NextContinuationToken>{after}</NextContinuationToken>");
+        }
+        _ => {}
+    }
     let keys = store.objects.keys().filter_map(|name| name.strip_prefix("/lake/")).map(decode);
     let keys = Vec::from_iter(keys.filter(|key| key.starts_with(&prefix) && *key > after));
     let contents = String::from_iter(keys.iter().take(2).map(|key| format!("<Contents><Key>{key}</Key></Contents>")));
@@ -446,4 +458,31 @@ fn restore_is_reported_once_whichever_folder_has_the_later_objects() {
         let server = Server::start([]);
         move || FileSink::s3(server.bucket().prefix("raw/orders"))
     });
+}
+
+#[test]
+fn listing_goes_on_after_a_failed_or_an_empty_page() {
+    super::restore::assert_found_in_any_folder(|| {
+        let server = Server::start([]);
+        server.store().lists_badly = true;
+        move || FileSink::s3(server.bucket())
+    });
+}
+
+#[test]
+fn start_does_not_list_old_folders() {
+    let (server, directory) = (Server::start([]), tempfile::tempdir().unwrap());
+    let run = || {
+        let broker = Broker::open(directory.path()).unwrap();
+        broker.topic("orders").open_or_create().unwrap().producer().unwrap().produce(Record::new("{}")).unwrap();
+        drain(&broker, server.sink().date_folders(DateFolders::Hour));
+        broker.close(LONG).unwrap();
+    };
+    run();
+    let old = (0..1000).map(|hour| format!("/lake/orders/dt%3D1999-{hour:04}/hr%3D00/0-0-0-0-0.jsonl"));
+    server.store().objects.extend(old.map(|name| (name, String::new())));
+    run();
+    let store = server.store();
+    assert!((1..=3).contains(&store.listings), "{} requests", store.listings);
+    assert_eq!(store.uploads.len(), 2, "records that are not late need no further object");
 }
