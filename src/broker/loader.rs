@@ -85,7 +85,7 @@ fn apply_topic_defaults(registry: &Registry) -> bool {
             is_done &= error.is_invalid_input();
             let reason =
                 format!("the topic {name} keeps its settings, because it cannot take the broker's defaults: {error}");
-            context.alerts.raise(Alert::StorageWarning { path: context.dir.clone(), reason: reason.into() });
+            context.alerts.raise(Alert::StorageWarning { path: context.dir.clone(), reason });
         }
     }
     is_done

@@ -151,11 +151,19 @@ fn topic_settings_are_checked_before_anything_is_stored() {
             assert_eq!(headwater(&["consume", topic]).1, "");
         }
         assert_eq!(headwater(&["topics", "create", "week", "--set", "retention.ms=604800000"]).0, 0);
-        for dry_run in [&["--dry-run"][..], &[]] {
-            let (code, said, _) = headwater(&[&["import", "week", &file, "--json"], dry_run].concat());
-            assert!(code == 0 && said.contains("past the topic's retention"), "{said}");
-            assert_eq!(parse(&said)["expired"], 2001);
-        }
+        let (code, said, _) = headwater(&["import", "week", &file, "--json", "--dry-run"]);
+        assert!(code == 0 && said.contains("past the topic's retention"), "{said}");
+        assert_eq!(parse(&said)["expired"], 2001);
+        let counts_from_arrival = || headwater(&["topics", "describe", "week"]).1.contains("retention.from.append");
+        assert!(!counts_from_arrival());
+        assert_eq!(headwater(&["import", "week", &file]).0, 0);
+        assert!(counts_from_arrival());
+
+        let by_timestamps = ["--set", "retention.ms=604800000", "--set", "retention.from.append=false"];
+        assert_eq!(headwater(&[&["topics", "create", "strict"], &by_timestamps[..]].concat()).0, 0);
+        let (code, _, told) = headwater(&["import", "strict", &file]);
+        assert!(code == 1 && told.contains("past the topic's retention") && told.contains("--time now"), "{told}");
+        assert_eq!(headwater(&["consume", "strict"]).1, "");
     });
 }
 

@@ -482,8 +482,10 @@ pub(crate) const IMPORT: &str = "\
 Checking and resuming:
   The command reads a file to its end before it stores or creates anything. The check includes the topic's \
   max.message.bytes, its timestamp limits, and keys if it is compacted, provided that you may read the topic's \
-  settings. A warning says if records are already older than retention.ms. A file that changes during the import \
-  stops it: pipe a growing file instead.
+  settings. A file that changes during the import stops it: pipe a growing file instead.
+
+  If records are old and the topic has a retention.ms, the command sets retention.from.append, so that their age counts \
+  from their arrival. If it cannot, it fails at the first record that is already past the retention.
 
   If sending fails, the error says how many records were stored; resume with --skip-records. If a failed batch \
   spanned partitions or got no response, the error also says how many later records may be stored, and resuming \
@@ -557,7 +559,7 @@ Permissions:
   cluster.
 
 JSON fields:
-  topic, records, skipped (records without a timestamp), expired (records past the retention), time (the timestamp \
+  topic, records, skipped (records without a timestamp), expired (records that a dry run finds past the retention), time (the timestamp \
   column), seconds, dry_run, notes, detected (format, compression, encoding, time_format, table).";
 
 pub(crate) const EXPORT: &str = "\

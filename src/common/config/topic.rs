@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::common::config::topic_inherited::Inherited;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
-use crate::common::types::{TopicId, TopicName};
+use crate::common::types::{Timestamp, TopicId, TopicName};
 
 /// The settings of a durable topic. They are set at creation, persisted with the topic, and can be
 /// [altered](crate::Topic::alter) later.
@@ -75,7 +75,7 @@ pub struct TopicConfig {
     /// count from the next housekeeping pass at the latest. Default: `false`.
     ///
     /// A source pipeline sets this when it stores an old record in a topic with a [`Retention::age`], or shortens that age,
-    /// unless its configuration sets it to `false`.
+    /// unless its configuration sets it to `false`. So does `headwater import` for an old record.
     #[doc(alias = "retention.from.append")]
     pub age_from_append: bool,
     /// The topic's priority when the broker's disk budget is exhausted. Data is deleted first from the topics with the
@@ -424,6 +424,16 @@ pub(crate) const PARTITIONS_MAX_IN_CLUSTER: u32 = 10_000;
 pub(crate) const PAGE: u64 = 4096;
 
 impl TopicConfig {
+    /// Returns whether a record that is appended at `now` is so old that the retention would delete it early, unless its
+    /// [age counts from its append](Self::age_from_append).
+    #[doc(hidden)]
+    pub fn expires_early(&self, timestamp: Timestamp, now: Timestamp) -> bool {
+        /// How old a record may be, and still age by its timestamp. It is at most a tenth of the retention.
+        const RECENT: Duration = Duration::from_secs(60);
+        let is_old = |age: Duration| timestamp.0 < now.0.saturating_sub((age / 10).min(RECENT).as_millis() as i64);
+        !self.age_from_append && self.retention.age.is_some_and(is_old)
+    }
+
     /// Returns the maximum batch size in bytes at which four batches still fit into a segment of `segment_bytes`.
     pub(crate) fn batch_bytes_limit(segment_bytes: u64) -> u32 {
         u32::try_from(segment_bytes / 4 - 64).expect("a segment is at most 1 GiB")

@@ -12,8 +12,6 @@ use crate::common::types::{Timestamp, TopicId};
 use crate::connect::runtime::context::Context;
 use crate::platform::time::Deadline;
 
-/// How old a record may be at its append, and still age by its timestamp. It is at most a tenth of the retention.
-const RECENT: Duration = Duration::from_secs(60);
 /// The time after which a topic that has refused [`AGE_FROM_APPEND`] is asked again.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(300);
 
@@ -88,8 +86,7 @@ impl SourceTopics {
         topic: &Topic,
         oldest: Timestamp,
     ) -> Result<()> {
-        let Some(age) = topic.config().retention.age else { return Ok(()) };
-        let is_old = oldest.0 < context.now().0.saturating_sub((age / 10).min(RECENT).as_millis() as i64);
+        let is_old = topic.config().expires_early(oldest, context.now());
         if is_old && self.refusals.get(&topic.id()).is_none_or(|pause| pause.left().is_none()) {
             self.age_from_append(context, topic)?;
         }

@@ -72,7 +72,11 @@ impl Limits {
         if config.timestamp_type == TimestampType::CreateTime {
             limits.before_max = config.timestamp_before_max.or(config.timestamp_difference_max);
             limits.after_max = config.timestamp_after_max.or(config.timestamp_difference_max);
-            limits.retention = config.retention.age.filter(|_| config.cleanup_policy.deletes()).map(MaxAge::new);
+            limits.retention = config
+                .retention
+                .age
+                .filter(|_| config.cleanup_policy.deletes() && !config.age_from_append)
+                .map(MaxAge::new);
         }
         limits
     }

@@ -33,10 +33,14 @@ pub(crate) use crate::commands::import::options::Import;
 use crate::commands::import::options::InputFormat;
 use crate::commands::import::reader::{Detected, Pass, Reader, Tally};
 use crate::commands::import::source::Input;
+use crate::commands::import::times::now;
 use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
 use crate::hint::with_target;
 use crate::output::Output;
 use crate::signal::{StopSignal, is_stop_requested};
+
+/// The topic setting that makes the age of records count from their arrival.
+const AGE_FROM_APPEND: &str = "retention.from.append";
 
 #[derive(Serialize)]
 struct Imported<'a> {
@@ -91,6 +95,10 @@ struct Sender<'a> {
     /// The topic's number of partitions, or `None` while it does not exist.
     partitions: Option<PartitionId>,
     retention: Option<MaxAge>,
+    /// The topic's settings, if it exists and the user may read them.
+    config: Option<TopicConfig>,
+    /// Whether a record has made the import ask for [`AGE_FROM_APPEND`].
+    has_old_records: bool,
     /// The length of the run of stored records from the start of the import.
     sent: u64,
     /// What a failed send did with the records after that run.
@@ -102,8 +110,21 @@ struct Sender<'a> {
 
 impl<'a> Sender<'a> {
     fn new(options: &'a Import, topic: &'a TopicName, is_json: bool) -> Self {
-        let (store, partitions, retention, stragglers, expired, notes) = Default::default();
-        Self { options, topic, store, partitions, retention, sent: 0, stragglers, expired, is_json, notes }
+        let (store, partitions, retention, config, stragglers, expired, notes) = Default::default();
+        Self {
+            options,
+            topic,
+            store,
+            partitions,
+            retention,
+            config,
+            has_old_records: false,
+            sent: 0,
+            stragglers,
+            expired,
+            is_json,
+            notes,
+        }
     }
 
     fn run(&mut self, file: &Path) -> Result<Reader, Failure> {
@@ -152,7 +173,10 @@ impl<'a> Sender<'a> {
             self.report(&mut reader)?;
         }
         if options.dry_run {
-            self.set_expired(reader.tally.expired);
+            self.expired = reader.tally.expired;
+            if let Some(problem) = self.describe_expired() {
+                self.note(format!("{problem}, so the import will set {AGE_FROM_APPEND}, and fail if it cannot"));
+            }
         }
         Ok(reader)
     }
@@ -174,7 +198,8 @@ impl<'a> Sender<'a> {
             Err(Failure::Error { kind: "unknown_topic", .. }) => return Ok(of_new_topic),
             partitions => self.partitions = Some(partitions?),
         }
-        let limits = store.config_if_permitted(self.topic)?.as_ref().map(Limits::new).unwrap_or_default();
+        self.config = store.config_if_permitted(self.topic)?;
+        let limits = self.config.as_ref().map(Limits::new).unwrap_or_default();
         self.retention = limits.retention;
         Ok(limits)
     }
@@ -185,6 +210,12 @@ impl<'a> Sender<'a> {
             reader.times.as_ref().map(|times| times.description()).filter(|it| !it.is_empty());
         self.tell(&format!("detected {}", reader.detected.summary()));
         reader.notes.iter().for_each(|note| self.note(note.clone()));
+        if self.partitions.is_some() && self.config.is_none() && reader.time_column().is_some() {
+            self.note(
+                "warning: you may not read the topic's settings, so its retention may delete old records at once"
+                    .into(),
+            );
+        }
         let (skip, records) = (self.options.skip_records, reader.tally.records);
         if records == 0 {
             self.note("warning: the input has no records".into());
@@ -271,8 +302,8 @@ impl<'a> Sender<'a> {
                 created => created.map(|()| partitions)?,
             });
             // Another broker may give a new topic a retention.
-            let config = store.config_if_permitted(self.topic).ok().flatten();
-            self.retention = config.and_then(|config| Limits::new(&config).retention);
+            self.config = store.config_if_permitted(self.topic).ok().flatten();
+            self.retention = self.config.as_ref().and_then(|config| Limits::new(config).retention);
         }
         Ok(&mut **store)
     }
@@ -282,9 +313,7 @@ impl<'a> Sender<'a> {
             return Ok(());
         }
         self.open_topic(exported_partitions)?;
-        let mut expired = self.expired;
-        expired.add(self.retention, batch.timestamps());
-        self.set_expired(expired);
+        self.keep_old_records(batch)?;
         // In a topic with another number of partitions, each key belongs in another partition than it came from.
         let records = batch.records(self.partitions == exported_partitions);
         let (topic, acks) = (self.topic, self.options.acks.acks());
@@ -305,17 +334,44 @@ impl<'a> Sender<'a> {
         Err(failure)
     }
 
-    /// Updates the records that are already past the topic's retention, and warns at the first.
-    fn set_expired(&mut self, expired: Expired) {
-        if let (None, Some(time), Some(retention)) = (self.expired.first, expired.first, self.retention) {
-            self.note(format!(
-                "warning: timestamps such as {} are already past the topic's retention of {} ms, so these records may be \
-                 deleted at once; raise retention.ms, or pass `--time now`",
-                format_time(time),
-                retention.age.as_millis()
-            ));
+    /// Makes the age of the topic's records count from their arrival, as a source pipeline does, if `batch` has an old one.
+    ///
+    /// # Errors
+    /// If that is not possible, and the topic would delete a record of `batch` at once.
+    fn keep_old_records(&mut self, batch: &Batch) -> Result<(), Failure> {
+        let oldest = batch.timestamps().filter(|time| time.0 != -1).min();
+        let oldest = oldest.filter(|_| self.retention.is_some() && !self.has_old_records);
+        let is_old = |config: &&TopicConfig| oldest.is_some_and(|oldest| config.expires_early(oldest, now()));
+        if let (Some(config), Some(store)) = (self.config.as_ref().filter(is_old), &mut self.store) {
+            self.has_old_records = true;
+            let is_chosen = config.overrides().iter().any(|(name, _)| *name == AGE_FROM_APPEND);
+            let setting = [(AGE_FROM_APPEND.to_owned(), "true".to_owned())];
+            match (!is_chosen).then(|| store.alter(self.topic, None, &setting, &[])) {
+                Some(Ok(())) => {
+                    self.retention = None;
+                    self.note(format!(
+                        "the records are old, so the topic's retention now counts from arrival ({AGE_FROM_APPEND})"
+                    ));
+                }
+                Some(Err(Failure::Error { message, .. })) => {
+                    self.note(format!("warning: old records expire by their timestamps: {message}"))
+                }
+                Some(Err(Failure::BrokenPipe)) | None => {}
+            }
         }
-        self.expired = expired;
+        self.expired.add(self.retention, batch.timestamps());
+        let Some(problem) = self.describe_expired() else { return Ok(()) };
+        let remedy = format!("raise retention.ms, set {AGE_FROM_APPEND}=true on the topic, or pass `--time now`");
+        Err(Failure::new(
+            Exit::Failed,
+            "invalid_record",
+            format!("{problem}, so it would delete those records at once; {remedy}"),
+        ))
+    }
+
+    fn describe_expired(&self) -> Option<String> {
+        let (time, age) = (format_time(self.expired.first?), self.retention?.age.as_millis());
+        Some(format!("timestamps such as {time} are already past the topic's retention of {age} ms"))
     }
 
     /// Adds to `failure` how far the import got, and how to resume it.
