@@ -34,6 +34,7 @@
 //! |---|---|
 //! | `key`, `columns` | The names of the key's columns, and each column's name and type |
 //! | `affinities` | Each column's affinity, if the source is SQLite |
+//! | `generated` | The names of the generated columns, if the source is PostgreSQL |
 //! | `origin` | The identity of the source database. A failover keeps it |
 //! | `snapshot` | A copy of the table is complete only from a `t` on |
 //! | `copying` | A snapshot is in progress, so a changed row may be missing from the copy |

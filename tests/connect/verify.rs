@@ -411,7 +411,10 @@ fn postgres_partitions_and_what_the_publication_selects_are_compared_from_versio
          INSERT INTO \"Some\" SELECT generate_series(1, 10), 'v', 's';
          CREATE PUBLICATION chosen FOR TABLE parts, \"Some\" (id, v) WHERE (id > 5) WITH (publish_via_partition_root)",
     );
-    let captured = PostgresSource::new(source.config()).tables(["parts", "\"Some\""]).publication("chosen");
+    let captured = PostgresSource::new(source.config())
+        .tables(["parts", "\"Some\""])
+        .publication("chosen")
+        .exclude_columns(["parts.twice"]);
     let copying = Copying::start(captured);
     let (_sink, mut verifier) = copying.sink(PostgresSink::new(target.config()).rename_table("Some", "other.few"));
     let found = assert_equal(&mut verifier);
@@ -619,4 +622,35 @@ fn postgres_column_that_is_excluded_under_a_former_name_is_not_missing() {
         source.sql(migration);
         assert_eq!(assert_equal(&mut verifier).len(), 1);
     }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn postgres_generated_column_is_copied_or_reported_as_missing() {
+    let server = Server::start();
+    let (source, target) = (Database::create(&server, "shop"), Database::create(&server, "copy"));
+    source.sql(
+        "CREATE TABLE t (id int PRIMARY KEY, twice int GENERATED ALWAYS AS (2 * id) STORED); INSERT INTO t VALUES (1)",
+    );
+    // An earlier release has created this publication.
+    source.sql(
+        "CREATE PUBLICATION headwater_shop FOR TABLE t WITH (publish_via_partition_root);
+         COMMENT ON PUBLICATION headwater_shop IS 'Managed by Headwater for the replication slot headwater_shop'",
+    );
+    let copying = Copying::of(source, &["t"]);
+    let (_sink, mut verifier) = copying.to(target);
+    source.sql("INSERT INTO t VALUES (2)");
+    if server.sql("shop", "SELECT current_setting('server_version_num')::int >= 180000") == "t" {
+        assert_equal(&mut verifier);
+        assert_eq!(server.sql("copy", "SELECT sum(twice) FROM t"), "6");
+        return;
+    }
+    let found = &reports(&mut verifier, LONG)["t"];
+    assert_eq!(
+        (found.verdict, &found.missing_columns[..], found.is_repairable),
+        (Verdict::Different, &["twice".to_owned()][..], false)
+    );
+    assert!(found.cause.as_ref().is_some_and(|cause| cause.contains("exclude_columns")), "{found:#?}");
+    target.sql("ALTER TABLE t ADD twice int GENERATED ALWAYS AS (2 * id) STORED");
+    assert_equal(&mut verifier);
 }

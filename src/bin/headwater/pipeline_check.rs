@@ -22,8 +22,8 @@ pub(crate) struct Report {
 
 /// The result of one check.
 enum Outcome {
-    /// That of the pipeline with this index.
-    Pipeline(usize, Result<(), ConnectorError>),
+    /// That of the pipeline with this index, and its cautions.
+    Pipeline(usize, Result<(), ConnectorError>, Vec<String>),
     Routes(Vec<Finding>),
 }
 
@@ -37,7 +37,10 @@ pub(crate) fn check(
     let mut checks = Vec::<Box<dyn FnOnce() -> Outcome + Send>>::new();
     for (index, pipeline) in all.iter().enumerate().filter(|(_, pipeline)| is_chosen(pipeline)) {
         let text = pipeline.text.clone();
-        checks.push(Box::new(move || Outcome::Pipeline(index, text.definition().check())));
+        checks.push(Box::new(move || {
+            let mut definition = text.definition();
+            Outcome::Pipeline(index, definition.check(), definition.cautions())
+        }));
     }
     if let Some(text) = all.iter().find(|pipeline| is_chosen(pipeline)).map(|pipeline| pipeline.text.clone()) {
         checks.push(Box::new(move || Outcome::Routes(pipeline_routes::judge(&text.all()))));
@@ -47,7 +50,7 @@ pub(crate) fn check(
         for source in sources.filter(|source| is_chosen(source) || is_chosen(pipeline)) {
             let (sink, source) = (pipeline.text.clone(), source.text.clone());
             checks.push(Box::new(move || {
-                Outcome::Pipeline(index, check_targets(&sink.definition(), &source.definition()))
+                Outcome::Pipeline(index, check_targets(&sink.definition(), &source.definition()), Vec::new())
             }));
         }
     }
@@ -77,7 +80,10 @@ pub(crate) fn check(
     let mut reports = vec![Report::default(); all.len()];
     for (_, outcome) in outcomes {
         match outcome {
-            Outcome::Pipeline(index, result) => reports[index].error = reports[index].error.take().or(result.err()),
+            Outcome::Pipeline(index, result, cautions) => {
+                reports[index].error = reports[index].error.take().or(result.err());
+                reports[index].cautions.extend(cautions);
+            }
             Outcome::Routes(findings) => {
                 for Finding { sink, sources, is_refusal, text } in findings {
                     if !is_refusal {

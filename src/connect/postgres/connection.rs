@@ -221,6 +221,18 @@ impl Connection {
         self.server_version
     }
 
+    /// Returns a caution if the server's major version is later than any that this release was tested with.
+    pub(super) fn untested_version(&self) -> Option<String> {
+        const NEWEST_TESTED: u32 = 19;
+        let version = self.server_version;
+        (version > NEWEST_TESTED).then(|| {
+            format!(
+                "the server runs PostgreSQL {version}, and this release of Headwater was tested up to {NEWEST_TESTED}; upgrade \
+                 Headwater, or compare the copies with `headwater pipelines verify`"
+            )
+        })
+    }
+
     pub(super) fn database(&self) -> &str {
         &self.url.database
     }

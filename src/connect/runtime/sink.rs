@@ -138,6 +138,12 @@ pub trait Sink: Send {
         Ok(())
     }
 
+    /// Returns what the owner of the target should know before the pipeline starts. `pipelines check` shows it after
+    /// [`check`](Self::check).
+    fn cautions(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Deletes the offsets that the sink has stored in the target for the topics `topics`, because the pipeline is
     /// dropped. The delivered data stays. Succeeds if there is nothing to delete.
     ///
@@ -200,6 +206,10 @@ impl<S: Sink + ?Sized> Sink for Box<S> {
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {
         (**self).check(pipeline)
+    }
+
+    fn cautions(&self) -> Vec<String> {
+        (**self).cautions()
     }
 
     fn remove(&mut self, pipeline: &str, topics: &[TopicId]) -> Result<(), ConnectorError> {

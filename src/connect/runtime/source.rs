@@ -129,7 +129,8 @@ pub trait Source: Send {
         Ok(())
     }
 
-    /// Returns what the owner of the other system should know before the pipeline starts. `pipelines check` shows it.
+    /// Returns what the owner of the other system should know before the pipeline starts. `pipelines check` shows it after
+    /// [`check`](Self::check).
     fn cautions(&self) -> Vec<String> {
         Vec::new()
     }

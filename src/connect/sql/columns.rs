@@ -15,6 +15,9 @@ pub(crate) struct Columns {
     /// Each column's affinity, if the source is a SQLite table.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) affinities: Vec<String>,
+    /// The names of the columns that the source database computes from others.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) generated: Vec<String>,
     /// The identity of the source database.
     pub(crate) origin: Option<String>,
     /// Whether the source takes snapshots, so that a copy is complete only from a `t` on.

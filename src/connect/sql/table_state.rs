@@ -78,6 +78,22 @@ pub(crate) struct ExclusionNotes {
     /// The schemas that `tables` selected as a whole at the last read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) schemas: Vec<String>,
+    /// What identifies each cleared or held table without its OID, by that OID.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub(crate) identities: SortedMap<u32, TableIdentity>,
+    /// Whether the OIDs of those tables are still those of an earlier server.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_moved: bool,
+}
+
+/// The facts about a table that survive a dump and a restore.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct TableIdentity {
+    /// The table's [key](table_key).
+    pub(crate) name: u32,
+    /// The number of its columns, and the checksum of their names.
+    pub(crate) width: usize,
+    pub(crate) columns: u32,
 }
 
 /// The columns that one entry of `exclude_columns` has led to.

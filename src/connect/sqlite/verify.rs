@@ -319,7 +319,7 @@ impl SourceDatabase for Original {
         columns.compact_sort_by_key(|(name, _)| {
             definition.key.iter().position(|(key, _)| key == name).unwrap_or(usize::MAX)
         });
-        let shape = Shape { columns, key_len: definition.key.len(), is_from_sqlite: true };
+        let shape = Shape { columns, key_len: definition.key.len(), is_from_sqlite: true, unsent: Vec::new() };
         // VACUUM can change row IDs, so a scan goes by the key.
         let row_id = definition.row_id().filter(|_| shape.key_len == 0);
         let kinds = shape.columns.iter().map(|(_, type_name)| Kind::of(type_name)).collect();

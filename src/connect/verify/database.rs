@@ -67,6 +67,8 @@ pub(crate) struct Shape {
     pub(crate) columns: Vec<(String, String)>,
     pub(crate) key_len: usize,
     pub(crate) is_from_sqlite: bool,
+    /// The generated columns that the server does not send. A copy has them only if it computes them itself.
+    pub(crate) unsent: Vec<String>,
 }
 
 /// A row of a source table.

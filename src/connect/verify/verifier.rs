@@ -232,6 +232,7 @@ impl Verifier {
         }
 
         report.extra_columns = copy.extra_columns(target_database, &shape)?;
+        let unsent = shape.unsent.clone();
         match target_database.open(table, &shape)? {
             None => report.is_table_missing = true,
             Some(mut target) => {
@@ -250,7 +251,7 @@ impl Verifier {
         if copy.table_state() != state && (is_detached(state.as_ref()) || is_detached(copy.table_state().as_ref())) {
             return Err(ConnectorError::retry("the table's state has changed during the comparison"));
         }
-        conclude(table, &copy, report);
+        conclude(table, &copy, &unsent, report);
         Ok(())
     }
 }
@@ -283,21 +284,29 @@ fn suspicion(
 }
 
 /// Completes the report of a table that has been compared.
-fn conclude(table: &Table, copy: &CopyState, report: &mut TableReport) {
+fn conclude(table: &Table, copy: &CopyState, unsent: &[String], report: &mut TableReport) {
     let state = copy.table_state();
-    let lacks_parts = report.is_table_missing || !report.missing_columns.is_empty();
+    // No snapshot brings a column that the server does not send.
+    let (unsent, sent): (Vec<_>, Vec<_>) = report.missing_columns.iter().partition(|name| unsent.contains(name));
+    let lacks_parts = report.is_table_missing || !sent.is_empty();
+    let generated = unsent.first().map(|name| {
+        format!(
+            "the server does not send the generated column {name:?}; add it to `exclude_columns`, generate it in the copy too, or \
+             publish it as a stored column of PostgreSQL 18 or later"
+        )
+    });
     let needs_rows = lacks_parts || report.different_rows() > 0 || is_detached(state.as_ref());
     report.verdict = match &report.reason {
-        _ if needs_rows || !report.extra_columns.is_empty() => Verdict::Different,
+        _ if needs_rows || generated.is_some() || !report.extra_columns.is_empty() => Verdict::Different,
         Some(_) => Verdict::Undecided,
         None => Verdict::Equal,
     };
     // The sink drops no column of a table that a user has created.
-    let is_useful = needs_rows || report.extra_columns.is_empty() || copy.is_created();
+    let is_useful = needs_rows || if report.extra_columns.is_empty() { generated.is_none() } else { copy.is_created() };
     report.is_repairable = is_useful && copy.accepts_snapshot() && state != Some(TableState::Gone);
     report.set_state(state);
     if report.verdict == Verdict::Different && report.cause.is_none() {
-        report.cause = copy.refusal(table);
+        report.cause = copy.refusal(table).or(generated);
     }
 }
 

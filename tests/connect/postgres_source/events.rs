@@ -166,7 +166,7 @@ fn key_is_the_replica_identity_or_with_full_identity_the_primary_key() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn partitions_appear_as_their_table_without_generated_and_dropped_columns() {
+fn partitions_appear_as_their_table_with_the_columns_that_the_server_sends() {
     let shop = Shop::new(&format!(
         "CREATE TABLE sales (gone int, id int PRIMARY KEY, n int, twice int GENERATED ALWAYS AS (2 * n) STORED)
              PARTITION BY RANGE (id);
@@ -174,9 +174,12 @@ fn partitions_appear_as_their_table_without_generated_and_dropped_columns() {
          ALTER TABLE low REPLICA IDENTITY FULL; INSERT INTO sales VALUES (1, 5); {ITEMS}"
     ));
     shop.assert_refused(shop.source(&["sales", "low"]), "public.low is a partition of public.sales");
+    let mut rows = [json!({"id": 1, "n": 5}), json!({"id": 1, "n": 6})];
     if shop.version() >= 18 {
+        shop.sql("ALTER TABLE sales ADD thrice int GENERATED ALWAYS AS (3 * n) VIRTUAL");
         shop.assert_refused(shop.source(&["sales"]), "would make PostgreSQL refuse its updates");
         shop.sql("ALTER TABLE low REPLICA IDENTITY DEFAULT");
+        (rows[0]["twice"], rows[1]["twice"]) = (10.into(), 12.into());
     }
     let pipeline = shop.start(shop.source(&["sales", "items"]));
     shop.sql("CREATE TABLE high PARTITION OF sales DEFAULT; UPDATE sales SET n = 6; UPDATE sales SET id = 11");
@@ -186,7 +189,7 @@ fn partitions_appear_as_their_table_without_generated_and_dropped_columns() {
     assert_eq!(shop.summary()[2..8], ["r sales 1", "u sales 1", "d sales 1", "c sales 11", "t sales", "t items"]);
     assert_eq!(
         Vec::from_iter(shop.events()[2..5].iter().map(|event| json!([event["before"], event["after"]]))),
-        [json!([null, {"id": 1, "n": 5}]), json!([null, {"id": 1, "n": 6}]), json!([{"id": 1}, null])]
+        [json!([null, rows[0]]), json!([null, rows[1]]), json!([{"id": 1}, null])]
     );
 }
 

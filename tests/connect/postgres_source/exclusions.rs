@@ -350,3 +350,43 @@ fn similar_table_is_captured_with_an_alert_on_request() {
     crate::support::alerts_until(&mut alerts, "the new table public.towns is captured with all its columns");
     assert!(log_has(&shop, "a town"));
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn column_that_is_generated_from_an_excluded_one_stays_out_from_version_18() {
+    let shop =
+        Shop::new(&format!("{CARDS}; ALTER TABLE cards ADD loud text GENERATED ALWAYS AS (upper(name) || '!') STORED"));
+    let pipeline = shop.start(source(&shop));
+    shop.sql("ALTER TABLE cards ADD part text GENERATED ALWAYS AS (left(card, 6)) STORED; INSERT INTO cards VALUES (2, 'b', 'secret')");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_no_leak(&shop);
+    assert!(log_has(&shop, "A!") && log_has(&shop, "B!"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn tables_stay_captured_or_held_back_after_a_dump_and_a_restore() {
+    const SUPPLIERS: &str = "CREATE TABLE suppliers (id int PRIMARY KEY, city text, card text)";
+    const BACKUP: &str =
+        "CREATE TABLE backup (id int PRIMARY KEY, number text); INSERT INTO backup VALUES (1, 'secret')";
+    for is_new_server in [true, false] {
+        let shop = Shop::new(&format!("{CARDS}; {SUPPLIERS}"));
+        let pipeline = shop.start(source(&shop));
+        shop.sql("CREATE TABLE backup (id int PRIMARY KEY, card text); INSERT INTO backup SELECT id, card FROM cards");
+        await_problem(&pipeline, "public.backup is not captured");
+        shop.sql("ALTER TABLE backup RENAME card TO number; INSERT INTO suppliers VALUES (1, 'Oslo', 'first')");
+        crate::support::until("the supplier", || log_has(&shop, "Oslo"));
+        pipeline.wait_until_caught_up(LONG).unwrap();
+        pipeline.stop(LONG).unwrap();
+        reset(&shop);
+
+        let moved =
+            if is_new_server { Shop { broker: shop.broker.clone(), ..Shop::new("SELECT") } } else { shop.clone() };
+        moved.sql(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {BACKUP}; {SUPPLIERS}; {CARDS}"));
+        moved.sql("INSERT INTO suppliers VALUES (2, 'Lima', 'second')");
+        let pipeline = moved.start(source(&moved));
+        await_problem(&pipeline, "public.backup is not captured");
+        assert!(log_has(&moved, "second"), "new server: {is_new_server}");
+        assert_no_leak(&moved);
+    }
+}

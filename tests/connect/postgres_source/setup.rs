@@ -157,7 +157,9 @@ fn unsuitable_tables_and_servers_are_refused_with_advice() {
     shop.assert_refused(shop.source(&[&"x".repeat(64)]), "does not exist");
     shop.assert_refused(shop.source(&["seen"]), "not an ordinary table");
     shop.assert_refused(shop.source(&["fleeting"]), "SET LOGGED");
-    shop.assert_refused(shop.source(&["derived"]), "it is generated");
+    if shop.version() < 18 {
+        shop.assert_refused(shop.source(&["derived"]), "it is generated");
+    }
     shop.sql("SELECT pg_create_physical_replication_slot('taken')");
     shop.assert_refused(shop.source(&["items"]), "raise max_replication_slots");
     assert_eq!(shop.sql(CREATED), "1|0");
@@ -165,7 +167,14 @@ fn unsuitable_tables_and_servers_are_refused_with_advice() {
     shop.run(shop.source(&["items"]));
 
     let other = Shop::on(Server::start_with(&["wal_level=replica"]), ITEMS);
-    other.assert_refused(other.source(&["items"]), "ALTER SYSTEM SET wal_level = logical");
+    if other.version() < 19 {
+        other.assert_refused(other.source(&["items"]), "ALTER SYSTEM SET wal_level = logical");
+    } else {
+        other.run(other.source(&["items"]));
+        other.sql("INSERT INTO items VALUES (1, 'a')");
+        other.run(other.source(&["items"]));
+        other.assert_copy_is_exact("items");
+    }
     let other = Shop::new(ITEMS);
     shop.assert_refused(other.source(&["items"]), "is another one");
 }
@@ -206,4 +215,64 @@ fn partitions_that_would_fill_the_lock_table_together_need_their_own_grants() {
     assert!(error.contains("grant SELECT on each, such as public.rest"), "{error}");
     shop.sql("GRANT SELECT ON ALL TABLES IN SCHEMA public TO cdc");
     shop.source_as("cdc", &["t"]).check("shop").unwrap();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_the_publication_excepts_is_not_copied_from_version_19() {
+    let shop = Shop::new(&format!(
+        "{ITEMS}; CREATE TABLE pay (id int PRIMARY KEY); CREATE TABLE parts (id int PRIMARY KEY) PARTITION BY HASH (id);
+         CREATE TABLE part PARTITION OF parts FOR VALUES WITH (MODULUS 1, REMAINDER 0);
+         INSERT INTO pay VALUES (1); INSERT INTO parts VALUES (1); INSERT INTO items VALUES (1);
+         CREATE PUBLICATION headwater_shop FOR ALL TABLES EXCEPT (TABLE pay, parts) WITH (publish_via_partition_root)"
+    ));
+    shop.assert_refused(shop.source(&["part"]), "after EXCEPT");
+    let pipeline = shop.start(shop.source(&["public.*"]));
+    super::await_problem(&pipeline, "omits the table public.pay");
+    assert_eq!(shop.summary(), ["t items", "r items 1"]);
+
+    shop.sql("ALTER PUBLICATION headwater_shop SET ALL TABLES");
+    crate::support::until("the snapshots", || shop.summary().iter().filter(|it| it.starts_with("r pa")).count() == 2);
+    shop.sql("ALTER PUBLICATION headwater_shop SET ALL TABLES EXCEPT (TABLE pay)");
+    super::await_problem(&pipeline, "omits the table public.pay");
+}
+
+/// A relay changes the version that the server reports.
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn version_that_no_test_has_seen_is_named_by_the_check() {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    let shop = Shop::new(ITEMS);
+    let (relay, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), shop.server().port());
+    let url = shop.server().url("postgres").replace(&port.to_string(), &relay.local_addr().unwrap().port().to_string());
+    std::thread::spawn(move || {
+        for mut client in relay.incoming().flatten() {
+            let mut server = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            let (mut from, mut to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+            std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+            std::thread::spawn(move || {
+                let mut buffer = [0; 8192];
+                while let Ok(length @ 1..) = server.read(&mut buffer) {
+                    let name = b"server_version\0";
+                    let at = buffer[..length].windows(name.len()).position(|it| it == name);
+                    at.into_iter().for_each(|at| buffer[at + name.len()..][..2].copy_from_slice(b"99"));
+                    let _ = client.write_all(&buffer[..length]);
+                }
+            });
+        }
+    });
+    let mut sink = headwater::connect::postgres::PostgresSink::new(PostgresConfig::new(url.clone()));
+    headwater::connect::Sink::check(&mut sink, "copy").unwrap();
+    assert!(headwater::connect::Sink::cautions(&sink).concat().contains("PostgreSQL 99"));
+    let direct = shop.server().url("postgres");
+    for (url, is_named) in [(direct, false), (url, true)] {
+        // The catalog queries for a later version fail on an old server.
+        if !is_named || shop.version() >= 18 {
+            let mut source = PostgresSource::new(PostgresConfig::new(url)).tables(["items"]);
+            source.check("shop").unwrap();
+            assert_eq!(source.cautions().concat().contains("PostgreSQL 99"), is_named);
+        }
+    }
 }

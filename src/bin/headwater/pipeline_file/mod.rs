@@ -159,9 +159,12 @@ impl Definition {
         matches!(self.role, Role::Source { holds: Holds::Changes { takes_snapshots: true, .. }, .. })
     }
 
-    /// Returns what the owner of a source's system should know before the pipeline starts.
+    /// Returns what the owner of the other system should know before the pipeline starts.
     pub(crate) fn cautions(&self) -> Vec<String> {
-        if let Role::Source { source, .. } = &self.role { source.cautions() } else { Vec::new() }
+        match &self.role {
+            Role::Source { source, .. } => source.cautions(),
+            Role::Sink { sink, .. } => sink.cautions(),
+        }
     }
 
     /// Returns the position at which a sink starts.

@@ -318,9 +318,9 @@ impl Store for Changes {
         let creation = self.writer.with_switch(|switch, connection| {
             let name = target.name.to_string();
             if let Some(table) = &target.table {
-                // The source now sends the values of such a column.
-                let mut generated =
-                    table.columns.iter().filter(|it| it.is_generated && source.type_of(&it.name).is_some());
+                // The source has made such a column an ordinary one.
+                let is_ordinary = |name: &String| source.type_of(name).is_some() && !source.generated.contains(name);
+                let mut generated = table.columns.iter().filter(|it| it.is_generated && is_ordinary(&it.name));
                 return generated.try_for_each(|it| switch.release_column(connection, &name, &it.name)).map(|()| None);
             }
             switch.set_pending();

@@ -112,6 +112,8 @@ pub struct PostgresSink {
     retries_until: Option<Deadline>,
     /// The deferred foreign keys that have refused a commit. The next session checks them at once, until it has passed that.
     immediate_keys: Vec<String>,
+    /// What the last check has found.
+    caution: Option<String>,
     session: Option<Session>,
 }
 
@@ -127,6 +129,7 @@ impl PostgresSink {
             schema_from: None,
             retries_until: None,
             immediate_keys: Vec::new(),
+            caution: None,
             session: None,
         }
     }
@@ -290,6 +293,7 @@ impl Sink for PostgresSink {
 
     fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
         let (mut connection, offsets_table, other_table) = self.connect(Some(context))?;
+        context.control.warn(connection.untested_version());
         ensure_table(&mut connection, &offsets_table, OFFSETS_COLUMNS)?;
         if self.append_to.is_none() {
             ensure_table(&mut connection, &other_table, TABLES_COLUMNS)?;
@@ -432,6 +436,7 @@ impl Sink for PostgresSink {
 
     fn check(&mut self, _: &str) -> Result<(), ConnectorError> {
         let (mut connection, offsets_table, other_table) = self.connect(None)?;
+        self.caution = connection.untested_version();
         if connection.query("SHOW transaction_read_only")?.into_iter().map(texts).any(|[value]| value == "on") {
             return Err(ConnectorError::retry(format!(
                 "{} is read-only; check that the URL names the primary",
@@ -441,6 +446,10 @@ impl Sink for PostgresSink {
         let own = ["SELECT", "INSERT", "UPDATE"];
         check_privileges(&mut connection, &offsets_table, &own)?;
         check_privileges(&mut connection, &other_table, if self.append_to.is_some() { &["INSERT"] } else { &own })
+    }
+
+    fn cautions(&self) -> Vec<String> {
+        Vec::from_iter(self.caution.clone())
     }
 
     fn remove(&mut self, pipeline: &str, topics: &[TopicId]) -> Result<(), ConnectorError> {

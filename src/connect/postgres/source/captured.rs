@@ -299,11 +299,12 @@ pub(super) fn snapshot_shape<'a>(
     renames: Renames,
     fill: impl Fn(&str) -> Option<&'a str>,
 ) -> Shape<'a> {
-    let columns = table.columns.iter().map(|Column { name, type_oid, type_modifier, .. }| ShapeColumn {
+    let columns = table.columns.iter().map(|Column { name, type_oid, type_modifier, is_generated, .. }| ShapeColumn {
         name,
         type_oid: *type_oid,
         type_modifier: *type_modifier,
         is_excluded: false,
+        is_generated: *is_generated,
         fill: fill(name),
     });
     let key = table.key.columns.iter().filter_map(|key| table.columns.iter().position(|column| column.name == *key));

@@ -12,7 +12,9 @@ use crate::connect::postgres::source::columns::{self, Attribute};
 use crate::connect::postgres::source::exclusion::{self, Excluded, Relative, Resolution};
 use crate::connect::postgres::source::names::{Selector, TableName, show};
 use crate::connect::postgres::source::options::Options;
-use crate::connect::postgres::source::publication::{self, Candidate, Publication};
+use crate::connect::postgres::source::publication::{
+    self, Candidate, GENERATED_VERSION, Publication, PublicationChange,
+};
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::table::{Key, Member, Place, Table};
 use crate::connect::runtime::error::ConnectorError;
@@ -29,6 +31,8 @@ const ORDERED_TYPES: [u32; 20] =
 /// The selected tables at one point in time.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
+    /// Whether the source's own publication leaves out a generated column that the server could send.
+    lacks_generated_columns: bool,
     pub(super) publication: Option<Publication>,
     /// The tables that can be captured and are published, in the order of the options.
     pub(super) tables: Vec<Table>,
@@ -148,7 +152,8 @@ impl Catalog {
             role: session.text(0).into(),
             is_standby: session.flag(1),
             may_create: session.flag(2),
-            locks_max: session.parse(3)?,
+            // PostgreSQL 19 needs twice the setting for a lock table of the same size.
+            locks_max: session.parse::<u64>(3)? / if sql.server_version() >= 19 { 2 } else { 1 },
             publication_name: &publication_name,
             publication: publication.as_ref(),
         };
@@ -170,13 +175,20 @@ impl Catalog {
             options.holds_similar_tables,
         );
         let mut unowned = Vec::new();
+        let may_add_generated = reader.version >= GENERATED_VERSION
+            && !reader.is_standby
+            && publication.as_ref().is_some_and(|it| it.is_ours && !it.has_generated_columns);
         for &(class, is_listed) in &selected {
             let (oid, name) = (class.member.oid, &class.member.name);
             let mut members = members.remove(&oid).unwrap_or_default();
             members.compact_sort_by_key(|member| member.member.oid != oid);
             let mut excluded = excluded.remove(&oid).unwrap_or_default();
             let disclosure = excluded.disclosure.take();
-            match reader.table(&members, attributes.remove(&oid).unwrap_or_default(), excluded) {
+            let attributes = attributes.remove(&oid).unwrap_or_default();
+            let is_wanted =
+                |it: &Attribute| it.is_stored && !it.is_dropped && !excluded.numbers.contains(&it.column.number);
+            catalog.lacks_generated_columns |= may_add_generated && attributes.iter().any(is_wanted);
+            match reader.table(&members, attributes, excluded) {
                 Ok((mut table, is_published)) => {
                     let parents = class.parents.iter().filter_map(|oid| classes.get(oid));
                     table.parents = parents.map(|parent| (parent.member.oid, parent.member.name.clone())).collect();
@@ -193,12 +205,13 @@ impl Catalog {
             }
         }
         let names = catalog.unpublished.iter().chain(unowned.iter().map(|(table, _)| table)).map(|it| it.name.clone());
-        let all =
-            publication.is_none().then(|| publication::statement(&publication_name, false, &Vec::from_iter(names)));
+        let all = publication
+            .is_none()
+            .then(|| publication::statement(&publication_name, reader.version, false, &Vec::from_iter(names)));
         for (Table { name, is_listed, .. }, obstacle) in unowned {
-            let statement = all
-                .clone()
-                .unwrap_or_else(|| publication::statement(&publication_name, true, std::slice::from_ref(&name)));
+            let statement = all.clone().unwrap_or_else(|| {
+                publication::statement(&publication_name, reader.version, true, std::slice::from_ref(&name))
+            });
             let reason = format!(
                 "cannot add {name} to the publication {publication_name}, because {obstacle}; have an administrator run {statement}"
             );
@@ -281,15 +294,9 @@ impl Catalog {
         let listed = self.publication.iter().filter(|publication| publication.is_ours).flat_map(|it| &it.tables);
         let to_drop = listed.filter(|(oid, _)| !captured.contains(oid)).map(|(_, listing)| listing.name.clone());
         let to_add = self.unpublished.iter().map(|table| table.name.clone());
-        PublicationChange { to_drop: to_drop.collect(), to_add: to_add.collect() }
+        let adds_generated_columns = self.lacks_generated_columns;
+        PublicationChange { to_drop: to_drop.collect(), to_add: to_add.collect(), adds_generated_columns }
     }
-}
-
-/// The tables that the source must drop from its own publication, and those that it must add.
-#[derive(Default)]
-pub(super) struct PublicationChange {
-    pub(super) to_drop: Vec<TableName>,
-    pub(super) to_add: Vec<TableName>,
 }
 
 impl Reader<'_> {
@@ -314,6 +321,11 @@ impl Reader<'_> {
         members.iter().try_for_each(|member| check_member(member, class)).map_err(refuse)?;
         if foreign.is_some() && membership.is_none() {
             let (publication, quoted) = (self.publication_name, identifier(self.publication_name));
+            if foreign.is_some_and(|it| it.excepts(&candidate)) {
+                return Err(format!(
+                    "the publication {publication} omits the table {name}; remove it from the list after EXCEPT"
+                ));
+            }
             let also = if class.kind == "p" { ", and set its option publish_via_partition_root" } else { "" };
             return Err(format!(
                 "the publication {publication} omits the table {name}; run ALTER PUBLICATION {quoted} ADD TABLE ONLY {name}{also}"
@@ -322,11 +334,10 @@ impl Reader<'_> {
 
         let listing = self.publication.and_then(|publication| publication.tables.get(&oid));
         let listed = listing.map(|listing| &listing.columns).filter(|columns| !columns.is_empty());
+        let sends_generated = self.publication.map_or(self.version >= GENERATED_VERSION, |it| it.has_generated_columns);
         let is_published = |attribute: &Attribute| match listed {
             Some(listed) => listed.contains(&attribute.column.number),
-            None => {
-                !attribute.is_generated || attribute.is_stored && foreign.is_some_and(|it| it.has_generated_columns)
-            }
+            None => !attribute.column.is_generated || attribute.is_stored && sends_generated,
         };
         let live = attributes.iter().filter(|attribute| !attribute.is_dropped);
         if let Some(unknown) = &excluded.missing {
@@ -337,7 +348,7 @@ impl Reader<'_> {
         if let Some(key) = live.clone().find(|it| is_key(it) && (!is_published(it) || is_excluded(it))) {
             let advice = match is_published(key) {
                 true => "`exclude_columns` names it; remove it there",
-                false if key.is_generated => {
+                false if key.column.is_generated => {
                     "it is generated; choose another unique index with ALTER TABLE … REPLICA IDENTITY USING INDEX"
                 }
                 false => "the publication's column list omits it; add it there",
@@ -352,9 +363,9 @@ impl Reader<'_> {
         let filtered = listing.and_then(|listing| listing.filter.as_deref()).unwrap_or_default();
         let conflict = if has_full_identity && listed.is_some() {
             "it has REPLICA IDENTITY FULL and a column list; use `exclude_columns` instead of the list"
-        } else if has_full_identity && self.version >= 18 && !live.clone().all(is_published) {
-            "it has REPLICA IDENTITY FULL and generated columns; use REPLICA IDENTITY DEFAULT, or create the publication \
-             with publish_generated_columns = stored"
+        } else if has_full_identity && self.version >= GENERATED_VERSION && !live.clone().all(is_published) {
+            "it has REPLICA IDENTITY FULL and generated columns that are not published; use REPLICA IDENTITY DEFAULT, or \
+             stored columns and a publication with publish_generated_columns = stored"
         } else if leaves.clone().any(|leaf| leaf.identity != "f")
             && live.clone().any(|it| !is_key(it) && filtered.contains(&it.column.number))
         {
@@ -390,7 +401,7 @@ impl Reader<'_> {
             has_uniform_identity: leaves.clone().all(|leaf| (leaf.identity == "f") == (class.identity == "f")),
             key: Key { is_ordered, ..class.key.clone() },
             unreadable: self.unreadable(members, sent.clone().all(|it| it.is_readable)),
-            is_plain: !sent.clone().any(|it| it.is_generated),
+            is_plain: !sent.clone().any(|it| it.column.is_generated),
             columns: sent.map(|it| it.column.clone()).collect(),
             dropped: attributes.iter().filter(|it| it.is_dropped).map(|it| it.column.number).collect(),
             last_column: attributes.last().map_or(0, |it| it.column.number),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::common::sorted::SortedSet;
 use crate::connect::postgres::connection::{Connection, Row};
+use crate::connect::postgres::source::publication::GENERATED_VERSION;
 use crate::connect::postgres::source::row::{Fields, oid_array};
 use crate::connect::postgres::source::table::{Column, Fill, UserType};
 use crate::connect::runtime::error::ConnectorError;
@@ -17,9 +18,10 @@ pub(super) struct Attribute {
     pub(super) column: Column,
     pub(super) version: u32,
     pub(super) is_dropped: bool,
-    pub(super) is_generated: bool,
     /// Whether it is generated and stored.
     pub(super) is_stored: bool,
+    /// The numbers of the columns from which it is generated, if the server can send it.
+    pub(super) inputs: Vec<i16>,
     pub(super) is_readable: bool,
 }
 
@@ -30,10 +32,18 @@ pub(super) fn read(
     partitions: &HashMap<u32, u32>,
 ) -> Result<HashMap<u32, Vec<Attribute>>, ConnectorError> {
     let missing = convertible("array_to_string(attmissingval, '')");
+    let inputs = match sql.server_version() >= GENERATED_VERSION {
+        true => {
+            "CASE attgenerated WHEN 's' THEN (SELECT json_agg(refobjsubid) FROM pg_attrdef d JOIN pg_depend
+             ON (classid, objid, refclassid, refobjid) = (d.tableoid, d.oid, 'pg_class'::regclass, adrelid)
+             WHERE (adrelid, adnum) = (attrelid, attnum) AND refobjsubid <> attnum) END"
+        }
+        false => "NULL",
+    };
     // The privilege is NULL for a column that was dropped after this transaction began.
     let rows = sql.query(&format!(
         "SELECT attrelid, attnum, attname, atttypid, atttypmod, xmin, attisdropped, attgenerated,
-             has_column_privilege(attrelid, attnum, 'SELECT') IS NOT FALSE, atthasmissing, {missing}
+             has_column_privilege(attrelid, attnum, 'SELECT') IS NOT FALSE, atthasmissing, {missing}, {inputs}
          FROM pg_attribute WHERE attrelid IN (SELECT unnest({})) AND attnum > 0 ORDER BY attrelid, attnum",
         oid_array(tables)
     ))?;
@@ -47,13 +57,14 @@ pub(super) fn read(
             type_oid,
             type_modifier: row.parse(4)?,
             user_type: types.get(&type_oid).cloned(),
+            is_generated: !row.text(7).is_empty(),
             fill: if row.flag(9) { fill(&row, 10) } else { Fill::Null },
         };
         columns.entry(row.parse(0)?).or_default().push(Attribute {
             column,
             version: row.parse(5)?,
             is_dropped: row.flag(6),
-            is_generated: !row.text(7).is_empty(),
+            inputs: row.list(11),
             is_stored: row.text(7) == "s",
             is_readable: row.flag(8),
         });

@@ -23,17 +23,20 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 /// for each table, and reads in key order. After an interruption, it resumes as a [later snapshot](#migrations), and may
 /// repeat some rows. If the server has lost the slot or has no second one free, the first snapshot starts again instead.
 ///
-/// The server needs version 13 or later and `wal_level = logical`; a standby needs version 16. Each table needs a primary
+/// The server needs version 13 or later, and before version 19 `wal_level = logical`; a standby needs version 16. Each table needs a primary
 /// key, a unique index as its replica identity, or `REPLICA IDENTITY FULL`. The role needs the `REPLICATION` attribute and
 /// `SELECT` on the tables. It must also own them and have `CREATE` on the database, unless an administrator has created
-/// the [publication](Self::publication). Generated columns are left out.
+/// the [publication](Self::publication).
+///
+/// From version 18 on, the events have the stored generated columns, unless they are computed from an excluded column. An
+/// administrator's publication needs `publish_generated_columns = stored` for that. The server sends no other generated columns.
 ///
 /// The server keeps WAL for the slot while the pipeline is stopped or has failed.
 /// [Drop](crate::connect::SourceBuilder::drop_pipeline) a pipeline that you no longer need.
 /// The status shows the size of that WAL unless the pipeline is stopped, and `max_slot_wal_keep_size` limits it.
 ///
 /// A partitioned table needs a primary key, because a new partition does not inherit the replica identity. From version
-/// 18 on, `REPLICA IDENTITY FULL` with generated columns needs a publication with `publish_generated_columns`. A row
+/// 18 on, `REPLICA IDENTITY FULL` needs all generated columns to be published. A row
 /// with a character that Unicode lacks is one bad record.
 ///
 /// To capture from a standby, turn `hot_standby_feedback` on, and create the publication on the primary.
@@ -106,6 +109,8 @@ pub struct PostgresSource {
     /// The result of `open`, until the first poll, which can store checkpoints.
     setup: Option<Setup>,
     session: Option<Session>,
+    /// What the last check has found.
+    caution: Option<String>,
 }
 
 impl PostgresSource {
@@ -123,7 +128,7 @@ impl PostgresSource {
             timeout: Duration::from_secs(60),
             server_start: None,
         };
-        Self { options, setup: None, session: None }
+        Self { options, setup: None, session: None, caution: None }
     }
 
     /// Adds tables to capture. The names are written as in SQL, such as `sales."Orders"`; the default schema is `public`.
@@ -273,7 +278,12 @@ impl Source for PostgresSource {
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {
         let mut setup = Setup::inspect(&self.options, pipeline, None, None)?;
+        self.caution = setup.sql.untested_version();
         synchronous::problem(&mut setup.sql)?.map_or(Ok(()), |problem| Err(ConnectorError::fatal(problem)))
+    }
+
+    fn cautions(&self) -> Vec<String> {
+        Vec::from_iter(self.caution.clone())
     }
 
     fn remove(&mut self, pipeline: &str, last: Option<&Checkpoint>) -> Result<(), ConnectorError> {

@@ -150,6 +150,7 @@ fn compare_columns(earlier: &Table, now: &Table) -> Result<Known, String> {
     let has_unknown_values = |new: &&Column| {
         new.number <= earlier.last_column
             || new.fill == Fill::Unknown
+            || new.is_generated
             || parts(new) != 0 && new.element_labels().is_empty()
     };
     if let Some(new) = added.iter().find(has_unknown_values) {

@@ -79,6 +79,7 @@ pub(super) struct ShapeColumn<'a> {
     pub(super) type_oid: u32,
     pub(super) type_modifier: i32,
     pub(super) is_excluded: bool,
+    pub(super) is_generated: bool,
     /// The value of the rows that are older than the column, if a sink may not know the column yet.
     pub(super) fill: Option<&'a str>,
 }
@@ -188,12 +189,15 @@ impl Encoder {
             described.join(","),
             self.database
         );
+        let generated =
+            Vec::from_iter(columns.iter().filter(|it| it.is_generated && !it.is_excluded).map(|it| it.name));
         let former = renames.table.map(|(name, lsn)| [name.schema, name.table, lsn.to_string()]);
         let optional = [
             (self.takes_snapshots && renames.columns.is_empty(), r#","snapshot":true"#.into()),
             (!renames.columns.is_empty(), format!(r#","renamed":{}"#, serde_json::json!(renames.columns))),
             (former.is_some(), format!(r#","renamed_from":{}"#, serde_json::json!(former))),
             (former.is_some(), format!(r#","renamed_to":{}"#, serde_json::json!([&table.schema, &table.table]))),
+            (!generated.is_empty(), format!(r#","generated":{}"#, serde_json::json!(generated))),
             (key.is_empty(), r#","keyless":true"#.into()),
             (is_copying, r#","copying":true"#.into()),
             (is_stale, r#","stale":true"#.into()),

@@ -4,6 +4,8 @@
 //! its table's OID and its number. So does a column that takes one of its names, in the same table or in a table that takes
 //! that table's name. Exclusions pass down to the tables that inherit, and up from a partition.
 //!
+//! A column that is generated from an excluded one is excluded with it.
+//!
 //! A copy of a table has no link to the original in the catalog. It can only be recognised by its columns. A migration
 //! may end the resemblance while the values stay, so the notes keep the table held back until it is listed, gets an
 //! excluded column or is dropped. The partitions of a table with an excluded column are noted in the same way, which takes effect
@@ -18,7 +20,7 @@ use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::Attribute;
 use crate::connect::postgres::source::names::{Selector, TableName, show};
 use crate::connect::postgres::source::table::Column;
-use crate::connect::sql::table_state::{ExcludedColumn, ExclusionNotes, Trail};
+use crate::connect::sql::table_state::{ExcludedColumn, ExclusionNotes, TableIdentity, Trail};
 
 /// The most columns of dropped tables whose names one entry keeps.
 const DROPPED_MAX: usize = 16;
@@ -129,8 +131,12 @@ pub(super) fn recall(mut notes: ExclusionNotes, entries: &[Entry], system: u64) 
     if notes.system != system || notes.is_empty() {
         // After a dump and a restore, only the names still mean the same.
         notes.entries.values_mut().flat_map(|trail| &mut trail.columns).for_each(|column| column.oid = 0);
-        notes.entries.values_mut().for_each(|trail| trail.held.clear());
-        notes = ExclusionNotes { system, entries: notes.entries, schemas: notes.schemas, ..ExclusionNotes::default() };
+        notes.has_moved = true;
+        notes.numbers.clear();
+        notes.system = system;
+        if notes.is_empty() {
+            notes = ExclusionNotes { system, schemas: notes.schemas, ..ExclusionNotes::default() };
+        }
     }
     notes
 }
@@ -156,6 +162,8 @@ pub(super) fn resolve(
     }
     let by_oid = relatives.iter().map(|relative| (relative.oid, (relative, relative.name.checksum()))).collect();
     let tables = Tables { relatives, by_oid, attributes, holds_similar };
+    let known = &tables.relocate(known);
+    result.notes.clone_from(known);
     let named = HashSet::<(&TableName, &str)>::from_iter(entries.iter().map(|(table, column)| (table, &**column)));
     for entry in entries {
         let trail = result.notes.entries.entry(key(entry)).or_default();
@@ -190,6 +198,9 @@ pub(super) fn resolve(
     tables.hold_copies(entries, known, &mut result);
     let followed = HashSet::<u32>::from_iter(followed(&result.notes));
     result.notes.numbers.retain(|oid, _| followed.contains(oid));
+    // The source may clear any table that is held.
+    let judged = Vec::from_iter(held(&result.notes).chain(result.notes.cleared.iter().copied()));
+    result.notes.identities = judged.into_iter().filter_map(|oid| Some((oid, tables.identity(oid)?))).collect();
     result
 }
 
@@ -211,6 +222,40 @@ impl<'a> Tables<'a> {
     fn lineage(&self, oid: u32) -> Vec<&'a Relative<'a>> {
         let Some(table) = self.selected(oid) else { return Vec::new() };
         std::iter::once(table).chain(table.parents.iter().flat_map(|parent| self.lineage(*parent))).collect()
+    }
+
+    fn identity(&self, oid: u32) -> Option<TableIdentity> {
+        let (width, (_, name)) = (self.columns(oid).count(), self.by_oid.get(&oid)?);
+        Some(TableIdentity { name: *name, width, columns: self.checksum_of_columns(oid, width) })
+    }
+
+    /// Returns the checksum of the names of a table's first `count` columns.
+    fn checksum_of_columns(&self, oid: u32, count: usize) -> u32 {
+        crc32fast::hash(String::from_iter(self.columns(oid).take(count).flat_map(|it| [&*it.name, "\0"])).as_bytes())
+    }
+
+    /// Returns `notes` with the OIDs that its cleared and held tables have now. A dump and a restore give a table another one.
+    ///
+    /// A table is known again by its name and its earlier columns, because a copy of another table can take the name. On a new
+    /// server, the name alone keeps a table held back.
+    fn relocate(&self, notes: &ExclusionNotes) -> ExclusionNotes {
+        let by_name = HashMap::<u32, u32>::from_iter(self.by_oid.iter().map(|(oid, (_, name))| (*name, *oid)));
+        let find = |oid: u32, needs_columns: bool| {
+            if !notes.has_moved && (self.by_oid.contains_key(&oid) || self.attributes.contains_key(&oid)) {
+                return Some(oid);
+            }
+            let known = notes.identities.get(&oid)?;
+            let has_columns = |now: &u32| self.checksum_of_columns(*now, known.width) == known.columns;
+            by_name.get(&known.name).copied().filter(|now| !needs_columns || has_columns(now))
+        };
+        let mut moved = ExclusionNotes { has_moved: false, ..notes.clone() };
+        for trail in moved.entries.values_mut() {
+            trail.held = trail.held.iter().filter_map(|oid| find(*oid, !notes.has_moved)).collect();
+        }
+        moved.cleared = notes.cleared.iter().filter_map(|oid| find(*oid, true)).collect();
+        moved.permitted =
+            notes.permitted.iter().filter_map(|(oid, names)| Some((find(*oid, true)?, names.clone()))).collect();
+        moved
     }
 
     /// Brings the names in a trail up to date, and adds the columns that have one of them.
@@ -238,7 +283,13 @@ impl<'a> Tables<'a> {
         {
             let new = self.columns(oid).filter(|it| names.contains(&it.name) && !known.contains(&(oid, it.number)));
             let table = self.by_oid[&oid].1;
-            trail.columns.extend(new.map(|it| ExcludedColumn { oid, number: it.number, table, name: it.name.clone() }));
+            let note = |it: &Column| ExcludedColumn { oid, number: it.number, table, name: it.name.clone() };
+            trail.columns.extend(new.map(note));
+            let has = |number: &i16| trail.columns.iter().any(|it| (it.oid, it.number) == (oid, *number));
+            let derived = self.attributes.get(&oid).into_iter().flatten();
+            let derived = derived.filter(|it| it.inputs.iter().any(has) && !has(&it.column.number));
+            let derived = Vec::from_iter(derived.map(|it| note(&it.column)));
+            trail.columns.extend(derived);
         }
         let mut excess = trail.columns.iter().filter(|it| it.oid == 0).count().saturating_sub(DROPPED_MAX);
         trail.columns.retain(|it| {

@@ -4,7 +4,7 @@
 //! such a publication. It reads any other as it is, with its column lists and row filters. It does not use the view
 //! `pg_publication_tables`, which waits for locks on the tables.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::{LOCK_NOT_AVAILABLE, PostgresError};
@@ -20,6 +20,10 @@ const BATCH_TABLES: usize = 32;
 /// The wait for a lock while other tables wait for their turn.
 const BRIEF_WAIT: &str = "10ms";
 
+/// The first version of PostgreSQL that can send stored generated columns.
+pub(super) const GENERATED_VERSION: u32 = 18;
+const GENERATED_OPTION: &str = "publish_generated_columns = stored";
+
 /// An existing publication.
 #[derive(Debug)]
 pub(super) struct Publication {
@@ -32,6 +36,8 @@ pub(super) struct Publication {
     pub(super) has_generated_columns: bool,
     /// The tables that it lists, by OID.
     pub(super) tables: HashMap<u32, Listing>,
+    /// The tables that `FOR ALL TABLES EXCEPT` leaves out, from PostgreSQL 19 on.
+    excepted: HashSet<u32>,
     /// The OID of each schema that it lists, and that of the catalog row which does.
     schemas: HashMap<u32, u32>,
 }
@@ -45,6 +51,21 @@ pub(super) struct Listing {
     pub(super) columns: Vec<i16>,
     /// The numbers of the columns in its row filter, if it has one.
     pub(super) filter: Option<Vec<i16>>,
+}
+
+/// What the source must change in its own publication.
+#[derive(Default)]
+pub(super) struct PublicationChange {
+    pub(super) to_drop: Vec<TableName>,
+    pub(super) to_add: Vec<TableName>,
+    /// Whether it must begin to send generated columns. Every table then gets a new snapshot.
+    pub(super) adds_generated_columns: bool,
+}
+
+impl PublicationChange {
+    pub(super) fn is_empty(&self) -> bool {
+        self.to_drop.is_empty() && self.to_add.is_empty() && !self.adds_generated_columns
+    }
 }
 
 /// The facts about a table that decide whether it is published.
@@ -75,9 +96,9 @@ impl Publication {
             )));
         }
         let (oid, mut tables, mut schemas) = (row.parse(4)?, HashMap::new(), HashMap::new());
-        let mut details = "";
+        let (mut details, mut excepted) = ("", HashSet::new());
         if sql.server_version() >= 15 {
-            details = ", to_json(prattrs::int2[]), prqual";
+            details = ", to_json(prattrs::int2[]), prqual, to_json(r) ->> 'prexcept' = 'true'";
             for row in sql.query(&format!("SELECT pnnspid, oid FROM pg_publication_namespace WHERE pnpubid = {oid}"))? {
                 schemas.insert(row.parse(0)?, row.parse(1)?);
             }
@@ -86,6 +107,10 @@ impl Publication {
             "SELECT prrelid, r.oid, nspname, relname {details} FROM pg_publication_rel r
              JOIN pg_class c ON c.oid = prrelid JOIN pg_namespace n ON n.oid = relnamespace WHERE prpubid = {oid}"
         ))? {
+            if row.flag(6) {
+                excepted.insert(row.parse(0)?);
+                continue;
+            }
             // The filter is a parse tree, in which each column appears as `:varattno NUMBER`.
             let numbers = row.text(5).split(":varattno ").skip(1).filter_map(|it| it.split(' ').next()?.parse().ok());
             let filter = (!row.text(5).is_empty()).then(|| numbers.collect());
@@ -100,12 +125,21 @@ impl Publication {
             is_via_root: row.flag(8),
             has_generated_columns: row.flag(9),
             tables,
+            excepted,
             schemas,
         }))
     }
 
+    /// Returns whether the publication's list of exceptions has the table, or one that it is a partition of.
+    pub(super) fn excepts(&self, table: &Candidate<'_>) -> bool {
+        self.excepted.contains(&table.oid) || table.ancestors.iter().any(|(oid, _)| self.excepted.contains(oid))
+    }
+
     /// Returns the table's membership, if the publication sends the table's changes under its own name.
     pub(super) fn membership(&self, table: &Candidate<'_>) -> Option<Membership> {
+        if self.excepts(table) {
+            return None;
+        }
         let row = |oid, schema| {
             let listed = self.tables.get(&oid).map(|listing| listing.oid).or(self.schemas.get(&schema).copied());
             listed.or(self.has_all_tables.then_some(0))
@@ -137,31 +171,37 @@ impl Publication {
 }
 
 /// Returns the statement with which an administrator publishes `tables`.
-pub(super) fn statement(name: &str, exists: bool, tables: &[TableName]) -> String {
+pub(super) fn statement(name: &str, version: u32, exists: bool, tables: &[TableName]) -> String {
     let (name, list) = (identifier(name), list(tables));
     match exists {
         true => format!("ALTER PUBLICATION {name} ADD TABLE {list}"),
-        false => format!("CREATE PUBLICATION {name} FOR TABLE {list} WITH (publish_via_partition_root = true)"),
+        false => format!("CREATE PUBLICATION {name} FOR TABLE {list} WITH ({})", options(version)),
     }
+}
+
+/// Returns the options of a new publication on a server of this version.
+fn options(version: u32) -> String {
+    let generated = if version >= GENERATED_VERSION { format!(", {GENERATED_OPTION}") } else { String::new() };
+    format!("publish_via_partition_root = true{generated}")
 }
 
 /// Creates the source's own publication, without tables.
 pub(super) fn create(sql: &mut Connection, name: &str, slot: &str) -> Result<(), PostgresError> {
     let (name, comment) = (identifier(name), literal(&comment(slot)));
-    let create = format!("CREATE PUBLICATION {name} WITH (publish_via_partition_root = true)");
+    let create = format!("CREATE PUBLICATION {name} WITH ({})", options(sql.server_version()));
     sql.query(&format!("BEGIN READ WRITE; {create}; COMMENT ON PUBLICATION {name} IS {comment}; COMMIT")).map(drop)
 }
 
-/// Drops and adds tables. It waits for each lock for `lock_timeout`, and only briefly once such a wait has failed. Returns
+/// Applies a change. It waits for each lock for `lock_timeout`, and only briefly once such a wait has failed. Returns
 /// the first statement that the server has refused, after trying the other tables.
 pub(super) fn alter(
     sql: &mut Connection,
     name: &str,
-    (to_drop, to_add): (&[TableName], &[TableName]),
+    PublicationChange { to_drop, to_add, adds_generated_columns }: &PublicationChange,
     lock_timeout: &str,
 ) -> Result<Option<(String, PostgresError)>, PostgresError> {
-    let mut attempt = |action: &str, tables: &[TableName], wait: &str| {
-        let statement = format!("ALTER PUBLICATION {} {action} TABLE {}", identifier(name), list(tables));
+    let mut run = |change: String, wait: &str| {
+        let statement = format!("ALTER PUBLICATION {} {change}", identifier(name));
         match sql.query(&format!("BEGIN READ WRITE; SET LOCAL lock_timeout = '{wait}'; {statement}; COMMIT")) {
             Err(error @ PostgresError::Server { .. }) => sql.query("ROLLBACK").map(|_| Some((statement, error))),
             result => result.map(|_| None),
@@ -169,6 +209,11 @@ pub(super) fn alter(
     };
     let (drops, additions) = (to_drop.chunks(BATCH_TABLES), to_add.chunks(BATCH_TABLES));
     let (mut refused, mut wait) = (None, lock_timeout);
+    if *adds_generated_columns {
+        refused = run(format!("SET ({GENERATED_OPTION})"), lock_timeout)?;
+    }
+    let mut attempt =
+        |action: &str, tables: &[TableName], wait: &str| run(format!("{action} TABLE {}", list(tables)), wait);
     for (action, tables) in drops.map(|tables| ("DROP", tables)).chain(additions.map(|tables| ("ADD", tables))) {
         if attempt(action, tables, BRIEF_WAIT)?.is_none() {
             continue;

@@ -192,6 +192,7 @@ impl Relation {
             type_oid: column.type_oid,
             type_modifier: column.type_modifier,
             is_excluded: is_excluded(name),
+            is_generated: known(name).is_some_and(|column| column.is_generated),
             fill: captured.fill(name, snapshot),
         });
         let mut key = described.key(table).unwrap_or_default();

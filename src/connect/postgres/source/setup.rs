@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::connect::postgres::connection::{Connection, Mode};
 use crate::connect::postgres::error::PostgresError;
-use crate::connect::postgres::source::catalog::{Catalog, PublicationChange};
+use crate::connect::postgres::source::catalog::Catalog;
 use crate::connect::postgres::source::checkpoint::{Anchor, Progress, ServerId, SlotClaim};
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::Lsn;
@@ -56,6 +56,7 @@ impl Setup {
         let (slot_name, publication_name) = (options.slot(pipeline), options.publication(pipeline));
         let (options, mut sql) = options.choose_server(&slot_name, stored.is_some(), context)?;
         let is_standby = slot::check_server(&mut sql)?;
+        context.iter().for_each(|context| context.control.warn(sql.untested_version()));
         let mut replication =
             options.connect(Mode::Replication, context).map_err(|error| explain_refusal(&mut sql, error))?;
         let (server, _) = slot::identify(&mut replication)?;
@@ -159,14 +160,14 @@ impl Setup {
     fn publish(&mut self, options: &Options, pipeline: &str) -> Result<u32, ConnectorError> {
         let sql = &mut self.sql;
         let name = &self.publication_name;
-        let PublicationChange { to_drop, to_add } = self.catalog.publication_change();
+        let change = self.catalog.publication_change();
         if self.catalog.publication.is_none() {
             publication::create(sql, name, &self.slot_name)?;
         }
-        if self.catalog.publication.is_none() || !(to_drop.is_empty() && to_add.is_empty()) {
+        if self.catalog.publication.is_none() || !change.is_empty() {
             // The statements wait for locks on the tables. If one is refused, the session tries it again and reports it.
             sql.set_timeout(None);
-            publication::alter(sql, name, (&to_drop, &to_add), "0")?;
+            publication::alter(sql, name, &change, "0")?;
             sql.set_timeout(Some(options.timeout));
             self.catalog = Catalog::read(sql, options, pipeline, &self.catalog.exclusions)?;
         }

@@ -139,7 +139,7 @@ impl Slot {
 
 /// Checks that the server can decode its WAL. Returns whether it is a standby.
 pub(super) fn check_server(sql: &mut Connection) -> Result<bool, ConnectorError> {
-    let row = single(sql.query("SELECT current_setting('wal_level'), pg_is_in_recovery()")?);
+    let row = single(sql.query("SELECT coalesce(current_setting('effective_wal_level', true), current_setting('wal_level')), pg_is_in_recovery()")?);
     Err(ConnectorError::fatal(match row.text(0) {
         _ if sql.server_version() < 13 => "change capture needs PostgreSQL 13 or later; upgrade the server".into(),
         // The standby may be about to be promoted.
@@ -149,6 +149,8 @@ pub(super) fn check_server(sql: &mut Connection) -> Result<bool, ConnectorError>
             ));
         }
         "logical" => return Ok(row.flag(1)),
+        // A primary raises the level by itself for its first logical slot.
+        "replica" if sql.server_version() >= 19 && !row.flag(1) => return Ok(false),
         level => format!("wal_level is {level}; run ALTER SYSTEM SET wal_level = logical, and restart the server"),
     }))
 }

@@ -108,6 +108,7 @@ pub(super) struct Column {
     pub(super) type_oid: u32,
     pub(super) type_modifier: i32,
     pub(super) user_type: Option<Arc<UserType>>,
+    pub(super) is_generated: bool,
     /// The value, as text, of the rows that are older than the column.
     pub(super) fill: Fill,
 }

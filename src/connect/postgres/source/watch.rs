@@ -11,17 +11,18 @@ use crate::common::sorted::{CompactSort, SortedMap};
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::captured::Captured;
-use crate::connect::postgres::source::catalog::{Catalog, PublicationChange, Refusal};
+use crate::connect::postgres::source::catalog::{Catalog, Refusal};
 use crate::connect::postgres::source::checkpoint::{Anchor, Phase, Progress, StoredTable};
 use crate::connect::postgres::source::difference::compare;
 use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::Lsn;
+use crate::connect::postgres::source::publication::{self, PublicationChange};
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::screen::{Screen, Verdict};
 use crate::connect::postgres::source::table::{Member, Table};
 use crate::connect::postgres::source::visibility::Visibility;
-use crate::connect::postgres::source::{exclusion, publication, slot};
+use crate::connect::postgres::source::{exclusion, slot};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::SnapshotRequest;
 use crate::connect::runtime::error::ConnectorError;
@@ -249,12 +250,11 @@ impl Watch {
                 self.seen = seen;
             }
         }
-        let PublicationChange { to_drop, to_add } = &self.publication_change;
-        if to_drop.is_empty() && to_add.is_empty() {
+        if self.publication_change.is_empty() {
             self.context.control.set_problems("publication", []);
         } else if self.publication_due.left().is_none() {
             let name = self.options.publication(self.context.pipeline());
-            let refused = publication::alter(&mut self.sql, &name, (to_drop, to_add), LOCK_TIMEOUT)?;
+            let refused = publication::alter(&mut self.sql, &name, &self.publication_change, LOCK_TIMEOUT)?;
             self.publication_due = Deadline::after(refused.as_ref().map_or(Duration::ZERO, |_| PUBLISH_PAUSE));
             let problem = refused.map(|(statement, error)| format!("cannot run {statement:.300}: {error}"));
             self.context.control.set_problems("publication", problem);

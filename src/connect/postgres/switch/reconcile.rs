@@ -238,6 +238,11 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
+    fn has_copy_of_generated(&self, id: &Id) -> bool {
+        self.tables.get(&id.table).is_some_and(|table| table.header.generated.contains(&id.name))
+            && self.present.contains_key(&Id { kind: Kind::ColumnType, ..id.clone() })
+    }
+
     fn create(&mut self) -> Result<(), PostgresError> {
         for (id, wanted) in self.differing(|kind| kind > Kind::ColumnType) {
             let sequence = || Id::new(Kind::Sequence, "", &id.name);
@@ -254,6 +259,10 @@ impl<'a> Pass<'a> {
                 Some((key, present)) if present.text == wanted.text => {
                     let [from, to] = [key, id].map(|it| identifier(&it.name));
                     (format!("ALTER TABLE {} RENAME CONSTRAINT {from} TO {to}", id.table), "42P07")
+                }
+                // The sink has added an ordinary column for the values that the source sends.
+                _ if id.kind == Kind::GeneratedColumn && self.has_copy_of_generated(id) => {
+                    (format!("{}; {}", id.remove(wanted), self.creation(id, wanted)), "42703")
                 }
                 // A definition that names an excluded column is left out with it.
                 _ => {

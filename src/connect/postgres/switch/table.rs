@@ -50,7 +50,8 @@ impl Switch {
             self.ledger.record(id, it, if id.kind == Kind::GeneratedColumn { "" } else { &it.text })
         };
         let entries: Vec<_> = columns.iter().filter(|(_, column)| column.text != column.detail).map(record).collect();
-        if entries.is_empty() || !stored.eq(header.columns.iter().map(|(name, kind)| (name, kind))) {
+        let ordinary = header.columns.iter().filter(|(name, _)| !header.generated.contains(name));
+        if entries.is_empty() || !stored.eq(ordinary.map(|(name, kind)| (name, kind))) {
             return Ok(None);
         }
 

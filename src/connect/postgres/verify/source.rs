@@ -92,26 +92,30 @@ fn name_of(Table { path: [_, schema, table], .. }: &Table) -> TableName {
 }
 
 impl Original {
-    /// Returns the rows and columns that the source sends of a table, if that exists.
-    fn describe(&mut self, name: &TableName) -> Result<Option<Relation>> {
+    /// Returns the rows and columns that a copy of a table should have, and the [unsent](Shape::unsent) ones, if the table exists.
+    fn describe(&mut self, name: &TableName) -> Result<Option<(Relation, Vec<String>)>> {
         let sql = &mut self.sql;
         let Some([oid, kind, key, _, _]) = sql.query_with(TABLE, &[&name.schema, &name.table])?.pop().map(texts) else {
             return Ok(None);
         };
-        let query = "SELECT to_json(attnames), rowfilter FROM pg_publication_tables \
+        let query = "SELECT to_json(attnames), rowfilter, EXISTS (SELECT FROM pg_publication_rel \
+                         WHERE (prpubid, prrelid) = (p.oid, $4::oid) AND prattrs IS NOT NULL) \
+                     FROM pg_publication_tables JOIN pg_publication p USING (pubname) \
                      WHERE pubname = $1 AND schemaname = $2 AND tablename = $3";
         let published = match sql.server_version() {
-            15.. => sql.query_with(query, &[&self.publication, &name.schema, &name.table])?.pop(),
+            15.. => sql.query_with(query, &[&self.publication, &name.schema, &name.table, &oid])?.pop(),
             _ => None,
         };
-        let [listed, filter] = texts(published.unwrap_or_default());
+        let [listed, filter, has_list] = texts(published.unwrap_or_default());
         let [key, listed] = [key, listed].map(|names| serde_json::from_str::<Vec<String>>(&names).unwrap_or_default());
 
         let mut columns = Column::read_all(sql, &oid)?;
         // Before version 18, the view may list generated columns although they are never sent.
-        let sends_generated = sql.server_version() >= 18 && !listed.is_empty();
-        columns.retain(|column| listed.is_empty() || listed.contains(&column.name));
-        columns.retain(|column| sends_generated || !column.is_generated);
+        let is_sent =
+            |column: &&Column| !column.is_generated || sql.server_version() >= 18 && listed.contains(&column.name);
+        let unsent = columns.iter().filter(|column| !is_sent(column)).map(|column| column.name.clone()).collect();
+        // An administrator's column list is a choice, as `exclude_columns` is.
+        columns.retain(|column| has_list != "t" || listed.contains(&column.name));
         let exclusions = self.options.exclusions()?;
         for [schema, table] in sql.query_with(ANCESTORS, &[&oid])?.into_iter().map(texts) {
             let ancestor = TableName { schema, table };
@@ -119,13 +123,14 @@ impl Original {
         }
         columns.compact_sort_by_key(|column| key.iter().position(|name| *name == column.name).unwrap_or(usize::MAX));
         let has_key = key.iter().all(|name| columns.iter().any(|column| column.name == *name));
-        Ok(Some(Relation {
+        let relation = Relation {
             oid,
             from: format!("{}{}", if kind == "p" { "" } else { "ONLY " }, name.quoted()),
             filter: if filter.is_empty() { "true".into() } else { filter },
             columns: columns.into_iter().map(Some).collect(),
             key_len: if has_key { key.len() } else { 0 },
-        }))
+        };
+        Ok(Some((relation, unsent)))
     }
 }
 
@@ -188,9 +193,9 @@ impl SourceDatabase for Original {
     fn open(&mut self, table: &Table) -> Result<Box<dyn SourceTable + '_>> {
         let name = name_of(table);
         let missing = || ConnectorError::fatal(format!("the source has no table {table}"));
-        let relation = self.describe(&name)?.ok_or_else(missing)?;
+        let (relation, unsent) = self.describe(&name)?.ok_or_else(missing)?;
         let columns = relation.columns.iter().flatten().map(|it| (it.name.clone(), it.event_type.name.clone()));
-        let shape = Shape { columns: columns.collect(), key_len: relation.key_len, is_from_sqlite: false };
+        let shape = Shape { columns: columns.collect(), key_len: relation.key_len, is_from_sqlite: false, unsent };
         Ok(Box::new(OriginalTable {
             database: self,
             table: table.clone(),
@@ -344,7 +349,7 @@ impl SourceTable for OriginalTable<'_> {
     }
 
     fn has_changed(&mut self) -> Result<bool> {
-        let Some(mut present) = self.database.describe(&name_of(&self.table))? else { return Ok(true) };
+        let Some((mut present, _)) = self.database.describe(&name_of(&self.table))? else { return Ok(true) };
         omit(&mut present, &self.omitted);
         Ok(present != self.relation)
     }

@@ -140,7 +140,7 @@ fn check(file: &Path, output: &mut Output) -> Result<(), Failure> {
             result,
             error,
             warning: definition.retention_warning(&all),
-            cautions: [definition.cautions(), report.cautions].concat(),
+            cautions: report.cautions,
         }
     };
     let rows = Vec::from_iter(all.iter().zip(pipeline_check::check(&all, |_| true, || false)?).map(row));
