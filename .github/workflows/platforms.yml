@@ -1,4 +1,4 @@
-# Runs the README's tests on the systems that `.ci/run` can only emulate or type-check.
+# Runs the README's tests on the systems that `.ci/run` can only emulate or type-check, and checks the dependencies for advisories.
 name: platforms
 
 on:
@@ -26,3 +26,12 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - run: bash -c "$(grep -m1 -oE '^cargo test[^#]*' README.md)"
+
+  advisories:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - run: cargo install --locked cargo-audit
+      - run: .ci/advisories

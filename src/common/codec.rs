@@ -188,6 +188,8 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Json {
 /// The format is not self-describing, so decoding detects only truncated input, trailing bytes, and values that are
 /// invalid for the type. It cannot read types with serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`.
 ///
+/// A value of a recursive type is refused if decoding it takes more than 1 MiB of stack, which allows some thousand levels.
+///
 /// ```
 /// use headwater::codec::{Codec, Postcard};
 /// let mut bytes = Vec::new();
@@ -208,7 +210,7 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Postcard {
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
-        let (value, rest) = postcard::take_from_bytes(bytes).map_err(CodecError::new)?;
+        let (value, rest) = crate::common::postcard_depth::take_from_bytes(bytes)?;
         if rest.is_empty() {
             return Ok(value);
         }
@@ -224,6 +226,16 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Postcard {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(feature = "postcard")]
+    #[test]
+    fn postcard_refuses_nesting_that_would_overflow_the_stack() {
+        #[derive(Debug, serde::Serialize, serde::Deserialize)]
+        struct List(Option<Box<List>>);
+        let nested = |levels: usize| Codec::<List>::decode(&Postcard, &[vec![1; levels], vec![0]].concat()).map(drop);
+        assert_eq!(nested(500), Ok(()));
+        assert!(nested(1_000_000).expect_err("too deep").to_string().contains("nested too deeply"));
+    }
 
     #[test]
     fn encode_appends_and_decode_consumes_all_bytes() {

@@ -15,5 +15,7 @@ pub(crate) mod line_file;
 pub mod json_record;
 #[cfg(feature = "json")]
 mod json_nulls;
+#[cfg(feature = "postcard")]
+mod postcard_depth;
 pub mod codec;
 pub mod config;

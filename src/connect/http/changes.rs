@@ -4,7 +4,8 @@
 //! concerns no other key.
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId};
@@ -15,16 +16,20 @@ const START_AGAIN: &str = "reset the sink past this event, and request a new sna
 /// The most tables whose first rows are noted. It bounds the saved state.
 const TABLES_MAX: usize = 512;
 
+/// The cells of a row. They stay text, so an event is checked however deeply they are nested.
+type Row<'a> = SortedMap<String, &'a RawValue>;
+
 /// The fields of a change event that matter here.
 #[derive(Deserialize)]
-struct Event {
+struct Event<'a> {
     op: Option<String>,
     source: Option<Origin>,
-    before: Option<Map<String, Value>>,
-    after: Option<Map<String, Value>>,
+    #[serde(borrow)]
+    before: Option<Row<'a>>,
+    after: Option<Row<'a>>,
     unchanged: Option<Vec<String>>,
     /// The event itself, if Kafka Connect has wrapped it with its schema.
-    payload: Option<Box<Event>>,
+    payload: Option<Box<Event<'a>>>,
 }
 
 #[derive(Deserialize)]
@@ -105,7 +110,7 @@ impl IndexedTables {
         let [before, after] = [before, after].map(Option::unwrap_or_default);
 
         let has_placeholder = record.header(COLUMNS_HEADER).is_none()
-            && after.values().any(|value| UNAVAILABLE.iter().any(|text| value == text));
+            && after.values().any(|value| UNAVAILABLE.iter().any(|text| value.get().trim_matches('"') == *text));
         if op == "u" && (has_placeholder || unchanged.iter().flatten().any(|name| !after.contains_key(name))) {
             return Err(format!(
                 "the update of {table} lacks an unchanged large value, which its document would lose; set REPLICA IDENTITY \
@@ -148,7 +153,7 @@ impl IndexedTables {
         if key
             .keys()
             .filter_map(|name| before.get(name).zip(after.get(name)))
-            .any(|(old, new)| !old.is_null() && old != new)
+            .any(|(old, new)| old.get() != "null" && old.get() != new.get())
         {
             return Err(format!(
                 "a row of {table} has a new key, but the document of its old key would stay; delete that, {START_AGAIN}"
