@@ -22,7 +22,7 @@ use crate::placement::TIMEOUT;
 use crate::{addresses, until};
 
 const CALLERS: [&str; 2] = ["node", "client"];
-const QUEUES: [&str; 4] = ["settle", "take", "steer", "pause"];
+const QUEUES: [&str; 5] = ["settle", "take", "steer", "pause", "release"];
 const HOUR: Duration = Duration::from_secs(3600);
 /// Longer than the time for which a new owner reserves the running jobs.
 const LONG_JOB: Duration = Duration::from_secs(12);
@@ -118,7 +118,7 @@ fn run_for_long(queue: &Queue, job: Delivery) -> Result<()> {
 
 /// Sends the jobs and takes some of them. Returns the calls to make during the fault.
 fn prepare(broker: &Broker, caller: &'static str) -> Result<Vec<(&'static str, Call)>> {
-    let [settled, taken, steered, paused] = QUEUES.map(|name| queue(broker, caller, name).expect("a queue"));
+    let [settled, taken, steered, paused, released] = QUEUES.map(|name| queue(broker, caller, name).expect("a queue"));
     let send = |queue: &Queue, id: &str, delay| -> Result<()> {
         let record = Record::new(id);
         broker.topic(queue.name()).open()?.producer()?.produce(record.job(&JobOptions::new().id(id).delay(delay)))?;
@@ -135,8 +135,14 @@ fn prepare(broker: &Broker, caller: &'static str) -> Result<Vec<(&'static str, C
         };
         calls.push((name, Box::new(call)));
     }
-    // This also stores the delivery counts.
-    settled.set_paused(true).and_then(|()| settled.set_paused(false))?;
+    // In a queue of its own, this release waits behind no other call, so it reaches an owner that has not yet noticed its fault.
+    send(&released, "alone", Duration::ZERO)?;
+    let job = take(&released)?;
+    calls.push(("lone release", Box::new(move || or_unknown(job.release(HOUR)))));
+    for queue in [&settled, &released] {
+        // This also stores the delivery counts.
+        queue.set_paused(true).and_then(|()| queue.set_paused(false))?;
+    }
     ["a", "b"].iter().try_for_each(|id| send(&taken, id, Duration::ZERO))?;
     send(&steered, "dead", Duration::ZERO)?;
     take(&steered)?.reject()?;
@@ -232,6 +238,8 @@ fn every_call_waits_for_the_next_owner(test: &str, fault: Fault) -> Result<()> {
     assert_eq!(failures, [""; 0], "with the alerts {reports:#?}");
     // A job also waits while it is reserved for its worker. The long job has outlasted that time.
     for caller in CALLERS {
+        let released = state_after(&queue(&nodes[0], caller, "release")?, "alone", JobAction::LookUp)?;
+        assert_eq!(released, Some(JobState::Waiting), "the lone release from a {caller}");
         let settled = queue(&nodes[0], caller, "settle")?;
         for (name, _, state) in SETTLEMENTS {
             assert_eq!(state_after(&settled, name, JobAction::LookUp)?, Some(state), "{name} from a {caller}");
