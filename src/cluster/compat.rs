@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::broker::partition::replication::Capability;
 use crate::common::config::PAGE;
-use crate::common::config::topic_inherited::Inherited;
+use crate::common::config::topic::Inherited;
 use crate::common::config::topic_settings::{
     AGE_FROM_APPEND, Effect, FIRST_RELEASE_COUNT, LEVEL_6_COUNT, SETTINGS, Setting,
 };

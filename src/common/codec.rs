@@ -210,7 +210,7 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Postcard {
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
-        let (value, rest) = crate::common::postcard_depth::take_from_bytes(bytes)?;
+        let (value, rest) = crate::common::postcard_depth::take_from_bytes(bytes).map_err(CodecError::new)?;
         if rest.is_empty() {
             return Ok(value);
         }

@@ -6,8 +6,6 @@
 use postcard::de_flavors::{Flavor, Slice};
 use serde::de::DeserializeOwned;
 
-use crate::common::codec::CodecError;
-
 /// Half of the stack that Rust and tokio give a thread.
 const STACK_BYTES_MAX: usize = 1 << 20;
 
@@ -51,12 +49,12 @@ impl<'de> Flavor<'de> for Bounded<'de> {
 }
 
 /// Decodes the value at the start of `bytes`, and returns it with the rest.
-pub(super) fn take_from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
+pub(super) fn take_from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
     let mut decoder =
         postcard::Deserializer::from_flavor(Bounded { input: Slice::new(bytes), stack_start: stack_position() });
     let decoded = T::deserialize(&mut decoder).and_then(|value| Ok((value, decoder.finalize()?)));
     decoded.map_err(|error| match error {
-        postcard::Error::SerializeBufferFull => CodecError::new("the value is nested too deeply for 1 MiB of stack"),
-        error => CodecError::new(error),
+        postcard::Error::SerializeBufferFull => "the value is nested too deeply for 1 MiB of stack".into(),
+        error => error.to_string(),
     })
 }

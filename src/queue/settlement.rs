@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::common::types::Offset;
+use crate::queue::shared::Shared;
 
 /// A method of [`Delivery`](crate::Delivery) with its arguments. It is encoded with postcard, so variants may only be
 /// added at the end.
@@ -36,12 +38,25 @@ impl Settlement {
     pub(crate) const UNDECODABLE: &str = "headwater.undecodable: ";
 
     /// Returns whether the application has asked for a later delivery. It waits for the result of such a call.
-    pub(crate) fn postpones(&self) -> bool {
+    fn postpones(&self) -> bool {
         match self {
             Self::Retry { .. } => true,
             Self::Release(delay) => *delay != Self::IN_PLACE,
             _ => false,
         }
+    }
+}
+
+impl Shared {
+    /// Returns the offset to [wait for](Self::wait_for) before a worker is told that its retry or release has succeeded. In a cluster,
+    /// the next owner knows only what a quorum has. It would count a released delivery, and run a delayed job early.
+    pub(crate) fn end_to_replicate(&self, settlement: &Settlement) -> Option<Offset> {
+        if !settlement.postpones() || self.queue.context.role().is_standalone() {
+            return None;
+        }
+        let changelog = self.queue.table.changelog();
+        changelog.flush_deferred();
+        Some(changelog.end())
     }
 }
 

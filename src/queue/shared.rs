@@ -36,7 +36,6 @@ use crate::queue::partition::settle::Acked;
 use crate::queue::partition::state::{Blocking, DeliveryId, QueuePartition, Rules, Taken};
 use crate::queue::partition::state_machine::RetryOutcome;
 use crate::queue::partition::take::{Budget, Recipient, by_priority};
-use crate::queue::settlement::Settlement;
 use crate::queue::store::failure::Reason;
 use crate::queue::suspects::{Isolation, Turn};
 use crate::queue::unsynced_acks::UnsyncedAcks;
@@ -729,17 +728,6 @@ impl Shared {
         let is_held = line.outcomes().release(answered, delay)?;
         self.announce_return(line);
         if is_held { Ok(()) } else { Err(line.expired(answered.offset)) }
-    }
-
-    /// Returns the offset to [wait for](Self::wait_for) before a worker is told that its retry or release has succeeded. In a cluster,
-    /// the next owner knows only what a quorum has. It would count a released delivery, and run a delayed job early.
-    pub(crate) fn end_to_replicate(&self, settlement: &Settlement) -> Option<Offset> {
-        if !settlement.postpones() || self.queue.context.role().is_standalone() {
-            return None;
-        }
-        let changelog = self.queue.table.changelog();
-        changelog.flush_deferred();
-        Some(changelog.end())
     }
 
     /// Tells the waiting workers and the timer that a job has been given back to `line`.

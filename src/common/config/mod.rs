@@ -2,9 +2,9 @@
 
 pub(crate) mod syntax;
 pub(crate) mod topic;
-pub(crate) mod topic_inherited;
 pub(crate) mod topic_settings;
 mod topic_text;
+mod topic_inherited;
 pub(crate) mod resource;
 pub(crate) mod group;
 mod memory;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::common::config::topic_inherited::Inherited;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Timestamp, TopicId, TopicName};
@@ -128,6 +127,30 @@ impl PartialEq for Given {
 }
 
 impl Eq for Given {}
+
+/// What a topic has inherited from its broker's defaults.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Inherited {
+    /// Whether the topic was created from the broker's defaults, so that every setting without a value follows them.
+    pub(crate) is_whole: bool,
+    /// The values that came from the broker, in Kafka's notation.
+    pub(crate) values: SortedMap<&'static str, String>,
+}
+
+/// The origin of a value does not change how a topic behaves, so it does not make two configurations differ.
+impl PartialEq for Inherited {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Inherited {}
+
+impl Inherited {
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.is_whole && self.values.is_empty()
+    }
+}
 
 /// The source of the timestamps of a topic's records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

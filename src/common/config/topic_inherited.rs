@@ -3,33 +3,8 @@
 //! A topic stores every value, so it behaves the same in a program that opens it without defaults. It also notes which values were
 //! the broker's. A setting has become the topic's own once its value differs from the noted one, however it was changed.
 
-use crate::common::config::TopicConfig;
+use crate::common::config::topic::{Inherited, TopicConfig};
 use crate::common::config::topic_settings::{ATOMIC_BATCHES, PARTITIONS, SETTINGS, Setting};
-use crate::common::sorted::SortedMap;
-
-/// What a topic has inherited.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Inherited {
-    /// Whether the topic was created from the broker's defaults, so that every setting without a value follows them.
-    pub(crate) is_whole: bool,
-    /// The values that came from the broker, in Kafka's notation.
-    pub(crate) values: SortedMap<&'static str, String>,
-}
-
-/// The origin of a value does not change how a topic behaves, so it does not make two configurations differ.
-impl PartialEq for Inherited {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for Inherited {}
-
-impl Inherited {
-    pub(crate) fn is_empty(&self) -> bool {
-        !self.is_whole && self.values.is_empty()
-    }
-}
 
 /// Returns the settings that can follow a default. The others cannot be changed freely after a topic's creation.
 fn inheritable() -> impl Iterator<Item = &'static Setting> {

@@ -5,8 +5,8 @@
 //! while it agrees with its field, so assigning the field in Rust replaces it.
 
 use crate::common::config::syntax::{Syntax, trim};
+use crate::common::config::topic::Inherited;
 use crate::common::config::topic::{Given, Retention, TopicConfig, millis};
-use crate::common::config::topic_inherited::Inherited;
 use crate::common::config::topic_settings::{
     AGE_FROM_APPEND, ATOMIC_BATCHES, Effect, FIRST_RELEASE_COUNT, LONG_MAX, NEVER, PARTITIONS, SETTINGS, Setting,
 };

@@ -29,13 +29,13 @@ impl Emitter<'_> {
     }
 
     /// Returns whether the pipeline's topic is compacted.
-    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    #[cfg(any(feature = "files", feature = "postgres", feature = "sqlite"))]
     pub(in crate::connect) fn is_topic_compacted(&self) -> Result<bool, ConnectorError> {
         self.is_compacted(self.topic())
     }
 
     /// Returns whether `topic` is compacted.
-    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    #[cfg(any(feature = "files", feature = "postgres", feature = "sqlite"))]
     pub(in crate::connect) fn is_compacted(&self, topic: &str) -> Result<bool, ConnectorError> {
         Ok(self.0.is_compacted(topic)?)
     }
@@ -95,7 +95,7 @@ impl Emitter<'_> {
     }
 
     /// Returns whether records may be changed before they are stored.
-    #[cfg(feature = "kafka")]
+    #[cfg(any(feature = "files", feature = "kafka"))]
     pub(in crate::connect) fn has_transforms(&self) -> bool {
         !self.0.transforms.is_empty()
     }

@@ -183,7 +183,7 @@ impl Output {
     }
 
     /// Returns whether `topic` is compacted, or will be when it is created.
-    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    #[cfg(any(feature = "files", feature = "postgres", feature = "sqlite"))]
     pub(in crate::connect) fn is_compacted(&self, topic: &str) -> Result<bool> {
         let config = match self.context.ownership.broker().topic(topic).open() {
             Err(Error::UnknownTopic { .. }) => TopicConfig::default(),

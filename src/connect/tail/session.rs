@@ -61,6 +61,12 @@ impl Session {
             context.wait(pause.min(wait));
             return Ok(None);
         }
+        // Every line would become a dead letter.
+        if !out.has_transforms() && out.is_topic_compacted()? {
+            return Err(ConnectorError::fatal(
+                "lines have no keys, which a compacted topic needs; change its `cleanup.policy`",
+            ));
+        }
         let mut is_scan_due = pause.is_none();
         settle(&context, || {
             if std::mem::replace(&mut is_scan_due, true) {

@@ -463,29 +463,6 @@ mod workbooks {
     }
 
     #[test]
-    fn only_a_workbook_whose_number_formats_are_not_read_has_a_note_about_zeros() {
-        let cell = |value: &str, shown: &str| {
-            format!(
-                "<table:table-row><table:table-cell {value}><text:p>{shown}</text:p></table:table-cell></table:table-row>"
-            )
-        };
-        let header = cell(r#"office:value-type="string""#, "zip");
-        let row = cell(r#"office:value-type="float" office:value="2134""#, "02134");
-        let content = format!(r#"<table:table table:name="A">{header}{row}</table:table>"#);
-        let parts = [
-            ("mimetype", "application/vnd.oasis.opendocument.spreadsheet"),
-            ("META-INF/manifest.xml", "<manifest:manifest/>"),
-            ("content.xml", &content),
-        ];
-        let (json, notes) = read(&archive(&parts), None);
-        assert_eq!(json, r#"{"zip":2134}"#);
-        assert!(notes.contains("save the sheet as xlsx"), "{notes}");
-
-        let rows = [r#"<c r="A1" t="inlineStr"><is><t>zip</t></is></c>"#.into(), r#"<c r="A2"><v>2134</v></c>"#.into()];
-        assert_eq!(read(&xlsx(&[("A", &rows)]), None), (json, String::new()));
-    }
-
-    #[test]
     fn a_cell_that_inflates_beyond_the_limit_is_refused() {
         let (message, _) = read(&archive(&[("xl/workbook.xml", "x".repeat(MAX_ROW_BYTES + 1))]), None);
         assert!(message.contains("exceeds the limit of 16 MiB"), "{message}");

@@ -100,7 +100,7 @@ fn replace(session: &RequestContext, target: Target, ops: &[Op], validate_only: 
 #[test]
 fn every_kafka_topic_setting_comes_back_as_the_topics_own() {
     let session = session();
-    // All settings of Kafka 4.3, nearly all with its default.
+    // All settings of Kafka 4.4, nearly all with its default.
     let settings = "cleanup.policy=delete compression.gzip.level=-1 compression.lz4.level=9 compression.type=producer \
         compression.zstd.level=3 delete.retention.ms=86400000 file.delete.delay.ms=60000 \
         flush.messages=9223372036854775807 flush.ms=9223372036854775807 follower.replication.throttled.replicas= \
@@ -110,7 +110,8 @@ fn every_kafka_topic_setting_comes_back_as_the_topics_own() {
         min.cleanable.dirty.ratio=0.5 min.compaction.lag.ms=0 min.insync.replicas=1 preallocate=false \
         remote.log.copy.disable=true remote.log.delete.on.disable=true remote.storage.enable=false retention.bytes=-1 \
         retention.ms=604800000 segment.bytes=1073741824 segment.index.bytes=10485760 segment.jitter.ms=0 \
-        segment.ms=604800000 unclean.leader.election.enable=false";
+        segment.ms=604800000 unclean.leader.election.enable=false errors.deadletterqueue.group.enable=true \
+        max.decompressed.message.bytes=2147483639 remote.copy.lag.bytes=-1 remote.copy.lag.ms=0";
     let settings: Vec<_> = settings.split(' ').map(|pair| pair.split_once('=').unwrap()).collect();
     for &(name, given) in &settings {
         let default = value(&session, A, name);

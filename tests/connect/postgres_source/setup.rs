@@ -228,7 +228,7 @@ fn table_that_the_publication_excepts_is_not_copied_from_version_19() {
     ));
     shop.assert_refused(shop.source(&["part"]), "after EXCEPT");
     let pipeline = shop.start(shop.source(&["public.*"]));
-    super::await_problem(&pipeline, "omits the table public.pay");
+    super::await_problem(&pipeline, "omits the table public.parts");
     assert_eq!(shop.summary(), ["t items", "r items 1"]);
 
     shop.sql("ALTER PUBLICATION headwater_shop SET ALL TABLES");

@@ -1,44 +1,45 @@
-//! A bad or unfinished line costs no other line, and each loss is a gap.
+//! A bad or unfinished line costs no other line, and by default a bad one is kept in a dead-letter topic.
 
 use std::time::Duration;
 
 use headwater::connect::tail::{TailFormat, TailSource};
 
-use crate::support::{LONG, alerts_until, failure, until_error};
+use crate::support::{LONG, alerts_until, failure, header, records};
 use crate::tail::Logs;
 
-/// Asserts that `content` gives the `expected` records and one gap, and that a restart adds neither.
+/// Asserts that `content` gives the `expected` records and one bad record, and that a restart adds neither. Returns that record.
 #[track_caller]
-fn assert_skips_one(configure: fn(TailSource) -> TailSource, content: impl AsRef<[u8]>, expected: &[&str]) {
+fn assert_keeps_one(configure: fn(TailSource) -> TailSource, content: impl AsRef<[u8]>, expected: &[&str]) -> Vec<u8> {
     let logs = Logs::new();
     let mut alerts = logs.broker.alerts().unwrap();
     logs.append("app.log", content);
-    for gaps in [1, 0] {
+    let [letters, after_restart] = [(); 2].map(|()| {
         let source = logs.broker.source("logs", configure(logs.source("app.log")));
         let pipeline = source.topic_config(|config| config.max_message_bytes = 2000).start().unwrap();
         assert_eq!(logs.caught_up(&pipeline), expected);
-        assert_eq!(pipeline.status().gaps, gaps);
-        if gaps > 0 {
-            until_error(&pipeline, "app.log");
-        }
+        assert_eq!(pipeline.status().gaps, 0);
         pipeline.stop(LONG).unwrap();
-    }
-    alerts_until(&mut alerts, "skipped");
+        records(&logs.broker, "logs.dead")
+    });
+    assert_eq!(letters.len(), after_restart.len());
+    assert!(letters[1..].iter().all(|piece| header(piece, "hw-byte").is_some()), "more than one record is bad");
+    alerts_until(&mut alerts, "logs.dead");
+    letters.into_iter().flat_map(|letter| letter.value.unwrap()).collect()
 }
 
 #[test]
-fn long_or_invalid_line_is_skipped() {
-    assert_skips_one(|it| it, format!("1\n{}\n2\n", "x".repeat(3_000_000)), &["1", "2"]);
-    assert_skips_one(|it| it.encoding("utf-8"), b"1\n\xff\n2\n", &["1", "2"]);
+fn long_or_invalid_line_becomes_a_dead_letter() {
+    assert_eq!(assert_keeps_one(|it| it, format!("1\n{}\n2\n", "x".repeat(3_000_000)), &["1", "2"]).len(), 3_000_000);
+    assert_eq!(assert_keeps_one(|it| it.encoding("utf-8"), b"1\n\xff\n2\n", &["1", "2"]), b"\xff");
 }
 
 #[test]
-fn line_that_the_topic_refuses_is_skipped() {
+fn line_that_the_topic_refuses_becomes_a_dead_letter() {
     let (long, expected) = ("x".repeat(5000), ["1", "2", "3"]);
-    assert_skips_one(|it| it, format!("{long}\n1\n2\n3\n"), &expected);
-    assert_skips_one(|it| it, format!("1\n2\n{long}\n3\n"), &expected);
+    assert_keeps_one(|it| it, format!("{long}\n1\n2\n3\n"), &expected);
+    assert_keeps_one(|it| it, format!("1\n2\n{long}\n3\n"), &expected);
     let joining = |it: TailSource| it.multiline_start(r"^\S").multiline_wait(Duration::ZERO);
-    assert_skips_one(joining, format!("1\n2\n{long}\n3\n"), &expected);
+    assert_keeps_one(joining, format!("1\n2\n{long}\n3\n"), &expected);
 }
 
 #[test]
@@ -63,11 +64,11 @@ fn wildcards_leave_out_the_files_of_a_broker() {
 }
 
 #[test]
-fn malformed_container_line_is_skipped() {
+fn malformed_container_line_becomes_a_dead_letter() {
     let cri = "2030-01-07T12:00:00Z stdout F 1";
-    assert_skips_one(|it| it.format(TailFormat::Cri), format!("{cri}\n2030-\n{cri}\n"), &["1", "1"]);
+    assert_keeps_one(|it| it.format(TailFormat::Cri), format!("{cri}\n2030-\n{cri}\n"), &["1", "1"]);
     let docker = r#"{"log":"1\n","stream":"stdout","time":"2030-01-07T12:00:00Z"}"#;
-    assert_skips_one(|it| it.format(TailFormat::Docker), format!("{{\"lo\n\0\0{docker}\n"), &["1"]);
+    assert_keeps_one(|it| it.format(TailFormat::Docker), format!("{{\"lo\n\0\0{docker}\n"), &["1"]);
 }
 
 #[test]
@@ -76,6 +77,7 @@ fn bad_row_or_unclosed_quote_costs_one_line() {
     let expected = [r#"{"id":1,"name":"a"}"#, r#"{"id":2,"name":"b"}"#, r#"{"id":3,"name":"c"}"#];
     for rows in [
         "1,a\n9,x,y\n2,b\n3,c\n",
+        "1,a\n9\n2,b\n3,c\n",
         "1,a\nx,\"y\n8,inside\nz\"\n2,b\n3,c\n",
         "1,a\n9,\"x\n2,b\n3,c\n",
         "1,a\n9,\"x\n8,inside\nsays \"hi\" now\"\n2,b\n3,c\n",
@@ -85,7 +87,7 @@ fn bad_row_or_unclosed_quote_costs_one_line() {
         &format!("9,{}\n1,a\n2,b\n3,c\n", "x".repeat(2_000_000)),
     ] {
         println!("{rows:.40}");
-        assert_skips_one(csv, format!("id,name\n{rows}"), &expected);
+        assert_keeps_one(csv, format!("id,name\n{rows}"), &expected);
     }
 }
 
@@ -164,16 +166,26 @@ fn unreadable_file_is_remembered_across_a_restart() {
 }
 
 #[test]
-fn two_stray_quotes_cost_one_line_or_are_reported() {
+fn rows_between_two_stray_quotes_become_a_dead_letter_unless_the_quote_is_named() {
     let csv = |it: TailSource| it.format(TailFormat::Csv).column_type("id", "number");
-    let expected = [r#"{"id":1,"size":"a"}"#, r#"{"id":2,"size":"b"}"#, r#"{"id":3,"size":"12\""}"#];
-    assert_skips_one(csv, "id,size\n1,a\n\"9,x\n2,b\n3,12\"\n", &expected);
+    let expected = [r#"{"id":1,"size":"a"}"#, r#"{"id":4,"size":"d"}"#];
+    for rows in ["\"9,x\n2,b\n3,12\"", "9,\"x\n2,b\n3,12\""] {
+        assert_eq!(assert_keeps_one(csv, format!("id,size\n1,a\n{rows}\n4,d\n"), &expected), rows.as_bytes());
+    }
 
     let logs = Logs::new();
-    let mut alerts = logs.broker.alerts().unwrap();
     logs.append("app.log", "id,size\n1,a\n9,\"x\n2,b\n3,12\"\n");
-    assert_eq!(logs.run(csv(logs.source("app.log")))[1], r#"{"id":9,"size":"x\n2,b\n3,12"}"#);
-    alerts_until(&mut alerts, "look like rows");
+    assert_eq!(logs.run(csv(logs.source("app.log")).quote("\""))[1], r#"{"id":9,"size":"x\n2,b\n3,12"}"#);
+}
+
+#[test]
+fn file_in_an_encoding_that_is_not_named_waits_for_it() {
+    let logs = Logs::new();
+    logs.append("app.log", Vec::from_iter("one\nZoë\n".encode_utf16().flat_map(u16::to_le_bytes)));
+    let refused = logs.start(logs.source("app.log"));
+    assert!(failure(&refused).contains("encoding = \"utf-16le\""));
+    let _ = refused.stop(LONG);
+    assert_eq!(logs.run(logs.source("app.log").encoding("utf-16le")), ["one", "Zoë"]);
 }
 
 #[test]

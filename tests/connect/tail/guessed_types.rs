@@ -67,10 +67,10 @@ fn unclosed_quote_does_not_take_a_row_that_misfits_a_guess() {
 }
 
 #[test]
-fn stray_quotes_in_a_column_of_guessed_numbers_are_reported() {
-    let (rows, _, warnings) = read_later("id,size\n1,5\n", "9,\"7\n2,6\n3,12\"\n");
-    assert_eq!(rows, [r#"{"id":9,"size":"7\n2,6\n3,12"}"#]);
-    assert!(warnings.contains("look like rows"), "{warnings}");
+fn stray_quotes_in_a_column_of_guessed_numbers_make_a_dead_letter() {
+    let (rows, dead, _) = read_later("id,size\n1,5\n", "9,\"7\n2,6\n3,12\"\n");
+    assert_eq!(rows, [""; 0]);
+    assert_eq!(dead, ["9,\"7\n2,6\n3,12\""]);
 }
 
 #[test]

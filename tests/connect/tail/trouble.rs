@@ -128,13 +128,11 @@ fn old_lines_stay_for_the_age_of_their_buffer() {
 }
 
 #[test]
-fn dead_letters_of_a_long_line_are_bounded() {
+fn dead_letters_have_all_of_a_long_line() {
     let logs = Logs::new();
-    let mut alerts = logs.broker.alerts().unwrap();
     logs.append("app.log", format!("1\n{}\n2\n", "x".repeat(20 << 20)));
     assert_eq!(logs.caught_up(&logs.start_with_dead_letters(logs.source("app.log"))), ["1", "2"]);
-    assert_eq!(values(&logs.broker, "dead").concat().len(), 16 << 20);
-    alerts_until(&mut alerts, "are not in the dead letters");
+    assert_eq!(values(&logs.broker, "dead").concat().len(), 20 << 20);
 }
 
 /// The kubelet compresses a generation at the next rotation, so the archive is newer than its successor.
