@@ -15,10 +15,12 @@ use crate::connect::sql::row::Value;
 use crate::connect::sql::store::{Problem, Rebuild};
 
 /// Lists what would be lost with each column of the table `$1`, apart from the primary key and the comment `$2`. An index or
-/// a constraint has its own name, a default, sequence or NOT NULL that of its column, and anything else none.
+/// a constraint has its own name, a default, sequence or NOT NULL that of its column, and anything else none. The server
+/// itself gives each column the option `pg_attver`, in version 19 and in the minor releases from November 2026 on.
 const ADDITIONS: &str = "\
     SELECT attname, name FROM pg_attribute a, LATERAL ( \
-        SELECT ''::name WHERE attacl IS NOT NULL OR attoptions IS NOT NULL OR attstattarget >= 0 \
+        SELECT ''::name WHERE attacl IS NOT NULL OR attstattarget >= 0 \
+            OR EXISTS (SELECT FROM unnest(attoptions) option WHERE NOT starts_with(option, 'pg_attver=')) \
             OR col_description(attrelid, attnum) <> $2 \
         UNION ALL SELECT attname WHERE attcollation <> (SELECT typcollation FROM pg_type WHERE oid = atttypid) OR attnotnull \
             AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indisprimary AND attnum = ANY (indkey)) \
