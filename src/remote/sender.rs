@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::connector::Connector;
 use super::leaders::{IDLE_MAX, Route};
@@ -35,6 +36,9 @@ use crate::wire::protocol::error_code;
 
 /// The size of the unacknowledged batches from which a send waits (backpressure), like Kafka's `buffer.memory`.
 const BUFFER_BYTES: usize = 32 << 20;
+
+/// The longest wait for a thread that has taken failed batches from the queues to report them.
+const REPORT_WAIT: Duration = Duration::from_secs(5);
 
 thread_local! {
     /// Whether this is one of the sender's threads. A waker that sends on it must not wait for that very thread.
@@ -70,6 +74,8 @@ struct State {
     bytes: usize,
     /// The number of records in those batches.
     records: u64,
+    /// The number of threads that are still reporting the failures of batches which have left the queues.
+    finishing: usize,
     is_closed: bool,
 }
 
@@ -178,6 +184,9 @@ impl Sender {
             self.drained.wait_without_spinning(deadline, || self.state.lock().active.is_empty().then_some(()));
             let are_failing = |state: &State| state.active.iter().all(|key| state.queues[key].is_failing());
             self.drained.wait_without_spinning(Deadline::never(), || are_failing(&self.state.lock()).then_some(()));
+            // The close must see the errors of the last batches. Their wakers are user code, so this wait has a limit.
+            let has_reported = || (self.state.lock().finishing == 0).then_some(());
+            self.drained.wait_without_spinning(Deadline::after(REPORT_WAIT), has_reported);
         }
     }
 
@@ -222,8 +231,13 @@ impl Sender {
         }
         self.note_size(*bytes);
         active.retain(|key| queues.get(key).is_some_and(|queue| !queue.batches.is_empty()));
+        let has_failure = finished.iter().any(|(_, result)| result.is_err());
+        state.finishing += usize::from(has_failure);
         drop(state);
         finished.into_iter().for_each(|(batch, result)| batch.finish(result));
+        if has_failure {
+            self.state.lock().finishing -= 1;
+        }
         self.drained.notify_all();
         self.work.notify_all();
         result

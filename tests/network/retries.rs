@@ -81,7 +81,7 @@ fn command_stores_each_record_once_and_in_order() -> Result<()> {
 
 #[test]
 fn remote_close_returns_an_earlier_error_unless_it_was_seen() {
-    for is_seen in [false, true] {
+    for (is_seen, knows_deletion) in [(false, false), (true, false), (false, true), (true, true)] {
         let owner = headwater::Broker::in_memory().expect("a broker");
         let listener = owner.listen("127.0.0.1:0").expect("a port");
         let remote = headwater::Broker::connect([listener.addr().to_string()]).insecure().open().expect("connected");
@@ -89,6 +89,8 @@ fn remote_close_returns_an_earlier_error_unless_it_was_seen() {
         let mut producer = crate::support::lingering_producer(&topic, headwater::Acks::Synced);
         drop(producer.produce_nowait(headwater::Record::new("lost")).expect("accepted"));
         owner.delete_topic("t").expect("deleted");
+        // The batch then lingers for a topic that the client no longer has.
+        assert!(!knows_deletion || remote.try_topics().expect("listed").is_empty());
         producer.produce(headwater::Record::new("refused")).expect_err("the topic is gone");
         assert!(!is_seen || producer.flush().is_err());
         assert_eq!(remote.close(crate::support::TEST_TIMEOUT).is_ok(), is_seen);

@@ -540,9 +540,8 @@ impl Topic {
         }
     }
 
-    /// Makes all producers of this topic submit their pending batches.
-    pub(crate) fn submit_pending_batches(&self) {
-        self.inner.partitions.iter().flatten().for_each(|partition| partition.submit_pending_batches());
+    pub(super) fn open_partitions(&self) -> impl Iterator<Item = &Arc<Partition>> {
+        self.inner.partitions.iter().flatten()
     }
 
     /// Stops opening and adding partitions because the broker closes, and returns the open ones for the caller to close.

@@ -62,7 +62,16 @@ struct Topics {
     claimed: SortedMap<TopicName, Activity>,
     /// The unlisted topics that [`prepare`](Registry::prepare) has created, each with the clock's uptime at that moment.
     prepared: SortedMap<TopicName, (Topic, Duration)>,
+    /// The partitions of deleted topics. A producer may still have a lingering batch for one, whose failure the close must report.
+    deleted: Vec<Weak<Partition>>,
     is_closed: bool,
+}
+
+impl Topics {
+    fn note_deleted(&mut self, topic: &Topic) {
+        self.deleted.retain(|partition| partition.strong_count() > 0);
+        self.deleted.extend(topic.open_partitions().map(Arc::downgrade));
+    }
 }
 
 /// What a thread is doing with the topic whose name it has claimed.
@@ -452,7 +461,8 @@ impl Registry {
             self.released.wait_while(&mut topics, |topics| !topics.claimed.is_empty());
             let is_gone =
                 |name: &TopicName, topic: &mut Topic| listed.get(name).is_none_or(|entry| entry.id != topic.id());
-            let gone = topics.open.extract_if(.., is_gone).map(|(_, topic)| topic).collect();
+            let gone: Vec<_> = topics.open.extract_if(.., is_gone).map(|(_, topic)| topic).collect();
+            gone.iter().for_each(|topic| topics.note_deleted(topic));
             self.context.meta.mirror(listed);
             gone
         };
@@ -535,7 +545,10 @@ impl Registry {
         let delete = || self.context.meta.delete(name);
         let deleted = topic.as_ref().map_or_else(delete, |topic| topic.delete_with(delete));
         let (id, deletion) = deleted.inspect_err(|_| self.context.add_leftovers(leftovers.clone()))?;
-        self.topics.lock().open.remove(name);
+        let mut topics = self.topics.lock();
+        topics.open.remove(name);
+        topic.iter().for_each(|topic| topics.note_deleted(topic));
+        drop(topics);
         drop(claim);
         self.context.notify_topics_changed();
         if let Some(topic) = &topic {
@@ -556,10 +569,13 @@ impl Registry {
         }
     }
 
-    /// Makes the producers of all open topics submit the batches that are waiting for their linger time to expire.
+    /// Makes all producers submit the batches that are waiting for their linger time to expire.
     pub(crate) fn submit_pending_batches(&self) {
-        let open: Vec<Topic> = self.topics.lock().open.values().cloned().collect();
-        open.iter().for_each(Topic::submit_pending_batches);
+        let topics = self.topics.lock();
+        let open = topics.open.values().flat_map(Topic::open_partitions).cloned();
+        let partitions = Vec::from_iter(open.chain(topics.deleted.iter().filter_map(Weak::upgrade)));
+        drop(topics);
+        partitions.iter().for_each(|partition| partition.submit_pending_batches());
     }
 
     /// Closes every open topic, even if some fail, and returns the first error.
