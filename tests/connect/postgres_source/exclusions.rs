@@ -390,3 +390,31 @@ fn tables_stay_captured_or_held_back_after_a_dump_and_a_restore() {
         assert_no_leak(&moved);
     }
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn column_that_was_generated_from_an_excluded_one_stays_out() {
+    let shop =
+        Shop::new(&format!("{CARDS}; ALTER TABLE cards ADD part text GENERATED ALWAYS AS (left(card, 6)) STORED"));
+    let pipeline = shop.start(source(&shop));
+    shop.sql("ALTER TABLE cards ALTER part DROP EXPRESSION; UPDATE cards SET name = 'after'");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_no_leak(&shop);
+    assert!(log_has(&shop, "after"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn copy_stays_held_back_when_its_entry_is_replaced_at_a_reset() {
+    let shop = Shop::new(CARDS);
+    let pipeline = shop.start(source(&shop));
+    shop.sql("CREATE TABLE backup (LIKE cards INCLUDING ALL); INSERT INTO backup TABLE cards");
+    await_problem(&pipeline, "public.backup is not captured");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    pipeline.stop(LONG).unwrap();
+    reset(&shop);
+    shop.sql("ALTER TABLE cards RENAME card TO number");
+    let pipeline = shop.start(shop.source(&["public.*"]).exclude_columns(["cards.number"]));
+    assert_no_leak(&shop);
+    await_problem(&pipeline, "public.backup is not captured");
+}

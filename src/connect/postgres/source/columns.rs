@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use crate::common::sorted::SortedSet;
 use crate::connect::postgres::connection::{Connection, Row};
-use crate::connect::postgres::source::publication::GENERATED_VERSION;
 use crate::connect::postgres::source::row::{Fields, oid_array};
 use crate::connect::postgres::source::table::{Column, Fill, UserType};
 use crate::connect::runtime::error::ConnectorError;
@@ -20,7 +19,7 @@ pub(super) struct Attribute {
     pub(super) is_dropped: bool,
     /// Whether it is generated and stored.
     pub(super) is_stored: bool,
-    /// The numbers of the columns from which it is generated, if the server can send it.
+    /// The numbers of the columns from which it is generated.
     pub(super) inputs: Vec<i16>,
     pub(super) is_readable: bool,
 }
@@ -32,14 +31,11 @@ pub(super) fn read(
     partitions: &HashMap<u32, u32>,
 ) -> Result<HashMap<u32, Vec<Attribute>>, ConnectorError> {
     let missing = convertible("array_to_string(attmissingval, '')");
-    let inputs = match sql.server_version() >= GENERATED_VERSION {
-        true => {
-            "CASE attgenerated WHEN 's' THEN (SELECT json_agg(refobjsubid) FROM pg_attrdef d JOIN pg_depend
-             ON (classid, objid, refclassid, refobjid) = (d.tableoid, d.oid, 'pg_class'::regclass, adrelid)
-             WHERE (adrelid, adnum) = (attrelid, attnum) AND refobjsubid <> attnum) END"
-        }
-        false => "NULL",
-    };
+    // Before version 15, the column itself depends on its inputs, and not its expression.
+    let inputs = "CASE WHEN attgenerated <> '' THEN (SELECT json_agg(refobjsubid) FROM pg_attrdef d JOIN pg_depend
+         ON (classid, objid, objsubid) IN ((d.tableoid, d.oid, 0), ('pg_class'::regclass, adrelid, adnum))
+         WHERE (adrelid, adnum, refclassid, refobjid) = (attrelid, attnum, 'pg_class'::regclass, attrelid)
+             AND refobjsubid <> attnum) END";
     // The privilege is NULL for a column that was dropped after this transaction began.
     let rows = sql.query(&format!(
         "SELECT attrelid, attnum, attname, atttypid, atttypmod, xmin, attisdropped, attgenerated,

@@ -50,6 +50,7 @@ impl Signature {
             let (kind, modifier) = type_family(column.type_oid, column.type_modifier);
             shape.numbers([column.number.cast_unsigned().into(), kind, modifier.cast_unsigned(), parts(column)]);
             shape.text(&column.name);
+            shape.numbers(column.is_generated.then_some(1));
             column.labels().iter().for_each(|(oid, version, _)| shape.numbers([*oid, *version]));
         }
         Self {
@@ -169,7 +170,11 @@ fn has_same_values(old: &Column, new: &Column) -> bool {
         old.iter().all(|label| new.binary_search_by_key(&label.0, |it| it.0).is_ok_and(|index| new[index] == *label))
     };
     let keeps_elements = !old.element_labels().is_empty() && keeps(old.element_labels(), new.element_labels());
-    family(old) == family(new) && (parts(old) == parts(new) || keeps_elements) && keeps(old.labels(), new.labels())
+    // A copy may compute a generated column itself, and then needs its values once it is an ordinary one.
+    old.is_generated == new.is_generated
+        && family(old) == family(new)
+        && (parts(old) == parts(new) || keeps_elements)
+        && keeps(old.labels(), new.labels())
 }
 
 fn parts(column: &Column) -> u32 {

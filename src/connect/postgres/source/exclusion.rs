@@ -127,7 +127,13 @@ pub(super) fn clear(notes: &mut ExclusionNotes, oid: u32, has_name: impl Fn(&str
 /// Returns the part of stored notes that applies to `entries` on the server with the identifier `system`.
 pub(super) fn recall(mut notes: ExclusionNotes, entries: &[Entry], system: u64) -> ExclusionNotes {
     let keys = HashSet::<String>::from_iter(entries.iter().map(key));
+    let removed = notes.entries.iter().filter(|(key, _)| !keys.contains(*key));
+    let held = Vec::from_iter(removed.flat_map(|(_, trail)| trail.held.iter().copied()));
     notes.entries.retain(|key, _| keys.contains(key));
+    // An entry that replaces another may name the same column after a rename, so the copies stay held back.
+    if let Some(new) = entries.iter().map(key).find(|key| !held.is_empty() && !notes.entries.contains_key(key)) {
+        notes.entries.insert(new, Trail { held, ..Trail::default() });
+    }
     if notes.system != system || notes.is_empty() {
         // After a dump and a restore, only the names still mean the same.
         notes.entries.values_mut().flat_map(|trail| &mut trail.columns).for_each(|column| column.oid = 0);
@@ -373,7 +379,8 @@ impl<'a> Tables<'a> {
         let is_allowed = |oid: u32| known.cleared.contains(&oid) || self.selected(oid).is_some_and(|it| it.is_listed);
         let mut preexisting = Vec::new();
         for entry in entries {
-            let is_new_entry = !known.entries.contains_key(&key(entry));
+            let is_heir = |trail: &Trail| trail.columns.is_empty() && !trail.held.is_empty();
+            let is_new_entry = known.entries.get(&key(entry)).is_none_or(is_heir);
             let trail = notes.entries.entry(key(entry)).or_default();
             // A table gets the values of a partition that is attached to it. A new exclusion in that table answers for both.
             let root_of = |oid: &u32| self.by_oid.get(oid)?.0.root;
