@@ -67,13 +67,14 @@ impl Broker {
 }
 
 /// Brings the settings that topics have inherited up to date with the broker's defaults, if it has any. Raises an alert for each
-/// topic that cannot be changed. Returns whether another attempt would be in vain.
+/// topic that cannot be changed, and one if topics now delete more. Returns whether another attempt would be in vain.
 fn apply_topic_defaults(registry: &Registry) -> bool {
     let (context, defaults) = (registry.context(), &registry.policy().topic_defaults);
     if defaults.inherited.is_empty() {
         return true;
     }
-    let mut is_done = true;
+    let warn = |reason| context.alerts.raise(Alert::StorageWarning { path: context.dir.clone(), reason });
+    let (mut is_done, mut shortened) = (true, Vec::new());
     for (name, entry) in context.meta.topics().into_iter().filter(|(_, entry)| !entry.config.inherited.is_empty()) {
         let mut wanted = TopicConfig::clone(&entry.config);
         wanted.follow(defaults);
@@ -83,10 +84,16 @@ fn apply_topic_defaults(registry: &Registry) -> bool {
         let topic = registry.topic(&name, OpenMode::Open, &entry.config);
         if let Err(error) = topic.and_then(|topic| topic.alter(|config| config.follow(defaults))) {
             is_done &= error.is_invalid_input();
-            let reason =
-                format!("the topic {name} keeps its settings, because it cannot take the broker's defaults: {error}");
-            context.alerts.raise(Alert::StorageWarning { path: context.dir.clone(), reason });
+            warn(format!("the topic {name} keeps its settings, because it cannot take the broker's defaults: {error}"));
+        } else if entry.config.check_kept_by(name.as_str(), &wanted).is_err() {
+            shortened.push(name);
         }
+    }
+    if let Some(first) = shortened.first() {
+        warn(format!(
+            "by the broker's new defaults, topics now keep fewer records: {} in all, such as {first}",
+            shortened.len()
+        ));
     }
     is_done
 }

@@ -45,7 +45,9 @@ impl Setting {
 
 impl TopicConfig {
     /// Turns this configuration into a broker's defaults, so that the topics which start as copies of it follow them.
-    pub(crate) fn into_defaults(mut self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_defaults(mut self) -> Self {
         let values = inheritable().filter_map(|setting| Some((setting.name, setting.override_in(&self)?))).collect();
         self.inherited = Inherited { is_whole: true, values };
         self

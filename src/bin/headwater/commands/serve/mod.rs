@@ -82,7 +82,7 @@ pub(crate) struct Serve {
     #[arg(long, conflicts_with = "create_topics")]
     no_create_topics: bool,
     /// Set a broker setting by its name in Kafka; can be repeated. It overrides an option with the same meaning. Defaults
-    /// for topics apply to new topics, and to settings that are removed from a topic
+    /// for topics apply to those that Kafka clients or --topic have created, in every setting that is not their own
     #[arg(long = "set", value_name = "NAME=VALUE", value_parser = settings::parse)]
     settings: Vec<Setting>,
     #[command(flatten)]

@@ -156,7 +156,7 @@ fn edit_distance(from: &str, to: &str) -> usize {
     row[to.len()]
 }
 
-/// Returns the defaults of new topics, which have `partitions` unless a setting says otherwise.
+/// Returns the defaults of topics, which have `partitions` unless a setting says otherwise.
 pub(super) fn topic_defaults(settings: &[Setting], partitions: u32) -> headwater::Result<TopicConfig> {
     let mut defaults = Vec::new();
     for setting in settings {
@@ -171,7 +171,7 @@ pub(super) fn topic_defaults(settings: &[Setting], partitions: u32) -> headwater
         config.set(name, value)?;
     }
     config.check()?;
-    Ok(config)
+    Ok(config.into_defaults())
 }
 
 /// Returns the last value of `auto.create.topics.enable`.
