@@ -27,10 +27,7 @@ pub(super) fn is_blank(row: &RawRow, layout: &Layout, options: &TableOptions) ->
 
 /// Classifies `row`. Fails if it is data whose cells do not match the columns, or if it may be several rows.
 pub(super) fn classify(row: &RawRow, layout: &Layout, options: &TableOptions) -> Result<RowKind, InputError> {
-    // A user who names the quote knows that the file has quoted cells.
-    if row.has_several_lines() && options.quote.is_none() {
-        stray_quotes::check(row, layout)?;
-    }
+    stray_quotes::check(row, layout, options)?;
     if is_blank(row, layout, options) {
         return Ok(RowKind::Blank);
     }
@@ -64,6 +61,11 @@ pub(super) fn classify(row: &RawRow, layout: &Layout, options: &TableOptions) ->
         "give every column a name in the header, or remove the cells to its right"
     } else if found > expected {
         "put quotes around cells that contain the delimiter, or check --delimiter and --skip-rows"
+    } else if row
+        .iter()
+        .any(|(text, form)| form == Form::Quoted && text.starts_with(char::from(layout.dialect.delimiter)))
+    {
+        "pass --quote none if quotes are ordinary text"
     } else {
         "pass --pad-rows to fill short rows with nulls, or --skip-footer N if the last N rows are not data"
     };

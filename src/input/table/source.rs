@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use super::layout::Layout;
 use super::options::TableOptions;
 use super::split::{MAX_ROW_BYTES, RawRow, split_row};
+use super::stray_quotes;
 #[cfg(feature = "cli")]
 use super::workbook::{self, ReadSeek};
 use crate::input::error::InputError;
@@ -70,11 +71,18 @@ fn detect_text(input: &mut dyn Read, options: &TableOptions) -> Result<Option<La
     while sample.len() <= 2 * MAX_ROW_BYTES {
         let at_end = fill(input, &mut sample)?;
         let layout = Layout::detect(&sample, at_end, options)?;
+        layout.iter().try_for_each(|layout| check_header(layout, options))?;
         if at_end || layout.is_some() {
             return Ok(layout);
         }
     }
     Err(InputError::invalid(format_args!("there is no data row in the first {} MiB", sample.len() >> 20)))
+}
+
+fn check_header(layout: &Layout, options: &TableOptions) -> Result<(), InputError> {
+    let check =
+        |header: &RawRow| stray_quotes::check(header, layout, options).map_err(|error| error.or_at(header.line));
+    layout.header.iter().try_for_each(check)
 }
 
 fn for_each_text_row<E: From<InputError>>(

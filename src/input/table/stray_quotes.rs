@@ -3,17 +3,27 @@
 //! A file that does not quote its cells can have a cell that starts with a quote, such as a ditto mark. The next one closes it,
 //! lines later. The result is valid CSV and can even have the right number of cells, so only its lines show the fault.
 
-use super::cell::{is_null_spelling, trim};
+use super::cell::{Quoting, is_null_spelling, trim};
 use super::layout::Layout;
 use super::number::is_number;
+use super::options::TableOptions;
 use super::split::RawRow;
 use crate::input::error::InputError;
 
 /// Fails if `row` has a quoted cell of several lines, and those lines look like rows of their own.
-pub(super) fn check(row: &RawRow, layout: &Layout) -> Result<(), InputError> {
-    let Some(quote) = layout.dialect.quote.map(char::from) else { return Ok(()) };
+pub(super) fn check(row: &RawRow, layout: &Layout, options: &TableOptions) -> Result<(), InputError> {
+    // A user who names the quote knows that the file has quoted cells.
+    if !row.has_several_lines() || options.quote.is_some() {
+        return Ok(());
+    }
+    // A file that quotes all its text was written by a program that knows the rules.
+    let Some(quote) = layout.dialect.quote.filter(|_| layout.rules.quoting == Quoting::Minimal).map(char::from) else {
+        return Ok(());
+    };
     let Some(column) = row.iter().position(|(text, _)| text.contains(['\n', '\r'])) else { return Ok(()) };
-    if !are_rows(&lines_of(row, layout.dialect.delimiter.into()), column, layout) {
+    let delimiter = layout.dialect.delimiter.into();
+    let has_dittos = row.iter().any(|(text, _)| is_between_lone_quotes(text, delimiter));
+    if !has_dittos && !are_rows(&lines_of(row, delimiter), column, layout) {
         return Ok(());
     }
     Err(InputError::invalid(format_args!(
@@ -21,6 +31,15 @@ pub(super) fn check(row: &RawRow, layout: &Layout) -> Result<(), InputError> {
          quotes are ordinary text, or pass --quote {quote:?} if the cell has several lines",
         column + 1
     )))
+}
+
+/// Returns whether a cell of several lines has quotes that would each fill a cell of their own, as ditto marks do. Line ends on
+/// both sides are no such sign, because a block of text often has them.
+fn is_between_lone_quotes(text: &str, delimiter: char) -> bool {
+    let bounds = [delimiter, '\n', '\r'];
+    text.contains(['\n', '\r'])
+        && (text.starts_with(delimiter) && text.ends_with(bounds)
+            || text.starts_with(bounds) && text.ends_with(delimiter))
 }
 
 /// Returns the cells that each line of `row` would have if the quotes around line ends were text. It leaves out empty lines.
@@ -56,7 +75,9 @@ fn are_rows(lines: &[Vec<&str>], column: usize, layout: &Layout) -> bool {
     }
     // Prose and addresses have a space after a comma, and words where the rows have numbers.
     let has_spaces = |line: &[&str]| line[1..].iter().any(|cell| cell.starts_with(' '));
-    let is_word = |cell: &str| !trim(cell).is_empty() && !is_number(trim(cell)) && !is_null_spelling(trim(cell));
+    let is_word = |cell: &str| {
+        !trim(cell).is_empty() && !cell.contains(|it: char| it.is_ascii_digit()) && !is_null_spelling(trim(cell))
+    };
     let differs = |one: &str, other: &str| is_number(trim(one)) && is_word(other);
     let has_other_type =
         first.iter().zip(last).enumerate().any(|(index, (first, last))| {

@@ -293,6 +293,8 @@ fn rows_that_stray_quotes_would_merge_are_refused_with_the_line_and_the_option()
         ("id,title\r\n1,a\r\n2,\"\r\n3,b\r\n\r\n4,\"", 4),
         ("size,id\nbig,1\n\"about,2\nsmall,3\n12\",4\n", 4),
         ("a,b,c\nx,y,z\nx,\",z\nx,y,\"\n", 3),
+        ("no\tstreet\tname\n10\tElm St\tAnn\n12\t\"\tBob\nannex\t\"\tCid\n", 3),
+        ("no,street,name\n10,Elm St,Ann\n12,\"Oak,Bob\n12a,Ash\",Cid\n", 3),
         ("name\nAnn\n\"\nBob\n\"\n", 4),
     ] {
         let error = read_with(text, |_| {}).unwrap_err().to_string();
@@ -300,6 +302,11 @@ fn rows_that_stray_quotes_would_merge_are_refused_with_the_line_and_the_option()
         let (json, _) = read_with(text, |options| options.quote = Some(Quote::None)).unwrap();
         assert_eq!(json.matches('{').count(), rows, "{json}");
     }
+    let padded = read_with("a,b,c\nx,y,z\nx,\"\nx\nx,\"\n", |options| options.pad_rows = true).unwrap_err().to_string();
+    let header = read_with("id,\",n\n1,a,5\n2,\",6\n3,b,7\n4,c,8\n", |options| options.header = Some(true))
+        .unwrap_err()
+        .to_string();
+    assert!(padded.contains("--quote none") && header.starts_with("line 1: the quote"), "{padded}; {header}");
     let (json, _) =
         read_with("id,title\n1,a\n2,\"\n3,\"\n", |options| options.quote = Some(Quote::Char(b'"'))).unwrap();
     assert_eq!(json, r#"{"id":1,"title":"a"}{"id":2,"title":"\n3,"}"#);
@@ -311,6 +318,8 @@ fn ordinary_cells_of_several_lines_are_not_taken_for_rows() {
         "name,address\nAnn,\"12 Main St\nSpringfield, IL\"\n",
         "id,address\n1,\"12 Main St\nSpringfield,IL\"\n",
         "id,note,n\n1,\"one\ntwo\",2\n",
+        "\"name\",\"address\"\n\"Ann\",\"12 Main St\nBoston,MA\"\n",
+        "id,html\n1,\"\n<p>one</p>\n\"\n",
         "note\n\"one\ntwo\"\n",
     ] {
         assert_eq!(read_with(text, |_| {}).unwrap().0.matches('{').count(), 1, "{text}");
