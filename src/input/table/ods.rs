@@ -4,6 +4,7 @@
 //! around its values, so a file of one kilobyte can take gigabytes. It also drops the cells beyond Excel's last row and
 //! column without an error.
 
+use std::collections::HashMap;
 use std::io::{self, BufRead};
 use std::ops::Range;
 
@@ -16,6 +17,8 @@ use super::split::MAX_COLUMNS;
 pub(super) const MAX_ROWS: u64 = 1 << 20;
 /// The size of a loaded cell without its text.
 const CELL_BYTES: u64 = 32;
+/// The most digits to which a style can pad a number.
+const PADDED_DIGITS_MAX: u64 = 64;
 
 /// The numbers of a sheet that are shown with leading zeros, as rows and columns in the order of the file.
 #[derive(Default)]
@@ -38,6 +41,8 @@ pub(super) fn survey(mut content: impl BufRead, limit: u64) -> io::Result<Option
     let mut sheets: Vec<PaddedCells> = Vec::new();
     // The text with which the current cell is shown, if it has a number.
     let mut shown: Option<Vec<u8>> = None;
+    // Programs other than spreadsheets may store no such text. For them: the padding of each style, and that of the current cell.
+    let (mut styles, mut style, mut styled) = (HashMap::<Vec<u8>, Padding>::new(), Vec::new(), Padding::default());
     // The rows and columns so far, the counts of the current ones, and the rectangle that holds the sheet's values.
     let (mut rows, mut columns, mut row_count, mut cell_count, mut height, mut width) = (0, 0, 1, 0, 0, 0);
     let (mut bytes, mut piece) = (0_u64, Vec::new());
@@ -59,7 +64,11 @@ pub(super) fn survey(mut content: impl BufRead, limit: u64) -> io::Result<Option
                 let has_value =
                     [&b"office:"[..], b"table:formula"].iter().any(|key| memmem::find(&piece, key).is_some());
                 columns += repeats;
-                shown = memmem::find(&piece, b"office:value=").map(|_| Vec::new());
+                styled = attribute(&piece, "table:style-name")
+                    .and_then(|name| styles.get(name))
+                    .copied()
+                    .unwrap_or_default();
+                shown = attribute(&piece, "office:value=").map(|_| Vec::new());
                 cell_count = if has_value { repeats } else { 0 };
                 if has_value {
                     if rows > MAX_ROWS || columns > MAX_COLUMNS as u64 {
@@ -73,13 +82,27 @@ pub(super) fn survey(mut content: impl BufRead, limit: u64) -> io::Result<Option
                         piece.split(|byte| *byte == b'"').skip(1).step_by(2).map(|text| text.len() as u64).sum();
                 }
             }
+            b"number:number-style" => style = attribute(&piece, "style:name").unwrap_or_default().into(),
+            b"number:number" if attribute(&piece, "number:decimal-places").is_none_or(|places| places == b"0") => {
+                let digits = count(&piece, "number:min-integer-digits").min(PADDED_DIGITS_MAX) as usize;
+                styles.insert(std::mem::take(&mut style), Padding::of(&"0".repeat(digits)));
+            }
+            b"style:style" => {
+                let padding = attribute(&piece, "style:data-style-name").and_then(|name| styles.get(name)).copied();
+                styles.extend(attribute(&piece, "style:name").map(Vec::from).zip(padding));
+            }
             // A comment has paragraphs too, which come before the cell's own.
             b"text:p" => shown.iter_mut().for_each(Vec::clear),
             b"text:s" => text_bytes += count(&piece, "text:c"),
             _ => {}
         }
-        if piece.starts_with(b"/table:table-cell") {
-            let padding = Padding::of_shown(&shown.take().unwrap_or_default());
+        let is_empty_element = || piece.rsplit(|byte| *byte == b'>').nth(1).is_some_and(|tag| tag.ends_with(b"/"));
+        if piece.starts_with(b"/table:table-cell") || name == b"table:table-cell" && is_empty_element() {
+            let padding = match shown.take() {
+                Some(shown) if shown.iter().any(u8::is_ascii_digit) => Padding::of_shown(&shown),
+                Some(_) => styled,
+                None => Padding::default(),
+            };
             if let Some(sheet) = sheets.last_mut().filter(|_| padding.has_zeros()) {
                 sheet.0.push((
                     rows.saturating_sub(row_count)..rows,
@@ -99,9 +122,12 @@ pub(super) fn survey(mut content: impl BufRead, limit: u64) -> io::Result<Option
     Ok(Some(sheets))
 }
 
+fn attribute<'a>(tag: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    tag[memmem::find(tag, name.as_bytes())?..].split(|byte| matches!(byte, b'"' | b'\'')).nth(1)
+}
+
 /// Returns the count in the attribute `name` of `tag`: 1 if it is absent, and a huge one if it is not a number.
 fn count(tag: &[u8], name: &str) -> u64 {
-    let Some(start) = memmem::find(tag, name.as_bytes()) else { return 1 };
-    let value = tag[start..].split(|byte| matches!(byte, b'"' | b'\'')).nth(1);
-    value.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok()).unwrap_or(u32::MAX).into()
+    let parse = |digits| str::from_utf8(digits).ok()?.parse().ok();
+    attribute(tag, name).map_or(1, |digits| parse(digits).unwrap_or(u32::MAX).into())
 }

@@ -421,16 +421,19 @@ mod workbooks {
                 <office:annotation><text:p>007</text:p></office:annotation><text:p>{shown}</text:p></table:table-cell>"#
             )
         };
+        let styles = r#"<number:number-style style:name="five"><number:number number:min-integer-digits="5"/></number:number-style>
+            <style:style style:name="zip" style:data-style-name="five"/>"#;
+        let styled = r#"<table:table-cell table:style-name="zip" office:value-type="float" office:value="501"/>"#;
         let row = |repeats: u8, cells: &[String]| {
             format!(r#"<table:table-row table:number-rows-repeated="{repeats}">{}</table:table-row>"#, cells.concat())
         };
         let table = [
             row(1, &["n", "from", "to"].map(text)),
             row(2, &[number("0", "0.00", 1), number("2134", "<text:span>02134</text:span>", 2)]),
-            row(1, &[number("7", "7", 1), number("75201", "75201", 1), number("501", "00501", 1)]),
+            row(1, &[number("7", "7", 1), number("75201", "75201", 1), styled.into()]),
         ];
         let content = format!(
-            r#"<table:table table:name="A"></table:table><table:table table:name="B">{}</table:table>"#,
+            r#"{styles}<table:table table:name="A"></table:table><table:table table:name="B">{}</table:table>"#,
             table.concat()
         );
         let parts = [
