@@ -17,7 +17,7 @@ use crate::input::compression::Compression;
 
 /// The largest dead letter with a piece of a long line or of a rejected file.
 const PIECE_BYTES: usize = 128 << 10;
-/// How much of a rejected file goes to the dead letters.
+/// How much of a rejected file goes to a dead-letter topic that the user has named.
 pub(super) const REJECTED_BYTES_MAX: u64 = 16 << 20;
 /// The most lines that are emitted together.
 const RUN_LINES: usize = 1024;
@@ -35,12 +35,12 @@ pub(super) enum Ending {
     FileEnd,
 }
 
-/// Rejects the rest of a file. If the user has named a dead-letter topic, the next reads write it there in pieces. Otherwise
-/// the file waits, so that its rows are stored once the options fit.
+/// Rejects the rest of a file. With a dead-letter topic, the next reads write it there in pieces. By default, the file first
+/// waits until it is rotated, so that its rows are stored if the user corrects the options in time.
 pub(super) fn reject_file(file: &mut Followed, problem: &str, out: &Emitter<'_>) {
     let reason = format!("cannot read {}: {problem}; `exclude` can leave the file out", file.path.display());
     let rejects = &out.context().rejects;
-    match rejects.policy().topic().filter(|_| !rejects.is_default()) {
+    match rejects.policy().topic().filter(|_| !rejects.is_default() || file.is_rotated()) {
         Some(_) => (file.expecting, file.rejection, file.unterminated) = (Expecting::Rejected, Some(reason.into()), 0),
         None => file.refuse(&reason),
     }
@@ -88,7 +88,7 @@ pub(super) fn emit(
     let origin = file.origin.to_string_lossy().into_owned();
     let mut records = Records::new(options, file.stream, origin, out.context().now());
     let used = match (file.expecting, file.text) {
-        (Expecting::Rejected, _) if file.position() >= REJECTED_BYTES_MAX => {
+        (Expecting::Rejected, _) if file.position() >= REJECTED_BYTES_MAX && !out.context().rejects.is_default() => {
             let (path, byte) = (file.path.display(), file.position());
             out.context().control.warn([format!(
                 "{path} was rejected, and its bytes from {byte} on are not in the dead letters; `exclude` can leave the file out"

@@ -53,8 +53,8 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// If you set [`OnBadRecord::Stop`](crate::connect::OnBadRecord::Stop), it holds up its file until that is corrected or removed.
 ///
 /// A file that cannot be read as text or CSV at all waits in the same way, because an option such as the encoding may be missing.
-/// The pipeline fails if it has no other file. If you name a dead-letter topic, the file's first 16 MiB go there instead, and an
-/// alert reports the rest.
+/// The pipeline fails if it has no other file. Once the file is rotated, it goes to the dead letters. If you name a dead-letter topic,
+/// its first 16 MiB go there at once, and an alert reports the rest.
 ///
 /// Such a file, and a line that is too long, come in pieces of up to 128 KiB, whose header `hw-byte` has
 /// their offset in the file. Pieces of only zeros, as in a sparse file, are left out.

@@ -204,3 +204,16 @@ fn replacement_of_a_held_file_that_may_be_its_correction_is_reported() {
         alerts_until(&mut alerts, "bytes 0 to 11 are not stored");
     }
 }
+
+#[test]
+fn file_that_cannot_be_read_goes_to_the_dead_letters_once_it_is_rotated() {
+    let (logs, content) = (Logs::new(), b"id,stra\xdfe\n1,a\n");
+    logs.append("app.log", content);
+    let pipeline = logs.start(logs.source("app.log").format(TailFormat::Csv));
+    assert!(failure(&pipeline).contains("windows-1252"));
+    logs.rename("app.log", "app.log.1");
+    logs.append("app.log", "id,street\n2,b\n");
+    crate::support::until("the dead letter", || logs.broker.topic("logs.dead").open().is_ok());
+    assert_eq!(logs.caught_up(&pipeline), [r#"{"id":2,"street":"b"}"#]);
+    assert_eq!(records(&logs.broker, "logs.dead")[0].value.as_deref(), Some(&content[..]));
+}
