@@ -331,6 +331,17 @@ fn rewritten_table_and_writer_of_another_table_are_no_switch() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn generated_column_that_becomes_ordinary_keeps_its_values() {
+    let table = "CREATE TABLE t (id int PRIMARY KEY, twice int GENERATED ALWAYS AS (2 * id) STORED)";
+    let rig = Rig::new(&format!("{table}; INSERT INTO t VALUES (1)"));
+    let sink = rig.start(rig.sink());
+    until_ready(&sink);
+    rig.write(&["ALTER TABLE t ALTER twice DROP EXPRESSION", "INSERT INTO t VALUES (2, 7)"]);
+    until("the values", || rig.copy("SELECT string_agg(twice::text, ' ' ORDER BY id) FROM t") == "2 7");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn switch_during_a_change_of_definitions_is_noticed() {
     assert_switch_is_noticed(|rig, _| {
         let mut application = rig.server.session("copy");

@@ -115,6 +115,22 @@ fn daemon_auto_creates_topics_unless_disabled() {
 
 #[test]
 #[cfg(unix)]
+fn topic_of_the_command_line_follows_a_changed_default() {
+    let dir = directory();
+    let path = dir.path().to_str().unwrap();
+    for hours in [1, 100] {
+        let default = format!("log.retention.hours={hours}");
+        let mut daemon =
+            Daemon::start(&["serve", "--dir", path, "--listen", "127.0.0.1:0", "--topic", "t", "--set", &default]);
+        let address = daemon.address().to_string();
+        let (_, described, _) = run(&["topics", "describe", "t", "--broker", &address]);
+        assert!(described.contains(&(hours * 3_600_000).to_string()), "{described}");
+        daemon.stop();
+    }
+}
+
+#[test]
+#[cfg(unix)]
 fn exhausted_disk_budget_rejects_writes_and_prints_alert() {
     let dir = directory();
     let path = dir.path().to_str().unwrap();

@@ -90,6 +90,8 @@ fn cancelled_batch_keeps_the_order_for_smaller_receives(site: &Site) -> Result<(
     let (sender, receiver) = site.broker.channel("c", Utf8).open()?;
     let expected = Vec::from_iter((0..20).map(|value| value.to_string()));
     sender.send_batch(&mut expected.clone())?;
+    // Kafka does not report the lag, so its test ends here.
+    receiver.lag()?;
     wait_until("the values", || receiver.lag().is_ok_and(|lag| lag == 20));
     let first = Select::biased().on(receiver.recv_batch_async(10), Some).on(async {}, |()| None).wait();
     let mut values = first.map_or(Ok(Vec::new()), |batch| batch?.ack())?;

@@ -80,7 +80,7 @@ fn atomic_batch_reaches_several_topics(site: &Site) -> Result<()> {
 
 fn replicated_acks_need_a_cluster(site: &Site) -> Result<()> {
     let built = site.broker.topic("t").create()?.producer_builder().acks(Acks::Replicated).build();
-    assert_eq!(built.err().map(|error| error.kind()), (!site.is_cluster()).then_some("no_cluster"));
+    assert_eq!(built.err().map(|error| error.kind()), (!site.is_cluster() && !site.is_kafka()).then_some("no_cluster"));
     Ok(())
 }
 
