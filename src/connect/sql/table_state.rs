@@ -117,6 +117,9 @@ pub(crate) struct ExcludedColumn {
     /// The table's [key](table_key).
     pub(crate) table: u32,
     pub(crate) name: String,
+    /// Whether it is excluded only because it is generated from an excluded column.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_derived: bool,
 }
 
 /// The highest number of a table's columns, and the numbers of those that are dropped.
@@ -124,6 +127,13 @@ pub(crate) struct ExcludedColumn {
 pub(crate) struct ColumnNumbers {
     pub(crate) last: i16,
     pub(crate) dropped: Vec<i16>,
+}
+
+impl Trail {
+    /// Returns the names that are a sign of a copy. Unrelated tables often give their generated columns the same name.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.columns.iter().filter(|it| !it.is_derived).map(|it| &*it.name)
+    }
 }
 
 impl ExclusionNotes {

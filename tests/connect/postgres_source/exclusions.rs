@@ -405,6 +405,18 @@ fn column_that_was_generated_from_an_excluded_one_stays_out() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn name_of_a_column_that_is_generated_from_an_excluded_one_is_no_sign_of_a_copy() {
+    let shop =
+        Shop::new(&format!("{CARDS}; ALTER TABLE cards ADD search text GENERATED ALWAYS AS (lower(card)) STORED"));
+    let pipeline = shop.start(source(&shop));
+    shop.sql("CREATE TABLE queries (id int PRIMARY KEY, search text); INSERT INTO queries VALUES (1, 'socks')");
+    crate::support::until("the query", || log_has(&shop, "socks"));
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_no_leak(&shop);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn copy_stays_held_back_when_its_entry_is_replaced_at_a_reset() {
     let shop = Shop::new(CARDS);
     let pipeline = shop.start(source(&shop));

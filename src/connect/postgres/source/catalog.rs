@@ -11,7 +11,7 @@ use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::{self, Attribute};
 use crate::connect::postgres::source::exclusion::{self, Excluded, Relative, Resolution};
 use crate::connect::postgres::source::names::{Selector, TableName, show};
-use crate::connect::postgres::source::options::Options;
+use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::publication::{
     self, Candidate, GENERATED_VERSION, Publication, PublicationChange,
 };
@@ -175,7 +175,9 @@ impl Catalog {
             options.holds_similar_tables,
         );
         let mut unowned = Vec::new();
+        // A new column needs a snapshot, or the older rows of a copy would lack its values.
         let may_add_generated = reader.version >= GENERATED_VERSION
+            && options.snapshot != Snapshot::Never
             && !reader.is_standby
             && publication.as_ref().is_some_and(|it| it.is_ours && !it.has_generated_columns);
         for &(class, is_listed) in &selected {

@@ -97,7 +97,7 @@ pub(super) fn held(notes: &ExclusionNotes) -> impl Iterator<Item = u32> {
 /// Returns the names that a trail excludes, unless it follows the table `oid` itself.
 fn foreign_names(trail: &Trail, oid: u32) -> impl Iterator<Item = &str> {
     let is_foreign = trail.columns.iter().all(|column| column.oid != oid);
-    trail.columns.iter().filter(move |_| is_foreign).map(|column| &*column.name)
+    trail.names().filter(move |_| is_foreign)
 }
 
 fn is_excluded(results: &HashMap<u32, Excluded>, oid: u32, column: &Column) -> bool {
@@ -267,10 +267,11 @@ impl<'a> Tables<'a> {
     /// Brings the names in a trail up to date, and adds the columns that have one of them.
     fn extend_trail(&self, (table, column): &Entry, trail: &mut Trail) {
         // A table that has one of the trail's columns, or the name of such a table, excludes all of the trail's names.
-        let (mut names, mut oids, mut tables) =
-            (HashSet::from([column.clone()]), HashSet::new(), HashSet::from([table.checksum()]));
+        let (mut names, mut derived_names) = (HashSet::from([column.clone()]), HashSet::new());
+        let (mut oids, mut tables) = (HashSet::new(), HashSet::from([table.checksum()]));
         for known in &mut trail.columns {
             let present = self.columns(known.oid).find(|it| it.number == known.number).map(|it| it.name.clone());
+            let names = if known.is_derived { &mut derived_names } else { &mut names };
             names.extend(present.iter().chain([&known.name]).cloned());
             oids.insert(known.oid);
             tables.insert(known.table);
@@ -287,9 +288,16 @@ impl<'a> Tables<'a> {
         for &Relative { oid, .. } in
             self.all_selected().filter(|it| self.lineage(it.oid).iter().any(|it| concerned.contains(&it.oid)))
         {
-            let new = self.columns(oid).filter(|it| names.contains(&it.name) && !known.contains(&(oid, it.number)));
+            let has_name = |it: &Column| names.contains(&it.name) || derived_names.contains(&it.name);
+            let new = self.columns(oid).filter(|it| has_name(it) && !known.contains(&(oid, it.number)));
             let table = self.by_oid[&oid].1;
-            let note = |it: &Column| ExcludedColumn { oid, number: it.number, table, name: it.name.clone() };
+            let note = |Column { number, name, .. }: &Column| ExcludedColumn {
+                oid,
+                number: *number,
+                table,
+                name: name.clone(),
+                is_derived: !names.contains(name),
+            };
             trail.columns.extend(new.map(note));
             let has = |number: &i16| trail.columns.iter().any(|it| (it.oid, it.number) == (oid, *number));
             let derived = self.attributes.get(&oid).into_iter().flatten();
@@ -317,9 +325,8 @@ impl<'a> Tables<'a> {
 
     /// Returns whether the table `oid` is in a trail, or excludes a column that has one of its names.
     fn excludes_name_of(&self, trail: &Trail, oid: u32, results: &HashMap<u32, Excluded>) -> bool {
-        let has_name =
-            |known: &ExcludedColumn| self.columns(oid).any(|it| it.name == known.name && is_excluded(results, oid, it));
-        trail.columns.iter().any(|known| known.oid == oid || has_name(known))
+        let has_name = |name: &str| self.columns(oid).any(|it| it.name == name && is_excluded(results, oid, it));
+        trail.columns.iter().any(|known| known.oid == oid) || trail.names().any(has_name)
     }
 
     /// Returns the tables that may have the values of an entry's column in a column that is not excluded.
@@ -335,7 +342,7 @@ impl<'a> Tables<'a> {
         };
         let followed = HashSet::<u32>::from_iter(trail.columns.iter().map(|it| it.oid));
         let former_tables = HashSet::<u32>::from_iter(trail.columns.iter().map(|it| it.table));
-        let names = HashSet::<&str>::from_iter(trail.columns.iter().map(|it| &*it.name).chain([&**column]));
+        let names = HashSet::<&str>::from_iter(trail.names().chain([&**column]));
         let originals = Vec::from_iter(self.all_selected().filter(|it| followed.contains(&it.oid)));
         let present = originals.iter().find(|it| it.name == original).or(originals.first());
         let present = present.map(|it| Vec::from_iter(shape(it.oid).iter().map(|it| (it.0.to_owned(), it.1))));
@@ -407,7 +414,7 @@ impl<'a> Tables<'a> {
             trail.held = Vec::from_iter(held);
             let (original, column) = entry;
             for table in trail.held.iter().filter_map(|oid| self.selected(*oid)) {
-                let is_excluded_name = |it: &&Column| trail.columns.iter().any(|known| known.name == it.name);
+                let is_excluded_name = |it: &&Column| trail.names().any(|name| name == it.name);
                 let own = self.columns(table.oid).find(is_excluded_name).map(|it| format!(" {:?}", it.name));
                 results.entry(table.oid).or_default().disclosure = Some(format!(
                     "{} is not captured, because it may be a copy with the excluded column {column:?} of {original}; \
