@@ -194,7 +194,8 @@ fn topics_follow_the_defaults_of_each_start_in_the_settings_that_are_not_their_o
     };
     let start = |age| headwater::Broker::builder().data_dir(&data).topic_defaults(defaults(age)).open().unwrap();
     let ages = |broker: headwater::Broker| {
-        ["plain", "own", "unset", "library"].map(|name| broker.topic(name).open().unwrap().config().retention.age)
+        ["plain", "own", "named", "unset", "library"]
+            .map(|name| broker.topic(name).open().unwrap().config().retention.age)
     };
 
     let broker = start(hours(1));
@@ -207,13 +208,15 @@ fn topics_follow_the_defaults_of_each_start_in_the_settings_that_are_not_their_o
     };
     ask("create plain");
     ask("create own --set retention.ms=1h");
+    ask("create named");
+    broker.topic("named").retention_age(hours(1).unwrap()).create_or_alter().unwrap();
     broker.topic("library").create().unwrap();
     broker.topic("unset").retention(headwater::Retention::days(3)).create().unwrap();
     ask("alter unset --unset retention.ms");
     listener.close(std::time::Duration::from_secs(60)).unwrap();
-    assert_eq!(ages(broker), [hours(1), hours(1), hours(1), None]);
+    assert_eq!(ages(broker), [hours(1), hours(1), hours(1), hours(1), None]);
 
-    assert_eq!(ages(start(hours(9))), [hours(9), hours(1), hours(9), None]);
-    assert_eq!(ages(headwater::Broker::open(&data).unwrap()), [hours(9), hours(1), hours(9), None]);
-    assert_eq!(ages(start(None)), [None, hours(1), None, None]);
+    assert_eq!(ages(start(hours(9))), [hours(9), hours(1), hours(1), hours(9), None]);
+    assert_eq!(ages(headwater::Broker::open(&data).unwrap()), [hours(9), hours(1), hours(1), hours(9), None]);
+    assert_eq!(ages(start(None)), [None, hours(1), hours(1), None, None]);
 }

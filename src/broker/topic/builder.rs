@@ -288,7 +288,8 @@ impl TopicBuilder {
     }
 
     /// Creates the topic, or [alters](Topic::alter) an existing one so that it has this builder's settings. Settings
-    /// that were not set on the builder stay as they are, and nothing is written if none differs.
+    /// that were not set on the builder stay as they are, and nothing is written if none differs. Those that were set no longer
+    /// follow the broker's [defaults](crate::BrokerBuilder::topic_defaults).
     ///
     /// A shorter retention deletes records. More partitions move keys to other partitions.
     ///
@@ -306,8 +307,11 @@ impl TopicBuilder {
     /// [`InvalidConfig`](Error::InvalidConfig) if the topic has more partitions than this builder asks for.
     pub fn create_or_alter(self) -> Result<Topic> {
         let topic = self.get(OpenMode::OpenOrCreate)?;
-        if self.difference(&topic)?.is_some() {
-            topic.alter(|config| self.apply_chosen(config))?;
+        if self.difference(&topic)?.is_some() || !topic.config().inherited_among(&self.names).is_empty() {
+            topic.alter(|config| {
+                self.apply_chosen(config);
+                *config = config.with_explicit(&config.inherited_among(&self.names));
+            })?;
         }
         Ok(topic)
     }

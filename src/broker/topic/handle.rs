@@ -212,6 +212,7 @@ impl Topic {
     /// - `partitions` can only grow. Producers use the new partitions immediately, so a key may map to a different
     ///   partition afterwards. Consumers and queues read the new partitions without being reopened.
     /// - `segment_bytes` applies to new segments.
+    /// - A setting that follows the broker's defaults becomes the topic's own if its value changes, or with [`TopicConfig::set`].
     /// - `max_message_bytes` applies to records sent after the change. A batch that is already in flight is accepted.
     ///
     /// ```

@@ -25,6 +25,11 @@ impl Setting {
         }
     }
 
+    /// Returns whether `config` has inherited another value for this setting than that of `defaults`.
+    fn lags_behind(&self, defaults: &TopicConfig, config: &TopicConfig) -> bool {
+        self.is_inherited_in(config) && self.override_in(config) != self.override_in(defaults)
+    }
+
     /// Returns the value that `config` has for this setting, if that is the topic's own choice.
     #[cfg(feature = "client")]
     pub(crate) fn own_value_in(&self, config: &TopicConfig) -> Option<String> {
@@ -53,10 +58,20 @@ impl TopicConfig {
         self
     }
 
+    /// Returns those of `names` that this configuration takes from the broker's defaults.
+    pub(crate) fn inherited_among(&self, names: &[&str]) -> Vec<&'static str> {
+        inheritable().filter(|it| names.contains(&it.name) && it.is_inherited_in(self)).map(|it| it.name).collect()
+    }
+
+    /// Returns whether [`follow`](Self::follow) would change nothing.
+    pub(crate) fn has_followed(&self, defaults: &Self) -> bool {
+        !inheritable().any(|setting| setting.lags_behind(defaults, self))
+    }
+
     /// Brings the inherited settings up to date with a broker's `defaults`.
     pub(crate) fn follow(&mut self, defaults: &Self) {
         for setting in inheritable() {
-            if setting.is_inherited_in(self) && setting.override_in(self) != setting.override_in(defaults) {
+            if setting.lags_behind(defaults, self) {
                 setting.inherit(defaults, self);
             }
         }
