@@ -14,11 +14,13 @@ use crate::broker::group::offsets::OFFSETS_TOPIC;
 use crate::broker::handle::Broker;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::context::BrokerContext;
+use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::maintenance::Loader;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::TopicName;
 use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -32,8 +34,6 @@ struct BrokerLoader {
     groups: Arc<GroupCoordinator>,
     is_node: bool,
     is_ended: AtomicBool,
-    /// Whether a node has brought its topics up to date with its defaults.
-    has_applied_defaults: AtomicBool,
 }
 
 impl Broker {
@@ -43,14 +43,16 @@ impl Broker {
         self.start_erasers(is_node);
         let context = self.registry.context();
         // This comes before any retention, because the defaults may now keep records for longer.
-        if !is_node {
+        if is_node {
+            *context.maintenance.unapplied_defaults.lock() =
+                Some(self.registry.policy().topic_defaults.clone()).filter(|defaults| !defaults.inherited.is_empty());
+        } else {
             apply_topic_defaults(&self.registry);
         }
         let has_topics = context.meta.partitions_with_cleanup() > 0;
         let has_wal = context.workers.wal.as_ref().is_some_and(|wal| !wal.inherited_topics().is_empty());
         let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
-        let (is_ended, has_applied_defaults) = (AtomicBool::new(false), AtomicBool::new(!is_node));
-        let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended, has_applied_defaults });
+        let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
         let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
         let has_work = is_node || has_topics || has_wal || Changelog::exists(&self.registry, OFFSETS_TOPIC);
         context.maintenance.set_loader(loader, has_work);
@@ -75,12 +77,9 @@ fn apply_topic_defaults(registry: &Registry) -> bool {
     }
     let warn = |reason| context.alerts.raise(Alert::StorageWarning { path: context.dir.clone(), reason });
     let (mut is_done, mut shortened) = (true, Vec::new());
-    for (name, entry) in context.meta.topics().into_iter().filter(|(_, entry)| !entry.config.inherited.is_empty()) {
+    for (name, entry) in context.meta.topics().into_iter().filter(|(_, entry)| !entry.config.has_followed(defaults)) {
         let mut wanted = TopicConfig::clone(&entry.config);
         wanted.follow(defaults);
-        if wanted.is_identical(&entry.config) {
-            continue;
-        }
         let topic = registry.topic(&name, OpenMode::Open, &entry.config);
         if let Err(error) = topic.and_then(|topic| topic.alter(|config| config.follow(defaults))) {
             is_done &= error.is_invalid_input();
@@ -151,9 +150,12 @@ impl Loader for BrokerLoader {
         if self.is_ended() {
             return Ok(true);
         }
-        // Relaxed: the lock of the loader orders its calls.
-        if !self.has_applied_defaults.load(Ordering::Relaxed) {
-            self.has_applied_defaults.store(apply_topic_defaults(&self.registry), Ordering::Relaxed);
+        let has_defaults = context.maintenance.unapplied_defaults.lock().is_some();
+        if has_defaults
+            && context.knowledge.wait_for(ShardKey::METADATA, Freshness::Unknown).is_ok()
+            && apply_topic_defaults(&self.registry)
+        {
+            *context.maintenance.unapplied_defaults.lock() = None;
         }
         let (committed, failed) = match self.groups.offsets_if_any() {
             Ok(offsets) => (offsets.map(|offsets| offsets.topics()).unwrap_or_default(), None),

@@ -43,6 +43,39 @@ fn replicas_apply_retention_to_unopened_topics_after_restart() {
 }
 
 #[test]
+fn raised_default_applies_before_any_retention() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let (machines, clock) = (Machines::new(), Clock::manual(Timestamp(1_700_000_000_000)));
+    let defaults = |days| {
+        let mut config = headwater::TopicConfig::default();
+        config.retention = Retention::days(days);
+        config.into_defaults()
+    };
+    let open_all = |days| {
+        [0, 1, 2].map(|at| {
+            let builder = machines.builder(at).clock(clock.clone()).housekeeping_interval(Duration::from_millis(5));
+            builder.topic_defaults(defaults(days)).cluster(machines.cluster(at)).open().expect("a node")
+        })
+    };
+    let names = Vec::from_iter((0..12).map(|number| format!("t{number}")));
+    let nodes = open_all(1);
+    crate::placement::until_spread(&nodes);
+    for name in &names {
+        let topic = nodes[0].topic(name).config(defaults(1)).create().expect("created");
+        topic.producer().expect("a producer").produce(Record::new(&7_u32.to_be_bytes())).expect("sent");
+    }
+    nodes.into_iter().for_each(|node| node.close(Duration::from_secs(30)).expect("closed"));
+
+    clock.advance(2 * DAY);
+    let nodes = open_all(9);
+    for name in &names {
+        let age = || nodes[0].topic(name).open().ok()?.config().retention.age;
+        until("the new default", || age() == Some(9 * DAY));
+        assert_eq!(read_numbers(&nodes[0], name, 1), [7], "{name}");
+    }
+}
+
+#[test]
 fn full_disk_budget_rejects_sends_until_records_are_consumed() {
     let dir = tempfile::tempdir().expect("a directory");
     let builder = Broker::builder().data_dir(dir.path()).min_free_bytes(0).disk_budget(2 << 20);

@@ -86,6 +86,8 @@ pub(crate) struct Maintenance {
     is_load_due: AtomicBool,
     /// Whether there are stored topics that the loader has not tried to open yet.
     is_first_load_due: AtomicBool,
+    /// A node's defaults for topics, until it has had a quorum and has brought the topics up to date with them.
+    pub(in crate::broker) unapplied_defaults: Mutex<Option<TopicConfig>>,
     /// The broker's open partitions, plus expired weak references to closed ones. The mutex protects only this field.
     partitions: Mutex<PartitionIndex>,
     /// Additional tasks, such as the expiry of committed offsets, to run in each maintenance pass. The mutex protects
@@ -188,6 +190,7 @@ impl Maintenance {
                 loader: Mutex::default(),
                 is_load_due: AtomicBool::new(false),
                 is_first_load_due: AtomicBool::new(false),
+                unapplied_defaults: Mutex::default(),
                 partitions: Mutex::default(),
                 tasks: Mutex::default(),
                 task_run_lock: Mutex::default(),
@@ -309,6 +312,11 @@ impl Maintenance {
         if !self.is_ended() {
             self.budget.request_cleanup();
         }
+    }
+
+    /// Returns whether a topic has yet to take this node's defaults, which may keep more records than its settings.
+    fn awaits_defaults(&self, config: &TopicConfig) -> bool {
+        self.unapplied_defaults.lock().as_ref().is_some_and(|defaults| !config.has_followed(defaults))
     }
 
     fn needs_maintenance(&self, config: &TopicConfig) -> bool {
@@ -466,7 +474,7 @@ impl Maintenance {
     ) -> Result<()> {
         let log = partition.log();
         let config = log.settings().config();
-        if !self.needs_maintenance(&config) || log.failure().is_some() {
+        if !self.needs_maintenance(&config) || self.awaits_defaults(&config) || log.failure().is_some() {
             return Ok(());
         }
         let passed = passed.get(&log.partition_key()).copied().filter(|_| partition.is_coordinated_here());
@@ -559,7 +567,8 @@ impl Maintenance {
                 break;
             }
             let config = partition.log().settings().config();
-            if !config.cleanup_policy.compacts() || partition.log().remote().is_some() {
+            if !config.cleanup_policy.compacts() || self.awaits_defaults(&config) || partition.log().remote().is_some()
+            {
                 continue;
             }
             let trusted = partition.deletion_time(now);

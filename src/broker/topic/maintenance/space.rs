@@ -51,10 +51,10 @@ impl Maintenance {
             Vec::from_iter(rolled.into_iter().filter_map(|key| self.partitions.lock().by_key.get(&key).cloned()));
         let consumed = self.consumed_offsets_if_needed(&rolled);
         for partition in rolled.iter().filter_map(Weak::upgrade) {
-            if !partition.decides_on_retention() || self.is_ended() {
+            let log = partition.log();
+            if !partition.decides_on_retention() || self.awaits_defaults(&log.settings().config()) || self.is_ended() {
                 continue;
             }
-            let log = partition.log();
             let min_committed = consumed.get(&log.partition_key()).copied().filter(|_| partition.is_coordinated_here());
             let check = RetentionCheck { min_committed, ..retention_check(&partition, self.clock.now()) };
             if let Some(end) = expired_end(log, &check) {
