@@ -64,7 +64,7 @@ fn lines_of(row: &RawRow, delimiter: char) -> Vec<Vec<&str>> {
 
 /// Returns whether `lines` are more likely rows than one row whose cell in `column` has line ends and delimiters.
 fn are_rows(lines: &[Vec<&str>], column: usize, layout: &Layout) -> bool {
-    let [first, .., last] = lines else { return false };
+    let [first, inner @ .., last] = lines else { return false };
     if layout.names.len() == 1 {
         // Every line has the right width, so only two quotes that stand alone are a sign.
         return *first == [""] && *last == [""];
@@ -79,10 +79,14 @@ fn are_rows(lines: &[Vec<&str>], column: usize, layout: &Layout) -> bool {
         !trim(cell).is_empty() && !cell.contains(|it: char| it.is_ascii_digit()) && !is_null_spelling(trim(cell))
     };
     let differs = |one: &str, other: &str| is_number(trim(one)) && is_word(other);
-    let has_other_type =
-        first.iter().zip(last).enumerate().any(|(index, (first, last))| {
-            index < column && differs(first, last) || index > column && differs(last, first)
-        });
-    let is_prose = layout.dialect.delimiter != b'\t' && has_spaces(first) != has_spaces(last);
-    !has_other_type && !is_prose
+    let has_types = |before: &[&str], after: &[&str]| {
+        let (before, after) = (first.iter().zip(before).take(column), last.iter().zip(after).skip(column + 1));
+        !before.chain(after).any(|(known, other)| differs(known, other))
+    };
+    let is_prose =
+        |one: &[&str], other: &[&str]| layout.dialect.delimiter != b'\t' && has_spaces(one) != has_spaces(other);
+    // One odd cell at either end does not outweigh a whole row between them.
+    let is_row =
+        |line: &Vec<&str>| has_width(line) && has_types(line, line) && (!has_spaces(line) || !is_prose(first, line));
+    has_types(last, first) && !is_prose(first, last) || inner.iter().any(is_row)
 }

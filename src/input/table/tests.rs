@@ -295,6 +295,9 @@ fn rows_that_stray_quotes_would_merge_are_refused_with_the_line_and_the_option()
         ("a,b,c\nx,y,z\nx,\",z\nx,y,\"\n", 3),
         ("no\tstreet\tname\n10\tElm St\tAnn\n12\t\"\tBob\nannex\t\"\tCid\n", 3),
         ("no,street,name\n10,Elm St,Ann\n12,\"Oak,Bob\n12a,Ash\",Cid\n", 3),
+        ("id\tname\tprice\n1\ta\t5\n2\t\"Big\tunknown\n3\tb\t5\n4\t12\"\t5\n", 4),
+        ("sku,name\n1,a\n2,\"Big\n3,b\nABC,12\"\n", 4),
+        ("id,name\n1,a\n2,\"Big\n3,b\n4, 12\"\n", 4),
         ("name\nAnn\n\"\nBob\n\"\n", 4),
     ] {
         let error = read_with(text, |_| {}).unwrap_err().to_string();
@@ -317,6 +320,8 @@ fn ordinary_cells_of_several_lines_are_not_taken_for_rows() {
     for text in [
         "name,address\nAnn,\"12 Main St\nSpringfield, IL\"\n",
         "id,address\n1,\"12 Main St\nSpringfield,IL\"\n",
+        "name,address\nAnn,\"12 Main St\nFloor 2, left\nSpringfield, IL\"\n",
+        "id,address\n1,\"12 Main St\nSpringfield,IL\nUSA,North\"\n",
         "id,note,n\n1,\"one\ntwo\",2\n",
         "\"name\",\"address\"\n\"Ann\",\"12 Main St\nBoston,MA\"\n",
         "id,html\n1,\"\n<p>one</p>\n\"\n",
