@@ -93,7 +93,7 @@ impl SourceBuilder {
     }
 
     /// Sets what happens to a record that cannot be stored. Default: [`OnBadRecord::Stop`], except that the tail source
-    /// writes it to the dead-letter topic `TOPIC.dead`.
+    /// writes it to the dead-letter topic `TOPIC.dead` unless the pipeline has a transform. Dead letters are not transformed.
     pub fn on_bad_record(mut self, policy: OnBadRecord) -> Self {
         self.settings.on_bad_record = Policy { action: policy, is_chosen: true };
         self
@@ -138,7 +138,8 @@ impl SourceBuilder {
     ///   [`Error::Closed`], or an error of the log.
     pub fn start(mut self) -> Result<Pipeline> {
         TopicName::new_for_users(&self.task.topics.default)?;
-        if self.task.source.cannot_wait() && !self.settings.on_bad_record.is_chosen {
+        // A dead letter is not transformed, so it could expose what a transform hides.
+        if self.task.source.cannot_wait() && !self.settings.on_bad_record.is_chosen && self.task.transforms.is_empty() {
             self.settings.on_bad_record.action = OnBadRecord::DeadLetter(format!("{}.dead", self.task.topics.default));
         }
         self.task.topics.configured(TopicConfig::default()).check()?;

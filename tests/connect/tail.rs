@@ -584,7 +584,10 @@ fn corrupt_archive_of_an_unseen_generation_is_reported() {
     logs.remove("app.log");
     logs.append("app.log", "3\n");
     let pipeline = logs.start(logs.source("app.log").rotation_wait(Duration::from_millis(200)));
-    ["app.log.1.gz", "truncated"].iter().for_each(|text| until_error(&pipeline, text));
+    until("the dead letter", || logs.broker.topic("logs.dead").open().is_ok());
+    assert_eq!(logs.caught_up(&pipeline), ["1", "3"]);
+    let reason = header(&records(&logs.broker, "logs.dead")[0], "hw-error").unwrap();
+    assert!(reason.contains("app.log.1.gz") && reason.contains("truncated"), "{reason}");
 }
 
 #[test]

@@ -54,6 +54,21 @@ fn topic_that_refuses_every_line_costs_none() {
 }
 
 #[test]
+fn line_that_a_transform_has_not_masked_is_not_stored_by_default() {
+    let logs = Logs::new();
+    logs.append("a.csv", "id,card,n\n1,secret,1\n2,secret,2\n3,secret\n4,secret,4\n");
+    let source = logs.broker.source("logs", logs.source("a.csv").format(TailFormat::Csv));
+    let masked = source.map(|mut record| {
+        record.value = Some("masked".into());
+        record
+    });
+    let pipeline = masked.start().unwrap();
+    assert!(failure(&pipeline).contains("on_bad_record"));
+    assert_eq!(pipeline.status().gaps, 0);
+    assert!(logs.broker.topic("logs.dead").open().is_err());
+}
+
+#[test]
 fn wildcards_leave_out_the_files_of_a_broker() {
     let logs = Logs::new();
     let other = headwater::Broker::open(logs.path("data")).unwrap();
