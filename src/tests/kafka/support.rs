@@ -59,14 +59,25 @@ impl Cluster {
     pub(super) fn start(partitions: u32) -> Self {
         let (seeds, root) = ([(); 3].map(|()| free_address()), tempfile::tempdir().expect("a directory"));
         let mut cluster = Self { nodes: [None, None, None], seeds, root };
-        (0..3).for_each(|node| cluster.start_node(node));
+        (0..3).for_each(|node| cluster.open_node(node));
+        (0..3).for_each(|node| cluster.until_serving(node));
         until("the topic", || cluster.broker(0).topic("t").partitions(partitions).open_or_create().ok());
         (0..3).for_each(|node| drop(until("the topic", || cluster.broker(node).topic("t").open().ok())));
         cluster
     }
 
-    /// Starts a stopped node. Its listener gets a new address.
+    /// Starts a stopped node while the others have a quorum. Its listener gets a new address.
     pub(super) fn start_node(&mut self, node: usize) {
+        self.open_node(node);
+        self.until_serving(node);
+    }
+
+    /// Waits until a node knows the cluster's ACLs. Until then, it disconnects its clients.
+    fn until_serving(&self, node: usize) {
+        until("current ACLs", || (!self.broker(node).registry().context().guard.is_stale()).then_some(()));
+    }
+
+    fn open_node(&mut self, node: usize) {
         let config = ClusterConfig::new(["a", "b", "c"][node], &self.seeds[node]).seeds(&self.seeds);
         let builder = Broker::builder().data_dir(self.root.path().join(node.to_string())).min_free_bytes(0);
         let broker = builder.cluster(config.bootstrap_expect(3).insecure()).open().expect("a node");
