@@ -192,7 +192,6 @@ impl Output {
         Ok(self.topics.configured(config).cleanup_policy.compacts())
     }
 
-    #[cfg(feature = "postgres")]
     pub(in crate::connect) fn emitted(&self) -> u64 {
         self.emitted
     }
