@@ -337,7 +337,8 @@ fn generated_column_that_becomes_ordinary_keeps_its_values() {
     let sink = rig.start(rig.sink());
     until_ready(&sink);
     rig.write(&["ALTER TABLE t ALTER twice DROP EXPRESSION", "INSERT INTO t VALUES (2, 7)"]);
-    until("the values", || rig.copy("SELECT string_agg(twice::text, ' ' ORDER BY id) FROM t") == "2 7");
+    // The sink replaces the column, so a query that names it could fail.
+    until("the values", || rig.copy("SELECT string_agg(t::text, ' ' ORDER BY id) FROM t") == "(1,2) (2,7)");
 }
 
 #[test]
