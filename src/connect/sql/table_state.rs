@@ -129,6 +129,7 @@ pub(crate) struct ColumnNumbers {
     pub(crate) dropped: Vec<i16>,
 }
 
+#[cfg(feature = "postgres")]
 impl Trail {
     /// Returns the names that are a sign of a copy. Unrelated tables often give their generated columns the same name.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
