@@ -410,7 +410,8 @@ impl FileSet {
 
     /// Returns whether to go on after a loss in `file`. Unless the user has asked for a stop, its successor does not wait.
     fn skips_loss(&self, file: &Followed, view: &View<'_>) -> bool {
-        let wants_stop = self.context.rejects.policy().topic().is_none();
+        let rejects = &self.context.rejects;
+        let wants_stop = !rejects.is_default() && rejects.policy().topic().is_none();
         self.options.skip_lost_data.unwrap_or(!wants_stop && view.at(&file.origin).is_some())
     }
 

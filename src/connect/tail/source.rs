@@ -50,7 +50,8 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 ///
 /// # Bad records
 /// By default a bad line goes to the dead-letter topic `TOPIC.dead`, because rotation would delete the lines that wait behind it.
-/// If you set [`OnBadRecord::Stop`](crate::connect::OnBadRecord::Stop), it holds up its file until that is corrected or removed.
+/// With [`OnBadRecord::Stop`](crate::connect::OnBadRecord::Stop), it holds up its file until that is corrected or removed. That is the
+/// default if the pipeline has a transform, because dead letters are not transformed.
 ///
 /// A file that cannot be read as text or CSV at all waits in the same way, because an option such as the encoding may be missing.
 /// The pipeline fails if it has no other file. Once the file is rotated, it goes to the dead letters. If you name a dead-letter topic,

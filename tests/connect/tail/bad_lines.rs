@@ -232,3 +232,18 @@ fn file_that_cannot_be_read_goes_to_the_dead_letters_once_it_is_rotated() {
     assert_eq!(logs.caught_up(&pipeline), [r#"{"id":2,"street":"b"}"#]);
     assert_eq!(records(&logs.broker, "logs.dead")[0].value.as_deref(), Some(&content[..]));
 }
+
+#[test]
+fn transform_does_not_make_a_new_file_wait_behind_a_lost_one() {
+    let logs = Logs::new();
+    let start = || logs.broker.source("logs", logs.source("app.log")).map(|record| record).start().unwrap();
+    logs.append("app.log", "1\nunfinished");
+    let pipeline = start();
+    assert_eq!(logs.caught_up(&pipeline), ["1"]);
+    pipeline.stop(LONG).unwrap();
+    logs.remove("app.log");
+    logs.append("app.log", "2\n");
+    let pipeline = start();
+    assert_eq!(logs.caught_up(&pipeline), ["1", "2"]);
+    assert_eq!(pipeline.status().gaps, 1);
+}
