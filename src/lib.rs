@@ -295,18 +295,3 @@ pub use dashboard::search::Search;
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub use cluster::simulation;
-
-// Former names, which keep working.
-#[cfg(feature = "network")]
-#[doc(hidden)]
-pub use self::{
-    ClusterClientBuilder as VisitorBuilder, ClusterConfig as Cluster, Listener as Port, ListenerBuilder as PortBuilder,
-    MetricsListener as MetricsPort,
-};
-#[doc(hidden)]
-pub use self::{
-    Corruption as Damage, DeliveryError as TicketError, HousekeepingReport as Housekept, LagThreshold as GroupLimit,
-    ListenerMetrics as PortMetrics, ListenerSnapshot as PortSnapshot, MemoryRetention as Keep,
-    MetricsSnapshot as Snapshot, NotReadyReason as Unready, OnCorruption as OnDamage, PatternType as NameMatch,
-    SendFuture as Ticket, SendOutcome as Stored, ShutdownKind as Ended, SlotLayout as Layout, StopHandle as Stop,
-};

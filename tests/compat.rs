@@ -202,7 +202,7 @@ fn meta_v2_has_all_settings_and_deleted_topics() {
     let mut expected = TopicConfig::default();
     (expected.partitions, expected.segment_bytes, expected.max_message_bytes) = (2, 65536, 16320);
     (expected.flush_messages, expected.flush_interval) = (Some(1000), None);
-    expected.retention = Retention::bytes(1 << 40).age(Duration::from_secs(9)).records(7).until_consumed();
+    expected.retention = Retention::bytes(1 << 40).max_age(Duration::from_secs(9)).max_records(7).until_consumed();
     expected.cleanup_policy = CleanupPolicy::CompactAndDelete;
     (expected.segment_age, expected.min_dirty_percent) = (Duration::from_secs(3600), 29);
     expected.min_compaction_lag = Duration::from_secs(3);

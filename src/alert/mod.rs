@@ -621,7 +621,6 @@ impl fmt::Display for Alert {
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-#[doc(alias = "GroupLimit")]
 pub struct LagThreshold {
     /// The maximum number of unprocessed records, summed over the group's partitions.
     pub lag: Option<u64>,

@@ -181,16 +181,9 @@ impl BrokerBuilder {
     }
 
     /// Sets how the broker handles corrupt stored data. Default: [`OnCorruption::Refuse`].
-    #[doc(alias = "on_damage")]
     pub fn on_corruption(mut self, on_damage: OnCorruption) -> Self {
         self.on_damage = on_damage;
         self
-    }
-
-    /// The former name of [`on_corruption`](Self::on_corruption).
-    #[doc(hidden)]
-    pub fn on_damage(self, on_damage: OnCorruption) -> Self {
-        self.on_corruption(on_damage)
     }
 
     /// Sets how many bytes must stay free on the file system. An append that would leave less fails with

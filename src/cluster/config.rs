@@ -18,7 +18,6 @@ use crate::platform::time::{TIMEOUT_MAX, usable_timeout};
 
 /// The configuration of one cluster node, passed to [`BrokerBuilder::cluster`](crate::BrokerBuilder::cluster).
 #[derive(Clone, Debug)]
-#[doc(alias = "Cluster")]
 pub struct ClusterConfig {
     pub(crate) name: String,
     /// The advertised address, at which other nodes reach this node.
@@ -40,7 +39,6 @@ pub struct ClusterConfig {
     pub(crate) rebuild_after: Option<Duration>,
     /// The longest time a request waits for a quorum.
     pub(crate) request_timeout: Duration,
-    pub(crate) allows_stale_reads: bool,
     pub(crate) log_segment_bytes: u64,
     /// The size from which a batch is written only to its partition. Only simulations change it.
     pub(crate) staged_bytes_min: usize,
@@ -87,7 +85,6 @@ impl ClusterConfig {
             rebuild_after: Some(Duration::from_secs(900)),
             catch_up_rate: None,
             request_timeout: Duration::from_secs(30),
-            allows_stale_reads: false,
             log_segment_bytes: SEGMENT_BYTES_DEFAULT,
             staged_bytes_min: STAGED_BYTES_MIN,
             rules_max_age: Duration::from_secs(30),
@@ -221,14 +218,6 @@ impl ClusterConfig {
         self
     }
 
-    /// Lets this node answer from what it has while it is catching up or has no quorum. By default, calls wait instead.
-    ///
-    /// Such a node can report a committed topic or offset as unknown, and a reader can find the end of the records too early.
-    pub fn allow_stale_reads(mut self) -> Self {
-        self.allows_stale_reads = true;
-        self
-    }
-
     /// Sets the segment size of the node's Raft log, in bytes. The log keeps entries until they are applied and their
     /// effects are on disk, and normally has four or five segments. Range: 64 KiB to 1 GiB. Default: 64 MiB, or at
     /// most a sixteenth of a small disk or [disk budget](crate::BrokerBuilder::disk_budget).
@@ -259,16 +248,9 @@ impl ClusterConfig {
     ///
     /// Has no effect unless the cluster has had ACLs or users. Default: 30 seconds; minimum: 2 seconds.
     #[doc(alias = "broker.session.timeout.ms")]
-    #[doc(alias = "rules_max_age")]
     pub fn max_auth_staleness(mut self, age: Duration) -> Self {
         self.rules_max_age = age;
         self
-    }
-
-    /// The former name of [`max_auth_staleness`](Self::max_auth_staleness).
-    #[doc(hidden)]
-    pub fn rules_max_age(self, age: Duration) -> Self {
-        self.max_auth_staleness(age)
     }
 
     /// Sets how long the node waits, after startup and after each scrub, before it scrubs again. A scrub reads all
@@ -320,16 +302,9 @@ impl ClusterConfig {
     /// Opening fails if the node does not belong to cluster `lost`. That includes the next start after a recovery, so
     /// remove this call afterwards. The [`cluster`](mod@crate::docs::cluster) guide has the steps.
     #[doc(alias = "unclean.leader.election.enable")]
-    #[doc(alias = "recover_alone")]
     pub fn force_new_cluster(mut self, lost: impl Into<String>) -> Self {
         self.lost = Some(lost.into());
         self
-    }
-
-    /// The former name of [`force_new_cluster`](Self::force_new_cluster).
-    #[doc(hidden)]
-    pub fn recover_alone(self, lost: impl Into<String>) -> Self {
-        self.force_new_cluster(lost)
     }
 
     /// Uses mutual TLS between nodes: connections are encrypted, and both ends present a certificate.

@@ -10,7 +10,6 @@ use tokio::time::timeout;
 use crate::admin::queues::local::AuthorizedCommand;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::topic::context::BrokerContext;
-use crate::cluster::compat::SPLIT_LEVEL;
 use crate::cluster::group_forwarder::send_admin_request;
 use crate::cluster::node::{Node, STATUS_TIMEOUT};
 use crate::cluster::proposals::Proposals;
@@ -107,11 +106,6 @@ impl OwnerSearch for NodeSearch {
             return Err(Miss::Moving);
         }
         let in_use = Miss::Refused(Error::GroupInUse { group: name.clone() });
-        // Worker sessions came with that level too.
-        let has_sessions = self.links.node.proposals.levels.feature_level().is_none_or(|level| level >= SPLIT_LEVEL);
-        if !self.builder.may_forward || !has_sessions {
-            return Err(in_use);
-        }
         match self.open_session() {
             Ok(link) => {
                 let remote = RemoteQueue::new(&self.builder, &self.settings, link);

@@ -590,7 +590,6 @@ pub enum Error {
 /// - `headwater verify` and `headwater dump` report the range, and exit with code 5.
 /// - A backup keeps and lists the range, under every policy.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[doc(alias = "Damage")]
 pub struct Corruption {
     /// The partition whose log is corrupt.
     pub partition: TopicPartition,
@@ -700,27 +699,13 @@ impl Error {
     }
 
     /// Returns whether the call failed because stored data is corrupt.
-    #[doc(alias = "is_damaged")]
     pub fn is_corrupt(&self) -> bool {
         matches!(self, Self::Damaged(_))
     }
 
-    /// The former name of [`is_corrupt`](Self::is_corrupt).
-    #[doc(hidden)]
-    pub fn is_damaged(&self) -> bool {
-        self.is_corrupt()
-    }
-
     /// Returns whether the partition rejects appends because an earlier write or fsync failed.
-    #[doc(alias = "is_fenced")]
     pub fn is_partition_failed(&self) -> bool {
         matches!(self, Self::Fenced { .. })
-    }
-
-    /// The former name of [`is_partition_failed`](Self::is_partition_failed).
-    #[doc(hidden)]
-    pub fn is_fenced(&self) -> bool {
-        self.is_partition_failed()
     }
 
     /// Returns whether the caller's input was invalid, so that retrying the same call will not help.

@@ -43,7 +43,6 @@ pub struct PartitionMetrics {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
-#[doc(alias = "PortMetrics")]
 pub struct ListenerMetrics {
     /// The number of currently open connections.
     pub connections: usize,

@@ -255,7 +255,6 @@ impl From<SendError<'_>> for Error {
 ///
 /// `?` converts this into an [`Error`] and drops the record.
 #[derive(Clone, Debug)]
-#[doc(alias = "TicketError")]
 pub struct DeliveryError {
     /// The record, decoded from the rejected batch. `None` if the record may be in the log despite the error, because
     /// the append succeeded and only the fsync failed.

@@ -61,10 +61,6 @@ use crate::wire::protocol::wire::{Message, Pieces, Reader, WireError};
 
 pub use crate::wire::protocol::error_code::ErrorCode;
 
-// Former names, which keep working.
-#[doc(hidden)]
-pub use self::InjectedFault as Scripted;
-
 /// A fault to inject between a Kafka client and a listener, with
 /// [`Listener::inject_fault`](crate::Listener::inject_fault). The fault fires on the next matching request. It fires
 /// once, unless [`times`](Self::times) or [`always`](Self::always) is set.
@@ -143,15 +139,8 @@ impl Fault {
     /// Creates a fault that executes the request and then closes the connection instead of responding. The client
     /// cannot distinguish this from [`disconnect`](Self::disconnect) and retries, so a non-idempotent producer writes
     /// its records twice.
-    #[doc(alias = "lose_answer")]
     pub fn drop_response(api: Api) -> Self {
         Self::new(Kind::Request(api, Effect::AnswerLost))
-    }
-
-    /// The former name of [`drop_response`](Self::drop_response).
-    #[doc(hidden)]
-    pub fn lose_answer(api: Api) -> Self {
-        Self::drop_response(api)
     }
 
     /// Creates a fault that simulates a leader change for a partition.
@@ -206,7 +195,6 @@ impl Fault {
 /// An injected fault and how often it has fired. Returned by [`Listener::faults`](crate::Listener::faults).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-#[doc(alias = "Scripted")]
 pub struct InjectedFault {
     /// The fault as it was injected.
     pub fault: Fault,

@@ -10,7 +10,6 @@ use crate::ring::multicast::{PushError, ReadError};
 /// The reason why a memory topic or queue rejected a value.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-#[doc(alias = "Refused")]
 pub enum SendErrorKind {
     /// The topic or queue is full, and the call could not wait or timed out.
     #[error("the ring buffer of {0} is full; retry after its consumers catch up, or increase its capacity")]

@@ -186,8 +186,4 @@ pub use queue::Queue;
 pub use queue_consumer::{QueueConsumer, QueueIntoIter, QueueIter, QueueTryIter};
 pub use topic::Topic;
 
-// Former names, which keep working.
-#[doc(hidden)]
-pub use self::SendErrorKind as Refused;
-
 pub(crate) use registry::MemoryRegistry;

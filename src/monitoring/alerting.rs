@@ -65,17 +65,10 @@ impl Broker {
     ///
     /// # Errors
     /// As [`alerts`](Self::alerts).
-    #[doc(alias = "alert_beyond")]
     pub fn alert_on_lag(&self, limit: LagThreshold) -> Result<()> {
         self.check_operator(Operation::Alter)?;
         self.watch().state.lock().limit = limit;
         Ok(())
-    }
-
-    /// The former name of [`alert_on_lag`](Self::alert_on_lag).
-    #[doc(hidden)]
-    pub fn alert_beyond(&self, limit: LagThreshold) -> Result<()> {
-        self.alert_on_lag(limit)
     }
 
     /// Reports all metrics to the recorder of the `metrics` crate that the application has installed: once now, and
@@ -125,17 +118,10 @@ impl GroupHandle {
     ///
     /// # Errors
     /// As [`Broker::alerts`].
-    #[doc(alias = "alert_beyond")]
     pub fn alert_on_lag(&self, limit: LagThreshold) -> Result<()> {
         self.broker().check_operator(Operation::Alter)?;
         self.broker().watch().state.lock().limits.insert(self.name().into(), limit);
         Ok(())
-    }
-
-    /// The former name of [`alert_on_lag`](Self::alert_on_lag).
-    #[doc(hidden)]
-    pub fn alert_beyond(&self, limit: LagThreshold) -> Result<()> {
-        self.alert_on_lag(limit)
     }
 }
 

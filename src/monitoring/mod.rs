@@ -54,7 +54,6 @@ use crate::queue::metrics::QueueMetrics;
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
-#[doc(alias = "Snapshot")]
 pub struct MetricsSnapshot {
     /// Time of the snapshot, by the broker's clock.
     pub at: Timestamp,
@@ -90,7 +89,6 @@ pub struct MetricsSnapshot {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
-#[doc(alias = "Unready")]
 pub enum NotReadyReason {
     /// A topic is being opened, which can include crash recovery. Calls that use this topic wait until it finishes.
     Opening(TopicName),
@@ -298,7 +296,6 @@ pub struct MemoryTopicSnapshot {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
-#[doc(alias = "PortSnapshot")]
 pub struct ListenerSnapshot {
     /// The address that the listener is bound to.
     pub addr: SocketAddr,
@@ -413,19 +410,12 @@ impl Broker {
     ///
     /// # Errors
     /// As [`snapshot`](Self::snapshot).
-    #[doc(alias = "unready")]
     pub fn readiness_problems(&self) -> Result<Vec<NotReadyReason>> {
         self.check_operator(Operation::Describe)?;
         let partitions = self.registry().context().maintenance.open_partitions();
         let mut reasons = self.unready_of(partitions.iter(), &self.disk());
         visibility::retain_visible_reasons(self.caller(), &mut reasons);
         Ok(reasons)
-    }
-
-    /// The former name of [`readiness_problems`](Self::readiness_problems).
-    #[doc(hidden)]
-    pub fn unready(&self) -> Result<Vec<NotReadyReason>> {
-        self.readiness_problems()
     }
 
     /// Checks that the caller may perform `operation` on the cluster resource, and that the broker is open.

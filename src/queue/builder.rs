@@ -65,7 +65,6 @@ pub(crate) const VISIBILITY_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 pub struct QueueBuilder {
     pub(crate) broker: Broker,
     pub(crate) name: String,
-    pub(crate) may_forward: bool,
     topics: Vec<String>,
     dead_letter: Option<String>,
     max_deliveries: Option<u32>,
@@ -350,7 +349,6 @@ impl QueueBuilder {
         Self {
             broker,
             name: name.into(),
-            may_forward: true,
             topics: Vec::new(),
             dead_letter: None,
             max_deliveries: None,
@@ -424,16 +422,9 @@ impl QueueBuilder {
     /// Sets how durable an ack must be before the call returns. Default: [`Acks::Synced`]. With [`Acks::Appended`], a
     /// power failure can lose acks, and those jobs are redelivered. [`Acks::Replicated`] fails with
     /// [`Error::NoCluster`] outside a cluster.
-    #[doc(alias = "ack_acks")]
     pub fn ack_durability(mut self, acks: Acks) -> Self {
         self.ack_acks = acks;
         self
-    }
-
-    /// The former name of [`ack_durability`](Self::ack_durability).
-    #[doc(hidden)]
-    pub fn ack_acks(self, acks: Acks) -> Self {
-        self.ack_durability(acks)
     }
 
     /// Sets the maximum number of jobs per partition that are held by workers or prefetched. At the limit the queue stops
@@ -443,13 +434,6 @@ impl QueueBuilder {
     /// With a limit of 1, a retried job keeps its place however long it waits, so each partition is processed in order.
     pub fn max_in_flight(mut self, jobs: usize) -> Self {
         self.max_in_flight = Some(jobs);
-        self
-    }
-
-    /// Makes [`build`](Self::build) fail with [`Error::GroupInUse`] while the application on another node of the cluster has the
-    /// queue open, as it did before release 0.1.4. A program can use that to run its workers on one node at a time.
-    pub fn without_forwarding(mut self) -> Self {
-        self.may_forward = false;
         self
     }
 

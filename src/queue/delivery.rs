@@ -219,15 +219,8 @@ impl Delivery {
 
     /// Returns how many times the job has been delivered, including this delivery, so the first is 1. After a crash the
     /// count can miss deliveries that had not reached the disk, but it is never too high. Released deliveries do not count.
-    #[doc(alias = "deliveries")]
     pub fn delivery_count(&self) -> u32 {
         self.taken.delivery
-    }
-
-    /// The former name of [`delivery_count`](Self::delivery_count).
-    #[doc(hidden)]
-    pub fn deliveries(&self) -> u32 {
-        self.delivery_count()
     }
 
     /// Returns whether the job has been [cancelled](crate::JobAction::Cancel), so that the work on it should stop. Settling

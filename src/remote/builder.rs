@@ -141,7 +141,6 @@ impl Broker {
 /// A builder for a broker that uses another broker or a cluster. Created by [`Broker::connect`].
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `open`"]
-#[doc(alias = "VisitorBuilder")]
 pub struct ClusterClientBuilder {
     seeds: Vec<String>,
     encryption: Option<Encryption>,

@@ -104,15 +104,8 @@ impl Broker {
     ///
     /// # Errors
     /// As [`listen`](Self::listen).
-    #[doc(alias = "observe")]
     pub fn serve_metrics(&self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
         self.port().serve_metrics(address)
-    }
-
-    /// The former name of [`serve_metrics`](Self::serve_metrics).
-    #[doc(hidden)]
-    pub fn observe(&self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
-        self.serve_metrics(address)
     }
 
     /// Returns a builder for a listener with custom settings, such as TLS, SASL or connection limits.
@@ -137,7 +130,6 @@ impl Broker {
 ///
 /// [The guide](crate::docs::kafka) shows how to connect. [The reference](crate::docs::listener) has the details for Kafka clients.
 #[must_use = "a listener is closed when it is dropped"]
-#[doc(alias = "Port")]
 pub struct Listener {
     address: SocketAddr,
     state: Arc<ListenerState>,
@@ -174,15 +166,8 @@ impl Listener {
     /// [`Error::InvalidConfig`] for a fault that could never trigger. If the fault simulates a leader change,
     /// [`Error::UnknownPartition`] and the errors of [`TopicBuilder::open`](crate::TopicBuilder::open).
     /// [`Error::Closed`].
-    #[doc(alias = "script")]
     pub fn inject_fault(&self, fault: Fault) -> Result<()> {
         self.state.faults.add(&*self.state.server()?, fault)
-    }
-
-    /// The former name of [`inject_fault`](Self::inject_fault).
-    #[doc(hidden)]
-    pub fn script(&self, fault: Fault) -> Result<()> {
-        self.inject_fault(fault)
     }
 
     /// Returns the injected faults in order, each with how often it has triggered and how many triggers remain.
@@ -254,7 +239,6 @@ impl fmt::Debug for Listener {
 /// broker is closed or dropped.
 #[must_use = "a listener is closed when it is dropped"]
 #[derive(Debug)]
-#[doc(alias = "MetricsPort")]
 pub struct MetricsListener(Listener);
 
 impl MetricsListener {
@@ -296,7 +280,6 @@ impl MetricsListener {
 /// - A node has at most 2,000 share sessions, with 1,000,000 partitions in all. Further sessions are rejected.
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `listen`"]
-#[doc(alias = "PortBuilder")]
 pub struct ListenerBuilder {
     pub(crate) broker: Broker,
     pub(crate) settings: ListenerSettings,
@@ -491,7 +474,6 @@ impl ListenerBuilder {
     ///
     /// # Errors
     /// As [`Broker::listen`].
-    #[doc(alias = "observe")]
     pub fn serve_metrics(mut self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
         // The monitoring endpoints have no login, so SASL must not count towards a secure listener.
         self.settings.sasl = None;
@@ -501,12 +483,6 @@ impl ListenerBuilder {
         let is_local = !self.encryption.is_on() && addresses.iter().all(is_loopback);
         let names = is_local.then(|| AllowedHosts::new(self.settings.advertised.as_ref()));
         self.serve_http(Arc::new(Monitoring { allowed_hosts: names }), &addresses[..])
-    }
-
-    /// The former name of [`serve_metrics`](Self::serve_metrics).
-    #[doc(hidden)]
-    pub fn observe(self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
-        self.serve_metrics(address)
     }
 
     /// Opens an HTTP listener on `address` that passes each request to the handler `pages`.

@@ -95,7 +95,6 @@ pub struct RecoveryReport {
 /// The way in which a partition was last shut down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-#[doc(alias = "Ended")]
 pub enum ShutdownKind {
     /// The partition is new and has not been opened before.
     New,

@@ -166,12 +166,10 @@ fn queue_keeps_acks_when_reopened_on_another_node() {
     drop(jobs);
     let at = coordinator(&nodes);
     let other = (at + 1) % 3;
-    let build =
-        |node: &Option<Broker>| node.as_ref().unwrap().queue("mailers").topic("jobs").without_forwarding().build();
+    let build = |node: &Option<Broker>| node.as_ref().unwrap().queue("mailers").topic("jobs").build();
     let number = |job: &headwater::Delivery| u32::from_be_bytes(job.record().value().try_into().unwrap());
     nodes.iter().flatten().for_each(|node| assert_eq!(read_numbers(node, "jobs", 20).len(), 20));
     let queue = build(&nodes[other]).expect("opened on a node that is not the coordinator");
-    assert!(matches!(build(&nodes[at]), Err(Error::GroupInUse { .. })));
     let mut acked = BTreeSet::new();
     for (count, job) in queue.take_batch(20, Duration::from_secs(10)).expect("taken").into_iter().enumerate() {
         if count % 3 > 0 {

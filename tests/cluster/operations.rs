@@ -385,7 +385,7 @@ fn start_with_orders(machines: &Machines) -> Vec<Broker> {
 }
 
 fn until_queue_opens(node: &Broker) {
-    until("the queue to be free", || match node.queue("workers").topic("orders").without_forwarding().build() {
+    until("the queue to be free", || match node.queue("workers").topic("orders").build() {
         Err(Error::GroupInUse { .. }) => false,
         opened => opened.map(|_| true).expect("opened"),
     });

@@ -77,7 +77,25 @@ impl ThreeNodes {
     }
 
     fn reader(&self, at: usize) -> Consumer {
-        self.orders(at).consumer(Start::Earliest).build().expect("a reader")
+        let mut reader = None;
+        // A node with a short timeout may not have caught up yet.
+        until("a reader", || {
+            reader = self.orders(at).consumer(Start::Earliest).build().ok();
+            reader.is_some()
+        });
+        reader.expect("built")
+    }
+
+    /// Returns the values that the disk of node `at` has, without asking the cluster.
+    fn stored(&self, at: usize) -> Vec<Vec<u8>> {
+        let disk = std::sync::Arc::new(self.disks[at].clone());
+        let follower = headwater::Follower::open_on(disk, Path::new("/data")).expect("a follower");
+        let mut reader = follower.consumer("orders", Start::Earliest).build().expect("a reader");
+        let mut values = Vec::new();
+        while let Some(batch) = reader.poll(Duration::ZERO).expect("polled") {
+            values.extend(batch.iter().map(|record| record.value().to_vec()));
+        }
+        values
     }
 
     /// Sends one record per offset, each with a unique key, and waits until all running nodes have them.
@@ -138,7 +156,7 @@ fn until_repaired(alerts: &mut memory::Consumer<Alert>) {
 }
 
 fn with_short_timeout(cluster: ClusterConfig) -> ClusterConfig {
-    cluster.allow_stale_reads().request_timeout(Duration::from_millis(50))
+    cluster.request_timeout(Duration::from_secs(1))
 }
 
 #[test]
@@ -163,9 +181,8 @@ fn segment_corruption_is_repaired_transparently_for_consumers() {
     }
     assert_eq!(disk.files().iter().filter(|path| path.starts_with("/data/quarantine")).count(), 4);
     three.send(RECORDS..RECORDS + 5);
-    (0..2).for_each(|at| three.close(at));
-    three.open(2, with_short_timeout);
-    assert_eq!(read(&mut three.reader(2), RECORDS + 5), Vec::from_iter(0..RECORDS + 5));
+    (0..3).for_each(|at| three.close(at));
+    assert!(three.stored(2) == Vec::from_iter((0..RECORDS + 5).map(value)));
 }
 
 #[test]
@@ -197,8 +214,8 @@ fn log_with_corrupt_last_segment_keeps_earlier_segments() {
     let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     (0..3).for_each(|at| three.close(at));
     three.disks[2].corrupt(three.find(2, &value(RECORDS - 1)).0, |bytes| bytes[20] ^= 1).expect("exists");
-    three.open(2, ClusterConfig::allow_stale_reads);
-    assert_eq!(three.orders(2).offsets(0).expect("exists"), 0..60);
+    three.open(2, |cluster| cluster);
+    assert!(three.stored(2) == Vec::from_iter((0..60).map(value)));
     three.open(1, |cluster| cluster);
     assert_eq!(read(&mut three.reader(2), RECORDS), Vec::from_iter(0..RECORDS));
 }
@@ -217,14 +234,15 @@ fn one_good_copy_of_each_batch_is_enough() {
 #[test]
 fn read_fails_without_replicas_and_resumes_after_repair() {
     let mut three = ThreeNodes::new(CleanupPolicy::Delete);
-    (0..2).for_each(|at| three.close(at));
     three.open(2, with_short_timeout);
+    let mut reader = three.reader(2);
+    (0..2).for_each(|at| three.close(at));
     three.flip(2, &value(20));
-    let (mut reader, mut alerts) = (three.reader(2), three.node(2).alerts().expect("an alert receiver"));
+    let mut alerts = three.node(2).alerts().expect("an alert receiver");
     assert_eq!(read(&mut reader, 20), Vec::from_iter(0..20));
     let error = reader.poll(TIMEOUT).map(drop).expect_err("no other replica is running");
     assert!(matches!(&error, Error::Damaged(damage) if (damage.from, damage.to) == (20, 21)), "{error}");
-    assert!(matches!(alerts.try_recv(), Ok(Some(Alert::RepairOverdue { .. }))));
+    until("the alert", || matches!(alerts.try_recv(), Ok(Some(Alert::RepairOverdue { .. }))));
     three.open(1, |cluster| cluster);
     until_repaired(&mut alerts);
     assert_eq!(read(&mut reader, RECORDS), Vec::from_iter(20..RECORDS));

@@ -20,8 +20,12 @@ fn replicas_apply_retention_to_unopened_topics_after_restart() {
         builder.housekeeping_interval(Duration::from_millis(20)).cluster(cluster.insecure()).open().expect("a node")
     };
     let nodes: Vec<_> = (0..3).map(open).collect();
-    let topic =
-        nodes[0].topic("t").segment_bytes(100_000).retention(Retention::forever().age(DAY)).create().expect("created");
+    let topic = nodes[0]
+        .topic("t")
+        .segment_bytes(100_000)
+        .retention(Retention::forever().max_age(DAY))
+        .create()
+        .expect("created");
     topic
         .producer()
         .expect("a producer")

@@ -65,7 +65,7 @@ fn one_clock_that_is_ahead_deletes_nothing_and_is_reported() {
     let open = |at: usize| Broker::builder().in_memory().clock(clocks[at].clone()).cluster(config(at, &seeds)).open();
     let nodes = [0, 1, 2].map(|at| open(at).expect("a node"));
     until_spread(&nodes);
-    let orders = nodes[0].topic("orders").retention(Retention::default().age(7 * DAY)).create().expect("created");
+    let orders = nodes[0].topic("orders").retention(Retention::default().max_age(7 * DAY)).create().expect("created");
     send_numbers(&orders, 0..10);
     let later = Timestamp(start.0 + (30 * DAY).as_millis() as i64);
     // Each node has the wrong clock once, so one of them is the leader and one the coordinator.

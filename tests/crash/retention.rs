@@ -200,7 +200,7 @@ fn call(broker: &Broker, watch: &CrashInjector, random: &mut Random) -> Result<(
 
 fn retention(random: &mut Random) -> Retention {
     let all = Retention::forever();
-    random.pick(&[all, all.records(5), all.records(0), Retention::bytes(2 * SEGMENT), Retention::bytes(0)])
+    random.pick(&[all, all.max_records(5), all.max_records(0), Retention::bytes(2 * SEGMENT), Retention::bytes(0)])
 }
 
 fn create(broker: &Broker, watch: &CrashInjector, random: &mut Random) -> Result<(), Error> {

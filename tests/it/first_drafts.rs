@@ -16,7 +16,7 @@ fn retention_limits_chain_in_any_order() {
     const ALL: Retention = Retention::UNTIL_CONSUMED.max_age(DAY).max_bytes(1 << 30).max_records(7);
     assert_eq!((ALL.until_consumed, ALL.age, ALL.bytes, ALL.records), (true, Some(DAY), Some(1 << 30), Some(7)));
     assert_eq!(ALL, Retention::days(1).max_records(7).until_consumed().max_bytes(1 << 30));
-    assert_eq!(ALL, Retention::bytes(1 << 30).until_consumed().records(7).age(DAY));
+    assert_eq!(ALL, Retention::bytes(1 << 30).until_consumed().max_records(7).max_age(DAY));
     assert_eq!(ALL, Retention::forever().max_records(7).max_bytes(1 << 30).max_age(DAY).until_consumed());
 }
 

@@ -24,7 +24,6 @@ mod dropped_batch;
 mod fault;
 mod first_drafts;
 mod footprint;
-mod former_names;
 mod group;
 mod group_admin;
 mod high_watermark;

@@ -73,7 +73,7 @@ fn size_retention_keeps_limit_plus_less_than_one_segment() {
 #[test]
 fn record_retention_keeps_at_least_its_limit() {
     let broker = Broker::in_memory().expect("a broker");
-    let of = |records| Retention::forever().records(records);
+    let of = |records| Retention::forever().max_records(records);
     let topic = small(&broker, "t").retention(of(PER_SEGMENT + 2)).create().expect("created");
     fill(&topic, 2);
     broker.housekeep().expect("housekeeping succeeds");
@@ -95,7 +95,7 @@ fn record_retention_ignores_offsets_removed_by_compaction() {
         producer.send(Record::new(&[b'x'; LARGE]).key(key)).expect("sent");
     }
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").records_compacted, 7);
-    topic.alter(|config| config.retention = Retention::forever().records(5)).expect("altered");
+    topic.alter(|config| config.retention = Retention::forever().max_records(5)).expect("altered");
     broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(values(&topic).len(), 6);
 }
@@ -104,7 +104,7 @@ fn record_retention_ignores_offsets_removed_by_compaction() {
 fn age_retention_uses_max_timestamp_and_rolls_active_segment() {
     let (clock, builder) = clocked(&simulated_fs());
     let broker = builder.open().expect("a broker");
-    let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
+    let topic = small(&broker, "t").retention(Retention::forever().max_age(HOUR)).create().expect("created");
     fill(&topic, 2);
     clock.advance(HOUR);
     broker.housekeep().expect("housekeeping succeeds");
@@ -130,7 +130,7 @@ fn age_retention_uses_max_timestamp_and_rolls_active_segment() {
 fn backward_clock_jump_deletes_nothing_and_shows_in_metrics() {
     let (clock, builder) = clocked(&simulated_fs());
     let broker = builder.open().expect("a broker");
-    let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
+    let topic = small(&broker, "t").retention(Retention::forever().max_age(HOUR)).create().expect("created");
     fill(&topic, 1);
     clock.jump(Timestamp(0));
     broker.housekeep().expect("housekeeping succeeds");
@@ -142,7 +142,7 @@ fn backward_clock_jump_deletes_nothing_and_shows_in_metrics() {
     );
     assert_eq!(topic.metrics()[0].segments, 2, "the clock jump rolled a segment");
     // The other retention limits still apply.
-    topic.alter(|config| config.retention = config.retention.records(1)).expect("altered");
+    topic.alter(|config| config.retention = config.retention.max_records(1)).expect("altered");
     broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(range(&topic).start, PER_SEGMENT);
     clock.jump(Timestamp(START.0 + 1));
@@ -296,7 +296,7 @@ fn unreadable_segment_expires_with_its_successor() {
     let (clock, builder) = clocked(&fs);
     let builder = builder.on_corruption(OnCorruption::Skip);
     let broker = builder.clone().open().expect("a broker");
-    let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
+    let topic = small(&broker, "t").retention(Retention::forever().max_age(HOUR)).create().expect("created");
     fill(&topic, 3);
     let first = segments(&fs, &topic).remove(0);
     drop(topic);
@@ -521,7 +521,7 @@ fn spend_budget(broker: &Broker, topic: &Topic) -> u64 {
 
 #[test]
 fn the_budget_never_deletes_unconsumed_records() {
-    for retention in [Retention::forever(), Retention::bytes(1 << 40).age(HOUR)] {
+    for retention in [Retention::forever(), Retention::bytes(1 << 40).max_age(HOUR)] {
         for reader in ["none", "group", "queue"] {
             let fs = simulated_fs();
             let open = |fs: &Simulated| builder_on(fs).disk_budget(3 << 20).open().expect("a broker");
@@ -597,7 +597,7 @@ fn active_segment_before_log_start_is_deleted_once_sealed() {
     let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("a broker");
-    let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
+    let topic = small(&broker, "t").retention(Retention::forever().max_age(HOUR)).create().expect("created");
     fill(&topic, 0);
     topic.delete_records_before(0, 1).expect("deleted");
     clock.advance(2 * HOUR);
@@ -613,7 +613,7 @@ fn full_disk_prevents_roll_but_not_deletion() {
     let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("a broker");
-    let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
+    let topic = small(&broker, "t").retention(Retention::forever().max_age(HOUR)).create().expect("created");
     fill(&topic, 3);
     clock.advance(2 * HOUR);
     fs.set_capacity(1);

@@ -20,7 +20,12 @@ fn open(fs: &Simulated, clock: &Clock) -> Broker {
 }
 
 fn kept_for_a_day(broker: &Broker) -> Topic {
-    broker.topic("t").segment_bytes(SMALL).retention(Retention::forever().age(DAY)).open_or_create().expect("a topic")
+    broker
+        .topic("t")
+        .segment_bytes(SMALL)
+        .retention(Retention::forever().max_age(DAY))
+        .open_or_create()
+        .expect("a topic")
 }
 
 fn send_at(topic: &Topic, timestamp: i64) {
@@ -269,7 +274,8 @@ fn housekeeping_opens_more_partitions_than_there_are_file_descriptors() {
     let (fs, clock) = (simulated_fs(), Clock::manual(START));
     let broker = open(&fs, &clock);
     for number in 0..40 {
-        let topic = broker.topic(&format!("t{number}")).segment_bytes(SMALL).retention(Retention::forever().age(DAY));
+        let topic =
+            broker.topic(&format!("t{number}")).segment_bytes(SMALL).retention(Retention::forever().max_age(DAY));
         send_at(&topic.create().expect("created"), START.0);
     }
     close(broker);

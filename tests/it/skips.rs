@@ -109,9 +109,7 @@ fn latest_is_not_applied_again_to_partitions_without_a_commit() {
     let world = Fixture::new(2);
     world.send(1, 1);
     assert_eq!(world.read(Start::Latest), []);
-    world.send(1, 1);
-    let member = world.broker.consumer("g", Start::Latest).topics(["t"]).new_until_first_commit();
-    let mut member = member.build().expect("a member");
+    let mut member = world.join(Start::Latest);
     assert_eq!(drain(&mut member), []);
     world.send(0, 1);
     commit_one(&mut member);
@@ -121,7 +119,7 @@ fn latest_is_not_applied_again_to_partitions_without_a_commit() {
     world.send(1, 1);
     world.send(2, 1);
     let world = world.restart();
-    assert_eq!(world.read(Start::Latest), [(1, 2), (2, 0)]);
+    assert_eq!(world.read(Start::Latest), [(1, 1), (2, 0)]);
     world.broker.group("g").delete().expect("deleted");
     assert_eq!(world.read(Start::Latest), []);
 }

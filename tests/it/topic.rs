@@ -215,7 +215,7 @@ fn alter_applies_to_open_handles_and_is_durable() {
     assert!(refused.to_string().contains("max.message.bytes is 16000"), "{refused}");
     let alter = |config: &mut TopicConfig| {
         (config.segment_bytes, config.max_message_bytes) = (4 * SMALL, 30_000);
-        config.retention = Retention::bytes(1 << 30).age(Duration::from_secs(60));
+        config.retention = Retention::bytes(1 << 30).max_age(Duration::from_secs(60));
         (config.flush_interval, config.cleanup_policy) = (None, CleanupPolicy::CompactAndDelete);
     };
     topic.alter(alter).expect("altered");
@@ -648,7 +648,7 @@ fn create_or_alter_applies_only_the_chosen_settings_and_persists_them() {
 
     let config = open_dir(dir.path()).topic("t").open().expect("opened").config();
     assert_eq!((config.partitions, config.flush_messages), (4, Some(9)));
-    assert_eq!(config.retention, Retention::bytes(1 << 30).age(week));
+    assert_eq!(config.retention, Retention::bytes(1 << 30).max_age(week));
     assert_eq!(config.flush_interval, Some(Duration::from_secs(5)));
 }
 

@@ -91,15 +91,8 @@ impl Acl {
     }
 
     /// Restricts this ACL to clients that connect from `host`.
-    #[doc(alias = "only_from")]
     pub fn from_host(self, host: IpAddr) -> Self {
         Self { host: Some(host.to_canonical()), ..self }
-    }
-
-    /// The former name of [`from_host`](Self::from_host).
-    #[doc(hidden)]
-    pub fn only_from(self, host: IpAddr) -> Self {
-        self.from_host(host)
     }
 
     /// Validates that the ACL's pattern can match a resource.

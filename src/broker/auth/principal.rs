@@ -38,15 +38,8 @@ impl Principal {
 
     /// Returns `User:*`, which matches every principal in an [ACL](crate::Acl). Elsewhere it is an ordinary user named
     /// `*`.
-    #[doc(alias = "everybody")]
     pub fn wildcard() -> Self {
         Self::user("*")
-    }
-
-    /// The former name of [`wildcard`](Self::wildcard).
-    #[doc(hidden)]
-    pub fn everybody() -> Self {
-        Self::wildcard()
     }
 
     /// Returns the principal type, which is the text before the first colon. It is `User` unless the application

@@ -60,7 +60,6 @@ numbered! {
 
 numbered! {
     /// How a [`ResourcePattern`] matches resource names.
-    #[doc(alias = "NameMatch")]
     PatternType, "pattern type":
     /// Matches the exact name, or every name if the pattern is `*`.
     Literal = 3,
@@ -169,19 +168,12 @@ impl ResourcePattern {
     pub(crate) const EVERY: &str = "*";
 
     /// Returns whether this pattern matches `resource`.
-    #[doc(alias = "fits")]
     pub fn matches(&self, resource: &Resource<'_>) -> bool {
         self.kind == resource.kind
             && match self.matches {
                 PatternType::Literal => self.name == resource.name || self.name == Self::EVERY,
                 PatternType::Prefixed => resource.name.starts_with(&self.name),
             }
-    }
-
-    /// The former name of [`matches`](Self::matches).
-    #[doc(hidden)]
-    pub fn fits(&self, resource: &Resource<'_>) -> bool {
-        self.matches(resource)
     }
 
     /// Returns whether this pattern matches every resource that `other` matches. Both must have the same resource type.

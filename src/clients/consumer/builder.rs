@@ -43,7 +43,6 @@ pub(crate) struct GroupSpec {
     pub(crate) poll_timeout: Duration,
     pub(crate) session_timeout: Duration,
     pub(crate) rebalance_timeout: Option<Duration>,
-    pub(crate) is_new_until_commit: bool,
 }
 
 impl GroupSpec {
@@ -79,7 +78,6 @@ impl Broker {
         let group = GroupSpec {
             name: group.into(),
             instance: None,
-            is_new_until_commit: false,
             assignor: Assignor::default(),
             poll_timeout: POLL_TIMEOUT_DEFAULT,
             session_timeout: SESSION_TIMEOUT_DEFAULT,
@@ -201,16 +199,9 @@ impl ConsumerBuilder {
     /// # Ok(())
     /// # }
     /// ```
-    #[doc(alias = "topics_like")]
     pub fn topics_matching(self, pattern: &str) -> Self {
         let pattern = pattern.to_string();
         self.topics_where(move |name| glob_matches(&pattern, name.as_str()))
-    }
-
-    /// The former name of [`topics_matching`](Self::topics_matching).
-    #[doc(hidden)]
-    pub fn topics_like(self, pattern: &str) -> Self {
-        self.topics_matching(pattern)
     }
 
     /// Subscribes to all topics for which `rule` returns `true`, including topics created later.
@@ -315,37 +306,16 @@ impl ConsumerBuilder {
     /// back. If the name is still in use, the new consumer replaces the old one, which gets [`Error::Evicted`]. Has no
     /// effect without a group.
     #[doc(alias = "group.instance.id")]
-    #[doc(alias = "instance")]
     pub fn group_instance_id(self, name: &str) -> Self {
         self.with_group(|group| group.instance = Some(name.into()))
-    }
-
-    /// The former name of [`group_instance_id`](Self::group_instance_id).
-    #[doc(hidden)]
-    pub fn instance(self, name: &str) -> Self {
-        self.group_instance_id(name)
     }
 
     /// Sets how long the consumer may go without polling before the group evicts it and reassigns its partitions. Time
     /// spent blocked in a poll counts as polling. Must be at least 1 ms. Default: 5 minutes. Has no effect without a
     /// group.
     #[doc(alias = "max.poll.interval.ms")]
-    #[doc(alias = "poll_timeout")]
     pub fn max_poll_interval(self, timeout: Duration) -> Self {
         self.with_group(|group| group.poll_timeout = timeout)
-    }
-
-    /// Applies [`Start::Latest`] again whenever a group that has never committed gets its first member, as releases before
-    /// 0.1.4 did. The group then skips the records that arrived while it had no member. By default, it continues where it
-    /// first started. This has no effect through a listener, where the start is committed.
-    pub fn new_until_first_commit(self) -> Self {
-        self.with_group(|group| group.is_new_until_commit = true)
-    }
-
-    /// The former name of [`max_poll_interval`](Self::max_poll_interval).
-    #[doc(hidden)]
-    pub fn poll_timeout(self, timeout: Duration) -> Self {
-        self.max_poll_interval(timeout)
     }
 
     /// Sets how long the group reserves the partitions of a [static member](Self::group_instance_id) that has left.

@@ -924,15 +924,8 @@ impl Consumer {
     ///
     /// The consumer keeps reading its other topics and retries these every 10 s. [`poll_event`](Self::poll_event)
     /// reports each one once: a deleted topic as [`Event::Lost`], and the others as [`Event::Unopened`].
-    #[doc(alias = "unopened")]
     pub fn unavailable_topics(&self) -> impl Iterator<Item = (&TopicName, &Error)> {
         self.subscription.unopened()
-    }
-
-    /// The former name of [`unavailable_topics`](Self::unavailable_topics).
-    #[doc(hidden)]
-    pub fn unopened(&self) -> impl Iterator<Item = (&TopicName, &Error)> {
-        self.unavailable_topics()
     }
 
     /// Returns the group's name, or `None` if the consumer has no group.

@@ -162,12 +162,7 @@ impl StartOffsets {
                     let begin = || {
                         let read = || joined.groups.resume_points(&joined.spec.name, Duration::ZERO);
                         let resume = match resume_points.get_or_init(read) {
-                            Ok(points)
-                                if points.are_starts
-                                    && (wanted != Start::Latest || joined.spec.is_new_until_commit) =>
-                            {
-                                None
-                            }
+                            Ok(points) if points.are_starts && wanted != Start::Latest => None,
                             Ok(points) => match (points.of(place), wanted) {
                                 (None, Start::Latest) => self.start_if_created_meanwhile(topic, place, points)?,
                                 (resume, _) => resume,

@@ -60,10 +60,6 @@ use crate::storage::recovery::TornTail;
 use crate::storage::shared_log::view::WalView;
 use crate::storage::view::PartitionDir;
 
-// Former names, which keep working.
-#[doc(hidden)]
-pub use self::Item as Seen;
-
 /// A read-only view of a broker's data directory and its topics.
 #[derive(Debug)]
 pub struct Directory {
@@ -75,7 +71,6 @@ pub struct Directory {
 
 /// A record or a corrupt range, found while reading a partition with [`Directory::read`].
 #[derive(Clone, Debug)]
-#[doc(alias = "Seen")]
 pub enum Item<'a> {
     /// An intact record.
     Record(RecordView<'a>),

@@ -29,7 +29,6 @@ use crate::ring::{Notify, Waiting};
 /// Dropping the future does not cancel the send. The next [`flush`](crate::Producer::flush) reports any error, and
 /// without one, [`Broker::close`](crate::Broker::close) does.
 #[must_use = "this future reports whether the send succeeded; wait for it, or `drop` it to ignore the result"]
-#[doc(alias = "Ticket")]
 pub struct SendFuture {
     receipt: Arc<Receipt>,
     /// The record's index in its batch.

@@ -108,28 +108,22 @@ fn is_awaited(proposals: &Proposals, key: ShardKey, if_cut_off: IfCutOff) -> boo
 pub(crate) struct NodeKnowledge {
     proposals: Arc<Proposals>,
     node: Weak<Node>,
-    allows_stale_reads: bool,
 }
 
 impl NodeKnowledge {
     pub(crate) fn install(node: &Arc<Node>) {
-        let source = Self {
-            proposals: Arc::clone(node.proposals()),
-            node: Arc::downgrade(node),
-            allows_stale_reads: node.config().allows_stale_reads,
-        };
+        let source = Self { proposals: Arc::clone(node.proposals()), node: Arc::downgrade(node) };
         node.registry().context().knowledge.set_source(Arc::new(source));
     }
 }
 
 impl KnowledgeSource for NodeKnowledge {
     fn freshness(&self, shard: Option<ShardKey>) -> Freshness {
-        let freshness = self.proposals.freshness(shard);
-        if self.allows_stale_reads { freshness.min(Freshness::Stale) } else { freshness }
+        self.proposals.freshness(shard)
     }
 
     fn unapplied_writes(&self, key: Option<ShardKey>) -> Option<Range<u64>> {
-        let node = self.node.upgrade().filter(|_| !self.allows_stale_reads)?;
+        let node = self.node.upgrade()?;
         let wanted = key.map(|key| self.proposals.layout().shard_of(key));
         node.shard_ids().filter(|shard| wanted.is_none_or(|wanted| wanted == *shard)).find_map(|shard| {
             let queue = self.proposals.queue(shard);
@@ -151,8 +145,7 @@ impl KnowledgeSource for NodeKnowledge {
     }
 
     fn catch_up(&self, mut shards: Vec<ShardKey>, if_cut_off: IfCutOff) -> Result<()> {
-        let if_cut_off = if self.allows_stale_reads { IfCutOff::Skip } else { if_cut_off };
-        shards.retain(|key| if_cut_off != IfCutOff::Skip || !self.freshness(Some(*key)).is_cut_off());
+        shards.retain(|key| is_awaited(&self.proposals, *key, if_cut_off));
         if shards.is_empty() {
             return Ok(());
         }

@@ -18,7 +18,6 @@ pub enum OnFull {
 /// How long a memory topic keeps a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-#[doc(alias = "Keep")]
 pub enum MemoryRetention {
     /// A value stays in the topic's ring buffer until a newer value overwrites it, and the overwriting thread drops it.
     /// Late consumers can start with the values that remain. This is the default, and much the faster option.
@@ -50,7 +49,6 @@ pub enum WaitStrategy {
 /// The memory layout of the ring buffer of a multi-producer memory topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-#[doc(alias = "Layout")]
 pub enum SlotLayout {
     /// Values are stored contiguously, and a separate array holds each slot's "ready to read" flag. This is the
     /// default, and is faster for batches.

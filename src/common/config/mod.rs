@@ -18,10 +18,6 @@ pub use topic::{
     SEGMENT_BYTES_MIN, TimestampType, TopicCompression, TopicConfig,
 };
 
-// Former names, which keep working.
-#[doc(hidden)]
-pub use self::{MemoryRetention as Keep, OnCorruption as OnDamage, SlotLayout as Layout};
-
 /// Whether a call creates a topic, opens an existing topic, or does either.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OpenMode {
@@ -71,7 +67,6 @@ pub const COMPACTION_MEMORY_DEFAULT: usize = 128 << 20;
 /// detect deliberate changes by an attacker with write access to the files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-#[doc(alias = "OnDamage")]
 pub enum OnCorruption {
     /// Fail with [`Error::Damaged`](crate::Error::Damaged), which gives the file, the byte position and the affected
     /// offsets.

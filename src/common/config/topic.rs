@@ -73,7 +73,7 @@ pub struct TopicConfig {
     /// Whether a record's age counts from its append to this broker, whatever its timestamp. Records from before the change
     /// count from the next housekeeping pass at the latest. Default: `false`.
     ///
-    /// A source pipeline sets this when it stores an old record in a topic with a [`Retention::age`], or shortens that age,
+    /// A source pipeline sets this when it stores an old record in a topic with a [`Retention::max_age`], or shortens that age,
     /// unless its configuration sets it to `false`. So does `headwater import` for an old record.
     #[doc(alias = "retention.from.append")]
     pub age_from_append: bool,
@@ -296,16 +296,6 @@ impl Retention {
     /// somewhat more. See [`records`](field@Self::records).
     pub const fn max_records(self, records: u64) -> Self {
         Self { records: Some(records), ..self }
-    }
-
-    /// Does the same as [`max_age`](Self::max_age).
-    pub const fn age(self, age: Duration) -> Self {
-        self.max_age(age)
-    }
-
-    /// Does the same as [`max_records`](Self::max_records).
-    pub const fn records(self, records: u64) -> Self {
-        self.max_records(records)
     }
 
     /// Also deletes the records that all groups have consumed. To start a chain with this limit, write
@@ -638,7 +628,7 @@ mod tests {
             partitions: 7,
             flush_messages: Some(9),
             flush_interval: None,
-            retention: Retention::bytes(1 << 40).age(Duration::from_secs(9)).records(7).until_consumed(),
+            retention: Retention::bytes(1 << 40).max_age(Duration::from_secs(9)).max_records(7).until_consumed(),
             cleanup_policy: CleanupPolicy::CompactAndDelete,
             segment_age: Duration::from_millis(1),
             min_dirty_percent: 29,

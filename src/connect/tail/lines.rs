@@ -127,7 +127,6 @@ fn emit_lines(
     let (is_file_end, joins_lines) = (ending == Ending::FileEnd, options.joins_lines());
     let bytes = if is_file_end { bytes } else { &bytes[..bytes.len() - bytes.len() % text.width] };
     let (mut used, mut was_continued) = (0, false);
-    let keeps_as_text = options.keep_as_text.unwrap_or(out.context().rejects.is_default());
     if file.expecting == Expecting::FirstLine {
         // A writer without `O_APPEND` keeps its offset when its file is truncated, and so leaves a hole.
         used = bytes.iter().take_while(|byte| **byte == 0).count() / text.width * text.width;
@@ -220,13 +219,6 @@ fn emit_lines(
                     .map(|is_first| settled = if is_first { before } else { settled }),
                 (Ok(_), None) => records.emit(at, line, Value { bytes: line, misfits: &[] }, out),
                 (Ok(_), Some(table)) => match table.encode(line) {
-                    Ok(Some(Value { misfits: names @ [_, ..], .. })) if !keeps_as_text => {
-                        let problem = format!(
-                            "the cells of the columns {} do not fit their detected types; set `types` or `keep_as_text`",
-                            String::from_utf8_lossy(names)
-                        );
-                        records.reject(at, (line, None), &describe(&problem), out)
-                    }
                     Ok(value) => value.map_or(Ok(()), |value| records.emit(at, line, value, out)),
                     Err(problem) => records.reject(at, (line, None), &describe(&problem), out),
                 },

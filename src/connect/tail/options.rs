@@ -53,7 +53,6 @@ pub(super) struct Options {
     pub(super) max_open_files: usize,
     pub(super) rotation_wait: Duration,
     pub(super) skip_lost_data: Option<bool>,
-    pub(super) keep_as_text: Option<bool>,
     pub(super) last_line_wait: Option<Duration>,
     pub(super) multiline_start: Option<Regex>,
     pub(super) multiline_wait: Duration,

@@ -70,8 +70,8 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// # CSV
 /// With [`TailFormat::Csv`], each row becomes a JSON object, as in `headwater import`. The rows that a file has in its
 /// first 256 KiB when it is first read fix its delimiter, columns and types, also across restarts. A later cell that
-/// does not fit its type, such as `02134` among numbers, stays text unless `on_bad_record` is set. See
-/// [`keep_as_text`](Self::keep_as_text). Set [`column_type`](Self::column_type) where all rows must agree.
+/// does not fit its type, such as `02134` among numbers, stays text.
+/// Set [`column_type`](Self::column_type) where all rows must agree.
 /// A row that does not fit such a declared type, or has the wrong number of cells, is a bad record.
 ///
 /// A CSV file must be in UTF-8 or have a byte order mark, unless you set the [`encoding`](Self::encoding). A quote that is never closed holds up
@@ -133,7 +133,6 @@ impl TailSource {
             max_open_files: 64,
             rotation_wait: Duration::from_secs(5),
             skip_lost_data: None,
-            keep_as_text: None,
             last_line_wait: None,
             multiline_start: None,
             multiline_wait: Duration::from_secs(2),
@@ -349,13 +348,6 @@ impl TailSource {
     /// followed. Default: only if a new file has the log's name, and `on_bad_record` is not set to stop.
     pub fn skip_lost_data(mut self, skip: bool) -> Self {
         self.options.skip_lost_data = Some(skip);
-        self
-    }
-
-    /// Sets whether a CSV cell that does not fit the detected type of its column stays text. Otherwise its row is a bad record.
-    /// Default: only if `on_bad_record` is not set.
-    pub fn keep_as_text(mut self, keep: bool) -> Self {
-        self.options.keep_as_text = Some(keep);
         self
     }
 

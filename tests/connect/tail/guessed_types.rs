@@ -8,7 +8,7 @@ use crate::tail::{Logs, warnings};
 /// Lets the source guess from `first`, and appends `later`. Returns the later records, the dead letters and the alerts.
 fn read_later(first: &str, later: &str) -> (Vec<String>, Vec<String>, String) {
     let logs = Logs::new();
-    let source = || logs.source("a.csv").format(TailFormat::Csv).column_type("id", "number").keep_as_text(true);
+    let source = || logs.source("a.csv").format(TailFormat::Csv).column_type("id", "number");
     logs.append("a.csv", first);
     let count = logs.run(source()).len();
     let mut alerts = logs.broker.alerts().unwrap();

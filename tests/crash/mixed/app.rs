@@ -138,7 +138,7 @@ impl App {
         self.model().topics.insert(kind, TopicModel { is_in_doubt: true, logs });
         let topic = self.broker.topic(kind.name()).partitions(partitions).segment_bytes(64 << 10).flush_interval(None);
         let topic = match kind {
-            Kind::Wide => topic.retention(Retention::forever().records(RETAINED)),
+            Kind::Wide => topic.retention(Retention::forever().max_records(RETAINED)),
             Kind::Table => topic.cleanup_policy(CleanupPolicy::Compact),
             Kind::Jobs | Kind::Loaded => topic,
         };

@@ -70,7 +70,6 @@ pub(super) fn tail_source(section: &mut Section<'_>) -> (Box<dyn Source>, Holds)
     let source = section.apply(source, "types", |source, Pairs::<String>(types)| {
         types.into_iter().fold(source, |source, (column, kind)| source.column_type(column, &kind))
     });
-    let source = section.apply(source, "keep_as_text", TailSource::keep_as_text);
     let source = section.apply(source, "max_line_bytes", |source, size: Size| source.max_line_bytes(size.in_memory()));
     let source = section.apply(source, "max_open_files", TailSource::max_open_files);
     let source = section.apply(source, "rotation_wait", TailSource::rotation_wait);

@@ -41,7 +41,6 @@ use crate::platform::worker::Worker;
 /// because a segment rolled or space was short.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-#[doc(alias = "Housekept")]
 pub struct HousekeepingReport {
     /// Number of segments rolled because they reached their maximum age or contained only records that can be deleted.
     pub segments_rolled: u64,

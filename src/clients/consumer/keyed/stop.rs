@@ -9,7 +9,6 @@ use crate::ring::Notify;
 /// A handle that stops a [`ForEachKey::run`](crate::ForEachKey::run) or a [`Worker`](crate::Worker) from any thread.
 /// Clones share the same signal.
 #[derive(Clone, Debug)]
-#[doc(alias = "Stop")]
 pub struct StopHandle(Arc<Stopping>);
 
 #[derive(Debug)]

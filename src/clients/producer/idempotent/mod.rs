@@ -38,7 +38,6 @@ use crate::platform::blocking::BlockingTask;
 
 /// The result of an idempotent send: the record was either appended or recognized as a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[doc(alias = "Stored")]
 pub enum SendOutcome {
     /// This call appended the record.
     #[doc(alias = "Appended")]
@@ -209,13 +208,6 @@ struct Numbered<'r, 'b> {
 }
 
 impl ProducerBuilder {
-    /// Makes an [`IdempotentProducer`] compare each duplicate with the log. This is the default, and the opposite of
-    /// [`trust_sequence_numbers`](Self::trust_sequence_numbers). A plain [`Producer`](crate::Producer) ignores both.
-    pub fn verify_duplicates(mut self) -> Self {
-        self.trusts_numbers = false;
-        self
-    }
-
     /// Makes an [`IdempotentProducer`] discard duplicates by their sequence numbers alone, without
     /// comparing any with the log. Use it if a resent record can have other bytes than the original, such
     /// as the current time, or if the producer may not read the topic. If two sources then share a producer name, their records are discarded without an error.
