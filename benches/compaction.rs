@@ -142,14 +142,18 @@ fn filled(dir: &std::path::Path, scale: Scale, value_bytes: usize, stays_percent
         producer.send_batch(&batch).expect("send failed");
     }
     drop(producer);
-    topic.producer().expect("cannot create a producer").send(Record::new("synced").key(b"last")).expect("send failed");
+    topic
+        .producer()
+        .expect("cannot create a producer")
+        .produce(Record::new("synced").key(b"last"))
+        .expect("send failed");
     (broker, topic)
 }
 
 fn print_throughput(name: &str, topic: &Topic, kept: HousekeepingReport, took: Duration) {
     let HousekeepingReport { segments_compacted, bytes_compacted, records_compacted, .. } = kept;
     assert!(segments_compacted > 0, "nothing was compacted: {kept:?}");
-    let bytes_in = segments_compacted * topic.config().segment_bytes;
+    let bytes_in = segments_compacted * topic.config().expect("known").segment_bytes;
     println!(
         "{name:<28} {:>9} {:>9} {records_compacted:>9} {:>9.2} {:>9.0}",
         bytes_in >> 20,
@@ -178,7 +182,7 @@ fn send(topic: &Topic, goes_on: impl Fn() -> bool) -> Vec<Sent> {
         // other threads.
         thread::sleep(due.saturating_duration_since(Instant::now()));
         let called = Instant::now();
-        producer.send(Record::new(&value).key(b"beside")).expect("send failed");
+        producer.produce(Record::new(&value).key(b"beside")).expect("send failed");
         sent.push(Sent { since_due: due.elapsed(), call: called.elapsed() });
     }
     sent

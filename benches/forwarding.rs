@@ -60,11 +60,12 @@ fn compare(options: &Options, row: &str) -> Result<()> {
         let measure = |queue: &Queue| {
             let records = vec![Record::new(&[b'x'; 100]); jobs as usize];
             mails.producer().expect("a producer").send_batch(&records).expect("cannot send");
-            let (acked, synced, since) = (owner.metrics().acked, fsyncs.load(Ordering::Relaxed), Instant::now());
+            let (acked, synced, since) =
+                (owner.metrics().expect("known").acked, fsyncs.load(Ordering::Relaxed), Instant::now());
             let worker = queue.worker(Utf8).concurrency(threads).until_empty();
             worker.run(|_: Job<String>| JobResult::Ok(())).expect("the worker has failed");
             let (time, synced) = (since.elapsed(), fsyncs.load(Ordering::Relaxed) - synced);
-            assert_eq!(owner.metrics().acked - acked, jobs);
+            assert_eq!(owner.metrics().expect("known").acked - acked, jobs);
             if row == "rate" { per_second(jobs, time) } else { synced as f64 / jobs as f64 }
         };
         let pairs = options.interleave(|| measure(&forwarded), || measure(&remote));

@@ -108,7 +108,10 @@ fn through_queue(each: u64) -> f64 {
     };
     let work = || queue.take(Duration::MAX).expect("take failed").expect("no job").ack().expect("ack failed");
     let rate = run(each, sender, work);
-    assert_eq!((queue.metrics().acked, queue.metrics().unfinished()), (THREADS * each, 0));
+    assert_eq!(
+        (queue.metrics().expect("known").acked, queue.metrics().expect("known").unfinished()),
+        (THREADS * each, 0)
+    );
     drop((queue, topic, broker));
     remove(dir);
     rate
@@ -252,7 +255,7 @@ fn waiting(options: &Options) -> anyhow::Result<()> {
         "due jobs/s beside them",
         "in an empty queue",
     );
-    assert_eq!(sides.0.2.metrics().delayed, jobs);
+    assert_eq!(sides.0.2.metrics().expect("known").delayed, jobs);
     drop(sides);
     print_figure("reopening after that, s", 2, [child(full.path())?[0]]);
     Ok(())

@@ -172,7 +172,7 @@ fn inside(topic: &Topic, acks: Acks, time: Duration) -> Vec<Duration> {
     let visibility = if acks == Acks::Synced { Visibility::Durable } else { Visibility::Committed };
     let mut consumer = topic.consumer(Start::Latest).visibility(visibility).build().expect("cannot create a consumer");
     by_schedule(time, || {
-        let sent = producer.send(Record::new(&value)).expect("send failed");
+        let sent = producer.produce(Record::new(&value)).expect("send failed");
         let batch = consumer.poll(TIMEOUT).expect("cannot read the log").expect("no record before the timeout");
         assert!(batch.iter().any(|record| record.offset() == sent.offset), "the polled batch lacks the sent record");
     })

@@ -80,10 +80,10 @@ fn fill(topic: &Topic, segments: u64) {
     let value = value(15_000);
     let mut producer = producer(topic, Acks::Appended);
     while topic.metrics()[0].segments <= segments {
-        producer.send(Record::new(&value)).expect("send failed");
+        producer.produce(Record::new(&value)).expect("send failed");
     }
     drop(producer);
-    topic.producer().expect("cannot create a producer").send(Record::new("synced")).expect("send failed");
+    topic.producer().expect("cannot create a producer").produce(Record::new("synced")).expect("send failed");
 }
 
 /// Sends records at a fixed rate while `goes_on` returns true, and at least one record. Returns their latencies.
@@ -97,7 +97,7 @@ fn send(topic: &Topic, goes_on: impl Fn() -> bool) -> Vec<Duration> {
         while Instant::now() < due {
             thread::yield_now();
         }
-        producer.send(Record::new(&value)).expect("send failed");
+        producer.produce(Record::new(&value)).expect("send failed");
         latencies.push(due.elapsed());
     }
     latencies

@@ -151,7 +151,7 @@ mod linux {
         let send_to_other = || {
             let started = Instant::now();
             let other = broker.topic("other").open_or_create().expect("cannot open the topic");
-            producer(&other, Acks::Appended).send(Record::new("v")).expect("send failed");
+            producer(&other, Acks::Appended).produce(Record::new("v")).expect("send failed");
             started.elapsed()
         };
         send_to_other();
@@ -191,7 +191,7 @@ mod linux {
     fn recover(broker: &Broker, shape: Shape) {
         let open = |number| broker.topic(&format!("t{number}")).open().expect("cannot open a topic");
         let last = Record::new("after the restart").partition(shape.partitions - 1);
-        producer(&open(shape.topics - 1), Acks::Synced).send(last).expect("send failed");
+        producer(&open(shape.topics - 1), Acks::Synced).produce(last).expect("send failed");
         println!("after kill -9: first ack, s={SINCE_SPAWN}");
         for number in 0..shape.topics {
             let mut consumer = open(number).consumer(Start::Earliest).build().expect("cannot create a consumer");

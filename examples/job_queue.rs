@@ -64,7 +64,7 @@ fn run_in(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
     let queue = open_queue(&broker)?;
     let office = Processor::new(broker.topic("payments").create()?, lines.len() as u64);
     work(&office, &queue)?;
-    let metrics = queue.metrics();
+    let metrics = queue.metrics()?;
     println!(
         "  {} deliveries for {} jobs: {} acked, {} dead-lettered, {} redelivered after a worker hung",
         metrics.delivered,
@@ -200,7 +200,7 @@ impl Processor {
     }
 
     fn is_done(&self, queue: &Queue) -> headwater::Result<bool> {
-        let metrics = queue.try_metrics()?;
+        let metrics = queue.metrics()?;
         Ok(metrics.acked + metrics.dead_lettered == self.jobs)
     }
 }

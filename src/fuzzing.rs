@@ -135,7 +135,7 @@ pub fn request(mut input: &[u8]) {
             fuzz_client::learn(*key, api_version, &pieces, &mut known);
         }
     }
-    for name in broker.topics() {
+    for name in broker.topics().expect("the topics") {
         let Ok(topic) = broker.topic(name.as_str()).open() else { continue };
         let mut consumer = topic.consumer(Start::Earliest).build().expect("a consumer");
         while let Some(batch) = consumer.poll(Duration::ZERO).expect("stored records are readable") {
@@ -230,7 +230,7 @@ pub fn batch(mut input: &[u8]) {
     if partition.append(appending).is_err() {
         return;
     }
-    topic.producer().expect("a producer").send(Record::new("behind")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("behind")).expect("sent");
     let mut consumer = topic.consumer(Start::Earliest).build().expect("a consumer");
     let (mut next, mut latest) = (0, Timestamp(i64::MIN));
     while let Some(batch) = consumer.poll(Duration::ZERO).expect("a validated batch is readable") {

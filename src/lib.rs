@@ -167,7 +167,7 @@ pub mod producers {
     pub use crate::clients::producer::{
         IdempotentProducer, KeyPartitioner, Partitioner, RecordMetadata, SendBatchError, SendFuture, SendOutcome,
     };
-    pub use crate::common::record::{DeliveryError, SendError};
+    pub use crate::common::record::DeliveryError;
 }
 
 /// A [`Consumer`]'s events, streams and processing by key, and the administration of groups.

@@ -36,16 +36,19 @@ use golden::{COMMITTED, Directory, GROUP, NOW, PARTITIONS, SEGMENT_BYTES, change
 fn v1_directory_opens_with_every_record_intact() {
     for directory in Directory::both() {
         let broker = open(&directory);
-        let names: Vec<_> = broker.topics().iter().map(ToString::to_string).collect();
+        let names: Vec<_> = broker.topics().expect("known").iter().map(ToString::to_string).collect();
         assert_eq!(names, ["__consumer_offsets", "empty", "events"], "{}", directory.what);
 
         let events = broker.topic("events").open().expect("opens");
         let mut expected = TopicConfig::default();
         (expected.partitions, expected.segment_bytes) = (PARTITIONS, SEGMENT_BYTES);
         (expected.max_message_bytes, expected.flush_messages) = (SEGMENT_BYTES as u32 / 4 - 64, Some(1000));
-        assert_eq!(*events.config(), expected, "{}", directory.what);
+        assert_eq!(*events.config().expect("known"), expected, "{}", directory.what);
         let empty = broker.topic("empty").open().expect("opens");
-        assert_eq!((empty.offsets(0).expect("partition 0"), empty.config().flush_interval), (0..0, None));
+        assert_eq!(
+            (empty.offsets(0).expect("partition 0"), empty.config().expect("known").flush_interval),
+            (0..0, None)
+        );
 
         let ended: Vec<_> = events.recovery().map(|report| report.ended).collect();
         assert_eq!(ended, [ShutdownKind::Closed; 2], "{}", directory.what);
@@ -73,7 +76,7 @@ fn v1_directory_accepts_appends_and_reopens() {
     let broker = open(&directory);
     let mut producer = broker.topic("events").open().expect("opens").producer().expect("a producer");
     let end = contents(0).concat().len() as u64;
-    assert_eq!(producer.send(Record::new(more).partition(0)).expect("sent").offset, end);
+    assert_eq!(producer.produce(Record::new(more).partition(0)).expect("sent").offset, end);
     drop(producer);
     broker.close(Duration::from_secs(60)).expect("closed");
 
@@ -208,8 +211,8 @@ fn meta_v2_has_all_settings_and_deleted_topics() {
     expected.min_compaction_lag = Duration::from_secs(3);
     (expected.delete_retention, expected.disk_priority) = (Duration::from_secs(4), 5);
     let events = broker.topic("events").open().expect("opens");
-    assert_eq!(*events.config(), expected, "F-3");
-    assert_eq!(broker.topics().len(), 1, "a deleted topic is listed");
+    assert_eq!(*events.config().expect("known"), expected, "F-3");
+    assert_eq!(broker.topics().expect("known").len(), 1, "a deleted topic is listed");
 }
 
 #[test]
@@ -540,7 +543,7 @@ fn preallocated_segments_are_not_part_of_the_log() {
         let mut written = contents(0).concat();
         for byte in b'A'..b'J' {
             let value = vec![byte; 16_000];
-            producer.send(Record::new(&value).partition(0).timestamp(NOW)).expect("sent");
+            producer.produce(Record::new(&value).partition(0).timestamp(NOW)).expect("sent");
             written.push(OwnedRecord { value: Some(value), timestamp: NOW, ..OwnedRecord::default() });
         }
         drop((producer, broker));

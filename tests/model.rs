@@ -76,7 +76,7 @@ struct Model {
     log: [Vec<Vec<u8>>; PARTITIONS],
     /// For each partition, a lower bound on the number of durable records.
     durable: [usize; PARTITIONS],
-    /// Records accepted by `send_nowait` that are still lingering in the producer, in order.
+    /// Records accepted by `produce_nowait` that are still lingering in the producer, in order.
     lingering: [Vec<Vec<u8>>; PARTITIONS],
     /// The last batch number assigned. `holding` has the number of each partition's lingering batch, and `bases` the
     /// base offset of each batch that was sent.
@@ -242,7 +242,7 @@ fn send(session: &mut Session, model: &mut Model, random: &mut Random, sent: &mu
         model.end(partition)
     };
     let producer = if is_synced { &mut session.synced } else { &mut session.appended };
-    let at = producer.send(record).map_err(|refused| refused.error).expect(what);
+    let at = producer.produce(record).map_err(|refused| refused.error).expect(what);
     assert_eq!((at.partition as usize, at.offset), (partition, expected), "{what}");
     model.log[partition].push(value);
     if is_synced {
@@ -257,7 +257,7 @@ fn send_nowait(session: &mut Session, model: &mut Model, random: &mut Random, se
         return;
     }
     *sent += 1;
-    let ticket = session.appended.send_nowait(Record::new(&value).partition(partition as u32)).expect("taken");
+    let ticket = session.appended.produce_nowait(Record::new(&value).partition(partition as u32)).expect("taken");
     model.lingering[partition].push(value);
     let index = model.lingering[partition].len() - 1;
     if index == 0 {

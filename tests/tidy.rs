@@ -134,11 +134,6 @@ fn atomics_and_locks_are_imported_from_platform_sync() {
 }
 
 #[test]
-fn examples_send_in_a_form_that_compiles_with_anyhow() {
-    expect_none(&borrowing_sends(Tree::of_this_crate()));
-}
-
-#[test]
 fn links_work_on_a_git_host() {
     expect_none(&links::dead_links(Tree::of_this_crate()));
 }
@@ -443,33 +438,6 @@ fn unwanted_words(tree: &Tree) -> Vec<Finding> {
             findings.extend(words.map(|word| finding(path, index + 1, format!("`{word}` marks unfinished work"))));
             findings
                 .extend(paths.map(|start| finding(path, index + 1, format!("`{start}…` is a machine-specific path"))));
-        }
-    }
-    findings
-}
-
-/// Checks that no example applies `?` to a `SendError`. It borrows the record, so a reader who copies the example into a
-/// function that returns `anyhow::Result` could send only literals.
-fn borrowing_sends(tree: &Tree) -> Vec<Finding> {
-    let is_borrowing_send = |after_parenthesis: &str| {
-        let mut depth = 1;
-        let arguments_and_rest = after_parenthesis.split_once(|c| {
-            depth += i32::from(c == '(') - i32::from(c == ')');
-            depth == 0
-        });
-        arguments_and_rest.is_some_and(|(arguments, rest)| has_word(arguments, "Record") && rest.starts_with('?'))
-    };
-    let mut findings = Vec::new();
-    for (path, source) in &tree.files {
-        let is_all_examples = path.ends_with(".md") || path.starts_with("examples/");
-        for (index, line) in source.text.lines().enumerate() {
-            let is_doc = path.starts_with("src/") && ["///", "//!"].iter().any(|it| line.trim_start().starts_with(it));
-            let calls = [".send(", ".send_nowait(", ".send_if_next_offset(", ".push("];
-            let mut rests =
-                calls.iter().flat_map(|call| line.match_indices(call)).map(|(at, it)| &line[at + it.len()..]);
-            if (is_all_examples || is_doc) && rests.any(is_borrowing_send) {
-                findings.push(finding(path, index + 1, "call `produce`, or write `.map_err(Error::from)?`"));
-            }
         }
     }
     findings

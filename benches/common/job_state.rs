@@ -101,6 +101,6 @@ fn peek(jobs: &Jobs) -> Result<f64> {
 fn heap(jobs: &Jobs) -> Result<f64> {
     let before = counter("status", "RssAnon:")?;
     jobs.send(0..1_000_000, 100, |_| 0)?;
-    ensure!(jobs.queue.metrics().dead_lettered == jobs.scaled(1_000_000), "a job is alive");
+    ensure!(jobs.queue.metrics().expect("known").dead_lettered == jobs.scaled(1_000_000), "a job is alive");
     Ok((counter("status", "RssAnon:")? - before) * 1024.0 / 1e6)
 }

@@ -54,7 +54,7 @@ impl Bench {
             if matches!(op, "c" | "u") && !(id + 1).is_multiple_of(TRANSACTION_ROWS) && id + 1 < rows {
                 record = record.header(CONTINUES_HEADER, "");
             }
-            drop(producer.send_nowait(record).expect("sent"));
+            drop(producer.produce_nowait(record).expect("sent"));
         }
         producer.flush().expect("flushed");
     }
@@ -68,7 +68,7 @@ impl Bench {
                 r#"{{"before":{{"id":{id},"customer":null,"total":null,"paid":null,"placed":null,"note":null}},"after":{},"source":{{"connector":"postgresql","name":"shop","db":"shop","schema":"public","table":"orders"}},"op":"u"}}"#,
                 json(id)
             );
-            drop(producer.send_nowait(Record::new(&event).key("{}").header("hw-columns", &header)).expect("sent"));
+            drop(producer.produce_nowait(Record::new(&event).key("{}").header("hw-columns", &header)).expect("sent"));
         }
         producer.flush().expect("flushed");
     }

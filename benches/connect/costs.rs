@@ -60,7 +60,7 @@ fn archive(hour_of: fn(i64) -> i64) -> (u64, u64) {
     let mut producer = broker.topic("readings").create().expect("a topic").producer().expect("a producer");
     for number in 0..RECORDS {
         let time = Timestamp(1_800_000_000_000 + hour_of(number) * 3_600_000);
-        producer.send(Record::new(&format!(r#"{{"n":{number}}}"#)).timestamp(time)).expect("sent");
+        producer.produce(Record::new(&format!(r#"{{"n":{number}}}"#)).timestamp(time)).expect("sent");
     }
     let sink = FileSink::directory(&lake).date_folders(DateFolders::Hour).flush_interval(Duration::from_secs(1));
     let (pipeline, mut peak) =

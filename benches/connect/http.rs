@@ -27,7 +27,7 @@ fn post(sink: HttpSink) -> Duration {
     let mut producer =
         broker.topic("logs").partitions(PARTITIONS).create().expect("a topic").producer().expect("a producer");
     for number in 0..PARTITIONS * RECORDS_EACH {
-        producer.send(Record::new(r#"{"level":"info"}"#).partition(number % PARTITIONS)).expect("sent");
+        producer.produce(Record::new(r#"{"level":"info"}"#).partition(number % PARTITIONS)).expect("sent");
     }
     let start = Instant::now();
     let pipeline = broker.sink("post", Start::Earliest, sink).topics(["logs"]).start().expect("started");

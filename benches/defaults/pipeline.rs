@@ -1,6 +1,6 @@
 //! A whole pipeline, compared with writing the same bytes to a plain file.
 //!
-//! - One thread sends 5,000,000 values with `send_nowait`, and then calls `flush`. Meanwhile a member of a consumer group
+//! - One thread sends 5,000,000 values with `produce_nowait`, and then calls `flush`. Meanwhile a member of a consumer group
 //!   reads every value and commits after each poll. The time ends when both have finished, so every record is durable
 //!   and committed.
 //! - The baseline writes the same values to a new file through a buffer of 64 KiB, the size of a producer's batch, and
@@ -37,7 +37,7 @@ fn pipeline(value: &[u8], records: u64) -> f64 {
     thread::scope(|scope| {
         scope.spawn(|| consume(&mut consumer, value, records));
         for _ in 0..records {
-            drop(producer.send_nowait(Record::new(black_box(value))).expect("send failed"));
+            drop(producer.produce_nowait(Record::new(black_box(value))).expect("send failed"));
         }
         producer.flush().expect("flush failed");
     });

@@ -40,7 +40,7 @@ fn compare(options: &Options, batch: usize, commits: bool) -> Rounds {
     let ((broker, topic), plain) = (open(&dir.path().join("data")), dir.path().join("plain"));
     fill.append(&topic);
     // A last, synced record keeps the write-back of the others out of the rounds.
-    producer(&topic, Acks::Synced).send(Record::new("")).expect("send failed");
+    producer(&topic, Acks::Synced).produce(Record::new("")).expect("send failed");
     write_plain(&plain, fill);
 
     let mut one = Seen::default();

@@ -43,9 +43,9 @@ pub(crate) fn worker(options: &Options) -> Rounds {
                 let worker = queue.worker(Bytes).concurrency(TASKS).until(stop);
                 vec![runtime.spawn(worker.run_async(|_: Job<Vec<u8>>| async { JobResult::Ok(()) }))]
             },
-            || queue.metrics().acked,
+            || queue.metrics().expect("no metrics").acked,
         );
-        assert!(queue.metrics().acked < backlog, "the backlog ran out");
+        assert!(queue.metrics().expect("no metrics").acked < backlog, "the backlog ran out");
         rate
     };
     options.interleave(|| with_topic(1, work), || disk(options))

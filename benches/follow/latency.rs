@@ -97,7 +97,7 @@ fn measure(side: Side, pace: Pace) -> Round {
     let dir = scratch_dir();
     let (broker, topic) = log::open(dir.path());
     let (mut producer, value) = (producer(&topic, Acks::Appended), value(RECORD_BYTES));
-    let mut append = || _ = producer.send(Record::new(&value)).expect("send failed");
+    let mut append = || _ = producer.produce(Record::new(&value)).expect("send failed");
     let job = Job { records: pace.records as u64, is_timed: true };
     let (sends, report) = match side {
         Side::Follower(role) => {

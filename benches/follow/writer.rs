@@ -90,7 +90,7 @@ fn rate_with(attached: Attached, records: u64) -> f64 {
     stopped.inspect(|reader| reader.signal(Signal::STOP));
     let rate = writer.rate(records);
     stopped.inspect(|reader| reader.signal(Signal::CONT));
-    producer(&other, Acks::Appended).send(Record::new(&value(RECORD_BYTES))).expect("send failed");
+    producer(&other, Acks::Appended).produce(Record::new(&value(RECORD_BYTES))).expect("send failed");
     if let Some(reader) = reader {
         reader.finish();
     }
@@ -141,7 +141,7 @@ impl Writer {
         let value = value(RECORD_BYTES);
         let start = now();
         for _ in 0..records {
-            self.producer.send(Record::new(&value)).expect("send failed");
+            self.producer.produce(Record::new(&value)).expect("send failed");
         }
         records as f64 * 1e3 / (now() - start) as f64
     }

@@ -75,7 +75,9 @@ impl Target {
             sent
         };
         scope(|threads| {
-            let senders = Vec::from_iter((0..self.topic.config().partitions).map(|at| threads.spawn(move || fill(at))));
+            let senders = Vec::from_iter(
+                (0..self.topic.config().expect("known").partitions).map(|at| threads.spawn(move || fill(at))),
+            );
             senders.into_iter().map(|sender| sender.join().expect("a sender has failed")).sum()
         })
     }

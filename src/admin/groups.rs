@@ -620,7 +620,7 @@ impl GroupHandle {
         let mut wanted = Vec::new();
         for name in topics {
             let topic = self.topic(&TopicName::new_for_users(name.as_ref())?)?;
-            wanted.extend((0..topic.config().partitions).map(|partition| (topic.clone(), partition, to)));
+            wanted.extend((0..topic.known_config().partitions).map(|partition| (topic.clone(), partition, to)));
         }
         let targets = Target::all(&self.broker, to, &wanted)?;
         self.set(&targets, "")?;

@@ -30,12 +30,12 @@ impl BrokerBuilder {
 }
 
 impl Broker {
-    /// Async form of [`try_topics`](Self::try_topics).
+    /// Async form of [`topics`](Self::topics).
     ///
     /// # Errors
     /// Returns the same errors as that method.
-    pub async fn try_topics_async(&self) -> Result<Vec<TopicName>> {
-        self.admin_threads().unblock_with(self, Self::try_topics).await
+    pub async fn topics_async(&self) -> Result<Vec<TopicName>> {
+        self.admin_threads().unblock_with(self, Self::topics).await
     }
 
     /// Opens the broker in the directory `path` asynchronously; see [`open`](Self::open). If the future is cancelled,
@@ -163,12 +163,12 @@ impl Topic {
         self.context().admin_threads().unblock(move || topic.alter(change)).await
     }
 
-    /// Async form of [`try_config`](Self::try_config).
+    /// Async form of [`config`](Self::config).
     ///
     /// # Errors
     /// Returns the same errors as that method.
-    pub async fn try_config_async(&self) -> Result<std::sync::Arc<TopicConfig>> {
-        self.context().admin_threads().unblock_with(self, Self::try_config).await
+    pub async fn config_async(&self) -> Result<std::sync::Arc<TopicConfig>> {
+        self.context().admin_threads().unblock_with(self, Self::config).await
     }
 
     /// Deletes a partition's oldest records asynchronously; see [`delete_records_before`](Self::delete_records_before).

@@ -245,9 +245,9 @@ impl BrokerBuilder {
     /// let events = small().retention(Retention::bytes(10 << 30)).create()?;
     /// let mut producer = events.producer()?;
     /// let value = [0; 10_000];
-    /// while producer.send(Record::new(&value)).is_ok() {} // this file system runs no background housekeeping
-    /// let refused = producer.send(Record::new(&value)).unwrap_err();
-    /// assert!(refused.error.is_full() && refused.to_string().contains("disk budget of 1048576 bytes"));
+    /// while producer.produce(Record::new(&value)).is_ok() {} // this file system runs no background housekeeping
+    /// let refused = producer.produce(Record::new(&value)).unwrap_err();
+    /// assert!(refused.is_full() && refused.to_string().contains("disk budget of 1048576 bytes"));
     ///
     /// assert!(broker.housekeep()?.segments_deleted > 0);
     /// producer.produce(Record::new(&value))?;

@@ -202,7 +202,7 @@ impl Broker {
     /// assert!(matches!(theirs.delete_topic("orders"), Err(Error::Denied { .. })));
     ///
     /// broker.acls().remove(|acl| acl.principal.name() == "shop")?;
-    /// assert_eq!(producer.send(Record::new("paid 4.50")).unwrap_err().error.kind(), "denied");
+    /// assert_eq!(producer.produce(Record::new("paid 4.50")).unwrap_err().kind(), "denied");
     /// # Ok(())
     /// # }
     /// ```
@@ -224,8 +224,8 @@ impl Broker {
     /// let mut producer = logs.producer_builder().on_throttle(OnThrottle::Refuse).build()?;
     /// let large = vec![0; 100_000];
     /// producer.produce(Record::new(&large))?; // exceeds the quota, so later sends are throttled
-    /// let refused = producer.send(Record::new(&large)).unwrap_err();
-    /// assert!(matches!(*refused.error, Error::Throttled { .. }));
+    /// let refused = producer.produce(Record::new(&large)).unwrap_err();
+    /// assert!(matches!(*refused, Error::Throttled { .. }));
     /// # Ok(())
     /// # }
     /// ```
@@ -278,20 +278,18 @@ impl Broker {
     }
 
     /// Returns the sorted names of the topics that the caller may describe. Names of internal topics start with two
-    /// underscores. If a remote broker does not respond within the request timeout, these are the last known names.
-    pub fn topics(&self) -> Vec<TopicName> {
-        let _ = self.registry.refresh(None);
-        self.describable(self.registry.names())
-    }
-
-    /// Returns the same names as [`topics`](Self::topics), which falls back to the last known ones if a remote broker does not
-    /// respond.
+    /// underscores.
     ///
     /// # Errors
     /// [`Error::Timeout`] if a remote broker does not respond.
-    pub fn try_topics(&self) -> Result<Vec<TopicName>> {
+    pub fn topics(&self) -> Result<Vec<TopicName>> {
         self.registry.context().knowledge.wait_for(ShardKey::METADATA, Freshness::Stale)?;
-        self.registry.refresh(None).map(|()| self.describable(self.registry.names()))
+        self.registry.refresh(None).map(|()| self.known_topics())
+    }
+
+    /// Returns the names of [`topics`](Self::topics) that this broker has seen so far, without asking another.
+    pub(crate) fn known_topics(&self) -> Vec<TopicName> {
+        self.describable(self.registry.names())
     }
 
     /// Removes the topics on which the caller lacks `Describe`.
@@ -316,7 +314,7 @@ impl Broker {
     /// let broker = Broker::in_memory()?;
     /// let mut producer = broker.topic("orders").create()?.producer()?;
     /// broker.delete_topic("orders")?;
-    /// assert_eq!(producer.send(Record::new(b"late")).unwrap_err().error.kind(), "topic_deleted");
+    /// assert_eq!(producer.produce(Record::new(b"late")).unwrap_err().kind(), "topic_deleted");
     /// assert_eq!(broker.delete_topic("orders").unwrap_err().kind(), "unknown_topic");
     /// # Ok(())
     /// # }

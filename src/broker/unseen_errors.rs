@@ -1,6 +1,6 @@
 //! The errors of accepted sends that no caller has seen. The broker's close returns the first of them.
 //!
-//! A batch of `send_nowait` can fail after the call has returned. A future of that batch can show the error, and so can the
+//! A batch of `produce_nowait` can fail after the call has returned. A future of that batch can show the error, and so can the
 //! producer's next flush. When the batch is dropped, its error passes to the producer, and when that is dropped, to the broker.
 //! Each of them keeps only its earliest error, so memory stays bounded while sends keep failing.
 

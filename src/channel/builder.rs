@@ -209,9 +209,9 @@ impl<T> ChannelBuilder<T> {
         }
         let segment_bytes = segment_bytes(bytes);
         let topic = topic.segment_bytes(segment_bytes).open_or_create_with_defaults()?;
-        check_topic(&topic.config(), bytes)?;
+        check_topic(&topic.known_config(), bytes)?;
         // The topic may have been created with a higher limit, or by a receiver without one.
-        if topic.config().segment_bytes > segment_bytes {
+        if topic.known_config().segment_bytes > segment_bytes {
             topic.alter(|config| config.segment_bytes = segment_bytes)?;
         }
         Ok(topic)

@@ -196,7 +196,7 @@ impl<T> Receiver<T> {
     /// Returns the number of values in the channel. A durable channel counts a value until its broker has the ack.
     ///
     /// # Errors
-    /// Those of [`Queue::try_metrics`](crate::Queue::try_metrics). A memory channel has none.
+    /// Those of [`Queue::metrics`](crate::Queue::metrics). A memory channel has none.
     #[doc(alias = "len")]
     pub fn lag(&self) -> Result<u64> {
         match &self.flavor {

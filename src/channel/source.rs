@@ -115,7 +115,7 @@ impl DeliverySource for Source {
     }
 
     fn lag(&self) -> Result<u64> {
-        Ok(self.queue.try_metrics()?.unfinished())
+        Ok(self.queue.metrics()?.unfinished())
     }
 
     fn close(&self) {

@@ -144,7 +144,7 @@ pub async fn alter_topic(broker: &Broker, topic: &Topic, after: TopicConfig) -> 
     let change = ControlCommand::Alter {
         name: topic.name().clone(),
         id: topic.id(),
-        before: topic.config(),
+        before: topic.known_config(),
         after: after.into(),
     };
     broker.cluster()?.node()?.commit_item(change.into()).await.map(drop)

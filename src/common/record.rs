@@ -207,51 +207,7 @@ impl<'a> RecordView<'a> {
     }
 }
 
-/// A send that was rejected on submission, with the record and the reason.
-///
-/// `?` converts this into an [`Error`] and drops the record. This error borrows the record's bytes, so it cannot become
-/// a `Box<dyn std::error::Error>` or an `anyhow::Error`. In a function that returns one of those, the compiler reports
-/// that the data "does not live long enough". Call [`produce`](crate::Producer::produce) instead of `send` or `push`, or
-/// write `.map_err(Error::from)?`.
-#[derive(Clone, Debug)]
-pub struct SendError<'a> {
-    /// The rejected record, exactly as the caller passed it.
-    pub record: Record<'a>,
-    /// The reason why the record was rejected.
-    pub error: Box<Error>,
-}
-
-impl<'a> SendError<'a> {
-    pub(crate) fn new(record: Record<'a>, error: Error) -> Self {
-        Self { record, error: Box::new(error) }
-    }
-
-    /// Returns the rejected record, so that it can be sent again.
-    pub fn into_inner(self) -> Record<'a> {
-        self.record
-    }
-}
-
-impl fmt::Display for SendError<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.error, f)
-    }
-}
-
-impl std::error::Error for SendError<'_> {
-    /// Returns the source of the inner error, because `Display` already prints the inner error itself.
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.error.source()
-    }
-}
-
-impl From<SendError<'_>> for Error {
-    fn from(refused: SendError<'_>) -> Self {
-        *refused.error
-    }
-}
-
-/// A send that `send_nowait` accepted and that failed later, with the record and the reason.
+/// A send that `produce_nowait` accepted and that failed later, with the record and the reason.
 ///
 /// `?` converts this into an [`Error`] and drops the record.
 #[derive(Clone, Debug)]
@@ -279,17 +235,5 @@ impl std::error::Error for DeliveryError {
 impl From<DeliveryError> for Error {
     fn from(refused: DeliveryError) -> Self {
         *refused.error
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn send_error_returns_record_and_converts_to_error() {
-        let refused = SendError::new(Record::new(b"x"), Error::Closed { what: "the broker" });
-        assert_eq!(refused.clone().into_inner().value_bytes(), Some(&b"x"[..]));
-        assert!(Error::from(refused).is_closed());
     }
 }

@@ -72,7 +72,7 @@ pub(super) struct Page {
 /// partitions, up to [`PARTITIONS_MAX`].
 pub(super) fn browse(broker: &Broker, query: &Query<'_>) -> Result<Browsed> {
     let topic = open_topic(broker, query)?;
-    let partition_count = topic.config().partitions;
+    let partition_count = topic.known_config().partitions;
     let partitions = match query.text("partition") {
         Some(text) => parse_partitions(text)?,
         None => 0..=partition_count.min(PARTITIONS_MAX) - 1,

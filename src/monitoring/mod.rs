@@ -628,7 +628,7 @@ mod tests {
         let broker = Broker::builder().in_memory().clock(clock.clone()).open().expect("a broker");
         let topic = broker.topic("orders").create().expect("a topic");
         broker.group("billing").reset(Start::Earliest, ["orders"]).expect("set");
-        topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("v")).expect("sent");
         clock.advance(Duration::from_millis(1500));
         let json = serde_json::to_value(broker.snapshot().expect("a snapshot")).expect("the snapshot serializes");
         assert_eq!(json["at"], 1500);

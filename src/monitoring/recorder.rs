@@ -100,10 +100,10 @@ mod tests {
             let is_meant = |key: &&String| key.contains("messagesin") && key.contains("orders");
             figures.keys().find(is_meant).map(|key| figures[key])
         };
-        producer.send(Record::new("v")).expect("sent");
+        producer.produce(Record::new("v")).expect("sent");
         ::metrics::with_local_recorder(&heard, || broker.record_metrics()).expect("recorded");
         assert_eq!(records(), Some(1.0));
-        producer.send(Record::new("v")).expect("sent");
+        producer.produce(Record::new("v")).expect("sent");
         ::metrics::with_local_recorder(&heard, || broker.housekeep()).expect("kept");
         assert_eq!(records(), Some(2.0));
     }

@@ -45,9 +45,7 @@ pub(crate) trait AnyQueue: Send + Sync {
 
     fn bring_back(&self, handle: &Queue, max: u64, how: Redrive) -> Result<u64>;
 
-    fn try_metrics(&self) -> Result<QueueMetrics>;
-
-    fn previous_metrics(&self) -> QueueMetrics;
+    fn metrics(&self) -> Result<QueueMetrics>;
 }
 
 impl AnyQueue for Arc<Shared> {
@@ -71,12 +69,8 @@ impl AnyQueue for Arc<Shared> {
         self.redrive(max, how, handle.broker.caller())
     }
 
-    fn try_metrics(&self) -> Result<QueueMetrics> {
+    fn metrics(&self) -> Result<QueueMetrics> {
         self.confirmed_metrics(IfLeaderless::Wait)
-    }
-
-    fn previous_metrics(&self) -> QueueMetrics {
-        self.metrics()
     }
 }
 

@@ -235,7 +235,7 @@ pub(crate) const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// - Kafka 4.1 locks whole batches. The jobs beyond those that a take has asked for wait in the handle while their
 ///   locks run.
 /// - `dead_letter`, and so the typed worker, `visibility_timeout`, `backoff`, `max_in_flight`, `retry_after`,
-///   `release`, `ack_with`, `redrive`, `job`, `peek`, `set_paused` and `try_metrics` fail with [`Error::Unsupported`].
+///   `release`, `ack_with`, `redrive`, `job`, `peek`, `set_paused` and `metrics` fail with [`Error::Unsupported`].
 ///   `metrics` reports one unfinished job and raises an alert.
 /// - A denied topic fails one take and raises one alert. The handle then takes jobs from the queue's other topics.
 #[derive(Clone)]
@@ -516,39 +516,21 @@ impl Queue {
     /// yet, but the queue's owner asks the partitions' leaders before it reports no unfinished job. That takes one request for each
     /// shard, and one for each partition that the owner does not store.
     ///
-    /// A remote handle asks its broker, and a node the queue's owner, which blocks. If that fails or there is no quorum, it raises
-    /// [`Alert::QueueProblem`] and returns the previous metrics, with at least one ready or
-    /// unfinished job. [`try_metrics`](Self::try_metrics) returns the error instead.
-    pub fn metrics(&self) -> QueueMetrics {
-        self.context().knowledge.check_connected().and_then(|()| self.try_metrics()).unwrap_or_else(|error| {
-            if !error.is_closed() {
-                let problem = format!("its metrics are out of date: {error}");
-                self.context().alerts.raise(Alert::QueueProblem { queue: self.name().into(), problem });
-            }
-            let previous = self.previous_metrics();
-            QueueMetrics { ready: previous.ready + u64::from(previous.unfinished() == 0), ..previous }
-        })
-    }
-
-    fn previous_metrics(&self) -> QueueMetrics {
-        self.state().previous_metrics()
-    }
-
-    /// Returns the queue's current [`metrics`](Self::metrics), or the reason why they are unknown.
+    /// A remote handle asks its broker, and a node the queue's owner, which blocks.
     ///
     /// # Errors
     /// On a remote broker, [`Error::Timeout`] if it does not respond, [`Error::Unsupported`] if it is not Headwater, or
     /// [`Error::Closed`]. On a node, [`Error::Timeout`] if no quorum confirms that the queue is empty.
-    pub fn try_metrics(&self) -> Result<QueueMetrics> {
-        self.state().try_metrics()
+    pub fn metrics(&self) -> Result<QueueMetrics> {
+        self.state().metrics()
     }
 
-    /// Async form of [`try_metrics`](Self::try_metrics).
+    /// Async form of [`metrics`](Self::metrics).
     ///
     /// # Errors
     /// Returns the same errors as that method.
-    pub async fn try_metrics_async(&self) -> Result<QueueMetrics> {
-        self.context().threads().unblock_with(self, Self::try_metrics).await
+    pub async fn metrics_async(&self) -> Result<QueueMetrics> {
+        self.context().threads().unblock_with(self, Self::metrics).await
     }
 }
 

@@ -63,7 +63,7 @@ impl CaughtUp<'_> {
             jobs.push((job_of(letter)?.0, mark.to_string()));
         }
         let topic = line.topic();
-        let limit = topic.config().max_message_bytes as usize;
+        let limit = topic.known_config().max_message_bytes as usize;
         let only_queue = (how == Redrive::InPlace && line.may_steer()).then(|| self.queue.membership.group());
         let mut batches: Vec<(Vec<Record<'_>>, usize)> = Vec::new();
         for (job, mark) in &jobs {

@@ -26,7 +26,7 @@ impl Queue {
     ///
     /// assert_eq!(queue.job(position, JobAction::LookUp)?.map(|job| job.state), Some(JobState::Waiting));
     /// assert_eq!(queue.job("reminder-7", JobAction::Cancel)?.map(|job| job.state), Some(JobState::Cancelled));
-    /// assert_eq!(queue.metrics().unfinished(), 0);
+    /// assert_eq!(queue.metrics()?.unfinished(), 0);
     /// # Ok(())
     /// # }
     /// ```

@@ -77,7 +77,7 @@ impl Broker {
     ///   changes: at once with Headwater, otherwise within 5 s. Another broker has its own defaults for the settings that
     ///   the program does not choose.
     /// - **Sends.** They are retried without duplicates, with five batches per partition in flight. While 32 MiB are
-    ///   unacknowledged, even `send_nowait` waits. A batch that the broker finds too large is split.
+    ///   unacknowledged, even `produce_nowait` waits. A batch that the broker finds too large is split.
     /// - **Acks.** Once one producer of a topic asks for more than `Acks::Appended`, all of that handle's sends to the
     ///   topic wait for the fsync. Other brokers always get `acks=all`.
     /// - **Reads.** Records are prefetched, up to [`ClusterClientBuilder::read_ahead_total`], and checksummed. If the broker

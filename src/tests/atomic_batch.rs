@@ -16,10 +16,10 @@ fn assert_stores_nothing(attempt: impl FnOnce(&Broker, Commit, &[PartitionBatch]
     let node = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
     let invoices = node.topic("invoices").atomic_batches().create().expect("create the topic");
     let (mut producer, mut output) = (invoices.producer().expect("a producer"), AtomicBatch::new());
-    output.push(&mut producer, Record::new("twice")).expect("add the record");
+    output.produce(&mut producer, Record::new("twice")).expect("add the record");
     let batches = output.partition_batches(invoices.context()).expect("sealed");
     attempt(&node, Commit { topic: invoices.id(), partition: 0, offset: 1 }, &batches);
-    assert_eq!(producer.send(Record::new("first")).expect("sent").offset, 0);
+    assert_eq!(producer.produce(Record::new("first")).expect("sent").offset, 0);
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn mixed(broker: &Broker) -> Topic {
             records.map(|(value, number)| (Record::new(value).key("k").header("h", "x"), 1000 + number)).collect();
         assert_eq!(append(&topic, codec, &records), base.unsigned_abs());
         let value = (base + 10).to_string();
-        producer.send(Record::new(&value).timestamp(Timestamp(1010 + base))).expect("sent");
+        producer.produce(Record::new(&value).timestamp(Timestamp(1010 + base))).expect("sent");
     }
     topic
 }

@@ -48,12 +48,12 @@ fn forked_child_changes_no_file_and_leaves_lock_held() {
     let topic = broker.topic("t").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
     let mut producer = topic.producer_builder().acks(Acks::Appended).build().expect("a producer");
     // The second record allocates the whole segment, so the child's record would be stored through the map.
-    producer.send(Record::new("before")).expect("appended");
-    producer.send(Record::new("before")).expect("appended");
+    producer.produce(Record::new("before")).expect("appended");
+    producer.produce(Record::new("before")).expect("appended");
     let before = files(&dir);
     let Some(child) = Pid::from_raw(fork()) else {
         let errors = [
-            producer.send(Record::new("from the child")).err().map(Error::from),
+            producer.produce(Record::new("from the child")).err().map(Error::from),
             broker.topic("new").create().err(),
             broker.delete_topic("t").err(),
         ];
@@ -68,7 +68,7 @@ fn forked_child_changes_no_file_and_leaves_lock_held() {
     assert_eq!(status.exit_status(), Some(0));
     assert!(files(&dir) == before, "the child has changed a file");
     assert!(matches!(Broker::open(&dir), Err(Error::Locked { .. })), "the child has released the lock");
-    assert_eq!(producer.send(Record::new("after")).expect("appended").offset, 2);
+    assert_eq!(producer.produce(Record::new("after")).expect("appended").offset, 2);
     broker.close(TIMEOUT).expect("closed");
 }
 
@@ -77,7 +77,7 @@ fn forked_child_does_not_keep_dead_parents_lock() {
     if let Some(dir) = std::env::var_os(DIR) {
         let broker = Broker::open(dir).expect("a broker");
         let topic = broker.topic("t").create().expect("a topic");
-        topic.producer().expect("a producer").send(Record::new("acked")).expect("synced");
+        topic.producer().expect("a producer").produce(Record::new("acked")).expect("synced");
         if fork() == 0 {
             std::io::stderr().write_all(b"!").expect("signal the test");
             // Keep the child alive until the test closes the pipe.

@@ -158,10 +158,10 @@ impl Direct {
         }
     }
 
-    pub(super) fn try_metrics(&self) -> Result<QueueMetrics> {
+    pub(super) fn metrics(&self) -> Result<QueueMetrics> {
         match self {
-            Self::Local { queue, .. } => queue.try_metrics(),
-            Self::Remote(remote) => remote.try_metrics(),
+            Self::Local { queue, .. } => queue.metrics(),
+            Self::Remote(remote) => remote.metrics(),
         }
     }
 

@@ -233,7 +233,7 @@ impl RemoteQueue {
     }
 
     /// Asks the broker for the queue's metrics.
-    pub(super) fn try_metrics(&self) -> Result<QueueMetrics> {
+    pub(super) fn metrics(&self) -> Result<QueueMetrics> {
         match self.start(Call::Metrics).wait()? {
             Answer::Metrics(metrics) => Ok(*metrics),
             _ => Err(Error::Unsupported { what: "the broker has not sent the queue's metrics".into() }),

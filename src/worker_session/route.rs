@@ -42,8 +42,6 @@ const MOVE_GRACE: Duration = Duration::from_secs(10);
 pub(crate) struct Route {
     settings: Settings,
     follower: Arc<Follower>,
-    /// The last metrics that an owner has given.
-    metrics: Mutex<QueueMetrics>,
 }
 
 /// The result of a take on a direct handle.
@@ -62,7 +60,7 @@ impl Route {
         settings: Settings,
         search: Arc<dyn OwnerSearch>,
     ) -> Result<Arc<dyn QueueElsewhere>> {
-        Ok(Arc::new(Self { settings, follower: Arc::new(Follower::open(queue, search)?), metrics: Mutex::default() }))
+        Ok(Arc::new(Self { settings, follower: Arc::new(Follower::open(queue, search)?) }))
     }
 
     fn context(&self) -> &BrokerContext {
@@ -275,14 +273,8 @@ impl AnyQueue for Route {
         self.follower.call(self.follower.deadline(), false, |direct| direct.bring_back(max, how))
     }
 
-    fn try_metrics(&self) -> Result<QueueMetrics> {
-        let metrics = self.follower.call(self.follower.deadline(), true, Direct::try_metrics)?;
-        *self.metrics.lock() = metrics;
-        Ok(metrics)
-    }
-
-    fn previous_metrics(&self) -> QueueMetrics {
-        self.local().map_or_else(|| *self.metrics.lock(), |shared| shared.metrics())
+    fn metrics(&self) -> Result<QueueMetrics> {
+        self.follower.call(self.follower.deadline(), true, Direct::metrics)
     }
 }
 

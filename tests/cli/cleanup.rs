@@ -112,7 +112,7 @@ fn variable_names_the_broker_unless_the_arguments_name_a_target() {
     assert_eq!(with(&address, "cluster status").0, 0);
     assert_eq!(with(&address, "--dir data topics create local").0, 0);
     assert_eq!(with(&address, "verify").0, 0, "a command without --broker ignores the variable");
-    assert_eq!(broker.topics().iter().filter(|it| !it.is_internal()).count(), 1);
+    assert_eq!(broker.topics().expect("known").iter().filter(|it| !it.is_internal()).count(), 1);
     assert!(with("", "topics").1.contains("local"));
     assert!(with("9092", &format!("topics -b {address}")).1.contains("remote"));
     let (code, _, errors) = with("9092", "topics");

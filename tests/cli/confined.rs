@@ -50,7 +50,7 @@ fn maps_leave_room_for_the_heap() {
     let dir = directory();
     let broker = headwater::Broker::open(dir.path()).expect("a broker");
     let mut producer = broker.topic("t").partitions(40).create().expect("a topic").producer().expect("a producer");
-    (0..40).for_each(|partition| _ = producer.send(headwater::Record::new("v").partition(partition)).expect("sent"));
+    (0..40).for_each(|partition| _ = producer.produce(headwater::Record::new("v").partition(partition)).expect("sent"));
     broker.close(std::time::Duration::from_secs(60)).expect("closed");
     // What the last segment of 64 MiB leaves over takes every size.
     for mib in (800..864).step_by(2) {

@@ -27,7 +27,7 @@ impl Fixture {
         let topic = broker.topic("t").partitions(partitions).create().expect("create the topic");
         let mut producer = topic.producer().expect("create a producer");
         for (partition, record) in records {
-            producer.send(record.as_record().partition(*partition)).expect("send a record");
+            producer.produce(record.as_record().partition(*partition)).expect("send a record");
         }
         fixture
     }

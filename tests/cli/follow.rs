@@ -100,7 +100,7 @@ fn fill(broker: &Broker) {
     let topic = broker.topic("t").segment_bytes(64 << 10).create().expect("create the topic");
     let mut producer = topic.producer().expect("build a producer");
     for value in ["first", "second", "third"] {
-        producer.send(Record::new(value)).expect("send a record");
+        producer.produce(Record::new(value)).expect("send a record");
     }
 }
 
@@ -165,9 +165,9 @@ fn follow_reads_added_partitions_unless_some_are_selected_and_ends_with_the_topi
     let topic = broker.topic("t").open().unwrap();
     topic.alter(|config| config.partitions = 2).unwrap();
     let mut producer = topic.producer().unwrap();
-    producer.send(Record::new("added").partition(1)).unwrap();
+    producer.produce(Record::new("added").partition(1)).unwrap();
     assert_eq!(all.line(), "added");
-    producer.send(Record::new("fourth").partition(0)).unwrap();
+    producer.produce(Record::new("fourth").partition(0)).unwrap();
     assert_eq!([all.line(), selected.line()], ["fourth"; 2]);
 
     broker.delete_topic("t").unwrap();
@@ -207,7 +207,7 @@ fn directory_in_use_gives_the_output_of_its_broker_and_of_a_closed_directory() {
         for number in 0..90 {
             let value = format!(r#"{{"number":{number},"text":"{}"}}"#, name.repeat(3000));
             let time = Timestamp(start + i64::from(number) * 3_600_000);
-            producer.send(Record::new(&value).partition(number % partitions).timestamp(time)).unwrap();
+            producer.produce(Record::new(&value).partition(number % partitions).timestamp(time)).unwrap();
         }
     }
     broker.topic("empty").create().unwrap();

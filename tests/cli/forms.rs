@@ -94,7 +94,7 @@ fn last_records_are_counted_across_compaction_gaps() {
     let mut producer = broker.topic("t").open().unwrap().producer().unwrap();
     let value = vec![b'x'; 400_000];
     for key in ["a", "b", "c"].into_iter().chain(["d"; 12]) {
-        producer.send(Record::new(&value).key(key)).unwrap();
+        producer.produce(Record::new(&value).key(key)).unwrap();
     }
     broker.housekeep().unwrap();
     drop(producer);

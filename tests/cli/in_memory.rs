@@ -80,7 +80,7 @@ fn topics_and_users_exist_at_the_start_with_the_defaults() {
     let broker = headwater::Broker::connect([&daemon.address]).user("ann", "se:cret").insecure().open().unwrap();
     daemon.ask("topics create later --user ann");
     for (name, partitions) in [("orders", 3), ("prices", 2), ("later", 3)] {
-        let config = broker.topic(name).open().unwrap().config();
+        let config = broker.topic(name).open().unwrap().config().expect("known");
         assert_eq!((config.partitions, config.max_message_bytes), (partitions, 1024), "{name}");
         assert_eq!(config.retention.age, Some(std::time::Duration::from_secs(120)), "{name}");
     }
@@ -195,7 +195,7 @@ fn topics_follow_the_defaults_of_each_start_in_the_settings_that_are_not_their_o
     let start = |age| headwater::Broker::builder().data_dir(&data).topic_defaults(defaults(age)).open().unwrap();
     let ages = |broker: headwater::Broker| {
         ["plain", "own", "named", "unset", "library"]
-            .map(|name| broker.topic(name).open().unwrap().config().retention.age)
+            .map(|name| broker.topic(name).open().unwrap().config().expect("known").retention.age)
     };
 
     let broker = start(hours(1));

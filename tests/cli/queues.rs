@@ -174,7 +174,7 @@ q        5      2        1        2     1        1  jobs    ";
 
     // Peeking has counted no delivery.
     let next = take(&queue);
-    assert_eq!((next.record().value(), next.deliveries()), (&b"next"[..], 1));
+    assert_eq!((next.record().value(), next.delivery_count()), (&b"next"[..], 1));
     next.ack().unwrap();
     held.ack().unwrap();
     drop(queue);
@@ -261,8 +261,8 @@ fn purge_leaves_out_a_former_topic_and_a_redrive_returns_a_job_to_it() {
     broker.topic("former").open().unwrap().producer().unwrap().produce(Record::new("for others")).unwrap();
     assert_eq!(remote.rows("queues purge q --state ready")[0]["jobs"], 0);
     assert_eq!(remote.rows("queues redrive q")[0]["jobs"], 1);
-    assert_eq!(queue.metrics().unfinished(), 0);
-    assert_eq!(broker.queue("q").topic("former").build().unwrap().metrics().ready, 2);
+    assert_eq!(queue.metrics().expect("known").unfinished(), 0);
+    assert_eq!(broker.queue("q").topic("former").build().unwrap().metrics().expect("known").ready, 2);
 }
 
 #[test]
@@ -306,7 +306,7 @@ fn with_dead_letter(broker: &Broker, headers: &[(&str, &str)]) -> (headwater::Li
 /// Fails every delivery until the queue has written `letters` dead letters.
 fn run_until_dead(queue: &Queue, letters: u64) {
     let deadline = std::time::Instant::now() + TIMEOUT;
-    while queue.metrics().dead_lettered < letters {
+    while queue.metrics().expect("known").dead_lettered < letters {
         assert!(std::time::Instant::now() < deadline, "there is no dead letter");
         if let Some(job) = queue.take(Duration::from_millis(10)).expect("the queue is open") {
             job.retry_after(Duration::ZERO).expect("retried");
@@ -353,7 +353,7 @@ fn redriven_job_with_an_invalid_option_does_not_run() {
     let remote = Target("--broker", port.addr().to_string());
     let (code, _, errors) = remote.run("queues redrive q");
     run_until_dead(&queue, 2);
-    assert_eq!((code, queue.metrics().delivered), (0, 0));
+    assert_eq!((code, queue.metrics().expect("known").delivered), (0, 0));
     assert!(errors.contains("become dead letters again"), "{errors}");
     assert_eq!(remote.rows("queues peek q")[0]["reason"], "invalid-header");
 }
@@ -392,7 +392,7 @@ fn duplicates_that_the_queue_has_not_read_are_no_lag() {
     };
     assert_three_jobs();
     let queue = open_queue(&broker, "q");
-    assert_eq!(queue.metrics().unfinished(), 3);
+    assert_eq!(queue.metrics().expect("known").unfinished(), 3);
     assert_three_jobs();
 }
 
@@ -540,8 +540,8 @@ fn peek_prints_jobs_as_text_and_cuts_large_ones() {
     let topic = broker.topic("jobs").create().unwrap();
     topic.alter(|config| config.max_message_bytes = 4 << 20).unwrap();
     let mut jobs = topic.producer().unwrap();
-    jobs.send(Record::new("\u{1b}[2J\nx")).unwrap();
-    (0..5).for_each(|_| _ = jobs.send(Record::new(&"é".repeat(1 << 20))).unwrap());
+    jobs.produce(Record::new("\u{1b}[2J\nx")).unwrap();
+    (0..5).for_each(|_| _ = jobs.produce(Record::new(&"é".repeat(1 << 20))).unwrap());
     let _queue = open_queue(&broker, "q");
     let port = broker.listen("127.0.0.1:0").unwrap();
     let remote = Target("--broker", port.addr().to_string());

@@ -32,7 +32,7 @@ fn cluster_accepts_replicated_acks_from_nodes_and_clients() {
     for (broker, number) in [(&nodes[0], 0_u32), (&remote, 1)] {
         let orders = broker.topic("orders").open_or_create().expect("exists");
         let mut producer = orders.producer_builder().acks(Acks::Replicated).build().expect("a producer");
-        producer.send(Record::new(&number.to_be_bytes())).expect("sent");
+        producer.produce(Record::new(&number.to_be_bytes())).expect("sent");
         let billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).commit_acks(Acks::Replicated);
         let mut billing = billing.build().expect("a member");
         billing.poll(TIMEOUT).expect("polled").expect("a record").commit().expect("committed");

@@ -45,7 +45,7 @@ fn copies(batch: &Batch<'_>, producers: &mut [Producer]) -> Result<AtomicBatch> 
     let mut output = AtomicBatch::new();
     for producer in producers {
         for order in batch {
-            output.push(producer, Record::new(order.value()).key(order.value()))?;
+            output.produce(producer, Record::new(order.value()).key(order.value()))?;
         }
     }
     Ok(output)
@@ -55,7 +55,7 @@ fn copies(batch: &Batch<'_>, producers: &mut [Producer]) -> Result<AtomicBatch> 
 fn stored(broker: &Broker, name: &str) -> Vec<u32> {
     let topic = broker.topic(name).open().expect("exists");
     // After a send, this node has applied everything that the shard committed earlier.
-    topic.producer().expect("a producer").send(Record::new("")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("")).expect("sent");
     let mut reader = topic.consumer(Start::Earliest).build().expect("a reader");
     let mut numbers = Vec::new();
     while let Some(batch) = reader.poll(Duration::ZERO).expect("polled") {
@@ -75,7 +75,7 @@ fn large(broker: &Broker, count: u32) -> AtomicBatch {
     for mut producer in producers(broker).expect("producers") {
         for number in 0..count {
             let value = number.to_be_bytes().repeat(1024);
-            batch.push(&mut producer, Record::new(&value).partition(number % PARTITIONS)).expect("taken");
+            batch.produce(&mut producer, Record::new(&value).partition(number % PARTITIONS)).expect("taken");
         }
     }
     batch
@@ -90,7 +90,7 @@ fn atomic_batch_rejects_invalid_records_and_stores_the_rest() {
     let mut batch = large(&remote, 500);
     let mut refusal = |broker: &Broker, topic, record| {
         let mut producer = broker.topic(topic).open().unwrap().producer().unwrap();
-        batch.push(&mut producer, record).expect_err("refused").error.kind()
+        batch.produce(&mut producer, record).expect_err("refused").error.kind()
     };
     assert_eq!(
         refusal(&alone, "audit", Record::new("v")),
@@ -102,7 +102,7 @@ fn atomic_batch_rejects_invalid_records_and_stores_the_rest() {
     assert_eq!(refusal(&remote, "audit", Record::new("v").partition(9)), "unknown_partition");
     assert_eq!(refusal(&remote, "audit", Record::new(&[0; 20_000])), "record_too_large");
     let mut producer = producers(&remote).unwrap().remove(0);
-    let full = (0..1000).find_map(|_| batch.push(&mut producer, Record::new("").key(&[0; 1000])).err());
+    let full = (0..1000).find_map(|_| batch.produce(&mut producer, Record::new("").key(&[0; 1000])).err());
     assert_eq!(full.expect("the batch has a size limit").error.kind(), "invalid_record");
     batch.send().expect("sent");
     AtomicBatch::new().send().expect("an empty batch succeeds");
@@ -156,7 +156,7 @@ fn atomic_batch_survives_crash_after_one_topic_is_deleted() {
         topics(&node);
         let filler = node.topic("filler").segment_bytes(64 << 10).atomic_batches().create().expect("created");
         until("a Raft snapshot, so that topic creation is not replayed", || {
-            filler.producer().unwrap().send(Record::new(&[0; 8000])).expect("sent");
+            filler.producer().unwrap().produce(Record::new(&[0; 8000])).expect("sent");
             disk.read_file("/data/cluster/shard-0").is_ok_and(|noted| noted.windows(6).any(|name| name == b"filler"))
         });
         large(&node, 3).send().expect("sent");
@@ -301,7 +301,9 @@ fn job_and_its_output_are_stored_once_on_any_node_and_after_a_power_cut() {
         let (queue, mut producers) = (queue.expect("built"), producers(node).expect("producers"));
         for _ in 0..jobs {
             let (job, mut output) = (queue.take(TIMEOUT).expect("taken").expect("a job"), AtomicBatch::new());
-            producers.iter_mut().for_each(|to| _ = output.push(to, Record::new(job.record().value())).expect("pushed"));
+            producers
+                .iter_mut()
+                .for_each(|to| _ = output.produce(to, Record::new(job.record().value())).expect("pushed"));
             job.ack_with(output).expect("acked");
         }
         queue

@@ -33,7 +33,7 @@ fn every_node_takes_and_steers_the_job_that_it_has_just_sent() -> Result<()> {
         send(node, 1)?;
         take(queue)?.ack()?;
         let sent = node.topic("mails").open()?.producer()?.produce(Record::new("bob"))?;
-        assert_eq!(queue.try_metrics()?.unfinished(), 1);
+        assert_eq!(queue.metrics()?.unfinished(), 1);
         assert_eq!(queue.job(sent, JobAction::Cancel)?.map(|job| job.state), Some(JobState::Cancelled));
     }
     Ok(())
@@ -49,9 +49,9 @@ fn no_node_calls_a_queue_empty_after_another_has_sent_a_job() -> Result<()> {
         let mut producer = node.topic("mails").open()?.producer()?;
         for (partition, queue) in (0..PARTITIONS).cycle().zip(queues.iter().cycle()).take(40) {
             producer.produce(Record::new("ann").partition(partition))?;
-            assert_ne!(queue.try_metrics()?.unfinished(), 0, "node {sender}, partition {partition}");
+            assert_ne!(queue.metrics()?.unfinished(), 0, "node {sender}, partition {partition}");
             queue.take(TIMEOUT)?.context("no job")?.ack()?;
-            assert_eq!(queue.try_metrics()?.unfinished(), 0);
+            assert_eq!(queue.metrics()?.unfinished(), 0);
         }
     }
     Ok(())
@@ -94,11 +94,11 @@ fn ack_follows_the_queue_unless_its_worker_was_told_to_stop() -> Result<()> {
     nodes.remove(0).close(TIMEOUT)?;
     until("the worker to give up", || told.is_cancelled());
     let _others = [0, 2].map(|at| machines.open(at));
-    until("a quorum", || queues[1].try_metrics().is_ok());
+    until("a quorum", || queues[1].metrics().is_ok());
     first.ack()?;
     queues[1].ack_all([second, third])?;
     assert_eq!(told.ack().map_err(|error| error.kind()), Err("delivery_expired"));
-    assert_eq!((queues[1].try_metrics()?.unfinished(), take(&queues[1])?.offset()), (1, 3));
+    assert_eq!((queues[1].metrics()?.unfinished(), take(&queues[1])?.offset()), (1, 3));
     Ok(())
 }
 
@@ -211,7 +211,7 @@ fn owner_without_a_quorum_does_not_call_its_queue_empty() -> Result<()> {
     drop(nodes);
     std::thread::sleep(Duration::from_secs(2)); // longer than the lease
     assert_eq!(queue.take(Duration::ZERO).map(drop).map_err(|error| error.kind()), Err("timeout"));
-    assert!(queue.metrics().unfinished() > 0);
+    assert!(queue.metrics().expect("known").unfinished() > 0);
     Ok(())
 }
 
@@ -278,7 +278,7 @@ fn every_death_has_one_letter_after_a_stall_of_all_disks() -> Result<()> {
     }
     let dead = nodes[0].topic("dead").open()?;
     let reject_all = || {
-        while !queue.try_metrics().is_ok_and(|it| it.unfinished() == 0 && it.dead_waiting == 0) {
+        while !queue.metrics().is_ok_and(|it| it.unfinished() == 0 && it.dead_waiting == 0) {
             drop(queue.take(Duration::from_millis(50)).map(|job| job.map(Delivery::reject)));
         }
     };

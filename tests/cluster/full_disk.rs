@@ -272,12 +272,12 @@ fn idempotent_sends_through_a_full_node_are_all_stored() {
     let cluster = Cluster::new([LARGE_DISK; 3]);
     let orders = cluster.nodes[0].topic("orders").open().expect("exists");
     let mut producer = orders.producer_builder().build_idempotent("p").expect("a producer");
-    producer.send(1, Record::new("1").partition(0)).expect("sent");
+    producer.produce(1, Record::new("1").partition(0)).expect("sent");
     cluster.disks[0].set_capacity(0);
     cluster.send(200_000).expect("two nodes have space");
     let end_on = |at: usize| cluster.nodes[at].topic("orders").open().and_then(|it| it.offsets(0)).expect("exists").end;
     std::thread::scope(|scope| {
-        let send = |number| producer.send(number, Record::new(&[7; 50_000]).partition(0)).map(drop).expect("sent");
+        let send = |number| producer.produce(number, Record::new(&[7; 50_000]).partition(0)).map(drop).expect("sent");
         scope.spawn(|| (2..=4).for_each(send));
         until("the commit of the second record", || end_on(1) >= 2);
         cluster.send(500_000).expect("two nodes have space");

@@ -74,7 +74,10 @@ fn check(disk: &Simulated) {
         (0..PARTITIONS).flat_map(|partition| (0..).zip(values()).map(move |(at, value)| (partition, at, value)));
     assert!(found.into_iter().eq(expected), "the records differ");
     until("all shards to start", || status(&node).shards.len() == 9);
-    assert_eq!(orders.producer().expect("a producer").send(Record::new("new").partition(0)).expect("sent").offset, 2);
+    assert_eq!(
+        orders.producer().expect("a producer").produce(Record::new("new").partition(0)).expect("sent").offset,
+        2
+    );
 }
 
 #[test]
@@ -86,7 +89,7 @@ fn bless() {
     let orders = first.topic("orders").partitions(PARTITIONS).segment_bytes(256 << 10).create().expect("created");
     let mut producer = orders.producer_builder().linger(Duration::ZERO).build().expect("a producer");
     let mut send = |value: &[u8]| {
-        (0..PARTITIONS).for_each(|at| _ = producer.send(Record::new(value).partition(at)).expect("sent"))
+        (0..PARTITIONS).for_each(|at| _ = producer.produce(Record::new(value).partition(at)).expect("sent"))
     };
     send(&values()[0]);
     let mut nodes = vec![first.clone()];

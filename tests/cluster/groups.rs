@@ -106,7 +106,7 @@ fn group_across_three_nodes_survives_coordinator_shutdown() {
     until("two partitions per member", || nodes[1].as_ref().unwrap().group("billing").describe().is_ok_and(is_shared));
     let mut producer = orders.producer().expect("a producer");
     for number in 0..RECORDS / 2 {
-        producer.send(Record::new(&number.to_be_bytes()).partition(number % PARTITIONS)).expect("sent");
+        producer.produce(Record::new(&number.to_be_bytes()).partition(number % PARTITIONS)).expect("sent");
     }
     until("a commit from every member", || seen.lock().unwrap().workers.len() == 3);
     let gone = coordinator(&nodes);
@@ -202,12 +202,12 @@ fn idempotent_producer_deduplicates_across_nodes() {
         let lines = node.topic("lines").open().unwrap();
         let mut loader = lines.producer_builder().build_idempotent("loader").expect("named");
         for number in 0..sends {
-            loader.send(number, Record::new(&number.to_be_bytes())).expect("appended or duplicate");
+            loader.produce(number, Record::new(&number.to_be_bytes())).expect("appended or duplicate");
         }
         let ends: u64 = (0..3).map(|partition| lines.offsets(partition).unwrap().end).sum();
         assert_eq!(ends, sends, "records were stored twice");
         if let Some(mut before) = before.replace(loader) {
-            let refused = before.send(1000, Record::new("late")).expect_err("a newer producer has the name");
+            let refused = before.produce(1000, Record::new("late")).expect_err("a newer producer has the name");
             assert!(matches!(*refused.error, Error::ProducerFenced { .. }), "{refused}");
         }
     }
@@ -222,7 +222,7 @@ fn retention_keeps_records_during_a_groups_first_commit() {
     let orders = node.topic("orders").segment_bytes(64 << 10).create().expect("created");
     orders.alter(|config| config.retention.until_consumed = true).expect("altered");
     let mut producer = orders.producer().expect("a producer");
-    (0..50).for_each(|_| _ = producer.send(Record::new(&[7; 4000])).expect("sent"));
+    (0..50).for_each(|_| _ = producer.produce(Record::new(&[7; 4000])).expect("sent"));
     let slow = node.consumer("slow", Start::Earliest).topics(["orders"]).max_poll_records(1);
     let mut slow = slow.build().expect("a member");
     let first = slow.poll(Duration::from_secs(30)).expect("polled").expect("records");
@@ -251,7 +251,7 @@ fn members_keep_partitions_when_coordinator_changes() {
     let mut nodes = three();
     let orders = nodes[0].as_ref().unwrap().topic("orders").partitions(2).create().expect("created");
     let mut producer = orders.producer().expect("a producer");
-    (0..2).for_each(|partition| _ = producer.send(Record::new("paid").partition(partition)).expect("sent"));
+    (0..2).for_each(|partition| _ = producer.produce(Record::new("paid").partition(partition)).expect("sent"));
     drop((producer, orders));
     let gone = coordinator(&nodes);
     let [mut busy, mut polling] = [1, 2].map(|step| {

@@ -124,7 +124,7 @@ fn clients_stay_exact_while_shards_split_and_move() {
             }
             let mut load = |number: u64| {
                 let record = Record::new("x").partition(number as u32 % PARTITIONS);
-                loader.send(number, record).expect("sent").is_new()
+                loader.produce(number, record).expect("sent").is_new()
             };
             assert!(load(number) && !load(number / 2), "round {number}");
         },

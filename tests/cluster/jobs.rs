@@ -101,13 +101,13 @@ fn workers_obey_job_options_on_a_node_without_a_replica() {
     let queue = open_queue(&it.nodes[3]).expect("the queue opens");
     // A priority applies once the node has fetched the job.
     until("the queue to see all jobs", || {
-        queue.metrics().duplicates == 1 && queue.metrics().ready == BACKLOG as u64 + 2
+        queue.metrics().expect("known").duplicates == 1 && queue.metrics().expect("known").ready == BACKLOG as u64 + 2
     });
     // As the manual says, a few jobs may run first, while the urgent job's record is fetched for its delivery.
     let order = run(&queue, &it.clock, BACKLOG + 2);
     assert!(order == ["urgent", "plain", "low"] || order == ["plain", "urgent", "plain", "low"], "{order:?}");
     assert!(queue.take(Duration::ZERO).expect("a take").is_none());
-    assert_eq!((queue.metrics().unfinished(), queue.metrics().duplicates), (1, 1));
+    assert_eq!((queue.metrics().expect("known").unfinished(), queue.metrics().expect("known").duplicates), (1, 1));
     it.until_first_records_are_deleted(&queue);
     it.clock.advance(HOUR);
     assert_eq!(run(&queue, &it.clock, 1), ["scheduled"]);
@@ -119,7 +119,7 @@ fn share_consumer_obeys_job_options_when_the_queue_is_on_another_node() {
     let queue = open_queue(&it.nodes[3]).expect("the queue opens");
     it.send_jobs();
     until("the queue to see all jobs", || {
-        queue.metrics().duplicates == 1 && queue.metrics().ready == BACKLOG as u64 + 2
+        queue.metrics().expect("known").duplicates == 1 && queue.metrics().expect("known").ready == BACKLOG as u64 + 2
     });
     let listeners = Vec::from_iter(it.nodes.iter().map(|node| node.listen("127.0.0.1:0").expect("a port")));
     let connect = |port: &headwater::Listener| JobClient::connect(port.addr(), &it.topic(), "workers", "member");
@@ -142,7 +142,7 @@ fn share_consumer_obeys_job_options_when_the_queue_is_on_another_node() {
         names
     };
     assert_eq!(run(BACKLOG + 2), ["urgent", "plain", "low"]);
-    assert_eq!(queue.metrics().unfinished(), 1);
+    assert_eq!(queue.metrics().expect("known").unfinished(), 1);
     it.until_first_records_are_deleted(&queue);
     it.clock.advance(HOUR);
     assert_eq!(run(1), ["scheduled"]);
@@ -174,7 +174,7 @@ fn waiting_jobs_outlive_their_records_and_the_node_of_their_queue() {
     it.send("duplicate", JobOptions::new().id("scheduled"));
     it.send("new", JobOptions::new());
     assert_eq!(run(&queue, &it.clock, 1), ["new"]);
-    assert_eq!((queue.metrics().delayed, queue.metrics().unfinished()), (3, 3));
+    assert_eq!((queue.metrics().expect("known").delayed, queue.metrics().expect("known").unfinished()), (3, 3));
     it.clock.advance(HOUR);
     assert_eq!(run(&queue, &it.clock, 1), ["scheduled"]);
     it.clock.advance(HOUR);
@@ -182,7 +182,7 @@ fn waiting_jobs_outlive_their_records_and_the_node_of_their_queue() {
     let found = jobs.each_ref().map(|job| (name(job.record().value()), job.delivery_count()));
     assert_eq!(found, [("urgent".into(), 2), ("low".into(), 2)]);
     queue.ack_all(jobs).expect("acked");
-    assert_eq!((queue.metrics().unfinished(), queue.metrics().skipped), (0, 0));
+    assert_eq!((queue.metrics().expect("known").unfinished(), queue.metrics().expect("known").skipped), (0, 0));
     drop(queue);
     it.nodes.into_iter().for_each(|node| drop(node.close(TIMEOUT)));
 }
@@ -241,7 +241,7 @@ fn worker_reopens_its_lost_queue(is_async: bool) {
     // The ack that timed out may still have been committed.
     assert_eq!(std::iter::repeat_with(next).find(|job| job != "during").as_deref(), Some("after"));
     let reopened = open_queue(&nodes[0]).expect("the worker's queue");
-    until("all acks", || reopened.metrics().unfinished() == 0);
+    until("all acks", || reopened.metrics().expect("known").unfinished() == 0);
     stop.stop();
     worker.join().expect("no panic").expect("a graceful stop");
     nodes.into_iter().for_each(|node| drop(node.close(TIMEOUT)));

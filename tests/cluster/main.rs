@@ -66,7 +66,7 @@ fn records_sent_to_one_node_reach_all_nodes() {
     let orders = nodes[0].topic("orders").partitions(3).create().expect("created");
     let mut producer = orders.producer().expect("a producer");
     for number in 0..100 {
-        producer.send(Record::new(format!("order {number}").as_bytes())).expect("sent");
+        producer.produce(Record::new(format!("order {number}").as_bytes())).expect("sent");
     }
     for node in &nodes {
         until("the topic", || node.topic("orders").open().is_ok());
@@ -85,7 +85,7 @@ fn records_sent_to_one_node_reach_all_nodes() {
 fn send_numbers(topic: &headwater::Topic, range: std::ops::Range<u32>) {
     let mut producer = topic.producer().expect("a producer");
     for number in range {
-        producer.send(Record::new(&number.to_be_bytes())).expect("sent");
+        producer.produce(Record::new(&number.to_be_bytes())).expect("sent");
     }
 }
 
@@ -163,7 +163,7 @@ fn close_flushes_lingering_records() {
     let orders = nodes[0].topic("orders").create().expect("created");
     let mut producer = orders.producer_builder().linger(Duration::from_secs(600)).build().expect("a producer");
     let tickets: Vec<_> =
-        (0..10_u32).map(|n| producer.send_nowait(Record::new(&n.to_be_bytes())).expect("taken")).collect();
+        (0..10_u32).map(|n| producer.produce_nowait(Record::new(&n.to_be_bytes())).expect("taken")).collect();
     nodes.remove(0).close(Duration::from_secs(30)).expect("closed");
     for (ticket, offset) in tickets.into_iter().zip(0..) {
         assert_eq!(ticket.wait().expect("committed"), offset);

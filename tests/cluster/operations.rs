@@ -50,7 +50,7 @@ fn closing_node_transfers_leadership_and_regains_it() {
             let (mut producer, mut longest) = (orders.producer().expect("a producer"), Duration::ZERO);
             for number in 0_u32.. {
                 let since = Instant::now();
-                producer.send(Record::new("order").key(&number.to_be_bytes())).expect("sent");
+                producer.produce(Record::new("order").key(&number.to_be_bytes())).expect("sent");
                 longest = longest.max(since.elapsed());
                 if is_over.load(Ordering::Relaxed) {
                     break;
@@ -86,7 +86,7 @@ fn nodes_can_leave_except_the_last_one() {
         node.cluster().expect("a cluster").leave(Duration::from_secs(60)).expect("left the cluster");
         until("the member count to drop", || status(&nodes[0]).members.len() == left);
         let refused =
-            node.topic("orders").open().expect("a copy").producer().expect("a producer").send(Record::new("x"));
+            node.topic("orders").open().expect("a copy").producer().expect("a producer").produce(Record::new("x"));
         assert!(matches!(*refused.expect_err("the node has left").error, Error::NotAMember));
     }
     send_numbers(&orders, 10..20);
@@ -107,7 +107,7 @@ fn oversized_batch_is_rejected_without_blocking_others() {
         nodes[0].topic("orders").segment_bytes(64 << 20).max_message_bytes(12 << 20).create().expect("created");
     let mut producer = orders.producer().expect("a producer");
     let long = vec![7; 9 << 20];
-    let refused = producer.send(Record::new(&long)).expect_err("the record is too large to replicate");
+    let refused = producer.produce(Record::new(&long)).expect_err("the record is too large to replicate");
     assert!(matches!(*refused.error, Error::InvalidRecord { .. }), "{refused}");
     drop(producer);
     send_numbers(&orders, 0..10);
@@ -318,7 +318,7 @@ fn every_shard_unmaps_files_of_deleted_topic() {
     let node = Broker::builder().data_dir(dir.path()).min_free_bytes(0).cluster(cluster).open().expect("a node");
     let orders = node.topic("orders").partitions(2).create().expect("created");
     for partition in 0..2 {
-        orders.producer().expect("a producer").send(Record::new("paid").partition(partition)).expect("sent");
+        orders.producer().expect("a producer").produce(Record::new("paid").partition(partition)).expect("sent");
     }
     let id = orders.id().to_string();
     let is_mapped = || std::fs::read_to_string("/proc/self/maps").expect("read the memory mappings").contains(&id);
@@ -359,7 +359,7 @@ fn topics_can_be_deleted_during_sends() {
                 let mut producer = orders.producer().expect("a producer");
                 let mut send = move || {
                     producer
-                        .send(Record::new(&[7; 9000]).partition(partition))
+                        .produce(Record::new(&[7; 9000]).partition(partition))
                         .err()
                         .map(|refused| refused.error.kind())
                 };

@@ -118,7 +118,7 @@ pub(crate) fn orders(node: &Broker) -> Topic {
 pub(crate) fn send(topic: &Topic, numbers: std::ops::Range<u64>) {
     let mut producer = topic.producer().expect("a producer");
     for (number, partition) in numbers.flat_map(|number| (0..PARTITIONS).map(move |partition| (number, partition))) {
-        let at = producer.send(Record::new(&value(number)).partition(partition)).expect("sent");
+        let at = producer.produce(Record::new(&value(number)).partition(partition)).expect("sent");
         assert_eq!(at.offset, number);
     }
 }
@@ -192,7 +192,7 @@ fn queues_and_idempotent_producers_work_without_local_replica() {
     let partition = machines.remote(3, &orders(&nodes[3]));
     let is_new = |node: &Broker, number| {
         let mut loader = orders(node).producer_builder().build_idempotent("loader").expect("a producer");
-        loader.send(number, Record::new("x").partition(partition)).expect("sent").is_new()
+        loader.produce(number, Record::new("x").partition(partition)).expect("sent").is_new()
     };
     assert!(is_new(&nodes[0], 7));
     nodes.pop().expect("the last").close(TIMEOUT).expect("closed");
@@ -268,7 +268,7 @@ fn forced_new_cluster_keeps_local_shards_and_empties_others() {
     let (lost, remote) = (status(&nodes[0]).cluster.expect("a cluster ID"), machines.remote(0, &orders(&nodes[0])));
     // In the remote partition, move a group and a queue to offsets that this node has never stored.
     nodes[0].group("mailers").reset(Start::Latest, ["orders"]).expect("set");
-    orders(&nodes[0]).producer().expect("a producer").send(Record::new("lost").partition(remote)).expect("sent");
+    orders(&nodes[0]).producer().expect("a producer").produce(Record::new("lost").partition(remote)).expect("sent");
     nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
     let work = |node: &Broker, jobs| {
         let mailers = node.queue("mailers").topic("orders").build().expect("a queue");
@@ -345,7 +345,8 @@ fn forced_new_cluster_with_partial_copy_stores_new_records() {
     let left = machines.open_as(1, machines.cluster(1).force_new_cluster(lost));
     for topic in ["orders", "other"].map(|name| left.topic(name).open().expect("exists")) {
         for partition in 0..PARTITIONS {
-            let at = topic.producer().expect("a producer").send(Record::new("new").partition(partition)).expect("sent");
+            let at =
+                topic.producer().expect("a producer").produce(Record::new("new").partition(partition)).expect("sent");
             assert_eq!(topic.offsets(partition).expect("queried").end, at.offset + 1);
         }
     }
@@ -413,7 +414,7 @@ fn stalled_replica_bounds_its_backlog_and_leaves_isr() {
         until("the disk", || !operation.path.starts_with("/data/topics") || !theirs.load(Ordering::Relaxed));
     });
     let mut producer = topic.producer().expect("a producer");
-    (0..MIB_SENT).for_each(|_| _ = producer.send(Record::new(&vec![7; 1000 << 10])).expect("sent"));
+    (0..MIB_SENT).for_each(|_| _ = producer.produce(Record::new(&vec![7; 1000 << 10])).expect("sent"));
     until("the node to leave the ISR", || status(&nodes[0]).shards[0].in_sync.len() == 2);
     let stuck = status(&nodes[2]).shards.remove(0);
     is_stuck.store(false, Ordering::Relaxed);
@@ -443,7 +444,7 @@ fn shorter_flush_interval_reaches_the_logs_of_all_replicas() {
     let machines = Machines::new();
     let nodes = machines.open_all(3);
     let topic = nodes[0].topic("orders").flush_interval(Duration::from_secs(3600)).create().expect("created");
-    topic.producer().expect("a producer").send(Record::new("first")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("first")).expect("sent");
     let all_stored =
         || nodes.iter().all(|node| node.topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 1));
     until("every replica to store the record", all_stored);
@@ -468,7 +469,7 @@ fn leader_steps_down_after_background_fsync_failure() {
     let topic = nodes[0].topic("orders").flush_interval(Duration::from_millis(300)).create().expect("created");
     let leader = status(&nodes[0]).leader_of(&topic, 0).expect("a leader");
     let at = nodes.iter().position(|node| status(node).node == Some(leader)).expect("a member");
-    topic.producer().expect("a producer").send(Record::new("first")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("first")).expect("sent");
     until("the leader to store the record", || {
         nodes[at].topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 1)
     });
@@ -480,7 +481,7 @@ fn leader_steps_down_after_background_fsync_failure() {
             disk.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
         }
     });
-    topic.producer().expect("a producer").send(Record::new("second")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("second")).expect("sent");
     let other = &nodes[(at + 1) % 3];
     until("another leader", || status(other).leader_of(&topic, 0).is_some_and(|now| now != leader));
     until("the node to leave the ISR", || status(other).shards.iter().all(|shard| !shard.in_sync.contains(&leader)));

@@ -90,7 +90,7 @@ impl ThreeNodes {
     fn stored(&self, at: usize) -> Vec<Vec<u8>> {
         let disk = std::sync::Arc::new(self.disks[at].clone());
         let follower = headwater::Follower::open_on(disk, Path::new("/data")).expect("a follower");
-        let mut reader = follower.consumer("orders", Start::Earliest).build().expect("a reader");
+        let mut reader = follower.consumer(Start::Earliest).topics(["orders"]).build().expect("a reader");
         let mut values = Vec::new();
         while let Some(batch) = reader.poll(Duration::ZERO).expect("polled") {
             values.extend(batch.iter().map(|record| record.value().to_vec()));
@@ -102,7 +102,7 @@ impl ThreeNodes {
     fn send(&self, offsets: std::ops::Range<u64>) {
         let mut producer = self.orders(0).producer().expect("a producer");
         for offset in offsets.clone() {
-            producer.send(Record::new(&value(offset)).key(&offset.to_be_bytes())).expect("sent");
+            producer.produce(Record::new(&value(offset)).key(&offset.to_be_bytes())).expect("sent");
         }
         let has =
             |at: usize| self.nodes[at].is_none() || self.orders(at).offsets(0).expect("exists").end == offsets.end;
@@ -293,7 +293,7 @@ fn scrub_finds_corruption_in_unread_segments() {
 #[test]
 fn repair_between_differently_compacted_replicas_keeps_key_deleted() {
     let mut three = ThreeNodes::new(CleanupPolicy::Compact);
-    three.orders(0).producer().expect("a producer").send(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
+    three.orders(0).producer().expect("a producer").produce(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
     three.send(RECORDS + 1..100);
     (0..3).for_each(|at| three.open(at, |cluster| cluster));
     // Two nodes compact away the value and then its tombstone. The third still has the value, and loses the tombstone
@@ -314,7 +314,7 @@ fn repair_between_differently_compacted_replicas_keeps_key_deleted() {
 fn tombstone_is_kept_while_a_replica_is_down() {
     let mut three = ThreeNodes::new(CleanupPolicy::Compact);
     three.close(2);
-    three.orders(0).producer().expect("a producer").send(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
+    three.orders(0).producer().expect("a producer").produce(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
     three.send(RECORDS + 1..100);
     three.open(0, |cluster| cluster);
     until("the ISR to shrink", || {

@@ -29,12 +29,12 @@ fn replicas_apply_retention_to_unopened_topics_after_restart() {
     topic
         .producer()
         .expect("a producer")
-        .send(Record::new(&7_u32.to_be_bytes()).timestamp(Timestamp(-1)))
+        .produce(Record::new(&7_u32.to_be_bytes()).timestamp(Timestamp(-1)))
         .expect("sent");
     for node in &nodes {
         assert_eq!(read_numbers(node, "t", 1), [7]);
         assert_eq!(node.housekeep().expect("housekeeping").segments_rolled, 0);
-        assert_eq!(node.topic("t").open().expect("exists").config(), topic.config());
+        assert_eq!(node.topic("t").open().expect("exists").config().expect("known"), topic.config().expect("known"));
     }
     let segment = format!("topics/{}-0/{:020}.log", topic.id(), 0);
     let copies = || dirs.iter().filter(|dir| dir.path().join(&segment).exists()).count();
@@ -73,7 +73,7 @@ fn raised_default_applies_before_any_retention() {
     clock.advance(2 * DAY);
     let nodes = open_all(9);
     for name in &names {
-        let age = || nodes[0].topic(name).open().ok()?.config().retention.age;
+        let age = || nodes[0].topic(name).open().ok()?.config().expect("known").retention.age;
         until("the new default", || age() == Some(9 * DAY));
         assert_eq!(read_numbers(&nodes[0], name, 1), [7], "{name}");
     }
@@ -87,7 +87,7 @@ fn full_disk_budget_rejects_sends_until_records_are_consumed() {
     let topic = node.topic("t").segment_bytes(64 << 10).retention(Retention::forever().until_consumed());
     let topic = topic.create().expect("created");
     let mut producer = topic.producer().expect("a producer");
-    let mut send = || producer.send(Record::new(&[0; 60_000])).map(drop).map_err(|refused| refused.error);
+    let mut send = || producer.produce(Record::new(&[0; 60_000])).map(drop).map_err(|refused| refused.error);
     let refused = (0..60).find_map(|_| {
         node.housekeep().expect("housekeeping");
         send().err()

@@ -100,7 +100,7 @@ fn quotas_and_users_are_the_same_on_all_nodes() {
         until("the topic", || node.topic("orders").open().is_ok());
         let theirs = node.as_principal(Principal::user("import")).expect("a handle");
         let mut producer = theirs.topic("orders").open().expect("open").producer().expect("a producer");
-        producer.send(Record::new(&[7; 900])).expect("within this node's quota");
+        producer.produce(Record::new(&[7; 900])).expect("within this node's quota");
     }
 }
 

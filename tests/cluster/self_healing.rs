@@ -100,7 +100,7 @@ fn producers_and_queues_on_a_node_with_a_wrong_clock_use_the_time_of_the_others(
     let mut producer = jobs.producer().expect("a producer");
     // Retention would delete a record with the node's own time.
     clocks[0].jump(Timestamp(start.0 - 30 * DAY));
-    producer.send(Record::new("now")).expect("sent");
+    producer.produce(Record::new("now")).expect("sent");
     let job = queue.take(TIMEOUT).expect("a take").expect("a job");
     assert_eq!(job.record().timestamp(), start);
     job.ack().expect("acked");
@@ -140,7 +140,7 @@ fn rebuild_copies_only_what_fits_and_reports_the_rest() {
     let (orders, value) = (placement::orders(&nodes[0]), vec![7; 30_000]);
     let send = |count: u32| {
         let mut producer = orders.producer().expect("a producer");
-        (0..count).for_each(|at| _ = producer.send(Record::new(&value).partition(at % PARTITIONS)).expect("sent"));
+        (0..count).for_each(|at| _ = producer.produce(Record::new(&value).partition(at % PARTITIONS)).expect("sent"));
     };
     // Each shard gets 6 MB, and each disk keeps room for less.
     send(1000);
@@ -187,7 +187,7 @@ fn node_that_is_cut_off_delivers_no_job_until_it_is_back() {
         job.map(|job| held.push(job.expect("the queue is not empty"))).is_err()
     });
     assert!(held.len() < 500, "it has delivered jobs for ten seconds");
-    assert!(queue.metrics().ready > 0);
+    assert!(queue.metrics().expect("known").ready > 0);
     links.heal();
     drop((held, queue));
     until("a job", || build().and_then(|queue| queue.take(Duration::from_secs(1))).is_ok_and(|job| job.is_some()));

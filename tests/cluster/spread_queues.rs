@@ -102,7 +102,7 @@ fn atomic_acks_survive_a_power_cut_and_are_not_repeated_after_a_reset() {
     until("the reset", || nodes[1].group("jobs").reset(Start::Earliest, ["jobs"]).is_ok());
     drop(open_queue(&nodes[1], "jobs"));
     restart(&mut machines, &mut nodes);
-    assert_eq!(open_queue(&nodes[2], "jobs").metrics().unfinished(), 12);
+    assert_eq!(open_queue(&nodes[2], "jobs").metrics().expect("known").unfinished(), 12);
 }
 
 #[test]
@@ -154,8 +154,8 @@ fn check_backups(machines: &Machines, nodes: &[Broker]) {
             }
         }
         assert_eq!(stored_numbers(&receipts), Vec::from_iter((0..JOBS).filter(|number| !waits(*number))));
-        assert_eq!(queue.metrics().unfinished(), u64::from(JOBS / 5));
-        assert!(open_queue(&broker, "paused").metrics().is_paused);
+        assert_eq!(queue.metrics().expect("known").unfinished(), u64::from(JOBS / 5));
+        assert!(open_queue(&broker, "paused").metrics().expect("known").is_paused);
     }
 }
 
@@ -187,7 +187,7 @@ fn forced_recovery_keeps_the_waiting_jobs_of_a_queue_whose_state_is_lost() {
         let queue = open_queue(&node, name);
         until(&format!("the waiting job of {name}"), || {
             queue.ack_all(queue.take_batch(100, Duration::ZERO).expect("a take")).expect("acked");
-            queue.metrics().delayed == 1
+            queue.metrics().expect("known").delayed == 1
         });
     }
 }
@@ -197,7 +197,7 @@ fn forced_recovery_and_a_backup_after_it_repeat_no_job_behind_a_waiting_one() {
     let (machines, dir) = (Machines::new(), tempfile::tempdir().expect("a directory"));
     let nodes = machines.open_all(3);
     let mut producer = nodes[0].topic("jobs").create().and_then(|it| it.producer()).expect("a producer");
-    producer.send(Record::new("later").job(&JobOptions::new().delay(Duration::from_secs(3600)))).expect("sent");
+    producer.produce(Record::new("later").job(&JobOptions::new().delay(Duration::from_secs(3600)))).expect("sent");
     let queue = open_queue(&nodes[0], "jobs");
     let committed =
         |node: &Broker| node.group("jobs").offsets().expect("the offsets").first().map_or(0, |it| it.offset);
@@ -323,7 +323,7 @@ fn run_model(seed: u64) {
         let queue = open_queue(&nodes[5], &model.name);
         until("the queue to be empty", || {
             assert!(queue.take(Duration::ZERO).expect("a take").is_none(), "a finished job came back");
-            queue.metrics().unfinished() == 0
+            queue.metrics().expect("known").unfinished() == 0
         });
         let with_receipts = model.jobs.iter().filter(|(_, job)| **job == Expected::Acked { has_receipt: true });
         let expected = Vec::from_iter(with_receipts.map(|(number, _)| *number));

@@ -42,7 +42,8 @@ fn batch_slower_than_election_timeout_is_replicated() {
     // The delay applies to each 64 KiB, which makes three seconds in total.
     [2, 3].into_iter().for_each(|to| links.inject(1, to, LinkFault::Slow(Duration::from_millis(50))));
     let mut producer = orders.producer().expect("a producer");
-    let offsets = [&vec![7; 4 << 20][..], b"next"].map(|value| producer.send(Record::new(value)).expect("sent").offset);
+    let offsets =
+        [&vec![7; 4 << 20][..], b"next"].map(|value| producer.produce(Record::new(value)).expect("sent").offset);
     assert_eq!(offsets, [0, 1], "the batch is stored once");
     for node in &nodes {
         until("the records", || node.topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 2));

@@ -28,9 +28,11 @@ fn cluster_client_shares_topics_and_groups_with_nodes() {
 
     // The client sees changes that are made on the nodes.
     theirs.alter(|config| (config.partitions, config.retention) = (3, Retention::bytes(10 << 30))).expect("altered");
-    until("the settings", || orders.config().retention.bytes.is_some() && orders.config().partitions == 3);
+    until("the settings", || {
+        orders.config().expect("known").retention.bytes.is_some() && orders.config().expect("known").partitions == 3
+    });
     nodes[1].topic("gone").create().expect("created");
-    until("the other topic", || remote.topics().len() == 2);
+    until("the other topic", || remote.topics().expect("known").len() == 2);
     let gone = remote.topic("gone").open().expect("exists");
     let mut reader = gone.consumer(Start::Earliest).build().expect("a reader");
     nodes[1].delete_topic("gone").expect("deleted");
@@ -49,7 +51,7 @@ fn cluster_client_shares_topics_and_groups_with_nodes() {
     }
     assert_eq!((seen, consumer.lag()), (100, 0));
     drop(consumer);
-    theirs.producer().expect("a producer").send(Record::new(&100_u32.to_be_bytes())).expect("sent");
+    theirs.producer().expect("a producer").produce(Record::new(&100_u32.to_be_bytes())).expect("sent");
     let mut consumer = billing(&nodes[0]).expect("a member");
     let batch = consumer.poll(Duration::from_secs(30)).expect("polled").expect("at least one");
     assert_eq!(batch.iter().map(|record| number(&record)).collect::<Vec<_>>(), [100]);
@@ -113,7 +115,7 @@ fn cluster_client_fails_over_without_loss_duplicates_or_reordering() {
             // Send some records one by one, and the rest in batches that are in flight together.
             send_numbers(&orders, 0..RECORDS / 10);
             let mut producer = orders.producer().expect("a producer");
-            let send = |number: u32| producer.send_nowait(Record::new(&number.to_be_bytes())).expect("taken");
+            let send = |number: u32| producer.produce_nowait(Record::new(&number.to_be_bytes())).expect("taken");
             let tickets: Vec<_> = (RECORDS / 10..RECORDS).map(send).collect();
             for (ticket, offset) in tickets.into_iter().zip(u64::from(RECORDS / 10)..) {
                 assert_eq!(ticket.wait().expect("stored"), offset);
@@ -168,7 +170,7 @@ fn handles_of_cluster_client_work_after_its_broker_is_dropped() {
     let connect = || Broker::connect(&seeds).insecure().open().expect("connected");
     // Each handle is the only one of its client.
     let mut producer = connect().topic("orders").create().expect("created").producer().expect("a producer");
-    producer.send(Record::new(&7_u32.to_be_bytes())).expect("sent");
+    producer.produce(Record::new(&7_u32.to_be_bytes())).expect("sent");
     let mut consumer = connect().consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
     let batch = consumer.poll(Duration::from_secs(30)).expect("polled").expect("one record");
     assert_eq!(batch.iter().map(|record| number(&record)).collect::<Vec<_>>(), [7]);
@@ -182,7 +184,7 @@ fn handles_of_cluster_client_work_after_its_broker_is_dropped() {
     let restricted = connect().as_principal(headwater::Principal::user("shop"));
     assert!(matches!(restricted, Err(headwater::Error::Unsupported { .. })), "{restricted:?}");
     let orders = connect().topic("orders").open().expect("opened");
-    assert_eq!(orders.producer().expect("a producer").send(Record::new("x")).expect("sent").offset, 1);
+    assert_eq!(orders.producer().expect("a producer").produce(Record::new("x")).expect("sent").offset, 1);
 
     drop(consumer);
     until("the member to leave", || node.group("billing").describe().is_ok_and(|group| group.members.is_empty()));
@@ -190,7 +192,7 @@ fn handles_of_cluster_client_work_after_its_broker_is_dropped() {
     let remote = connect();
     let mut producer = remote.topic("orders").open().expect("opened").producer().expect("a producer");
     remote.close(Duration::from_secs(30)).expect("closed");
-    assert!(producer.send(Record::new("late")).expect_err("closed").error.is_closed());
+    assert!(producer.produce(Record::new("late")).expect_err("closed").error.is_closed());
 }
 
 /// Polls with a zero timeout until the consumer reports the end, as the manual does. Returns the numbers.

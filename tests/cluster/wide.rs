@@ -42,7 +42,7 @@ fn sends_continue_while_a_wide_topic_is_created() {
     std::thread::scope(|scope| {
         let creating = scope.spawn(|| client.topic("wide").partitions(PARTITIONS).segment_bytes(64 << 10).create());
         is_reached.recv_timeout(Duration::from_secs(60)).expect("the partition is being created");
-        let sent = [0, 1].map(|partition| producer.send(Record::new("paid").partition(partition)).is_ok());
+        let sent = [0, 1].map(|partition| producer.produce(Record::new("paid").partition(partition)).is_ok());
         go_on.set(()).expect("set once");
         assert_eq!(sent, [true; 2], "both shards take records");
         creating.join().expect("no panic").expect("created");
@@ -51,7 +51,7 @@ fn sends_continue_while_a_wide_topic_is_created() {
     let times = touched.lock().expect("not poisoned").iter().filter(|other| **other == dir).count();
     assert_eq!(times, 1, "the partition is created once: {dir:?}");
     let wide = node.topic("wide").open().expect("listed");
-    wide.producer().expect("a producer").send(Record::new("x").partition(PARTITIONS - 1)).expect("sent");
+    wide.producer().expect("a producer").produce(Record::new("x").partition(PARTITIONS - 1)).expect("sent");
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn node_without_descriptors_waits_and_stores_each_record_once() {
     let wide = node.topic("wide").partitions(PARTITIONS).segment_bytes(64 << 10).create().expect("created");
     let mut producer = wide.producer().expect("a producer");
     // These two partitions need no new file, so an entry can be applied in part.
-    (0..2).for_each(|partition| _ = producer.send(Record::new("first").partition(partition)).expect("sent"));
+    (0..2).for_each(|partition| _ = producer.produce(Record::new("first").partition(partition)).expect("sent"));
     let records: Vec<_> = (0..PARTITIONS).map(|partition| Record::new("paid").partition(partition)).collect();
     disk.set_descriptor_limit(0);
     std::thread::scope(|scope| {

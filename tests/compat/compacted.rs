@@ -92,13 +92,13 @@ fn write(dir: &Path) {
     // Offsets 0 to 2: only the middle record survives.
     producer.send_batch(&[of(b"a", b"1", 1), of(b"b", b"2", 2), of(b"a", b"3", 3)]).expect("sent");
     // Offset 3: survives unchanged, with its header.
-    producer.send(of(b"c", b"4", 4).header("h", b"x")).expect("sent");
+    producer.produce(of(b"c", b"4", 4).header("h", b"x")).expect("sent");
     // Offsets 4 and 5: a tombstone, which gets a delete horizon, and a value.
     let gone = Record::tombstone(b"d").timestamp(headwater::Timestamp(NOW.0 + 5));
     producer.send_batch(&[gone, of(b"a", b"5", 6)]).expect("sent");
     // Offsets 6 to 14: filler. The last record starts the third segment.
     for _ in 6..=ACTIVE {
-        producer.send(Record::new(&filler).key(b"bulk")).expect("sent");
+        producer.produce(Record::new(&filler).key(b"bulk")).expect("sent");
     }
     drop(producer);
     clock.advance(HOUR);
@@ -236,9 +236,9 @@ fn emptied_idempotent_batch_keeps_its_last_sequence() {
     let topic = broker.topic("state").segment_bytes(SEGMENT_BYTES).cleanup_policy(CleanupPolicy::Compact);
     let topic = topic.create().expect("created");
     let mut named = topic.producer_builder().build_idempotent("loader").expect("a producer");
-    named.send(77, Record::new("old").key("k")).expect("sent");
-    topic.producer().expect("a producer").send(Record::new("new").key("k")).expect("sent");
-    clock.advance(topic.config().segment_age);
+    named.produce(77, Record::new("old").key("k")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("new").key("k")).expect("sent");
+    clock.advance(topic.config().expect("known").segment_age);
     broker.housekeep().expect("compacted");
     let (_, emptied) = batches(&first_segment(temp.path())).remove(0);
     assert_eq!((emptied.attributes, emptied.base_timestamp, emptied.records.len()), (1 << 14, 77, 0), "F-22");

@@ -27,9 +27,9 @@ fn producer_resumes_after_its_last_v1_sequence() {
         for (name, last, _) in [LOADER, SPARSE] {
             let mut producer = producer(&orders, name);
             assert_eq!(producer.last_sequence(0).expect("queried"), Some(last), "{name} of {what}");
-            assert!(!producer.send(last, Record::new("again")).expect("queried").is_new(), "{name} of {what}");
+            assert!(!producer.produce(last, Record::new("again")).expect("queried").is_new(), "{name} of {what}");
         }
-        assert!(producer(&orders, LOADER.0).send(31, Record::new("new")).expect("stored").is_new(), "{what}");
+        assert!(producer(&orders, LOADER.0).produce(31, Record::new("new")).expect("stored").is_new(), "{what}");
         assert_eq!(orders.offsets(0).expect("queried"), 0..END + 1, "{what}");
     }
 }
@@ -44,7 +44,7 @@ fn control_file_is_flagged_once_a_snapshot_exists() {
     let (golden, fresh) = (golden(), fresh());
     assert_eq!((flags(golden.path()), flags(fresh.path())), (0, 1));
     let orders = open(golden.path()).topic("orders").open().expect("opens");
-    orders.producer().expect("a producer").send(Record::new("plain")).expect("sent");
+    orders.producer().expect("a producer").produce(Record::new("plain")).expect("sent");
     assert_eq!(flags(golden.path()), 1);
 }
 
@@ -140,10 +140,10 @@ fn fresh() -> TempDir {
     let orders =
         broker.topic("orders").segment_bytes(SEGMENT_BYTES).max_message_bytes(16_320).create().expect("created");
     let mut loader = producer(&orders, LOADER.0);
-    loader.send(10, Record::new("a")).expect("stored");
+    loader.produce(10, Record::new("a")).expect("stored");
     loader.send_batch(&[(20, Record::new("b").header("trace", b"4bf9")), (21, Record::new("c"))]).expect("stored");
-    producer(&orders, LOADER.0).send(30, Record::new("d")).expect("stored");
-    producer(&orders, SPARSE.0).send(u64::MAX, Record::new("e")).expect("stored");
+    producer(&orders, LOADER.0).produce(30, Record::new("d")).expect("stored");
+    producer(&orders, SPARSE.0).produce(u64::MAX, Record::new("e")).expect("stored");
     broker.close(Duration::from_secs(60)).expect("closed");
     home
 }

@@ -59,7 +59,10 @@ fn queue_opens_with_its_waiting_jobs_ids_and_dead_letters() -> headwater::Result
     for (directory, is_v3) in all {
         let clock = Clock::manual(Timestamp(NOW.0 + 2000));
         let (_broker, topic, queue) = open(&directory.path(), &clock)?;
-        assert_eq!((queue.metrics().unfinished(), queue.metrics().is_paused), (5, is_v3));
+        assert_eq!(
+            (queue.metrics().expect("known").unfinished(), queue.metrics().expect("known").is_paused),
+            (5, is_v3)
+        );
         queue.set_paused(false)?;
         let expected = [
             (JobState::Dead, Some("invalid")),

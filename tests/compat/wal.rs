@@ -352,7 +352,7 @@ fn replay_leaves_everything_before_the_recovery_point_alone() {
     fs::rename(&path, &aside).expect("renamed");
     let broker = open(&directory);
     let mut producer = broker.topic("events").open().expect("opens").producer().expect("a producer");
-    producer.send(Record::new("new").partition(0)).expect("sent");
+    producer.produce(Record::new("new").partition(0)).expect("sent");
     broker.close(Duration::from_secs(60)).expect("closed");
     fs::rename(&aside, &path).expect("renamed");
     assert_eq!(inspected(&directory).0[&0], ["early 0", "new"], "F-38");

@@ -124,7 +124,7 @@ fn broker_with(values: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Broker {
 
 fn send(broker: &Broker, values: impl IntoIterator<Item = impl AsRef<[u8]>>) {
     let mut producer = broker.topic("events").open_or_create().unwrap().producer().unwrap();
-    values.into_iter().for_each(|value| _ = producer.send(Record::new(&value)).unwrap());
+    values.into_iter().for_each(|value| _ = producer.produce(Record::new(&value)).unwrap());
 }
 
 fn numbers(count: u32) -> impl Iterator<Item = String> {
@@ -160,7 +160,7 @@ fn first_error(pipeline: &Pipeline) -> String {
 fn posts_json_lines_with_key_and_positions() {
     let broker =
         broker_with(["\u{feff}{\r\n \"a\": 1.10\r\n}\r\n", "skip", "[\"\\n\"]", "123456789012345678901234567890"]);
-    broker.topic("events").open().unwrap().producer().unwrap().send(Record::tombstone("k")).unwrap();
+    broker.topic("events").open().unwrap().producer().unwrap().produce(Record::tombstone("k")).unwrap();
     let server = Server::start(|_, _| status(204));
     let keep =
         |_: &str, record: headwater::OwnedRecord| Ok((record.value.as_deref() != Some(b"skip")).then_some(record));
@@ -196,7 +196,7 @@ fn each_request_has_one_partition() {
     let (broker, server) = (Broker::in_memory().unwrap(), Server::start(|_, _| status(200)));
     let mut producer = broker.topic("events").partitions(2).create().unwrap().producer().unwrap();
     for (number, partition) in numbers(4).zip([0, 1, 0, 1]) {
-        producer.send(Record::new(&number).partition(partition)).unwrap();
+        producer.produce(Record::new(&number).partition(partition)).unwrap();
     }
     run(pipeline(&broker, server.sink()));
     let describe = |request: &Request| format!("{}:{}", request.header("headwater-partition"), request.text());
@@ -221,9 +221,11 @@ fn envelope_keeps_every_byte() {
         (b"{\"\xff\":1}", r#""value_base64":"eyL/IjoxfQ==""#),
     ];
     for (value, _) in cases {
-        producer.send(Record::new(value).timestamp(Timestamp(5))).unwrap();
+        producer.produce(Record::new(value).timestamp(Timestamp(5))).unwrap();
     }
-    producer.send(Record::tombstone(b"\xff").header("n\"", "1").header("b", b"\xfe").timestamp(Timestamp(5))).unwrap();
+    producer
+        .produce(Record::tombstone(b"\xff").header("n\"", "1").header("b", b"\xfe").timestamp(Timestamp(5)))
+        .unwrap();
     run(pipeline(&broker, server.sink().format(JsonFormat::Envelope)));
 
     let tombstone =

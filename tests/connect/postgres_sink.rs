@@ -101,7 +101,7 @@ fn broker() -> Broker {
 
 fn send(broker: &Broker, all: impl IntoIterator<Item = OwnedRecord>) {
     let mut producer = broker.topic("in").open().and_then(|topic| topic.producer()).expect("a producer");
-    all.into_iter().for_each(|record| _ = producer.send(record.as_record()).expect("sent"));
+    all.into_iter().for_each(|record| _ = producer.produce(record.as_record()).expect("sent"));
     producer.flush().expect("flushed");
 }
 

@@ -43,7 +43,7 @@ fn send(broker: &Broker, topic: &str, value: &str) -> Result<()> {
 
 fn push(broker: &Broker, output: &mut AtomicBatch, (topic, partition): (&str, u32), value: &[u8]) -> Result<()> {
     let record = Record::new(value).key("key").partition(partition);
-    output.push(&mut broker.topic(topic).open()?.producer()?, record)?;
+    output.produce(&mut broker.topic(topic).open()?.producer()?, record)?;
     Ok(())
 }
 
@@ -263,7 +263,7 @@ fn plain_ack_does_not_commit_the_group_past_an_atomic_ack_that_is_not_durable() 
     let (second, images) = (Mutex::new(Some(second)), Arc::new(Mutex::new(Vec::new())));
     let (their_images, their_queue) = (Arc::clone(&images), workers.clone());
     fs.on_operation(move |fs, operation| {
-        let is_due = operation.kind == OpKind::SyncData && their_queue.metrics().acked == 1;
+        let is_due = operation.kind == OpKind::SyncData && their_queue.metrics().expect("known").acked == 1;
         let Some(second) = is_due.then(|| lock(&second).take()).flatten() else { return };
         second.ack().unwrap();
         let unsynced = fs.unsynced();

@@ -158,7 +158,7 @@ fn send(topic: &Topic, model: &Mutex<Model>, random: &mut Random) -> Result<(), 
             Some(value) => Record::new(value).key(&key),
             None => Record::tombstone(&key),
         };
-        let sent = producer.send(record)?;
+        let sent = producer.produce(record)?;
         let mut model = lock(model);
         assert_eq!(sent.offset as usize + 1, model.sent.len(), "the record did not get the next offset");
         model.synced = model.sent.len();

@@ -341,7 +341,7 @@ fn read_one(topic: &Topic, partition: u32, log: &Partition, from: u64) -> Result
 /// Checks that the partition accepts a new record, and stores it at offset `end`.
 fn append(topic: &Topic, partition: u32, end: u64) -> Result<(), String> {
     let mut producer = topic.producer().map_err(|error| error.to_string())?;
-    let metadata = producer.send(Record::new(b"behind the damage").partition(partition));
+    let metadata = producer.produce(Record::new(b"behind the damage").partition(partition));
     let metadata = metadata.map_err(|refused| format!("cannot append: {refused}"))?;
     if metadata.offset != end {
         return Err(format!("the log ends at {end}, but the next record got offset {}", metadata.offset));

@@ -104,10 +104,10 @@ fn recovery_takes_no_space_and_works_on_a_full_disk() {
         for partition in 0..2 {
             // A partition that is busy alone is fsynced directly, so that recovery has nothing to replay.
             for _ in 0..40 {
-                synced.send(Record::new("filler").partition(partition)).expect("synced");
+                synced.produce(Record::new("filler").partition(partition)).expect("synced");
             }
-            synced.send(Record::new("acked").partition(partition)).expect("synced");
-            unsynced.send(Record::new(&[7; 9000]).partition(partition)).expect("appended");
+            synced.produce(Record::new("acked").partition(partition)).expect("synced");
+            unsynced.produce(Record::new(&[7; 9000]).partition(partition)).expect("appended");
         }
         // The crashes keep none, all and parts of the unsynced records.
         for (case, after) in (0..6).map(|seed| fs.crash(seed)).chain([fs.kill()]).enumerate() {
@@ -118,7 +118,7 @@ fn recovery_takes_no_space_and_works_on_a_full_disk() {
             let acked = |topic: &Topic| values(topic).iter().filter(|value| *value == b"acked").count();
             assert_eq!(acked(&topic), 2, "{allocation:?} {case}");
             assert!(used(&after) <= before, "{allocation:?} {case}: recovery used extra space");
-            topic.producer().expect("a producer").send(Record::new("acked")).expect("space is available again");
+            topic.producer().expect("a producer").produce(Record::new("acked")).expect("space is available again");
             let broker = image::open(&after.crash(0)).expect("a broker");
             assert_eq!(acked(&broker.topic("t").open().expect("the topic")), 3, "{allocation:?} {case}");
         }
@@ -171,7 +171,7 @@ fn load(fs: &Simulated, acked: &mut Vec<Vec<u8>>, mut refused: impl FnMut(headwa
     let mut producer = retried!(topic.producer());
     for number in 0..12 {
         let value = vec![acked.len() as u8; 12_000];
-        retried!(producer.send(Record::new(&value).partition(number % 2)));
+        retried!(producer.produce(Record::new(&value).partition(number % 2)));
         acked.push(value);
     }
 }

@@ -215,7 +215,7 @@ impl Group {
         let mut producer = topic.producer().map_err(|error| cut_or(&error, "cannot build the producer"))?;
         for _ in 0..1 + random.below(6) {
             let partition = random.below(u64::from(self.partitions)) as u32;
-            let sent = producer.send(Record::new("v").partition(partition));
+            let sent = producer.produce(Record::new("v").partition(partition));
             // An unacknowledged record may or may not be in the log. If it is, consumers receive it like any other.
             let sent = sent.map_err(|refused| cut_or(&refused.error, "the send failed"))?;
             self.ends.insert(partition, sent.offset + 1);

@@ -127,5 +127,5 @@ fn find_commits(broker: &Broker, topic: &Topic) -> Result<Vec<Option<u64>>, Stri
     let consumer = broker.consumer(GROUP, Start::Earliest).topics([TOPIC]).build();
     let consumer = consumer.map_err(|error| format!("cannot join the group: {error}"))?;
     let name = |partition| TopicPartition { topic: topic.name().clone(), partition };
-    Ok((0..topic.config().partitions).map(|partition| consumer.committed(&name(partition))).collect())
+    Ok((0..topic.config().expect("known").partitions).map(|partition| consumer.committed(&name(partition))).collect())
 }

@@ -25,7 +25,7 @@ pub(crate) fn write_if_child() {
     std::process::exit(3);
 }
 
-/// Appends with `send`, `send_batch` and `send_nowait`, and prints each acknowledgement before the next call.
+/// Appends with `send`, `send_batch` and `produce_nowait`, and prints each acknowledgement before the next call.
 fn write(directory: &Path, seed: u64) -> Result<std::convert::Infallible, Box<dyn std::error::Error>> {
     let mut random = Random::new(seed);
     let broker = Broker::open(directory)?;
@@ -38,10 +38,10 @@ fn write(directory: &Path, seed: u64) -> Result<std::convert::Infallible, Box<dy
             (0..1 + random.below(4)).map(|at| value(seed, number * 8 + at, random.index(9000))).collect();
         let records: Vec<Record<'_>> = values.iter().map(Record::new).collect();
         let offsets: Vec<u64> = match random.below(3) {
-            0 => vec![producer.send(Record::new(&values[0])).map_err(|refused| refused.to_string())?.offset],
+            0 => vec![producer.produce(Record::new(&values[0])).map_err(|refused| refused.to_string())?.offset],
             1 => producer.send_batch(&records)?.iter().map(|metadata| metadata.offset).collect(),
             _ => {
-                let tickets = records.iter().map(|record| producer.send_nowait(record.clone()));
+                let tickets = records.iter().map(|record| producer.produce_nowait(record.clone()));
                 let tickets = tickets.collect::<Result<Vec<_>, _>>().map_err(|refused| refused.to_string())?;
                 tickets.into_iter().map(|ticket| ticket.wait()).collect::<Result<_, _>>()?
             }

@@ -100,7 +100,7 @@ fn run_session(fs: &Simulated, watch: &CrashInjector, random: &mut Random) -> Re
                 topic.delete_records_before(0, end.saturating_sub(random.pick(&[0, 0, 1, 20]))).map_err(text)?;
             }
             if random.one_in(4) {
-                plain.send(Record::new(&[0; 3000])).map_err(text)?;
+                plain.produce(Record::new(&[0; 3000])).map_err(text)?;
             }
             // Overlap with earlier sends, like an application that is unsure of its progress.
             let (from, to) = (next.saturating_sub(random.below(3)), next + 1 + random.below(4));

@@ -242,7 +242,7 @@ fn send_one(producer: &mut Producer, partition: u32, model: &Mutex<Model>) -> Re
         value.extend(value_of(session, sent));
         log(&mut model, &|log, session| log.sent.push(session));
     }
-    let sent = producer.send(Record::new(&value).partition(partition))?;
+    let sent = producer.produce(Record::new(&value).partition(partition))?;
     log(&mut lock(model), &|log, _| {
         assert_eq!(sent.offset + 1, log.sent.len() as u64, "the record did not get the next offset");
         log.synced = sent.offset + 1;
@@ -298,7 +298,7 @@ fn verify(fs: &Simulated, model: &Model) -> Result<(), String> {
     let opened = broker.topic(TOPIC).open().map_err(|error| error.to_string())?;
     let mut producer = opened.producer().map_err(|error| error.to_string())?;
     for (partition, log) in topic.partitions.iter().enumerate() {
-        let sent = producer.send(Record::new("on").partition(partition as u32));
+        let sent = producer.produce(Record::new("on").partition(partition as u32));
         let sent = sent.map_err(|error| format!("cannot append to partition {partition}: {error}"))?;
         if sent.offset != log.sent.len() as u64 {
             return Err(format!(
@@ -338,7 +338,7 @@ fn verify_without_appending(fs: &Simulated, model: &Model) -> Result<(Broker, Mo
         return Err("the topic ID has changed".into());
     }
     image::check_no_alert(&broker)?;
-    let config = opened.config();
+    let config = opened.config().expect("known");
     let is_new = matches!(&model.pending, Pending::Alter(new) if *new == *config);
     if *config != known.config && !is_new {
         return Err(format!("unexpected topic settings {config:?}"));

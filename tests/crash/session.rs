@@ -279,7 +279,7 @@ impl Session {
         let mut tickets = Vec::new();
         let mut failed = None;
         for sent in &sent {
-            match self.producer(acks).send_nowait(record(sent, partition)) {
+            match self.producer(acks).produce_nowait(record(sent, partition)) {
                 Ok(ticket) => tickets.push(ticket),
                 Err(refused) => {
                     failed = Some(*refused.error);
@@ -455,7 +455,7 @@ impl Session {
     pub(crate) fn send_sized(&mut self, acks: Acks, sizes: &[usize]) -> Result<(), String> {
         for size in sizes {
             let (first, sent) = self.model().send(0, &[*size], true);
-            let answer = self.producer(acks).send(record(&sent[0], 0)).map(|metadata| metadata.offset);
+            let answer = self.producer(acks).produce(record(&sent[0], 0)).map(|metadata| metadata.offset);
             let offset = answer.map_err(|refused| refused.to_string())?;
             self.acked(0, acks, first, &[offset])?;
         }

@@ -384,7 +384,7 @@ fn lost_shared_log_follows_the_corruption_policy() {
 fn partition_that_did_not_use_the_lost_shared_log_opens() {
     let (running, _, wide) = with_six_commits();
     let large = wide.broker.topic("large").create().expect("a topic");
-    large.producer().expect("a producer").send(Record::new(&vec![1; 300 << 10])).expect("sent");
+    large.producer().expect("a producer").produce(Record::new(&vec![1; 300 << 10])).expect("sent");
     let fs = running.crash(0);
     fs.remove(&shared_files(&fs)[0]).expect("removed");
     let broker = image::open(&fs).expect("a broker");

@@ -81,7 +81,7 @@ fn follower_describes_the_current_topics() {
     assert_eq!(follower.topics().unwrap(), [orders.name().clone()]);
     assert_eq!(
         (follower.topic_config("orders").unwrap(), follower.topic_id("orders").unwrap()),
-        (orders.config(), orders.id())
+        (orders.config().expect("known"), orders.id())
     );
     assert_eq!((follower.offsets("orders", 0).unwrap(), follower.offsets("orders", 1).unwrap()), (0..0, 2..5));
     assert_eq!(follower.offset_at("orders", 1, Start::Timestamp(Timestamp(13))).unwrap(), 3);
@@ -164,7 +164,7 @@ fn poll_without_waiting_sees_each_acknowledged_record_across_rolls() {
     let mut producer = unsynced_producer(&pair.topic("t", 1));
     let mut consumer = pair.named(Start::Latest, &["t"]).build().unwrap();
     for offset in 0..200 {
-        producer.send(Record::new(&vec![7; 1 + offset as usize * 37])).unwrap();
+        producer.produce(Record::new(&vec![7; 1 + offset as usize * 37])).unwrap();
         let batch = consumer.poll(Duration::ZERO).unwrap().unwrap_or_else(|| panic!("offset {offset} is missing"));
         assert_eq!(Vec::from_iter(batch.iter().map(|record| record.offset())), [offset]);
         assert!(consumer.poll(Duration::ZERO).unwrap().is_none());

@@ -34,7 +34,7 @@ fn send(topic: &Topic, numbers: Range<u64>, len: usize) {
     for number in numbers {
         let mut value = vec![b'x'; len];
         value[..8].copy_from_slice(&number.to_be_bytes());
-        producer.send(Record::new(&value).key(&[number as u8 % 4]).partition(0)).expect("sent");
+        producer.produce(Record::new(&value).key(&[number as u8 % 4]).partition(0)).expect("sent");
     }
 }
 
@@ -506,7 +506,7 @@ fn acknowledged_records_that_only_the_shared_log_has_are_read() {
     let mut producer = topic.producer().expect("a producer");
     let mut send_synced = |numbers: Range<u64>| {
         for (number, partition) in numbers.flat_map(|number| [(number, 1), (number, 0)]) {
-            producer.send(Record::new(&number.to_be_bytes()).partition(partition)).expect("sent");
+            producer.produce(Record::new(&number.to_be_bytes()).partition(partition)).expect("sent");
         }
     };
     send_synced(0..3);

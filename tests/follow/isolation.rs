@@ -26,7 +26,7 @@ fn set_up(broker: &Broker) -> (Topic, Listener, TransactionalProducer) {
 fn send_plain(topic: &Topic, numbers: impl IntoIterator<Item = u32>) {
     let mut producer = unsynced_producer(topic);
     for number in numbers {
-        producer.send(Record::new("plain").key(&number.to_be_bytes())).expect("sent");
+        producer.produce(Record::new("plain").key(&number.to_be_bytes())).expect("sent");
     }
 }
 
@@ -321,7 +321,7 @@ fn waiting_follower_drops_a_transaction_that_was_compacted_away_with_its_marker(
         };
         topic.alter(compact).unwrap();
         for number in 1..=4 {
-            topic.producer().unwrap().send(Record::new("plain").key(&u32::to_be_bytes(number))).unwrap();
+            topic.producer().unwrap().produce(Record::new("plain").key(&u32::to_be_bytes(number))).unwrap();
             clock.advance(2 * MINUTE);
             broker.housekeep().unwrap();
         }

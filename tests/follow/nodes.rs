@@ -50,7 +50,7 @@ fn partition_that_moves_is_an_error_on_the_old_node_and_readable_on_the_new() {
     let mut nodes = Vec::from([0, 1, 2].map(|at| open_node(dirs[at].path(), config(at).bootstrap_expect(3))));
     let mut producer = nodes[0].topic("t").partitions(SHARDS).create().unwrap().producer().unwrap();
     for partition in 0..SHARDS {
-        producer.send(Record::new("paid").partition(partition)).unwrap();
+        producer.produce(Record::new("paid").partition(partition)).unwrap();
     }
     drop(producer);
     let mut waiting = [0, 1, 2].map(|at| {
@@ -107,7 +107,7 @@ fn records_that_were_deleted_before_a_node_got_them_are_out_of_range() {
         let wait_for = |log: std::ops::Range<u64>| {
             wait_until("the replica", || follower.offsets("t", 0).is_ok_and(|offsets| offsets == log))
         };
-        let send = || topic.producer().unwrap().send(Record::new("paid")).map(drop).unwrap();
+        let send = || topic.producer().unwrap().produce(Record::new("paid")).map(drop).unwrap();
         send();
         wait_for(0..1);
         close(last);
@@ -123,7 +123,7 @@ fn records_that_were_deleted_before_a_node_got_them_are_out_of_range() {
         let snapshot = || std::fs::read(dir.join("cluster/shard-0")).ok();
         for _ in 0..2 {
             let before = snapshot();
-            wait_until("a snapshot", || ballast.send(Record::new(&[0; 20_000])).is_ok() && snapshot() != before);
+            wait_until("a snapshot", || ballast.produce(Record::new(&[0; 20_000])).is_ok() && snapshot() != before);
         }
         close(last);
         paths.iter().zip(&old).for_each(|(path, bytes)| std::fs::write(path, bytes).unwrap());

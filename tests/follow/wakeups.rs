@@ -48,7 +48,7 @@ fn append_changes_only_the_slot_of_its_partition() {
     let has_slots = word(dir.path(), FLAGS_AT) & 2 != 0;
     for partition in [0, 2, 2] {
         let before = activity(dir.path());
-        producer.send(Record::new("v").partition(partition)).unwrap();
+        producer.produce(Record::new("v").partition(partition)).unwrap();
         let after = activity(dir.path());
         let slots = before[4096..].chunks(64).zip(after[4096..].chunks(64));
         let changed: Vec<_> = (0..).zip(slots).filter(|(_, (old, new))| old != new).map(|(slot, _)| slot).collect();
@@ -72,7 +72,7 @@ fn other_changes_give_a_new_event_number() {
     topic.alter(|config| config.max_message_bytes = 4096).unwrap();
     expect_event("altered");
     let mut producer = unsynced_producer(&topic);
-    (0..2).for_each(|_| _ = producer.send(Record::new("v")).unwrap());
+    (0..2).for_each(|_| _ = producer.produce(Record::new("v")).unwrap());
     topic.delete_records_before(0, 1).unwrap();
     expect_event("the log start moved inside a segment");
     broker.delete_topic("orders").unwrap();
@@ -87,7 +87,7 @@ fn broker_takes_over_a_file_of_any_version_and_never_shortens_it() {
         let dir = directory();
         fs::write(dir.path().join("activity"), &left).unwrap();
         let broker = open_dir(dir.path());
-        unsynced_producer(&small_topic(&broker, "orders")).send(Record::new("v")).unwrap();
+        unsynced_producer(&small_topic(&broker, "orders")).produce(Record::new("v")).unwrap();
         assert_eq!((word(dir.path(), 8), activity(dir.path()).len()), (1, left.len().max(FILE_LEN)));
     }
 }
@@ -98,7 +98,7 @@ fn unrelated_file_of_the_same_name_is_left_alone() {
     close(open_dir(dir.path()));
     fs::write(dir.path().join("activity"), "my notes").unwrap();
     let broker = open_dir(dir.path());
-    unsynced_producer(&small_topic(&broker, "orders")).send(Record::new("v")).unwrap();
+    unsynced_producer(&small_topic(&broker, "orders")).produce(Record::new("v")).unwrap();
     close(broker);
     assert_eq!(activity(dir.path()), b"my notes");
 
@@ -168,7 +168,7 @@ fn waiting_followers_get_records_whatever_happens_to_the_file() {
             if is_harmed {
                 harm(dir.path());
             }
-            producer.send(Record::new("v")).unwrap();
+            producer.produce(Record::new("v")).unwrap();
             followers.iter().for_each(|_| assert_eq!(reports.recv_timeout(TEST_TIMEOUT), Ok(1), "{what}"));
         }
         followers.into_iter().for_each(|follower| join_thread(what, follower));
@@ -186,7 +186,7 @@ fn poll_without_waiting_sees_each_append_to_topics_that_share_a_slot() {
     // The topics reach the same offsets one after the other.
     for (name, at) in names.iter().zip(0..).cycle().take(30) {
         assert!(consumer.poll(Duration::ZERO).unwrap().is_none());
-        producers[at].send(Record::new("v")).unwrap();
+        producers[at].produce(Record::new("v")).unwrap();
         assert_eq!(consumer.poll(Duration::ZERO).unwrap().map(|batch| batch.len()), Some(1), "{name}");
     }
 }
@@ -216,7 +216,7 @@ fn broker_with_a_low_file_size_limit_gets_no_file() {
     const DIR: &str = "HEADWATER_TEST_LIMITED_DIR";
     if let Some(dir) = std::env::var_os(DIR) {
         let broker = open_dir(Path::new(&dir));
-        unsynced_producer(&small_topic(&broker, "orders")).send(Record::new("v")).unwrap();
+        unsynced_producer(&small_topic(&broker, "orders")).produce(Record::new("v")).unwrap();
         return close(broker);
     }
     let dir = directory();

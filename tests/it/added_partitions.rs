@@ -24,7 +24,7 @@ fn add_partition(topic: &Topic) {
 }
 
 fn send(topic: &Topic, partition: u32, value: &str) {
-    topic.producer().expect("a producer").send(Record::new(value).partition(partition)).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new(value).partition(partition)).expect("sent");
 }
 
 fn fill(topic: &Topic, partition: u32) {

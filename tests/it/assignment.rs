@@ -25,7 +25,7 @@ fn broker_with(partitions: u32, records: u32) -> (Broker, Clock) {
     let topic = broker.topic("t").partitions(partitions).create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
     for number in 0..records {
-        producer.send(Record::new("v").partition(number % partitions)).expect("sent");
+        producer.produce(Record::new("v").partition(number % partitions)).expect("sent");
     }
     (broker, clock)
 }
@@ -133,7 +133,14 @@ fn member_waiting_in_poll_survives_timeout_and_clock_jump() {
         clock.jump(Timestamp(5));
         settle(&mut [&mut other]);
         assert_eq!(other.positions(), [], "the waiting member was evicted");
-        broker.topic("t").open().expect("opened").producer().expect("a producer").send(Record::new("v")).expect("sent");
+        broker
+            .topic("t")
+            .open()
+            .expect("opened")
+            .producer()
+            .expect("a producer")
+            .produce(Record::new("v"))
+            .expect("sent");
         assert!(poll.as_mut().poll(&mut task).is_ready());
     }
     assert_eq!(owned(&waiting), [0]);
@@ -207,7 +214,7 @@ fn latest_start_skips_nothing_on_rebalance_before_first_commit() {
     assert_eq!(first.position(&partition_of("t", 0)), Some(4));
     let mut second = latest();
     let topic = broker.topic("t").open().expect("opened");
-    topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("v")).expect("sent");
     drop(first);
     assert_eq!(drain(&mut second).len(), 1, "the record was sent after the group started");
 }
@@ -219,7 +226,14 @@ fn running_latest_group_reads_a_recreated_topic_that_goes_to_a_new_member() {
     let latest = || broker.consumer("g", Start::Latest).topics(["t", "u"]).build().expect("a consumer");
     let first = latest();
     broker.delete_topic("t").expect("deleted");
-    broker.topic("t").create().expect("created").producer().expect("a producer").send(Record::new("v")).expect("sent");
+    broker
+        .topic("t")
+        .create()
+        .expect("created")
+        .producer()
+        .expect("a producer")
+        .produce(Record::new("v"))
+        .expect("sent");
     let mut second = latest();
     drop(first);
     assert_eq!(drain(&mut second).len(), 1, "the record was sent after the group started");
@@ -232,7 +246,14 @@ fn running_latest_group_reads_a_topic_that_was_recreated_before_its_subscriber_l
     let latest = |topics: &[&str]| broker.consumer("g", Start::Latest).topics(topics.to_vec()).build().expect("built");
     let (first, _other) = (latest(&["t", "u"]), latest(&["u"]));
     broker.delete_topic("t").expect("deleted");
-    broker.topic("t").create().expect("created").producer().expect("a producer").send(Record::new("v")).expect("sent");
+    broker
+        .topic("t")
+        .create()
+        .expect("created")
+        .producer()
+        .expect("a producer")
+        .produce(Record::new("v"))
+        .expect("sent");
     drop(first);
     assert_eq!(drain(&mut latest(&["t"])).len(), 1, "the topic was created under the group's subscription");
 }
@@ -247,7 +268,7 @@ fn running_latest_group_reads_a_topic_that_is_recreated_twice() {
     recreate();
     // A join shows the group the second topic, to which no member subscribes.
     drop(latest(&["u"]));
-    recreate().producer().expect("a producer").send(Record::new("v")).expect("sent");
+    recreate().producer().expect("a producer").produce(Record::new("v")).expect("sent");
     let mut second = latest(&["t", "u"]);
     drop(first);
     assert_eq!(drain(&mut second).len(), 1, "the record was sent after the group started");
@@ -260,7 +281,7 @@ fn later_start_time_skips_nothing_on_rebalance_before_first_commit() {
     let first = since(10);
     assert_eq!(first.position(&partition_of("t", 0)), Some(0));
     let topic = broker.topic("t").open().expect("opened");
-    topic.producer().expect("a producer").send(Record::new("v").timestamp(Timestamp(20))).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("v").timestamp(Timestamp(20))).expect("sent");
     let mut second = since(30);
     drop(first);
     assert_eq!(drain(&mut second).len(), 1, "the record was sent after the group started");
@@ -361,7 +382,7 @@ fn async_member_takes_over_from_stalled_member() {
     let dir = crate::support::directory();
     let broker = crate::support::open_dir(dir.path());
     let topic = broker.topic("t").create().expect("a topic");
-    topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("v")).expect("sent");
     let mut stalled = joining(&broker).max_poll_interval(Duration::from_millis(50)).build().expect("a consumer");
     let batch = stalled.poll(Duration::ZERO).expect("a poll").expect("a record");
     let mut other = member(&broker);
@@ -415,7 +436,7 @@ fn offsets_of_empty_group_expire_after_offsets_retention() {
 
     let broker = builder().offsets_retention(3 * DAY).open().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("v")).expect("sent");
     let read = |group: &str| {
         let mut consumer = broker.consumer(group, Start::Earliest).topics(["t"]).build().expect("a consumer");
         consumer.poll(Duration::ZERO).expect("a poll").expect("a record").commit().expect("committed");

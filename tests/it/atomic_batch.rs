@@ -20,13 +20,13 @@ fn values(topic: &Topic) -> Vec<u32> {
 /// Returns a batch that writes `value` to partitions 0 and 1 of `topic`.
 fn pair(topic: &Topic, value: &[u8]) -> AtomicBatch {
     let (mut producer, mut batch) = (topic.producer().unwrap(), AtomicBatch::new());
-    (0..2).for_each(|partition| _ = batch.push(&mut producer, Record::new(value).partition(partition)).unwrap());
+    (0..2).for_each(|partition| _ = batch.produce(&mut producer, Record::new(value).partition(partition)).unwrap());
     batch
 }
 
 fn copy(input: &Batch<'_>, to: &Topic) -> AtomicBatch {
     let (mut producer, mut output) = (to.producer().unwrap(), AtomicBatch::new());
-    input.iter().for_each(|record| _ = output.push(&mut producer, Record::new(record.value())).unwrap());
+    input.iter().for_each(|record| _ = output.produce(&mut producer, Record::new(record.value())).unwrap());
     output
 }
 
@@ -119,7 +119,7 @@ fn expired_delivery_that_another_worker_holds_stores_nothing() {
     assert!(matches!(*rejected.error, Error::DeliveryExpired { .. }), "{rejected}");
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(next.unwrap().ack_with_async(pair(&pairs, &[2, 0, 0, 0]))).unwrap();
-    assert_eq!((values(&pairs), queue.metrics().acked), (vec![2, 2], 1));
+    assert_eq!((values(&pairs), queue.metrics().expect("known").acked), (vec![2, 2], 1));
     clock.advance(Duration::from_secs(600));
     assert!(queue.take(Duration::ZERO).unwrap().is_none());
 }
@@ -198,7 +198,7 @@ fn queue_is_never_empty_while_each_job_leaves_another() {
             }
         });
         while !worker.is_finished() {
-            assert_ne!(queue.try_metrics().unwrap().unfinished(), 0);
+            assert_ne!(queue.metrics().unwrap().unfinished(), 0);
         }
     });
 }

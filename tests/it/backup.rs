@@ -32,7 +32,7 @@ fn value(offset: u64) -> String {
 
 fn append(topic: &Topic, key: &str) -> u64 {
     let offset = topic.offsets(0).expect("the topic exists").end;
-    topic.producer().expect("built").send(Record::new(&value(offset)).key(key)).expect("sent");
+    topic.producer().expect("built").produce(Record::new(&value(offset)).key(key)).expect("sent");
     offset + 1
 }
 
@@ -107,7 +107,7 @@ fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
             .expect("altered");
         append(&topic, "deleted");
         (0..15).for_each(|number| _ = append(&topic, &format!("k{number}")));
-        unsynced_producer(&topic).send(Record::tombstone("deleted")).expect("sent");
+        unsynced_producer(&topic).produce(Record::tombstone("deleted")).expect("sent");
         commit(&broker, "t", 0);
         let source = broker.clone();
         let copy = backup_with(&fs, &broker, 0..at, move || {
@@ -140,22 +140,22 @@ fn backup_follows_new_and_deleted_topics_queue_acks_and_named_producers() {
     };
     let load = |broker: &Broker| {
         let mut producer = small_topic(broker, "jobs").producer_builder().build_idempotent("loader").expect("built");
-        (1..3).for_each(|number| _ = producer.send(number, Record::new("job")).expect("sent"));
+        (1..3).for_each(|number| _ = producer.produce(number, Record::new("job")).expect("sent"));
     };
     for at in 0..8 {
         let fs = simulated_fs();
         let broker = open_on(&fs);
-        unsynced_producer(&small_topic(&broker, "doomed")).send(Record::new("v0")).expect("sent");
-        unsynced_producer(&small_topic(&broker, "jobs")).send(Record::new("job")).expect("sent");
+        unsynced_producer(&small_topic(&broker, "doomed")).produce(Record::new("v0")).expect("sent");
+        unsynced_producer(&small_topic(&broker, "jobs")).produce(Record::new("job")).expect("sent");
         assert_eq!(take(&broker), Some(0));
         let source = broker.clone();
         let copy = backup_with(&fs, &broker, at..at + 1, move || {
             source.delete_topic("doomed").expect("deleted");
-            unsynced_producer(&small_topic(&source, "new")).send(Record::new("v0")).expect("sent");
+            unsynced_producer(&small_topic(&source, "new")).produce(Record::new("v0")).expect("sent");
             load(&source);
             assert_eq!(take(&source), Some(1));
         });
-        for name in copy.topics().iter().filter(|name| ["doomed", "new"].contains(&name.as_str())) {
+        for name in copy.topics().expect("known").iter().filter(|name| ["doomed", "new"].contains(&name.as_str())) {
             assert_eq!(values(&small_topic(&copy, name.as_str())), ["v0"], "at {at}: {name}");
         }
         let end = small_topic(&copy, "jobs").offsets(0).expect("the partition exists").end;
@@ -169,7 +169,7 @@ fn backup_follows_new_and_deleted_topics_queue_acks_and_named_producers() {
 fn broker_with_records(fs: &Simulated) -> (Broker, Topic) {
     let broker = open_on(fs);
     let topic = small_topic(&broker, "t");
-    numbered(0..3).iter().for_each(|value| _ = unsynced_producer(&topic).send(Record::new(value)).expect("sent"));
+    numbered(0..3).iter().for_each(|value| _ = unsynced_producer(&topic).produce(Record::new(value)).expect("sent"));
     (broker, topic)
 }
 
@@ -251,7 +251,7 @@ fn backup_target_must_be_empty_and_outside_the_source() {
     Directory::open(&target).and_then(|copy| copy.check()).expect("the first backup is intact");
 
     let greedy = Broker::builder().data_dir(&data).min_free_bytes(u64::MAX);
-    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).produce(Record::new("v0")).expect("sent");
     assert!(greedy.backup(dir.path().join("full")).expect_err("no disk is that large").is_full());
 
     let guarded = Broker::builder().in_memory().deny_by_default().open().expect("it opens");
@@ -263,7 +263,7 @@ fn backup_target_must_be_empty_and_outside_the_source() {
 #[test]
 fn backup_of_in_memory_broker_is_compact_on_disk() {
     let (dir, broker) = (directory(), Broker::in_memory().expect("it opens"));
-    unsynced_producer(&broker.topic("t").create().expect("created")).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&broker.topic("t").create().expect("created")).produce(Record::new("v0")).expect("sent");
     let report = broker.backup(dir.path()).expect("backed up");
     assert_eq!((report.topics, report.skipped.len()), (1, 0));
     assert!(

@@ -21,11 +21,11 @@ fn open_creates_parent_directories_and_reopen_keeps_data() {
     let path = dir.path().join("a/b/c");
     let broker = open_dir(&path);
     assert_eq!(broker.data_dir(), path);
-    assert_eq!(broker.topics(), []);
-    unsynced_producer(&small_topic(&broker, "orders")).send(Record::new("v0")).expect("sent");
+    assert_eq!(broker.topics().expect("known"), []);
+    unsynced_producer(&small_topic(&broker, "orders")).produce(Record::new("v0")).expect("sent");
     close(broker);
     let broker = open_dir(&path);
-    assert_eq!(broker.topics().iter().map(|name| name.as_str()).collect::<Vec<_>>(), ["orders"]);
+    assert_eq!(broker.topics().expect("known").iter().map(|name| name.as_str()).collect::<Vec<_>>(), ["orders"]);
     assert_eq!(values(&small_topic(&broker, "orders")), ["v0"]);
 }
 
@@ -202,7 +202,7 @@ fn directory_stays_locked_until_last_handle_is_dropped() {
 fn child_process_holds_directory_until_stdin_closes() {
     let path = std::env::var_os("HEADWATER_TEST_DIR").expect("the parent sets HEADWATER_TEST_DIR");
     let broker = Broker::open(path).expect("the directory is unlocked");
-    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("theirs")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).produce(Record::new("theirs")).expect("sent");
     let mut out = std::io::stdout();
     writeln!(out, "\nit is open").and_then(|()| out.flush()).expect("stdout is open");
     std::io::stdin().read_line(&mut String::new()).expect("stdin is readable");
@@ -254,7 +254,7 @@ fn files_of_newer_version_are_rejected_and_left_unchanged() {
     let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v0")).expect("sent");
     let segment = segments(&fs, &topic).remove(0);
     let control = files(&fs, &topic, "control").remove(0);
     close(broker);
@@ -313,7 +313,7 @@ fn corrupt_topic_metadata_is_rejected_not_treated_as_empty() {
 fn in_memory_brokers_are_independent_and_clones_share_state() {
     let (one, other) = (Broker::in_memory().expect("a broker"), Broker::in_memory().expect("another"));
     let clone = one.clone();
-    unsynced_producer(&small_topic(&one, "t")).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&small_topic(&one, "t")).produce(Record::new("v0")).expect("sent");
     drop(one);
     assert_eq!(other.topic("t").open().expect_err("does not exist").kind(), "unknown_topic");
     assert_eq!(values(&clone.topic("t").open().expect("opened")), ["v0"]);

@@ -101,7 +101,7 @@ fn values_of_one_batch_can_be_undecodable_cancelled_dropped_and_acked() -> Resul
     queue.job(JobKey::Position { topic: None, partition: 0, offset: 6 }, JobAction::Cancel)?;
     let error = receipt.ack().expect_err("d is cancelled");
     assert!(matches!(error, headwater::Error::DeliveryExpired { offset: 6, .. }), "{error}");
-    let metrics = queue.metrics();
+    let metrics = queue.metrics().expect("known");
     assert_eq!((metrics.acked, metrics.delayed, metrics.in_flight, metrics.ready), (4, 5, 0, 0));
     Ok(())
 }

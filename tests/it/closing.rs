@@ -25,8 +25,8 @@ fn send_until_closed(topic: &headwater::Topic, partition: u32, is_over: &AtomicB
         let value = format!("v{number}");
         let record = Record::new(&value).partition(partition);
         let sent = match number % 2 {
-            0 => producer.send(record).map(drop).map_err(|refused| *refused.error),
-            _ => match producer.send_nowait(record) {
+            0 => producer.produce(record).map(drop).map_err(|refused| *refused.error),
+            _ => match producer.produce_nowait(record) {
                 Ok(ticket) => ticket.wait().map(drop).map_err(|refused| *refused.error),
                 Err(refused) => Err(*refused.error),
             },
@@ -84,7 +84,7 @@ fn reopen_after_dropping_all_handles_keeps_acked_records() {
         crate::support::wait_until("it sends", || topic.metrics()[0].records_appended > 3);
         // The timer thread of a lingering producer must not keep the directory locked.
         let mut lingering = topic.producer_builder().linger(Duration::from_millis(1)).build().expect("a producer");
-        drop(lingering.send_nowait(Record::new("lingering")).expect("accepted"));
+        drop(lingering.produce_nowait(Record::new("lingering")).expect("accepted"));
         is_over.store(true, Ordering::SeqCst);
         acked = end + join_thread("the producer ends", thread) as u64 + 1;
         drop((broker, topic));
@@ -98,12 +98,12 @@ fn dropping_producer_and_broker_appends_buffered_records() {
     for acks in [Acks::Appended, Acks::Synced] {
         let fs = Simulated::memory();
         let broker = open_on(&fs);
-        unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
+        unsynced_producer(&small_topic(&broker, "t")).produce(Record::new("v0")).expect("sent");
         close(broker);
 
         let broker = open_on(&fs);
         let mut producer = lingering_producer(&small_topic(&broker, "t"), acks);
-        let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
+        let ticket = producer.produce_nowait(Record::new("v1")).expect("accepted");
         drop(ticket);
         drop(broker);
         drop(producer);
@@ -116,13 +116,13 @@ fn send_future_of_dropped_broker_does_not_overwrite_newer_records() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let mut producer = lingering_producer(&small_topic(&broker, "t"), Acks::Appended);
-    producer.send(Record::new("v0")).expect("sent");
-    let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
+    producer.produce(Record::new("v0")).expect("sent");
+    let ticket = producer.produce_nowait(Record::new("v1")).expect("accepted");
     drop((broker, producer));
     let Ok(next) = builder_on(&fs).open() else { return };
     let topic = small_topic(&next, "t");
     let mut found = values(&topic);
-    unsynced_producer(&topic).send(Record::new("theirs")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("theirs")).expect("sent");
     found.push("theirs".into());
     match ticket.wait() {
         Ok(offset) => {
@@ -140,7 +140,8 @@ fn close_flushes_buffered_records_and_completes_futures() {
     let broker = open_dir(dir.path());
     let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).create().expect("a topic");
     let mut producer = lingering_producer(&topic, Acks::Synced);
-    let mut take = |value, partition| producer.send_nowait(Record::new(value).partition(partition)).expect("accepted");
+    let mut take =
+        |value, partition| producer.produce_nowait(Record::new(value).partition(partition)).expect("accepted");
     let tickets = [take("v0", 0), take("v2", 1), take("v1", 0)];
     close(broker);
     assert_eq!(tickets.map(|ticket| ticket.wait().expect("on the disk")), [0, 0, 1]);
@@ -157,7 +158,7 @@ fn recovery_reports_how_previous_session_ended() {
         let broker = open_on(fs);
         let topic = small_topic(&broker, "t");
         let ended = topic.recovery().next().expect("a partition").ended;
-        topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("v")).expect("sent");
         (broker, ended)
     };
     let (broker, first) = ended(&fs);
@@ -181,15 +182,15 @@ fn closed_broker_rejects_calls_and_returns_the_record() {
     let mut producer = topic.producer().expect("a producer");
     let mut unused = topic.producer().expect("a producer");
     let mut consumer = reader(&topic);
-    producer.send(Record::new("v0")).expect("sent");
+    producer.produce(Record::new("v0")).expect("sent");
     let again = broker.clone();
     close(broker);
 
-    let refused = producer.send(Record::new("v1")).expect_err("closed");
+    let refused = producer.produce(Record::new("v1")).expect_err("closed");
     assert!(refused.error.is_closed(), "{refused}");
     assert_eq!(refused.into_inner().value_bytes(), Some(&b"v1"[..]));
-    assert!(unused.send(Record::new("v1")).expect_err("closed").error.is_closed());
-    let refused = producer.send_nowait(Record::new("v2")).expect_err("closed");
+    assert!(unused.produce(Record::new("v1")).expect_err("closed").error.is_closed());
+    let refused = producer.produce_nowait(Record::new("v2")).expect_err("closed");
     assert!(refused.error.is_closed(), "{refused}");
     assert_eq!(refused.into_inner().value_bytes(), Some(&b"v2"[..]));
     let refused = producer.send_batch(&[Record::new("v3")]).expect_err("closed");
@@ -211,7 +212,7 @@ fn close_wakes_waiting_poll_with_closed_error() {
         for is_async in [false, true] {
             let broker = Broker::in_memory().expect("a broker");
             let topic = broker.topic("t").create().expect("a topic");
-            topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
+            topic.producer().expect("a producer").produce(Record::new("v0")).expect("sent");
             let mut consumer = topic.consumer(Start::Latest).visibility(visibility).build().expect("a consumer");
             let (started, starts) = std::sync::mpsc::channel();
             let thread = thread::spawn(move || {
@@ -237,7 +238,7 @@ fn close_times_out_and_continues_in_background() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v0")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |_| true);
     let clone = broker.clone();
     let late = broker.close(Duration::ZERO).expect_err("the fsync is blocked");
@@ -260,11 +261,11 @@ fn close_times_out_and_continues_in_background() {
 fn cancelled_close_async_continues_in_background() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
-    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).produce(Record::new("v0")).expect("sent");
     block_on(broker.close_async()).expect("closed");
 
     let broker = open_on(&fs);
-    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v1")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).produce(Record::new("v1")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |_| true);
     let woken = Arc::new(crate::support::CountingWaker::default());
     {

@@ -85,7 +85,7 @@ fn send_in_turn(topic: &Topic, keys: &[&str], count: usize) {
     let mut producer = topic.producer().expect("a producer");
     for (number, key) in keys.iter().cycle().take(count).enumerate() {
         let value = format!("{key} {number} {}", "x".repeat(1_000));
-        producer.send(Record::new(value.as_bytes()).key(key.as_bytes())).expect("sent");
+        producer.produce(Record::new(value.as_bytes()).key(key.as_bytes())).expect("sent");
     }
 }
 
@@ -94,7 +94,7 @@ fn roll(topic: &Topic) {
     let mut producer = topic.producer().expect("a producer");
     for number in 0..5 {
         let key = format!("roll {number}");
-        producer.send(Record::new(&[b'r'; 15_000]).key(key.as_bytes())).expect("sent");
+        producer.produce(Record::new(&[b'r'; 15_000]).key(key.as_bytes())).expect("sent");
     }
 }
 
@@ -142,17 +142,17 @@ fn compacted_topic_rejects_record_without_key() {
     let broker = Broker::in_memory().expect("opens");
     let topic = eager_topic(&broker);
     let mut producer = topic.producer().expect("a producer");
-    let refused: SendError<'_> = producer.send(Record::new(b"no key")).expect_err("rejected");
+    let refused: SendError<'_> = producer.produce(Record::new(b"no key")).expect_err("rejected");
     assert!(matches!(*refused.error, Error::InvalidRecord { .. }), "{refused}");
     assert!(refused.to_string().contains("without a key, in t"), "{refused}");
-    assert!(producer.send_nowait(Record::new(b"no key")).is_err());
+    assert!(producer.produce_nowait(Record::new(b"no key")).is_err());
     let both = [Record::new(b"a").key(b"k"), Record::new(b"no key")];
     assert!(producer.send_batch(&both).expect_err("rejected").sent.iter().all(Option::is_none));
     assert!(producer.send_if_next_offset(0, 0, Record::new(b"no key")).is_err());
     let mut named = topic.producer_builder().build_idempotent("n").expect("a producer");
-    assert!(named.send(1, Record::new(b"no key")).is_err());
+    assert!(named.produce(1, Record::new(b"no key")).is_err());
     assert_eq!(topic.offsets(0).expect("partition 0"), 0..0);
-    producer.send(Record::new(b"").key(b"")).expect("an empty key is a valid key");
+    producer.produce(Record::new(b"").key(b"")).expect("an empty key is a valid key");
 }
 
 #[test]
@@ -163,8 +163,8 @@ fn keyless_records_from_before_compaction_was_enabled_are_kept() {
     let topic = broker.topic("t").config(config).create().expect("created");
     let mut producer = topic.producer().expect("a producer");
     for _ in 0..3 {
-        producer.send(Record::new(b"no key")).expect("sent");
-        producer.send(Record::new(b"a key").key(b"k")).expect("sent");
+        producer.produce(Record::new(b"no key")).expect("sent");
+        producer.produce(Record::new(b"a key").key(b"k")).expect("sent");
     }
     roll(&topic);
     topic.alter(|config| config.cleanup_policy = CleanupPolicy::Compact).expect("altered");
@@ -179,9 +179,9 @@ fn tombstone_expires_after_delete_retention_and_key_stays_deleted() {
     let broker = builder.open().expect("opens");
     let topic = eager_topic(&broker);
     let mut producer = topic.producer().expect("a producer");
-    producer.send(Record::new(b"a value").key(b"k").timestamp(Timestamp(5))).expect("sent");
-    producer.send(Record::tombstone(b"k").timestamp(Timestamp(7))).expect("sent");
-    producer.send(Record::new(b"another").key(b"other").timestamp(Timestamp(9))).expect("sent");
+    producer.produce(Record::new(b"a value").key(b"k").timestamp(Timestamp(5))).expect("sent");
+    producer.produce(Record::tombstone(b"k").timestamp(Timestamp(7))).expect("sent");
+    producer.produce(Record::new(b"another").key(b"other").timestamp(Timestamp(9))).expect("sent");
     roll(&topic);
     assert!(housekeep(&broker).records_compacted >= 1);
     assert_eq!(offsets(&read(&topic))[..2], [1, 2], "the tombstone is kept for consumers that read the value");
@@ -212,7 +212,7 @@ fn tombstone_retention_starts_at_first_compaction() {
     let broker = builder.open().expect("opens");
     let topic = eager_topic(&broker);
     let mut producer = topic.producer().expect("a producer");
-    producer.send(Record::tombstone(b"k")).expect("sent");
+    producer.produce(Record::tombstone(b"k")).expect("sent");
     roll(&topic);
     clock.advance(24 * HOUR);
     housekeep(&broker);
@@ -346,7 +346,7 @@ fn start_at_removed_offset_or_timestamp_finds_next_record() {
     for number in 0..400_u64 {
         let (key, value) = (format!("{}", number % 40), vec![b'x'; 500]);
         let time = Timestamp(1_000 + number as i64 * 10);
-        producer.send(Record::new(&value).key(key.as_bytes()).timestamp(time)).expect("sent");
+        producer.produce(Record::new(&value).key(key.as_bytes()).timestamp(time)).expect("sent");
     }
     roll(&topic);
     housekeep(&broker);
@@ -371,12 +371,12 @@ fn consumer_reaches_high_watermark_across_trailing_gap() {
     let topic = open(&broker);
     let mut producer = topic.producer().expect("a producer");
     let bulk = |key: &'static str| Record::new(&[b'r'; 15_000]).key(key.as_bytes());
-    producer.send(Record::new(b"v").key(b"k")).expect("sent");
+    producer.produce(Record::new(b"v").key(b"k")).expect("sent");
     for key in ["a", "b", "c", "d"] {
-        producer.send(bulk(key)).expect("sent");
+        producer.produce(bulk(key)).expect("sent");
     }
-    producer.send(Record::tombstone(b"k")).expect("the last of its segment");
-    crate::support::unsynced_producer(&topic).send(bulk("e")).expect("sent");
+    producer.produce(Record::tombstone(b"k")).expect("the last of its segment");
+    crate::support::unsynced_producer(&topic).produce(bulk("e")).expect("sent");
     drop((producer, topic, broker));
     // Finds a crash after which the second segment exists but is empty.
     let (fs, broker, topic) = (0..500)
@@ -392,7 +392,7 @@ fn consumer_reaches_high_watermark_across_trailing_gap() {
     housekeep(&broker);
     assert_eq!(offsets(&read(&topic)), [1, 2, 3, 4], "the tombstone has expired");
     // The next record is appended but not fsynced.
-    crate::support::unsynced_producer(&topic).send(bulk("e")).expect("sent");
+    crate::support::unsynced_producer(&topic).produce(bulk("e")).expect("sent");
     housekeep(&broker);
     assert_eq!(offsets(&read(&topic)), [1, 2, 3, 4, 6]);
     let durable = topic.consumer(Start::Earliest).visibility(Visibility::Durable).build();
@@ -400,7 +400,7 @@ fn consumer_reaches_high_watermark_across_trailing_gap() {
     assert_eq!(durable.poll(Duration::ZERO).expect("a poll").expect("a batch").len(), 4);
     assert!(durable.poll(Duration::ZERO).expect("a poll").is_none());
     assert_eq!((durable.position(&partition_of("t", 0)), durable.lag()), (Some(6), 0));
-    topic.producer().expect("a producer").send(bulk("f")).expect("sent");
+    topic.producer().expect("a producer").produce(bulk("f")).expect("sent");
     assert_eq!(durable.poll(TEST_TIMEOUT).expect("a poll").expect("new records").len(), 2);
     assert_eq!(fs.files().iter().filter(|path| path.to_string_lossy().ends_with(".swap")).count(), 0);
 }
@@ -677,7 +677,7 @@ fn long_compaction_blocks_neither_retention_nor_disk_budget() {
         let mut producer = other.producer().expect("a producer");
         wait_until("old segments are deleted while compaction is blocked", || {
             // With a disk budget, a send may fail briefly for lack of space.
-            let _ = producer.send(Record::new(&[b'x'; 10_000]));
+            let _ = producer.produce(Record::new(&[b'x'; 10_000]));
             other.offsets(0).expect("partition 0").start > 0
         });
         gate.open();
@@ -731,10 +731,10 @@ fn producer_sequence_survives_compaction_of_its_records() {
     let topic = eager_topic(&broker);
     let mut named = topic.producer_builder().build_idempotent("loader").expect("a producer");
     for number in 1..=50 {
-        named.send(number, Record::new(b"early").key(b"k")).expect("sent");
+        named.produce(number, Record::new(b"early").key(b"k")).expect("sent");
     }
     let mut other = topic.producer().expect("a producer");
-    other.send(Record::tombstone(b"k")).expect("sent");
+    other.produce(Record::tombstone(b"k")).expect("sent");
     roll(&topic);
     housekeep(&broker);
     assert_eq!(read(&topic).iter().filter(|record| record.2.as_deref() == Some(b"early")).count(), 0);
@@ -748,9 +748,9 @@ fn producer_sequence_survives_compaction_of_its_records() {
     let topic = eager_topic(&broker);
     let mut named = topic.producer_builder().build_idempotent("loader").expect("a producer");
     assert_eq!(named.last_sequence(0).expect("the last sequence"), Some(50));
-    named.send(50, Record::new(b"again").key(b"k")).expect("accepted as a duplicate");
+    named.produce(50, Record::new(b"again").key(b"k")).expect("accepted as a duplicate");
     assert_eq!(state(&read(&topic)).get(&b"k"[..]), None, "the duplicate was not appended");
-    named.send(51, Record::new(b"late").key(b"k")).expect("sent");
+    named.produce(51, Record::new(b"late").key(b"k")).expect("sent");
     assert_eq!(state(&read(&topic))[&b"k"[..]], b"late");
 }
 
@@ -788,13 +788,13 @@ fn deleted_key_stays_deleted_when_retention_overtakes_compaction() {
     // Four of these records fill a segment.
     let send = |keys: &[&str]| {
         let mut producer = topic.producer().expect("a producer");
-        keys.iter().for_each(|key| _ = producer.send(Record::new(&[0; 15_000]).key(key)).expect("sent"));
+        keys.iter().for_each(|key| _ = producer.produce(Record::new(&[0; 15_000]).key(key)).expect("sent"));
     };
     send(&["a", "b", "c", "d", "e", "e", "e", "deleted", "a"]);
     housekeep(&broker);
     // The next compaction merges the two clean segments, and writes the tombstone to another file.
     send(&["b", "c", "d"]);
-    topic.producer().expect("a producer").send(Record::tombstone("deleted")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::tombstone("deleted")).expect("sent");
     send(&["f"]);
     let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".cleaned"));
     let clone = broker.clone();
@@ -820,7 +820,7 @@ fn compaction_frees_space_when_disk_or_budget_is_full() {
         fs.set_capacity(capacity);
         let topic = eager_topic(&broker);
         let mut producer = topic.producer().expect("a producer");
-        let mut send = || producer.send(Record::new(&[b'x'; 10_000]).key("k")).map_err(|refused| refused.error);
+        let mut send = || producer.produce(Record::new(&[b'x'; 10_000]).key("k")).map_err(|refused| refused.error);
         let refused = (0..100).find_map(|_| send().err()).expect("the disk fills up");
         assert!(refused.is_full(), "{refused}");
         assert!(broker.housekeep().expect("housekeeping succeeds").segments_compacted > 0);
@@ -837,8 +837,8 @@ fn trailing_tombstone_expires_and_log_end_offset_is_kept() {
     let broker = builder.open().expect("a broker");
     let topic = eager_topic(&broker);
     let mut producer = topic.producer().expect("a producer");
-    producer.send(Record::new("v").key("k")).expect("sent");
-    producer.send(Record::tombstone(b"k")).expect("sent");
+    producer.produce(Record::new("v").key("k")).expect("sent");
+    producer.produce(Record::tombstone(b"k")).expect("sent");
     // The segment is rolled by age and compacted. Then the tombstone expires.
     for _ in 0..3 {
         clock.advance(8 * 24 * HOUR);
@@ -850,7 +850,7 @@ fn trailing_tombstone_expires_and_log_end_offset_is_kept() {
     let before = fs.operations();
     assert_eq!(broker.housekeep().expect("housekeeping succeeds"), HousekeepingReport::default());
     assert_eq!(fs.operations(), before, "idle housekeeping did I/O");
-    producer.send(Record::new("v").key("other")).expect("sent");
+    producer.produce(Record::new("v").key("other")).expect("sent");
     broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(offsets(&read(&topic)), [2]);
 }

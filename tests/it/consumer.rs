@@ -41,7 +41,7 @@ fn consumer_begins_at_configured_start() {
     let Error::OffsetOutOfRange { partition, offset: 11, first: 0, end: 10 } = refusal else { panic!("{refusal}") };
     assert_eq!(partition, partition_of("t", 0));
     let mut latest = topic.consumer(Start::Latest).build().expect("a consumer");
-    unsynced_producer(&topic).send(Record::new("new")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("new")).expect("sent");
     assert_eq!(drain(&mut latest).iter().map(|record| record.offset).collect::<Vec<_>>(), [10]);
 }
 
@@ -171,8 +171,8 @@ fn partitions_are_polled_round_robin_and_in_order() {
     let two = broker.topic("two").create().expect("a topic");
     for number in 0..40 {
         let value = format!("v{number}");
-        unsynced_producer(&one).send(Record::new(&value).partition(number % 2)).expect("sent");
-        unsynced_producer(&two).send(Record::new(&value)).expect("sent");
+        unsynced_producer(&one).produce(Record::new(&value).partition(number % 2)).expect("sent");
+        unsynced_producer(&two).produce(Record::new(&value)).expect("sent");
     }
     let topics = ["one", "two", "one"]; // the duplicate is ignored
     let builder = broker.consumer("g", Start::Earliest).topics(topics).max_poll_records(5);
@@ -226,7 +226,7 @@ fn waiting_poll_is_woken_by_send_from_another_thread() {
         });
         let mut producer = topic.producer().expect("a producer");
         for round in 0..rounds {
-            producer.send(Record::new("v").partition(round % 3)).expect("sent");
+            producer.produce(Record::new("v").partition(round % 3)).expect("sent");
             assert_eq!(told.recv_timeout(TEST_TIMEOUT), Ok(1), "round {round}, {visibility:?}");
         }
         join_thread("the consumer ends", thread);
@@ -243,11 +243,11 @@ fn async_poll_is_woken_once_and_is_cancel_safe() {
     {
         let mut polling = Box::pin(consumer.poll_async());
         assert!(polling.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-        unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
+        unsynced_producer(&topic).produce(Record::new("v0")).expect("sent");
         assert_eq!(woken.times(), 1);
     }
     assert_eq!(consumer.position(&partition_of("t", 0)), Some(0), "cancelled after it was woken");
-    unsynced_producer(&topic).send(Record::new("v1")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v1")).expect("sent");
     assert_eq!(woken.times(), 1, "a cancelled poll was woken");
     assert_eq!(block_on(consumer.poll_async()).expect("a poll").len(), 2);
 }
@@ -263,12 +263,12 @@ fn durable_consumer_sees_only_fsynced_records() {
     let mut synced = topic.producer().expect("a producer");
     let mut read = Vec::new();
     for round in 0..20 {
-        unsynced.send(Record::new(&format!("v{}", 2 * round))).expect("sent");
+        unsynced.produce(Record::new(&format!("v{}", 2 * round))).expect("sent");
         assert_eq!(drain(&mut durable), [], "round {round}: not on the disk");
         assert_eq!((durable.lag(), drain(&mut committed).len()), (0, 1));
         let latest = topic.consumer(Start::Latest).visibility(Visibility::Durable).build().expect("a consumer");
         assert_eq!(latest.positions()[0].1, 2 * round, "the latest offset is the flushed offset");
-        synced.send(Record::new(&format!("v{}", 2 * round + 1))).expect("sent");
+        synced.produce(Record::new(&format!("v{}", 2 * round + 1))).expect("sent");
         read.extend(drain(&mut durable).into_iter().map(|record| record.value));
         assert_eq!(
             values(&small_topic(&open_on(&fs.crash(0)), "t")),
@@ -288,16 +288,16 @@ fn borrowed_records_stay_valid_while_segments_roll() {
     let mut producer = unsynced_producer(&topic);
     let value = |number: u64| format!("{number:0>1000}");
     for number in 0..10 {
-        producer.send(Record::new(&value(number))).expect("sent");
+        producer.produce(Record::new(&value(number))).expect("sent");
     }
     let mut consumer = reader(&topic);
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
     let first: Vec<_> = batch.iter().map(|record| record.value()).collect();
     for number in 10..1_000 {
-        producer.send(Record::new(&value(number))).expect("sent");
+        producer.produce(Record::new(&value(number))).expect("sent");
     }
     // the fsync lets the log release its sealed segments
-    topic.producer().expect("a producer").send(Record::new("synced")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("synced")).expect("sent");
     for (number, lent) in (0..).zip(&first) {
         assert_eq!(*lent, value(number).as_bytes());
     }
@@ -310,7 +310,9 @@ fn borrowed_records_stay_valid_while_segments_roll() {
 fn owned_record_outlives_its_batch() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
-    unsynced_producer(&topic).send(Record::new("v0").key("k").header("h", "1").timestamp(Timestamp(3))).expect("sent");
+    unsynced_producer(&topic)
+        .produce(Record::new("v0").key("k").header("h", "1").timestamp(Timestamp(3)))
+        .expect("sent");
     let mut consumer = reader(&topic);
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
     // Converts an item of the iterator, as the documentation of `RecordView` describes.
@@ -323,7 +325,7 @@ fn owned_record_outlives_its_batch() {
 fn commit_without_group_fails() {
     let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
-    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v0")).expect("sent");
     let mut consumer = reader(&topic);
     assert_eq!((consumer.group(), consumer.committed(&partition_of("t", 0))), (None, None));
     let syncs = fs.operations_of(OpKind::SyncData);
@@ -343,7 +345,7 @@ fn poll_reports_transient_open_error_and_then_succeeds() {
     let mut producer = topic.producer().expect("a producer");
     let value = [b'x'; 1000];
     for _ in 0..200 {
-        producer.send(Record::new(&value)).expect("sent");
+        producer.produce(Record::new(&value)).expect("sent");
     }
     assert!(segments(&fs, &topic).len() >= 3);
     let mut consumer = topic.consumer(Start::Earliest).max_poll_records(1000).build().expect("a consumer");
@@ -363,7 +365,7 @@ fn slow_consumer_does_not_block_producer() {
     let mut slow = reader(&topic);
     let mut producer = lingering_producer(&topic, Acks::Appended);
     for value in numbered(0..20_000) {
-        drop(producer.send_nowait(Record::new(&value)).expect("accepted"));
+        drop(producer.produce_nowait(Record::new(&value)).expect("accepted"));
     }
     producer.flush().expect("flushed");
     assert_eq!(slow.lag(), 20_000);
@@ -472,7 +474,7 @@ fn retry_loop_with_rewind_processes_every_record_once_and_in_order() {
 fn rewind_returns_to_the_first_record_in_every_partition_of_the_batch() {
     let topic = Broker::in_memory().expect("a broker").topic("t").partitions(2).create().expect("created");
     for partition in [0, 1, 0, 1, 0, 1] {
-        unsynced_producer(&topic).send(Record::new("x").partition(partition)).expect("sent");
+        unsynced_producer(&topic).produce(Record::new("x").partition(partition)).expect("sent");
     }
     let mut consumer = topic.consumer(Start::Offset(1)).build().expect("built");
     let batch = consumer.poll(Duration::ZERO).expect("polled").expect("records");

@@ -110,7 +110,7 @@ fn corruption_error_names_location_and_seek_skips_it() {
     assert_eq!(after, (to..count).collect::<Vec<_>>());
     assert!(error.is_none(), "{error:?}");
     // The partition still accepts records, and a consumer that starts after the corrupt batch gets no error.
-    topic.producer().expect("a producer").send(Record::new(&value(count))).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new(&value(count))).expect("sent");
     let mut later = topic.consumer(Start::Offset(to + 4)).build().expect("a consumer");
     assert_eq!(read(&mut later).0, (to + 4..=count).collect::<Vec<_>>());
     assert_eq!(topic.metrics()[0].offsets_skipped, 0);
@@ -162,7 +162,7 @@ fn corruption_at_log_end_is_reported_with_empty_batch() {
     drop(batch);
     assert_eq!((consumer.position(&partition_of("t", 0)), consumer.lag()), (Some(count), 0));
     assert!(consumer.poll(Duration::ZERO).expect("a poll").is_none());
-    topic.producer().expect("a producer").send(Record::new(&value(count))).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new(&value(count))).expect("sent");
     assert_eq!(read(&mut consumer).0, [count]);
 }
 
@@ -190,7 +190,7 @@ fn quarantine_skips_corruption_and_copies_the_file() {
     let dir = directory();
     let broker = Broker::open(dir.path()).expect("a broker");
     let topic = small_topic(&broker, "t");
-    topic.producer().expect("a producer").send(Record::new(&value(0))).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new(&value(0))).expect("sent");
     let segment = dir.path().join("topics").join(format!("{}-0/{:020}.log", topic.id(), 0));
     drop(topic);
     close(broker);
@@ -280,7 +280,7 @@ fn corruption_found_during_recovery_follows_policy() {
     let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
     let mut producer = crate::support::unsynced_producer(&topic);
     for offset in 0..150 {
-        producer.send(Record::new(&value(offset))).expect("sent");
+        producer.produce(Record::new(&value(offset))).expect("sent");
     }
     let found = segments(&fs, &topic);
     assert_eq!(found.len(), 2, "{found:?}");
@@ -319,7 +319,7 @@ fn corruption_after_process_kill_is_not_a_torn_tail() {
     let topic = small_topic(&broker, "t");
     let mut producer = topic.producer().expect("a producer");
     for offset in 0..40 {
-        producer.send(Record::new(&value(offset))).expect("acked as synced");
+        producer.produce(Record::new(&value(offset))).expect("acked as synced");
     }
     let segment = segments(&fs, &topic).remove(0);
     let after = fs.kill();

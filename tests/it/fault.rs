@@ -39,13 +39,13 @@ fn failed_fsync_fails_all_waiters_and_later_sends() {
             let mut producer = topic.producer().expect("a producer");
             let record = Record::new(&value);
             let refused = match waiter % 3 {
-                0 => producer.send(record).map(drop).map_err(|refused| (*refused.error, true)),
+                0 => producer.produce(record).map(drop).map_err(|refused| (*refused.error, true)),
                 1 => {
-                    let ticket = producer.send_nowait(record).expect("accepted");
+                    let ticket = producer.produce_nowait(record).expect("accepted");
                     ticket.wait().map(drop).map_err(|refused| (*refused.error, refused.record.is_none()))
                 }
                 _ => {
-                    let ticket = producer.send_nowait(record).expect("accepted");
+                    let ticket = producer.produce_nowait(record).expect("accepted");
                     block_on(ticket).map(drop).map_err(|refused| (*refused.error, refused.record.is_none()))
                 }
             };
@@ -65,10 +65,10 @@ fn failed_fsync_fails_all_waiters_and_later_sends() {
     threads.into_iter().for_each(|thread| join_thread("a waiter", thread));
 
     // The fault is gone and another fsync would succeed, but the partition must not retry it.
-    let refused = producer.send(Record::new("later")).expect_err("the partition failed");
+    let refused = producer.produce(Record::new("later")).expect_err("the partition failed");
     assert!(refused.error.is_partition_failed() && !refused.error.is_retriable(), "{refused}");
     let refused =
-        producer.send_nowait(Record::new("later")).expect("accepted").wait().expect_err("the partition failed");
+        producer.produce_nowait(Record::new("later")).expect("accepted").wait().expect_err("the partition failed");
     assert!(refused.error.is_partition_failed(), "{refused}");
     assert_eq!(refused.record.expect("it was not appended").value.as_deref(), Some(&b"later"[..]));
     assert!(
@@ -76,7 +76,7 @@ fn failed_fsync_fails_all_waiters_and_later_sends() {
     );
     assert!(
         unsynced_producer(&topic)
-            .send(Record::new("later"))
+            .produce(Record::new("later"))
             .expect_err("the partition failed")
             .error
             .is_partition_failed(),
@@ -88,7 +88,7 @@ fn failed_fsync_fails_all_waiters_and_later_sends() {
         let read: Vec<_> = drain(&mut consumer).into_iter().map(|record| record.value).collect();
         assert_eq!((read, consumer.lag()), (numbered(0..2), 0), "{visibility:?}: reads stop at the flushed offset");
     }
-    other.producer().expect("a producer").send(Record::new("v0")).expect("other partitions still work");
+    other.producer().expect("a producer").produce(Record::new("v0")).expect("other partitions still work");
     assert!(broker.close(TEST_TIMEOUT).expect_err("not everything was synced").is_partition_failed());
 }
 
@@ -102,7 +102,7 @@ fn reopening_failed_partition_keeps_acked_records() {
         let mut producer = topic.producer().expect("a producer");
         let mut acked = numbered(0..5);
         for value in &acked {
-            producer.send(Record::new(value)).expect("synced");
+            producer.produce(Record::new(value)).expect("synced");
         }
         fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData).after(fs.operations_of(OpKind::SyncData)));
         let batch: Vec<_> = (5..9).map(|number| format!("v{number}")).collect();
@@ -117,7 +117,7 @@ fn reopening_failed_partition_keeps_acked_records() {
         assert_eq!(topic.recovery().next().expect("a partition").ended, ShutdownKind::Fenced, "seed {seed}");
         let found = values(&topic);
         assert!(found == numbered(0..5) || found == numbered(0..9), "seed {seed}: {found:?}");
-        topic.producer().expect("a producer").send(Record::new("new")).expect("sends succeed again");
+        topic.producer().expect("a producer").produce(Record::new("new")).expect("sends succeed again");
         acked = found;
         acked.push("new".into());
         assert_eq!(values(&topic), acked, "seed {seed}");
@@ -130,12 +130,12 @@ fn consumer_of_failed_partition_reads_only_durable_records() {
     let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
-    topic.producer().expect("a producer").send(Record::new("v0")).expect("synced");
-    unsynced_producer(&topic).send(Record::new("v1")).expect("appended");
+    topic.producer().expect("a producer").produce(Record::new("v0")).expect("synced");
+    unsynced_producer(&topic).produce(Record::new("v1")).expect("appended");
     let mut consumer = reader(&topic);
     assert_eq!(drain(&mut consumer).len(), 2, "both records are appended");
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
-    topic.producer().expect("a producer").send(Record::new("v2")).expect_err("the sync failed");
+    topic.producer().expect("a producer").produce(Record::new("v2")).expect_err("the sync failed");
     assert!(consumer.poll(Duration::from_millis(1)).expect("reads still work").is_none());
     assert_eq!((consumer.position(&partition_of("t", 0)), consumer.lag()), (Some(2), 0));
     consumer.seek(&partition_of("t", 0), 0).expect("a valid offset");
@@ -149,17 +149,17 @@ fn write_error_fails_the_partition() {
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");
-        producer.send(Record::new("v0")).expect("synced");
+        producer.produce(Record::new("v0")).expect("synced");
         let large = vec![b'x'; 8_000]; // large batches use a write call, not the memory map
         fs.fail(Fault::once(kind).only(OpKind::WriteAt));
-        let refused = producer.send(Record::new(&large)).expect_err("the write failed");
+        let refused = producer.produce(Record::new(&large)).expect_err("the write failed");
         assert!(refused.error.is_partition_failed(), "{kind:?}: {refused}");
         assert_eq!(values(&topic), ["v0"]);
         assert!(broker.close(TEST_TIMEOUT).expect_err("the partition failed").is_partition_failed());
         drop((topic, producer));
         let topic = small_topic(&open_on(&fs), "t");
         assert_eq!(values(&topic), ["v0"], "{kind:?}: half a record was read");
-        topic.producer().expect("a producer").send(Record::new("v1")).expect("sends succeed again");
+        topic.producer().expect("a producer").produce(Record::new("v1")).expect("sends succeed again");
         assert_eq!(values(&topic), numbered(0..2));
     }
 }
@@ -174,7 +174,7 @@ fn full_disk_rejects_sends_allows_reads_and_recovers() {
     fs.set_capacity(400 << 10);
     let mut sent = 0;
     let refused = loop {
-        match producer.send(Record::new(&value(sent))) {
+        match producer.produce(Record::new(&value(sent))) {
             Ok(at) => assert_eq!(at.offset, sent as u64),
             Err(refused) => break (refused.record.value_bytes().map(<[u8]>::to_vec), *refused.error),
         }
@@ -186,14 +186,14 @@ fn full_disk_rejects_sends_allows_reads_and_recovers() {
     assert_eq!(record, Some(value(sent).into_bytes()));
     assert!(sent > 100, "{sent} records fill 400 KiB");
     for _ in 0..5 {
-        assert!(producer.send(Record::new(&value(sent))).expect_err("still full").error.is_full());
+        assert!(producer.produce(Record::new(&value(sent))).expect_err("still full").error.is_full());
     }
     let files_when_full = fs.files().len();
     let mut consumer = reader(&topic);
     assert_eq!(drain(&mut consumer).len(), sent, "stored records stay readable");
     // Buffered records are returned through their futures.
     let mut holding = lingering_producer(&topic, Acks::Appended);
-    let tickets = [0, 1].map(|_| holding.send_nowait(Record::new(&value(sent))).expect("accepted"));
+    let tickets = [0, 1].map(|_| holding.produce_nowait(Record::new(&value(sent))).expect("accepted"));
     for ticket in tickets {
         let refused = ticket.wait().expect_err("full");
         assert!(refused.error.is_full(), "{refused}");
@@ -206,7 +206,7 @@ fn full_disk_rejects_sends_allows_reads_and_recovers() {
 
     fs.set_capacity(u64::MAX);
     let end = topic.offsets(0).expect("the partition exists").end;
-    assert_eq!(producer.send(Record::new(&value(sent))).expect("there is space again").offset, end);
+    assert_eq!(producer.produce(Record::new(&value(sent))).expect("there is space again").offset, end);
     assert_eq!(drain(&mut consumer).len() as u64, end + 1 - sent as u64);
     close(broker);
     drop((topic, consumer, producer, holding));
@@ -231,7 +231,7 @@ fn fill_to_min_free_bytes(fs: headwater::fs::Simulated) {
     let mut producer = unsynced_producer(&topic);
     let value = [b'x'; 1000];
     let error = loop {
-        if let Err(refused) = producer.send(Record::new(&value)) {
+        if let Err(refused) = producer.produce(Record::new(&value)) {
             break *refused.error;
         }
         assert!(topic.metrics()[0].records_appended < 3_000, "min_free_bytes is not enforced");
@@ -243,7 +243,7 @@ fn fill_to_min_free_bytes(fs: headwater::fs::Simulated) {
     assert!(used <= floor, "{used} bytes of 2 MiB are used");
     // Sends succeed again after the disk grows.
     fs.set_capacity(4 << 20);
-    producer.send(Record::new(&value)).expect("there is space again");
+    producer.produce(Record::new(&value)).expect("there is space again");
 }
 
 #[test]
@@ -254,10 +254,10 @@ fn roll_without_file_descriptors_fails_and_is_retried() {
         let topic = small_topic(&broker, "t");
         let mut producer = unsynced_producer(&topic);
         let value = [b'x'; 500]; // goes through the memory map, so only the roll calls the file system
-        producer.send(Record::new(&value)).expect("the first segment");
+        producer.produce(Record::new(&value)).expect("the first segment");
         fs.fail(Fault::forever(FaultKind::Emfile).only(kind));
         let refused = loop {
-            if let Err(refused) = producer.send(Record::new(&value)) {
+            if let Err(refused) = producer.produce(Record::new(&value)) {
                 break refused;
             }
             assert!(topic.metrics()[0].records_appended < 1_000, "{kind:?}: the roll did not fail");
@@ -266,17 +266,17 @@ fn roll_without_file_descriptors_fails_and_is_retried() {
         assert_eq!(refused.record.value_bytes(), Some(&value[..]));
         let end = topic.offsets(0).expect("the partition exists").end;
         for _ in 0..20 {
-            producer.send(Record::new(&value)).expect_err("still no file descriptor");
+            producer.produce(Record::new(&value)).expect_err("still no file descriptor");
         }
         let spares = files(&fs, &topic, ".log").len() - segments(&fs, &topic).len();
         assert!(spares <= 3, "{kind:?}: 20 attempts left {spares} files behind");
         assert_eq!(values(&topic).len() as u64, end, "{kind:?}: stored records stay readable");
         fs.heal();
         let last = [b'y'; 500];
-        assert_eq!(producer.send(Record::new(&last)).expect("it rolls").offset, end, "{kind:?}");
+        assert_eq!(producer.produce(Record::new(&last)).expect("it rolls").offset, end, "{kind:?}");
         assert_eq!(segments(&fs, &topic).len(), 2, "{kind:?}");
         for after in [fs.kill(), {
-            topic.producer().expect("a producer").send(Record::new("synced")).expect("sent");
+            topic.producer().expect("a producer").produce(Record::new("synced")).expect("sent");
             fs.crash(0)
         }] {
             let found = values(&small_topic(&open_on(&after), "t"));
@@ -290,19 +290,19 @@ fn sends_fail_until_control_file_can_be_written() {
     for kind in [OpKind::WriteAt, OpKind::SyncData] {
         let fs = simulated_fs();
         let broker = open_on(&fs);
-        small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v0")).expect("sent");
+        small_topic(&broker, "t").producer().expect("a producer").produce(Record::new("v0")).expect("sent");
         close(broker);
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         fs.fail(Fault::forever(FaultKind::Eio).only(kind));
         let mut producer = topic.producer().expect("a producer");
-        let refused = producer.send(Record::new("v1")).expect_err("the control file cannot be written");
+        let refused = producer.produce(Record::new("v1")).expect_err("the control file cannot be written");
         fs.heal();
         let is_said = matches!(&*refused.error, Error::Io { path, .. } if path.ends_with("control"));
         assert!(is_said || refused.error.is_partition_failed(), "{kind:?}: {refused}");
         assert_eq!(values(&topic), ["v0"], "{kind:?}");
         if is_said {
-            assert_eq!(producer.send(refused.into_inner()).expect("the retry succeeds").offset, 1);
+            assert_eq!(producer.produce(refused.into_inner()).expect("the retry succeeds").offset, 1);
             let after = open_on(&fs.crash(0));
             assert_eq!(values(&small_topic(&after, "t")), numbered(0..2), "{kind:?}");
         }
@@ -314,7 +314,7 @@ fn topic_open_reports_io_error_and_succeeds_on_retry() {
     for kind in [OpKind::Open, OpKind::ReadAt, OpKind::List] {
         let fs = simulated_fs();
         let broker = open_on(&fs);
-        small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v0")).expect("sent");
+        small_topic(&broker, "t").producer().expect("a producer").produce(Record::new("v0")).expect("sent");
         drop(broker);
         let broker = open_on(&fs);
         fs.fail(Fault::once(FaultKind::Eio).only(kind));
@@ -337,17 +337,17 @@ fn full_copy_on_write_disk_rejects_write_without_torn_tail() {
         let broker = open_on(&fs);
         let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("a topic");
         let mut producer = unsynced_producer(&topic);
-        producer.send(Record::new("v0")).expect("appended");
-        producer.send(Record::new("v1")).expect("appended");
-        topic.producer().expect("a producer").send(Record::new("v2")).expect("synced");
+        producer.produce(Record::new("v0")).expect("appended");
+        producer.produce(Record::new("v1")).expect("appended");
+        topic.producer().expect("a producer").produce(Record::new("v2")).expect("synced");
         fs.set_capacity(u64::MAX - 1);
         fs.set_capacity(u64::MAX - 1 - fs.free_space(DATA.as_ref()).expect("free space") + room);
-        let refused = *producer.send(Record::new(&vec![b'x'; len])).expect_err("full").error;
+        let refused = *producer.produce(Record::new(&vec![b'x'; len])).expect_err("full").error;
         assert!(matches!(refused, Error::StorageFull { .. }), "{len}, {room}: {refused}");
         assert_eq!(values(&topic), numbered(0..3));
 
         fs.set_capacity(u64::MAX);
-        assert_eq!(producer.send(Record::new("v3")).expect("space is free again").offset, 3);
+        assert_eq!(producer.produce(Record::new("v3")).expect("space is free again").offset, 3);
         let reopened = small_topic(&open_on(&fs.kill()), "t");
         assert_eq!(values(&reopened), numbered(0..4));
         assert_eq!(reopened.recovery().next().expect("a partition").torn, None, "{len}, {room}");
@@ -362,18 +362,20 @@ fn fsync_enospc_on_copy_on_write_disk_is_retried_safely() {
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");
         let sent = ["0", "1", "2", "3"].map(|digit| digit.repeat(3000));
-        producer.send(Record::new(&sent[0])).expect("synced");
-        unsynced_producer(&topic).send(Record::new(&sent[1])).expect("appended");
+        producer.produce(Record::new(&sent[0])).expect("synced");
+        unsynced_producer(&topic).produce(Record::new(&sent[1])).expect("appended");
         fs.fail(Fault::forever(FaultKind::Enospc).only(OpKind::SyncData));
         let unsynced = match seed % 2 {
-            0 => producer.send(Record::new(&sent[2])).expect_err("no space").error,
-            _ => block_on(producer.send_nowait(Record::new(&sent[2])).expect("accepted")).expect_err("no space").error,
+            0 => producer.produce(Record::new(&sent[2])).expect_err("no space").error,
+            _ => {
+                block_on(producer.produce_nowait(Record::new(&sent[2])).expect("accepted")).expect_err("no space").error
+            }
         };
         assert!(matches!(*unsynced, Error::StorageFull { .. }), "{unsynced}");
-        assert!(producer.send(Record::new("not appended")).expect_err("still no space").error.is_full());
+        assert!(producer.produce(Record::new("not appended")).expect_err("still no space").error.is_full());
 
         fs.heal();
-        assert_eq!(producer.send(Record::new(&sent[3])).expect("space is free again").offset, 3);
+        assert_eq!(producer.produce(Record::new(&sent[3])).expect("space is free again").offset, 3);
         assert!(values(&small_topic(&open_on(&fs.crash(0)), "t")) == sent, "seed {seed}");
     }
 }
@@ -384,9 +386,9 @@ fn pages_dropped_after_fsync_enospc_fail_the_partition() {
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
-    producer.send(Record::new("v0")).expect("synced");
+    producer.produce(Record::new("v0")).expect("synced");
     fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SyncData));
-    assert!(producer.send(Record::new(&vec![b'x'; 100_000])).expect_err("no space").error.is_full());
+    assert!(producer.produce(Record::new(&vec![b'x'; 100_000])).expect_err("no space").error.is_full());
     fs.open(&segments(&fs, &topic)[0]).and_then(|file| file.forget_cache()).expect("evicted");
-    assert!(producer.send(Record::new("v1")).expect_err("an earlier record was lost").error.is_partition_failed());
+    assert!(producer.produce(Record::new("v1")).expect_err("an earlier record was lost").error.is_partition_failed());
 }

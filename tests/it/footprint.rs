@@ -28,8 +28,8 @@ fn wide_topic(broker: &Broker, name: &str, partitions: u32) -> Topic {
 /// Appends `value` to each partition, without an fsync.
 fn append_to_each(topic: &Topic, value: &str) {
     let mut producer = unsynced_producer(topic);
-    for partition in 0..topic.config().partitions {
-        producer.send(Record::new(value).partition(partition)).expect("appended");
+    for partition in 0..topic.config().expect("known").partitions {
+        producer.produce(Record::new(value).partition(partition)).expect("appended");
     }
 }
 
@@ -65,7 +65,7 @@ fn with_unreported_write_error(fs: &Simulated) -> (Broker, Topic) {
     fs.set_descriptor_limit(LIMIT);
     let broker = open_on(fs);
     let topic = small_topic(&broker, "t");
-    topic.producer().expect("a producer").send(Record::new("synced")).expect("synced");
+    topic.producer().expect("a producer").produce(Record::new("synced")).expect("synced");
     append_to_each(&topic, &"x".repeat(20_000));
     displace_descriptors(&broker);
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
@@ -86,7 +86,7 @@ fn pages_that_were_lost_while_a_segment_was_closed_fail_the_partition() {
     let fs = sparse_fs();
     let (_broker, topic) = with_unreported_write_error(&fs);
     fs.open(&segments(&fs, &topic)[0]).and_then(|file| file.forget_cache()).expect("evicted");
-    let refused = topic.producer().expect("a producer").send(Record::new("later")).expect_err("a record is lost");
+    let refused = topic.producer().expect("a producer").produce(Record::new("later")).expect_err("a record is lost");
     assert!(refused.error.is_partition_failed(), "{refused}");
 }
 
@@ -101,12 +101,12 @@ fn segment_that_cannot_be_reopened_does_not_fail_its_partition() {
     displace_descriptors(&broker);
     fs.set_descriptor_limit(0);
     let large = "x".repeat(5000);
-    for refused in [producer.send(Record::new(&large)), producer.send(Record::new("stored, but not synced"))] {
+    for refused in [producer.produce(Record::new(&large)), producer.produce(Record::new("stored, but not synced"))] {
         let refused = refused.expect_err("there is no descriptor");
         assert!(refused.error.is_retriable() && refused.error.kind() == "io", "{refused}");
     }
     fs.set_descriptor_limit(LIMIT);
-    producer.send(Record::new("v2")).expect("synced");
+    producer.produce(Record::new("v2")).expect("synced");
     assert_eq!(values(&small_topic(&open_on(&fs.crash(0)), "t")), ["v0", "stored, but not synced", "v2"]);
 }
 
@@ -128,7 +128,7 @@ fn appends_continue_while_the_segment_cannot_be_mapped() {
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     fs.fail(Fault::forever(FaultKind::Emfile).only(OpKind::Map));
-    topic.producer().expect("a producer").send(Record::new("v0")).expect("synced");
+    topic.producer().expect("a producer").produce(Record::new("v0")).expect("synced");
     let mut consumer = reader(&topic);
     assert!(consumer.poll(Duration::ZERO).expect_err("there is no map").is_retriable());
     fs.heal();
@@ -237,7 +237,7 @@ fn records_use_a_small_disk_up_to_its_last_pages() {
     fs.set_capacity(u64::MAX - 1);
     fs.set_capacity(u64::MAX - 1 - fs.free_space(DATA.as_ref()).expect("free space") + 1_000_000);
     let (mut producer, value) = (unsynced_producer(&topic), "x".repeat(4000));
-    let sent = (0..).take_while(|number| producer.send(Record::new(&value).partition(number % 3)).is_ok()).count();
+    let sent = (0..).take_while(|number| producer.produce(Record::new(&value).partition(number % 3)).is_ok()).count();
     assert!(sent >= 230, "a million bytes took only {sent} records of 4000");
 }
 
@@ -270,7 +270,7 @@ fn zeros_are_written_only_ahead_of_small_fsyncs() {
             counted.fetch_add(u64::from(is_segment && operation.kind == OpKind::WriteAt), Ordering::SeqCst);
         });
         let (mut producer, value) = (topic.producer().expect("a producer"), "x".repeat(len));
-        (0..20).for_each(|_| _ = producer.send(Record::new(&value)).expect("synced"));
+        (0..20).for_each(|_| _ = producer.produce(Record::new(&value)).expect("synced"));
         assert!(values(&topic) == vec![value; 20]);
         // One write for the header, and up to two for each record: the simulator counts the empty rewrite of each fsync.
         writes.load(Ordering::SeqCst).saturating_sub(41)

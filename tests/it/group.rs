@@ -116,7 +116,7 @@ fn commit_covers_only_partitions_of_its_batch() {
     let topic = broker.topic("t").partitions(3).create().expect("a topic");
     let mut producer = unsynced_producer(&topic);
     for number in 0..9 {
-        producer.send(Record::new("v").partition(number % 3)).expect("sent");
+        producer.produce(Record::new("v").partition(number % 3)).expect("sent");
     }
     let mut consumer = member(&broker, "g");
     let batch = block_on(consumer.poll_async()).expect("a poll");
@@ -143,7 +143,7 @@ fn commit_follows_commit_acks_and_syncs_records_first() {
         let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = broker.topic("t").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
-        topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("v0")).expect("sent");
         unsynced_producer(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
         let builder = broker.consumer("g", Start::Earliest).topics(["t"]).commit_acks(acks);
         let mut consumer = builder.build().expect("a consumer");
@@ -171,8 +171,8 @@ fn unsynced_commit_is_never_durable_before_its_records() {
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
     let other = small_topic(&broker, "other");
-    topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
-    other.producer().expect("a producer").send(Record::new("v0")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("v0")).expect("sent");
+    other.producer().expect("a producer").produce(Record::new("v0")).expect("sent");
     unsynced_producer(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
     let builder = broker.consumer("g", Start::Earliest).topics(["t"]).commit_acks(Acks::Appended);
     let mut consumer = builder.build().expect("a consumer");
@@ -327,7 +327,7 @@ fn commit_succeeds_when_another_topic_of_batch_was_deleted() {
     for (name, is_async) in [("gone", false), ("gone-too", true)] {
         let kept = small_topic(&broker, "kept");
         for topic in [&small_topic(&broker, name), &kept] {
-            unsynced_producer(topic).send(Record::new("v")).expect("sent");
+            unsynced_producer(topic).produce(Record::new("v")).expect("sent");
         }
         let mut consumer = broker.consumer("g", Start::Earliest).topics([name, "kept"]).build().expect("a consumer");
         let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("two records");

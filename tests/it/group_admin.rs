@@ -22,7 +22,7 @@ fn broker_with_records(records: i64) -> (Simulated, Broker) {
     let mut producer = topic.producer().expect("a producer");
     for (partition, number) in (0..2).flat_map(|partition| (1..=records).map(move |number| (partition, number))) {
         let record = Record::new("v").partition(partition).timestamp(Timestamp(1000 * number));
-        producer.send(record).expect("sent");
+        producer.produce(record).expect("sent");
     }
     (fs, broker)
 }
@@ -61,7 +61,7 @@ fn groups_are_listed_and_queries_create_nothing() {
             "there is no group \"g\": no members or committed offsets were found; check the name"
         );
     }
-    assert_eq!(broker.topics().len(), 1, "{:?}", broker.topics());
+    assert_eq!(broker.topics().expect("known").len(), 1, "{:?}", broker.topics().expect("known"));
 
     read_all(member(&broker, "b"));
     read_all(member(&broker, "a"));
@@ -140,7 +140,7 @@ fn a_group_without_members_is_described_by_its_offsets() {
 #[test]
 fn deleting_topic_removes_its_committed_offsets() {
     let (_, broker) = broker_with_records(3);
-    small_topic(&broker, "other").producer().expect("a producer").send(Record::new("v")).expect("sent");
+    small_topic(&broker, "other").producer().expect("a producer").produce(Record::new("v")).expect("sent");
     read_all(broker.consumer("both", Start::Earliest).topics(["t", "other"]).build().expect("a consumer"));
     read_all(member(&broker, "one"));
     broker.delete_topic("t").expect("deleted");
@@ -149,7 +149,7 @@ fn deleting_topic_removes_its_committed_offsets() {
     assert_eq!(broker.group("one").describe().expect_err("nothing is left").kind(), "unknown_group");
     assert_eq!(names(&broker), [("both".into(), GroupState::Empty, 0)]);
 
-    small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v")).expect("sent");
+    small_topic(&broker, "t").producer().expect("a producer").produce(Record::new("v")).expect("sent");
     assert_eq!(broker.group("one").offsets().expect("none"), []);
     assert_eq!(drain(&mut member(&broker, "one")).len(), 1);
     let refusal = broker.group("both").reset(Start::Earliest, ["gone"]).expect_err("no such topic");
@@ -224,7 +224,7 @@ fn reset_offsets_take_effect_and_survive_power_cut() {
 fn rejected_reset_changes_nothing() {
     let (_, broker) = broker_with_records(6);
     read_all(member(&broker, "g"));
-    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v").partition(1)).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).produce(Record::new("v").partition(1)).expect("sent");
     let group = broker.group("g");
     // Partition 0 ends at 6, partition 1 at 7.
     let refusal = group.reset(Start::Offset(7), ["t"]).expect_err("partition 0 does not have it");
@@ -267,7 +267,7 @@ fn reset_fsyncs_records_before_committing_offsets() {
     let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
-    topic.producer().expect("a producer").send(Record::new("synced")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("synced")).expect("sent");
     unsynced_producer(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
     broker.group("g").reset(Start::Latest, ["t"]).expect("set");
     let after = open_on(&fs.crash(0));
@@ -296,7 +296,7 @@ fn disk_error_leaves_group_offsets_unchanged() {
 fn stalled_member_does_not_block_group_deletion() {
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = builder_on(&Simulated::memory()).clock(clock.clone()).open().expect("a broker");
-    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).produce(Record::new("v")).expect("sent");
     read_all(member(&broker, "g"));
     let mut stalled = member(&broker, "g");
     let _ = stalled.poll(Duration::ZERO).expect("a poll");

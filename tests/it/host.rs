@@ -29,8 +29,8 @@ fn relative_data_directory_survives_chdir() {
         let mut producer = small_topic(&broker, "before").producer().expect("a producer");
         small_topic(&broker, "deleted");
         std::env::set_current_dir("elsewhere").expect("a directory");
-        (0..10).for_each(|_| _ = producer.send(Record::new(&large)).expect("the segment rolls"));
-        small_topic(&broker, "after").producer().expect("a producer").send(Record::new("v0")).expect("sent");
+        (0..10).for_each(|_| _ = producer.produce(Record::new(&large)).expect("the segment rolls"));
+        small_topic(&broker, "after").producer().expect("a producer").produce(Record::new("v0")).expect("sent");
         broker.delete_topic("deleted").expect("deleted");
         return close(broker);
     }
@@ -41,7 +41,10 @@ fn relative_data_directory_survives_chdir() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     assert_eq!(std::fs::read_dir(dir.path().join("elsewhere")).expect("a directory").count(), 0);
     let broker = open_dir(&dir.path().join("data"));
-    assert_eq!(broker.topics().iter().map(|name| name.as_str()).collect::<Vec<_>>(), ["after", "before"]);
+    assert_eq!(
+        broker.topics().expect("known").iter().map(|name| name.as_str()).collect::<Vec<_>>(),
+        ["after", "before"]
+    );
     assert!(values(&small_topic(&broker, "before")) == vec![large; 10]);
     assert_eq!(values(&small_topic(&broker, "after")), numbered(0..1));
 }
@@ -50,7 +53,7 @@ fn relative_data_directory_survives_chdir() {
 fn spawned_program_inherits_no_broker_file() {
     let dir = directory();
     let broker = open_dir(dir.path());
-    small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v0")).expect("sent");
+    small_topic(&broker, "t").producer().expect("a producer").produce(Record::new("v0")).expect("sent");
     let name = dir.path().file_name().expect("a name").to_string_lossy();
     let has_files = |process: &str| {
         let listing = Command::new("ls").args(["-l", &format!("/proc/{process}/fd/")]).output().expect("ls runs");
@@ -69,7 +72,7 @@ fn bus_error_does_not_end_a_sender_and_still_ends_others() {
         let broker = Broker::open("data").expect("a broker");
         let topic = broker.topic("t").flush_interval(None).create().expect("a topic");
         let mut producer = topic.producer_builder().acks(headwater::Acks::Appended).build().expect("a producer");
-        let mut send = || producer.send(Record::new(&[7; 1000])).map(drop).map_err(|rejected| rejected.error);
+        let mut send = || producer.produce(Record::new(&[7; 1000])).map(drop).map_err(|rejected| rejected.error);
         (0..5000).try_for_each(|_| send()).expect("sent");
         let partition = std::fs::read_dir("data/topics").expect("a directory").next().expect("one").expect("a name");
         let segment = std::fs::File::options().write(true).open(partition.path().join(format!("{:020}.log", 0)));
@@ -117,7 +120,7 @@ fn handler_is_installed_only_for_stores_into_files() {
     let is_caught_after_sends = |builder: headwater::BrokerBuilder| {
         let topic = builder.open().expect("a broker").topic("t").create().expect("a topic");
         let mut producer = crate::support::unsynced_producer(&topic);
-        (0..5000).for_each(|_| _ = producer.send(Record::new(&[7; 1000])).expect("sent"));
+        (0..5000).for_each(|_| _ = producer.produce(Record::new(&[7; 1000])).expect("sent"));
         assert_eq!(values(&topic).len(), 5000);
         let status = std::fs::read_to_string("/proc/self/status").expect("the status");
         let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).expect("the caught signals");
@@ -138,7 +141,7 @@ fn work_of_the_broker_itself_reads_no_map() {
         let topic = broker.topic("t").segment_bytes(1 << 20).cleanup_policy(headwater::CleanupPolicy::Compact);
         let topic = topic.create().expect("a topic");
         let mut producer = topic.producer().expect("a producer");
-        (0..30).for_each(|_| _ = producer.send(Record::new(&[7; 100_000]).key("k")).expect("sent"));
+        (0..30).for_each(|_| _ = producer.produce(Record::new(&[7; 100_000]).key("k")).expect("sent"));
         // A consumer keeps the first segment mapped at its full length.
         let mut consumer = crate::support::reader(&topic);
         let _held = consumer.poll(crate::support::TEST_TIMEOUT).expect("polled");
@@ -164,7 +167,7 @@ fn consumer_gets_an_error_for_a_page_that_cannot_be_loaded() {
             let dir = directory();
             let topic = open_dir(dir.path()).topic("t").create().expect("a topic");
             let mut producer = topic.producer().expect("a producer");
-            (0..6000).for_each(|_| _ = producer.send(Record::new(&[7; 1000])).expect("sent"));
+            (0..6000).for_each(|_| _ = producer.produce(Record::new(&[7; 1000])).expect("sent"));
             producer.flush().expect("flushed");
             let consumer = topic.consumer(headwater::Start::Earliest).max_poll_records(100).build();
             let mut consumer = consumer.expect("a consumer");
@@ -191,7 +194,7 @@ fn open_waits_for_a_broker_that_another_thread_is_dropping() {
     let (dir, start) = (directory(), std::sync::Barrier::new(2));
     let mut broker = open_dir(dir.path());
     for _ in 0..20 {
-        small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v")).expect("sent");
+        small_topic(&broker, "t").producer().expect("a producer").produce(Record::new("v")).expect("sent");
         broker = std::thread::scope(|scope| {
             scope.spawn(|| (start.wait(), drop(broker)));
             start.wait();
@@ -207,7 +210,7 @@ fn follower_gets_an_error_for_a_page_of_its_backlog_that_cannot_be_loaded() {
     in_own_process("host::follower_gets_an_error", || {
         let broker = Broker::open("data").expect("a broker");
         let mut producer = crate::support::unsynced_producer(&broker.topic("t").create().expect("a topic"));
-        (0..6000).for_each(|_| _ = producer.send(Record::new(&[7; 1000])).expect("sent"));
+        (0..6000).for_each(|_| _ = producer.produce(Record::new(&[7; 1000])).expect("sent"));
         close(broker);
         let consumer = headwater::Follower::open("data").expect("a follower").consumer(headwater::Start::Earliest);
         let mut consumer = consumer.topics(["t"]).max_poll_records(10).build().expect("a consumer");

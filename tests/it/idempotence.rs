@@ -23,7 +23,7 @@ fn loader(topic: &Topic) -> IdempotentProducer {
 
 /// Sends `v<number>` for each number, one by one.
 fn send(producer: &mut IdempotentProducer, numbers: std::ops::Range<u64>) -> Vec<SendOutcome> {
-    numbers.map(|number| producer.send(number, Record::new(&format!("v{number}"))).expect("stored")).collect()
+    numbers.map(|number| producer.produce(number, Record::new(&format!("v{number}"))).expect("stored")).collect()
 }
 
 /// Sends `v<number>` for each number, in one batch.
@@ -41,7 +41,7 @@ fn new_ones(stored: &[SendOutcome]) -> usize {
 fn fill(topic: &Topic, segments: u64) {
     let (mut plain, value) = (unsynced_producer(topic), vec![b'x'; 4000]);
     for _ in 0..segments * SMALL / 4096 {
-        plain.send(Record::new(&value)).expect("sent");
+        plain.produce(Record::new(&value)).expect("sent");
     }
 }
 
@@ -53,7 +53,7 @@ fn duplicate_returns_original_offset_and_is_not_stored() {
     let topic = small_topic(&broker, "t");
     let mut producer = loader(&topic);
     let at = |offset| RecordMetadata { partition: 0, offset };
-    unsynced_producer(&topic).send(Record::new("v")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v")).expect("sent");
     assert_eq!(send(&mut producer, 10..12), [SendOutcome::Now(at(1)), SendOutcome::Now(at(2))]);
     let again = send_batch(&mut producer, 11..14).expect("stored");
     assert_eq!(again, [SendOutcome::Before(Some(at(2))), SendOutcome::Now(at(3)), SendOutcome::Now(at(4))]);
@@ -68,7 +68,7 @@ fn duplicate_returns_original_offset_and_is_not_stored() {
 fn sequence_number_is_the_last_header() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
-    loader(&topic).send(u64::MAX, Record::new("v").header("trace", b"4bf9")).expect("stored");
+    loader(&topic).produce(u64::MAX, Record::new("v").header("trace", b"4bf9")).expect("stored");
     let headers = &records(&topic)[0].headers;
     assert_eq!(headers.len(), 2);
     assert_eq!(headers[1], (SEQUENCE_HEADER.into(), Some(u64::MAX.to_be_bytes().to_vec())));
@@ -83,13 +83,13 @@ fn retry_after_full_disk_stores_one_copy_in_order() {
     send(&mut producer, 0..3);
     let large = vec![b'x'; 15_000];
     fs.set_capacity(1);
-    let refused = (3..40).find(|number| producer.send(*number, Record::new(&large)).is_err()).expect("it is full");
-    let error = producer.send(refused, Record::new(&large)).expect_err("still full").error;
+    let refused = (3..40).find(|number| producer.produce(*number, Record::new(&large)).is_err()).expect("it is full");
+    let error = producer.produce(refused, Record::new(&large)).expect_err("still full").error;
     assert!(error.is_full(), "{error}");
     fs.set_capacity(u64::MAX);
 
     // If a later number were accepted, the retry of the rejected record would count as a duplicate and be lost.
-    let error = producer.send(refused + 1, Record::new("ahead")).expect_err("skips a pending retry").error;
+    let error = producer.produce(refused + 1, Record::new("ahead")).expect_err("skips a pending retry").error;
     let is_it = matches!(*error, Error::OutOfOrderSequence { expected, found, .. } if (expected, found) == (refused, refused + 1));
     assert!(is_it, "{error}");
     let error = producer.send_batch(&[(refused + 1, Record::new("a")), (refused + 2, Record::new("b"))]);
@@ -97,7 +97,7 @@ fn retry_after_full_disk_stores_one_copy_in_order() {
 
     let stored = producer.send_batch(&[(refused, Record::new("now")), (refused + 1, Record::new("next"))]);
     assert_eq!(new_ones(&stored.expect("stored")), 2);
-    assert!(!producer.send(refused, Record::new("now")).expect("stored").is_new());
+    assert!(!producer.produce(refused, Record::new("now")).expect("stored").is_new());
     let stored = values(&topic);
     assert_eq!(stored.iter().filter(|value| *value == "now").count(), 1);
     assert_eq!(stored.len() as u64, refused + 2);
@@ -109,7 +109,7 @@ fn sequence_number_of_invalid_record_can_be_skipped() {
     let topic = broker.topic("t").max_message_bytes(2048).open_or_create().expect("a topic");
     let mut producer = loader(&topic);
     let large = vec![0; 4000];
-    let refused = producer.send(0, Record::new(&large)).expect_err("too large");
+    let refused = producer.produce(0, Record::new(&large)).expect_err("too large");
     assert_eq!((refused.error.kind(), refused.into_inner().value_bytes()), ("record_too_large", Some(&large[..])));
     let error = producer.send_batch(&[(1, Record::new("v1")), (2, Record::new(&large))]).expect_err("too large");
     assert_eq!(error.kind(), "record_too_large");
@@ -128,7 +128,7 @@ fn new_producer_instance_fences_older_one_immediately() {
     send(&mut old, 0..2);
     let mut new = loader(&topic);
     // The old instance is fenced before the new one has sent anything.
-    let error = old.send(2, Record::new("late")).expect_err("replaced").error;
+    let error = old.produce(2, Record::new("late")).expect_err("replaced").error;
     assert!(matches!(*error, Error::ProducerFenced { epoch: 0, current: 1, .. }), "{error}");
     assert_eq!(old.last_sequence(0).expect_err("replaced").kind(), "producer_fenced");
     assert_eq!(new_ones(&send(&mut new, 0..4)), 2);
@@ -152,7 +152,7 @@ fn threads_competing_for_producer_name_store_each_number_once() {
                 let mut producer = loader(&topic);
                 let next = producer.last_sequence(0).map(|last| last.map_or(0, |last| last + 1));
                 for number in next.unwrap_or(END)..END {
-                    match producer.send(number, Record::new(&number.to_string())) {
+                    match producer.produce(number, Record::new(&number.to_string())) {
                         Err(refused) if refused.error.kind() == "producer_fenced" => {
                             replaced.fetch_add(1, Ordering::Relaxed);
                             continue 'anew;
@@ -180,8 +180,8 @@ fn sequence_numbers_are_tracked_per_partition() {
     let mut producer = loader(&topic);
     assert_eq!(producer.stored_up_to().expect("the stored sequence"), None);
     send_batch(&mut producer, 0..9).expect("stored");
-    let stored = producer.send(9, Record::new("keyed").key("customer-9")).expect("stored");
-    let again = loader(&topic).send(9, Record::new("keyed").key("customer-9")).expect("stored");
+    let stored = producer.produce(9, Record::new("keyed").key("customer-9")).expect("stored");
+    let again = loader(&topic).produce(9, Record::new("keyed").key("customer-9")).expect("stored");
     assert!(stored.is_new() && !again.is_new());
     let mut producer = loader(&topic);
     assert_eq!(new_ones(&send_batch(&mut producer, 0..9).expect("stored")), 0);
@@ -210,13 +210,13 @@ fn fenced_producer_is_rejected_by_added_partitions() {
     let (mut older, mut newer) = (loader(&topic), loader(&topic));
     topic.alter(|config| config.partitions = 2).expect("altered");
     for producer in [&mut older, &mut newer] {
-        let sent = producer.send(1, Record::new("v1"));
+        let sent = producer.produce(1, Record::new("v1"));
         assert_eq!(topic.offsets(1).expect("the partition exists").end, u64::from(sent.is_ok()));
     }
-    let refused = older.send(3, Record::new("v3")).expect_err("replaced").error;
+    let refused = older.produce(3, Record::new("v3")).expect_err("replaced").error;
     assert!(matches!(*refused, Error::ProducerFenced { epoch: 0, current: 1, .. }), "{refused}");
     assert_eq!(values(&topic), ["v1"]);
-    newer.send(3, Record::new("v3")).expect("stored");
+    newer.produce(3, Record::new("v3")).expect("stored");
 }
 
 #[test]
@@ -230,18 +230,18 @@ fn failed_batch_must_be_retried_first_on_all_its_partitions() {
     fs.set_capacity(1);
     // Partition 0 fills up and rejects its record. The record for partition 1 in the same call is not attempted.
     let mut number = 2;
-    while producer.send(number, Record::new(&large)).is_ok() {
+    while producer.produce(number, Record::new(&large)).is_ok() {
         number += 2;
     }
     let both = [(number, Record::new(&large)), (number + 1, Record::new("one"))];
     producer.send_batch(&both).expect_err("full");
     fs.set_capacity(u64::MAX);
     for ahead in [number + 2, number + 3] {
-        let error = producer.send(ahead, Record::new("ahead")).expect_err("skips a pending retry").error;
+        let error = producer.produce(ahead, Record::new("ahead")).expect_err("skips a pending retry").error;
         assert_eq!(error.kind(), "out_of_order_sequence");
     }
     assert_eq!(new_ones(&producer.send_batch(&both).expect("stored")), 2);
-    producer.send(number + 2, Record::new("next")).expect("stored");
+    producer.produce(number + 2, Record::new("next")).expect("stored");
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn retry_after_failed_fsync_and_restart_stores_one_copy() {
     let mut producer = loader(&topic);
     send(&mut producer, 0..2);
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData).after(fs.operations_of(OpKind::SyncData)));
-    let refused = producer.send(2, Record::new("v2")).expect_err("the sync failed");
+    let refused = producer.produce(2, Record::new("v2")).expect_err("the sync failed");
     assert!(refused.error.is_partition_failed(), "{}", refused.error);
     drop((producer, topic, broker));
     let broker = open_on(&fs);
@@ -343,7 +343,7 @@ fn producer_snapshot_precedes_first_append_and_deletion() {
     let mut producer = loader(&topic);
     let fail = || fs.fail(Fault::once(FaultKind::Eio).only(OpKind::Rename));
     fail();
-    assert_eq!(producer.send(0, Record::new("v0")).expect_err("no snapshot").error.kind(), "io");
+    assert_eq!(producer.produce(0, Record::new("v0")).expect_err("no snapshot").error.kind(), "io");
     assert_eq!(topic.offsets(0).expect("the partition exists"), 0..0);
     assert_eq!(new_ones(&send(&mut producer, 0..3)), 3);
     fail();
@@ -361,8 +361,8 @@ fn open_reads_producer_snapshot_instead_of_whole_log() {
     // Snapshots advance even if the new records are not from an idempotent producer.
     fill(&topic, 6);
     // The first send waits for an fsync. The second one runs when the records that a snapshot covers are durable.
-    topic.producer().expect("a producer").send(Record::new("synced")).expect("sent");
-    unsynced_producer(&topic).send(Record::new("behind")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("synced")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("behind")).expect("sent");
     let end = topic.offsets(0).expect("the partition exists").end;
     let snapshots = files(&fs, &topic, ".producers");
     assert_eq!(snapshots.len(), 2, "{snapshots:?}");
@@ -435,13 +435,13 @@ fn producer_state_survives_compaction() {
     let topic = topic.flush_interval(None).open_or_create().expect("a topic");
     let mut producer = loader(&topic);
     for number in 0..3 {
-        producer.send(number, Record::new("old").key("k")).expect("stored");
+        producer.produce(number, Record::new("old").key("k")).expect("stored");
     }
     let (mut plain, value) = (unsynced_producer(&topic), vec![b'x'; 4000]);
     for _ in 0..3 * SMALL / 4096 {
-        plain.send(Record::new(&value).key("k")).expect("sent");
+        plain.produce(Record::new(&value).key("k")).expect("sent");
     }
-    topic.producer().expect("a producer").send(Record::new("last").key("k")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("last").key("k")).expect("sent");
     let kept = broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(values(&topic).iter().filter(|value| *value == "old").count(), 0, "{kept:?}");
     for fs in [fs.crash(0), fs.kill()] {
@@ -543,7 +543,7 @@ fn conditional_send_flushes_buffered_records_first() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     let mut producer = lingering_producer(&topic, Acks::Appended);
-    let held = producer.send_nowait(Record::new("v0")).expect("accepted");
+    let held = producer.produce_nowait(Record::new("v0")).expect("accepted");
     let refused = producer.send_if_next_offset(0, 0, Record::new("v1")).expect_err("a buffered record takes offset 0");
     assert!(matches!(*refused.error, Error::UnexpectedOffset { end: 1, .. }), "{}", refused.error);
     assert_eq!(held.wait_timeout(Duration::from_secs(60)).expect("in time").expect("sent"), 0);
@@ -559,7 +559,7 @@ fn idempotent_and_conditional_sends_fail_after_close() {
     let (mut plain, mut once) = (unsynced_producer(&topic), loader(&topic));
     close(broker);
     assert!(plain.send_if_next_offset(0, 0, Record::new("v")).expect_err("closed").error.is_closed());
-    assert!(once.send(0, Record::new("v")).expect_err("closed").error.is_closed());
+    assert!(once.produce(0, Record::new("v")).expect_err("closed").error.is_closed());
     assert!(once.last_sequence(0).expect_err("closed").is_closed());
     assert!(topic.producer_builder().build_idempotent("loader").expect_err("closed").is_closed());
 }

@@ -464,7 +464,7 @@ fn slow_record_causes_eviction_and_run_rejoins() {
         builder.rebalance_timeout(Duration::from_secs(10)).build().expect("a member")
     };
     for partition in 0..2 {
-        unsynced_producer(&topic).send(Record::new("v0").partition(partition)).expect("sent");
+        unsynced_producer(&topic).produce(Record::new("v0").partition(partition)).expect("sent");
     }
     let (stop, at_work, is_over) = (StopHandle::new(), AtomicUsize::new(0), AtomicBool::new(false));
     thread::scope(|scope| {
@@ -497,7 +497,7 @@ fn slow_record_causes_eviction_and_run_rejoins() {
         is_over.store(true, Ordering::SeqCst);
         // The slow member has rejoined. It processes the uncommitted records and the new ones.
         for partition in 0..2 {
-            unsynced_producer(&topic).send(Record::new("v1").partition(partition)).expect("sent");
+            unsynced_producer(&topic).produce(Record::new("v1").partition(partition)).expect("sent");
         }
         wait_until("the run continues", || at_work.load(Ordering::SeqCst) >= 6);
         stop.stop();
@@ -516,7 +516,7 @@ fn stopping_run_is_not_evicted_while_finishing_last_record() {
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/memory").min_free_bytes(0).clock(clock.clone());
     let broker = broker.open().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    unsynced_producer(&topic).send(Record::new("v")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v")).expect("sent");
     let joining = || broker.consumer("g", Start::Earliest).topics(["t"]).build().expect("a member");
     let (stop, is_at_work, is_over) = (StopHandle::new(), AtomicBool::new(false), AtomicBool::new(false));
     let (mut slow, mut other) = (joining(), joining());
@@ -549,7 +549,7 @@ fn throttled_run_continues_when_the_throttle_ends() {
     let (broker, topic) = topic_of(1, 1, 0);
     let value = vec![0; 100_000];
     for _ in 0..RECORDS {
-        unsynced_producer(&topic).send(Record::new(&value)).expect("the record is sent");
+        unsynced_producer(&topic).produce(Record::new(&value)).expect("the record is sent");
     }
     let quota = headwater::Quota { fetch_bytes: Some(300_000), ..headwater::Quota::default() };
     broker.quotas().set(headwater::QuotaEntity::Topic(Some(topic.name().clone())), quota).expect("the quota is set");

@@ -58,7 +58,7 @@ fn killed() -> (Simulated, Vec<PathBuf>) {
     let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    (0..7).for_each(|_| _ = unsynced_producer(&topic).send(Record::new(&[7; 10_000])).expect("sent"));
+    (0..7).for_each(|_| _ = unsynced_producer(&topic).produce(Record::new(&[7; 10_000])).expect("sent"));
     send(&broker);
     (fs.kill(), segments(&fs, &topic))
 }
@@ -320,7 +320,7 @@ fn deleted_records_are_erased_from_the_segment_before_a_skipped_loss() {
         let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
-        unsynced_producer(&topic).send(Record::new("secret")).expect("sent");
+        unsynced_producer(&topic).produce(Record::new("secret")).expect("sent");
         (0..7).for_each(|_| _ = send(&broker));
         let (last, fs) = (segments(&fs, &topic).remove(1), fs.kill());
         fs.remove(&last).expect("removed");

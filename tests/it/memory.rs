@@ -56,9 +56,9 @@ fn memory_and_durable_topics_have_separate_namespaces() {
     let broker = broker();
     let durable = broker.topic("t").create().expect("created");
     let memory = broker.memory_topic::<u32>("t").create().expect("created");
-    unsynced_producer(&durable).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&durable).produce(Record::new("v0")).expect("sent");
     assert_eq!(memory.metrics().sent, 0);
-    assert_eq!((names(&broker).len(), broker.topics().len()), (1, 1));
+    assert_eq!((names(&broker).len(), broker.topics().expect("known").len()), (1, 1));
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::support::{
 fn add_topic(dir: &Path, name: &str) {
     let broker = open_dir(dir);
     let mut producer = small_topic(&broker, name).producer_builder().build_idempotent(name).expect("built");
-    producer.send(1, Record::new(name)).expect("sent");
+    producer.produce(1, Record::new(name)).expect("sent");
     close(broker);
 }
 
@@ -90,7 +90,7 @@ fn meta_from_before_a_partition_was_added_is_rejected() {
     let topic = small_topic(&broker, "t");
     let outdated = fs::read(dir.path().join("meta")).expect("read");
     topic.alter(|config| config.partitions = 2).expect("altered");
-    unsynced_producer(&topic).send(Record::new("v0").partition(1)).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v0").partition(1)).expect("sent");
     close(broker);
     fs::write(dir.path().join("meta"), outdated).expect("written");
     assert!(rejection_message(dir.path()).contains(&format!("does not list topics/{}-1", topic.id())));
@@ -120,8 +120,8 @@ fn verify_and_broker_agree_on_partition_corruption() {
         let topic = small_topic(&broker, "t");
         let partition = dir.path().join("topics").join(format!("{}-0", topic.id()));
         let mut producer = unsynced_producer(&topic);
-        (0..14).for_each(|_| _ = producer.send(Record::new(&[7; 10_000])).expect("sent"));
-        topic.producer().expect("built").send(Record::new("synced")).expect("sent");
+        (0..14).for_each(|_| _ = producer.produce(Record::new(&[7; 10_000])).expect("sent"));
+        topic.producer().expect("built").produce(Record::new("synced")).expect("sent");
         drop((producer, topic));
         // A dropped broker's threads may still have a segment mapped, which Windows then protects.
         if is_closed || cfg!(windows) {
@@ -161,7 +161,7 @@ fn directory_opens_after_crash_during_initialization() {
     let fs = simulated_fs();
     let images = crash_images(&fs, || {
         let mut producer = small_topic(&open_on(&fs), "t").producer_builder().build_idempotent("p").expect("built");
-        producer.send(1, Record::new("v0")).expect("sent");
+        producer.produce(1, Record::new("v0")).expect("sent");
     });
     assert!(images.len() > 100, "{}", images.len());
     for image in images {
@@ -188,7 +188,7 @@ fn topics_are_deleted_on_a_disk_that_stays_full() {
         let fs = simulated_fs();
         let broker = open_on(&fs);
         for name in ["a", "b", "kept"] {
-            small_topic(&broker, name).producer().expect("built").send(Record::new("v0")).expect("sent");
+            small_topic(&broker, name).producer().expect("built").produce(Record::new("v0")).expect("sent");
         }
         close(broker);
         fs.set_capacity(0);
@@ -209,7 +209,7 @@ fn topics_are_deleted_on_a_disk_that_stays_full() {
 
         fs.set_capacity(u64::MAX);
         let broker = open_on(&fs);
-        assert_eq!(broker.topics().iter().map(|name| name.as_str()).collect::<Vec<_>>(), ["kept"]);
+        assert_eq!(broker.topics().expect("known").iter().map(|name| name.as_str()).collect::<Vec<_>>(), ["kept"]);
         let mut names = fs.list(DATA.as_ref()).expect("listed");
         names.sort();
         assert_eq!(names, ["LOCK", "initialized", "meta", "topics", "wal-list"], "the tombstones are gone");

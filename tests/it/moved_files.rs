@@ -30,7 +30,7 @@ fn deleting_a_topic_removes_its_records_behind_a_link_and_nothing_else() {
     let root = directory();
     let (dir, other_disk) = (root.path().join("data"), root.path().join("other"));
     let broker = open_dir(&dir);
-    small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v0")).expect("sent");
+    small_topic(&broker, "t").producer().expect("a producer").produce(Record::new("v0")).expect("sent");
     close(broker);
     let partition = dir.join("topics").read_dir().expect("listed").next().expect("one").expect("a name").path();
     std::fs::rename(&partition, &other_disk)

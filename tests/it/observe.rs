@@ -140,7 +140,7 @@ fn refused_partition_clears_readiness_until_it_opens_or_is_deleted() {
         let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
-        topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("v")).expect("sent");
         let segment = segments(&fs, &topic).remove(0);
         close(broker);
         let (fs, aside) = (fs.kill(), segment.with_extension("aside"));
@@ -170,10 +170,10 @@ fn partition_failure_raises_alert_and_clears_readiness() {
     let mut alerts = broker.alerts().expect("an alert receiver");
     assert_eq!(broker.readiness_problems().expect("readiness"), []);
     let mut producer = topic.producer().expect("a producer");
-    producer.send(Record::new("v")).expect("sent");
+    producer.produce(Record::new("v")).expect("sent");
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
     for _ in 0..2 {
-        assert_eq!(producer.send(Record::new("v")).expect_err("rejected").error.kind(), "fenced");
+        assert_eq!(producer.produce(Record::new("v")).expect_err("rejected").error.kind(), "fenced");
     }
     let alerts = drain_alerts(&mut alerts);
     let [Alert::PartitionFenced { partition, durable_end, .. }] = &alerts[..] else { panic!("{alerts:?}") };
@@ -218,7 +218,7 @@ fn low_disk_budget_raises_alert() {
     let topic = small_topic(&broker, "t");
     let mut producer = unsynced_producer(&topic);
     let value = vec![0; 10_000];
-    let mut fill = || while producer.send(Record::new(&value)).is_ok() {};
+    let mut fill = || while producer.produce(Record::new(&value)).is_ok() {};
     let is_short =
         |alerts: &[Alert]| matches!(alerts, [Alert::DiskBudgetShort { used_bytes, .. }] if *used_bytes > 14 * SMALL);
     for _ in 0..2 {

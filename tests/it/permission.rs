@@ -21,7 +21,7 @@ fn broker_for_alice(operations: &[Operation]) -> (Broker, Broker) {
         .expect("created")
         .producer()
         .expect("unrestricted")
-        .send(Record::new("v0"))
+        .produce(Record::new("v0"))
         .expect("sent");
     let allowed = operations.iter().map(|operation| Acl::allow(user("alice"), *operation, Resource::topic("orders")));
     broker.acls().add(allowed).expect("added");
@@ -40,7 +40,7 @@ fn everything_is_allowed_without_acls() {
     let broker = Broker::in_memory().expect("a broker");
     let theirs = broker.as_principal(user("alice")).expect("a principal handle");
     let topic = theirs.topic("t").create().expect("allowed");
-    topic.producer().expect("allowed").send(Record::new("v")).expect("allowed");
+    topic.producer().expect("allowed").produce(Record::new("v")).expect("allowed");
     theirs.delete_topic("t").expect("allowed");
 }
 
@@ -69,7 +69,7 @@ fn removing_acl_revokes_access_of_open_handles() {
     let mut numbered = orders.producer_builder().build_idempotent("loader").expect("allowed");
     let mut consumer = theirs.consumer("g", Start::Earliest).topics(["orders"]).build().expect("allowed");
     let mut reader = orders.consumer(Start::Earliest).build().expect("allowed");
-    producer.send(Record::new("v1")).expect("allowed");
+    producer.produce(Record::new("v1")).expect("allowed");
     let batch = consumer.poll(Duration::ZERO).expect("allowed").expect("two records");
     assert_eq!(batch.len(), 2);
 
@@ -78,14 +78,14 @@ fn removing_acl_revokes_access_of_open_handles() {
     assert_denied(batch.commit());
     assert_denied(consumer.poll(Duration::ZERO).map(drop));
     assert_denied(reader.poll(Duration::ZERO).map(drop));
-    assert_denied(producer.send(Record::new("v2")).map_err(|refused| *refused.error));
+    assert_denied(producer.produce(Record::new("v2")).map_err(|refused| *refused.error));
     assert_denied(producer.send_if_next_offset(0, 2, Record::new("v2")).map_err(|refused| *refused.error));
-    assert_denied(numbered.send(1, Record::new("v2")).map_err(|refused| *refused.error));
+    assert_denied(numbered.produce(1, Record::new("v2")).map_err(|refused| *refused.error));
     assert_denied(orders.offsets(0));
     assert_eq!(broker.topic("orders").open().expect("unrestricted").offsets(0).expect("unrestricted"), 0..2);
 
     broker.acls().add(taken_back).expect("added");
-    producer.send(Record::new("v2")).expect("allowed again");
+    producer.produce(Record::new("v2")).expect("allowed again");
     assert_eq!(reader.poll(Duration::ZERO).expect("allowed again").expect("three records").len(), 3);
 }
 
@@ -100,7 +100,7 @@ fn forbidden_and_missing_topics_give_same_error() {
     assert_eq!(there.replace("orders", "ordres"), not_there);
     assert_denied(theirs.delete_topic("orders"));
     assert_denied(theirs.delete_topic("ordres"));
-    assert!(theirs.topics().is_empty(), "{:?}", theirs.topics());
+    assert!(theirs.topics().expect("known").is_empty(), "{:?}", theirs.topics().expect("known"));
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn pattern_subscription_follows_acl_changes() {
         .expect("created")
         .producer()
         .expect("unrestricted")
-        .send(Record::new("s"))
+        .produce(Record::new("s"))
         .expect("sent");
     let mut reader = theirs.reader(Start::Earliest).topics_matching("*").build().expect("allowed");
     let read = |reader: &headwater::Consumer| {
@@ -209,7 +209,7 @@ fn throttled_consumer_pauses_and_loses_no_record() {
     for topic in &topics {
         let mut producer = topic.producer().expect("unrestricted");
         for _ in 0..2 {
-            producer.send(Record::new(&[7; 1000])).expect("sent");
+            producer.produce(Record::new(&[7; 1000])).expect("sent");
         }
     }
     let slow = QuotaEntity::Topic(Some(topics[0].name().clone()));
@@ -231,7 +231,7 @@ fn throttled_consumer_pauses_and_loses_no_record() {
     assert_eq!(read(), ["slow"]);
 
     broker.quotas().set(slow, Quota { fetch_bytes: Some(0), ..Quota::default() }).expect("set");
-    topics[0].producer().expect("unrestricted").send(Record::new("more")).expect("sent");
+    topics[0].producer().expect("unrestricted").produce(Record::new("more")).expect("sent");
     assert_eq!(reader.poll(Duration::from_secs(60)).expect_err("the quota is zero").kind(), "no_quota");
 }
 
@@ -239,7 +239,7 @@ fn throttled_consumer_pauses_and_loses_no_record() {
 fn quota_applies_to_pattern_subscriptions() {
     let broker = Broker::builder().in_memory().clock(Clock::manual(Timestamp(0))).open().expect("a broker");
     let mut producer = broker.topic("orders").create().expect("created").producer().expect("unrestricted");
-    (0..2).for_each(|_| _ = producer.send(Record::new(&[7; 1000])).expect("sent"));
+    (0..2).for_each(|_| _ = producer.produce(Record::new(&[7; 1000])).expect("sent"));
     let slow = QuotaEntity::Principal(Some(user("alice")));
     broker.quotas().set(slow, Quota { fetch_bytes: Some(100), ..Quota::default() }).expect("set");
     let theirs = broker.as_principal(user("alice")).expect("a principal handle");
@@ -257,10 +257,10 @@ fn throttled_send_resumes_when_quota_is_raised() {
     broker.quotas().set(entity.clone(), Quota { produce_bytes: Some(1), ..Quota::default() }).expect("set");
     let theirs = broker.as_principal(user("alice")).expect("a principal handle").topic("t").open().expect("opened");
     let mut producer = theirs.producer().expect("allowed");
-    producer.send(Record::new(&[7; 100_000])).expect("accepted, with a throttle time of a day");
+    producer.produce(Record::new(&[7; 100_000])).expect("accepted, with a throttle time of a day");
     let waiting =
-        std::thread::spawn(move || producer.send(Record::new("next")).map(drop).map_err(|refused| *refused.error));
-    topic.producer().expect("unrestricted").send(Record::new("the program has no principal")).expect("sent");
+        std::thread::spawn(move || producer.produce(Record::new("next")).map(drop).map_err(|refused| *refused.error));
+    topic.producer().expect("unrestricted").produce(Record::new("the program has no principal")).expect("sent");
     broker.quotas().set(entity, Quota::default()).expect("set");
     waiting.join().expect("no panic").expect("sent");
     assert_eq!(topic.offsets(0).expect("the partition exists"), 0..3);

@@ -17,7 +17,7 @@ fn used_bytes(fs: &Simulated) -> u64 {
 
 fn fill(topic: &Topic, records: usize) {
     let mut producer = topic.producer().expect("a producer");
-    (0..records).for_each(|_| _ = producer.send(Record::new(&[b'x'; 20_000]).key("k")).expect("sent"));
+    (0..records).for_each(|_| _ = producer.produce(Record::new(&[b'x'; 20_000]).key("k")).expect("sent"));
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn segments_grow_with_their_log_where_files_are_not_sparse() {
         let broker = open_on(&fs);
         let idle = broker.topic("idle").partitions(32).create().expect("a topic");
         let mut producer = unsynced_producer(&idle);
-        (0..32).for_each(|partition| _ = producer.send(Record::new("v").partition(partition)).expect("sent"));
+        (0..32).for_each(|partition| _ = producer.produce(Record::new("v").partition(partition)).expect("sent"));
         let before = used_bytes(&fs);
         assert!(before < 32 * (128 << 10), "{platform:?}: {before} bytes");
 

@@ -22,7 +22,7 @@ fn send_returns_partition_and_offset() {
     let topic = broker.topic("t").partitions(2).create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
     for (partition, offset) in [(0, 0), (1, 0), (0, 1)] {
-        let at = producer.send(Record::new("v").partition(partition)).expect("sent");
+        let at = producer.produce(Record::new("v").partition(partition)).expect("sent");
         assert_eq!((at.partition, at.offset), (partition, offset));
     }
     assert_eq!(producer.topic().name().as_str(), "t");
@@ -61,20 +61,20 @@ fn every_kind_of_record_round_trips() {
         with_headers.clone(),
         owned(None, Some("later"), 5_250),
     ];
-    producer.send(Record::new("plain")).expect("sent");
-    producer.send(Record::new("").key("")).expect("sent");
-    producer.send(Record::tombstone("k")).expect("sent");
+    producer.produce(Record::new("plain")).expect("sent");
+    producer.produce(Record::new("").key("")).expect("sent");
+    producer.produce(Record::tombstone("k")).expect("sent");
     for (value, timestamp) in [("late", i64::MAX), ("early", i64::MIN), ("zero", 0)] {
-        producer.send(Record::new(value).timestamp(Timestamp(timestamp))).expect("sent");
+        producer.produce(Record::new(value).timestamp(Timestamp(timestamp))).expect("sent");
     }
-    producer.send(with_headers.as_record()).expect("sent");
+    producer.produce(with_headers.as_record()).expect("sent");
     clock.advance(Duration::from_millis(250));
-    producer.send(Record::new("later")).expect("sent");
+    producer.produce(Record::new("later")).expect("sent");
     assert_eq!(records(&topic), expected);
 
-    // `send_batch` and `send_nowait` set the timestamp as `send` does.
+    // `send_batch` and `produce_nowait` set the timestamp as `send` does.
     producer.send_batch(&[Record::new("batched")]).expect("sent");
-    drop(producer.send_nowait(Record::new("collected")).expect("accepted"));
+    drop(producer.produce_nowait(Record::new("collected")).expect("accepted"));
     let stamps: Vec<_> = records(&topic).iter().rev().take(2).map(|record| record.timestamp).collect();
     assert_eq!(stamps, [Timestamp(5_250); 2]);
 
@@ -108,11 +108,11 @@ fn mixed_send_methods_preserve_producer_order() {
             round += 1;
             match round % 4 {
                 0 => {
-                    producer.send(Record::new(&all[next])).expect("sent");
+                    producer.produce(Record::new(&all[next])).expect("sent");
                     next += 1;
                 }
                 1 | 2 => {
-                    drop(producer.send_nowait(Record::new(&all[next])).expect("accepted"));
+                    drop(producer.produce_nowait(Record::new(&all[next])).expect("accepted"));
                     next += 1;
                 }
                 _ => {
@@ -145,8 +145,8 @@ fn concurrent_producer_clones_keep_order_without_loss_or_duplicates() {
                 let (value, partition) = (format!("{thread} {number}"), (number % 3) as u32);
                 let record = Record::new(&value).partition(partition);
                 match number % 3 {
-                    0 => drop(producer.send(record).expect("sent")),
-                    1 => drop(producer.send_nowait(record).expect("accepted")),
+                    0 => drop(producer.produce(record).expect("sent")),
+                    1 => drop(producer.produce_nowait(record).expect("accepted")),
                     _ => drop(producer.send_batch(&[record]).expect("sent")),
                 }
             }
@@ -225,7 +225,7 @@ fn failed_batch_reports_which_records_were_appended() {
         refused.sent.iter().flatten().count() as u64
     );
     // The unsent records of a failed batch are not sent with the next call.
-    let at = producer.send(Record::new("next").partition(1)).expect("sent");
+    let at = producer.produce(Record::new("next").partition(1)).expect("sent");
     assert_eq!(
         drain(&mut reader(&topic)).pop().map(|record| (record.offset, record.value)),
         Some((at.offset, "next".into()))
@@ -270,7 +270,7 @@ fn every_way_to_send_to_many_partitions_shares_one_fsync() {
             }
             _ => {
                 let futures: Vec<_> =
-                    batch.iter().map(|one| producer.send_nowait(one.clone()).expect("taken")).collect();
+                    batch.iter().map(|one| producer.produce_nowait(one.clone()).expect("taken")).collect();
                 match way {
                     "flush" => producer.flush().expect("flushed"),
                     "flush_async" => block_on(producer.flush_async()).expect("flushed"),
@@ -297,11 +297,11 @@ fn acks_level_determines_what_survives_kill_and_power_cut() {
         let broker = open_on(&fs);
         let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
         // The first record makes the segment file durable.
-        topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("v0")).expect("sent");
         let mut producer = topic.producer_builder().acks(acks).build().expect("a producer");
-        producer.send(Record::new("v1")).expect("sent");
+        producer.produce(Record::new("v1")).expect("sent");
         producer.send_batch(&[Record::new("v2")]).expect("sent");
-        producer.send_nowait(Record::new("v3")).expect("accepted").wait().expect("acked");
+        producer.produce_nowait(Record::new("v3")).expect("accepted").wait().expect("acked");
         producer.flush().expect("flushed");
         assert_eq!(values(&small_topic(&open_on(&fs.kill()), "t")), numbered(0..4), "{acks:?}, the process died");
         let left = if survives_power_cut { 4 } else { 1 };
@@ -317,7 +317,7 @@ fn flush_messages_bounds_loss_in_power_cut() {
     let topic = broker.topic("t").segment_bytes(SMALL).flush_messages(3).create().expect("a topic");
     let mut producer = unsynced_producer(&topic);
     for (sent, value) in numbered(0..10).iter().enumerate() {
-        producer.send(Record::new(value)).expect("sent");
+        producer.produce(Record::new(value)).expect("sent");
         let left = values(&small_topic(&open_on(&fs.crash(0)), "t")).len();
         assert!(sent + 1 - left < 3, "{left} of {} are left", sent + 1);
     }
@@ -341,11 +341,15 @@ fn key_partitioning_matches_kafka_java_client() {
     for (key, hash) in cases {
         let expected = (hash.cast_unsigned() & 0x7fff_ffff) % 1000;
         let record = || Record::new("v").key(key);
-        assert_eq!(producer.send(record()).expect("sent").partition, expected, "{key:?}");
-        assert_eq!(producer.send_nowait(record()).expect("accepted").partition(), expected, "{key:?}");
+        assert_eq!(producer.produce(record()).expect("sent").partition, expected, "{key:?}");
+        assert_eq!(producer.produce_nowait(record()).expect("accepted").partition(), expected, "{key:?}");
         assert_eq!(producer.send_batch(&[record()]).expect("sent")[0].partition, expected, "{key:?}");
         let elsewhere = record().partition((expected + 1) % 1000);
-        assert_eq!(producer.send(elsewhere).expect("sent").partition, (expected + 1) % 1000, "explicit partition wins");
+        assert_eq!(
+            producer.produce(elsewhere).expect("sent").partition,
+            (expected + 1) % 1000,
+            "explicit partition wins"
+        );
     }
 }
 
@@ -357,7 +361,7 @@ fn keyless_records_spread_over_partitions_per_batch() {
         |topic: &headwater::Topic| topic.metrics().iter().filter(|of| of.records_appended > 0).count();
     let mut producer = unsynced_producer(&topic);
     for _ in 0..4 {
-        producer.send(Record::new("v")).expect("sent");
+        producer.produce(Record::new("v")).expect("sent");
     }
     assert_eq!(partitions_with_records(&topic), 4, "send");
 
@@ -378,7 +382,7 @@ fn keyless_records_spread_over_partitions_per_batch() {
         topic.producer_builder().acks(Acks::Appended).linger(crate::support::FOREVER).batch_bytes(2048).build();
     let producer = producer.as_mut().expect("a producer");
     for _ in 0..4_000 {
-        drop(producer.send_nowait(Record::new(&[b'x'; 100])).expect("accepted"));
+        drop(producer.produce_nowait(Record::new(&[b'x'; 100])).expect("accepted"));
     }
     producer.flush().expect("flushed");
     let metrics = topic.metrics();
@@ -415,23 +419,23 @@ fn custom_partitioner_runs_once_and_its_errors_reject_record() {
     let builder = topic.producer_builder().partitioner(ByValue(Arc::clone(&asked)));
     let mut producer = builder.acks(Acks::Appended).build().expect("a producer");
 
-    assert_eq!(producer.send(Record::new("v")).expect("sent").partition, 2);
-    assert_eq!(producer.send(Record::new("v").partition(1)).expect("sent").partition, 1);
+    assert_eq!(producer.produce(Record::new("v")).expect("sent").partition, 2);
+    assert_eq!(producer.produce(Record::new("v").partition(1)).expect("sent").partition, 1);
     assert_eq!(asked.load(Ordering::SeqCst), 1, "not called for an explicit partition");
-    producer.send(Record::new("anywhere")).expect("sent");
+    producer.produce(Record::new("anywhere")).expect("sent");
     let in_log = |topic: &headwater::Topic| topic.metrics().iter().map(|of| of.records_appended).sum::<u64>();
     let before = in_log(&topic);
     for (value, kind) in [("panics", "panicked"), ("outside", "unknown_partition")] {
-        let refused = producer.send(Record::new(value)).expect_err(value);
+        let refused = producer.produce(Record::new(value)).expect_err(value);
         assert_eq!((refused.error.kind(), refused.record.value_bytes()), (kind, Some(value.as_bytes())));
-        let refused = producer.send_nowait(Record::new(value)).expect_err(value);
+        let refused = producer.produce_nowait(Record::new(value)).expect_err(value);
         assert_eq!((refused.error.kind(), refused.record.value_bytes()), (kind, Some(value.as_bytes())));
         let refused = producer.send_batch(&[Record::new(value)]).expect_err(value);
         assert_eq!((refused.error.kind(), &refused.sent[..]), (kind, &[None][..]));
     }
     producer.flush().expect("flushed");
     assert_eq!(in_log(&topic), before, "a rejected record was sent");
-    assert_eq!(producer.send(Record::new("v")).expect("as before").partition, 2);
+    assert_eq!(producer.produce(Record::new("v")).expect("as before").partition, 2);
 }
 
 #[test]
@@ -441,18 +445,18 @@ fn oversized_record_is_returned_with_size_and_limit() {
     let mut producer = unsynced_producer(&topic);
     let too_large = [b'x'; 2048];
     let record = || Record::new(&too_large).key("k").header("h", "1");
-    let refused = producer.send(record()).expect_err("too large");
+    let refused = producer.produce(record()).expect_err("too large");
     let Error::RecordTooLarge { topic: named, size, limit: 2048 } = &*refused.error else { panic!("{refused}") };
     assert!(named == "t" && *size > 2048 && refused.error.is_invalid_input(), "{refused}");
     assert_eq!(refused.into_inner(), record());
-    assert_eq!(producer.send_nowait(record()).expect_err("too large").into_inner(), record());
+    assert_eq!(producer.produce_nowait(record()).expect_err("too large").into_inner(), record());
     assert_eq!(producer.send_batch(&[record()]).expect_err("too large").sent, [None]);
     // A record about 100 bytes below the limit is accepted, even if it is larger than `batch_bytes`.
     let mut small = topic.producer_builder().batch_bytes(512).acks(Acks::Appended).build().expect("a producer");
     let large = [b'y'; 1900];
-    small.send_nowait(Record::new("before")).expect("accepted").wait().expect("appended");
-    let large = small.send_nowait(Record::new(&large)).expect("accepted");
-    let after = small.send_nowait(Record::new("after")).expect("accepted");
+    small.produce_nowait(Record::new("before")).expect("accepted").wait().expect("appended");
+    let large = small.produce_nowait(Record::new(&large)).expect("accepted");
+    let after = small.produce_nowait(Record::new("after")).expect("accepted");
     assert_eq!((large.wait().expect("appended"), after.wait().expect("appended")), (1, 2));
     let refusal = topic.producer_builder().batch_bytes(511).build().expect_err("below the limit");
     assert!(matches!(refusal, Error::InvalidConfig { setting: "batch.size", .. }), "{refusal}");
@@ -467,10 +471,10 @@ fn send_on_full_disk_returns_record_and_appends_nothing() {
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");
         fs.fail(Fault::once(FaultKind::Enospc).only(kind).after(fs.operations_of(kind) + passed));
-        let refused = producer.send(Record::new("v0").key("k")).expect_err("no space for a segment");
+        let refused = producer.produce(Record::new("v0").key("k")).expect_err("no space for a segment");
         assert!(refused.error.is_full() && refused.error.is_retriable(), "{kind:?} {passed}: {refused}");
         assert_eq!((topic.metrics()[0].appends_refused, topic.metrics()[0].log_end), (1, 0), "{kind:?} {passed}");
-        assert_eq!(producer.send(refused.into_inner()).expect("space is free again").offset, 0);
+        assert_eq!(producer.produce(refused.into_inner()).expect("space is free again").offset, 0);
         assert_eq!(values(&topic), ["v0"]);
     }
 }

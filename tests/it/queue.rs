@@ -119,7 +119,7 @@ fn out_of_order_acks_survive_restart_and_unacked_jobs_return() {
     for job in jobs {
         if [1, 2, 4].contains(&job.offset()) { job.ack().expect("an ack") } else { kept.push(job) }
     }
-    assert_eq!((queue.metrics().done_beyond_prefix, queue.metrics().in_flight), (3, 3));
+    assert_eq!((queue.metrics().expect("known").done_beyond_prefix, queue.metrics().expect("known").in_flight), (3, 3));
     for (fs, what) in [(fs.kill(), "killed"), (fs.crash(0), "without power, nothing unsynced left")] {
         let broker = open_on(&fs);
         let queue = mailers(&broker).build().expect("the queue opens");
@@ -144,7 +144,7 @@ fn timed_out_job_is_redelivered_and_late_ack_rejected() {
     // The delivery has expired, although no other worker has taken the job yet.
     assert_eq!(slow.extend(MINUTE).expect_err("expired").kind(), "delivery_expired");
     let again = take(&queue);
-    assert_eq!((again.offset(), again.delivery_count(), queue.metrics().expired), (0, 2, 1));
+    assert_eq!((again.offset(), again.delivery_count(), queue.metrics().expect("known").expired), (0, 2, 1));
     let late = slow.ack().expect_err("the job was redelivered");
     assert!(matches!(late, Error::DeliveryExpired { offset: 0, .. }), "{late}");
     assert!(late.to_string().contains("\"mailers\""), "{late}");
@@ -163,7 +163,7 @@ fn retried_job_is_delayed_without_blocking_others() {
     take(&queue).retry().expect("retried with the 10 s backoff");
     take(&queue).ack().expect("an ack");
     take_none(&queue);
-    assert_eq!(queue.metrics().delayed, 2);
+    assert_eq!(queue.metrics().expect("known").delayed, 2);
     clock.advance(10 * SECOND);
     let job = take(&queue);
     assert_eq!((job.offset(), job.delivery_count()), (1, 2));
@@ -225,7 +225,7 @@ fn exhausted_job_becomes_dead_letter_with_origin_headers() {
     let broker = open(&fs, &clock);
     let orders = small_topic(&broker, "orders");
     let record = Record::new(b"spoilt").key(b"k").header("trace", b"4bf9").timestamp(Timestamp(77));
-    orders.producer().expect("a producer").send(record).expect("sent");
+    orders.producer().expect("a producer").produce(record).expect("sent");
     let queue = mailers(&broker).max_deliveries(2).build().expect("the queue opens");
 
     take(&queue).retry().expect("retried");
@@ -251,7 +251,7 @@ fn exhausted_job_becomes_dead_letter_with_origin_headers() {
     assert!(letter.timestamp > NOW, "a dead letter gets the current time, for retention: {:?}", letter.timestamp);
     clock.advance(FOREVER);
     take_none(&queue);
-    assert_eq!(queue.metrics().dead_lettered, 1);
+    assert_eq!(queue.metrics().expect("known").dead_lettered, 1);
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn dead_letter_reason_names_how_delivery_ended() {
     let letters = records(&broker.topic("dead").open().expect("opened"));
     let told: Vec<_> = letters.iter().map(|letter| (headers(letter)["offset"], headers(letter)["reason"])).collect();
     assert_eq!(told, [("0", "rejected"), ("1", "dropped"), ("2", "timed-out"), ("3", "interrupted")]);
-    assert_eq!(queue.metrics().oldest_age, None);
+    assert_eq!(queue.metrics().expect("known").oldest_age, None);
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn dead_letter_waits_for_disk_space_and_reports_error() {
     assert!(first.reject().expect_err("the disk is full").is_full());
     drop(second);
     assert!(queue.take(Duration::ZERO).expect_err("the dead letters cannot be written").is_full());
-    let metrics = queue.metrics();
+    let metrics = queue.metrics().expect("known");
     assert_eq!((metrics.dead_waiting, metrics.dead_lettered), (2, 0));
     assert!(metrics.dead_letters_refused >= 2, "{metrics:?}");
 
@@ -319,7 +319,7 @@ fn dead_letter_waits_for_disk_space_and_reports_error() {
     take_none(&queue);
     let dead = broker.topic("dead").open().expect("opened");
     assert_eq!(values(&dead), numbered(0..2));
-    assert_eq!(queue.metrics().dead_waiting, 0);
+    assert_eq!(queue.metrics().expect("known").dead_waiting, 0);
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn redrive_resends_only_own_dead_letters_once() {
     for number in 0..6 {
         let value = format!("v{number}");
         let record = Record::new(&value).key(b"k").header("trace", &value).partition(number % 2);
-        producer.send(record).expect("sent");
+        producer.produce(record).expect("sent");
     }
     let other = broker.queue("others").topic("orders").dead_letter("dead").build().expect("the queue opens");
     take(&other).reject().expect("dead-lettered");
@@ -379,7 +379,7 @@ fn max_in_flight_does_not_count_acked_jobs() {
     let held = queue.take_batch(10, Duration::ZERO).expect("a take");
     assert_eq!(held.len(), 2, "three are in flight");
     take_none(&queue);
-    let metrics = queue.metrics();
+    let metrics = queue.metrics().expect("known");
     assert_eq!((metrics.partitions_full, metrics.in_flight, metrics.done_beyond_prefix), (1, 3, 49));
 
     // An ack frees capacity and wakes a waiting worker.
@@ -502,7 +502,7 @@ fn async_take_and_ack_wake_on_time() {
     let queue = broker.queue("q").topic("orders").build().expect("a queue");
     let sender = thread::spawn({
         let orders = orders.clone();
-        move || unsynced_producer(&orders).send(Record::new(b"v0")).map(drop).map_err(Error::from)
+        move || unsynced_producer(&orders).produce(Record::new(b"v0")).map(drop).map_err(Error::from)
     });
     block_on(async {
         let job = queue.take_async().await.expect("a take");
@@ -511,7 +511,7 @@ fn async_take_and_ack_wake_on_time() {
         let job = queue.take_async().await.expect("the delay expires");
         assert_eq!(job.delivery_count(), 2);
         queue.ack_all_async([job]).await.expect("an ack");
-        unsynced_producer(&orders).send(Record::new(b"v1")).expect("sent");
+        unsynced_producer(&orders).produce(Record::new(b"v1")).expect("sent");
         queue.take_async().await.expect("a take").ack_async().await.expect("an ack");
     });
     join_thread("the sender", sender).expect("sent");
@@ -527,7 +527,7 @@ fn queue_serves_partitions_and_topics_round_robin() {
         for (topic, partition) in [(&orders, 0), (&orders, 1), (&returns, 0)] {
             let value = format!("v{number}");
             let record = Record::new(&value).partition(partition);
-            topic.producer().expect("a producer").send(record).expect("sent");
+            topic.producer().expect("a producer").produce(record).expect("sent");
         }
     }
     let queue = broker.queue("q").topic("orders").topic("returns").build().expect("a queue");
@@ -545,7 +545,7 @@ fn job_is_fsynced_before_delivery() {
     let fs = simulated_fs();
     let broker = open_on(&fs);
     let orders = broker.topic("orders").flush_interval(None).create().expect("a topic");
-    unsynced_producer(&orders).send(Record::new(b"v0")).expect("it is in the page cache");
+    unsynced_producer(&orders).produce(Record::new(b"v0")).expect("it is in the page cache");
     assert_eq!(orders.metrics()[0].durable_end, 0);
     let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
     let job = take(&queue);
@@ -569,7 +569,7 @@ fn ack_all_acks_valid_jobs_and_reports_expired_one() {
     let again = take(&queue);
     let late = queue.ack_all(jobs).expect_err("one is late");
     assert!(matches!(late, Error::DeliveryExpired { offset: 0, .. }), "{late}");
-    assert_eq!((again.offset(), again.delivery_count(), queue.metrics().unfinished()), (0, 2, 1));
+    assert_eq!((again.offset(), again.delivery_count(), queue.metrics().expect("known").unfinished()), (0, 2, 1));
     queue.ack_all([]).expect("an empty list is valid");
 
     let other = broker.queue("others").topic("orders").build().expect("the queue opens");
@@ -643,7 +643,7 @@ fn deleted_records_are_skipped_and_held_job_stays_readable() {
     let orders = small_topic(&broker, "orders");
     let large = vec![b'x'; 9_000];
     for _ in 0..40 {
-        orders.producer().expect("a producer").send(Record::new(&large)).expect("sent");
+        orders.producer().expect("a producer").produce(Record::new(&large)).expect("sent");
     }
     let queue = mailers(&broker).max_in_flight(2).build().expect("the queue opens");
     let job = take(&queue);
@@ -667,7 +667,7 @@ fn queue_protects_jobs_from_retention_before_first_ack() {
     let orders = broker.topic("orders").segment_bytes(SMALL).retention(retention).create().expect("a topic");
     let queue = broker.queue("mailers").topic("orders").build().expect("the queue opens");
     for _ in 0..20 {
-        unsynced_producer(&orders).send(Record::new(&[0; 10_000])).expect("sent");
+        unsynced_producer(&orders).produce(Record::new(&[0; 10_000])).expect("sent");
     }
     let mut others = broker.consumer("others", Start::Earliest).topics(["orders"]).build().expect("a consumer");
     while let Some(batch) = others.poll(Duration::ZERO).expect("a poll") {
@@ -684,7 +684,7 @@ fn new_queue_protects_jobs_from_retention_after_a_power_cut() {
     let retention = Retention::forever().until_consumed();
     let orders = broker.topic("orders").segment_bytes(SMALL).retention(retention).create().expect("a topic");
     for _ in 0..20 {
-        orders.producer().expect("a producer").send(Record::new(&[0; 10_000])).expect("sent");
+        orders.producer().expect("a producer").produce(Record::new(&[0; 10_000])).expect("sent");
     }
     let _queue = broker.queue("mailers").topic("orders").build().expect("the queue opens");
 
@@ -835,7 +835,7 @@ fn randomly_failing_workers_ack_each_job_exactly_once() {
     let done = done.into_inner().expect("no panic");
     assert!(done.values().all(|times| *times == 1) && done.len() == JOBS, "each is acked once");
     take_none(&queue);
-    let metrics = queue.metrics();
+    let metrics = queue.metrics().expect("known");
     assert_eq!((metrics.ready, metrics.in_flight, metrics.delayed, metrics.acked), (0, 0, 0, JOBS as u64));
 }
 
@@ -857,15 +857,18 @@ fn metrics_report_job_states_and_oldest_age() {
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 5);
     clock.advance(7 * SECOND);
-    assert_eq!((queue.metrics().ready, queue.metrics().oldest_age), (5, Some(7 * SECOND)));
+    assert_eq!(
+        (queue.metrics().expect("known").ready, queue.metrics().expect("known").oldest_age),
+        (5, Some(7 * SECOND))
+    );
     let first = take(&queue);
     take(&queue).retry_after(SECOND).expect("retried");
     take(&queue).ack().expect("an ack");
-    let metrics = queue.metrics();
+    let metrics = queue.metrics().expect("known");
     assert_eq!((metrics.ready, metrics.in_flight, metrics.delayed, metrics.done_beyond_prefix), (2, 1, 1, 1));
     assert_eq!((metrics.delivered, metrics.acked), (3, 1));
     clock.jump(Timestamp(0));
-    assert_eq!(queue.metrics().oldest_age, Some(Duration::ZERO), "an age is never negative");
+    assert_eq!(queue.metrics().expect("known").oldest_age, Some(Duration::ZERO), "an age is never negative");
     let shared: Arc<Queue> = Arc::new(queue);
     assert!(format!("{shared:?}").contains("mailers"));
     first.ack().expect("an ack");
@@ -879,7 +882,7 @@ fn workers_that_race_for_a_full_window_skip_no_job() {
     let queue = broker.queue("mailers").topic("orders").max_in_flight(1).build().expect("a queue");
     let work = || {
         let mut done = 0;
-        while Some(queue.metrics()).is_some_and(|now| now.ready + now.in_flight > 0) {
+        while Some(queue.metrics().expect("known")).is_some_and(|now| now.ready + now.in_flight > 0) {
             while let Some(job) = queue.take(Duration::ZERO).expect("a job or none") {
                 job.ack().expect("acked");
                 done += 1;

@@ -20,7 +20,7 @@ const FIRST_RECORD: usize = 4096 + 80;
 fn send_synced(topic: &Topic, values: impl IntoIterator<Item = String>) {
     let mut producer = topic.producer().expect("a producer");
     for value in values {
-        producer.send(Record::new(&value).partition(0)).expect("sent");
+        producer.produce(Record::new(&value).partition(0)).expect("sent");
     }
 }
 
@@ -42,7 +42,7 @@ fn assert_first_record_is_corrupt(fs: &Simulated, end: u64) {
     assert!(matches!(&refusal, Error::Damaged(damage) if (damage.from, damage.to) == (0, 1)), "{refusal}");
     reader(&topic).poll(Duration::ZERO).map(drop).expect_err("a second reader, but no second alert");
     assert!(matches!(&*alerts(&broker), [Alert::CorruptionFound { damage }] if damage.to == 1));
-    assert_eq!(topic.producer().expect("a producer").send(Record::new("next")).expect("sent").offset, end);
+    assert_eq!(topic.producer().expect("a producer").produce(Record::new("next")).expect("sent").offset, end);
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn bit_flip_in_unsynced_records_is_corruption_after_kill() {
     let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
     for value in numbered(0..10) {
-        unsynced_producer(&topic).send(Record::new(&value)).expect("sent");
+        unsynced_producer(&topic).produce(Record::new(&value)).expect("sent");
     }
     let after = fs.kill();
     after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("the file exists");
@@ -183,7 +183,7 @@ fn lost_page_with_same_boot_id_counts_as_power_cut() {
     let topic = small_topic(&open_on(&fs), "t");
     send_synced(&topic, numbered(0..5));
     for _ in 0..20 {
-        unsynced_producer(&topic).send(Record::new(&[7; 5000])).expect("sent");
+        unsynced_producer(&topic).produce(Record::new(&[7; 5000])).expect("sent");
     }
     let after = fs.kill();
     after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[8192..12_288].fill(0)).expect("the file exists");
@@ -202,7 +202,7 @@ fn compaction_resumes_after_kill_without_new_append() {
         broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
     for _ in 0..20 {
-        producer.send(Record::new(&[7; 10_000]).key("same")).expect("sent");
+        producer.produce(Record::new(&[7; 10_000]).key("same")).expect("sent");
     }
     let broker = open_on(&fs.kill());
     let topic = broker.topic("t").open().expect("it opens");
@@ -216,7 +216,7 @@ fn gap_before_entries_of_the_shared_log_is_reported_despite_a_clean_control_file
     let broker = open_on(&fs);
     let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).create().expect("a topic");
     let first = Record::new("v").partition(0);
-    topic.producer().expect("a producer").send(first).expect("sent");
+    topic.producer().expect("a producer").produce(first).expect("sent");
     let paths = files(&fs, &topic, "");
     drop(topic);
     close(broker);
@@ -225,7 +225,7 @@ fn gap_before_entries_of_the_shared_log_is_reported_despite_a_clean_control_file
     let broker = open_on(&fs);
     let mut producer = broker.topic("t").open().expect("the topic").producer().expect("a producer");
     // Offset 1 is fsynced in its segment, and offset 2 in the shared log.
-    producer.send(Record::new("v").partition(0)).expect("sent");
+    producer.produce(Record::new("v").partition(0)).expect("sent");
     producer.send_batch(&[Record::new("v").partition(0), Record::new("v").partition(1)]).expect("sent");
     let after = fs.kill();
     for (path, bytes) in paths.iter().zip(outdated) {
@@ -342,7 +342,7 @@ fn lost_control_file_is_rebuilt_with_alert() {
 fn retry_stays_duplicate_after_losing_all_producer_snapshots() {
     let is_new = |topic: &Topic| {
         let mut producer = topic.producer_builder().build_idempotent("loader").expect("a producer");
-        producer.send(1, Record::new("once")).expect("sent").is_new()
+        producer.produce(1, Record::new("once")).expect("sent").is_new()
     };
     let fs = simulated_fs();
     let broker = open_on(&fs);
@@ -368,7 +368,7 @@ fn recovery_and_quarantine_keep_segment_files_sparse() {
     let broker = Broker::open(dir.path()).expect("a broker");
     let topic = broker.topic("t").flush_interval(None).create().expect("a topic");
     for _ in 0..10 {
-        unsynced_producer(&topic).send(Record::new(&[7; 5000])).expect("sent");
+        unsynced_producer(&topic).produce(Record::new(&[7; 5000])).expect("sent");
     }
     let segment = dir.path().join("topics").join(format!("{}-0/{:020}.log", topic.id(), 0));
     drop((topic, broker));
@@ -399,7 +399,7 @@ fn partition_opens_after_the_segment_of_its_recovery_point_was_deleted() {
     let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    let send = || _ = unsynced_producer(&topic).send(Record::new(&[7; 10_000])).expect("sent");
+    let send = || _ = unsynced_producer(&topic).produce(Record::new(&[7; 10_000])).expect("sent");
     (0..6).for_each(|_| send());
     topic.delete_records_before(0, 6).expect("deleted");
     let recover = |fs: &Simulated| {

@@ -49,7 +49,7 @@ fn panicking_waker_does_not_fail_the_send() {
         let sent = while_waiting(
             &mut reader(&topic),
             || panic!("deliberate panic in a waker"),
-            || producer.send(Record::new("v0")),
+            || producer.produce(Record::new("v0")),
         );
         assert_eq!(sent.expect("sent").offset, 0);
         assert_eq!(values(&topic), numbered(0..1));
@@ -63,8 +63,8 @@ fn waker_can_send_to_the_partition_that_woke_it() {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("t").create().expect("a topic");
         let (mut producer, mut replying) = (unsynced_producer(&topic), unsynced_producer(&topic));
-        let reply = move || assert_eq!(replying.send(Record::new("v1")).expect("sent").offset, 1);
-        while_waiting(&mut reader(&topic), reply, || producer.send(Record::new("v0"))).expect("sent");
+        let reply = move || assert_eq!(replying.produce(Record::new("v1")).expect("sent").offset, 1);
+        while_waiting(&mut reader(&topic), reply, || producer.produce(Record::new("v0"))).expect("sent");
         assert_eq!(values(&topic), numbered(0..2));
     });
     join_thread("the sends", sending);
@@ -84,7 +84,7 @@ fn waker_panic_in_linger_thread_does_not_block_later_records() {
         // Polls after the send, so that only the linger thread can wake the consumer. Retries if the poll comes too
         // late.
         while !was_woken.load(Ordering::SeqCst) {
-            drop(producer.send_nowait(Record::new("v")).expect("accepted"));
+            drop(producer.produce_nowait(Record::new("v")).expect("accepted"));
             count += 1;
             let theirs = Arc::clone(&was_woken);
             let panicking: Box<dyn FnOnce() + Send> = Box::new(move || {
@@ -99,7 +99,7 @@ fn waker_panic_in_linger_thread_does_not_block_later_records() {
         }
         // No caller waits for these records, so the linger thread must send them.
         for appended in count + 1..count + 4 {
-            drop(producer.send_nowait(Record::new("v")).expect("accepted"));
+            drop(producer.produce_nowait(Record::new("v")).expect("accepted"));
             wait_until("the linger passes", || topic.metrics()[0].records_appended == appended);
         }
     });
@@ -111,7 +111,7 @@ fn dropping_producer_flushes_while_send_future_is_alive() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = lingering_producer(&topic, Acks::Appended);
-    let ticket = producer.send_nowait(Record::new("v0")).expect("accepted");
+    let ticket = producer.produce_nowait(Record::new("v0")).expect("accepted");
     drop(producer);
     assert_eq!(values(&topic), numbered(0..1), "dropping the producer appended nothing");
     assert_eq!(ticket.wait().expect("appended"), 0);
@@ -128,7 +128,7 @@ fn record_acked_after_skipped_corruption_survives_power_cut() {
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");
         for number in 0..5_u8 {
-            producer.send(Record::new(&[b'a' + number; 100])).expect("acked as synced");
+            producer.produce(Record::new(&[b'a' + number; 100])).expect("acked as synced");
         }
         // Flips one bit in the last segment, after its last index entry.
         let after = fs.kill();
@@ -141,7 +141,7 @@ fn record_acked_after_skipped_corruption_survives_power_cut() {
         let broker = open(&after);
         let topic = broker.topic("t").open().expect("the corruption is skipped");
         let sent =
-            topic.producer().expect("a producer").send(Record::new("behind the damage")).expect("acked as synced");
+            topic.producer().expect("a producer").produce(Record::new("behind the damage")).expect("acked as synced");
         assert_eq!(sent.offset, 5, "closes: {closes}");
         if closes {
             drop(topic);
@@ -164,7 +164,7 @@ fn new_nested_or_relative_data_directory_survives_power_cut() {
         let fs = simulated_fs();
         let broker = open(&fs);
         let topic = broker.topic("t").create().expect("a topic");
-        topic.producer().expect("a producer").send(Record::new("v0")).expect("acked as synced");
+        topic.producer().expect("a producer").produce(Record::new("v0")).expect("acked as synced");
         let after = fs.crash(0);
         assert!(!after.files().is_empty(), "{dir}: the acked record is lost");
         let broker = open(&after);
@@ -178,7 +178,7 @@ fn extend(topic: &Topic, acks: Acks, name: &str, count: u64, there: &mut Vec<Str
     let mut producer = builder.build().expect("a producer");
     for number in 0..count {
         let value = format!("{name} {number:04}");
-        producer.send(Record::new(&value)).expect("sent");
+        producer.produce(Record::new(&value)).expect("sent");
         there.push(value);
     }
 }
@@ -249,7 +249,7 @@ fn topic_with_missing_files_is_corrupt_not_new() {
         let broker = open_dir(data.path());
         let topic = small_topic(&broker, "t");
         let partition = data.path().join("topics").join(format!("{}-0", topic.id()));
-        topic.producer().expect("a producer").send(Record::new("v0")).expect("acked as synced");
+        topic.producer().expect("a producer").produce(Record::new("v0")).expect("acked as synced");
         drop(topic);
         close(broker);
         fs::remove_dir_all(&partition).expect("removed");
@@ -271,7 +271,7 @@ fn large_hole_after_process_kill_is_not_a_torn_tail() {
     let mut producer = topic.producer().expect("a producer");
     let value = |number: u64| format!("{number:0>1000}");
     for number in 0..40 {
-        producer.send(Record::new(&value(number))).expect("acked as synced");
+        producer.produce(Record::new(&value(number))).expect("acked as synced");
     }
     let segment = segments(&fs, &topic).remove(0);
     let after = fs.kill();

@@ -32,7 +32,7 @@ fn small(broker: &Broker, name: &str) -> TopicBuilder {
 fn fill(topic: &Topic, segments: u64) {
     let mut producer = topic.producer().expect("a producer");
     for _ in 0..segments * PER_SEGMENT + 1 {
-        producer.send(Record::new(&[b'x'; LARGE])).expect("sent");
+        producer.produce(Record::new(&[b'x'; LARGE])).expect("sent");
     }
 }
 
@@ -78,7 +78,7 @@ fn record_retention_keeps_at_least_its_limit() {
     fill(&topic, 2);
     broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(range(&topic).start, 0, "one record too few would remain");
-    topic.producer().expect("a producer").send(Record::new("one more")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("one more")).expect("sent");
     broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(range(&topic).start, PER_SEGMENT);
     topic.alter(|config| config.retention = of(0)).expect("altered");
@@ -92,7 +92,7 @@ fn record_retention_ignores_offsets_removed_by_compaction() {
     let topic = small(&broker, "t").cleanup_policy(CleanupPolicy::CompactAndDelete).create().expect("created");
     let mut producer = topic.producer().expect("a producer");
     for key in ["a", "b", "c", "d"].into_iter().chain(["e"; 9]) {
-        producer.send(Record::new(&[b'x'; LARGE]).key(key)).expect("sent");
+        producer.produce(Record::new(&[b'x'; LARGE]).key(key)).expect("sent");
     }
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").records_compacted, 7);
     topic.alter(|config| config.retention = Retention::forever().max_records(5)).expect("altered");
@@ -110,7 +110,7 @@ fn age_retention_uses_max_timestamp_and_rolls_active_segment() {
     broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(range(&topic).start, 0, "an hour old is not older than an hour");
     // One recent record keeps its whole segment.
-    unsynced_producer(&topic).send(Record::new("young")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("young")).expect("sent");
     clock.advance(Duration::from_millis(1));
     broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(range(&topic).start, 2 * PER_SEGMENT);
@@ -123,7 +123,7 @@ fn age_retention_uses_max_timestamp_and_rolls_active_segment() {
     // An empty segment is not rolled.
     clock.advance(HOUR * 1000);
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 0);
-    assert_eq!(unsynced_producer(&topic).send(Record::new("next")).expect("sent").offset, all);
+    assert_eq!(unsynced_producer(&topic).produce(Record::new("next")).expect("sent").offset, all);
 }
 
 #[test]
@@ -159,9 +159,9 @@ fn segment_rolls_when_first_record_reaches_segment_age() {
         let topic =
             small(&broker, "t").segment_age(HOUR).retention(Retention::bytes(1 << 40)).create().expect("created");
         let mut producer = unsynced_producer(&topic);
-        producer.send(Record::new("first")).expect("sent");
+        producer.produce(Record::new("first")).expect("sent");
         clock.advance(HOUR - Duration::from_millis(1));
-        producer.send(Record::new("second")).expect("sent");
+        producer.produce(Record::new("second")).expect("sent");
         assert_eq!(topic.metrics()[0].segments, 1, "not yet");
         // The segment's age survives a restart.
         drop((producer, topic));
@@ -172,13 +172,13 @@ fn segment_rolls_when_first_record_reaches_segment_age() {
         match appends {
             // The segment rolls because of its age. A timestamp far in the future does not cause a roll by itself.
             true => {
-                unsynced_producer(&topic).send(Record::new("third").timestamp(Timestamp(i64::MAX))).expect("sent");
+                unsynced_producer(&topic).produce(Record::new("third").timestamp(Timestamp(i64::MAX))).expect("sent");
             }
             false => assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 1),
         }
         assert_eq!(segments(&fs, &topic).len(), 2);
         for _ in 0..3 {
-            unsynced_producer(&topic).send(Record::new("more").timestamp(Timestamp(i64::MAX))).expect("sent");
+            unsynced_producer(&topic).produce(Record::new("more").timestamp(Timestamp(i64::MAX))).expect("sent");
         }
         assert_eq!(segments(&fs, &topic).len(), 2, "a future timestamp rolled a segment");
     }
@@ -236,7 +236,7 @@ fn compact_policy_disables_retention() {
     let topic = topic.create().expect("created");
     let mut producer = topic.producer().expect("a producer");
     for key in 0..4 * PER_SEGMENT {
-        producer.send(Record::new(&[b'x'; LARGE]).key(&key.to_le_bytes())).expect("sent");
+        producer.produce(Record::new(&[b'x'; LARGE]).key(&key.to_le_bytes())).expect("sent");
     }
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_deleted, 0);
     topic.alter(|config| config.cleanup_policy = CleanupPolicy::Delete).expect("altered");
@@ -250,11 +250,11 @@ fn retention_keeps_unsynced_segments() {
     let topic = small(&broker, "t").flush_interval(None).retention(Retention::bytes(0)).create().expect("created");
     let mut producer = unsynced_producer(&topic);
     for _ in 0..3 * PER_SEGMENT {
-        producer.send(Record::new(&[b'x'; LARGE])).expect("sent");
+        producer.produce(Record::new(&[b'x'; LARGE])).expect("sent");
     }
     assert_eq!(topic.metrics()[0].durable_end, 0);
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_deleted, 0);
-    topic.producer().expect("a producer").send(Record::new("synced")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("synced")).expect("sent");
     assert!(broker.housekeep().expect("housekeeping succeeds").segments_deleted > 0);
     let offsets = range(&topic);
     drop(producer);
@@ -331,7 +331,7 @@ fn delete_records_before_works_at_any_offset_and_is_durable() {
             let broker = open_on(&fs);
             let topic = broker.topic("t").open().expect("opens");
             assert_eq!((range(&topic), left(&topic)), (from..40, expected(from)), "{from} after {what}");
-            assert_eq!(unsynced_producer(&topic).send(Record::new("40")).expect("sent").offset, 40);
+            assert_eq!(unsynced_producer(&topic).produce(Record::new("40")).expect("sent").offset, 40);
         }
         assert_eq!((range(&topic), left(&topic)), (from..40, expected(from)));
     }
@@ -356,14 +356,14 @@ fn corruption_before_log_start_is_harmless() {
     let broker = open_on(&fs);
     let topic = small(&broker, "t").create().expect("created");
     fill(&topic, 0);
-    unsynced_producer(&topic).send(Record::new("v1")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v1")).expect("sent");
     let path = segments(&fs, &topic).remove(0);
     topic.delete_records_before(0, 2).expect("deleted");
     for fs in [fs.crash(0), fs.kill()] {
         fs.corrupt(&path, |bytes| bytes[4096..8192].fill(0xAB)).expect("the file exists");
         let topic = open_on(&fs).topic("t").open().expect("opens");
         assert_eq!(range(&topic), 2..2);
-        assert_eq!(unsynced_producer(&topic).send(Record::new("v2")).expect("sent").offset, 2);
+        assert_eq!(unsynced_producer(&topic).produce(Record::new("v2")).expect("sent").offset, 2);
         assert_eq!(values(&topic), ["v2"]);
     }
 }
@@ -429,10 +429,10 @@ fn reads_racing_with_retention_never_report_corruption() {
         })
     };
     for _ in 0..300 {
-        producer.send(Record::new(&[b'x'; LARGE])).expect("sent");
+        producer.produce(Record::new(&[b'x'; LARGE])).expect("sent");
         broker.housekeep().expect("housekeeping succeeds");
     }
-    producer.send(Record::new("end")).expect("sent");
+    producer.produce(Record::new("end")).expect("sent");
     join_thread("the reader ends", reading);
 }
 
@@ -472,7 +472,7 @@ fn budget_deletes_by_priority_and_age_and_spares_forever_topics() {
     let mut producer = kept.producer().expect("a producer");
     let refused = loop {
         broker.housekeep().expect("housekeeping succeeds");
-        if let Err(refused) = producer.send(Record::new(&[b'x'; LARGE])) {
+        if let Err(refused) = producer.produce(Record::new(&[b'x'; LARGE])) {
             break refused;
         }
     };
@@ -487,7 +487,7 @@ fn budget_deletes_by_priority_and_age_and_spares_forever_topics() {
     for name in ["old", "new"] {
         broker.delete_topic(name).expect("deleted");
     }
-    producer.send(Record::new(&[b'x'; LARGE])).expect("space is free again");
+    producer.produce(Record::new(&[b'x'; LARGE])).expect("space is free again");
 }
 
 #[test]
@@ -501,10 +501,10 @@ fn budget_counts_unopened_topics() {
     let broker = builder_on(&fs).disk_budget(6 * SMALL).open().expect("a broker");
     let topic = small(&broker, "t").create().expect("created");
     let mut producer = unsynced_producer(&topic);
-    let refused = (0..3 * PER_SEGMENT).find_map(|_| producer.send(Record::new(&[b'x'; LARGE])).err());
+    let refused = (0..3 * PER_SEGMENT).find_map(|_| producer.produce(Record::new(&[b'x'; LARGE])).err());
     assert!(refused.expect("the budget is spent").error.is_full());
     broker.housekeep().expect("housekeeping succeeds");
-    producer.send(Record::new(&[b'x'; LARGE])).expect("space is free again");
+    producer.produce(Record::new(&[b'x'; LARGE])).expect("space is free again");
 }
 
 /// Sends until the budget is spent and housekeeping frees nothing more. Returns how many sends succeeded.
@@ -512,7 +512,7 @@ fn spend_budget(broker: &Broker, topic: &Topic) -> u64 {
     let mut producer = topic.producer().expect("a producer");
     let refused = (0..200).find_map(|sent| {
         broker.housekeep().expect("housekeeping succeeds");
-        producer.send(Record::new(&[b'x'; LARGE])).err().map(|refused| (sent, refused.error))
+        producer.produce(Record::new(&[b'x'; LARGE])).err().map(|refused| (sent, refused.error))
     });
     let (sent, error) = refused.expect("the budget is never spent");
     assert!(matches!(*error, Error::StorageFull { budget: Some(_), .. }), "{error}");
@@ -695,7 +695,7 @@ fn housekeeping_is_not_blocked_by_stuck_fsync() {
     let gate = Gate::hold(&fs, OpKind::SyncData, move |path| path.to_string_lossy() != control);
     let sending = {
         let mut producer = topic.producer().expect("a producer");
-        std::thread::spawn(move || drop(producer.send(Record::new("slow"))))
+        std::thread::spawn(move || drop(producer.produce(Record::new("slow"))))
     };
     gate.wait_until_blocked();
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_deleted, 0);

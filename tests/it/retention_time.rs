@@ -29,7 +29,7 @@ fn kept_for_a_day(broker: &Broker) -> Topic {
 }
 
 fn send_at(topic: &Topic, timestamp: i64) {
-    topic.producer().expect("a producer").send(Record::new("v").timestamp(Timestamp(timestamp))).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("v").timestamp(Timestamp(timestamp))).expect("sent");
 }
 
 /// Runs housekeeping and returns the number of records left.
@@ -148,7 +148,7 @@ fn budget_orders_segments_without_timestamps_by_append_time() {
             broker.topic(name).segment_bytes(SMALL).retention(Retention::bytes(1 << 40)).create().expect("created");
         let mut producer = topic.producer().expect("a producer");
         for _ in 0..3 {
-            producer.send(Record::new(&[0; 50_000]).timestamp(timestamp)).expect("sent");
+            producer.produce(Record::new(&[0; 50_000]).timestamp(timestamp)).expect("sent");
         }
         clock.advance(HOUR);
         topic
@@ -171,10 +171,10 @@ fn every_producer_enforces_the_timestamp_limits() {
         let end = topic.offsets(0).expect("the partition exists").end;
         let errors = [
             producer.send_if_next_offset(0, end, record()).err().map(|refused| *refused.error),
-            producer.send(record()).err().map(|refused| *refused.error),
-            producer.send_nowait(record()).err().map(|refused| *refused.error),
+            producer.produce(record()).err().map(|refused| *refused.error),
+            producer.produce_nowait(record()).err().map(|refused| *refused.error),
             producer.send_batch(&[Record::new("v"), record()]).err().map(|refused| *refused.error),
-            idempotent.send(number, record()).err().map(|refused| *refused.error),
+            idempotent.produce(number, record()).err().map(|refused| *refused.error),
         ];
         for error in errors {
             let expected = (!is_allowed).then_some("invalid_timestamp");
@@ -260,7 +260,7 @@ fn append_times_of_compacted_topic_stay_bounded() {
     let topic = topic.create().expect("created");
     for _ in 0..30 {
         let record = Record::new("v").key("k").timestamp(Timestamp(-1));
-        topic.producer().expect("a producer").send(record).expect("sent");
+        topic.producer().expect("a producer").produce(record).expect("sent");
         clock.advance(2 * HOUR);
         broker.housekeep().expect("housekeeping succeeds");
     }
@@ -306,7 +306,7 @@ fn all_earlier_segments_age_from_the_change_of_the_setting() {
     let clock = Clock::manual(START);
     let broker = open(&simulated_fs(), &clock);
     let mut producer = kept_for_a_day(&broker).producer().expect("a producer");
-    (0..5).for_each(|_| _ = producer.send(Record::new(&[b'x'; 40_000])).expect("sent"));
+    (0..5).for_each(|_| _ = producer.produce(Record::new(&[b'x'; 40_000])).expect("sent"));
     kept_for_a_day(&broker).alter(|config| config.age_from_append = true).expect("altered");
     assert_eq!(left(&broker), 5);
     clock.advance(DAY + MILLISECOND);

@@ -58,10 +58,10 @@ fn other_topics_work_while_a_topic_waits_for_the_disk() {
                 .expect("opened")
                 .producer()
                 .expect("a producer")
-                .send(Record::new("v"))
+                .produce(Record::new("v"))
                 .expect("sent");
             assert!(matches!(second.topic("new").open(), Err(Error::UnknownTopic { .. })));
-            assert_eq!(second.topics().len(), second.snapshot().expect("a snapshot").topics.len());
+            assert_eq!(second.topics().expect("known").len(), second.snapshot().expect("a snapshot").topics.len());
         });
         join_thread(&format!("a send during {kind:?} of {ending}"), sending);
         gate.open();
@@ -97,7 +97,7 @@ fn wide_topic_serves_a_partition_before_the_others_are_recovered() {
     let theirs = broker.clone();
     let sending = thread::spawn(move || {
         let topic = theirs.topic("t").open().expect("opened");
-        topic.producer().expect("a producer").send(Record::new("v").partition(WIDE - 1)).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("v").partition(WIDE - 1)).expect("sent");
         topic
     });
     let topic = join_thread("a send to the last partition", sending);
@@ -145,7 +145,11 @@ fn changes(fs: &Simulated) -> [bool; 3] {
         Err(Error::UnknownTopic { .. }) => false,
         opened => opened.map(|_| true).expect("a listed topic opens"),
     };
-    [exists("new"), broker.topic("t0").open().expect("opened").config().retention.bytes.is_some(), !exists("t1")]
+    [
+        exists("new"),
+        broker.topic("t0").open().expect("opened").config().expect("known").retention.bytes.is_some(),
+        !exists("t1"),
+    ]
 }
 
 #[test]
@@ -180,7 +184,7 @@ fn changes_to_a_long_topic_list_are_appended_and_survive_power_loss() {
     // Only the last change can be torn. An invalid line before it is corruption.
     let (cut, corrupt, length) = (fs.kill(), fs.kill(), fs.read_file("/data/meta").expect("exists").len());
     cut.corrupt("/data/meta", |bytes| bytes.truncate(length - 5)).expect("exists");
-    assert!(open_on(&cut).topics().iter().any(|name| name.as_str() == "t2"));
+    assert!(open_on(&cut).topics().expect("known").iter().any(|name| name.as_str() == "t2"));
     corrupt.corrupt("/data/meta", |bytes| bytes[length - 100] ^= 1).expect("exists");
     assert!(matches!(builder_on(&corrupt).open(), Err(Error::NotADataDirectory { .. })));
 
@@ -235,11 +239,11 @@ fn defaults_suit_a_small_disk_and_explicit_settings_stay() {
         [(broker.topic("plain"), 128 << 10), (retained, 64 << 10), (broker.topic("set").segment_bytes(DISK), DISK)];
     for (topic, segment_bytes) in topics {
         let topic = topic.create().expect("created");
-        unsynced_producer(&topic).send(Record::new(&VALUE).partition(0)).expect("sent");
+        unsynced_producer(&topic).produce(Record::new(&VALUE).partition(0)).expect("sent");
         assert_eq!(fs.read_file(&segments(&fs, &topic)[0]).expect("exists").len() as u64, segment_bytes);
     }
     let mut producer = unsynced_producer(&broker.topic("plain").open().expect("opened"));
-    let stored = std::iter::from_fn(|| producer.send(Record::new(&VALUE)).ok()).count() * VALUE.len();
+    let stored = std::iter::from_fn(|| producer.produce(Record::new(&VALUE)).ok()).count() * VALUE.len();
     assert!(stored as u64 > DISK / 3 * 2, "only {stored} bytes were stored");
     close(broker);
     let broker = builder.min_free_bytes(64 << 20).open().expect("a broker");
@@ -252,7 +256,7 @@ fn size_retention_runs_when_a_segment_rolls() {
     let topic =
         broker.topic("t").segment_bytes(SMALL).retention(Retention::bytes(2 * SMALL)).create().expect("created");
     let mut producer = topic.producer().expect("a producer");
-    (0..60).for_each(|_| _ = producer.send(Record::new(&VALUE)).expect("sent"));
+    (0..60).for_each(|_| _ = producer.produce(Record::new(&VALUE)).expect("sent"));
     wait_until("old segments are deleted", || topic.metrics()[0].segments <= 5);
     let reported = broker.housekeep().expect("housekeeping succeeds").segments_deleted;
     assert_eq!(reported, topic.metrics()[0].segments_deleted);
@@ -263,7 +267,7 @@ fn sends_make_room_although_a_partition_is_refused() {
     let (fs, builder) = small_disk(u64::MAX);
     let broker = builder.open().expect("a broker");
     let refused = broker.topic("refused").retention(Retention::bytes(1 << 40)).create().expect("created");
-    refused.producer().expect("a producer").send(Record::new("v")).expect("sent");
+    refused.producer().expect("a producer").produce(Record::new("v")).expect("sent");
     let segment = segments(&fs, &refused).remove(0);
     close(broker);
     let fs = fs.kill();
@@ -296,7 +300,7 @@ fn sends_make_room_when_housekeeping_is_behind() {
         // Block the housekeeping thread in a roll of another topic, where it holds no lock that these sends need.
         let stuck = broker.topic("stuck").retention(Retention::bytes(1)).segment_age(Duration::from_millis(1));
         let stuck = stuck.create().expect("created");
-        unsynced_producer(&stuck).send(Record::new("v")).expect("sent");
+        unsynced_producer(&stuck).produce(Record::new("v")).expect("sent");
         let id = stuck.id().to_string();
         let gate = Gate::hold(&fs, OpKind::Create, move |path| path.to_string_lossy().contains(&id));
         let theirs = broker.clone();
@@ -309,7 +313,9 @@ fn sends_make_room_when_housekeeping_is_behind() {
                     let mut producer =
                         topic.producer_builder().build_idempotent(&format!("p{partition}")).expect("a producer");
                     for number in 1..=DISK / 2 / VALUE.len() as u64 {
-                        producer.send(number, Record::new(&VALUE).partition(partition)).expect("no send is rejected");
+                        producer
+                            .produce(number, Record::new(&VALUE).partition(partition))
+                            .expect("no send is rejected");
                     }
                 });
             }

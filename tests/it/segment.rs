@@ -177,7 +177,7 @@ fn open_cost_does_not_depend_on_log_length() {
                 let closed = fs.kill();
                 let broker = open_on(&closed);
                 let topic = small_topic(&broker, "t");
-                unsynced_producer(&topic).send(Record::new("last")).expect("sent");
+                unsynced_producer(&topic).produce(Record::new("last")).expect("sent");
                 close(broker);
                 closed.kill()
             }),
@@ -242,7 +242,7 @@ fn records_at_segment_boundaries_are_found() {
         for number in 0..300_usize {
             let len = [limit - 100, 1, 777, 4096, 40 + number % 64][number % 5];
             let value = vec![b'a' + (number % 26) as u8; len];
-            assert_eq!(producer.send(Record::new(&value)).expect("sent").offset, number as u64);
+            assert_eq!(producer.produce(Record::new(&value)).expect("sent").offset, number as u64);
             expected.push(String::from_utf8(value).expect("ascii"));
         }
         assert_eq!(values(&topic), expected);
@@ -268,11 +268,14 @@ fn small_segments_accept_every_allowed_batch() {
         let sizes = [1, (1 << 20) - 100, 1, 69_535, 69_544, 69_545, 1];
         let expected = sizes.map(|size| "x".repeat(size));
         for value in &expected {
-            producer.send(Record::new(value)).expect("it is within max.message.bytes");
+            producer.produce(Record::new(value)).expect("it is within max.message.bytes");
         }
         for after in [fs.kill(), fs.crash(0)] {
             let topic = open_on(&after).topic("t").open().expect("opens");
-            assert_eq!((topic.config().segment_bytes, topic.config().max_message_bytes), (segment_bytes, 1 << 20));
+            assert_eq!(
+                (topic.config().expect("known").segment_bytes, topic.config().expect("known").max_message_bytes),
+                (segment_bytes, 1 << 20)
+            );
             assert!(values(&topic) == expected, "records differ with segments of {segment_bytes}");
         }
     }
@@ -285,7 +288,7 @@ fn large_batch_replaces_too_small_empty_segment_crash_safely() {
     let topic = broker.topic("t").segment_bytes(SMALL).segment_age(Duration::from_secs(1));
     let topic = topic.retention(Retention::bytes(1 << 40)).create().expect("created");
     let mut producer = topic.producer().expect("a producer");
-    producer.send(Record::new("first")).expect("sent");
+    producer.produce(Record::new("first")).expect("sent");
     let mut consumer = reader(&topic);
     assert_eq!(drain(&mut consumer).len(), 1);
     clock.advance(Duration::from_secs(1));
@@ -295,11 +298,11 @@ fn large_batch_replaces_too_small_empty_segment_crash_safely() {
     fs.on_operation(|fs, _| {
         for after in (0..6).map(|seed| fs.crash(seed)).chain([fs.kill()]) {
             let topic = open_on(&after).topic("t").open().expect("opens");
-            unsynced_producer(&topic).send(Record::new("next")).expect("sent");
+            unsynced_producer(&topic).produce(Record::new("next")).expect("sent");
             assert_eq!(values(&topic)[0], "first");
         }
     });
-    producer.send(Record::new(&large)).expect("sent");
+    producer.produce(Record::new(&large)).expect("sent");
     fs.on_operation(|_, _| {});
     assert_eq!(drain(&mut consumer).pop().map(|read| read.value.len()), Some(large.len()));
     assert!(values(&open_on(&fs.crash(0)).topic("t").open().expect("opens")) == ["first", &large]);

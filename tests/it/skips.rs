@@ -147,13 +147,20 @@ fn queue_counts_and_reports_deleted_jobs() {
     world.send(0, 2);
     world.topic().delete_records_before(0, 2).expect("deleted");
     let queue = open(&world);
-    assert_eq!((queue.metrics().skipped, skips(&mut alerts)), (0, vec![]), "a new queue has missed nothing");
+    assert_eq!(
+        (queue.metrics().expect("known").skipped, skips(&mut alerts)),
+        (0, vec![]),
+        "a new queue has missed nothing"
+    );
 
     // Deletes records while the queue is open. The queue then takes two jobs and acks the second.
     world.send(0, 8);
     world.topic().delete_records_before(0, 4).expect("deleted");
     let mut jobs = queue.take_batch(2, Duration::ZERO).expect("jobs");
-    assert_eq!((jobs[0].record().offset(), queue.metrics().skipped, skips(&mut alerts)), (4, 2, vec![(2..4, 2)]));
+    assert_eq!(
+        (jobs[0].record().offset(), queue.metrics().expect("known").skipped, skips(&mut alerts)),
+        (4, 2, vec![(2..4, 2)])
+    );
     jobs.remove(1).ack().expect("acked");
     drop((jobs, queue));
 
@@ -162,8 +169,8 @@ fn queue_counts_and_reports_deleted_jobs() {
     world.topic().delete_records_before(0, 8).expect("deleted");
     let world = world.restart();
     let mut alerts = world.broker.alerts().expect("open");
-    assert_eq!((open(&world).metrics().skipped, skips(&mut alerts)), (3, vec![(4..8, 3)]));
-    assert_eq!(open(&world).metrics().skipped, 0, "it is reported once");
+    assert_eq!((open(&world).metrics().expect("known").skipped, skips(&mut alerts)), (3, vec![(4..8, 3)]));
+    assert_eq!(open(&world).metrics().expect("known").skipped, 0, "it is reported once");
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn topic(broker: &Broker, name: &str, records: usize) -> Topic {
 fn send(topic: &Topic, records: usize) {
     let mut producer = topic.producer().expect("a producer");
     for _ in 0..records {
-        producer.send(Record::new("v")).expect("sent");
+        producer.produce(Record::new("v")).expect("sent");
     }
 }
 
@@ -71,7 +71,7 @@ fn added_partitions_are_read_with_and_without_group() {
     let mut alone = broker.reader(Start::Earliest).topics(["orders"]).build().expect("a consumer");
     let mut member = broker.consumer("g", Start::Earliest).topics(["orders"]).build().expect("a consumer");
     orders.alter(|config| config.partitions = 2).expect("altered");
-    orders.producer().expect("a producer").send(Record::new("v").partition(1)).expect("sent");
+    orders.producer().expect("a producer").produce(Record::new("v").partition(1)).expect("sent");
     assert_eq!((drain(&mut member).len(), read(&member).len()), (2, 2));
     assert_eq!((drain(&mut alone).len(), read(&alone).len()), (2, 2));
 }
@@ -85,7 +85,7 @@ fn latest_start_reads_new_topics_and_partitions_from_beginning() {
     topic(&broker, "orders.us", 3);
     old.alter(|config| config.partitions = 2).expect("altered");
     for partition in 0..2 {
-        old.producer().expect("a producer").send(Record::new("v").partition(partition)).expect("sent");
+        old.producer().expect("a producer").produce(Record::new("v").partition(partition)).expect("sent");
     }
     assert_eq!((drain(&mut alone).len(), drain(&mut member).len()), (5, 5));
 }
@@ -187,7 +187,7 @@ fn seek_by_time_moves_position_and_unread_age() {
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
     for time in [1_000, 2_000, 2_500, 9_000] {
-        producer.send(Record::new("v").timestamp(Timestamp(time))).expect("sent");
+        producer.produce(Record::new("v").timestamp(Timestamp(time))).expect("sent");
     }
     let mut reader = topic.consumer(Start::Latest).build().expect("a consumer");
     let t = partition_of("t", 0);
@@ -231,7 +231,7 @@ fn assigned_consumer_reads_only_its_partitions_from_its_start() {
     let broker = Broker::in_memory().expect("a broker");
     let orders = broker.topic("orders").partitions(3).create().expect("a topic");
     topic(&broker, "other", 1);
-    let send_to = |partition| orders.producer().expect("a producer").send(Record::new("v").partition(partition));
+    let send_to = |partition| orders.producer().expect("a producer").produce(Record::new("v").partition(partition));
     [1, 1, 2, 2].into_iter().for_each(|partition| _ = send_to(partition).expect("sent"));
     let offsets = |consumer: &mut Consumer| Vec::from_iter(drain(consumer).iter().map(|it| (it.partition, it.offset)));
 

@@ -26,10 +26,10 @@ fn lingering_record_is_sent_when_linger_expires() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut held = lingering_producer(&topic, Acks::Appended);
-    let ticket = held.send_nowait(Record::new("held")).expect("accepted");
+    let ticket = held.produce_nowait(Record::new("held")).expect("accepted");
     let mut producer = topic.producer_builder().linger(Duration::from_millis(2)).build().expect("a producer");
-    drop(producer.send_nowait(Record::new("v0")).expect("accepted"));
-    drop(producer.send_nowait(Record::new("v1")).expect("accepted"));
+    drop(producer.produce_nowait(Record::new("v0")).expect("accepted"));
+    drop(producer.produce_nowait(Record::new("v1")).expect("accepted"));
     wait_until("the linger passes", || topic.metrics()[0].records_appended == 2);
     assert_eq!(values(&topic), numbered(0..2), "the other one is still held");
     // The producer's acks level requires an fsync, even though no caller waits for it.
@@ -43,7 +43,8 @@ fn lingering_records_form_one_batch_until_it_is_full() {
     let topic = broker.topic("t").create().expect("a topic");
     let builder = topic.producer_builder().acks(Acks::Appended).linger(FOREVER).batch_bytes(1024);
     let mut producer = builder.build().expect("a producer");
-    let tickets: Vec<_> = (0..20).map(|_| producer.send_nowait(Record::new(&[b'x'; 100])).expect("accepted")).collect();
+    let tickets: Vec<_> =
+        (0..20).map(|_| producer.produce_nowait(Record::new(&[b'x'; 100])).expect("accepted")).collect();
     let metrics = topic.metrics()[0];
     assert!((2..=3).contains(&metrics.batches_appended), "{metrics:?}");
     assert!(metrics.bytes_appended <= 1024 * metrics.batches_appended, "{metrics:?}");
@@ -59,7 +60,7 @@ fn zero_linger_sends_each_record_immediately() {
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = unsynced_producer(&topic);
     for sent in 1..=3 {
-        drop(producer.send_nowait(Record::new("v")).expect("accepted"));
+        drop(producer.produce_nowait(Record::new("v")).expect("accepted"));
         assert_eq!(topic.metrics()[0].records_appended, sent);
     }
 }
@@ -70,7 +71,7 @@ fn waiting_or_flushing_sends_lingering_batch_immediately() {
         let broker = Broker::in_memory().expect("a broker");
         let topic = small_topic(&broker, "t");
         let mut producer = lingering_producer(&topic, Acks::Synced);
-        let ticket = producer.send_nowait(Record::new("v0")).expect("accepted");
+        let ticket = producer.produce_nowait(Record::new("v0")).expect("accepted");
         assert_eq!(topic.metrics()[0].records_appended, 0, "{way}: it was not held back");
         let mut ticket = Some(ticket);
         let mut take = || ticket.take().expect("there is one");
@@ -80,7 +81,7 @@ fn waiting_or_flushing_sends_lingering_batch_immediately() {
             "await" => assert_eq!(block_on(take()).expect("synced"), 0),
             "flush" => producer.flush().expect("flushed"),
             "flush_async" => block_on(producer.flush_async()).expect("flushed"),
-            "send" => assert_eq!(producer.send(Record::new("v1")).expect("sent").offset, 1),
+            "send" => assert_eq!(producer.produce(Record::new("v1")).expect("sent").offset, 1),
             "send_batch" => assert_eq!(producer.send_batch(&[Record::new("v1")]).expect("sent")[0].offset, 1),
             _ => producer.close(TEST_TIMEOUT).expect("closed"),
         }
@@ -101,8 +102,8 @@ fn waiting_sends_the_batches_of_all_partitions_and_a_blocking_send_only_its_own(
     let ends = || topic.metrics().iter().map(|of| of.log_end).collect::<Vec<_>>();
     let mut producer = lingering_producer(&topic, Acks::Appended);
     let [first, second, _] =
-        [0, 1, 2].map(|id| producer.send_nowait(Record::new("v").partition(id)).expect("accepted"));
-    producer.send(Record::new("v").partition(0)).expect("sent");
+        [0, 1, 2].map(|id| producer.produce_nowait(Record::new("v").partition(id)).expect("accepted"));
+    producer.produce(Record::new("v").partition(0)).expect("sent");
     assert_eq!((first.wait().expect("appended"), ends()), (0, vec![2, 0, 0]));
     assert_eq!((second.wait().expect("appended"), ends()), (0, vec![2, 1, 1]));
 }
@@ -113,8 +114,8 @@ fn flush_after_a_failed_flush_still_waits_for_the_fsync() {
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut producer = lingering_producer(&topic, Acks::Synced);
-    producer.send(Record::new("v0")).expect("sent");
-    drop(producer.send_nowait(Record::new("v1")).expect("accepted"));
+    producer.produce(Record::new("v0")).expect("sent");
+    drop(producer.produce_nowait(Record::new("v1")).expect("accepted"));
     fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
     for attempt in 0..2 {
         assert!(producer.flush().is_err(), "flush {attempt} acknowledged a record that is not durable");
@@ -127,7 +128,7 @@ fn dropping_send_future_does_not_cancel_the_send() {
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = lingering_producer(&topic, Acks::Appended);
     for value in numbered(0..3) {
-        drop(producer.send_nowait(Record::new(&value)).expect("accepted"));
+        drop(producer.produce_nowait(Record::new(&value)).expect("accepted"));
     }
     drop(producer);
     assert_eq!(values(&topic), numbered(0..3), "dropping the producer sends what it holds");
@@ -141,11 +142,11 @@ fn wait_timeout_returns_the_future_on_timeout() {
     let gate = Gate::hold(&fs, OpKind::Rename, |path| path.to_string_lossy().contains("spare"));
     let sender = {
         let mut producer = unsynced_producer(&topic);
-        thread::spawn(move || producer.send(Record::new("v0")).expect("sent").offset)
+        thread::spawn(move || producer.produce(Record::new("v0")).expect("sent").offset)
     };
     gate.wait_until_blocked(); // the sender now holds the append lock
     let mut producer = lingering_producer(&topic, Acks::Appended);
-    let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
+    let ticket = producer.produce_nowait(Record::new("v1")).expect("accepted");
     let ticket = ticket.wait_timeout(Duration::ZERO).expect_err("another thread holds the append lock");
     let ticket = ticket.wait_timeout(Duration::from_millis(1)).expect_err("still blocked");
     let late = producer.flush_timeout(Duration::from_millis(1)).expect_err("still blocked");
@@ -161,12 +162,12 @@ fn fsync_wakes_the_latest_waker_of_every_send_future() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v0")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".log"));
     let mut producer = lingering_producer(&topic, Acks::Synced);
-    let mut one = producer.send_nowait(Record::new("v1")).expect("accepted");
-    let mut two = producer.send_nowait(Record::new("v2")).expect("accepted");
-    let mut cancelled = producer.send_nowait(Record::new("v3")).expect("accepted");
+    let mut one = producer.produce_nowait(Record::new("v1")).expect("accepted");
+    let mut two = producer.produce_nowait(Record::new("v2")).expect("accepted");
+    let mut cancelled = producer.produce_nowait(Record::new("v3")).expect("accepted");
     let (first, second, moved, gone) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
     assert!(poll_once(&mut one, &first).is_pending());
     assert!(poll_once(&mut two, &second).is_pending());
@@ -178,7 +179,7 @@ fn fsync_wakes_the_latest_waker_of_every_send_future() {
         .map(|number| {
             let mut producer = producer.clone();
             thread::spawn(move || {
-                let ticket = producer.send_nowait(Record::new(&format!("w{number}"))).expect("accepted");
+                let ticket = producer.produce_nowait(Record::new(&format!("w{number}"))).expect("accepted");
                 block_on(ticket).expect("synced")
             })
         })
@@ -200,10 +201,10 @@ fn cancelled_flush_does_not_cancel_the_send() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).produce(Record::new("v0")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".log"));
     let mut producer = lingering_producer(&topic, Acks::Synced);
-    let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
+    let ticket = producer.produce_nowait(Record::new("v1")).expect("accepted");
     let woken = Arc::default();
     {
         let mut flushing = Box::pin(producer.flush_async());
@@ -224,7 +225,7 @@ fn failed_batch_returns_each_record_through_its_future() {
     let mut producer = lingering_producer(&topic, Acks::Synced);
     let first = Record::new("v0").key("k0").header("h", "1").header("h", "");
     let tickets = [first.clone(), Record::tombstone("k1").timestamp(Timestamp(5)), Record::new("v2")]
-        .map(|record| producer.send_nowait(record).expect("accepted"));
+        .map(|record| producer.produce_nowait(record).expect("accepted"));
     fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SetLen));
     let back = tickets.map(|ticket| {
         let refused = ticket.wait().expect_err("no space for a segment");
@@ -255,8 +256,8 @@ fn unobserved_send_error_is_reported_by_flush_or_close() {
         let topic = small_topic(&broker, "t");
         let mut producer = unsynced_producer(&topic);
         fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SetLen));
-        drop(producer.send_nowait(Record::new("lost")).expect("accepted; only the future reports the error"));
-        producer.send_nowait(Record::new("v0")).expect("accepted").wait().expect("space is free again");
+        drop(producer.produce_nowait(Record::new("lost")).expect("accepted; only the future reports the error"));
+        producer.produce_nowait(Record::new("v0")).expect("accepted").wait().expect("space is free again");
         let told = match way {
             "flush" => producer.flush(),
             "flush_async" => block_on(producer.flush_async()),
@@ -271,9 +272,9 @@ fn unobserved_send_error_is_reported_by_flush_or_close() {
 fn send_errors_convert_to_crate_error() {
     fn send(topic: &headwater::Topic) -> headwater::Result<u64> {
         let mut producer = unsynced_producer(topic);
-        producer.send(Record::new("v0"))?;
+        producer.produce(Record::new("v0"))?;
         producer.send_batch(&[Record::new("v1")])?;
-        Ok(producer.send_nowait(Record::new("v2"))?.wait()?)
+        Ok(producer.produce_nowait(Record::new("v2"))?.wait()?)
     }
     let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
@@ -281,6 +282,6 @@ fn send_errors_convert_to_crate_error() {
     fs.cut_power();
     fs.fail(Fault::forever(FaultKind::Eio));
     let mut producer = topic.producer().expect("a producer");
-    assert!(headwater::Error::from(producer.send(Record::new("v3")).expect_err("no power")).is_partition_failed());
+    assert!(headwater::Error::from(producer.produce(Record::new("v3")).expect_err("no power")).is_partition_failed());
     assert!(send(&topic).expect_err("the partition failed").is_partition_failed());
 }

@@ -131,7 +131,7 @@ fn flush_ms_syncs_record_without_waiter() {
             .acks(Acks::Appended)
             .build()
             .expect("a producer")
-            .send(Record::new("v"))
+            .produce(Record::new("v"))
             .expect("sent");
         wait_until("the fsync", || topic.metrics()[0].durable_end == 1);
     }

@@ -19,7 +19,7 @@ use crate::support::{
 };
 
 fn names(broker: &Broker) -> Vec<String> {
-    broker.topics().iter().map(ToString::to_string).collect()
+    broker.topics().expect("known").iter().map(ToString::to_string).collect()
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn create_open_and_open_or_create_respect_existing_topic() {
     assert_ne!(broker.topic("u").open_or_create().expect("opened or created").id(), made.id());
     assert_eq!(names(&broker), ["t", "u"]);
     // All handles refer to one topic.
-    unsynced_producer(&made).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&made).produce(Record::new("v0")).expect("sent");
     assert_eq!(values(&opened), ["v0"]);
     assert_eq!(either.name().as_str(), "t");
 }
@@ -48,7 +48,7 @@ fn topic_keeps_id_and_config_across_restart() {
     let broker = open_dir(dir.path());
     let made = broker.topic("t").partitions(3).segment_bytes(128 << 10).max_message_bytes(2048);
     let made = made.flush_messages(7).flush_interval(None).create().expect("created");
-    let (id, config) = (made.id(), made.config().clone());
+    let (id, config) = (made.id(), made.config().expect("known").clone());
     assert_eq!((config.partitions, config.segment_bytes, config.max_message_bytes), (3, 128 << 10, 2048));
     assert_eq!((config.flush_messages, config.flush_interval), (Some(7), None));
     let mut all = TopicConfig::default();
@@ -60,9 +60,9 @@ fn topic_keeps_id_and_config_across_restart() {
     let broker = open_dir(dir.path());
     let asked = broker.topic("t").partitions(9).segment_bytes(1 << 20).flush_messages(1);
     let found = asked.open_or_create().expect("opened or created");
-    assert_eq!((found.id(), found.config()), (id, config));
+    assert_eq!((found.id(), found.config().expect("known")), (id, config));
     assert_eq!(found.metrics().len(), 3);
-    assert_eq!(broker.topic("all").open().expect("opened").config().as_ref(), &all);
+    assert_eq!(broker.topic("all").open().expect("opened").config().expect("known").as_ref(), &all);
     // `open` ignores the builder's settings, even invalid ones.
     assert_eq!(broker.topic("t").partitions(0).open().expect("opened").id(), id);
 }
@@ -89,7 +89,7 @@ fn invalid_setting_is_rejected_with_name_value_and_limit() {
     assert_eq!(names(&broker), [""; 0]);
     // The limits themselves are allowed, and a setting that was not given keeps its default.
     let small = topic().segment_bytes(SEGMENT_BYTES_MIN).create().expect("the smallest");
-    assert_eq!(small.config().max_message_bytes, 1 << 20);
+    assert_eq!(small.config().expect("known").max_message_bytes, 1 << 20);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn each_partition_has_own_offsets_and_metrics() {
     let mut producer = unsynced_producer(&topic);
     for (partition, count) in [(0, 1), (2, 3)] {
         for _ in 0..count {
-            producer.send(Record::new("v").partition(partition)).expect("sent");
+            producer.produce(Record::new("v").partition(partition)).expect("sent");
         }
     }
     let ranges: Vec<_> = (0..3).map(|partition| topic.offsets(partition).expect("the partition exists")).collect();
@@ -154,7 +154,7 @@ fn each_partition_has_own_offsets_and_metrics() {
     assert!(appended[2].bytes_appended > appended[0].bytes_appended && appended[1].bytes_appended == 0);
     let refusal = topic.offsets(3).expect_err("0 to 2");
     assert!(matches!(&refusal, Error::UnknownPartition { partition: 3, partitions: 3, .. }), "{refusal}");
-    let refused = producer.send(Record::new("v").partition(3)).expect_err("0 to 2");
+    let refused = producer.produce(Record::new("v").partition(3)).expect_err("0 to 2");
     assert!(matches!(*refused.error, Error::UnknownPartition { partition: 3, .. }), "{refused}");
 }
 
@@ -165,8 +165,8 @@ fn created_topic_survives_power_cut() {
     let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).create().expect("created");
     let after = open_on(&fs.crash(0));
     let found = after.topic("t").open().expect("still there");
-    assert_eq!((found.id(), found.config()), (topic.id(), topic.config()));
-    unsynced_producer(&found).send(Record::new("v0").partition(1)).expect("sent");
+    assert_eq!((found.id(), found.config().expect("known")), (topic.id(), topic.config().expect("known")));
+    unsynced_producer(&found).produce(Record::new("v0").partition(1)).expect("sent");
     assert_eq!(values(&found), ["v0"]);
 }
 
@@ -183,7 +183,7 @@ fn failed_create_leaves_no_topic_and_can_be_retried() {
             assert_eq!(names(&broker), [""; 0], "{kind:?} {fault:?}");
             fs.heal();
             let topic = small_topic(&broker, "t");
-            unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
+            unsynced_producer(&topic).produce(Record::new("v0")).expect("sent");
             drop(topic);
             close(broker);
             assert_eq!(values(&small_topic(&open_on(&fs), "t")), ["v0"], "{kind:?} {fault:?}");
@@ -211,7 +211,7 @@ fn alter_applies_to_open_handles_and_is_durable() {
     let topic = broker.topic("t").segment_bytes(SMALL).max_message_bytes(16_000).create().expect("created");
     let mut producer = topic.producer().expect("a producer");
     let value = vec![b'x'; 20_000];
-    let refused = producer.send(Record::new(&value).key(b"k")).expect_err("too large");
+    let refused = producer.produce(Record::new(&value).key(b"k")).expect_err("too large");
     assert!(refused.to_string().contains("max.message.bytes is 16000"), "{refused}");
     let alter = |config: &mut TopicConfig| {
         (config.segment_bytes, config.max_message_bytes) = (4 * SMALL, 30_000);
@@ -219,14 +219,14 @@ fn alter_applies_to_open_handles_and_is_durable() {
         (config.flush_interval, config.cleanup_policy) = (None, CleanupPolicy::CompactAndDelete);
     };
     topic.alter(alter).expect("altered");
-    producer.send(Record::new(&value).key(b"k")).expect("the existing producer uses the new limit");
+    producer.produce(Record::new(&value).key(b"k")).expect("the existing producer uses the new limit");
     let sizes = || {
         segments(&fs, &topic).iter().map(|path| fs.read_file(path).expect("the file exists").len()).collect::<Vec<_>>()
     };
     for _ in 0..3 {
-        producer.send(Record::new(&value).key(b"k")).expect("sent");
+        producer.produce(Record::new(&value).key(b"k")).expect("sent");
     }
-    let config = topic.config();
+    let config = topic.config().expect("known");
     assert_eq!(sizes().last().copied(), Some(4 * SMALL as usize), "{:?}", sizes());
     let mut expected = TopicConfig::default();
     alter(&mut expected);
@@ -234,7 +234,7 @@ fn alter_applies_to_open_handles_and_is_durable() {
     let id = topic.id();
     drop((topic, producer));
     let after = open_on(&fs.crash(0)).topic("t").open().expect("opens");
-    assert_eq!((after.id(), after.config()), (id, config));
+    assert_eq!((after.id(), after.config().expect("known")), (id, config));
     assert_eq!(values(&after).len(), 4);
 }
 
@@ -244,22 +244,23 @@ fn batch_buffered_before_limits_were_lowered_is_accepted() {
     let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("created");
     let mut producer = topic.producer_builder().batch_bytes(200_000).acks(Acks::Appended).linger(FOREVER).build();
     let mut producer = producer.as_mut().expect("a producer").clone();
-    let held: Vec<_> = (0..20).map(|_| producer.send_nowait(Record::new(&[b'x'; 5_000])).expect("accepted")).collect();
+    let held: Vec<_> =
+        (0..20).map(|_| producer.produce_nowait(Record::new(&[b'x'; 5_000])).expect("accepted")).collect();
     topic.alter(|config| (config.segment_bytes, config.max_message_bytes) = (SMALL, 16_000)).expect("altered");
     // Fills the existing segment, so that a new segment has to be created for the buffered batch.
     let mut filler = unsynced_producer(&topic);
     for _ in 0..70 {
-        filler.send(Record::new(&[b'y'; 14_000])).expect("sent");
+        filler.produce(Record::new(&[b'y'; 14_000])).expect("sent");
     }
     for (index, ticket) in (0..).zip(held) {
         assert_eq!(ticket.wait().expect("appended"), 70 + index);
     }
     assert_eq!(values(&topic).len(), 90);
     assert_eq!(
-        producer.send(Record::new(&[b'x'; 20_000])).expect_err("too large now").error.kind(),
+        producer.produce(Record::new(&[b'x'; 20_000])).expect_err("too large now").error.kind(),
         "record_too_large"
     );
-    filler.send(Record::new("next")).expect("sent");
+    filler.produce(Record::new("next")).expect("sent");
     assert_eq!(values(&topic).len(), 91);
 }
 
@@ -267,7 +268,7 @@ fn batch_buffered_before_limits_were_lowered_is_accepted() {
 fn invalid_alter_is_rejected_and_changes_nothing() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(3).create().expect("created");
-    let before = topic.config();
+    let before = topic.config().expect("known");
     type Change = fn(&mut TopicConfig);
     let cases: [(Change, &str); 4] = [
         (
@@ -281,7 +282,7 @@ fn invalid_alter_is_rejected_and_changes_nothing() {
     for (change, words) in cases {
         let refusal = topic.alter(change).expect_err(words);
         assert!(matches!(refusal, Error::InvalidConfig { .. }) && refusal.to_string().contains(words), "{refusal}");
-        assert_eq!(topic.config(), before);
+        assert_eq!(topic.config().expect("known"), before);
     }
     let clone = broker.clone();
     close(broker);
@@ -296,22 +297,22 @@ fn io_error_in_alter_leaves_topic_unchanged() {
         let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
-        let before = topic.config();
+        let before = topic.config().expect("known");
         fs.fail(Fault::forever(FaultKind::Eio).only(kind));
         let change = |config: &mut TopicConfig| {
             config.partitions = 2;
             config.retention = Retention::bytes(7);
         };
         topic.alter(change).expect_err("injected I/O error");
-        assert_eq!((topic.config(), topic.metrics().len()), (before, 1), "{kind:?}");
+        assert_eq!((topic.config().expect("known"), topic.metrics().len()), (before, 1), "{kind:?}");
         fs.heal();
-        topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("v0")).expect("sent");
         topic.alter(change).expect("altered");
-        unsynced_producer(&topic).send(Record::new("v1").partition(1)).expect("sent");
+        unsynced_producer(&topic).produce(Record::new("v1").partition(1)).expect("sent");
         drop(topic);
         close(broker);
         let topic = open_on(&fs).topic("t").open().expect("opens");
-        assert_eq!((values(&topic).len(), topic.config().partitions), (2, 2), "{kind:?}");
+        assert_eq!((values(&topic).len(), topic.config().expect("known").partitions), (2, 2), "{kind:?}");
     }
 }
 
@@ -333,7 +334,7 @@ fn failed_create_leaves_no_files() {
             let left: Vec<_> = fs.files().into_iter().filter(|path| path.starts_with(&topics)).collect();
             assert!(left.is_empty(), "{kind:?} {at}: {left:?}");
             let topic = make().expect("made");
-            unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
+            unsynced_producer(&topic).produce(Record::new("v0")).expect("sent");
             drop(topic);
             close(broker);
             assert_eq!(values(&open_on(&fs).topic("t").open().expect("opens")), ["v0"], "{kind:?} {at}");
@@ -348,17 +349,17 @@ fn existing_producer_uses_added_partitions() {
     let topic = broker.topic("t").segment_bytes(SMALL).create().expect("created");
     let mut producer = unsynced_producer(&topic);
     let mut consumer = reader(&topic);
-    producer.send(Record::new("v0")).expect("sent");
+    producer.produce(Record::new("v0")).expect("sent");
     for partitions in [2, 5] {
         topic.alter(|config| config.partitions = partitions).expect("altered");
         assert_eq!(topic.metrics().len(), partitions as usize);
     }
-    let sent: Vec<_> = (1..6).map(|_| producer.send(Record::new("v")).expect("sent").partition).collect();
+    let sent: Vec<_> = (1..6).map(|_| producer.produce(Record::new("v")).expect("sent").partition).collect();
     let mut all = sent.clone();
     all.sort_unstable();
     assert_eq!(all, [0, 1, 2, 3, 4], "{sent:?}");
-    assert_eq!(producer.send(Record::new("v").partition(4)).expect("sent").offset, 1);
-    let refused = producer.send(Record::new("v").partition(5)).expect_err("0 to 4");
+    assert_eq!(producer.produce(Record::new("v").partition(4)).expect("sent").offset, 1);
+    let refused = producer.produce(Record::new("v").partition(5)).expect_err("0 to 4");
     assert!(matches!(*refused.error, Error::UnknownPartition { partitions: 5, .. }), "{refused}");
     assert_eq!(drain(&mut consumer).len(), 7, "Topic::consumer reads the added partitions");
     assert_eq!(values(&topic).len(), 7);
@@ -387,7 +388,7 @@ fn concurrent_alters_lose_no_update() {
     for adding in [add(50), add(50)] {
         join_thread("both have altered", adding);
     }
-    assert_eq!(topic.config().retention.records, Some(100));
+    assert_eq!(topic.config().expect("known").retention.records, Some(100));
     // If another `alter` completes while the closure runs, the closure runs again on the new configuration.
     let mut times = 0;
     let change = |config: &mut TopicConfig| {
@@ -398,7 +399,7 @@ fn concurrent_alters_lose_no_update() {
         config.retention.records = config.retention.records.map(|records| records + 1);
     };
     topic.alter(change).expect("altered");
-    let config = topic.config();
+    let config = topic.config().expect("known");
     assert_eq!((times, config.disk_priority, config.retention.records), (2, 7, Some(101)));
 }
 
@@ -410,24 +411,24 @@ fn delete_removes_files_and_fails_all_open_handles() {
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).partitions(2).create().expect("created");
     let kept = small_topic(&broker, "kept");
-    unsynced_producer(&kept).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&kept).produce(Record::new("v0")).expect("sent");
     let mut producer = topic.producer().expect("a producer");
     for _ in 0..10 {
-        producer.send(Record::new(&[b'x'; 14_000])).expect("sent");
+        producer.produce(Record::new(&[b'x'; 14_000])).expect("sent");
     }
     let mut consumer = topic.consumer(Start::Earliest).max_poll_records(1).build().expect("a consumer");
     let lent = consumer.poll(Duration::ZERO).expect("a poll").expect("a record");
     let mut holding = lingering_producer(&topic, Acks::Synced);
-    let ticket = holding.send_nowait(Record::new("held").partition(0)).expect("accepted");
+    let ticket = holding.produce_nowait(Record::new("held").partition(0)).expect("accepted");
 
     broker.delete_topic("t").expect("deleted");
     assert_eq!(names(&broker), ["kept"]);
     assert!(!fs.files().iter().any(|path| path.to_string_lossy().contains(&topic.id().to_string())), "files are left");
     let is_told = |error: &Error| matches!(error, Error::TopicDeleted { topic } if topic == "t");
-    let refused = producer.send(Record::new("late")).expect_err("deleted");
+    let refused = producer.produce(Record::new("late")).expect_err("deleted");
     assert!(is_told(&refused.error), "{refused}");
     assert_eq!(refused.into_inner().value_bytes(), Some(&b"late"[..]));
-    assert!(is_told(&producer.send_nowait(Record::new("late")).expect_err("deleted").error));
+    assert!(is_told(&producer.produce_nowait(Record::new("late")).expect_err("deleted").error));
     let refused = ticket.wait().expect_err("deleted");
     assert!(is_told(&refused.error), "{refused}");
     let record = refused.record.expect("it comes back");
@@ -453,8 +454,8 @@ fn delete_removes_files_and_fails_all_open_handles() {
     // A new topic with the same name is unrelated to the old handles.
     let anew = small_topic(&broker, "t");
     assert_ne!(anew.id(), topic.id());
-    assert_eq!(unsynced_producer(&anew).send(Record::new("new")).expect("sent").offset, 0);
-    assert!(is_told(&producer.send(Record::new("late")).expect_err("deleted").error));
+    assert_eq!(unsynced_producer(&anew).produce(Record::new("new")).expect("sent").offset, 0);
+    assert!(is_told(&producer.produce(Record::new("late")).expect_err("deleted").error));
     drop((producer, consumer, holding, topic));
     assert_eq!((values(&anew), values(&kept)), (vec!["new".to_owned()], vec!["v0".to_owned()]));
     drop((anew, kept));
@@ -507,7 +508,7 @@ fn sends_racing_with_delete_end_with_topic_deleted() {
                 let mut producer = topic.producer_builder().acks(acks).build().expect("a producer");
                 thread::spawn(move || {
                     loop {
-                        if let Err(refused) = producer.send(Record::new(&[b'x'; 9_000])) {
+                        if let Err(refused) = producer.produce(Record::new(&[b'x'; 9_000])) {
                             return refused.error;
                         }
                     }
@@ -540,12 +541,12 @@ fn failed_delete_leaves_topic_intact_or_deleted() {
             let fs = simulated_fs();
             let broker = open_on(&fs);
             let topic = small_topic(&broker, "t");
-            topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
+            topic.producer().expect("a producer").produce(Record::new("v0")).expect("sent");
             fs.fail(times(FaultKind::Eio).only(kind));
             let refusal = broker.delete_topic("t").expect_err("injected I/O error");
             assert!(matches!(refusal, Error::Io { .. }), "{refusal}");
             fs.heal();
-            let sent = topic.producer().and_then(|mut producer| Ok(producer.send(Record::new("v1"))?));
+            let sent = topic.producer().and_then(|mut producer| Ok(producer.produce(Record::new("v1"))?));
             let found =
                 |fs: &headwater::fs::Simulated| open_on(fs).topic("t").open().map(|topic| (topic.id(), values(&topic)));
             for fs in [fs.crash(0), fs.crash(1), fs.kill()] {
@@ -569,7 +570,7 @@ fn files_left_by_delete_are_removed_at_next_open() {
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let id = topic.id().to_string();
-    topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("v0")).expect("sent");
     fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::RemoveDir));
     broker.delete_topic("t").expect("it is deleted");
     let is_left = |fs: &headwater::fs::Simulated| fs.files().iter().any(|path| path.to_string_lossy().contains(&id));
@@ -646,7 +647,7 @@ fn create_or_alter_applies_only_the_chosen_settings_and_persists_them() {
     assert!(matches!(fewer, Error::InvalidConfig { setting: "partitions", .. }), "{fewer}");
     close(broker);
 
-    let config = open_dir(dir.path()).topic("t").open().expect("opened").config();
+    let config = open_dir(dir.path()).topic("t").open().expect("opened").config().expect("known");
     assert_eq!((config.partitions, config.flush_messages), (4, Some(9)));
     assert_eq!(config.retention, Retention::bytes(1 << 30).max_age(week));
     assert_eq!(config.flush_interval, Some(Duration::from_secs(5)));
@@ -660,7 +661,7 @@ fn strict_open_names_the_setting_that_differs_and_changes_nothing() {
     let error = broker.topic("t").retention(Retention::days(1)).open_or_create_strict().expect_err("it differs");
     let expected = "retention.ms = 86400000 is rejected: the topic t exists with retention.ms = 604800000";
     assert!(error.to_string().starts_with(expected), "{error}");
-    assert_eq!(broker.topic("t").open().expect("opened").config().retention, Retention::days(7));
+    assert_eq!(broker.topic("t").open().expect("opened").config().expect("known").retention, Retention::days(7));
 }
 
 #[test]
@@ -699,11 +700,13 @@ fn open_fails_if_the_stored_settings_delete_what_the_named_ones_keep() {
     ];
     for (row, (stored, named, refused)) in rows.into_iter().enumerate() {
         let broker = Broker::in_memory().expect("a broker");
-        let config = stored(broker.topic("t")).create().expect("created").config();
+        let config = stored(broker.topic("t")).create().expect("created").config().expect("known");
         let builder = || named(broker.topic("t"));
         for opened in [builder().open_or_create(), block_on(builder().open_or_create_async()), builder().open()] {
             match opened {
-                Ok(topic) => assert_eq!((refused, topic.config()), (None, Arc::clone(&config)), "row {row}"),
+                Ok(topic) => {
+                    assert_eq!((refused, topic.config().expect("known")), (None, Arc::clone(&config)), "row {row}")
+                }
                 Err(Error::InvalidConfig { setting, .. }) => assert_eq!(refused, Some(setting), "row {row}"),
                 Err(error) => panic!("row {row}: {error}"),
             }

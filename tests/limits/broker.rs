@@ -40,7 +40,7 @@ fn queue_state_limit(entries: usize) -> Result<()> {
     broker.topic("t").create()?.producer()?.send_batch(&jobs)?;
     let queue = broker.queue("q").topic("t").dead_letter("dead").build()?;
     queue.ack_all(queue.take(PATIENCE)?)?;
-    let metrics = queue.metrics();
+    let metrics = queue.metrics().expect("known");
     let counts = (metrics.acked, metrics.delayed, metrics.dead_lettered + metrics.dead_waiting);
     ensure!(counts == if entries == 0 { (1, 1, 1) } else { (1, 2, 0) }, "{metrics:?}");
     Ok(())

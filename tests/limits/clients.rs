@@ -83,7 +83,7 @@ fn queue(
         answer(take(&queue)?)?;
         take(&queue)?.ack()?;
         until_idle();
-        queue.metrics();
+        queue.metrics().expect("known");
         drop(queue);
         Ok(take(&set(queue_builder(site)?).build()?)?.ack()?)
     })
@@ -129,7 +129,7 @@ fn supervised(set: impl Fn(Worker<String, Utf8>) -> Worker<String, Utf8>) -> Res
     Site::run(Mode::Embedded, |site, topic| {
         let queue = queue_builder(site)?.build()?;
         block_on(set(queue.worker(Utf8)).until_empty().run_async(async |_| anyhow::Ok(())))?;
-        ensure!(queue.metrics().acked == RECORDS);
+        ensure!(queue.metrics().expect("known").acked == RECORDS);
         let worker = set(queue.worker(Utf8)).spawn(|_| anyhow::Ok(()))?;
         fill(topic.producer_builder())?;
         Ok(worker.stop()?)
@@ -148,7 +148,7 @@ fn shared_rows(mode: Mode) -> Vec<Row> {
                 (it.timestamp_before_max, it.timestamp_after_max) = (Some(time), Some(time));
                 it.retention = Retention::bytes(count).max_records(count).max_age(time);
             })?;
-            let mut config = (*topic.config()).clone();
+            let mut config = (*topic.config().expect("known")).clone();
             (config.retention.age, config.segment_age) = (Some(time), time);
             fill(site.broker.topic("copy").config(config).create()?.producer_builder())?;
             fill(topic.producer_builder())?;

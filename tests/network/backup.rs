@@ -59,7 +59,7 @@ fn corrupt(data: &Path, bytes: &[u8]) {
 fn three_records(data: &Path) {
     let broker = open_dir(data);
     let mut producer = small_topic(&broker, "t").producer().expect("built");
-    ["first", "second", "third"].iter().for_each(|value| _ = producer.send(Record::new(value)).expect("sent"));
+    ["first", "second", "third"].iter().for_each(|value| _ = producer.produce(Record::new(value)).expect("sent"));
     broker.group("billing").set_offsets(&[(partition_of("t", 0), 1)], "").expect("committed");
     close(broker);
 }
@@ -217,7 +217,7 @@ fn directory_of_a_node_is_not_backed_up_and_agrees_with_verify() {
         Broker::builder().data_dir(&data).min_free_bytes(0).cluster(cluster).open()
     };
     let node = open().expect("a node");
-    small_topic(&node, "t").producer().expect("built").send(Record::new("v0")).expect("sent");
+    small_topic(&node, "t").producer().expect("built").produce(Record::new("v0")).expect("sent");
     node.close(Duration::from_secs(30)).expect("closed");
     let (code, _, told) = run(&["backup", "--dir", text(&data), text(&copy)]);
     assert!(code == 1 && told.contains("cannot back up a cluster") && !copy.exists(), "{code}: {told}");

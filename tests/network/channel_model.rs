@@ -173,7 +173,9 @@ fn idle_receive_keeps_no_values_of_a_cancelled_one() -> Result<()> {
     sender.send_batch(&mut numbered(0..10))?;
     if poll_once(receiver.recv_batch_async(10)).is_none() {
         let queue = site.server.queue("c").topic("c").build()?;
-        wait_until("the release", || queue.metrics().delivered == 10 && queue.metrics().ready == 10);
+        wait_until("the release", || {
+            queue.metrics().expect("known").delivered == 10 && queue.metrics().expect("known").ready == 10
+        });
     }
     Ok(())
 }

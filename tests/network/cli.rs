@@ -307,7 +307,7 @@ fn import_stops_at_missing_timestamp_unless_policy_is_given() {
 fn full_disk_error_names_the_file() {
     let dir = directory();
     let broker = Broker::open(dir.path()).unwrap();
-    broker.topic("orders").create().unwrap().producer().unwrap().send(Record::new("paid")).unwrap();
+    broker.topic("orders").create().unwrap().producer().unwrap().produce(Record::new("paid")).unwrap();
     drop(broker);
     let target = ["--dir", dir.path().to_str().unwrap()];
     let (code, _, told) = run(&[&["export", "--topic", "orders", "/dev/full"], &target[..]].concat());
@@ -330,7 +330,7 @@ fn closed_stderr_does_not_change_exit_code() {
 #[cfg(unix)]
 fn ctrl_c_stops_group_follow_and_commits_printed_records() {
     let broker = Broker::in_memory().unwrap();
-    broker.topic("orders").create().unwrap().producer().unwrap().send(Record::new("paid")).unwrap();
+    broker.topic("orders").create().unwrap().producer().unwrap().produce(Record::new("paid")).unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
     let address = port.addr().to_string();
     let mut consume = program(&["consume", "orders", "--group", "billing", "--follow", "--broker", &address]);
@@ -428,7 +428,7 @@ fn locked_directory_rejects_changes_but_dump_and_verify_work() {
     let dir = directory();
     let path = dir.path().to_str().unwrap();
     let broker = Broker::open(path).unwrap();
-    broker.topic("orders").create().unwrap().producer().unwrap().send(Record::new("paid")).unwrap();
+    broker.topic("orders").create().unwrap().producer().unwrap().produce(Record::new("paid")).unwrap();
     let (code, _, told) = run(&["topics", "create", "refunds", "--dir", path]);
     assert!(code == 4 && told.contains("--broker HOST:PORT"), "{code}: {told}");
     assert_eq!(run(&["dump", path, "--format", "value"]), (0, "paid\n".into(), String::new()));
@@ -482,7 +482,7 @@ fn dump_reports_corrupt_range_and_prints_surrounding_records() {
     let broker = Broker::open(path).unwrap();
     let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
     for value in ["first", "second", "third"] {
-        producer.send(Record::new(value)).unwrap();
+        producer.produce(Record::new(value)).unwrap();
     }
     drop((producer, broker));
     let partition = std::fs::read_dir(dir.path().join("topics")).unwrap().next().unwrap().unwrap().path();

@@ -129,7 +129,7 @@ pub(crate) fn check(broker: &Broker, clock: &Clock) {
     let kept = Vec::from_iter((0..ORDERS).filter(|number| number % 3 != 2));
     assert_eq!(numbers(broker, "orders", kept.len()), kept);
     let orders = broker.topic("orders").open().expect("exists");
-    assert_eq!(orders.config().segment_bytes, 64 << 10);
+    assert_eq!(orders.config().expect("known").segment_bytes, 64 << 10);
     let mut loader = orders.producer_builder().build_idempotent("loader").expect("a producer");
     for number in ORDERS - 3..ORDERS + 3 {
         let sent = loader.produce(number.into(), Record::new(&number.to_be_bytes()).partition(number % 3));
@@ -151,7 +151,7 @@ pub(crate) fn check(broker: &Broker, clock: &Clock) {
         }
         clock.advance(HOUR);
     }
-    queues.iter().for_each(|queue| assert_eq!(queue.metrics().unfinished(), 0));
+    queues.iter().for_each(|queue| assert_eq!(queue.metrics().expect("known").unfinished(), 0));
     wait_until("the ACLs, users and quotas", || {
         broker.acls().list().expect("listed") == [shop_may_read()]
             && broker.users().list().expect("listed").len() == 1
@@ -269,7 +269,7 @@ fn state_that_changes_after_a_failed_conversion_is_converted() {
     close(broker);
     let node = builder(&disk, &clock).cluster(alone()).open().expect("converted");
     check(&node, &clock);
-    assert_eq!(node.queue("early").topic("early").build().expect("a queue").metrics().unfinished(), 0);
+    assert_eq!(node.queue("early").topic("early").build().expect("a queue").metrics().expect("known").unfinished(), 0);
 }
 
 #[test]
@@ -460,11 +460,11 @@ fn topic_settings_reach_the_other_nodes() {
     let topic = |name| broker.topic(name).config(config.clone());
     let topics =
         [topic("plain").retention(Retention::UNTIL_CONSUMED).flush_interval(HOUR), topic("ledger").atomic_batches()];
-    let expected = topics.map(|topic| topic.create().expect("created").config());
+    let expected = topics.map(|topic| topic.create().expect("created").config().expect("known"));
     close(broker);
     let nodes = outlive_first_node(&disk, &clock);
     let [plain, ledger] = ["plain", "ledger"].map(|name| nodes[0].topic(name).open().expect("exists"));
-    assert_eq!([plain.config(), ledger.config()], expected);
+    assert_eq!([plain.config().expect("known"), ledger.config().expect("known")], expected);
     let (mut batch, record) = (AtomicBatch::new(), || Record::new(&[0, 0, 0, 7]));
     let refusal = AtomicBatch::new().produce(&mut plain.producer().expect("built"), record()).expect_err("not atomic");
     assert!(refusal.to_string().contains("before the conversion"), "{refusal}");
@@ -485,7 +485,7 @@ fn golden_directories_of_earlier_releases_are_converted() {
 fn convert_golden_directory(name: &str) {
     let contents = |broker: &Broker| {
         let mut all = Vec::new();
-        for name in broker.topics().iter().filter(|name| !name.is_internal()) {
+        for name in broker.topics().expect("known").iter().filter(|name| !name.is_internal()) {
             let topic = broker.topic(name.as_str()).open().expect("exists");
             let mut reader = topic.consumer(Start::Earliest).build().expect("a reader");
             while let Some(batch) = reader.poll(Duration::ZERO).expect("polled") {

@@ -106,7 +106,7 @@ fn daemon_auto_creates_topics_unless_disabled() {
         client.receive();
         daemon.stop();
         let made = Broker::open(path).unwrap().topic("flights").open().ok();
-        assert_eq!(made.map(|flights| flights.config().partitions), partitions, "{more:?}");
+        assert_eq!(made.map(|flights| flights.config().expect("known").partitions), partitions, "{more:?}");
     }
     // The directory is a file, so the broker would not start in any case.
     let (code, _, errors) = crate::cli_support::run(&["serve", "--dir", "/dev/null", "--create-topics", "0"]);

@@ -157,7 +157,7 @@ fn responses_stay_small_with_many_topics_and_groups() {
 fn topic_list_opens_topics_after_restart() {
     let dir = crate::support::directory();
     let broker = Broker::open(dir.path()).expect("a broker");
-    broker.topic("orders").create().expect("a topic").producer().expect("one").send(Record::new("v")).expect("sent");
+    broker.topic("orders").create().expect("a topic").producer().expect("one").produce(Record::new("v")).expect("sent");
     crate::support::close(broker);
     let broker = Broker::open(dir.path()).expect("a broker");
     let port = broker.dashboard("127.0.0.1:0").expect("a port");
@@ -186,7 +186,7 @@ fn large_record_is_truncated_in_list_but_downloadable() {
     let (broker, port) = broker_with_ui();
     let large = vec![b'x'; 300_000];
     let record = Record::new(&large).key(HOSTILE).header(HOSTILE, HOSTILE).partition(1);
-    broker.topic("orders").open().unwrap().producer().unwrap().send(record).unwrap();
+    broker.topic("orders").open().unwrap().producer().unwrap().produce(record).unwrap();
     let text = |part: &Value| part["base64"].as_str().expect("text").len();
     let listed = &api_ok(port.addr(), "records?topic=orders&partition=1")["records"][0];
     assert_eq!((&listed["value"]["len"], text(&listed["value"])), (&json!(300_000), 1368));
@@ -205,7 +205,7 @@ fn paging_backwards_respects_the_read_limit() {
     let mut producer = topic.producer().expect("a producer");
     let value = vec![b'x'; 700 << 10];
     for _ in 0..60 {
-        producer.send(Record::new(&value)).expect("sent");
+        producer.produce(Record::new(&value)).expect("sent");
     }
     let port = broker.dashboard("127.0.0.1:0").expect("a port");
     let (first, last, count) = offsets(&api_ok(port.addr(), "records?topic=t&limit=50"));
@@ -270,7 +270,7 @@ fn spread_records(time: impl Fn(i64) -> i64) -> (Broker, headwater::MetricsListe
         let partition = if n < 40 { 2 } else { n * n % 7 % 3 };
         let key = format!("k{}", n % 10);
         let record = Record::new("v").key(&key).partition(partition as u32).timestamp(Timestamp(time(n)));
-        producer.send(record).expect("sent");
+        producer.produce(record).expect("sent");
         sent.push((partition as u64, ends[partition as usize]));
         ends[partition as usize] += 1;
     }
@@ -296,7 +296,7 @@ fn browsing_and_searching_merge_partitions_by_time() {
     let topic = broker.topic("t").open().unwrap();
     topic.alter(|config| config.partitions = 5).unwrap();
     let topic = broker.topic("t").open().unwrap();
-    topic.producer().unwrap().send(Record::new("v").partition(4)).unwrap();
+    topic.producer().unwrap().produce(Record::new("v").partition(4)).unwrap();
     let added = api_ok(port.addr(), &format!("browse?topic=t&newer_than={}", end.as_str().unwrap()));
     assert_eq!(places(&added), [(4, 0)], "a cursor outlives the addition of a partition");
 }
@@ -356,7 +356,7 @@ fn search_of_a_large_topic_takes_several_bounded_requests() {
     let value = vec![b'x'; 100 << 10];
     for n in 0..200 {
         let key = if n == 0 || n == 199 { "rare" } else { "common" };
-        producer.send(Record::new(&value).key(key).partition(n % 2).timestamp(Timestamp(n.into()))).unwrap();
+        producer.produce(Record::new(&value).key(key).partition(n % 2).timestamp(Timestamp(n.into()))).unwrap();
     }
     let port = broker.dashboard("127.0.0.1:0").unwrap();
     for is_forward in [true, false] {

@@ -149,7 +149,7 @@ fn fault_for_a_topic_reaches_a_consumer_with_a_fetch_session() {
     let remote = connect(&port);
     let mut consumer = remote.topic("wide").open().unwrap().consumer(Start::Earliest).build().unwrap();
     let mut round_trip = |partition: u32| {
-        producer.send(Record::new(&partition.to_string()).partition(partition)).unwrap();
+        producer.produce(Record::new(&partition.to_string()).partition(partition)).unwrap();
         assert_eq!(read(&mut consumer, 1), [partition.to_string()]);
     };
     (0..16).for_each(&mut round_trip);

@@ -238,7 +238,7 @@ fn offline_tool_takes_over_partitions_of_stored_members() {
         let node = node.power_cut();
         node.broker.group("billing").evict_unreachable_members().unwrap();
         let consumer = node.broker.consumer("billing", Start::Earliest).topics(["orders"]).build().unwrap();
-        let partitions = node.broker.topic("orders").open().unwrap().config().partitions;
+        let partitions = node.broker.topic("orders").open().unwrap().config().expect("known").partitions;
         assert_eq!(consumer.positions().len(), partitions as usize, "{protocol}");
     }
 }

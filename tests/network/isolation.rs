@@ -39,7 +39,7 @@ fn transact(loader: &mut TransactionalProducer, numbers: &[u32], is_committed: b
 }
 
 fn send_plain(topic: &Topic, number: u32) {
-    topic.producer().expect("a producer").send(Record::new(&number.to_be_bytes())).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new(&number.to_be_bytes())).expect("sent");
 }
 
 fn committed(builder: ConsumerBuilder) -> Consumer {
@@ -145,7 +145,7 @@ fn waiting_reader_continues_after_transaction_is_compacted_away() {
     topic.alter(compact).expect("altered");
     for number in 1..=4_u32 {
         let bytes = number.to_be_bytes();
-        topic.producer().expect("a producer").send(Record::new(&bytes).key(&bytes)).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new(&bytes).key(&bytes)).expect("sent");
         clock.advance(2 * MINUTE);
         broker.housekeep().expect("a pass");
     }
@@ -176,8 +176,8 @@ fn queue_delivers_only_committed_records_and_wakes_on_commit() {
     transact(&mut loader, &[3], true);
     write(&mut loader, &[5]);
     send_plain(&topic, 6);
-    assert_eq!((queue.metrics().ready, take_all(&queue)), (1, vec![3]));
-    assert_eq!((queue.metrics().ready, queue.metrics().oldest_age), (0, None));
+    assert_eq!((queue.metrics().expect("known").ready, take_all(&queue)), (1, vec![3]));
+    assert_eq!((queue.metrics().expect("known").ready, queue.metrics().expect("known").oldest_age), (0, None));
 
     let theirs = queue.clone();
     let worker =
@@ -236,7 +236,7 @@ fn transactional_offset_commit_syncs_the_records_before_it() {
     let fs = simulated_fs();
     let broker = open_on(&fs);
     let (topic, _port, loader) = set_up(&broker, MINUTE);
-    crate::support::unsynced_producer(&topic).send(Record::new("not synced")).expect("sent");
+    crate::support::unsynced_producer(&topic).produce(Record::new("not synced")).expect("sent");
     assert_eq!((loader.commit_offset("g", "t", 1), loader.end(true)), (0, 0));
     let offsets = open_on(&fs.crash(0)).group("g").offsets().expect("offsets");
     assert_eq!((offsets[0].offset, offsets[0].log.clone()), (1, 0..1));

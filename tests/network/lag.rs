@@ -50,7 +50,7 @@ fn every_view_shows_the_same_lag_and_members() {
         (0..10).for_each(|_| _ = producer.produce(Record::new("v").key("k")).expect("sent"));
     }
     // Compaction leaves only offset 1 of `gap`. Offset 2 becomes an expired tombstone.
-    let mut config = headwater::TopicConfig::clone(&compacted.config());
+    let mut config = headwater::TopicConfig::clone(&compacted.config().expect("known"));
     config.delete_retention = Duration::from_secs(1);
     let [gap, txn_gap] =
         ["gap", "txn-gap"].map(|it| broker.topic(it).config(config.clone()).create().expect("a topic"));
@@ -153,7 +153,7 @@ fn every_view_shows_the_same_lag_and_members() {
     let of_queue: Value =
         serde_json::from_str(&run(&["queues", "list", "--json", "--broker", &at.to_string()]).1).expect("JSON");
     assert_eq!(
-        [of_queue["oldest_age"].as_f64(), queue.metrics().oldest_age.map(|age| age.as_secs_f64())],
+        [of_queue["oldest_age"].as_f64(), queue.metrics().expect("known").oldest_age.map(|age| age.as_secs_f64())],
         [Some(20.0); 2]
     );
     drop(queue);

@@ -28,7 +28,7 @@ fn request_that_closes_a_moving_queue_does_not_block_its_node() -> Result<()> {
         let id = turn.to_string();
         producer.produce(Record::new(&id))?;
         while jobs.recv_timeout(TEST_TIMEOUT)? != id {}
-        wait_until("the ack", || queue.metrics().in_flight == 0);
+        wait_until("the ack", || queue.metrics().expect("known").in_flight == 0);
         // A take would notice that the ID is committed, and leave the destructor nothing to wait for.
         queue.set_paused(true)?;
         producer.produce(Record::new("later").job(&JobOptions::new().id(&id).delay(Duration::from_secs(3600))))?;
@@ -37,6 +37,6 @@ fn request_that_closes_a_moving_queue_does_not_block_its_node() -> Result<()> {
         queue = open(&nodes[turn % nodes.len()].1)?;
         queue.set_paused(false)?;
     }
-    wait_until("all waiting jobs", || queue.metrics().delayed == 6);
+    wait_until("all waiting jobs", || queue.metrics().expect("known").delayed == 6);
     Ok(())
 }

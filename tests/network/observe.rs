@@ -54,9 +54,9 @@ fn failed_partition_affects_readiness_but_not_liveness() {
     assert!(get(port.addr(), "/ready").ends_with("\r\n\r\nready\n"));
     let topic = small_topic(&broker, "t");
     let mut producer = topic.producer().expect("a producer");
-    producer.send(Record::new("v")).expect("sent");
+    producer.produce(Record::new("v")).expect("sent");
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
-    producer.send(Record::new("v")).expect_err("the fsync fails");
+    producer.produce(Record::new("v")).expect_err("the fsync fails");
     let answer = get(port.addr(), "/ready");
     assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("\nt-0 rejects writes"), "{answer}");
     assert!(get(port.addr(), "/health").starts_with("HTTP/1.1 200 "));

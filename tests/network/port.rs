@@ -57,7 +57,7 @@ fn topic_auto_creation_needs_both_broker_and_client() {
         let mut client = Client::connect(port.addr());
         client.send(METADATA, 4, 0, &metadata_v4(&["orders"], may_create));
         client.receive();
-        broker.topic("orders").open().map(|topic| topic.config().partitions).ok()
+        broker.topic("orders").open().map(|topic| topic.config().expect("known").partitions).ok()
     };
     assert_eq!(ask(&Broker::in_memory().unwrap(), true), None);
     let broker = on_demand(&Simulated::memory());

@@ -89,7 +89,7 @@ fn lag_is_the_number_of_unfinished_jobs_everywhere() {
     take(&queue).retry_after(HOUR).unwrap();
     queue.ack_all((0..997).map(|_| take(&queue)).collect::<Vec<_>>()).unwrap();
     assert_lag(&broker, dir.path(), 3);
-    assert_eq!(queue.metrics().unfinished(), 3);
+    assert_eq!(queue.metrics().expect("known").unfinished(), 3);
 
     // Markers, aborted records and those of an open transaction are not jobs.
     let port = broker.listen("127.0.0.1:0").unwrap();
@@ -181,7 +181,7 @@ fn purged_job_frees_its_id_also_after_a_restart() {
 
     let broker = Broker::open(dir.path()).unwrap();
     send_all(&broker.topic("jobs").open().unwrap());
-    let metrics = open_queue(&broker).metrics();
+    let metrics = open_queue(&broker).metrics().expect("known");
     assert_eq!((metrics.duplicates, metrics.ready, metrics.delayed), (1, 3, 1));
 }
 
@@ -194,7 +194,7 @@ fn purged_dead_job_frees_its_id() {
     let port = broker.listen("127.0.0.1:0").unwrap();
     for _ in 0..2 {
         send(&topic, &[Record::new("job").header("headwater.job.id", "a")]);
-        assert_eq!(queue.metrics().ready, 1);
+        assert_eq!(queue.metrics().expect("known").ready, 1);
         take(&queue).reject().unwrap();
         assert_eq!(rows(&at(port.addr()), "queues purge q --state dead")[0]["jobs"], 1);
     }
@@ -455,7 +455,7 @@ fn cancelled_job_does_not_void_the_other_acks_of_its_share_consumer() {
     let jobs = member.fetch(&[0], 3, true).expect("a fetch");
     queue.job(JobKey::Position { topic: None, partition: 0, offset: 1 }, JobAction::Cancel).expect("cancelled");
     assert_eq!(member.acknowledge_up_to(&jobs[0], 2, Verdict::Accept), Ok(()));
-    assert_eq!((queue.metrics().acked, queue.metrics().unfinished()), (2, 0));
+    assert_eq!((queue.metrics().expect("known").acked, queue.metrics().expect("known").unfinished()), (2, 0));
 }
 
 #[test]
@@ -484,5 +484,8 @@ fn pause_needs_read_on_the_topics_of_all_handles() {
     let grants = [Resource::topic("own"), Resource::group("q")].map(|on| Acl::allow(user.clone(), Operation::Read, on));
     broker.acls().add(grants).expect("added");
     let own = broker.as_principal(user).and_then(|it| it.queue("q").topic("own").build()).expect("a handle");
-    assert_eq!((own.set_paused(true).expect_err("no access").kind(), queue.metrics().is_paused), ("denied", false));
+    assert_eq!(
+        (own.set_paused(true).expect_err("no access").kind(), queue.metrics().expect("known").is_paused),
+        ("denied", false)
+    );
 }

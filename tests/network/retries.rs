@@ -90,7 +90,7 @@ fn remote_close_returns_an_earlier_error_unless_it_was_seen() {
         drop(producer.produce_nowait(headwater::Record::new("lost")).expect("accepted"));
         owner.delete_topic("t").expect("deleted");
         // The batch then lingers for a topic that the client no longer has.
-        assert!(!knows_deletion || remote.try_topics().expect("listed").is_empty());
+        assert!(!knows_deletion || remote.topics().expect("listed").is_empty());
         producer.produce(headwater::Record::new("refused")).expect_err("the topic is gone");
         assert!(!is_seen || producer.flush().is_err());
         assert_eq!(remote.close(crate::support::TEST_TIMEOUT).is_ok(), is_seen);

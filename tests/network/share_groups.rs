@@ -11,7 +11,7 @@ use crate::support::{TEST_TIMEOUT, directory, wait_until};
 fn leave_first_job(broker: &Broker) {
     let mut producer = broker.topic("t").create().expect("a topic").producer().expect("a producer");
     for _ in 0..3 {
-        producer.send(Record::new("job")).expect("sent");
+        producer.produce(Record::new("job")).expect("sent");
     }
     let queue = broker.queue("g").topic("t").build().expect("a queue");
     let [_first, second, third] =

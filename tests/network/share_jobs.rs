@@ -168,7 +168,7 @@ fn late_accept_is_refused_once_a_worker_has_taken_the_job() {
     // The job now waits outside the window. That must not make it look finished.
     taken.retry_after(HOUR).expect("retried");
     assert_eq!(it.member.acknowledge(&job, Verdict::Accept), Err(INVALID_RECORD_STATE));
-    assert_eq!(workers.metrics().unfinished(), 1);
+    assert_eq!(workers.metrics().expect("known").unfinished(), 1);
 }
 
 #[test]

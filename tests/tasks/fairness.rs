@@ -300,7 +300,7 @@ async fn finished_or_cancelled_call_does_not_delay_a_stop() -> anyhow::Result<()
     for _ in 0..BACKLOG {
         work();
         tokio::select! { biased; _ = values.take_async() => {}, () = async {} => {} }
-        producer.send_nowait(headwater::Record::new(""))?.await?;
+        producer.produce_nowait(headwater::Record::new(""))?.await?;
         assert!(tokio::select! { biased; () = stop.stopped() => true, () = async {} => false });
     }
     Ok(())

@@ -200,7 +200,7 @@ fn queue_stream_takes_only_the_jobs_that_it_returns() {
         queue.stream().take(4).try_for_each_concurrent(2, |job| job.ack_async()).await?;
         let job = queue.stream().next().await.expect("a job")?;
         assert_eq!((job.topic().as_str(), job.offset(), job.delivery_count()), ("t", 4, 1));
-        assert_eq!((queue.metrics().delivered, queue.metrics().acked), (5, 4));
+        assert_eq!((queue.metrics().expect("known").delivered, queue.metrics().expect("known").acked), (5, 4));
         Ok(())
     });
 }

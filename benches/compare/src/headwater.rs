@@ -18,7 +18,7 @@ pub(crate) struct Headwater {
 pub(crate) enum Way {
     /// `send`, which returns once the record is in the log.
     Waiting,
-    /// `send_nowait`, which returns once the record is in an open batch. The batch is appended when it is full or its
+    /// `produce_nowait`, which returns once the record is in an open batch. The batch is appended when it is full or its
     /// linger time expires. Among the peers, only rewal returns this early.
     Nowait,
 }
@@ -123,11 +123,11 @@ impl Producer for HeadwaterProducer {
         let record = Record::new(record);
         match self.way {
             Way::Waiting => {
-                self.producer.send(record).map_err(headwater::Error::from)?;
+                self.producer.produce(record)?;
             }
             Way::Nowait => {
                 // The future can be dropped, because `flush` reports any delivery error.
-                drop(self.producer.send_nowait(record).map_err(headwater::Error::from)?);
+                drop(self.producer.produce_nowait(record)?);
             }
         }
         Ok(())

@@ -279,7 +279,7 @@ impl TopicBuilder {
     ///
     /// # Errors
     /// [`InvalidConfig`](Error::InvalidConfig), which names the first setting that differs, and the errors of
-    /// [`open_or_create`](Self::open_or_create) and [`Topic::try_config`].
+    /// [`open_or_create`](Self::open_or_create) and [`Topic::config`].
     pub fn open_or_create_strict(self) -> Result<Topic> {
         let topic = self.get(OpenMode::OpenOrCreate)?;
         let Some((setting, value, stored)) = self.difference(&topic)? else { return Ok(topic) };
@@ -298,16 +298,16 @@ impl TopicBuilder {
     /// # let broker = Broker::in_memory()?;
     /// broker.topic("orders").partitions(4).create()?;
     /// let orders = broker.topic("orders").retention(Retention::days(7)).create_or_alter()?;
-    /// assert_eq!((orders.config().retention, orders.config().partitions), (Retention::days(7), 4));
+    /// assert_eq!((orders.config()?.retention, orders.config()?.partitions), (Retention::days(7), 4));
     /// # Ok::<(), headwater::Error>(())
     /// ```
     ///
     /// # Errors
-    /// The errors of opening or creating the topic, of [`Topic::try_config`] and of [`Topic::alter`]. In particular,
+    /// The errors of opening or creating the topic, of [`Topic::config`] and of [`Topic::alter`]. In particular,
     /// [`InvalidConfig`](Error::InvalidConfig) if the topic has more partitions than this builder asks for.
     pub fn create_or_alter(self) -> Result<Topic> {
         let topic = self.get(OpenMode::OpenOrCreate)?;
-        if self.difference(&topic)?.is_some() || !topic.config().inherited_among(&self.names).is_empty() {
+        if self.difference(&topic)?.is_some() || !topic.known_config().inherited_among(&self.names).is_empty() {
             topic.alter(|config| {
                 self.apply_chosen(config);
                 *config = config.with_explicit(&config.inherited_among(&self.names));
@@ -325,7 +325,7 @@ impl TopicBuilder {
         // Every client may see the partition count, and Headwater also tells it what a producer must obey.
         let is_told =
             |name| matches!(name, &"max.message.bytes" | &"cleanup.policy") && !self.registry.is_of_other_broker();
-        let stored = if self.names.iter().all(is_told) { topic.config() } else { topic.try_config()? };
+        let stored = if self.names.iter().all(is_told) { topic.known_config() } else { topic.config()? };
         let mut wanted = TopicConfig::clone(&stored);
         self.apply_chosen(&mut wanted);
         Ok(wanted.first_difference(&stored))
@@ -336,7 +336,8 @@ impl TopicBuilder {
         let topic = self.get(want)?;
         if self.names.iter().any(|name| DELETION_SETTINGS.contains(name)) {
             // A node has its own copy of the settings, and can open its topics without a quorum.
-            let stored = if self.registry.context().role().is_remote() { topic.try_config()? } else { topic.config() };
+            let stored =
+                if self.registry.context().role().is_remote() { topic.config()? } else { topic.known_config() };
             let mut wanted = TopicConfig::clone(&stored);
             self.apply_chosen(&mut wanted);
             wanted.check_kept_by(&self.name, &stored)?;

@@ -72,7 +72,7 @@ impl Topic {
         let topic = Self::new(context, name, entry, 0);
         let partitions = &topic.inner.partitions;
         partitions.add(partitions.create(context, 0..count)?);
-        context.maintenance.expect_work(&topic.config());
+        context.maintenance.expect_work(&topic.known_config());
         Ok(topic)
     }
 
@@ -89,7 +89,7 @@ impl Topic {
         } else {
             parallel.try_for_each(&partitions.pending(), |at| partitions.get(*at).map(drop))?;
         }
-        context.maintenance.expect_work(&topic.config());
+        context.maintenance.expect_work(&topic.known_config());
         Ok(topic)
     }
 
@@ -171,19 +171,12 @@ impl Topic {
     }
 
     /// Returns the topic's current configuration, including changes made with [`alter`](Self::alter).
-    ///
-    /// A remote handle returns the last settings that it has seen, and defaults for those that it may not see. Use
-    /// [`try_config`](Self::try_config) where the values must be certain.
-    pub fn config(&self) -> Arc<TopicConfig> {
-        self.inner.settings.config()
-    }
-
-    /// Returns the configuration like [`config`](Self::config), but first asks a remote broker for it.
+    /// A remote handle asks its broker.
     ///
     /// ```
     /// # fn main() -> headwater::Result<()> {
     /// let orders = headwater::Broker::in_memory()?.topic("orders").create()?;
-    /// assert_eq!(orders.try_config()?.retention, headwater::Retention::forever());
+    /// assert_eq!(orders.config()?.retention, headwater::Retention::forever());
     /// # Ok(())
     /// # }
     /// ```
@@ -191,7 +184,7 @@ impl Topic {
     /// # Errors
     /// - [`Error::Denied`] on a remote broker without the permission `DescribeConfigs`.
     /// - [`Error::Timeout`], [`Error::TopicDeleted`] or [`Error::Closed`].
-    pub fn try_config(&self) -> Result<Arc<TopicConfig>> {
+    pub fn config(&self) -> Result<Arc<TopicConfig>> {
         self.context().knowledge.wait_for(ShardKey::METADATA, Freshness::Unknown)?;
         let remote = self.context().role().remote();
         // The check comes first, so that a permission that is just being granted has applied to the refresh too.
@@ -200,7 +193,12 @@ impl Topic {
             remote.map_or(Ok(()), |remote| remote.refresh_topics(Some(self.name())))?;
         }
         self.check_open()?;
-        known.map(|()| self.config())
+        known.map(|()| self.known_config())
+    }
+
+    /// Returns the settings that this handle has last seen. On a remote broker, those that it may not see have their defaults.
+    pub(crate) fn known_config(&self) -> Arc<TopicConfig> {
+        self.inner.settings.config()
     }
 
     /// Changes the topic's configuration while the topic is in use.
@@ -220,7 +218,7 @@ impl Topic {
     /// # fn main() -> headwater::Result<()> {
     /// let orders = Broker::in_memory()?.topic("orders").create()?;
     /// orders.alter(|config| config.retention = Retention::bytes(10 << 30))?;
-    /// assert_eq!(orders.config().retention.bytes, Some(10 << 30));
+    /// assert_eq!(orders.config()?.retention.bytes, Some(10 << 30));
     ///
     /// let error = orders.alter(|config| config.partitions = 0).unwrap_err();
     /// assert_eq!(error.kind(), "invalid_config"); // and nothing has changed
@@ -242,7 +240,7 @@ impl Topic {
         context.role().refresh_topics(Some(name))?;
         loop {
             // `change` is user code, so no lock is held while it runs.
-            let before = self.config();
+            let before = self.known_config();
             let mut after = TopicConfig::clone(&before);
             change(&mut after);
             after.check()?;
@@ -297,7 +295,7 @@ impl Topic {
         {
             let _altering = altering.lock();
             self.check_open()?;
-            if !before.is_identical(&self.config()) {
+            if !before.is_identical(&self.known_config()) {
                 return Ok(false);
             }
             // Create the partition files before updating the topic list, so that every listed partition exists.

@@ -374,7 +374,7 @@ impl Registry {
             replication.replica(partition.name(), log.partition_key()).is_remote == log.remote().is_some()
         };
         let are_current = (0..topic.partition_count()).all(|at| topic.partition(at).is_ok_and(is_current));
-        (are_current && topic.config() == entry.config).then_some(topic)
+        (are_current && topic.known_config() == entry.config).then_some(topic)
     }
 
     /// Returns the names of the topics that were prepared at least `age` ago, and whose creation has not been applied.
@@ -424,7 +424,7 @@ impl Registry {
             ControlCommand::Delete { name, id } if listed(name) == Some(*id) => self.delete_local(name).map(|()| true),
             ControlCommand::Alter { name, id, before, after } if listed(name) == Some(*id) => {
                 let topic = self.topic(name, OpenMode::Open, before)?;
-                let current = topic.config();
+                let current = topic.known_config();
                 Ok(current == *before && topic.alter_from(&current, Arc::clone(after))?)
             }
             ControlCommand::Delete { name, .. } => Err(Error::UnknownTopic { topic: name.to_string() }),
@@ -450,7 +450,7 @@ impl Registry {
     /// [`Error::Closed`] and the errors of [`Topic::alter_from`].
     pub(crate) fn mirror(&self, listed: SortedMap<TopicName, Entry>) -> Result<()> {
         for topic in self.open_topics() {
-            let (before, entry) = (topic.config(), listed.get(topic.name()));
+            let (before, entry) = (topic.known_config(), listed.get(topic.name()));
             if let Some(entry) = entry.filter(|entry| entry.id == topic.id() && entry.config != before) {
                 topic.alter_from(&before, Arc::clone(&entry.config))?;
             }

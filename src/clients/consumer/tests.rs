@@ -15,7 +15,7 @@ fn group_does_not_start_at_the_end_while_its_earlier_positions_are_unreadable() 
     let consume = |broker: &Broker| {
         let topic = broker.topic("t").create().expect("a topic");
         let mut consumer = broker.consumer("g", Start::Latest).topics_matching("t*").build().expect("a consumer");
-        topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("v")).expect("sent");
         consumer.poll(Duration::ZERO).expect("a poll").expect("a record").commit().expect("committed");
         consumer
     };

@@ -306,7 +306,7 @@ mod tests {
         let topic = broker.topic("t").segment_bytes(64 << 10).create().unwrap();
         let mut producer = topic.producer().unwrap();
         for offset in 0..RECORDS {
-            producer.send(Record::new(&value(offset))).unwrap();
+            producer.produce(Record::new(&value(offset))).unwrap();
         }
         broker.close(Duration::from_secs(5)).unwrap();
         machine
@@ -353,7 +353,7 @@ mod tests {
         let topic = broker.topic("t").segment_bytes(64 << 10).create().unwrap();
         let mut producer = topic.producer().unwrap();
         for offset in 0..3 {
-            producer.send(Record::new(&value(offset))).unwrap();
+            producer.produce(Record::new(&value(offset))).unwrap();
         }
         let crashed = machine.crash(0);
         let segment = crashed.files().into_iter().find(|file| file.to_string_lossy().ends_with("0000.log")).unwrap();

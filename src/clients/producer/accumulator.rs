@@ -1,4 +1,4 @@
-//! The record accumulator: encodes the records of one producer's `send_nowait` calls as they arrive, and submits them in
+//! The record accumulator: encodes the records of one producer's `produce_nowait` calls as they arrive, and submits them in
 //! batches.
 //!
 //! A full batch is submitted alone. When the linger time expires or a caller waits, the open batches of all partitions

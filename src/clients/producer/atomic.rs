@@ -12,7 +12,7 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::Producer;
 use crate::common::error::{Error, Result};
-use crate::common::record::{OwnedRecord, Record, SendError};
+use crate::common::record::{OwnedRecord, Record};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::time::Deadline;
@@ -82,26 +82,17 @@ impl AtomicBatch {
     ///
     /// The producer's partitioner, permissions and quota are applied during this call. Pushed records keep their order
     /// within each partition, but are not ordered relative to records in flight from
-    /// [`send_nowait`](Producer::send_nowait).
+    /// [`produce_nowait`](Producer::produce_nowait).
     ///
-    /// The error borrows the record. To use `?` in a function that returns `Box<dyn Error>` or `anyhow::Result`, call
-    /// [`produce`](Self::produce) instead.
+    /// Nothing is stored until the batch is sent.
     ///
     /// # Errors
-    /// [`SendError`] contains the record and the cause. Records pushed earlier stay in the batch.
+    /// After an error, the records that were added earlier stay in the batch.
     ///
     /// - [`Error::NotAtomic`] in a cluster, if the topic was not created with atomic batches enabled.
     /// - [`Error::InvalidRecord`] if the batch is full, or already has records for another broker.
-    /// - The errors of [`Producer::send_nowait`].
-    pub fn push<'a>(&mut self, producer: &mut Producer, record: Record<'a>) -> Result<PartitionId, SendError<'a>> {
-        self.try_push(producer, &record).map_err(|error| SendError::new(record, error))
-    }
-
-    /// Copies a record into the batch like [`push`](Self::push), but returns a plain [`Error`] that does not borrow the
-    /// record. `?` converts it into `Box<dyn Error>` or `anyhow::Error`. Nothing is stored until the batch is sent.
-    ///
-    /// # Errors
-    /// The causes that [`push`](Self::push) lists.
+    /// - The errors of [`Producer::produce_nowait`].
+    #[doc(alias = "push")]
     pub fn produce(&mut self, producer: &mut Producer, record: Record<'_>) -> Result<PartitionId> {
         self.try_push(producer, &record)
     }

@@ -31,7 +31,7 @@ use crate::clients::producer::append::{batch_bytes_max, check_record_size, check
 use crate::clients::producer::partitioner::partition_for;
 use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
-use crate::common::record::{Record, SendError};
+use crate::common::record::Record;
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::log::writer::EncodedBatch;
 use crate::platform::blocking::BlockingTask;
@@ -51,7 +51,7 @@ pub struct RecordMetadata {
 /// Records that one producer sends to one partition keep their order, whichever send methods are used. To send from
 /// several threads, give each thread a clone. Cloning is cheap, and each clone accumulates its own batches.
 ///
-/// Dropping a producer never blocks. Records accepted by [`send_nowait`](Self::send_nowait) are still appended, but the
+/// Dropping a producer never blocks. Records accepted by [`produce_nowait`](Self::produce_nowait) are still appended, but the
 /// drop does not wait for an fsync.
 ///
 /// ```
@@ -63,8 +63,8 @@ pub struct RecordMetadata {
 /// assert_eq!(producer.produce(Record::new(b"paid 19.90").key(b"customer-9"))?.offset, 0);
 ///
 /// let too_large = vec![0; 4096];
-/// let refused = producer.send(Record::new(&too_large)).unwrap_err();
-/// assert_eq!(refused.error.kind(), "record_too_large");
+/// let refused = producer.produce(Record::new(&too_large)).unwrap_err();
+/// assert_eq!(refused.kind(), "record_too_large");
 /// assert_eq!(refused.into_inner().value_bytes(), Some(&too_large[..])); // the record comes back
 /// # Ok(())
 /// # }
@@ -77,13 +77,13 @@ pub struct Producer {
     on_throttle: OnThrottle,
     partitioner: Option<Arc<dyn Partitioner>>,
     collecting: BatchingConfig,
-    /// The batches of `send_nowait`, created by its first call.
+    /// The batches of `produce_nowait`, created by its first call.
     accumulator: Option<Arc<Accumulator>>,
     /// The buffer in which the blocking sends encode their batches, whichever partition they are for.
     builder: BatchBuilder,
     /// The current partition for records without a key (sticky partitioning).
     sticky: PartitionId,
-    /// Whether `send_nowait` has opened a batch in the sticky partition.
+    /// Whether `produce_nowait` has opened a batch in the sticky partition.
     has_sticky_batch: bool,
     /// Whether the topic is on a remote broker, where a partition may have no leader.
     is_remote: bool,
@@ -152,7 +152,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how long [`send_nowait`](Producer::send_nowait) may delay a record to batch it with later ones. Default: 5
+    /// Sets how long [`produce_nowait`](Producer::produce_nowait) may delay a record to batch it with later ones. Default: 5
     /// ms. Zero sends each record immediately.
     ///
     /// The batch is sent earlier if you wait for one of its [`SendFuture`]s, flush, or use another send method on its
@@ -240,28 +240,7 @@ impl Producer {
     /// Sends one record and blocks until it is as durable as the producer's [`acks`](ProducerBuilder::acks) require.
     /// Returns its partition and offset.
     ///
-    /// The error borrows the record. To use `?` in a function that returns `Box<dyn Error>` or `anyhow::Result`, call
-    /// [`produce`](Self::produce) instead. In async code, call [`send_async`](Self::send_async).
-    ///
-    /// # Errors
-    /// [`SendError`] contains the record and the cause. Causes include:
-    ///
-    /// - [`Error::Denied`] if the producer has lost permission to write.
-    /// - [`Error::Throttled`] if the quota is exceeded and the producer is configured not to
-    ///   [wait](ProducerBuilder::on_throttle).
-    /// - [`Error::NotEnoughReplicas`] if fewer replicas are in sync than the topic's `min.insync.replicas`, unless the
-    ///   producer has [`Acks::Appended`].
-    /// - [`Error::Fenced`] if the partition has failed. The record may be in the log anyway, if the append succeeded
-    ///   and the fsync failed.
-    /// - [`Error::StorageFull`] or [`Error::Io`]. The record may be in the log anyway, if it was the fsync that ran out
-    ///   of space or file descriptors.
-    #[inline]
-    pub fn send<'a>(&mut self, record: Record<'a>) -> Result<RecordMetadata, SendError<'a>> {
-        self.try_send(&record).map_err(|error| SendError::new(record, error))
-    }
-
-    /// Sends one record like [`send`](Self::send), but returns a plain [`Error`] that does not borrow the record. `?`
-    /// converts it into `Box<dyn Error>` or `anyhow::Error`.
+    /// In async code, call [`send_async`](Self::send_async).
     ///
     /// ```
     /// use headwater::{Broker, Record};
@@ -274,20 +253,21 @@ impl Producer {
     /// ```
     ///
     /// # Errors
-    /// The causes that [`send`](Self::send) lists.
+    /// The causes include:
+    ///
+    /// - [`Error::Denied`] if the producer has lost permission to write.
+    /// - [`Error::Throttled`] if the quota is exceeded and the producer is configured not to
+    ///   [wait](ProducerBuilder::on_throttle).
+    /// - [`Error::NotEnoughReplicas`] if fewer replicas are in sync than the topic's `min.insync.replicas`, unless the
+    ///   producer has [`Acks::Appended`].
+    /// - [`Error::Fenced`] if the partition has failed. The record may be in the log anyway, if the append succeeded
+    ///   and the fsync failed.
+    /// - [`Error::StorageFull`] or [`Error::Io`]. The record may be in the log anyway, if it was the fsync that ran out
+    ///   of space or file descriptors.
+    #[doc(alias = "send")]
     #[inline]
     pub fn produce(&mut self, record: Record<'_>) -> Result<RecordMetadata> {
         self.try_send(&record)
-    }
-
-    /// Adds a record to the current batch like [`send_nowait`](Self::send_nowait), but returns a plain [`Error`], as
-    /// [`produce`](Self::produce) does.
-    ///
-    /// # Errors
-    /// The cause, if the record is rejected immediately. The future reports later failures.
-    #[inline]
-    pub fn produce_nowait(&mut self, record: Record<'_>) -> Result<SendFuture> {
-        self.try_send_nowait(&record)
     }
 
     fn try_send(&mut self, record: &Record<'_>) -> Result<RecordMetadata> {
@@ -329,10 +309,11 @@ impl Producer {
     /// the first append to a partition. [`send_async`](Self::send_async) never blocks its thread.
     ///
     /// # Errors
-    /// [`SendError`] contains the record if it is rejected immediately. The future reports later failures.
+    /// The cause, if the record is rejected immediately. The future reports later failures.
+    #[doc(alias = "send_nowait")]
     #[inline]
-    pub fn send_nowait<'a>(&mut self, record: Record<'a>) -> Result<SendFuture, SendError<'a>> {
-        self.try_send_nowait(&record).map_err(|error| SendError::new(record, error))
+    pub fn produce_nowait(&mut self, record: Record<'_>) -> Result<SendFuture> {
+        self.try_send_nowait(&record)
     }
 
     fn try_send_nowait(&mut self, record: &Record<'_>) -> Result<SendFuture> {
@@ -456,13 +437,12 @@ impl Producer {
     /// Use this for optimistic concurrency control: read up to `expected`, make a decision, and append only if nothing
     /// was added in the meantime. If several producers expect the same offset, only one succeeds.
     ///
-    /// Records that [`send_nowait`](Self::send_nowait) has buffered for the partition are sent first and advance the
+    /// Records that [`produce_nowait`](Self::produce_nowait) has buffered for the partition are sent first and advance the
     /// log end offset. The record's own partition and the partitioner are ignored.
     ///
     /// # Errors
-    /// [`SendError`] contains the record and the cause. [`Error::UnexpectedOffset`] gives the actual log end offset and
-    /// means that the record was not appended. The other causes are those of [`send`](Self::send). The error borrows the
-    /// record, so `anyhow` needs `.map_err(Error::from)?`, or [`send_batch_if_next_offset`](Self::send_batch_if_next_offset).
+    /// [`Error::UnexpectedOffset`] gives the actual log end offset, and means that the record was not appended. The other
+    /// causes are those of [`produce`](Self::produce).
     ///
     /// ```
     /// # use headwater::{Broker, Error, Record};
@@ -470,25 +450,22 @@ impl Producer {
     /// # let accounts = Broker::in_memory()?.topic("accounts").open_or_create()?;
     /// let mut producer = accounts.producer()?;
     /// let read_up_to = accounts.offsets(0)?.end;
-    /// producer.send_if_next_offset(0, read_up_to, Record::new("withdraw 50")).map_err(Error::from)?;
+    /// producer.send_if_next_offset(0, read_up_to, Record::new("withdraw 50"))?;
     ///
     /// // A second write based on the same state is rejected; the writer must read the new record first.
     /// let refused = producer.send_if_next_offset(0, read_up_to, Record::new("withdraw 60")).unwrap_err();
-    /// assert!(matches!(*refused.error, Error::UnexpectedOffset { expected: 0, end: 1, .. }));
+    /// assert!(matches!(refused, Error::UnexpectedOffset { expected: 0, end: 1, .. }));
     /// # Ok(())
     /// # }
     /// ```
-    pub fn send_if_next_offset<'a>(
+    pub fn send_if_next_offset(
         &mut self,
         partition: PartitionId,
         expected: Offset,
-        record: Record<'a>,
-    ) -> Result<RecordMetadata, SendError<'a>> {
-        let sent = self.send_if(partition, expected, std::slice::from_ref(&record));
-        match sent.map(|offset| RecordMetadata { partition, offset }) {
-            Ok(metadata) => Ok(metadata),
-            Err(error) => Err(SendError::new(record, error)),
-        }
+        record: Record<'_>,
+    ) -> Result<RecordMetadata> {
+        let offset = self.send_if(partition, expected, std::slice::from_ref(&record))?;
+        Ok(RecordMetadata { partition, offset })
     }
 
     /// Appends `records` to `partition` as one batch, only if the log end offset equals `expected`. Returns their
@@ -539,7 +516,7 @@ impl Producer {
     ///
     /// # Errors
     /// Returns the first error since the last flush that affected a record accepted by
-    /// [`send_nowait`](Self::send_nowait).
+    /// [`produce_nowait`](Self::produce_nowait).
     pub fn flush(&mut self) -> Result<()> {
         self.flush_until(Deadline::never(), Duration::MAX)
     }
@@ -638,7 +615,7 @@ impl Producer {
         self.sticky = if next < self.topic.partition_count() { next } else { 0 };
     }
 
-    /// Submits the records that `send_nowait` has buffered for a partition, so that the next append comes after them.
+    /// Submits the records that `produce_nowait` has buffered for a partition, so that the next append comes after them.
     #[inline]
     fn submit_buffered(&self, id: PartitionId) {
         if let Some(accumulator) = &self.accumulator {

@@ -39,7 +39,7 @@ impl Producer {
     /// ```
     ///
     /// # Errors
-    /// The causes that [`send`](Self::send) lists.
+    /// The causes that [`produce`](Self::produce) lists.
     pub async fn send_async(&mut self, record: Record<'_>) -> Result<RecordMetadata> {
         let records = [record];
         let mut sent = [None];
@@ -197,7 +197,7 @@ impl Producer {
     ) -> (Vec<Option<RecordMetadata>>, Result<()>) {
         let records = Vec::from_iter(records.iter().map(DetachedRecord::new));
         let mut producer = self.clone();
-        // The records that `send_nowait` has buffered go first.
+        // The records that `produce_nowait` has buffered go first.
         producer.accumulator = self.accumulator.as_ref().map(Arc::clone);
         self.in_flight = Some(self.collecting.threads.spawn(move || {
             let (records, mut sent) =

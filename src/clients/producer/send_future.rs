@@ -1,4 +1,4 @@
-//! The future of a record sent with `send_nowait`. It can be waited for, awaited or dropped.
+//! The future of a record sent with `produce_nowait`. It can be waited for, awaited or dropped.
 
 use std::fmt;
 use std::future::Future;
@@ -20,7 +20,7 @@ use crate::platform::cooperative::Pacer;
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, Waiting};
 
-/// The pending result of [`send_nowait`](crate::Producer::send_nowait).
+/// The pending result of [`produce_nowait`](crate::Producer::produce_nowait).
 ///
 /// Call [`wait`](Self::wait) to block, or `.await` it on any async runtime. Both return the record's offset once the
 /// producer's acks are satisfied. Waiting sends the record's batch immediately, regardless of the linger time. The

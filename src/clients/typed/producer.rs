@@ -151,14 +151,14 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     /// Encodes and sends one value, and blocks until it is as durable as the producer's acks require.
     ///
     /// # Errors
-    /// Returns [`Error::Codec`] if the value cannot be encoded, and the errors of [`Producer::send`].
+    /// Returns [`Error::Codec`] if the value cannot be encoded, and the errors of [`Producer::produce`].
     pub fn send<'a>(&mut self, record: impl Into<TypedRecord<'a, T>>) -> Result<RecordMetadata>
     where
         T: 'a,
     {
         let record = record.into();
         let bytes = self.encode(&record, SendKind::Single)?;
-        self.producer.send(record.with_bytes(bytes.map(|range| &self.bytes[range]))).map_err(Error::from)
+        self.producer.produce(record.with_bytes(bytes.map(|range| &self.bytes[range])))
     }
 
     /// Sends one value with a key. Shorthand for `send(TypedRecord::new(value).key(key))`.
@@ -181,7 +181,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     {
         let record = record.into();
         let bytes = self.encode(&record, SendKind::Batched)?;
-        self.producer.send_nowait(record.with_bytes(bytes.map(|range| &self.bytes[range]))).map_err(Error::from)
+        self.producer.produce_nowait(record.with_bytes(bytes.map(|range| &self.bytes[range])))
     }
 
     /// Sends one value with a key without waiting; see [`send_nowait`](Self::send_nowait).

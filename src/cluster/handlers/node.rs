@@ -468,7 +468,7 @@ mod tests {
         let broker = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
         let broker = broker.cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
         let orders = broker.topic("orders").create().expect("made");
-        orders.producer().expect("a producer").send(Record::new("paid")).expect("sent");
+        orders.producer().expect("a producer").produce(Record::new("paid")).expect("sent");
         // Wait until the node has finished writing its own files.
         let is_settled = || disk.read_file("/data/cluster/shard-0").is_ok();
         while !is_settled() {

@@ -165,7 +165,7 @@ impl Catalog {
         for (name, Entry { id, config }) in topics {
             self.registry.apply(&ControlCommand::Create { name: name.clone(), id, config: Arc::clone(&config) })?;
             let topic = self.registry.topic(&name, OpenMode::Open, &TopicConfig::default())?;
-            topic.alter_from(&topic.config(), config)?;
+            topic.alter_from(&topic.known_config(), config)?;
         }
         Ok(())
     }

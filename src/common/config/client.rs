@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum OnThrottle {
     /// The sending call blocks until the throttle time has passed. This includes
-    /// [`send_nowait`](crate::Producer::send_nowait).
+    /// [`produce_nowait`](crate::Producer::produce_nowait).
     #[default]
     Wait,
     /// The send is rejected with [`Throttled`](crate::Error::Throttled), which says when to retry, and the record is

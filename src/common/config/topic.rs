@@ -346,8 +346,8 @@ impl Retention {
 /// assert_eq!(Vec::from_iter(table.into_values()), [198, 199]); // the offsets of apple and pear
 /// assert!(read < 201 && prices.offsets(0)?.end == 201); // fewer records, the same offsets
 ///
-/// let rejected = producer.send(Record::new(b"no key")).unwrap_err(); // a compacted topic requires a key
-/// assert_eq!(rejected.error.kind(), "invalid_record");
+/// let rejected = producer.produce(Record::new(b"no key")).unwrap_err(); // a compacted topic requires a key
+/// assert_eq!(rejected.kind(), "invalid_record");
 /// # Ok(())
 /// # }
 /// ```

@@ -164,7 +164,7 @@ impl MirrorTopics {
                 settings::apply(config, &before, &now);
             };
             let mirrored = out.configure_topic(local.as_str(), configure).and_then(|topic| {
-                let (hop, limit) = (Hop::new(&context, id, topic.id())?, topic.config().max_message_bytes);
+                let (hop, limit) = (Hop::new(&context, id, topic.id())?, topic.known_config().max_message_bytes);
                 // A limit below the default is the operator's choice.
                 let record_bytes_max =
                     if limit < TopicConfig::default().max_message_bytes { usize::MAX } else { limit as usize };
@@ -196,7 +196,7 @@ impl MirrorTopics {
         );
         let is_cached = remote.client.refresh_metadata(Some(&healthy)).is_ok();
         if !options.patterns.is_empty() {
-            let local = context.ownership.broker().topics().iter().map(ToString::to_string).collect();
+            let local = context.ownership.broker().known_topics().iter().map(ToString::to_string).collect();
             let all = remote.retry(|client| client.topics())?;
             names.extend(all.into_iter().filter(|name| options.matches(name.as_str(), &local)));
             let notice = format!("no remote topic matches {}", options.patterns.join(", "));

@@ -475,7 +475,7 @@ impl Options {
             Entry::Occupied(known) => return Ok(known.into_mut()),
             Entry::Vacant(entry) => entry,
         };
-        let (topic, config) = (self.remote_name(local.name().as_str())?, local.config());
+        let (topic, config) = (self.remote_name(local.name().as_str())?, local.known_config());
         let mut own = SortedMap::from_iter(config.overrides());
         // Kafka's default is a week.
         own.entry("retention.ms").or_insert("-1".into());

@@ -126,7 +126,7 @@ pub(in crate::connect) fn has_circled<'a>(headers: impl Iterator<Item = Header<'
 pub(in crate::connect) fn make_room(topic: &Topic, record: &Record<'_>) -> Result<()> {
     // The margin is for the headers that a source's output adds.
     let needed = u32::try_from(encoded_len(record) + 64).unwrap_or(u32::MAX);
-    if needed <= topic.config().max_message_bytes {
+    if needed <= topic.known_config().max_message_bytes {
         return Ok(());
     }
     topic.alter(|config| {
@@ -220,7 +220,7 @@ impl Rejects {
             letter.headers.push((ORIGIN_HEADER.into(), Some(origin.clone().into())));
             let letter = letter.as_record().partition(0);
             make_room(open.producer.topic(), &letter)?;
-            open.producer.send(letter).map_err(|refused| match ConnectorError::from(*refused.error) {
+            open.producer.produce(letter).map_err(|refused| match ConnectorError::from(*refused.error) {
                 ConnectorError::Fatal(error) => {
                     ConnectorError::fatal(format!("cannot write {position} to the dead-letter topic: {error}"))
                 }

@@ -71,7 +71,8 @@ impl Destination {
         let partitions = topic.partition_count();
         let highest =
             (0..partitions).try_fold(None, |highest, id| Ok::<_, Error>(producer.last_sequence(id)?.max(highest)))?;
-        let (next_number, limit) = (highest.map_or(0, |last| last + 1), topic.config().max_message_bytes as usize);
+        let (next_number, limit) =
+            (highest.map_or(0, |last| last + 1), topic.known_config().max_message_bytes as usize);
         let (batches, held, unsynced, spare) = Default::default();
         Ok(Self { producer, partitions, next_number, batches, held, unsynced, limit, oldest: None, spare })
     }

@@ -53,7 +53,7 @@ impl Fingerprint {
         Ok(match found {
             Some(found) if found == self => Finding::Same,
             Some(_) => Finding::Other,
-            None if topic.config().cleanup_policy.compacts() || self.offset < topic.offsets(partition)?.start => {
+            None if topic.known_config().cleanup_policy.compacts() || self.offset < topic.offsets(partition)?.start => {
                 Finding::Unknown
             }
             None => Finding::Absent,

@@ -137,8 +137,9 @@ impl Output {
                 }
             }
         }
-        let names =
-            SortedSet::from_iter(self.context.ownership.broker().topics().into_iter().map(|name| name.to_string()));
+        let names = SortedSet::from_iter(
+            self.context.ownership.broker().known_topics().into_iter().map(|name| name.to_string()),
+        );
         self.earlier_topics = stored.topics.into_iter().filter(|(name, _)| names.contains(name)).collect();
         // Changed settings must not wait for the topic's next record.
         if self.topics.configure.is_some() && self.earlier_topics.contains_key(&self.topics.default) {
@@ -187,7 +188,7 @@ impl Output {
     pub(in crate::connect) fn is_compacted(&self, topic: &str) -> Result<bool> {
         let config = match self.context.ownership.broker().topic(topic).open() {
             Err(Error::UnknownTopic { .. }) => TopicConfig::default(),
-            opened => TopicConfig::clone(&opened?.config()),
+            opened => TopicConfig::clone(&opened?.known_config()),
         };
         Ok(self.topics.configured(config).cleanup_policy.compacts())
     }

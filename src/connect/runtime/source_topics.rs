@@ -61,13 +61,13 @@ impl SourceTopics {
             }
             opened => opened?,
         };
-        let changed = wanted(self, TopicConfig::clone(&topic.config()));
-        if !changed.is_identical(&topic.config()) {
+        let changed = wanted(self, TopicConfig::clone(&topic.known_config()));
+        if !changed.is_identical(&topic.known_config()) {
             let age = |config: &TopicConfig| config.retention.age.unwrap_or(Duration::MAX);
             let has_records =
                 || (0..topic.partition_count()).any(|id| topic.offsets(id).is_ok_and(|it| !it.is_empty()));
             // The records that are there may be old, and must not go as soon as the topic gets an age.
-            if age(&changed) < age(&topic.config()) && has_records() {
+            if age(&changed) < age(&topic.known_config()) && has_records() {
                 self.age_from_append(context, &topic)?;
             }
             topic.alter(|config| *config = wanted(self, config.clone()))?;
@@ -86,7 +86,7 @@ impl SourceTopics {
         topic: &Topic,
         oldest: Timestamp,
     ) -> Result<()> {
-        let is_old = topic.config().expires_early(oldest, context.now());
+        let is_old = topic.known_config().expires_early(oldest, context.now());
         if is_old && self.refusals.get(&topic.id()).is_none_or(|pause| pause.left().is_none()) {
             self.age_from_append(context, topic)?;
         }
@@ -95,7 +95,7 @@ impl SourceTopics {
 
     /// Turns [`AGE_FROM_APPEND`] on, unless the user has chosen a value. Raises an alert if the broker refuses that.
     fn age_from_append(&mut self, context: &Context, topic: &Topic) -> Result<()> {
-        let config = topic.config();
+        let config = topic.known_config();
         let wanted = || self.configured(TopicConfig { age_from_append: true, ..TopicConfig::clone(&config) });
         if config.age_from_append || config.has_override(AGE_FROM_APPEND) || !wanted().age_from_append {
             return Ok(());

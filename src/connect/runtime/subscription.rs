@@ -83,7 +83,8 @@ impl Subscription {
     /// # Errors
     /// The error from opening one.
     pub(in crate::connect) fn open(&self, broker: &Broker) -> Result<Vec<Topic>> {
-        let names = broker.topics().into_iter().filter(|name| !name.is_internal() && self.includes(name.as_str()));
+        let names =
+            broker.known_topics().into_iter().filter(|name| !name.is_internal() && self.includes(name.as_str()));
         let opened = names.map(|name| broker.topic(name.as_str()).open());
         opened.filter(|opened| !matches!(opened, Err(Error::UnknownTopic { .. }))).collect()
     }

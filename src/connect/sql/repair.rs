@@ -112,7 +112,7 @@ impl Repairs {
     pub(super) fn follows_compacted(&self, record: &SinkRecord<'_>) -> Result<bool, ConnectorError> {
         let topic = open_by_id(self.context.ownership.broker(), record.topic().as_str(), record.topic_id())?;
         let (partition, offset) = (record.partition(), record.offset());
-        let mut is_removed = topic.config().cleanup_policy.compacts() && offset > topic.offsets(partition)?.start;
+        let mut is_removed = topic.known_config().cleanup_policy.compacts() && offset > topic.offsets(partition)?.start;
         if is_removed {
             read_range(&topic, partition, offset - 1..offset, |_| is_removed = false)?;
         }
@@ -122,7 +122,7 @@ impl Repairs {
     /// Returns whether another partition of the topic has a record that is at least as new as this one.
     pub(super) fn is_overtaken(&self, record: &SinkRecord<'_>) -> Result<bool, ConnectorError> {
         let topic = open_by_id(self.context.ownership.broker(), record.topic().as_str(), record.topic_id())?;
-        for partition in (0..topic.config().partitions).filter(|partition| *partition != record.partition()) {
+        for partition in (0..topic.known_config().partitions).filter(|partition| *partition != record.partition()) {
             let end = topic.offsets(partition)?.end;
             if topic
                 .partition(partition)?

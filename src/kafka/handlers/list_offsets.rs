@@ -232,7 +232,7 @@ fn delete(session: &RequestContext, topic: &Topic, asked: &DeleteRecordsPartitio
     if !session.cluster().is_some_and(|cluster| cluster.leads_on_full_disk(cluster.shard_of(key))) {
         check_leader(session, topic, asked.partition_index, -1)?;
     }
-    let policy = topic.config().cleanup_policy;
+    let policy = topic.known_config().cleanup_policy;
     if policy.compacts() && !policy.deletes() {
         return Err(error_code::POLICY_VIOLATION);
     }

@@ -532,7 +532,7 @@ mod tests {
         let broker = broker(&[("a", 1), ("b", 1)]);
         // Creates an internal topic, which must not be listed.
         broker.consumer("g", Start::Earliest).topics(["a"]).build().unwrap();
-        assert!(broker.topics().len() > 2);
+        assert!(broker.topics().expect("known").len() > 2);
         assert_eq!(names(&ask(&broker, Some(Vec::new()), 0)), ["a", "b"]);
         assert_eq!(names(&ask(&broker, Some(Vec::new()), 1)), [""; 0]);
         assert_eq!(names(&ask(&broker, None, 13)), ["a", "b"]);
@@ -562,7 +562,7 @@ mod tests {
         assert_eq!(listed, [(3, Some("orders")), (17, Some("or/ders")), (17, Some("__acls"))]);
         let by_id = ask(&broker, Some(vec![unknown]), 12).topics.remove(0);
         assert_eq!((by_id.error_code, by_id.name, by_id.topic_id), (100, None, [7; 16]));
-        assert!(broker.topics().is_empty());
+        assert!(broker.topics().expect("known").is_empty());
     }
 
     #[test]
@@ -580,7 +580,7 @@ mod tests {
         let response = ask(&broker, Some(vec![named("orders"), named("or/ders")]), 4);
         assert_eq!((response.topics[0].error_code, response.topics[0].partitions.len()), (0, 3));
         assert_eq!(response.topics[1].error_code, 17);
-        assert_eq!(broker.topics().len(), 1);
+        assert_eq!(broker.topics().expect("known").len(), 1);
     }
 
     #[test]

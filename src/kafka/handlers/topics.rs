@@ -363,7 +363,7 @@ pub(crate) async fn create_partitions(
 fn grow(session: &RequestContext, wanted: &CreatePartitionsTopic<'_>, is_trial: bool) -> Result<(), ApiError> {
     check(session, Operation::Alter, &Resource::topic(&*wanted.name)).map_err(denied)?;
     let topic = session.topic(find(session, &wanted.name)?.0.as_str())?;
-    let has = topic.config().partitions;
+    let has = topic.known_config().partitions;
     let invalid = |message| Err(ApiError::new(error_code::INVALID_PARTITIONS, message));
     let count = check_count(session, wanted.count)?;
     if count == has {
@@ -447,7 +447,7 @@ mod tests {
         let topic = broker.topic("orders").open().unwrap();
         assert_eq!((made.error_code, made.num_partitions, made.replication_factor), (0, 3, 1));
         assert_eq!(made.topic_id, topic.id().0.to_be_bytes());
-        assert_eq!(topic.config().retention.age, Some(std::time::Duration::from_secs(60)));
+        assert_eq!(topic.config().expect("known").retention.age, Some(std::time::Duration::from_secs(60)));
         let returned = made.configs.expect("never null");
         let retention = returned.iter().find(|config| config.name == "retention.ms").expect("it is told");
         assert_eq!((retention.value.as_deref(), retention.config_source), (Some("60000"), 1));
@@ -594,7 +594,7 @@ mod tests {
             let topic = CreatePartitionsTopic { name: name.into(), count, assignments, ..Default::default() };
             let request = CreatePartitionsRequest { topics: vec![topic], validate_only, ..Default::default() };
             let grown = run(create_partitions(&session, request, 3)).expect("an answer").results.remove(0);
-            (grown.error_code, session.topic("a").unwrap().config().partitions)
+            (grown.error_code, session.topic("a").unwrap().config().expect("known").partitions)
         };
         let on = |brokers: &[i32]| {
             let one = |broker: &i32| CreatePartitionsAssignment { broker_ids: vec![*broker], ..Default::default() };

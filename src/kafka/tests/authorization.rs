@@ -341,7 +341,7 @@ fn denied_topic_does_not_reveal_its_existence() {
     let not_there = Broker::builder().in_memory().deny_by_default().create_topics_on_demand(TopicConfig::default());
     let not_there = not_there.open().expect("opens");
     assert_eq!(answer(&there), answer(&not_there));
-    assert!(not_there.topics().is_empty(), "and nothing was made");
+    assert!(not_there.topics().expect("known").is_empty(), "and nothing was made");
 }
 
 #[test]

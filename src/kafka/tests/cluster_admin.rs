@@ -116,7 +116,7 @@ fn admin_apis_need_describe_or_alter_on_cluster() {
 fn log_dir_reports_stored_bytes_and_accepts_no_other_directory() {
     let broker = broker(None);
     let session = RequestContext::for_test(&broker);
-    broker.topic("t").open().unwrap().producer().unwrap().send(Record::new(&[7; 1000])).unwrap();
+    broker.topic("t").open().unwrap().producer().unwrap().produce(Record::new(&[7; 1000])).unwrap();
     let sizes = |partitions: Option<Vec<i32>>| {
         let topics = partitions.map(|partitions| {
             vec![message!(dirs::DescribeLogDirsRequestDescribableLogDirTopic { topic: "t".into(), partitions })]

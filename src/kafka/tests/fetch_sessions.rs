@@ -31,7 +31,7 @@ fn broker() -> (Broker, Clock) {
 
 fn send(broker: &Broker, partition: u32) {
     let mut producer = broker.topic("t").open().and_then(|topic| topic.producer()).expect("a producer");
-    producer.send(Record::new("a").partition(partition)).expect("sent");
+    producer.produce(Record::new("a").partition(partition)).expect("sent");
 }
 
 fn asking(session_id: i32, session_epoch: i32, places: &[(i32, i64)]) -> FetchRequest<'static> {

@@ -156,7 +156,7 @@ fn unknown_group_has_no_offsets_and_no_error() {
         let partition = &response.groups[0].topics[0].partitions[0];
         assert_eq!((response.groups[0].error_code, partition.committed_offset, partition.error_code), (0, -1, 0));
     }
-    let topics = broker.topics();
+    let topics = broker.topics().expect("known");
     assert!(topics.iter().all(|topic| !topic.is_internal()), "a read created internal topics: {topics:?}");
 }
 

@@ -146,7 +146,7 @@ fn negative_offset_is_returned_to_kafka_clients_after_a_restart() {
 fn negative_offset_is_no_commit_in_process_and_holds_retention() {
     let world = World::new();
     let topic = world.broker.topic("t").open().expect("opens");
-    topic.producer().expect("a producer").send(Record::new("first")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("first")).expect("sent");
     world.commit(1);
     world.commit(-2);
     assert_eq!(world.send(OffsetCommitRequest { group_id: "other".into(), ..plain("t", 1, "") }, 8), 0);
@@ -156,7 +156,7 @@ fn negative_offset_is_no_commit_in_process_and_holds_retention() {
     assert!(world.broker.group("g").describe().expect("it exists").offsets.is_empty());
     let mut consumer = world.broker.consumer("g", Start::Latest).topics(["t"]).build().expect("a consumer");
     assert!(consumer.poll(Duration::ZERO).expect("a poll").is_none(), "it starts at its configured position");
-    topic.producer().expect("a producer").send(Record::new("second")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::new("second")).expect("sent");
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("a record");
     assert_eq!(batch.iter().map(|record| record.offset()).collect::<Vec<_>>(), [1]);
 }

@@ -600,7 +600,7 @@ fn fetch_waits_for_min_bytes_without_duplicates() {
     let broker = Broker::in_memory().expect("opens");
     let topic = broker.topic("t").partitions(2).create().expect("created");
     let send = |partition, value: &str| {
-        topic.producer().expect("a producer").send(Record::new(value).partition(partition)).map(drop).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new(value).partition(partition)).map(drop).expect("sent");
     };
     let one = waiting(&broker, fetch_from("t", &[(0, 0), (1, 0)]), &[&|| send(1, "a")]);
     assert_eq!(one.responses[0].partitions[1].high_watermark, 1);
@@ -619,7 +619,7 @@ fn min_bytes_counts_what_is_available_up_to_the_partition_limit() {
     let rolled = broker.topic("rolled").config(small).partitions(2).create().expect("created");
     for (topic, bytes) in [(&topic, 1000), (&rolled, 400_000)] {
         let (mut producer, value) = (topic.producer().expect("a producer"), vec![0; bytes]);
-        (0..4).for_each(|_| _ = producer.send(Record::new(&value[..]).partition(0)).expect("sent"));
+        (0..4).for_each(|_| _ = producer.produce(Record::new(&value[..]).partition(0)).expect("sent"));
     }
     // Partition 1 is idle.
     let is_answered = |name, partition_max_bytes, min_bytes, max_bytes| {
@@ -640,7 +640,7 @@ fn wide_fetch_is_woken_by_any_partition_and_reads_only_near_it() {
     let broker = Broker::in_memory().expect("opens");
     let topic = broker.topic("t").partitions(300).create().expect("created");
     let send = |partition| {
-        topic.producer().expect("a producer").send(Record::new("a").partition(partition)).map(drop).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("a").partition(partition)).map(drop).expect("sent");
     };
     // Nothing notifies the fetch of this append, so it could be found only by reading every partition again.
     let append_silently = || {
@@ -681,7 +681,7 @@ fn fetch_fails_out_of_range_and_waits_at_log_end() {
         &broker,
         fetch_from("t", &[(0, 2)]),
         &[&|| {
-            topic.producer().expect("a producer").send(Record::new("c")).map(drop).expect("sent");
+            topic.producer().expect("a producer").produce(Record::new("c")).map(drop).expect("sent");
         }],
     );
 }

@@ -54,7 +54,7 @@ fn producer_over_quota_is_served_then_throttled() {
 #[test]
 fn fetch_over_quota_returns_only_throttle_time() {
     let (clock, broker) = broker();
-    broker.topic("t").open().and_then(|t| t.producer()).expect("there").send(Record::new("v")).expect("sent");
+    broker.topic("t").open().and_then(|t| t.producer()).expect("there").produce(Record::new("v")).expect("sent");
     let quota = Quota { fetch_bytes: Some(1), ..Quota::default() };
     broker.quotas().set(QuotaEntity::Principal(None), quota).expect("set");
     let ask = || -> (FetchResponse<'static>, Duration) {
@@ -144,7 +144,7 @@ fn invalid_quota_is_rejected() {
 fn fetch_gets_at_most_ten_seconds_of_quota() {
     let (_, broker) = broker();
     let mut producer = broker.topic("t").open().and_then(|t| t.producer()).expect("there");
-    (0..40).for_each(|_| _ = producer.send(Record::new(&[7; 500])).expect("sent"));
+    (0..40).for_each(|_| _ = producer.produce(Record::new(&[7; 500])).expect("sent"));
     let quota = Quota { fetch_bytes: Some(1000), ..Quota::default() };
     broker.quotas().set(QuotaEntity::Client(None), quota).expect("set");
     let session = RequestContext::for_test(&broker);

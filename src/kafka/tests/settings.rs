@@ -190,13 +190,13 @@ fn lists_are_appended_to_and_legacy_alter_resets_the_rest() {
     assert_eq!(change(APPEND, "compact,delete"), "delete,compact");
     assert_eq!(change(SUBTRACT, "delete"), "compact");
     assert_eq!(change(SUBTRACT, "compact"), "");
-    let policy = session.topic("a").unwrap().config().cleanup_policy;
+    let policy = session.topic("a").unwrap().config().expect("known").cleanup_policy;
     assert!(!policy.compacts() && !policy.deletes());
     let retention = [("retention.ms", SET, Some("1000"))];
     assert_eq!((replace(&session, A, &retention, true), value(&session, A, "retention.ms")), (0, ("-1".into(), 5)));
     assert_eq!((replace(&session, A, &retention, false), value(&session, A, "retention.ms")), (0, ("1000".into(), 1)));
     assert_eq!(value(&session, A, "cleanup.policy"), ("delete".into(), 5));
-    assert_eq!(session.topic("a").unwrap().config().partitions, 3);
+    assert_eq!(session.topic("a").unwrap().config().expect("known").partitions, 3);
 }
 
 #[test]

@@ -289,7 +289,7 @@ fn dead_job_without_a_letter_outlasts_its_record_and_a_power_cut() {
     let queue = setup.broker.queue("g").topic("t").build().unwrap();
     let dead = queue.peek(JobFilter::new(JobState::Dead)).unwrap();
     assert_eq!(Vec::from_iter(dead.iter().map(|job| job.value.as_deref().unwrap())), [b"rejected", b"released"]);
-    assert_eq!((queue.metrics().unfinished(), queue.metrics().oldest_age), (0, None));
+    assert_eq!((queue.metrics().expect("known").unfinished(), queue.metrics().expect("known").oldest_age), (0, None));
     assert_eq!((queue.redrive(9).unwrap(), a.fetch()), (1, vec![(1, 1, 1)]), "the corrected job has the other's ID");
 }
 
@@ -317,7 +317,7 @@ fn empty_id_from_a_kafka_producer_makes_a_dead_letter() {
     setup.broker.topic("t").open().unwrap().partition(0).unwrap().append(batch).unwrap();
     let queue = setup.broker.queue("g").topic("t").dead_letter("dead").build().unwrap();
     assert!(queue.take(Duration::ZERO).unwrap().is_none());
-    assert_eq!((queue.metrics().dead_lettered, queue.metrics().duplicates), (2, 0));
+    assert_eq!((queue.metrics().expect("known").dead_lettered, queue.metrics().expect("known").duplicates), (2, 0));
     assert_eq!((queue.redrive_as_new(1).unwrap(), queue.redrive(1).unwrap()), (1, 1));
 }
 
@@ -469,7 +469,7 @@ fn refused_dead_letter_fails_a_reject_but_no_accept() {
     let mut a = setup.join("a");
     assert_eq!((a.fetch(), a.acknowledge(&[(0, 1, &[ACCEPT, RELEASE])])), (vec![(0, 2, 1)], 0));
     assert_ne!(a.acknowledge(&[(2, 2, &[REJECT])]), 0);
-    assert_eq!((queue.metrics().dead_waiting, queue.metrics().archived), (2, 0));
+    assert_eq!((queue.metrics().expect("known").dead_waiting, queue.metrics().expect("known").archived), (2, 0));
 }
 
 #[test]

@@ -254,7 +254,7 @@ trait AndSend {
 impl AndSend for crate::broker::topic::builder::TopicBuilder {
     fn and_send(self, value: &str) {
         let topic = self.open().expect("opens");
-        topic.producer().expect("a producer").send(Record::new(value)).map(drop).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new(value)).map(drop).expect("sent");
     }
 }
 
@@ -606,7 +606,7 @@ fn aborted_transaction_is_reported_only_with_its_data_and_pruned_with_its_marker
         ..TopicConfig::default()
     };
     let topic = broker.topic("t").config(config).create().expect("created");
-    let send = |key: &str| topic.producer().expect("a producer").send(Record::new(key).key(key)).expect("sent");
+    let send = |key: &str| topic.producer().expect("a producer").produce(Record::new(key).key(key)).expect("sent");
     let session = RequestContext::for_test(&broker);
     let mut loader = Loader::begin(&session);
     send("first");

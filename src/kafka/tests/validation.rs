@@ -323,9 +323,9 @@ fn log_append_time_replaces_timestamps_and_a_duplicate_gets_the_first_time() {
     assert_eq!((duplicate.base_offset, duplicate.log_append_time_ms), (0, NOW));
     let mut producer = fixture.topic.producer().expect("a producer");
     let old = || Record::new("v").partition(0).timestamp(Timestamp(3));
-    producer.send(old()).expect("sent");
+    producer.produce(old()).expect("sent");
     fixture.clock.advance(Duration::from_millis(10));
-    drop(producer.send_nowait(old()).expect("collected"));
+    drop(producer.produce_nowait(old()).expect("collected"));
     producer.flush().expect("sent");
 
     let all = [(0, NOW), (1, NOW), (2, NOW + 10), (3, NOW + 20)];
@@ -381,8 +381,8 @@ fn every_batch_is_stored_with_the_topics_codec() {
             assert_eq!(inflate(&stored).expect("readable")[CRC_AT..], plain()[CRC_AT..], "{source} to {name}");
         }
         let mut producer = fixture.topic.producer().expect("a producer");
-        producer.send(Record::new("v").partition(0)).expect("sent");
-        drop(producer.send_nowait(Record::new("v").partition(0)).expect("collected"));
+        producer.produce(Record::new("v").partition(0)).expect("sent");
+        drop(producer.produce_nowait(Record::new("v").partition(0)).expect("collected"));
         producer.flush().expect("sent");
         assert_eq!([10, 11].map(|offset| fixture.header(offset).compression()), [codec; 2], "{name}");
     }
@@ -418,7 +418,7 @@ fn size_limit_applies_after_recompression_but_fails_no_in_process_send() {
     assert_eq!(fixture.send(&pack(&compressible, Compression::Gzip)).error_code, MESSAGE_TOO_LARGE);
 
     let fixture = Fixture::new(&[("compression.type", "gzip"), ("max.message.bytes", "1024")]);
-    fixture.topic.producer().expect("a producer").send(Record::new(&noise(936)).partition(0)).expect("sent");
+    fixture.topic.producer().expect("a producer").produce(Record::new(&noise(936)).partition(0)).expect("sent");
     assert_eq!(fixture.header(0).compression(), Compression::None);
 }
 
@@ -428,7 +428,7 @@ fn named_producer_recognizes_its_compressed_records_after_a_crash() {
     let send = || {
         let fixture = Fixture::on(&fs, &[("compression.type", "zstd")]);
         let mut producer = fixture.topic.producer_builder().build_idempotent("loader").expect("a producer");
-        let outcomes = [(); 2].map(|()| producer.send(7, Record::new("v").partition(0)).expect("sent"));
+        let outcomes = [(); 2].map(|()| producer.produce(7, Record::new("v").partition(0)).expect("sent"));
         assert_eq!(
             (fixture.header(0).compression(), fixture.timestamps(Start::Earliest).len()),
             (Compression::Zstd, 1)

@@ -480,7 +480,7 @@ mod tests {
         let broker = Broker::in_memory().unwrap();
         assert_eq!(broker.users().list().unwrap(), []);
         assert!(!broker.users().remove("alice").unwrap());
-        assert!(broker.topics().is_empty());
+        assert!(broker.topics().expect("known").is_empty());
     }
 
     #[test]

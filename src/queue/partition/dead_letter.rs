@@ -113,7 +113,7 @@ impl DeadLetters {
         table: Arc<Table>,
         caller: Caller,
     ) -> Self {
-        let segment_bytes = sources.iter().map(|source| source.config().segment_bytes).max().unwrap_or(0);
+        let segment_bytes = sources.iter().map(|source| source.known_config().segment_bytes).max().unwrap_or(0);
         let mut config = TopicConfig { segment_bytes, ..TopicConfig::default() };
         allow_size(&mut config, largest_record(sources).saturating_add(DEAD_LETTER_HEADER_BYTES));
         Self {
@@ -135,7 +135,7 @@ impl DeadLetters {
     /// [`Error::InvalidConfig`] if its `max.message.bytes` is below that of a source topic. [`Error::Denied`], or any error
     /// from opening the topic.
     pub(crate) fn check(&self, sources: &[Topic]) -> Result<()> {
-        let takes = self.opened()?.topic.config().max_message_bytes;
+        let takes = self.opened()?.topic.known_config().max_message_bytes;
         let largest = largest_record(sources);
         if takes < largest {
             let limit =
@@ -308,7 +308,7 @@ impl DeadLetters {
     /// while the queue is open, and a compressed record can be larger than any limit.
     fn make_room(&self, topic: &Topic, size: usize) -> Result<()> {
         let size = u32::try_from(size).unwrap_or(u32::MAX);
-        if size <= topic.config().max_message_bytes {
+        if size <= topic.known_config().max_message_bytes {
             return Ok(());
         }
         check_enlarge(&self.caller, &self.name)?;
@@ -322,7 +322,7 @@ impl DeadLetters {
     /// Any error from reading the topic, or from `visit`.
     pub(crate) fn scan(&self, mut most: usize, mut visit: impl FnMut(Letters) -> Result<usize>) -> Result<()> {
         let Some(topic) = self.existing()? else { return Ok(()) };
-        let is_compacted = topic.config().cleanup_policy.compacts();
+        let is_compacted = topic.known_config().cleanup_policy.compacts();
         // A job that dies again during the scan must not be visited twice.
         let ends = (0..topic.partition_count()).map(|at| end_of(topic.partition(at)?));
         for end in ends.collect::<Result<Vec<_>>>()? {
@@ -486,7 +486,7 @@ pub(crate) fn is_same_job(one: &JobRecord, other: &JobRecord) -> bool {
 }
 
 fn largest_record(sources: &[Topic]) -> u32 {
-    sources.iter().map(|source| source.config().max_message_bytes).max().unwrap_or(0)
+    sources.iter().map(|source| source.known_config().max_message_bytes).max().unwrap_or(0)
 }
 
 /// Sets `max.message.bytes` to `size`, as far as possible, and enlarges the segments to match.

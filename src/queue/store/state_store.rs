@@ -647,7 +647,7 @@ mod tests {
         }
         for topic in ["a", "b"] {
             let record = crate::common::record::Record::new("v");
-            broker.topic(topic).open().expect("there").producer().expect("a producer").send(record).expect("sent");
+            broker.topic(topic).open().expect("there").producer().expect("a producer").produce(record).expect("sent");
         }
         let queue = broker.queue("q").topic("a").topic("b").build().expect("a queue");
         queue.ack_all(queue.take_batch(2, std::time::Duration::ZERO).expect("two jobs")).expect("done");

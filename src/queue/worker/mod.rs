@@ -76,7 +76,7 @@ const THREAD: &str = "headwater-job";
 ///     stop.stop(); // usually a signal handler does this
 ///     anyhow::Ok(())
 /// })?;
-/// assert_eq!(queue.metrics().unfinished(), 0);
+/// assert_eq!(queue.metrics()?.unfinished(), 0);
 /// # Ok(())
 /// # }
 /// ```
@@ -205,7 +205,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
     /// #   stop.stop();
     ///     anyhow::Ok(output)
     /// })?;
-    /// # assert_eq!((reminders.offsets(0)?, queue.metrics().acked), (0..1, 1));
+    /// # assert_eq!((reminders.offsets(0)?, queue.metrics()?.acked), (0..1, 1));
     /// # Ok(())
     /// # }
     /// ```

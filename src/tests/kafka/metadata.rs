@@ -90,7 +90,7 @@ fn send(broker: &Broker, count: usize) -> Option<i64> {
     let topic = broker.topic("t").open_or_create().ok()?;
     let acks = if broker.cluster().is_ok() { Acks::Replicated } else { Acks::Appended };
     let mut producer = topic.producer_builder().acks(acks).build().ok()?;
-    (0..count).try_fold(-1, |_, _| Some(producer.send(Record::new("v")).ok()?.offset.cast_signed()))
+    (0..count).try_fold(-1, |_, _| Some(producer.produce(Record::new("v")).ok()?.offset.cast_signed()))
 }
 
 // F-41

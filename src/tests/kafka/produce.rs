@@ -66,14 +66,14 @@ fn replicas_store_the_same_append_time_and_codec_for_every_kind_of_producer() {
     let first = send(&cluster, -1, &batch);
     let record = || Record::new("v").timestamp(Timestamp(3));
     let mut producer = topics[1].producer().expect("a producer");
-    until("a send", || producer.send(record()).ok());
+    until("a send", || producer.produce(record()).ok());
     until("an atomic batch", || {
         let mut atomic = AtomicBatch::new();
-        atomic.push(&mut producer, record()).expect("it fits");
+        atomic.produce(&mut producer, record()).expect("it fits");
         atomic.send().ok()
     });
     let mut named = until("a named producer", || topics[2].producer_builder().build_idempotent("loader").ok());
-    until("a numbered send", || named.send(7, record()).ok());
+    until("a numbered send", || named.produce(7, record()).ok());
     let duplicate = send(&cluster, -1, &batch);
 
     let stored = until("equal replicas", || {
@@ -118,7 +118,7 @@ fn follower_names_the_leader_and_min_insync_replicas_rejects_durable_sends() {
     assert_eq!(send(&cluster, 1, &batch).error_code, 0);
     let sent = |acks| {
         let mut producer = topic.producer_builder().acks(acks).build().expect("a producer");
-        producer.send(Record::new("v")).map_err(Error::from)
+        producer.produce(Record::new("v")).map_err(Error::from)
     };
     until("a rejected in-process send", || {
         matches!(sent(Acks::Replicated), Err(Error::NotEnoughReplicas { in_sync: 2, required: 3, .. })).then_some(())

@@ -81,7 +81,7 @@ fn settings_and_underscore_topics_reach_every_node() {
     let topic = until("the topic", || cluster.broker(0).topic(HEARTBEATS).partitions(3).open_or_create().ok());
     // The Kafka port finds a partition's shard by the topic's ID alone, and the first release by its name.
     assert!(topic.id().is_in_first_shard());
-    until("the record", || topic.producer().ok()?.send(Record::new("beat").partition(2)).ok());
+    until("the record", || topic.producer().ok()?.produce(Record::new("beat").partition(2)).ok());
     drop(topic);
     cluster.stop_node(2);
     cluster.start_node(2);

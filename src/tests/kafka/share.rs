@@ -30,7 +30,7 @@ fn waiting_fetch_wakes_for_a_record_a_release_a_disconnect_and_a_lock_timeout() 
     let long_poll =
         |member, epoch| ShareFetchRequest { max_wait_ms: i32::MAX, ..fetch_of(member, epoch, id, &[0], &[]) };
     a.send(&long_poll("a", 1), 2);
-    topic.producer().unwrap().send(Record::new("job")).unwrap();
+    topic.producer().unwrap().produce(Record::new("job")).unwrap();
     assert_eq!(ranges(&a.receive(2).unwrap()), [(0, 0, 1)]);
 
     b.send(&long_poll("b", 1), 2);
@@ -103,7 +103,7 @@ fn members_share_a_queue_with_a_worker_on_any_node_and_outlive_it() {
     let (id, mut producer) = (topic.id().0.to_be_bytes(), topic.producer().unwrap());
     let all: BTreeSet<Job> = (0..3).flat_map(|at| (0..JOBS_PER_PARTITION).map(move |offset| (at, offset))).collect();
     for (partition, _) in &all {
-        until("a send", || producer.send(Record::new("job").partition(*partition)).ok());
+        until("a send", || producer.produce(Record::new("job").partition(*partition)).ok());
     }
     drop((topic, producer));
     join(&cluster);

@@ -239,7 +239,7 @@ fn member_that_is_removed_while_its_output_blocks_commits_what_it_printed() {
         let broker = Broker::builder().in_memory().clock(clock.clone()).open().unwrap();
         // One record is more than a pipe holds.
         let value = "x".repeat(500_000);
-        broker.topic("t").create().unwrap().producer().unwrap().send(Record::new(&value)).unwrap();
+        broker.topic("t").create().unwrap().producer().unwrap().produce(Record::new(&value)).unwrap();
         let port = broker.listen("127.0.0.1:0").unwrap();
         let address = if is_classic { relay(port.addr(), KAFKA_2_1, &[]) } else { port.addr() };
         let mut command = program(&["consume", "t", "--group", "g", "--broker", &address.to_string()]);

@@ -110,7 +110,7 @@ fn or_unknown(result: headwater::Result<()>) -> Result<()> {
 
 fn run_for_long(queue: &Queue, job: Delivery) -> Result<()> {
     // This returns once there is an owner, and would then make the job a dead letter.
-    queue.try_metrics()?;
+    queue.metrics()?;
     ensure!(queue.take(LONG_JOB)?.is_none(), "a job was delivered again");
     ensure!(!job.is_cancelled(), "the worker was told to stop");
     Ok(job.ack()?)
@@ -164,13 +164,13 @@ fn prepare(broker: &Broker, caller: &'static str) -> Result<Vec<(&'static str, C
         Ok(state_after(it, "moved", JobAction::LookUp)? == Some(JobState::Waiting))
     });
     add("peek", &steered, |it| Ok(it.peek(JobFilter::new(JobState::Waiting))?.len() >= 2));
-    add("try_metrics", &steered, |it| Ok(it.try_metrics()?.delayed >= 2));
+    add("metrics", &steered, |it| Ok(it.metrics()?.delayed >= 2));
     add("redrive", &steered, |it| {
         or_unknown(it.redrive(1).map(drop))?;
         it.redrive(1)?;
         Ok(state_after(it, "dead", JobAction::LookUp)? == Some(JobState::Ready))
     });
-    add("set_paused", &paused, |it| Ok(it.set_paused(true).and_then(|()| it.try_metrics())?.is_paused));
+    add("set_paused", &paused, |it| Ok(it.set_paused(true).and_then(|()| it.metrics())?.is_paused));
     let own = broker.clone();
     calls.push(("build", Box::new(move || Ok(queue(&own, caller, "pause").map(drop)?))));
 

@@ -65,7 +65,7 @@ fn rolling_restarts_repeat_no_job_and_fail_no_ack() -> Result<()> {
         copies[at] = Some(start(node, at)?);
     }
     let queue = payers(&client)?;
-    until("all jobs", || queue.try_metrics().is_ok_and(|it| it.unfinished() == 0));
+    until("all jobs", || queue.metrics().is_ok_and(|it| it.unfinished() == 0));
     assert_eq!(queue.peek(JobFilter::new(JobState::Dead))?.len(), 0);
     stop(remote)?;
     copies.into_iter().flatten().try_for_each(|(worker, ..)| stop(worker))?;
@@ -82,7 +82,7 @@ fn cancellation_reaches_a_job_that_has_moved() -> Result<()> {
     let queues = nodes.iter().map(payers).collect::<Result<Vec<_>, _>>()?;
     let running = queues[1].take(TIMEOUT)?.context("no job")?;
     nodes.remove(0).close(TIMEOUT)?;
-    until("the job to move", || queues[2].try_metrics().is_ok_and(|it| it.in_flight == 1));
+    until("the job to move", || queues[2].metrics().is_ok_and(|it| it.in_flight == 1));
     assert!(!running.is_cancelled());
     queues[2].job(headwater::JobKey::Position { topic: None, partition: 0, offset: 0 }, JobAction::Cancel)?;
     until("the worker to learn of it", || running.is_cancelled());

@@ -63,8 +63,11 @@ fn run_node(role: &[&str]) {
                     disk.is_full.store(true, Ordering::Relaxed);
                     // Existing topics have preallocated segments, which may last until space is freed. A new topic
                     // needs space immediately.
-                    let ballast = broker.topic(&format!("ballast-{}", broker.topics().len())).segment_bytes(64 << 10);
-                    scope.spawn(|| ballast.open_or_create().ok()?.producer().ok()?.send(Record::new("ballast")).ok());
+                    let ballast = broker
+                        .topic(&format!("ballast-{}", broker.topics().expect("known").len()))
+                        .segment_bytes(64 << 10);
+                    scope
+                        .spawn(|| ballast.open_or_create().ok()?.producer().ok()?.produce(Record::new("ballast")).ok());
                 }
                 "short" => {
                     print_line(&format!("short {}", broker.cluster().expect("a cluster").status().is_short_of_space))
@@ -93,7 +96,7 @@ fn write(topic: &Topic, by: Client, is_over: &AtomicBool) {
         let Client { host, start, number } = by;
         print_line(&format!("sent {number} {count}"));
         match producer
-            .send(Record::new(format!("{host} {start} {number} {count}").as_bytes()).key(&count.to_be_bytes()))
+            .produce(Record::new(format!("{host} {start} {number} {count}").as_bytes()).key(&count.to_be_bytes()))
         {
             Ok(at) => print_line(&format!("acked {number} {count} {} {}", at.partition, at.offset)),
             // The outcome is unknown: the record may be stored, now or later.

@@ -47,7 +47,7 @@ impl Host {
         let mut producer = broker.topic(TOPIC).open()?.producer_builder().linger(Duration::ZERO).build()?;
         loop {
             let since = Instant::now();
-            let send = |partition| producer.send_nowait(Record::new("paid").partition(partition)).expect("queued");
+            let send = |partition| producer.produce_nowait(Record::new("paid").partition(partition)).expect("queued");
             for ticket in (0..SHARDS).map(send).collect::<Vec<_>>() {
                 ticket.await?;
             }

@@ -247,14 +247,14 @@ impl Host {
                 (Err(_), _) | (_, 0) => _ = create_topic(&broker, SCRATCH, config(3)).await,
                 (Ok(topic), 1) => _ = delete_topic(&broker, &topic).await,
                 (Ok(topic), 2) => {
-                    let grown = config(topic.config().partitions + 1);
+                    let grown = config(topic.config().expect("known").partitions + 1);
                     let _ = alter_topic(&broker, &topic, grown).await;
                 }
                 (Ok(topic), 3) => _ = delete_records_before(&broker, &topic, 0, random.below(4)).await,
                 (Ok(topic), _) => {
                     let Ok(mut producer) = topic.producer_builder().linger(Duration::ZERO).build() else { continue };
-                    (0..topic.config().partitions)
-                        .for_each(|at| _ = producer.send_nowait(Record::new("x").partition(at)));
+                    (0..topic.config().expect("known").partitions)
+                        .for_each(|at| _ = producer.produce_nowait(Record::new("x").partition(at)));
                 }
             }
             sleep(Duration::from_millis(random.below(4000))).await;
@@ -264,7 +264,7 @@ impl Host {
     /// Returns the ID and the partition count of the scratch topic on this host, if it exists.
     pub(crate) fn scratch(&self) -> Option<(TopicId, u32)> {
         let topic = self.broker.borrow().as_ref()?.topic(SCRATCH).open().ok()?;
-        Some((topic.id(), topic.config().partitions))
+        Some((topic.id(), topic.config().expect("known").partitions))
     }
 
     pub(crate) fn cluster(&self) -> Option<ClusterHandle> {
@@ -283,7 +283,7 @@ impl Host {
                 self.world.record(Event::Sent(value));
                 let bytes = encode(value, random.below(VALUE_BYTES_MAX) as usize);
                 let record = Record::new(&bytes).partition(random.below(self.world.partitions().into()) as u32);
-                match producer.send_nowait(record) {
+                match producer.produce_nowait(record) {
                     Ok(ticket) => tickets.push((value, ticket)),
                     Err(_) => break,
                 }

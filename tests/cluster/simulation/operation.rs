@@ -70,7 +70,7 @@ impl Host {
                 let (host, topic) = (Rc::clone(&self), topic.clone());
                 spawn_local(async move {
                     let Ok(mut producer) = topic.producer_builder().linger(Duration::ZERO).build() else { return };
-                    let Ok(ticket) = producer.send_nowait(Record::new("probe").partition(partition)) else { return };
+                    let Ok(ticket) = producer.produce_nowait(Record::new("probe").partition(partition)) else { return };
                     if ticket.await.is_ok() {
                         host.probes.acked.borrow_mut().insert(partition);
                     }

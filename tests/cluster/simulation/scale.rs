@@ -152,7 +152,7 @@ async fn send(topic: Topic, partitions: Vec<u32>, round: u64, load: Rc<Load>) {
     let mut producer = topic.producer_builder().linger(Duration::ZERO).build().expect("a producer");
     for offset in (round - 1) * BATCHES..round * BATCHES {
         for partition in &partitions {
-            let ticket = producer.send_nowait(Record::new(&[7; BATCH_BYTES]).partition(*partition)).expect("queued");
+            let ticket = producer.produce_nowait(Record::new(&[7; BATCH_BYTES]).partition(*partition)).expect("queued");
             assert_eq!(ticket.await.expect("acknowledged"), offset);
             load.acked.set(load.acked.get() + 1);
         }

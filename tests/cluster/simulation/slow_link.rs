@@ -115,7 +115,7 @@ async fn send_batch(nodes: &Nodes) -> turmoil::Result {
     // Let the links go quiet, so that no earlier message passes for the heartbeat that accompanies the batch.
     sleep(4 * CHUNK_TIME).await;
     let before = status(leader).shards.remove(0);
-    let offset = producer.send_nowait(Record::new(&vec![7; BATCH_BYTES])).expect("queued").await?;
+    let offset = producer.produce_nowait(Record::new(&vec![7; BATCH_BYTES])).expect("queued").await?;
     let after = status(leader).shards.remove(0);
     assert_eq!(after.term, before.term, "there was an election");
     assert_eq!((offset, after.last), (0, before.last + 1), "the batch was proposed again");

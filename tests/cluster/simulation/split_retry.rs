@@ -62,7 +62,7 @@ impl Client {
             while self.acked.borrow().len() == self.wanted.get() {
                 sleep(POLL).await;
             }
-            let send = |partition| producer.send_nowait(Record::new("paid").partition(partition));
+            let send = |partition| producer.produce_nowait(Record::new("paid").partition(partition));
             let mut offsets = Vec::new();
             for ticket in (0..PARTITIONS).map(send).collect::<Result<Vec<_>, _>>()? {
                 offsets.push(ticket.await?);

@@ -232,7 +232,7 @@ fn reset_writes_a_new_series_and_keeps_the_old_one() {
 fn bad_record_stops_the_sink_or_becomes_a_dead_letter() {
     let (broker, lake) = setup();
     send(&broker, 1, 0..3);
-    broker.topic("orders").open().unwrap().producer().unwrap().send(Record::new("{oops")).unwrap();
+    broker.topic("orders").open().unwrap().producer().unwrap().produce(Record::new("{oops")).unwrap();
     send(&broker, 1, 3..6);
     let pipeline = start(&broker, sink(&lake).max_file_bytes(20));
     assert!(failure(&pipeline).contains("offset 3 of orders-0"));
@@ -268,7 +268,7 @@ fn check_writes_nothing_and_names_the_problem() {
 fn json_lines_are_read_by_duckdb_and_pyarrow() {
     let (broker, lake) = setup();
     let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
-    producer.send(Record::new("{\r\n  \"id\": 9007199254740993,\n  \"note\": \"a\\nb é\"\n}\n").key("k")).unwrap();
+    producer.produce(Record::new("{\r\n  \"id\": 9007199254740993,\n  \"note\": \"a\\nb é\"\n}\n").key("k")).unwrap();
     drain(&broker, sink(lake.path().join("values")));
     let (path, expected) = (lake.path().join("values"), json!([{ "id": 9_007_199_254_740_993_u64, "note": "a\nb é" }]));
     assert_eq!(duckdb(&path, "json", "*"), expected);
@@ -294,7 +294,7 @@ fn folder_that_cannot_be_written_holds_up_only_its_topic() {
     let (broker, root) = (Broker::in_memory().unwrap(), tempfile::tempdir().unwrap());
     let count = |topic: &str| fs::read_dir(root.path().join(topic)).map_or(0, Iterator::count);
     fs::write(root.path().join("blocked"), "").unwrap();
-    broker.topic("blocked").create().unwrap().producer().unwrap().send(Record::new("1")).unwrap();
+    broker.topic("blocked").create().unwrap().producer().unwrap().produce(Record::new("1")).unwrap();
     send(&broker, 1, 0..1);
     let sink = FileSink::directory(root.path()).flush_interval(Duration::from_millis(10));
     let pipeline = broker.sink("lake", Start::Earliest, sink).topics(["blocked", "orders"]).start().unwrap();

@@ -25,7 +25,7 @@ fn sink_continues_when_an_obstacle_has_gone() {
         let (obstacle, mut producer) =
             (root.path().join(obstacle), broker.topic("orders").create().unwrap().producer().unwrap());
         for (id, time) in [(0, 0), (1, 86_400_000), (2, 1)] {
-            producer.send(Record::new(&value(id)).timestamp(Timestamp(time))).unwrap();
+            producer.produce(Record::new(&value(id)).timestamp(Timestamp(time))).unwrap();
         }
         fs::create_dir_all(obstacle.parent().unwrap()).unwrap();
         fs::write(&obstacle, "").unwrap();
@@ -47,7 +47,7 @@ fn any_timestamp_has_a_folder() {
     let (lake, broker) = (tempdir().unwrap(), Broker::in_memory().unwrap());
     let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
     for time in (0..24).map(|hour| 1_709_164_800_000 + hour * 3_600_000).chain([i64::MAX]) {
-        producer.send(Record::new("{}").timestamp(Timestamp(time))).unwrap();
+        producer.produce(Record::new("{}").timestamp(Timestamp(time))).unwrap();
     }
     drain(&broker, FileSink::directory(lake.path()).date_folders(DateFolders::Hour));
     assert_eq!(names(&lake.path().join("orders")), ["dt=2024-02-29", "dt=__HIVE_DEFAULT_PARTITION__"]);
@@ -85,7 +85,7 @@ fn unordered_records_make_one_file_for_each_folder() {
     let (lake, broker) = (tempdir().unwrap(), Broker::in_memory().unwrap());
     let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
     for hour in (0..500).map(|number| number % 48) {
-        producer.send(Record::new("{}").timestamp(Timestamp(hour * 3_600_000))).unwrap();
+        producer.produce(Record::new("{}").timestamp(Timestamp(hour * 3_600_000))).unwrap();
     }
     drain(&broker, FileSink::directory(lake.path()).date_folders(DateFolders::Hour));
     let folder = |hour: u32| lake.path().join(format!("orders/dt=1970-01-0{}/hr={:02}", 1 + hour / 24, hour % 24));

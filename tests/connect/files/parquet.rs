@@ -172,7 +172,7 @@ fn values_that_do_not_fit_the_format_are_bad_records() {
     let (broker, lake) = (Broker::in_memory().unwrap(), tempdir().unwrap());
     let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
     producer.send_batch(&cases.map(|(value, _)| Record::new(value))).unwrap();
-    producer.send(Record::new(&deep)).unwrap();
+    producer.produce(Record::new(&deep)).unwrap();
     let sink = FileSink::directory(lake.path()).format(FileFormat::ParquetChanges);
     let builder = broker.sink("lake", Start::Earliest, sink).topics(["orders"]);
     builder.on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().unwrap().wait_until_caught_up(LONG).unwrap();

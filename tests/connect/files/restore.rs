@@ -13,7 +13,7 @@ use crate::support::LONG;
 fn publish(broker: &Broker, sink: FileSink, days: &[i64]) -> u64 {
     let mut producer = broker.topic("orders").open_or_create().unwrap().producer().unwrap();
     for day in days {
-        producer.send(Record::new("{}").timestamp(Timestamp(day * 86_400_000))).unwrap();
+        producer.produce(Record::new("{}").timestamp(Timestamp(day * 86_400_000))).unwrap();
     }
     let pipeline = start(broker, sink.max_file_bytes(1));
     pipeline.wait_until_caught_up(LONG).unwrap();

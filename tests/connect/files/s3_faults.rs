@@ -432,7 +432,7 @@ fn files_shrink_after_413_and_a_record_that_is_too_large_alone_is_bad() {
         .unwrap()
         .producer()
         .unwrap()
-        .send(Record::new(&format!("{:?}", "x".repeat(200))))
+        .produce(Record::new(&format!("{:?}", "x".repeat(200))))
         .unwrap();
     send(&broker, 1, 50..60);
     let sink =

@@ -12,7 +12,7 @@ fn every_line_is_an_event_of_the_same_shape() {
     let mut producer = broker.topic("events").open().unwrap().producer().unwrap();
     for line in [&b"4711"[..], br#"{"level":"info"}"#, b"caf\xe9"] {
         let record = Record::new(line).header("hw-host", "web-1").header("hw-path", "/log/a");
-        producer.send(record.timestamp(Timestamp(86_400_005))).unwrap();
+        producer.produce(record.timestamp(Timestamp(86_400_005))).unwrap();
     }
     let sink = server.sink().body(HttpBody::Elasticsearch).format(JsonFormat::Log);
     run(pipeline(&broker, sink.field("host.rack", "7").field("env", "prod")));
@@ -140,7 +140,7 @@ fn error_of_a_document_names_its_innermost_cause() {
 fn partitions_are_posted_at_once_up_to_the_limit() {
     let (broker, silent) = (Broker::in_memory().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let mut producer = broker.topic("events").partitions(8).create().unwrap().producer().unwrap();
-    (0..8).for_each(|partition| _ = producer.send(Record::new("1").partition(partition)).unwrap());
+    (0..8).for_each(|partition| _ = producer.produce(Record::new("1").partition(partition)).unwrap());
     let sink = HttpSink::new(format!("http://{}/", silent.local_addr().unwrap())).timeout(10 * LONG);
     let (_pipeline, mut waiting) = (pipeline(&broker, sink.max_in_flight(3)).start().unwrap(), Vec::new());
     silent.set_nonblocking(true).unwrap();

@@ -157,7 +157,7 @@ fn bulk_request_that_is_refused_whole_blames_no_record() {
 /// Sends a change event of `table`, which has the other `fields`.
 fn send_change(broker: &Broker, table: &str, key: &str, fields: &str) {
     let value = format!(r#"{{"source":{{"schema":"public","table":"{table}"}},{fields}}}"#);
-    broker.topic("events").open().unwrap().producer().unwrap().send(Record::new(&value).key(key)).unwrap();
+    broker.topic("events").open().unwrap().producer().unwrap().produce(Record::new(&value).key(key)).unwrap();
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn bulk_by_key_stops_at_a_truncate_after_a_reset_or_in_another_partition() {
             sink().reset(Start::Latest).unwrap();
         }
         let truncate = Record::new(r#"{"source":{"schema":"public","table":"a"},"op":"t"}"#).key("{}");
-        topic.producer().unwrap().send(truncate.partition(partition)).unwrap();
+        topic.producer().unwrap().produce(truncate.partition(partition)).unwrap();
         assert!(failure(&sink().start().unwrap()).contains("would stay"));
     }
 }
@@ -256,7 +256,7 @@ fn bulk_by_key_never_replaces_a_document_with_an_event_from_before_the_move_to_p
                 r#"{{"source":{{"connector":"sqlite","table":"t"}},"op":"u","after":{{"id":{id},"v":"{state}"}}}}"#
             );
             let record = Record::new(&value).key(&key).header("hw-columns", "{}");
-            topic.producer().unwrap().send(if state == "moved" { record.partition(0) } else { record }).unwrap();
+            topic.producer().unwrap().produce(if state == "moved" { record.partition(0) } else { record }).unwrap();
         }
     };
     for state in ["spread", "spread", "moved"] {

@@ -75,7 +75,7 @@ fn source_recovers_from_each_error() {
 
 fn add_other(broker: &Broker) {
     let topic = broker.topic("other").open_or_create().expect("a topic");
-    topic.producer().expect("a producer").send(numbered(0).as_record()).expect("sent");
+    topic.producer().expect("a producer").produce(numbered(0).as_record()).expect("sent");
 }
 
 #[track_caller]

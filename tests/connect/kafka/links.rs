@@ -325,7 +325,7 @@ fn sink_does_not_settle_for_fewer_replicas() {
     let (hub, gateway) = (Hub::new(), broker_with(1));
     fill(&gateway, 0, 0..1);
     until_retrying(&forward(&gateway, hub.sink().replication_factor(3)), "cannot create topic t");
-    assert!(hub.broker.topics().is_empty());
+    assert!(hub.broker.topics().expect("known").is_empty());
 }
 
 /// The link needs three seconds for the batch, which it takes at once.

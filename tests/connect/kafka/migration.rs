@@ -11,7 +11,7 @@ const DAY: Option<Duration> = Some(Duration::from_secs(86_400));
 
 fn send_to(broker: &Broker, topic: &str, value: &str) {
     let topic = broker.topic(topic).open_or_create().expect("a topic");
-    topic.producer().expect("a producer").send(headwater::Record::new(value).key("k")).expect("sent");
+    topic.producer().expect("a producer").produce(headwater::Record::new(value).key("k")).expect("sent");
 }
 
 fn by_pattern(hub: &Hub, pattern: &str) -> KafkaSource {
@@ -45,7 +45,7 @@ fn mirror_follows_the_settings_of_the_topics_that_it_has_created() {
     let run = || {
         finish(&mirror(&local, by_pattern(&hub, "*")));
         ["t", "other"]
-            .map(|name| local.topic(name).open().unwrap().config())
+            .map(|name| local.topic(name).open().unwrap().config().expect("known"))
             .map(|it| (it.cleanup_policy, it.retention.age))
     };
     assert_eq!(run(), [(CleanupPolicy::Compact, DAY), (CleanupPolicy::Delete, None)]);
@@ -61,7 +61,7 @@ fn sink_copies_the_retention_only_on_request() {
         gateway.topic("t").retention_age(DAY.unwrap()).max_message_bytes(3 << 20).create().unwrap();
         send_to(&gateway, "t", &"x".repeat(2 << 20));
         finish(&forward(&gateway, hub.sink().copy_topic_settings(copies)));
-        let config = hub.broker.topic("t").open().unwrap().config();
+        let config = hub.broker.topic("t").open().unwrap().config().expect("known");
         assert_eq!((config.retention.age, records(&hub.broker, "t").len()), (DAY.filter(|_| copies), 1));
     }
 }
@@ -178,8 +178,11 @@ fn prefixes_do_not_grow_between_two_brokers() {
         finish(&mirror(&two.broker, by_pattern(&one, "*").topic_prefix("one.")));
         finish(&mirror(&one.broker, by_pattern(&two, "*").topic_prefix("two.")));
     }
-    let names =
-        |hub: &Hub| Vec::from_iter(hub.broker.topics().iter().filter(|it| !it.is_internal()).map(ToString::to_string));
+    let names = |hub: &Hub| {
+        Vec::from_iter(
+            hub.broker.topics().expect("known").iter().filter(|it| !it.is_internal()).map(ToString::to_string),
+        )
+    };
     assert_eq!((names(&one), names(&two)), (vec!["t".into(), "two.one.t".into()], vec!["one.t".into()]));
 
     let push = |from: &Hub, to: &Hub| {

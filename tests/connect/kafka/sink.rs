@@ -35,7 +35,7 @@ fn missing_topic_is_created_like_the_local_one() {
     fill(&gateway, 2, 20..40);
     finish(&forward(&gateway, hub.sink().topic_prefix("plant.")));
     assert_eq!([0, 1, 2].map(|at| stored(&hub.broker, "plant.t", at)), [lines(0..20), vec![], lines(20..40)]);
-    let config = hub.broker.topic("plant.t").open().unwrap().config();
+    let config = hub.broker.topic("plant.t").open().unwrap().config().expect("known");
     assert_eq!((config.partitions, config.cleanup_policy), (3, CleanupPolicy::Compact));
 }
 
@@ -344,7 +344,7 @@ fn transaction_with_an_unanswered_batch_is_not_aborted_with_its_epoch() {
 fn deleted_remote_topic_causes_no_duplicates_in_another() {
     let (hub, gateway) = (Hub::new(), broker_with(1));
     let mut other = gateway.topic("other").create().unwrap().producer().unwrap();
-    other.send(numbered(0).as_record()).unwrap();
+    other.produce(numbered(0).as_record()).unwrap();
     fill(&gateway, 0, 0..3);
     hub.inject(Fault::drop_response(Api::Produce).always());
     let pipeline = gateway.sink("out", Start::Earliest, hub.sink()).topics(["t", "other"]).start().unwrap();

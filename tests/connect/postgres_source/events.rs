@@ -208,7 +208,7 @@ fn odd_names_in_a_latin1_database_get_their_own_topics() {
     pipeline.wait_until_caught_up(LONG).unwrap();
 
     assert_eq!(records(&shop.broker, "shop.public.items").len(), 1);
-    let names = shop.broker.topics().into_iter().map(|topic| topic.to_string());
+    let names = shop.broker.topics().expect("known").into_iter().map(|topic| topic.to_string());
     let mut topics =
         Vec::from_iter(names.filter(|name| name.starts_with("shop.L_")).map(|name| values(&shop.broker, &name)));
     topics.sort_by_key(Vec::len);

@@ -246,7 +246,7 @@ fn events_in_several_partitions_are_reported_and_erase_nothing(rig: &mut Rig) {
     let mut producer = topic.producer().expect("a producer");
     let mut problem = |partition, events: Vec<headwater::OwnedRecord>| {
         for event in events {
-            producer.send(event.as_record().partition(partition)).expect("sent");
+            producer.produce(event.as_record().partition(partition)).expect("sent");
         }
         rig.problem([])
     };

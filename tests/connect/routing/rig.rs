@@ -100,7 +100,7 @@ impl Rig {
 
     pub(super) fn send(&self, all: impl IntoIterator<Item = OwnedRecord>) {
         let mut producer = self.broker.topic("in").open().and_then(|topic| topic.producer()).expect("a producer");
-        all.into_iter().for_each(|record| _ = producer.send(record.as_record()).expect("sent"));
+        all.into_iter().for_each(|record| _ = producer.produce(record.as_record()).expect("sent"));
         producer.flush().expect("flushed");
     }
 

@@ -109,11 +109,11 @@ fn source_configures_new_and_existing_topics_but_not_its_dead_letters() {
             builder.topic_config(move |it| (it.partitions, it.retention.age) = (partitions, age)).start().unwrap();
         pipeline.wait_until_caught_up(LONG).unwrap();
         pipeline.stop(LONG).unwrap();
-        let config = broker.topic("in").open().unwrap().config();
+        let config = broker.topic("in").open().unwrap().config().expect("known");
         (config.partitions, config.retention.age == age)
     };
     assert_eq!([run(3, 7), run(2, 1), run(4, 1)], [(3, true), (3, true), (4, true)]);
-    assert_eq!(broker.topic("dead").open().unwrap().config().retention, Retention::forever());
+    assert_eq!(broker.topic("dead").open().unwrap().config().expect("known").retention, Retention::forever());
     let invalid = broker.source("in", FakeSource::of(["a"])).topic_config(|it| it.segment_bytes = 1).start();
     assert!(invalid.unwrap_err().to_string().contains("segment"));
 }

@@ -160,7 +160,7 @@ fn delivered_records_survive_a_power_cut() {
         record
     });
     builder.start().expect("started");
-    topic.producer_builder().acks(Acks::Appended).build().expect("a producer").send(Record::new("a")).expect("sent");
+    topic.producer_builder().acks(Acks::Appended).build().expect("a producer").produce(Record::new("a")).expect("sent");
     assert_eq!(values(&open(&disk.recv_timeout(LONG).expect("delivered")), "t"), ["a"]);
 }
 
@@ -270,7 +270,7 @@ fn sink_follows_new_partitions_and_new_and_recreated_topics() {
         expect(&["matched"]);
         let topic = broker.topic("t").open().expect("opened");
         topic.alter(|config| config.partitions = 2).expect("altered");
-        topic.producer().expect("a producer").send(Record::new("wider").partition(1)).expect("sent");
+        topic.producer().expect("a producer").produce(Record::new("wider").partition(1)).expect("sent");
         expect(&["wider"]);
         assert_eq!(pipeline.status().error, None);
     }

@@ -675,7 +675,7 @@ fn copy_is_whole_in_a_topic_with_several_partitions_and_when_they_grow() {
     let source = site.capture(&["t"]).topic_config(|config| config.partitions = 4).start().unwrap();
     site.assert_equal(&source, "SELECT * FROM t");
     let topic = site.broker.topic("in").open().unwrap();
-    assert_eq!(topic.config().partitions, 4);
+    assert_eq!(topic.config().expect("known").partitions, 4);
     topic.alter(|config| config.partitions = 7).unwrap();
     run(&app, "UPDATE t SET id = id + 100; UPDATE t SET id = id + 100");
     site.assert_equal(&source, "SELECT * FROM t");
@@ -699,7 +699,7 @@ fn copy_that_an_earlier_release_has_made_from_several_partitions_is_repaired() {
     let source = site.capture(&["t"]).topic_config(|config| config.partitions = 2).start().unwrap();
     catch_up(&source);
     let mut producer = site.broker.topic("in").open().unwrap().producer().unwrap();
-    producer.send(headwater::Record::tombstone("key").partition(1)).unwrap();
+    producer.produce(headwater::Record::tombstone("key").partition(1)).unwrap();
     site.assert_equal(&source, "SELECT * FROM t");
     let copy = site.database(
         "copy",
@@ -720,7 +720,7 @@ fn source_warns_while_other_partitions_have_its_older_events() {
     let event = values(&site.broker, "in").pop().unwrap();
     let topic = site.broker.topic("in").open().unwrap();
     for (partition, value) in [(1, "other"), (2, "other"), (2, event.as_str())] {
-        topic.producer().unwrap().send(headwater::Record::new(value).partition(partition)).unwrap();
+        topic.producer().unwrap().produce(headwater::Record::new(value).partition(partition)).unwrap();
     }
     let source = start();
     until("the warning", || source.status().error.is_some_and(|error| error.contains("--partition 2`")));

@@ -18,7 +18,7 @@ fn event(table: &str, op: &str, rest: &str) -> String {
 impl Site {
     fn send(&self, record: Record<'_>) {
         let mut producer = self.broker.topic("in").open().and_then(|topic| topic.producer()).expect("a producer");
-        producer.send(record).expect("sent");
+        producer.produce(record).expect("sent");
     }
 
     fn send_values(&self, values: &[&str]) {

@@ -114,7 +114,7 @@ fn old_lines_stay_for_the_age_of_their_buffer() {
         configured.start().unwrap().wait_until_caught_up(LONG).unwrap();
         data.housekeep().unwrap();
         let topic = data.topic(name).open().unwrap();
-        assert_eq!((topic.config().age_from_append, topic.offsets(0).unwrap()), expected, "{name}");
+        assert_eq!((topic.config().expect("known").age_from_append, topic.offsets(0).unwrap()), expected, "{name}");
     }
 
     for age in [None, Some(DAY)] {

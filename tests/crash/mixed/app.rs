@@ -178,7 +178,7 @@ impl App {
 
     /// Makes up records for most partitions of a topic. One time in six, they are large.
     fn new_records(&self, topic: &Topic, random: &mut Random) -> Vec<(u32, Sent)> {
-        let (partitions, is_large) = (topic.config().partitions, random.one_in(6));
+        let (partitions, is_large) = (topic.config().expect("known").partitions, random.one_in(6));
         let mut model = self.model();
         let mut records = Vec::new();
         for partition in 0..partitions {
@@ -211,7 +211,7 @@ impl App {
     fn send(&self, kind: Kind, topic: &Topic, random: &mut Random) -> Result<(), Stop> {
         let mut producer = topic.producer()?;
         for record in self.new_records(topic, random) {
-            let offset = producer.send(self.begin_send(kind, &[record])[0].record())?.offset;
+            let offset = producer.produce(self.begin_send(kind, &[record])[0].record())?.offset;
             self.ack(kind, record, offset, Acks::Synced)?;
         }
         Ok(())
@@ -229,7 +229,7 @@ impl App {
         let mut producer = topic.producer()?;
         let records = self.new_records(topic, random);
         let encoded = self.begin_send(kind, &records);
-        let futures: Vec<_> = encoded.iter().map(|encoded| producer.send_nowait(encoded.record())).collect();
+        let futures: Vec<_> = encoded.iter().map(|encoded| producer.produce_nowait(encoded.record())).collect();
         let mut outcome = if random.one_in(2) { producer.flush() } else { Ok(()) };
         for (record, future) in records.into_iter().zip(futures) {
             match future.map_err(Error::from).and_then(|future| future.wait().map_err(|refused| *refused.error)) {
@@ -267,7 +267,9 @@ impl App {
     pub(super) fn commits(&self, topic: &Topic) -> Result<Vec<Option<u64>>, Error> {
         let consumer = self.join_group()?;
         let name = |partition| TopicPartition { topic: topic.name().clone(), partition };
-        Ok((0..topic.config().partitions).map(|partition| consumer.committed(&name(partition))).collect())
+        Ok((0..topic.config().expect("known").partitions)
+            .map(|partition| consumer.committed(&name(partition)))
+            .collect())
     }
 
     fn commit(&mut self) -> Result<(), Stop> {

@@ -25,7 +25,7 @@ pub(super) fn recovered(app: &App, is_healthy: bool) -> Result<Contents, Stop> {
     }
     let mut model = app.model().clone();
     check(&model, &contents).map_err(Stop::Violation)?;
-    for name in app.broker.topics().iter().filter(|name| !name.is_internal()) {
+    for name in app.broker.topics().expect("known").iter().filter(|name| !name.is_internal()) {
         if !model.topics.keys().any(|kind| kind.name() == name.as_str()) {
             return Err(Stop::Violation(format!("the deleted topic {name} has reappeared")));
         }
@@ -82,7 +82,7 @@ fn check(model: &Model, contents: &Contents) -> Result<(), String> {
 
 fn read(topic: &Topic) -> Result<Vec<Found>, Stop> {
     let mut found = Vec::new();
-    for partition in 0..topic.config().partitions {
+    for partition in 0..topic.config().expect("known").partitions {
         found.push(Found { offsets: topic.offsets(partition)?, records: BTreeMap::new() });
     }
     let mut consumer = topic.consumer(Start::Earliest).max_poll_records(10_000).build()?;

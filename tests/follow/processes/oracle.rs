@@ -59,7 +59,7 @@ pub(super) struct FinalLog {
 impl FinalLog {
     pub(super) fn read(broker: &Broker) -> Result<Self> {
         let mut this = Self::default();
-        for name in broker.topics() {
+        for name in broker.topics().expect("known") {
             let mut consumer = broker.topic(name.as_str()).open()?.consumer(Start::Earliest).build()?;
             while let Some(batch) = consumer.poll(Duration::ZERO)? {
                 for record in &batch {

@@ -150,9 +150,9 @@ impl Round {
         Role::FOLLOWERS.into_iter().for_each(|role| self.child(role).resume());
         let broker = writer::builder(self.dir.path()).open()?;
         // One more record in each partition gives the followers something to report even where all others are deleted.
-        for name in broker.topics() {
+        for name in broker.topics().expect("known") {
             let topic = broker.topic(name.as_str()).open()?;
-            for partition in 0..topic.config().partitions {
+            for partition in 0..topic.config().expect("known").partitions {
                 let content = LogId::new(&topic, partition).content(topic.offsets(partition)?.end);
                 unsynced_producer(&topic).produce(content.record(partition))?;
             }

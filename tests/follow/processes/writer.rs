@@ -71,7 +71,7 @@ fn write(broker: &Broker, random: &mut Random) -> Result<()> {
         match random.below(100) {
             0..3 => {
                 let topic = open(random.pick(&[TRIMMED, COMPACTED_TRIMMED]))?;
-                let partition = random.below(topic.config().partitions.into()) as u32;
+                let partition = random.below(topic.config().expect("known").partitions.into()) as u32;
                 let offsets = topic.offsets(partition)?;
                 let offset = offsets.end.saturating_sub(random.pick(&[0, 1, 20, 500]));
                 if topic.delete_records_before(partition, offset)? > offsets.start {
@@ -80,7 +80,7 @@ fn write(broker: &Broker, random: &mut Random) -> Result<()> {
             }
             3 => {
                 let topic = open(random.pick(&[KEPT, RETAINED]))?;
-                if topic.config().partitions < PARTITIONS_MAX && random.one_in(3) {
+                if topic.config().expect("known").partitions < PARTITIONS_MAX && random.one_in(3) {
                     topic.alter(|config| config.partitions += 1)?;
                 }
             }
@@ -102,7 +102,7 @@ fn write(broker: &Broker, random: &mut Random) -> Result<()> {
 fn append(topic: &Topic, random: &mut Random) -> Result<()> {
     let acks = if random.one_in(8) { Acks::Synced } else { Acks::Appended };
     let mut producer = topic.producer_builder().acks(acks).batch_bytes(1 << 20).build()?;
-    let count = topic.config().partitions;
+    let count = topic.config().expect("known").partitions;
     let one = random.below(count.into()) as u32;
     let partitions = if random.one_in(4) { 0..count } else { one..one + 1 };
     for _ in 0..=random.below(3) {

@@ -23,8 +23,8 @@ fn max_lag_overrides_the_dirty_ratio() {
         assert_eq!(housekeep(&broker).segments_compacted, 1, "from now on a part of the log is clean");
 
         let mut producer = topic.producer().expect("a producer");
-        producer.send(Record::new("private").key("ann").timestamp(timestamp)).expect("sent");
-        producer.send(Record::tombstone("ann").timestamp(timestamp)).expect("sent");
+        producer.produce(Record::new("private").key("ann").timestamp(timestamp)).expect("sent");
+        producer.produce(Record::tombstone("ann").timestamp(timestamp)).expect("sent");
         roll(&topic);
         let has_value = || read(&topic).iter().any(|record| record.2.as_deref() == Some(b"private"));
         clock.advance(HOUR - MS);
@@ -48,7 +48,7 @@ fn max_lag_holds_for_segments_without_a_usable_timestamp() {
         for round in 0..3 {
             // Four records fill a segment.
             for _ in 0..5 {
-                producer.send(Record::new(&[0; 15_000]).key("k").timestamp(timestamp)).expect("sent");
+                producer.produce(Record::new(&[0; 15_000]).key("k").timestamp(timestamp)).expect("sent");
             }
             clock.advance(HOUR);
             assert!(housekeep(&broker).records_compacted >= 3, "{timestamp:?}, round {round}");
@@ -67,7 +67,7 @@ fn min_lag_counts_from_the_append_for_records_without_a_usable_timestamp() {
         let topic = broker.topic("t").config(config).create().expect("created");
         let mut producer = topic.producer().expect("a producer");
         for _ in 0..5 {
-            producer.send(Record::new(&[0; 15_000]).key("k").timestamp(timestamp)).expect("sent");
+            producer.produce(Record::new(&[0; 15_000]).key("k").timestamp(timestamp)).expect("sent");
         }
         clock.advance(HOUR - MS);
         assert_eq!(housekeep(&broker).records_compacted, 0, "{timestamp:?}");
@@ -87,7 +87,7 @@ fn tombstone_expires_after_crash_without_new_writes() {
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
     let topic = eager_topic(&broker);
-    topic.producer().expect("a producer").send(Record::tombstone("k")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::tombstone("k")).expect("sent");
     roll(&topic);
     housekeep(&broker);
     assert_eq!(offsets(&read(&topic))[0], 0);
@@ -107,7 +107,7 @@ fn expired_tombstone_does_not_trigger_compaction_of_dirty_records() {
     let mut config = eager();
     config.min_dirty_percent = 100;
     let topic = broker.topic("t").config(config).create().expect("created");
-    topic.producer().expect("a producer").send(Record::tombstone("k")).expect("sent");
+    topic.producer().expect("a producer").produce(Record::tombstone("k")).expect("sent");
     roll(&topic);
     housekeep(&broker);
     send_in_turn(&topic, &["a"], 100);

@@ -84,7 +84,7 @@ impl Fixture {
     }
 
     fn send(&self, record: Record<'_>) -> u64 {
-        self.topic.producer().expect("a producer").send(record).expect("sent").offset
+        self.topic.producer().expect("a producer").produce(record).expect("sent").offset
     }
 
     /// Sets the attributes and the producer id of a batch, and both checksums (F-8, F-10).

@@ -15,14 +15,14 @@ fn default_policy_keeps_trying_for_ten_hours() {
     send(&small_topic(&broker, "orders"), &numbered(0..1));
     let queue = broker.queue("mailers").topic("orders").dead_letter("dead").build().expect("the queue opens");
     let mut minutes = 0;
-    while queue.metrics().dead_lettered == 0 {
+    while queue.metrics().expect("known").dead_lettered == 0 {
         if let Some(job) = queue.take(Duration::ZERO).expect("a take") {
             job.retry().expect("retried");
         }
         clock.advance(MINUTE);
         minutes += 1;
     }
-    assert_eq!(queue.metrics().delivered, 25);
+    assert_eq!(queue.metrics().expect("known").delivered, 25);
     assert!((10 * 60..14 * 60).contains(&minutes), "the job died after {minutes} minutes");
 }
 

@@ -35,7 +35,7 @@ fn job_that_one_release_cannot_decode_waits_for_another() {
     small_topic(&broker, "orders").producer().expect("a producer").produce(Record::new(b"\xff")).expect("sent");
     let queue = mailers(&broker).build().expect("the queue opens");
     queue.worker(Utf8).until_empty().run(|_: Job<String>| JobResult::Ok(())).expect("the queue is empty");
-    assert_eq!((queue.metrics().failed, queue.metrics().delayed), (1, 1));
+    assert_eq!((queue.metrics().expect("known").failed, queue.metrics().expect("known").delayed), (1, 1));
     clock.advance(10 * SECOND);
     assert_eq!(take(&queue).delivery_count(), 2);
 }

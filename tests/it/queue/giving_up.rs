@@ -15,7 +15,7 @@ fn late_ack_is_accepted_while_no_other_worker_has_the_job() {
     retried.ack().expect("the job only waits for its retry");
     clock.advance(10 * MINUTE);
     take_none(&queue);
-    assert_eq!((queue.metrics().acked, queue.metrics().unfinished()), (2, 0));
+    assert_eq!((queue.metrics().expect("known").acked, queue.metrics().expect("known").unfinished()), (2, 0));
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn dead_after_crashes(limit: u32, poison: &[u64], hold: fn(&Queue) -> Vec<Delive
         loop {
             let jobs = hold(&queue);
             if jobs.is_empty() {
-                assert_eq!(queue.metrics().unfinished(), 0);
+                assert_eq!(queue.metrics().expect("known").unfinished(), 0);
                 return values(&broker.topic("dead").open().expect("opened"));
             }
             if jobs.iter().any(|job| poison.contains(&job.offset())) {

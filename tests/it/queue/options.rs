@@ -41,9 +41,9 @@ fn scheduled_job_runs_at_its_time_also_after_a_power_cut() {
     enqueue(&orders, "in a minute", JobOptions::new().at(Timestamp(NOW.0 + 60_000)));
     enqueue(&orders, "overdue", JobOptions::new().at(Timestamp(5)));
     let queue = mailers(&broker).build().expect("the queue opens");
-    assert_eq!((queue.metrics().ready, queue.metrics().delayed), (1, 2));
+    assert_eq!((queue.metrics().expect("known").ready, queue.metrics().expect("known").delayed), (1, 2));
     assert_eq!(run_all(&queue), ["overdue"]);
-    assert_eq!(queue.metrics().oldest_age, Some(Duration::ZERO), "a job is not late before it is due");
+    assert_eq!(queue.metrics().expect("known").oldest_age, Some(Duration::ZERO), "a job is not late before it is due");
     clock.advance(MINUTE - Duration::from_millis(1));
     take_none(&queue);
     clock.advance(Duration::from_millis(1));
@@ -135,7 +135,7 @@ fn id_drops_duplicates_in_any_partition_until_its_window_ends() {
     send(&orders, "next day", 0);
     let queue = mailers(&broker).build().expect("the queue opens");
     assert_eq!(BTreeSet::from_iter(run_all(&queue)), ["after the window".into(), "next day".into()].into());
-    assert_eq!(queue.metrics().unfinished(), 0);
+    assert_eq!(queue.metrics().expect("known").unfinished(), 0);
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn invalid_option_makes_a_dead_job_with_or_without_a_letter() {
     let queue = broker.queue("plain").topic("orders").build().expect("the queue opens");
     assert_eq!(run_all(&queue), [""; 0]);
     let dead = queue.peek(headwater::JobFilter::new(headwater::JobState::Dead)).expect("listed");
-    assert_eq!((dead.len(), queue.metrics().unfinished()), (invalid.len(), 0));
+    assert_eq!((dead.len(), queue.metrics().expect("known").unfinished()), (invalid.len(), 0));
 }
 
 #[test]

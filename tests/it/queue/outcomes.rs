@@ -56,7 +56,7 @@ fn rules_and_topics_stay_when_their_worker_has_gone() -> Result<()> {
     let web = broker.queue("mailers").topic("orders").build()?;
     let state = |offset| web.job(headwater::JobKey::Position { topic: None, partition: 0, offset }, LookUp);
     assert_eq!(state(0)?.map(|job| job.state), Some(JobState::Dead));
-    assert_eq!((web.metrics().unfinished(), web.metrics().dead_waiting), (1, 0));
+    assert_eq!((web.metrics().expect("known").unfinished(), web.metrics().expect("known").dead_waiting), (1, 0));
     Ok(())
 }
 
@@ -157,7 +157,7 @@ fn handle_for_look_ups_does_not_inherit_the_say_of_an_equal_worker() -> Result<(
     let web = with_jobs(&broker, 2);
     take(&mailers(&broker).build()?).ack()?;
     take(&mailers(&broker).max_deliveries(1).build()?).retry()?;
-    assert_eq!(web.metrics().dead_lettered, 1);
+    assert_eq!(web.metrics().expect("known").dead_lettered, 1);
     Ok(())
 }
 

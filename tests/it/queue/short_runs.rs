@@ -256,7 +256,7 @@ fn new_queue_inherits_nothing_from_the_rows_of_a_deleted_one() {
             super::options::enqueue(&topic, value, JobOptions::new().id(value).delay(delay));
         }
         take(&queue).reject().unwrap();
-        assert_eq!((queue.metrics().unfinished(), queue.metrics().duplicates), (1, 0));
+        assert_eq!((queue.metrics().expect("known").unfinished(), queue.metrics().expect("known").duplicates), (1, 0));
         assert_eq!(queue.peek(headwater::JobFilter::new(headwater::JobState::Dead)).unwrap().len(), 1);
         drop((queue, topic));
         broker.group(&name).delete().unwrap();

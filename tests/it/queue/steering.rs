@@ -70,7 +70,7 @@ fn cancelled_job_never_runs_frees_its_id_and_tells_its_worker() {
     }
     assert!(running.is_cancelled());
     assert_eq!(running.retry().expect_err("the job is gone").kind(), "delivery_expired");
-    assert_eq!((queue.metrics().cancelled, queue.metrics().unfinished()), (4, 1));
+    assert_eq!((queue.metrics().expect("known").cancelled, queue.metrics().expect("known").unfinished()), (4, 1));
 
     clock.advance(MINUTE);
     let broker = open(&fs.crash(0), &clock);
@@ -131,7 +131,7 @@ fn paused_queue_delivers_nothing_also_after_a_power_cut() {
     let (woken, mut waiting) = (Arc::new(CountingWaker::default()), pin!(queue.take_async()));
     assert!(waiting.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&woken)))).is_pending());
     take_none(&queue);
-    assert_eq!((queue.metrics().is_paused, queue.metrics().unfinished()), (true, 2));
+    assert_eq!((queue.metrics().expect("known").is_paused, queue.metrics().expect("known").unfinished()), (true, 2));
     queue.set_paused(false).expect("resumed");
     wait_until("the take is woken", || woken.times() > 0);
     assert_eq!(block_on(waiting).expect("a take").offset(), 1);

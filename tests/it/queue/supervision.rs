@@ -20,7 +20,7 @@ fn time_limit_drops_an_async_handler_and_retries_its_job() {
     block_on(worker.run_async(|_: Job<String>| pending::<JobResult>())).expect("the queue is empty");
     let job = queue.job(FIRST, JobAction::LookUp).expect("no error").expect("the job is known");
     assert_eq!(job.error.as_deref(), Some("the handler has exceeded its time limit of 5ms"));
-    assert_eq!((job.deliveries, queue.metrics().failed), (Some(1), 1));
+    assert_eq!((job.deliveries, queue.metrics().expect("known").failed), (Some(1), 1));
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn time_limit_reports_a_blocking_handler_and_lets_it_finish() {
     queue.worker(Utf8).timeout(MINUTE).until_empty().run(handler).expect("the queue is empty");
     let reports = reports.into_inner().expect("not poisoned");
     assert!(matches!(&reports[..], [report] if report.contains("offset 1 of orders-0")), "{reports:?}");
-    assert_eq!(queue.metrics().acked, 2);
+    assert_eq!(queue.metrics().expect("known").acked, 2);
 }
 
 #[test]
@@ -63,7 +63,8 @@ fn dropping_an_async_worker_gives_back_its_jobs() {
     let queue = with_jobs(&broker, 1);
     let mut worker = Box::pin(queue.worker(Utf8).run_async(|_: Job<String>| pending::<JobResult>()));
     wait_until("the handler runs", || {
-        worker.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() && queue.metrics().in_flight == 1
+        worker.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
+            && queue.metrics().expect("known").in_flight == 1
     });
     drop(worker);
     assert_eq!(take_all(&queue), [(0, 1)]);
@@ -76,13 +77,13 @@ fn stopping_a_spawned_worker_times_out_while_a_handler_blocks() {
     let (gate, worker) = (Mutex::new(gate), || queue.worker(Utf8).stop_timeout(Duration::from_millis(5)));
     assert_eq!(worker().run(|_: Job<String>| JobResult::Ok(())).expect_err("it borrows").kind(), "invalid_config");
     let blocked = worker().spawn(move |_: Job<String>| gate.lock().expect("not poisoned").recv()).expect("started");
-    wait_until("the handler runs", || queue.metrics().in_flight == 1);
+    wait_until("the handler runs", || queue.metrics().expect("known").in_flight == 1);
     assert_eq!(block_on(blocked.stop_async()).expect_err("the handler still runs").kind(), "timeout");
     open_gate.send(()).expect("the handler waits");
-    wait_until("the job is acked", || queue.metrics().acked == 1);
+    wait_until("the job is acked", || queue.metrics().expect("known").acked == 1);
 
     let quick = queue.worker(Utf8).spawn(|_: Job<String>| JobResult::Ok(())).expect("started");
-    wait_until("the other job is acked", || queue.metrics().acked == 2);
+    wait_until("the other job is acked", || queue.metrics().expect("known").acked == 2);
     quick.stop().expect("stopped");
 }
 
@@ -92,7 +93,7 @@ fn async_handler_is_woken_by_its_cancellation() {
     let queue = with_jobs(&broker, 1);
     thread::scope(|scope| {
         scope.spawn(|| {
-            wait_until("the handler runs", || queue.metrics().in_flight == 1);
+            wait_until("the handler runs", || queue.metrics().expect("known").in_flight == 1);
             queue.job(FIRST, JobAction::Cancel).expect("cancelled");
         });
         let handler = |job: Job<String>| async move {
@@ -101,7 +102,7 @@ fn async_handler_is_woken_by_its_cancellation() {
         };
         block_on(queue.worker(Utf8).timeout(TEST_TIMEOUT).until_empty().run_async(handler)).expect("no job is left");
     });
-    let metrics = queue.metrics();
+    let metrics = queue.metrics().expect("known");
     assert_eq!((metrics.cancelled, metrics.failed, metrics.unfinished()), (1, 0, 0));
 }
 
@@ -116,9 +117,9 @@ fn manual_clock_wakes_an_idle_worker() {
     });
     let worker = worker.expect("started");
     enqueue(&orders, "v", JobOptions::new());
-    wait_until("the job has failed", || queue.metrics().delayed == 1);
+    wait_until("the job has failed", || queue.metrics().expect("known").delayed == 1);
     clock.advance(10 * SECOND);
-    wait_until("the job is acked", || queue.metrics().acked == 1);
+    wait_until("the job is acked", || queue.metrics().expect("known").acked == 1);
     worker.stop().expect("stopped");
 }
 
@@ -128,7 +129,7 @@ fn all_threads_of_a_worker_get_a_job() {
     let (queue, all) = (with_jobs(&broker, 64), std::sync::Barrier::new(16));
     let worker = queue.worker(Utf8).concurrency(16).spawn(move |_: Job<String>| JobResult::Ok(_ = all.wait()));
     let worker = worker.expect("started");
-    wait_until("all jobs are acked", || queue.metrics().acked == 64);
+    wait_until("all jobs are acked", || queue.metrics().expect("known").acked == 64);
     worker.stop().expect("stopped");
 }
 
@@ -162,7 +163,7 @@ fn handler_can_fail_with_a_type_that_has_its_own_conversion() {
     let broker = open_on(&simulated_fs());
     let queue = with_jobs(&broker, 1);
     queue.worker(Utf8).until_empty().run(|_: Job<String>| Err::<(), _>(Busy)).expect("the queue is empty");
-    assert_eq!((queue.metrics().delayed, queue.metrics().failed), (1, 0));
+    assert_eq!((queue.metrics().expect("known").delayed, queue.metrics().expect("known").failed), (1, 0));
 }
 
 #[cfg(feature = "tracing")]

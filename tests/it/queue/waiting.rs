@@ -41,7 +41,14 @@ fn waiting_jobs_leave_the_window_however_they_were_returned() {
         drop(take(&queue));
     }
     assert_eq!(run_all(&queue), ["v30"]);
-    assert_eq!((queue.metrics().delayed, queue.metrics().unfinished(), queue.metrics().partitions_full), (30, 30, 0));
+    assert_eq!(
+        (
+            queue.metrics().expect("known").delayed,
+            queue.metrics().expect("known").unfinished(),
+            queue.metrics().expect("known").partitions_full
+        ),
+        (30, 30, 0)
+    );
     clock.advance(WEEK);
     assert_eq!(queue.take_batch(30, Duration::ZERO).expect("a take").len(), 2, "the limit holds for due jobs too");
 }
@@ -79,7 +86,7 @@ fn waiting_job_outlives_its_record_with_all_its_fields() {
     let broker = open(&fs.crash(3), &clock);
     let queue = mailers(&broker).build().expect("the queue opens");
     take_none(&queue);
-    assert_eq!((queue.metrics().unfinished(), queue.metrics().skipped), (1, 0));
+    assert_eq!((queue.metrics().expect("known").unfinished(), queue.metrics().expect("known").skipped), (1, 0));
     clock.advance(WEEK);
     let job = take(&queue);
     assert_eq!((job.record().to_owned_record(), job.offset(), job.delivery_count()), (original, 0, 2));
@@ -112,7 +119,7 @@ fn waiting_job_whose_copy_is_lost_is_read_from_its_topic() {
     let broker = builder.on_corruption(headwater::OnCorruption::Skip).open().expect("it opens");
     let queue = mailers(&broker).build().expect("the queue opens");
     clock.advance(WEEK);
-    assert_eq!((value(&take(&queue)).as_str(), queue.metrics().skipped), ("the waiting job", 0));
+    assert_eq!((value(&take(&queue)).as_str(), queue.metrics().expect("known").skipped), ("the waiting job", 0));
 }
 
 #[test]
@@ -233,7 +240,7 @@ fn parked_job_whose_record_is_deleted_before_its_copy_is_reported() {
     small_topic(&broker, "orders").delete_records_before(0, 2).expect("deleted");
     clock.advance(MINUTE);
     take_none(&queue);
-    assert_eq!((queue.metrics().skipped, queue.metrics().unfinished()), (1, 0));
+    assert_eq!((queue.metrics().expect("known").skipped, queue.metrics().expect("known").unfinished()), (1, 0));
 }
 
 #[test]
@@ -276,7 +283,7 @@ fn power_cut_after_retention_reports_no_acked_job_as_skipped() {
     let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
     assert!(pass_jobs(&broker, &queue, &clock) > 0);
     let queue = mailers(&open(&fs.crash(0), &clock)).build().expect("the queue opens");
-    assert_eq!(queue.metrics().skipped, 0);
+    assert_eq!(queue.metrics().expect("known").skipped, 0);
 }
 
 #[test]
@@ -302,9 +309,9 @@ fn deleted_backlog_of_priority_jobs_raises_one_alert() {
     orders.producer().expect("a producer").send_batch(&vec![Record::new("").job(&options); 3000]).expect("sent");
     let (queue, mut alerts) =
         (mailers(&broker).build().expect("the queue opens"), broker.alerts().expect("the alerts"));
-    assert_eq!(queue.metrics().ready, 3000);
+    assert_eq!(queue.metrics().expect("known").ready, 3000);
     orders.delete_records_before(0, 2999).expect("deleted");
-    assert_eq!((take(&queue).offset(), queue.metrics().skipped), (2999, 2999));
+    assert_eq!((take(&queue).offset(), queue.metrics().expect("known").skipped), (2999, 2999));
     assert_eq!(std::iter::from_fn(|| alerts.try_recv().expect("no lag")).count(), 1);
 }
 
@@ -345,7 +352,7 @@ fn long_job_keeps_no_finished_one_on_disk_and_survives_a_power_cut() {
     assert_eq!(run_all(&mailers(&crashed).build().expect("the queue opens")), ["long"]);
     assert_eq!(value(&long), "long");
     long.ack().expect("an ack");
-    assert_eq!(queue.metrics().unfinished(), 0);
+    assert_eq!(queue.metrics().expect("known").unfinished(), 0);
 }
 
 #[test]

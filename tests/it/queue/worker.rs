@@ -43,13 +43,13 @@ fn worker_settles_each_job_by_its_handlers_result() {
         thread::scope(|scope| {
             scope.spawn(|| {
                 let _ = catch_unwind(AssertUnwindSafe(|| {
-                    wait_until("all are finished", || queue.metrics().unfinished() == 0)
+                    wait_until("all are finished", || queue.metrics().expect("known").unfinished() == 0)
                 }));
                 stop.stop();
             });
             run(&queue, &stop, &handler).expect("a graceful stop");
         });
-        assert_eq!((queue.metrics().acked, deferrals.into_inner()), (3, 6));
+        assert_eq!((queue.metrics().expect("known").acked, deferrals.into_inner()), (3, 6));
         let letters = records(&broker.topic("dead").open().expect("opened"));
         let letters = letters.iter().map(headers).map(|it| (it["offset"], it["reason"], it["deliveries"], it["error"]));
         let cut = "é".repeat(512);
@@ -76,7 +76,7 @@ fn worker_keeps_a_slow_job_locked_and_finishes_it_before_it_stops() {
             if stolen.is_none() && job.is_stopping() { Ok(()) } else { Err("the lock has ended".into()) }
         };
         run(&queue, &stop, &handler).expect("a graceful stop");
-        assert_eq!((queue.metrics().delivered, queue.metrics().acked), (1, 1));
+        assert_eq!((queue.metrics().expect("known").delivered, queue.metrics().expect("known").acked), (1, 1));
     });
 }
 
@@ -92,11 +92,11 @@ fn async_worker_runs_as_many_handlers_as_its_concurrency() {
         let gate = Arc::clone(&theirs);
         async move { gate.acquire().await.map(drop) }
     }));
-    wait_until("four handlers run", || queue.metrics().in_flight == 4);
+    wait_until("four handlers run", || queue.metrics().expect("known").in_flight == 4);
     stop.stop();
     gate.add_permits(1);
     runtime.block_on(task).expect("no panic").expect("a graceful stop");
-    assert_eq!((queue.metrics().acked, queue.metrics().ready), (4, 6));
+    assert_eq!((queue.metrics().expect("known").acked, queue.metrics().expect("known").ready), (4, 6));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn finish_four_jobs<O: Into<AtomicBatch>, E: Into<JobError>>(
             mailers(&broker).backoff(Backoff::fixed(Duration::ZERO)).max_deliveries(2).build().expect("a queue");
         thread::scope(|scope| {
             scope.spawn(|| {
-                let is_finished = || queue.metrics().unfinished() == 0;
+                let is_finished = || queue.metrics().expect("known").unfinished() == 0;
                 let _ = catch_unwind(AssertUnwindSafe(|| wait_until("all are finished", is_finished)));
                 stop.stop();
             });
@@ -222,12 +222,17 @@ fn output_that_finds_no_space_uses_up_no_delivery() {
     };
     thread::scope(|scope| {
         scope.spawn(|| {
-            let _ = catch_unwind(AssertUnwindSafe(|| wait_until("the job", || queue.metrics().unfinished() == 0)));
+            let _ = catch_unwind(AssertUnwindSafe(|| {
+                wait_until("the job", || queue.metrics().expect("known").unfinished() == 0)
+            }));
             stop.stop();
         });
         queue.worker(Utf8).until(&stop).run(handler).expect("the worker outlasts the full disk");
     });
-    assert_eq!((runs.into_inner(), queue.metrics().acked, queue.metrics().dead_lettered), (2, 1, 0));
+    assert_eq!(
+        (runs.into_inner(), queue.metrics().expect("known").acked, queue.metrics().expect("known").dead_lettered),
+        (2, 1, 0)
+    );
 }
 
 /// A program that stops its workers at `unfinished() == 0` would leave the job behind.
@@ -238,7 +243,7 @@ fn deferred_job_is_unfinished_at_every_moment() {
     thread::scope(|scope| {
         let worker = scope.spawn(|| (0..3000).try_for_each(|_| take(&queue).release(Duration::ZERO)));
         while !worker.is_finished() {
-            assert_eq!(queue.metrics().unfinished(), 1);
+            assert_eq!(queue.metrics().expect("known").unfinished(), 1);
         }
         worker.join().expect("no panic").expect("the job is released");
     });

@@ -25,8 +25,8 @@ fn topics_and_groups_are_administered(site: &Site) -> Result<()> {
     let mut consumer = billing(broker, Start::Earliest).build()?;
     read_to_end(&mut consumer)?;
     block_on(async {
-        assert!(broker.try_topics_async().await?.contains(orders.name()));
-        assert_eq!((orders.offsets_async(0).await?, orders.try_config_async().await?.partitions), (0..4, 1));
+        assert!(broker.topics_async().await?.contains(orders.name()));
+        assert_eq!((orders.offsets_async(0).await?, orders.config_async().await?.partitions), (0..4, 1));
         assert_eq!(consumer.oldest_unread_age_async(&place).await?, None);
         assert_eq!(consumer.seek_to_async(&place, Start::Earliest).await?, 0);
         assert!(consumer.oldest_unread_age_async(&place).await?.is_some());
@@ -69,9 +69,9 @@ fn job_is_extended_and_released(site: &Site) -> Result<()> {
         let mut job = queue.take_async().await?;
         job.extend_async(TEST_TIMEOUT).await?;
         job.release_async(Duration::ZERO).await?;
-        assert_eq!(queue.try_metrics_async().await?.unfinished(), 1);
+        assert_eq!(queue.metrics_async().await?.unfinished(), 1);
         queue.take_async().await?.ack_async().await?;
-        assert_eq!(queue.try_metrics_async().await?.unfinished(), 0);
+        assert_eq!(queue.metrics_async().await?.unfinished(), 0);
         Ok(())
     })
 }

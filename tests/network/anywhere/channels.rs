@@ -72,12 +72,14 @@ fn cancelled_receive_keeps_the_order(site: &Site) -> Result<()> {
     let (sender, receiver) = site.broker.channel("c", Utf8).open()?;
     let queue = site.broker.queue("c").topic("c").build()?;
     (0..5).try_for_each(|value| sender.send(value.to_string()))?;
-    queue.try_metrics()?;
-    wait_until("the values", || queue.metrics().ready == 5);
+    queue.metrics()?;
+    wait_until("the values", || queue.metrics().expect("known").ready == 5);
     let mut values = Vec::new();
     match Select::biased().on(receiver.recv_async(), Some).on(async {}, |()| None).wait() {
         Some(value) => values.push(value?.ack()?),
-        None => wait_until("the release", || queue.metrics().delivered == 1 && queue.metrics().ready == 5),
+        None => wait_until("the release", || {
+            queue.metrics().expect("known").delivered == 1 && queue.metrics().expect("known").ready == 5
+        }),
     }
     while values.len() < 5 {
         values.push(receiver.recv_timeout(TEST_TIMEOUT)?.context("no value has arrived")?.ack()?);

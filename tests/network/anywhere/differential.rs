@@ -134,7 +134,7 @@ fn outcome<T>(result: headwater::Result<T>) -> Result<T, &'static str> {
 }
 
 fn ends(topic: &Topic) -> headwater::Result<Vec<u64>> {
-    (0..topic.config().partitions).map(|partition| Ok(topic.offsets(partition)?.end)).collect()
+    (0..topic.config().expect("known").partitions).map(|partition| Ok(topic.offsets(partition)?.end)).collect()
 }
 
 /// Reads until the consumer is at the end of every partition, and returns the records in the order of their partitions.
@@ -215,7 +215,8 @@ impl Program<'_> {
     }
 
     fn send(&mut self, at: usize) -> Result<()> {
-        let (count, partitions) = (1 + self.random.index(40), self.handles[at].topic.config().partitions);
+        let (count, partitions) =
+            (1 + self.random.index(40), self.handles[at].topic.config().expect("known").partitions);
         let values = Vec::from_iter((0..count).map(|_| format!("v{}", self.random.below(1000))));
         let mut records = Vec::new();
         for value in &values {
@@ -247,7 +248,7 @@ impl Program<'_> {
 
     fn seek(&mut self, at: usize) {
         self.read(at);
-        let partition = self.random.below(self.handles[at].topic.config().partitions.into()) as u32;
+        let partition = self.random.below(self.handles[at].topic.config().expect("known").partitions.into()) as u32;
         let (offset, time) = (self.random.below(60), Timestamp(1 + self.random.below(self.sent as u64 + 5) as i64));
         let start = self.random.pick(&[Start::Earliest, Start::Latest, Start::Offset(offset), Start::Timestamp(time)]);
         // A transaction marker has the broker's time, which a search by time would find.
@@ -264,7 +265,7 @@ impl Program<'_> {
         let mut consumer = builder.topics([&name]).build()?;
         let read = outcome(read_all(&mut consumer, &topic));
         if read.is_ok() {
-            for partition in 0..topic.config().partitions {
+            for partition in 0..topic.config().expect("known").partitions {
                 let log = topic.offsets(partition)?;
                 let offset = log.start + self.random.below(log.end - log.start + 1);
                 consumer.commit_offsets([(partition_of(&name, partition), offset)])?;
@@ -304,7 +305,7 @@ impl Program<'_> {
         let retention = if days == 0 { Retention::forever() } else { Retention::days(36_500 * days as u32) };
         let partitions = self.random.below(5) as u32;
         let altered = outcome(topic.alter(|config| (config.retention, config.partitions) = (retention, partitions)));
-        let config = self.stage.broker().topic(&self.name(at)).open()?.config();
+        let config = self.stage.broker().topic(&self.name(at)).open()?.config().expect("known");
         self.note("alter", (altered, config.retention, config.partitions));
         Ok(())
     }

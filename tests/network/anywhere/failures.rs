@@ -252,7 +252,7 @@ fn handle_does_not_follow_its_address_into_another_cluster() -> Result<()> {
         let error = remote.topic("t").create().expect_err("the broker is another one");
         error.to_string().contains("belongs to the cluster")
     });
-    assert!(other.topics().is_empty());
+    assert!(other.topics().expect("known").is_empty());
     listener.close(TEST_TIMEOUT)?;
     let _listener = own.listen(&address)?;
     wait_until("the first broker", || remote.topic("t").open_or_create().is_ok());

@@ -118,7 +118,7 @@ impl Site {
         );
         let kafka = Some(wait_for_kafka());
         let [broker, server] = [0; 2].map(|_| connect_to(addresses[0], TEST_TIMEOUT));
-        let mut topics = server.try_topics().expect("the topics");
+        let mut topics = server.topics().expect("the topics");
         let is_scratch = topics.is_empty() || topics.extract_if(.., |name| name.as_str() == SCRATCH_MARKER).count() > 0;
         assert!(is_scratch, "the tests would delete the topics of this cluster; give one without topics");
         server.topic(SCRATCH_MARKER).open_or_create().expect("the marker");
@@ -128,7 +128,7 @@ impl Site {
                 .groups()
                 .is_ok_and(|groups| groups.iter().filter(|it| server.group(&it.group).delete().is_err()).count() == 0)
         });
-        let is_empty = |address: &SocketAddr| connect_to(*address, TEST_TIMEOUT).topics().len() == 1;
+        let is_empty = |address: &SocketAddr| connect_to(*address, TEST_TIMEOUT).topics().expect("known").len() == 1;
         wait_until("the topics to be deleted", || addresses.iter().all(is_empty));
         Self { broker, server: connect_to(addresses[0], TEST_TIMEOUT), nodes: Vec::new(), addresses, kafka }
     }

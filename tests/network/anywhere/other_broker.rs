@@ -47,7 +47,10 @@ fn chosen_retention_is_kept(site: &Site) -> Result<()> {
     site.broker.topic("ensured").retention(Retention::forever()).create_or_alter()?;
     for name in ["created", "whole", "altered", "ensured"] {
         wait_until(name, || {
-            site.connect().topic(name).open().is_ok_and(|it| it.config().retention == Retention::forever())
+            site.connect()
+                .topic(name)
+                .open()
+                .is_ok_and(|it| it.config().expect("known").retention == Retention::forever())
         });
     }
     Ok(())
@@ -56,7 +59,7 @@ fn chosen_retention_is_kept(site: &Site) -> Result<()> {
 #[test]
 fn settings_that_the_program_chose_are_sent_and_no_others() -> Result<()> {
     let (kafka, _proxy, _listener, server) = behind_proxy(Broker::in_memory()?)?;
-    let own = |name| server.topic(name).open().expect("a topic").config().overrides();
+    let own = |name| server.topic(name).open().expect("a topic").config().expect("known").overrides();
     let expected =
         |pairs: &[(&'static str, &str)]| Vec::from_iter(pairs.iter().map(|(name, value)| (*name, (*value).to_owned())));
     kafka.topic("plain").create()?;
@@ -82,7 +85,7 @@ fn channel_keeps_its_values_and_names_one_that_the_share_group_may_give_up() -> 
     let mut alerts = kafka.alerts()?;
     let channel = || kafka.channel("c", headwater::codec::Utf8);
     channel().open_sender()?.send("dropped".into())?;
-    assert_eq!(server.topic("c").open()?.config().retention, Retention::forever());
+    assert_eq!(server.topic("c").open()?.config().expect("known").retention, Retention::forever());
     let receiver = channel().open_receiver()?;
     for _ in 0..2 {
         assert_eq!(*receiver.recv_timeout(TEST_TIMEOUT)?.expect("the value"), "dropped");
@@ -147,11 +150,11 @@ fn open_handles_follow_the_settings_of_their_own_topics_only() -> Result<()> {
     let [stored, _] = ["mine", "theirs"].map(|name| server.topic(name).create().expect("a topic"));
     let topic = kafka.topic("mine").open()?;
     stored.alter(|config| config.max_message_bytes = 5000)?;
-    wait_until("the new limit", || topic.config().max_message_bytes == 5000);
+    wait_until("the new limit", || topic.config().expect("known").max_message_bytes == 5000);
     assert_eq!(topic.producer()?.produce(Record::new(&[0; 5000])).expect_err("refused").kind(), "record_too_large");
     assert!(proxy.requests(PRODUCE).is_empty() && !proxy.requests(METADATA).is_empty());
     assert!(!proxy.has_received(b"theirs"));
-    assert_eq!(kafka.try_topics()?.len(), 2);
+    assert_eq!(kafka.topics()?.len(), 2);
     Ok(())
 }
 
@@ -195,9 +198,9 @@ fn settings_that_the_broker_withholds_confirm_nothing() -> Result<()> {
     kafka.topic("t").partitions(1).open_or_create_strict()?;
 
     let (topic, resource) = (site.broker.topic("t").open()?, Resource::topic("t"));
-    assert_eq!(topic.try_config()?.retention, Retention::days(1));
+    assert_eq!(topic.config()?.retention, Retention::days(1));
     site.server.acls().add([Acl::allow(Principal::anonymous(), Operation::Write, resource)])?;
-    assert_eq!(topic.try_config().expect_err("the permission is missing").kind(), "denied");
+    assert_eq!(topic.config().expect_err("the permission is missing").kind(), "denied");
     site.broker.topic("t").cleanup_policy(CleanupPolicy::Delete).open_or_create_strict()?;
     Ok(())
 }
@@ -529,9 +532,12 @@ fn unreachable_queue_is_not_shown_as_empty() -> Result<()> {
     let remote =
         Broker::connect([proxy.address.to_string()]).insecure().request_timeout(Duration::from_secs(5)).open()?;
     let queue = remote.queue("q").topic("t").build()?;
-    assert_eq!(queue.try_metrics()?.unfinished(), 0);
+    assert_eq!(queue.metrics()?.unfinished(), 0);
     proxy.set(|state| state.is_frozen = true);
-    assert_eq!((queue.try_metrics().expect_err("no response").kind(), queue.metrics().unfinished()), ("timeout", 1));
+    assert_eq!(
+        (queue.metrics().expect_err("no response").kind(), queue.metrics().expect("known").unfinished()),
+        ("timeout", 1)
+    );
     Ok(())
 }
 

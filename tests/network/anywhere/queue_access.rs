@@ -104,14 +104,17 @@ fn write_alone_creates_no_topic_and_raises_no_limit(site: &Site) -> Result<()> {
     jobs.producer()?.produce(Record::new(&[7; 50_000]))?;
     // The job is kept, whether or not the call reports that its letter is not written.
     drop(take(&queue)?.reject());
-    wait_until("the refusal", || application.metrics().dead_letters_refused > 0);
-    assert_eq!((dead.config().max_message_bytes, application.metrics().dead_waiting), (2048, 1));
+    wait_until("the refusal", || application.metrics().expect("known").dead_letters_refused > 0);
+    assert_eq!(
+        (dead.config().expect("known").max_message_bytes, application.metrics().expect("known").dead_waiting),
+        (2048, 1)
+    );
     allow(site, &[(AlterConfigs, Resource::topic("jobs.dead"))])?;
     wait_until("the dead letter", || {
         drop(queue.take(Duration::from_millis(10)));
-        application.metrics().dead_lettered == 1
+        application.metrics().expect("known").dead_lettered == 1
     });
-    assert!(dead.config().max_message_bytes > 50_000);
+    assert!(dead.config().expect("known").max_message_bytes > 50_000);
     Ok(())
 }
 

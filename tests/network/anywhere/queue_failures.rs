@@ -111,7 +111,7 @@ fn take_whose_response_is_lost_gets_its_job() -> Result<()> {
     proxy.set(|state| state.loses = Some(b"the only job"));
     let job = take(&queue)?;
     proxy.set(|state| assert!(state.loses.is_none(), "no response was lost"));
-    assert_eq!((job.delivery_count(), queue.metrics().delivered), (1, 1));
+    assert_eq!((job.delivery_count(), queue.metrics().expect("known").delivered), (1, 1));
     Ok(job.ack()?)
 }
 
@@ -171,8 +171,8 @@ fn worker_and_acks_survive_a_restart_of_the_broker() -> Result<()> {
         until_run("after the restart");
         assert!(!held.is_cancelled());
         held.ack()?;
-        wait_until("both acks", || queue.metrics().acked == 2);
-        assert_eq!((queue.metrics().delivered, queue.metrics().unfinished()), (1, 0));
+        wait_until("both acks", || queue.metrics().expect("known").acked == 2);
+        assert_eq!((queue.metrics().expect("known").delivered, queue.metrics().expect("known").unfinished()), (1, 0));
         Ok(())
     })
 }
@@ -267,7 +267,7 @@ fn worker_continues_when_its_broker_becomes_a_cluster() -> Result<()> {
         let _listener = node.listen(addresses[0].as_str())?;
         send(&node, "after")?;
         until_run("after");
-        wait_until("all acks", || queue.metrics().unfinished() == 0);
+        wait_until("all acks", || queue.metrics().expect("known").unfinished() == 0);
         Ok(())
     })
 }
@@ -367,7 +367,7 @@ fn worker_follows_its_queue_to_the_application_and_outlives_that_node() -> Resul
         drop((local, listener, node));
         wait_until("a send without the first node", || send(&nodes[0].1, "third").is_ok());
         until_run("third");
-        wait_until("all acks", || queue.metrics().unfinished() == 0);
+        wait_until("all acks", || queue.metrics().expect("known").unfinished() == 0);
         Ok(())
     })
 }
@@ -383,7 +383,7 @@ fn any_node_serves_a_queue_that_is_open_on_another() -> Result<()> {
     let remote = builder(&client).build()?;
     take(&remote)?.retry()?;
     let held = take(&remote)?;
-    assert_eq!((held.delivery_count(), local.metrics().in_flight), (2, 1));
+    assert_eq!((held.delivery_count(), local.metrics().expect("known").in_flight), (2, 1));
     client.close(TEST_TIMEOUT)?;
     assert_eq!(take(&local)?.delivery_count(), 2);
     Ok(())
@@ -506,7 +506,7 @@ fn queue_on_another_kind_of_broker_is_a_share_group() -> Result<()> {
     send(&server, "new")?;
     take(&queue)?.ack()?;
     drop(queue);
-    assert_eq!(server.queue("mailers").topic("jobs").build()?.metrics().unfinished(), 0);
+    assert_eq!(server.queue("mailers").topic("jobs").build()?.metrics().expect("known").unfinished(), 0);
     Ok(())
 }
 

@@ -84,13 +84,13 @@ fn new_queue_starts_at_the_first_record_and_acks_last(site: &Site) -> Result<()>
         assert!((1..=20).contains(&batch.len()), "{} jobs", batch.len());
         jobs.extend(batch);
     }
-    assert_eq!(queue.metrics().in_flight, 50);
+    assert_eq!(queue.metrics().expect("known").in_flight, 50);
     queue.ack_all(jobs)?;
-    assert_eq!((queue.metrics().acked, queue.metrics().unfinished()), (51, 0));
+    assert_eq!((queue.metrics().expect("known").acked, queue.metrics().expect("known").unfinished()), (51, 0));
 
     drop(queue);
     let queue = builder(&site.broker).max_deliveries(9).build()?;
-    assert_eq!((queue.take(Duration::ZERO)?.is_none(), queue.metrics().unfinished()), (true, 0));
+    assert_eq!((queue.take(Duration::ZERO)?.is_none(), queue.metrics().expect("known").unfinished()), (true, 0));
     Ok(())
 }
 
@@ -130,7 +130,7 @@ fn deleting_offsets_delivers_finished_jobs_again(site: &Site) -> Result<()> {
 
     let queue = builder(&site.broker).build()?;
     let job = take(&queue)?;
-    assert_eq!((text(&job).as_str(), job.delivery_count(), queue.metrics().unfinished()), ("b", 1, 1));
+    assert_eq!((text(&job).as_str(), job.delivery_count(), queue.metrics().expect("known").unfinished()), ("b", 1, 1));
     Ok(())
 }
 
@@ -162,7 +162,7 @@ fn release_is_not_counted_and_delays_apply(site: &Site) -> Result<()> {
     let job = take(&queue)?;
     assert_eq!(job.delivery_count(), 1);
     job.release(HOUR)?;
-    assert_eq!((queue.take(Duration::ZERO)?.is_none(), queue.metrics().delayed), (true, 3));
+    assert_eq!((queue.take(Duration::ZERO)?.is_none(), queue.metrics().expect("known").delayed), (true, 3));
     Ok(())
 }
 
@@ -172,7 +172,7 @@ fn priorities_due_times_and_ids_apply(site: &Site) -> Result<()> {
     send(site, plain.into_iter().chain([(); 2].map(|()| Record::new("urgent").job(&urgent).partition(1))))?;
     let queue = builder(&site.broker).build()?;
     wait_until("the queue to read all jobs", || {
-        let metrics = queue.metrics();
+        let metrics = queue.metrics().expect("known");
         (metrics.ready, metrics.delayed, metrics.duplicates) == (2, 1, 1)
     });
     let jobs = [take(&queue)?, take(&queue)?];
@@ -219,12 +219,12 @@ fn builder_errors_are_typed(site: &Site) -> Result<()> {
 fn cancelled_take_loses_no_job_and_no_delivery(site: &Site) -> Result<()> {
     send(site, [Record::new("a")])?;
     let (queue, other) = (builder(&site.broker).build()?, builder(&site.connect()).build()?);
-    wait_until("the job to be ready", || queue.metrics().ready == 1);
+    wait_until("the job to be ready", || queue.metrics().expect("known").ready == 1);
     let polled = pin!(queue.take_async()).poll(&mut Context::from_waker(Waker::noop()));
     if let std::task::Poll::Ready(job) = polled {
         job?.release(Duration::ZERO)?;
     } else if site.is_remote() {
-        wait_until("the cancelled take to reach the broker", || other.metrics().delivered == 1);
+        wait_until("the cancelled take to reach the broker", || other.metrics().expect("known").delivered == 1);
     }
     let job = take(&other)?;
     assert_eq!((text(&job), job.delivery_count()), ("a".into(), 1));
@@ -240,7 +240,7 @@ fn ack_with_stores_the_output(site: &Site) -> Result<()> {
     let mut consumer = site.server.consumer("bank", Start::Earliest).topics(["payments"]).build()?;
     let batch = consumer.poll(TEST_TIMEOUT)?.context("no payment")?;
     assert_eq!(Vec::from_iter(batch.iter().map(|record| record.value().to_vec())), [b"250 EUR"]);
-    assert_eq!((queue.metrics().acked, queue.metrics().unfinished()), (1, 0));
+    assert_eq!((queue.metrics().expect("known").acked, queue.metrics().expect("known").unfinished()), (1, 0));
     Ok(())
 }
 
@@ -276,7 +276,7 @@ fn workers_of_several_handles_share_a_queue(site: &Site) -> Result<()> {
         #[cfg(feature = "kafka")]
         wait_until("all workers to be listed", || listed_workers(&site.server) == ["a 4", "b 4", "c 4"]);
         send(site, values.iter().zip(0..).map(|(value, at)| Record::new(value).partition(at % 2)))?;
-        wait_until("all jobs to be acked", || queues[1].metrics().acked == 200);
+        wait_until("all jobs to be acked", || queues[1].metrics().expect("known").acked == 200);
         stop.stop();
         workers.into_iter().try_for_each(|worker| anyhow::Ok(worker.join().expect("no panic")?))
     })?;
@@ -322,7 +322,7 @@ fn async_worker_settles_each_outcome(site: &Site) -> Result<()> {
         scope.spawn(|| {
             let _stop = StopOnDrop(&stop);
             wait_until("all jobs to be settled", || {
-                let metrics = queue.metrics();
+                let metrics = queue.metrics().expect("known");
                 (metrics.acked, metrics.dead_lettered, metrics.delayed) == (1, 3, 1)
             });
         });
@@ -332,6 +332,6 @@ fn async_worker_settles_each_outcome(site: &Site) -> Result<()> {
     assert_eq!(letters[..2], [["fails", "retried", "attempt 2"], ["rejected", "rejected", "never"]]);
     assert_eq!(letters[2][1], "undecodable");
     // The undecodable job has had both its deliveries.
-    assert_eq!(queue.metrics().delivered, 7);
+    assert_eq!(queue.metrics().expect("known").delivered, 7);
     Ok(())
 }

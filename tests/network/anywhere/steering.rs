@@ -90,7 +90,7 @@ fn job_is_steered_by_id_and_by_position(site: &Site) -> Result<()> {
     send(site, ["done", "dropped"].map(job))?;
     let again = take(&queue)?;
     assert_eq!((again.offset(), act(&queue, "dropped", LookUp)?.offset), (6, 6));
-    let metrics = queue.metrics();
+    let metrics = queue.metrics().expect("known");
     assert_eq!((metrics.failed, metrics.cancelled, metrics.duplicates, metrics.delayed), (1, 1, 1, 1));
     Ok(())
 }
@@ -130,7 +130,7 @@ fn unclear_job_key_is_a_typed_error(site: &Site) -> Result<()> {
         let _application = builder(&site.server).topic("more").build()?;
         let queue = builder(&broker).topic("more").build()?;
         let position = |topic: &str| JobKey::Position { topic: Some(topic.into()), partition: 0, offset: 0 };
-        wait_until("both jobs", || queue.metrics().ready == 2);
+        wait_until("both jobs", || queue.metrics().expect("known").ready == 2);
         for key in ["twin".into(), at(0), position("jobs.dead")] {
             assert_eq!(queue.job(key, Cancel).map_err(|error| error.kind()), Err("invalid_config"));
         }
@@ -157,7 +157,7 @@ fn running_job_learns_of_its_cancellation(site: &Site) -> Result<()> {
     wait_until("the delivery to be cancelled", || taken.is_cancelled());
     assert_eq!((taken.retry().map_err(|error| error.kind()), spared.is_cancelled()), (Err("delivery_expired"), false));
     spared.ack()?;
-    let metrics = queue.metrics();
+    let metrics = queue.metrics().expect("known");
     assert_eq!((metrics.cancelled, metrics.failed, metrics.delivered, metrics.unfinished()), (2, 0, 3, 0));
     Ok(())
 }
@@ -169,7 +169,7 @@ fn paused_queue_delivers_no_job_to_any_handle(site: &Site) -> Result<()> {
     operator.set_paused(true)?;
     held.ack()?;
     assert!(queue.take(Duration::ZERO)?.is_none() && operator.take(Duration::ZERO)?.is_none());
-    assert_eq!((queue.metrics().is_paused, outcome(&queue, "next", LookUp)?), (true, (Ready, false)));
+    assert_eq!((queue.metrics().expect("known").is_paused, outcome(&queue, "next", LookUp)?), (true, (Ready, false)));
     drop((queue, operator));
 
     let queue = builder(&site.broker).build()?;
@@ -177,7 +177,7 @@ fn paused_queue_delivers_no_job_to_any_handle(site: &Site) -> Result<()> {
     let (done, jobs) = mpsc::channel();
     let worker = queue.worker(Utf8).spawn(move |job: Job<String>| done.send(job.into_value()))?;
     block_on(queue.set_paused_async(false))?;
-    assert_eq!((jobs.recv_timeout(TEST_TIMEOUT)?.as_str(), queue.metrics().is_paused), ("next", false));
+    assert_eq!((jobs.recv_timeout(TEST_TIMEOUT)?.as_str(), queue.metrics().expect("known").is_paused), ("next", false));
     Ok(worker.stop()?)
 }
 
@@ -220,9 +220,9 @@ fn async_worker_uses_all_its_slots(site: &Site) -> Result<()> {
         scope.spawn(|| {
             let (_stop, closed) = (StopOnDrop(&stop), StopOnDrop(&gate));
             wait_until("100 handlers", || started.load(Ordering::SeqCst) >= 100);
-            assert_eq!(queue.metrics().in_flight, 100);
+            assert_eq!(queue.metrics().expect("known").in_flight, 100);
             drop(closed);
-            wait_until("all acks", || queue.metrics().acked == 150);
+            wait_until("all acks", || queue.metrics().expect("known").acked == 150);
         });
         runtime.block_on(queue.worker(Utf8).concurrency(100).until(&stop).run_async(async |_: Job<String>| {
             started.fetch_add(1, Ordering::SeqCst);
@@ -246,7 +246,7 @@ fn workers_with_different_retry_settings_share_a_queue(site: &Site) -> Result<()
     act(&old, "new kind", RunNow)?;
     take(&old)?.retry()?;
     assert_eq!(outcome(&new, "new kind", Cancel)?, (Cancelled, true));
-    assert_eq!(new.metrics().dead_lettered, 1);
+    assert_eq!(new.metrics().expect("known").dead_lettered, 1);
 
     // A job that one release cannot decode waits for the other.
     send(site, [Record::new(b"\xff").partition(0)])?;
@@ -262,7 +262,7 @@ fn worker_continues_with_a_recreated_topic(site: &Site) -> Result<()> {
     let (queue, (done, jobs)) = (builder(&site.broker).build()?, mpsc::channel());
     let worker = queue.worker(Utf8).spawn(move |job: Job<String>| done.send(job.into_value()))?;
     assert_eq!(jobs.recv_timeout(TEST_TIMEOUT)?, "before");
-    wait_until("the ack", || queue.metrics().acked == 1);
+    wait_until("the ack", || queue.metrics().expect("known").acked == 1);
     site.server.delete_topic("jobs")?;
     send(site, [job("after")])?;
     wait_until("the job of the new topic", || worker.is_finished() || jobs.try_recv().is_ok_and(|job| job == "after"));
@@ -285,18 +285,18 @@ fn any_node_steers_a_queue_and_the_result_outlives_the_queues_node() -> Result<(
         assert!(act(&remote, id, action)?.was_changed, "{id}");
     }
     remote.set_paused(true)?;
-    assert!(running.is_cancelled() && local.metrics().is_paused);
+    assert!(running.is_cancelled() && local.metrics().expect("known").is_paused);
     drop((remote, running, producer, local, listener, node));
 
     let mut queue = None;
     wait_until("the queue to move", || queue.insert(builder(&nodes[1].1).build()).is_ok());
     let queue = queue.context("tried")??;
-    assert!(queue.take(Duration::ZERO)?.is_none() && queue.metrics().is_paused);
+    assert!(queue.take(Duration::ZERO)?.is_none() && queue.metrics().expect("known").is_paused);
     assert_eq!(act(&queue, "moved", LookUp)?.due, Some(tomorrow));
     queue.set_paused(false)?;
     let mut jobs = [take(&queue)?, take(&queue)?].each_ref().map(text);
     jobs.sort();
-    assert_eq!((jobs, queue.metrics().unfinished()), (["dead", "left"].map(String::from), 3));
+    assert_eq!((jobs, queue.metrics().expect("known").unfinished()), (["dead", "left"].map(String::from), 3));
     Ok(())
 }
 

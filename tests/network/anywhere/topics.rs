@@ -28,9 +28,9 @@ fn topic_keeps_its_settings_and_name(site: &Site) -> Result<()> {
     assert_eq!(builder().create().expect_err("refused").kind(), "topic_exists");
     assert_eq!(builder().open_or_create_strict()?.id(), topic.id());
     topic.alter(|config| (config.partitions, config.max_message_bytes) = (3, 2000))?;
-    let config = site.connect().topic("t").open()?.config();
+    let config = site.connect().topic("t").open()?.config().expect("known");
     assert_eq!((config.partitions, config.max_message_bytes, config.disk_priority), (3, 2000, 7));
-    assert_eq!(config, topic.config());
+    assert_eq!(config, topic.config().expect("known"));
     assert_eq!(topic.alter(|config| config.partitions = 1).expect_err("refused").kind(), "invalid_config");
     assert_eq!(topic.producer()?.produce(Record::new(&[0; 2000])).expect_err("refused").kind(), "record_too_large");
     site.broker.delete_topic("t")?;
@@ -56,10 +56,10 @@ fn changes_of_another_handle_are_seen_at_once(site: &Site) -> Result<()> {
         assert_eq!(site.broker.topic("t").open()?.id(), id);
         other.delete_topic("t")?;
         if site.is_kafka() {
-            assert!(!other.topics().contains(&name));
-            wait_until("the deletion", || !site.broker.topics().contains(&name));
+            assert!(!other.topics().expect("known").contains(&name));
+            wait_until("the deletion", || !site.broker.topics().expect("known").contains(&name));
         }
-        assert!(!site.broker.topics().contains(&name));
+        assert!(!site.broker.topics().expect("known").contains(&name));
     }
     Ok(())
 }

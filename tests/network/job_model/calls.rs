@@ -125,7 +125,7 @@ impl Run {
             }
             Call::Retire => {
                 // A lower limit frees the IDs of the jobs that have reached it, so their duplicates have to be read first.
-                machine.queue().metrics();
+                machine.queue().metrics().expect("known");
                 machine.queues.remove(0);
                 machine.queue().take_batch(0, Duration::ZERO).expect("a take applies the remaining rules");
                 table.deploy(table.rules.newer.expect("a deploy is running"), None);
@@ -150,7 +150,7 @@ impl Run {
                 machine.topic.alter(|config| config.partitions = table.partitions).expect("altered");
             }
             Call::CheckLag => {
-                let metrics = machine.queue().metrics();
+                let metrics = machine.queue().metrics().expect("known");
                 assert_eq!((metrics.skipped, metrics.archived), (0, 0), "{metrics:?}");
                 self.trace(format_args!("  {metrics:?}"));
                 self.table.check_lag(metrics.unfinished(), metrics.in_flight);

@@ -49,7 +49,7 @@ fn run(seed: u64) -> Result<()> {
     }
 
     let (broker, queue) = open(&fs)?;
-    while queue.metrics().unfinished() > 0 {
+    while queue.metrics().expect("known").unfinished() > 0 {
         queue.take(Duration::ZERO)?.map(|job| pay(&broker, job)).transpose()?;
     }
     let copies = |topic: &str, id: &str| {
@@ -64,7 +64,10 @@ fn run(seed: u64) -> Result<()> {
         ensure!(copies("dead", id)? + copies("payments", id)? == 1, "job {id} has not ended once");
     }
     let dead = queue.peek(JobFilter::new(JobState::Dead).limit(1000))?.len();
-    ensure!(queue.redrive(u64::MAX)? == dead as u64 && queue.metrics().unfinished() == dead as u64, "{dead} were dead");
+    ensure!(
+        queue.redrive(u64::MAX)? == dead as u64 && queue.metrics().expect("known").unfinished() == dead as u64,
+        "{dead} were dead"
+    );
     while let Some(job) = queue.take(Duration::ZERO)? {
         pay(&broker, job)?;
     }

@@ -186,7 +186,9 @@ impl Machine {
     }
 
     pub(super) fn offsets(&self) -> Vec<Range<u64>> {
-        (0..self.topic.config().partitions).map(|partition| self.topic.offsets(partition).expect("offsets")).collect()
+        (0..self.topic.config().expect("known").partitions)
+            .map(|partition| self.topic.offsets(partition).expect("offsets"))
+            .collect()
     }
 
     pub(super) fn ends(&self) -> Vec<u64> {

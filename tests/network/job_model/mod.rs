@@ -475,7 +475,7 @@ impl Run {
             Self { random: Random::new(self.random.next()), table, machine, stride, prints: self.prints, tally };
         // A crash has come between a letter and its entry. The queue must find that letter, and not write another.
         let has_new_letter = run.machine.letter_count() > run.table.letters.len();
-        while has_new_letter && run.machine.queue().metrics().dead_waiting > 0 {
+        while has_new_letter && run.machine.queue().metrics().expect("known").dead_waiting > 0 {
             run.machine.queue().take_batch(0, Duration::ZERO).expect("the letters are written");
         }
         run.read_letters();

@@ -236,15 +236,18 @@ impl Run {
         batch.truncate(1);
         let record = || record_of(&batch[0]);
         let stored = if self.random.one_in(2) {
-            topic.producer().expect("a producer").send(record()).expect("sent")
+            topic.producer().expect("a producer").produce(record()).expect("sent")
         } else {
             let mut producer =
                 topic.producer_builder().trust_sequence_numbers().build_idempotent("loader").expect("a producer");
             if self.sequence > 0 {
-                assert!(!producer.send(self.sequence, record()).expect("sent").is_new(), "a number was stored twice");
+                assert!(
+                    !producer.produce(self.sequence, record()).expect("sent").is_new(),
+                    "a number was stored twice"
+                );
             }
             self.sequence += 1;
-            producer.send(self.sequence, record()).expect("sent").metadata().expect("the record is not a duplicate")
+            producer.produce(self.sequence, record()).expect("sent").metadata().expect("the record is not a duplicate")
         };
         self.ack(stored.offset, batch, Outcome::Committed, false);
     }

@@ -158,13 +158,13 @@ impl Cluster {
 }
 
 fn send(topic: &Topic, acks: Acks, load: Load) -> Result<Rate> {
-    let (value, partitions) = (vec![7; load.bytes], topic.config().partitions);
+    let (value, partitions) = (vec![7; load.bytes], topic.config()?.partitions);
     let records = |partition| vec![Record::new(&value).partition(partition); load.records];
     let messages: &Vec<_> = &(0..partitions).map(records).collect();
     call(load.callers, load.time, |at| {
         let (mut producer, mut turn) = (topic.producer_builder().acks(acks).build()?, load.turns(at, messages.len()));
         Ok(move || match &messages[turn()][..] {
-            [record] => producer.send(record.clone()).map(drop).map_err(|refused| refused.error.into()),
+            [record] => producer.produce(record.clone()).map(drop).map_err(Into::into),
             records => producer.send_batch(records).map(drop).map_err(|refused| refused.into()),
         })
     })
@@ -181,13 +181,13 @@ struct Progress {
 /// Starts the callers of the background load, which run until the process ends.
 fn start_background(topic: &Topic) -> Result<Vec<Arc<Mutex<Progress>>>> {
     let start = |caller: u32| {
-        let (mut producer, partitions) = (topic.producer()?, topic.config().partitions);
+        let (mut producer, partitions) = (topic.producer()?, topic.config()?.partitions);
         let progress = Arc::new(Mutex::new(Progress::default()));
         let theirs = Arc::clone(&progress);
         std::thread::spawn(move || {
             for turn in caller.. {
                 let begun = Instant::now();
-                let sent = producer.send(Record::new(&[7; 1024]).partition(turn % partitions));
+                let sent = producer.produce(Record::new(&[7; 1024]).partition(turn % partitions));
                 let mut progress = theirs.lock().expect("no holder panics");
                 progress.sends += 1;
                 progress.longest = progress.longest.max(begun.elapsed());
@@ -281,7 +281,7 @@ fn task(broker: &Broker, background: &mut Vec<Arc<Mutex<Progress>>>, line: &str)
             *background = start_background(&topic()?)?;
             vec![]
         }
-        ["gap"] => vec![longest_wait(background, topic()?.config().partitions)?.as_millis() as u64],
+        ["gap"] => vec![longest_wait(background, topic()?.config()?.partitions)?.as_millis() as u64],
         _ => return Err(format!("unknown task {line}").into()),
     })
 }

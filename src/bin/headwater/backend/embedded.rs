@@ -74,19 +74,19 @@ impl Embedded {
 
 impl ReadBackend for Embedded {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
-        Ok(self.broker.topics().into_iter().filter(|name| !name.is_internal()).collect())
+        Ok(self.broker.topics()?.into_iter().filter(|name| !name.is_internal()).collect())
     }
 
     fn partitions(&mut self, topic: &TopicName) -> Result<PartitionId, Failure> {
-        Ok(self.open_topic(topic)?.config().partitions)
+        Ok(self.open_topic(topic)?.config()?.partitions)
     }
 
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure> {
-        Ok(TopicConfig::clone(&self.open_topic(topic)?.config()))
+        Ok(TopicConfig::clone(&*self.open_topic(topic)?.config()?))
     }
 
     fn settings(&mut self, topic: &TopicName) -> Result<Vec<TopicSetting>, Failure> {
-        Ok(TopicSetting::all_of(&self.open_topic(topic)?.config()))
+        Ok(TopicSetting::all_of(&*self.open_topic(topic)?.config()?))
     }
 
     fn replicas(&mut self, topic: &TopicName) -> Result<Vec<Replicas>, Failure> {
@@ -95,7 +95,7 @@ impl ReadBackend for Embedded {
 
     fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure> {
         let topic = self.open_topic(topic)?;
-        let partitions = 0..topic.config().partitions;
+        let partitions = 0..topic.config()?.partitions;
         if let Start::Offset(offset) = place {
             return Ok(partitions.map(|_| offset).collect());
         }
@@ -149,7 +149,7 @@ impl Backend for Embedded {
             set(config, partitions, settings)
         };
         // Validate on a copy first, because the closure passed to `alter` cannot return an error.
-        change(&mut TopicConfig::clone(&topic.config()))?;
+        change(&mut TopicConfig::clone(&*topic.config()?))?;
         Ok(topic.alter(|config| {
             let _ = change(config);
         })?)

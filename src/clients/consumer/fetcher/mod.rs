@@ -786,7 +786,7 @@ mod tests {
         let mut fetcher = Fetcher::new(Visibility::default(), Limits { records: 500, bytes: 1 << 20 });
         let topics = ["a", "b"].map(|name| broker.topic(name).create().expect("a topic"));
         for topic in &topics {
-            topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
+            topic.producer().expect("a producer").produce(Record::new("v")).expect("sent");
             fetcher.assign(topic, 0, 0).expect("there");
         }
         topics[1].delete_with(|| Ok(())).expect("deleted");
@@ -856,7 +856,7 @@ mod tests {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("t").create().expect("a topic");
         let mut producer = topic.producer().expect("a producer");
-        (0..10).for_each(|_| _ = producer.send(Record::new("v")).expect("sent"));
+        (0..10).for_each(|_| _ = producer.produce(Record::new("v")).expect("sent"));
         for isolation_level in [IsolationLevel::ReadUncommitted, IsolationLevel::ReadCommitted] {
             let limits = Limits { records: 8, bytes: 1 << 20 };
             let mut fetcher = Fetcher { isolation_level, ..Fetcher::new(Visibility::default(), limits) };

@@ -30,7 +30,7 @@ use crate::clients::producer::partitioner::{Partitioner, partition_for};
 use crate::clients::producer::{ProducerBuilder, RecordMetadata};
 use crate::common::config::{Acks, OnThrottle, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::record::{Header, Record, SendError};
+use crate::common::record::{Header, Record};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, Timestamp, check_name};
 use crate::log::Cursor;
@@ -112,8 +112,8 @@ impl SendOutcome {
 /// }
 /// assert_eq!(orders.offsets(0)?, 0..3);
 ///
-/// let refused = loader.send(3, Record::new("late")).unwrap_err(); // fenced by the newer instance
-/// assert!(matches!(*refused.error, Error::ProducerFenced { epoch: 0, current: 1, .. }));
+/// let refused = loader.produce(3, Record::new("late")).unwrap_err(); // fenced by the newer instance
+/// assert!(matches!(*refused, Error::ProducerFenced { epoch: 0, current: 1, .. }));
 /// # Ok(())
 /// # }
 /// ```
@@ -274,26 +274,16 @@ impl IdempotentProducer {
     /// producer's acks require.
     ///
     /// # Errors
-    /// [`SendError`] contains the record and the cause, such as [`Error::ProducerFenced`] or
-    /// [`Error::OutOfOrderSequence`]. To retry, resend the record with the same sequence number.
-    pub fn send<'a>(&mut self, sequence: u64, record: Record<'a>) -> Result<SendOutcome, SendError<'a>> {
-        self.join_cancelled_send();
-        let sent = self.choose_partition(sequence, &record).and_then(|partition| {
-            let mut stored = [None];
-            self.send_all(&[Numbered { partition, at: 0, number: sequence, record: &record }], &mut stored)?;
-            let [stored] = stored;
-            Ok(stored.expect("a successful send has an outcome"))
-        });
-        sent.map_err(|error| SendError::new(record, error))
-    }
-
-    /// Sends a record like [`send`](Self::send), but returns a plain [`Error`] that does not borrow the record. `?`
-    /// converts it into `Box<dyn Error>` or `anyhow::Error`.
-    ///
-    /// # Errors
-    /// The causes that [`send`](Self::send) lists.
+    /// [`Error::ProducerFenced`], [`Error::OutOfOrderSequence`], and those of [`Producer::produce`](crate::Producer::produce).
+    /// To retry, resend the record with the same sequence number.
+    #[doc(alias = "send")]
     pub fn produce(&mut self, sequence: u64, record: Record<'_>) -> Result<SendOutcome> {
-        Ok(self.send(sequence, record)?)
+        self.join_cancelled_send();
+        let partition = self.choose_partition(sequence, &record)?;
+        let mut stored = [None];
+        self.send_all(&[Numbered { partition, at: 0, number: sequence, record: &record }], &mut stored)?;
+        let [stored] = stored;
+        Ok(stored.expect("a successful send has an outcome"))
     }
 
     /// Appends the records that are not duplicates, and blocks until all of them are as durable as the producer's acks
@@ -303,7 +293,7 @@ impl IdempotentProducer {
     /// few batches as `max_message_bytes` allows.
     ///
     /// # Errors
-    /// Fails for the same reasons as [`send`](Self::send), or with [`Error::InvalidRecord`] if the numbers do not
+    /// Fails for the same reasons as [`produce`](Self::produce), or with [`Error::InvalidRecord`] if the numbers do not
     /// increase. Some records may have been stored; resending the whole batch is safe.
     ///
     /// ```
@@ -525,7 +515,7 @@ impl IdempotentProducer {
             return Ok(());
         }
         let duplicates: Vec<_> = duplicates.iter().map(|one| (one.number, one.record)).collect();
-        let compacts = self.topic.config().cleanup_policy.compacts();
+        let compacts = self.topic.known_config().cleanup_policy.compacts();
         let compared = self.compared.entry(opened.name().partition).or_default();
         let found = StoredRecords::new(opened, &self.identity.ids, end, compacts, compared).first_conflict(&duplicates);
         let Some(sequence) = found? else { return Ok(()) };

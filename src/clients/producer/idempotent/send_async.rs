@@ -42,7 +42,7 @@ impl IdempotentProducer {
     /// ```
     ///
     /// # Errors
-    /// The causes that [`send`](Self::send) lists.
+    /// The causes that [`produce`](Self::produce) lists.
     pub async fn send_async(&mut self, sequence: u64, record: Record<'_>) -> Result<SendOutcome> {
         let record = DetachedRecord::new(&record);
         Ok(self.send_on_pool(move |producer| Ok(vec![producer.produce(sequence, record.as_record())?])).await?[0])

@@ -164,7 +164,7 @@ fn append_at(session: &RequestContext, batch: &PartitionBatch, expected: Offset,
 /// Checks that the client may store `batches` as an atomic batch, and charges them to its quota.
 ///
 /// # Errors
-/// The errors that [`AtomicBatch::push`](crate::AtomicBatch::push) has for a local producer.
+/// The errors that [`AtomicBatch::produce`](crate::AtomicBatch::produce) has for a local producer.
 pub(super) fn admit_atomic(session: &RequestContext, batches: &[PartitionBatch]) -> Result<()> {
     admit_parts(session, batches, coordinated)
 }

@@ -112,7 +112,7 @@ fn alter(session: &RequestContext, id: TopicId, before: &StoredConfig, after: &S
     let topic = session.topic_by_id(id)?.for_caller(session.caller());
     session.caller().check(Operation::Describe, &topic.resource())?;
     // A change that has no effect needs no further permission, so it must not write anything.
-    let (current, mut wanted) = (topic.config(), TopicConfig::clone(&topic.config()));
+    let (current, mut wanted) = (topic.known_config(), TopicConfig::clone(&topic.known_config()));
     wanted.apply_difference(&before, &after);
     if wanted.is_identical(&current) {
         return Ok(());

@@ -116,7 +116,7 @@ impl Client {
                 // A job that waits for more than a second is parked.
                 let delay = JobOptions::new().delay(Duration::from_millis(random.below(3000)));
                 let (text, options) = (encode(value), if random.one_in(8) { delay } else { JobOptions::new() });
-                let sent = producer.send_nowait(Record::new(&text).partition(partition).job(&options));
+                let sent = producer.produce_nowait(Record::new(&text).partition(partition).job(&options));
                 tickets.extend(self.check("send", sent.map_err(Error::from)).map(|it| (value, partition, it)));
             }
             for (value, partition, ticket) in tickets {

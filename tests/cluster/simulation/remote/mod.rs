@@ -245,7 +245,7 @@ impl Run {
             audit.is_some()
         });
         let (queue, broker) = audit.expect("the wait has ended");
-        self.until("the queue to be empty", || queue.metrics().unfinished() == 0);
+        self.until("the queue to be empty", || queue.metrics().expect("known").unfinished() == 0);
         self.clients.iter().for_each(|client| client.end());
         self.until("the clients to end", || self.threads.iter().all(JoinHandle::is_finished));
         self.threads.drain(..).for_each(|thread| thread.join().expect("no client panics"));
@@ -275,7 +275,7 @@ impl Run {
 /// Reads a whole topic into `log`.
 fn read(broker: &Broker, name: &str, log: &mut BTreeMap<Position, Value>) -> Result<(), Error> {
     let topic = broker.topic(name).open()?;
-    let ends = (0..topic.config().partitions).map(|at| Ok((at, topic.offsets(at)?.end)));
+    let ends = (0..topic.config().expect("known").partitions).map(|at| Ok((at, topic.offsets(at)?.end)));
     let ends = ends.collect::<Result<Vec<_>, Error>>()?;
     let (mut reader, since) = (topic.consumer(Start::Earliest).build()?, Instant::now());
     while ends.iter().any(|(partition, end)| *end > 0 && !log.contains_key(&(*partition, end - 1))) {
@@ -355,7 +355,7 @@ fn isolated_node_delivers_no_job_that_was_acked_on_another() {
     run.until("a send", || {
         isolated.topic(ORDERS).open().and_then(|it| it.producer()?.produce(Record::new("job"))).is_ok()
     });
-    run.until("the job", || local.metrics().ready > 0);
+    run.until("the job", || local.metrics().expect("known").ready > 0);
 
     let cut = [1, 2].map(Party::Node).into_iter().flat_map(|it| [(Party::Node(0), it), (it, Party::Node(0))]);
     run.network.change(|links| links.held.extend(cut));
@@ -366,7 +366,7 @@ fn isolated_node_delivers_no_job_that_was_acked_on_another() {
         job.ack().map(|()| Some(at))
     };
     // After an ack that has failed but taken effect, no job is left, and there is nothing to check.
-    let is_empty = || open_queue(other).is_ok_and(|queue| queue.metrics().unfinished() == 0);
+    let is_empty = || open_queue(other).is_ok_and(|queue| queue.metrics().expect("known").unfinished() == 0);
     let mut has_failed = false;
     run.until("an ack on another node", || {
         acked = finish()

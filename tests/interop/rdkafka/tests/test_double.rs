@@ -39,7 +39,7 @@ fn kafka() -> headwater::Result<(Broker, Listener)> {
 async fn an_order_becomes_an_invoice() -> Result<(), Box<dyn std::error::Error>> {
     let (broker, port) = kafka()?;
     // The test accesses the topics directly, so it needs no Kafka client to fill or inspect them.
-    broker.topic("orders").open()?.producer()?.send(Record::new(b"2 chairs").key(b"customer-9"))?;
+    broker.topic("orders").open()?.producer()?.produce(Record::new(b"2 chairs").key(b"customer-9"))?;
 
     bill_one(&port.addr().to_string()).await?;
 

@@ -82,7 +82,7 @@ impl InitialContent<'_> {
             let topic = broker.topic(name.as_str());
             match topic.clone().open() {
                 Err(Error::UnknownTopic { .. }) => drop(topic.config(config.clone()).create()?),
-                existing => check_records_are_kept(name, &existing?.config(), named)?,
+                existing => check_records_are_kept(name, &*existing?.config()?, named)?,
             }
         }
         self.users.iter().try_for_each(|(name, password)| broker.users().add(name, password))

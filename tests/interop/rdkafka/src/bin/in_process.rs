@@ -13,7 +13,7 @@ use headwater::{Broker, Result, Start};
 fn read(broker: &Broker, name: &str) -> Result<(u64, u64)> {
     let topic = broker.topic(name).open()?;
     let mut ends = 0;
-    for partition in 0..topic.config().partitions {
+    for partition in 0..topic.config()?.partitions {
         let offsets = topic.offsets(partition)?;
         ends += offsets.end - offsets.start;
     }
@@ -30,7 +30,7 @@ fn main() -> Result<()> {
     println!("client headwater(in-process) of-this-tree");
     let broker = Broker::open(dir)?;
     let mut codecs = BTreeMap::from(["none", "gzip", "snappy", "lz4", "zstd"].map(|codec| (codec, (0, Vec::new()))));
-    for name in broker.topics() {
+    for name in broker.topics()? {
         let codec = codecs.iter_mut().find(|(codec, _)| name.as_str().split('-').any(|word| word == **codec));
         let Some((_, (topics, wrong))) = codec else { continue };
         *topics += 1;
