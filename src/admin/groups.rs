@@ -196,7 +196,7 @@ impl Broker {
 
     /// Runs an admin request on the group coordinator, which is either this broker or another node.
     pub(crate) fn send_group_admin(&self, request: GroupAdminRequest) -> Result<GroupAdminResponse> {
-        self.registry().context().check_not_cluster_client()?;
+        self.registry().context().check_has_data()?;
         self.all_groups().wait_for_leaving(request.group());
         match self.handle_group_admin(&request) {
             Err(Error::NotCoordinator { .. }) if !self.role().is_standalone() => self.all_groups().ask(request),

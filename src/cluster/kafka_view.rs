@@ -3,9 +3,9 @@
 use openraft::ServerState;
 
 use crate::broker::partition::replication::NodeHooks;
+use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::replica_admin::ReplicaAdmin;
-use crate::cluster::node::{Node, is_upgraded};
 use crate::cluster::protocol::node::Condition;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::placement::Endpoint;
@@ -30,8 +30,8 @@ fn epoch(term: u64) -> i32 {
 }
 
 impl Node {
-    /// Returns the other members to which clients must not be sent. All nodes have the same view, unless one of them runs
-    /// an earlier release.
+    /// Returns the other members to which clients must not be sent. All nodes have the same view
+    /// once the cluster has committed it.
     fn fenced(&self) -> SortedSet<NodeId> {
         let mut down =
             self.metadata_state().and_then(|it| it.down()).unwrap_or_else(|| self.liveness().fenced().clone());
@@ -64,7 +64,7 @@ impl ClusterView for Node {
             // Use the local value for this node: the member list is stale after a restart until a quorum is reached.
             let (host, port) = match self.is(id) {
                 true => address_for(&self.listeners(), listener),
-                // A node of an earlier release announces one address, without its protocol.
+                // The member list has one address, without its protocol, until the node has announced its listeners.
                 false => facts.listeners.get(&id).map_or(member.clients, |all| address_for(all, listener)),
             }?;
             Some(cluster_view::Node {
@@ -101,10 +101,6 @@ impl ClusterView for Node {
             }
         };
         self.members().into_iter().map(describe).collect()
-    }
-
-    fn has_batch_epochs(&self) -> bool {
-        self.liveness().has_batch_epochs
     }
 
     fn replication_factor(&self) -> u32 {
@@ -191,10 +187,6 @@ impl ClusterView for Node {
             || ReplicaAdmin(self).set_factor(replicas),
             |topic| ReplicaAdmin(self).require(topic, replicas),
         )
-    }
-
-    fn is_upgraded(&self) -> bool {
-        is_upgraded(self)
     }
 }
 

@@ -9,7 +9,7 @@
 //! - `majority_clock` compares the members' clocks, and `extra_checks` asks for fresh reports of the members.
 //! - `confirmation` tracks how old a node's knowledge of each shard is.
 //! - `balance` places the replicas, and `room` keeps them within the disks.
-//!   `queue_placement` chooses the shard of a new queue. `compat` has what only a cluster with nodes of earlier releases needs.
+//!   `queue_placement` chooses the shard of a new queue. `compat` has the feature levels.
 //! - `node` holds the state of a running node, `tasks` its background tasks, and `task_set` their runtime.
 //! - `proposals` queues writes for the shard leaders. `router` caches the leaders and routes reads to other nodes.
 //! - `group_forwarder` forwards consumer group RPCs to the coordinator, and `queue_forwarder` the operations of share
@@ -20,7 +20,6 @@
 //! - `recovery` takes each shard from its best survivor after a lost quorum, and `finish_recovery` is the last step of
 //!   that. `planned_recovery` has the public calls.
 //! - `backup`: copies a running cluster into the directory of a standalone broker.
-//! - `client`: a broker that uses a cluster without being a member.
 //! - `simulation`: entry points for tests that run nodes on a simulated network.
 
 mod append_only;
@@ -53,7 +52,6 @@ pub(crate) mod task_set;
 pub(crate) mod kafka_view;
 pub(crate) mod finish_recovery;
 pub(crate) mod backup;
-pub(crate) mod client;
 mod open_async;
 mod planned_recovery;
 pub mod simulation;
@@ -76,15 +74,13 @@ pub use status::{ClusterStatus, MemberStatus, ShardStatus};
 use crate::admin::outage::set_peers;
 use crate::admin::queues::local::AuthorizedCommand;
 use crate::admin::queues::messages::QueueReply;
-use crate::broker::auth::caller::Caller as BrokerCaller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::extensions::BrokerService;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::{GroupTransport, Mailbox};
 use crate::broker::topic::handle::Topic;
 use crate::broker::{Broker, BrokerBuilder};
-use crate::cluster::client::ClusterClient;
-use crate::cluster::client::connection::ClusterConnection;
+use crate::cluster::handlers::backup::alert_rarely;
 use crate::cluster::health::HealthMonitor;
 use crate::cluster::node::Node;
 use crate::cluster::node::producer_ids::ClusterProducerIds;
@@ -214,72 +210,40 @@ impl NodeBuilder {
 }
 
 impl Broker {
-    /// Returns a handle to the cluster that this broker is a node of, or whose cluster port it is
-    /// [connected](Self::connect) to.
+    /// Returns a handle to the cluster that this broker is a node of.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if the broker is standalone, or is connected to a listener.
+    /// [`Error::Unsupported`] if the broker is standalone or [remote](Self::connect).
     pub fn cluster(&self) -> Result<ClusterHandle> {
-        if let Some(running) = self.service_if_started::<RunningNode>() {
-            return Ok(ClusterHandle(HandleKind::Member(Arc::clone(&running.node))));
-        }
-        let client = self.service_if_started::<ClusterClient>().ok_or_else(|| Error::Unsupported {
+        let running = self.service_if_started::<RunningNode>().ok_or_else(|| Error::Unsupported {
             what: "this broker is not part of a cluster; open it with `Broker::builder().cluster(..)`".into(),
         })?;
-        Ok(ClusterHandle(HandleKind::Client {
-            connection: Arc::clone(&client.connection),
-            _caller: self.caller().clone(),
-        }))
+        Ok(ClusterHandle(Arc::clone(&running.node)))
     }
 }
 
-/// A handle for inspecting a cluster and removing nodes, from a node or from a [cluster client](Broker::connect).
+/// A handle for inspecting a cluster and removing nodes. Created by [`Broker::cluster`].
 ///
 /// A node also reports changes as an [`Alert`](crate::Alert). A change of the shards must last three seconds, one alert
 /// covers all shards, and alerts on one subject are at least ten seconds apart. A starting node first gets 15 seconds
 /// to find its cluster.
 #[derive(Clone)]
-pub struct ClusterHandle(HandleKind);
-
-#[derive(Clone)]
-enum HandleKind {
-    Member(Arc<Node>),
-    /// The caller keeps the connection open.
-    Client {
-        connection: Arc<ClusterConnection>,
-        _caller: BrokerCaller,
-    },
-}
+pub struct ClusterHandle(Arc<Node>);
 
 impl ClusterHandle {
-    /// Returns a weak reference to the node, which does not keep the broker alive. Returns `None` for a cluster client.
+    /// Returns a weak reference to the node, which does not keep the broker alive.
     #[cfg(feature = "dashboard")]
-    pub(crate) fn downgrade(&self) -> Option<Weak<Node>> {
-        match &self.0 {
-            HandleKind::Member(node) => Some(Arc::downgrade(node)),
-            HandleKind::Client { .. } => None,
-        }
+    pub(crate) fn downgrade(&self) -> Weak<Node> {
+        Arc::downgrade(&self.0)
     }
 
     /// Returns the cluster's members and the progress of each shard.
-    ///
-    /// A cluster client asks a node, which blocks for a few seconds if no node responds. The result then lists the last
-    /// known members and has the error in `failure`.
     pub fn status(&self) -> ClusterStatus {
-        match &self.0 {
-            HandleKind::Member(node) => ClusterStatus::of(node),
-            HandleKind::Client { connection, .. } => connection.status(),
-        }
+        ClusterStatus::of(&self.0)
     }
 
-    fn node(&self) -> Result<&Arc<Node>> {
-        match &self.0 {
-            HandleKind::Member(node) => Ok(node),
-            HandleKind::Client { .. } => {
-                let what = "a cluster client cannot change the cluster's membership; make this call on a node";
-                Err(Error::Unsupported { what: what.into() })
-            }
-        }
+    fn node(&self) -> &Arc<Node> {
+        &self.0
     }
 
     /// Removes this node from the cluster after moving its shards to other nodes.
@@ -294,9 +258,9 @@ impl ClusterHandle {
     /// # Errors
     /// [`Error::InvalidConfig`] if this is the last member, or if a topic [requires](Self::require_replicas) more replicas
     /// than the others can keep. [`Error::Timeout`] if the removal takes too long or there
-    /// is no quorum. [`Error::Unsupported`] on a cluster client.
+    /// is no quorum.
     pub fn leave(&self, timeout: Duration) -> Result<()> {
-        let node = self.node()?;
+        let node = self.node();
         self.dismiss(self.status().node.unwrap_or(0), &node.config().name)?;
         match node.wait_failed(Deadline::after(timeout)) {
             Some(Error::NotAMember) => Ok(()),
@@ -317,9 +281,8 @@ impl ClusterHandle {
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if no member has that name, or as for [`leave`](Self::leave). [`Error::Timeout`] without a
-    /// quorum. [`Error::Unsupported`] on a cluster client.
+    /// quorum.
     pub fn remove(&self, name: &str) -> Result<()> {
-        self.node()?;
         self.dismiss(self.member(name)?, name)
     }
 
@@ -334,7 +297,7 @@ impl ClusterHandle {
     }
 
     fn dismiss(&self, node: NodeId, name: &str) -> Result<()> {
-        match ReplicaAdmin(self.node()?).remove(node)? {
+        match ReplicaAdmin(self.node()).remove(node)? {
             true => Ok(()),
             false => Err(Error::InvalidConfig {
                 setting: "node",
@@ -349,10 +312,10 @@ impl ClusterHandle {
     /// change is committed. The replicas are then added or removed in the background, as [`status`](Self::status) shows.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for another number, if a topic [requires](Self::require_replicas) more replicas, or if a
-    /// member runs an earlier release. [`Error::Timeout`] without a quorum. [`Error::Unsupported`] on a cluster client.
+    /// [`Error::InvalidConfig`] for another number, or if a topic [requires](Self::require_replicas) more replicas.
+    /// [`Error::Timeout`] without a quorum.
     pub fn set_replication_factor(&self, replicas: u32) -> Result<()> {
-        ReplicaAdmin(self.node()?).set_factor(replicas)
+        ReplicaAdmin(self.node()).set_factor(replicas)
     }
 
     /// Records that `topic` needs at least `replicas` replicas, as a Kafka client does when it creates a topic with a
@@ -368,19 +331,16 @@ impl ClusterHandle {
     /// ```
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] if the cluster keeps fewer replicas, or if a member runs an earlier release. Otherwise as
+    /// [`Error::InvalidConfig`] if the cluster keeps fewer replicas. Otherwise as
     /// [`set_replication_factor`](Self::set_replication_factor).
     pub fn require_replicas(&self, topic: &Topic, replicas: u32) -> Result<()> {
-        ReplicaAdmin(self.node()?).require(topic.id(), replicas)
+        ReplicaAdmin(self.node()).require(topic.id(), replicas)
     }
 }
 
 impl fmt::Debug for ClusterHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            HandleKind::Member(node) => node.fmt(f),
-            HandleKind::Client { connection, .. } => connection.fmt(f),
-        }
+        self.0.fmt(f)
     }
 }
 
@@ -591,7 +551,7 @@ impl RunningNode {
     }
 }
 
-/// The RPC service that handles requests from other nodes and from cluster clients.
+/// The RPC service that handles requests from other nodes and from backups.
 struct NodeService(Arc<Node>);
 
 impl Service for NodeService {
@@ -604,17 +564,17 @@ impl Service for NodeService {
     }
 
     fn claimed_by(&self, hello: &Hello) {
-        if hello.node != Hello::CLIENT {
-            self.0.peer_table.record_claim(hello.cluster);
-        }
+        self.0.peer_table.record_claim(hello.cluster);
     }
 
     fn admits(&self, hello: &Hello) -> Result<(), HandshakeError> {
-        let Some(identity) = self.0.identity() else {
-            // The connection would outlast this node's join, which may be to another cluster than the client's.
-            let is_bound_client = hello.node == Hello::CLIENT && hello.cluster != 0;
-            return if is_bound_client { Err(HandshakeError::OtherCluster { cluster: 0 }) } else { Ok(()) };
-        };
+        if hello.node == Hello::APPLICATION {
+            let problem =
+                "an application has connected to a cluster port, and was refused; give it the address of a listener";
+            alert_rarely(&self.0, problem.into());
+            return Err(HandshakeError::Application);
+        }
+        let Some(identity) = self.0.identity() else { return Ok(()) };
         if hello.cluster != 0 && hello.cluster != identity.cluster {
             return Err(HandshakeError::OtherCluster { cluster: identity.cluster });
         }

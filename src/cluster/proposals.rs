@@ -18,9 +18,7 @@ use crate::batch::HEADER_LEN;
 use crate::broker::group::store::MEMBERS_TOPIC;
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{
-    Capability, ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication,
-};
+use crate::broker::partition::replication::{ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication};
 use crate::broker::topic::knowledge::{self, Freshness};
 use crate::cluster::append_only::AppendOnly;
 use crate::cluster::compat::FeatureLevels;
@@ -61,10 +59,13 @@ const FOLLOWER_WAIT: Duration = Duration::from_secs(1);
 /// How long a node without a replica may take to hear of a shard's next leader, including the election.
 const LEADER_WAIT: Duration = Duration::from_secs(15);
 
+/// How long a new queue waits for the first placement of a new cluster.
+const PLACEMENT_WAIT: Duration = Duration::from_secs(3);
+
 /// The time within which a shard that has a quorum replaces its leader (P12).
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// The queues of writes that a node or cluster client has yet to propose to the Raft leaders, one queue per shard (Raft
+/// The queues of writes that a node has yet to propose to the Raft leaders, one queue per shard (Raft
 /// group).
 #[derive(Debug)]
 pub(crate) struct Proposals {
@@ -93,7 +94,7 @@ pub(crate) struct Proposals {
     /// The addresses of the other members that were in sync with the metadata shard at the last check. The lock guards only
     /// this field.
     followers: Mutex<Vec<String>>,
-    /// The metadata shard's state. Not set in a cluster client.
+    /// The metadata shard's state.
     pub(crate) metadata: OnceLock<Weak<ShardState>>,
 }
 
@@ -524,12 +525,7 @@ impl Proposals {
 
     /// Returns the error for a proposal that was not committed within the request timeout.
     pub(crate) fn timeout_error(&self) -> Error {
-        self.explain_timeout(quorum_timeout)
-    }
-
-    /// Returns the `usual` error for the request timeout, unless the cluster's addresses now lead to another cluster.
-    pub(crate) fn explain_timeout(&self, usual: fn(Duration) -> Error) -> Error {
-        self.routes.other_cluster_error().unwrap_or_else(|| usual(self.request_timeout()))
+        quorum_timeout(self.request_timeout())
     }
 }
 
@@ -714,10 +710,6 @@ impl NodeHooks for Proposals {
         self.queue_of(shard).are_all_in_sync.load(Ordering::Relaxed)
     }
 
-    fn supports(&self, capability: Capability) -> Option<bool> {
-        self.levels.supports(capability)
-    }
-
     fn replica_counts(&self, shard: ShardKey) -> ReplicaCounts {
         *self.queue_of(shard).replica_counts.lock()
     }
@@ -761,9 +753,13 @@ impl NodeHooks for Proposals {
     }
 
     fn spread_id(&self, topics: &SortedSet<TopicId>, random: u64) -> Option<TopicId> {
-        self.levels.wait_for_committed_level().then_some(())?;
-        let placement = self.metadata.get()?.upgrade()?.placement();
-        Some(queue_placement::choose_id(self.layout(), &placement, topics, random))
+        let metadata = self.metadata.get()?.upgrade()?;
+        // A new cluster is about to commit its first placement. Without one, any shard will do.
+        let deadline = Deadline::after(PLACEMENT_WAIT);
+        while !metadata.has_roster() && deadline.left().is_some() && self.check_running().is_ok() {
+            pause_between_polls(knowledge::FRESHNESS_CHECK);
+        }
+        Some(queue_placement::choose_id(self.layout(), &metadata.placement(), topics, random))
     }
 
     fn sync_metadata(&self) -> Result<()> {
@@ -778,10 +774,7 @@ impl NodeHooks for Proposals {
     }
 
     fn admit_since(&self, shard: ShardKey, place: TopicIdPartition, (producer_id, epoch): (i64, i16), since: Offset) {
-        // `levels` learns of the commit a moment later, and the coordinator may already rely on it.
-        if self.metadata.get().and_then(Weak::upgrade).is_some_and(|metadata| metadata.down().is_some()) {
-            self.put(shard, Item::AdmitSince { place: raw(place), producer_id, epoch, since }, None);
-        }
+        self.put(shard, Item::AdmitSince { place: raw(place), producer_id, epoch, since }, None);
     }
 
     /// Returns whether the metadata shard has a quorum. While another shard has one, an election there does not count.

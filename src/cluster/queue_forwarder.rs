@@ -1,7 +1,6 @@
 //! Forwards the operations of share consumers to the node that has their queue open.
 //!
 //! No node records where a queue is open. A node asks all others, and remembers the answer until it stops being true.
-//! A node of an older release refuses these requests, which counts as not having the queue.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -12,8 +11,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::admin::queues::local::AuthorizedCommand;
 use crate::admin::queues::messages::QueueReply;
-use crate::broker::partition::replication::Capability;
 use crate::cluster::node::Node;
+use crate::cluster::protocol::compat;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request};
 use crate::cluster::rpc::Lane;
 use crate::common::error::Error;
@@ -23,16 +22,14 @@ use crate::kafka::share::service::ShareService;
 use crate::kafka::share::task::TaskContext;
 use crate::net::task::first;
 use crate::platform::sync::plain::Mutex;
-use crate::queue::control::too_old_to_steer;
 use crate::queue::store::state_store::shard_elsewhere;
+use crate::wire::native::previous;
 use crate::wire::native::queue::{CallError, WorkerOperation};
 
 /// The maximum size of the batches in a forwarded fetch, so that the response fits into an RPC frame.
 const FETCH_BYTES_MAX: usize = 4 << 20;
 /// How long a node waits for an operator's command to run elsewhere. It ends before the timeout of the command-line client.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval at which a command checks whether the members have reported their feature levels.
-const LEVELS_CHECK: Duration = Duration::from_millis(20);
 /// The maximum number of queues whose node is remembered.
 const HOSTS_MAX: usize = 10_000;
 
@@ -119,27 +116,12 @@ pub(crate) async fn administer(
     command: AuthorizedCommand,
     principal: String,
 ) -> Option<Result<QueueReply, Error>> {
-    type Response<E> = Option<Result<Result<QueueReply, E>, Fault>>;
-    let (levels, is_change) = (&node.proposals().levels, command.is_change());
-    // A node that has just started learns the feature levels within seconds. A description need not wait for them.
-    while (is_change || command.is_steering()) && levels.feature_level().is_none() {
-        sleep(LEVELS_CHECK).await;
-    }
-    let (address, is_upgraded) = (locate(node, &queue).await?, levels.supports(Capability::SteeredJobs));
-    let response = if is_upgraded == Some(true) {
-        let request = Request::QueueAdminFor { queue, command, principal };
-        let response: Response<CallError> = node.ask(&address, Lane::Bulk, &request, ADMIN_TIMEOUT).await;
-        response.map(|response| response.map(|reply| reply.map_err(CallError::into_error)))
-    } else if is_upgraded == Some(false) && command.is_steering() {
-        // The other node may be unable to decode the request, and could not say why.
-        return Some(Err(too_old_to_steer()));
-    } else {
-        let request = Request::QueueAdmin { queue, command };
-        let response: Response<String> = node.ask(&address, Lane::Bulk, &request, ADMIN_TIMEOUT).await;
-        response.map(|response| response.map(|reply| reply.map_err(|what| Error::Unsupported { what })))
-    };
+    let (address, is_change) = (locate(node, &queue).await?, command.is_change());
+    let request = Request::QueueAdminFor { queue, command, principal };
+    let response: Option<Result<Result<QueueReply, CallError>, Fault>> =
+        node.ask(&address, Lane::Bulk, &request, ADMIN_TIMEOUT).await;
     match response {
-        Some(response) => response.ok(),
+        Some(response) => Some(response.ok()?.map(previous::decode_reply).map_err(CallError::into_error)),
         None => is_change.then_some(Err(Error::Timeout {
             what: "the request to the node that has the queue open",
             after: ADMIN_TIMEOUT,
@@ -177,7 +159,8 @@ fn ask_others(node: &Arc<Node>, group: &str, operation: &QueueOperation) -> Join
 }
 
 async fn ask(node: &Node, address: &str, lane: Lane, request: &Request, timeout: Duration) -> QueueResponse {
-    let response: Option<Result<QueueResponse, Fault>> = node.ask(address, lane, request, timeout).await;
+    let request = compat::encode_request(request, &node.proposals().levels);
+    let response: Option<Result<QueueResponse, Fault>> = node.ask(address, lane, &request, timeout).await;
     response.and_then(Result::ok).unwrap_or(QueueResponse::NotOpen)
 }
 

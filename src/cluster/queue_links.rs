@@ -22,7 +22,7 @@ use crate::queue::builder::{QueueBuilder, QueueRegistry};
 use crate::queue::elsewhere::{QueueConnector, QueueElsewhere};
 use crate::queue::shared::Settings;
 use crate::queue::store::state_store::Table;
-use crate::wire::native::queue::{WorkerReply, WorkerRequest, node_number};
+use crate::wire::native::queue::{WorkerReply, WorkerRequest};
 use crate::worker_session::call::QueueLink;
 use crate::worker_session::direct::Direct;
 use crate::worker_session::follower::{Miss, OwnerSearch};
@@ -65,7 +65,7 @@ impl QueueLinks {
         Self {
             node: NodeAccess { node: Arc::downgrade(node), proposals: Arc::clone(node.proposals()) },
             hosts: Arc::clone(hosts),
-            client: node_number(node.registry().context().fs.random()),
+            client: node.registry().context().fs.random(),
             links: Links::default(),
         }
     }

@@ -18,7 +18,7 @@ use crate::cluster::raft::command::{RawPartitionKey, raw};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::{NodeId, ShardId};
-use crate::cluster::rpc::{CallError, Hello, Lane, RpcClient};
+use crate::cluster::rpc::{CallError, Lane, RpcClient};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
@@ -52,11 +52,7 @@ pub(crate) struct Router {
     tasks: Tasks,
     /// The cached members and leaders. The lock guards only this field.
     known: Mutex<Topology>,
-    /// Notified as a hint that the cached metadata should be refreshed from another node, as when an RPC fails.
-    stale: tokio::sync::Notify,
     catch_up_permits: Semaphore,
-    /// Whether a node of another cluster has rejected this cluster client since its own cluster last responded.
-    pub(crate) has_met_other_cluster: Mutex<bool>,
 }
 
 /// The last known members and shard leaders of the cluster.
@@ -84,35 +80,15 @@ impl From<&ClusterMetadata> for Topology {
 impl Router {
     /// Creates a router whose tasks run on the current tokio runtime.
     pub(crate) fn new(peers: RpcClient, seeds: Vec<String>, timeout: Duration, ahead: usize) -> Arc<Self> {
-        let (known, doubt) = Default::default();
         Arc::new(Self {
             peers,
             seeds,
             request_timeout: timeout,
             ahead,
             tasks: Tasks::new(),
-            known,
-            stale: doubt,
+            known: Mutex::default(),
             catch_up_permits: Semaphore::new(CATCH_UP_FETCHES_MAX),
-            has_met_other_cluster: Mutex::new(false),
         })
-    }
-
-    /// Reconnects a cluster client so that the nodes of any other cluster than the known one reject it.
-    /// A forced recovery changes the cluster ID and reuses offsets, so a reader that continued could skip records.
-    pub(crate) fn stay_with_cluster(&self) {
-        self.peers.set_hello(Hello { cluster: self.known.lock().cluster, node: Hello::CLIENT });
-    }
-
-    /// Returns whether a node of `cluster` may be used. If not, closes the connections: a node of an earlier release admits
-    /// any client until it has joined a cluster.
-    pub(crate) fn check_cluster(&self, cluster: u128) -> bool {
-        let is_other = ![0, cluster].contains(&self.known.lock().cluster);
-        *self.has_met_other_cluster.lock() = is_other;
-        if is_other {
-            self.peers.disconnect();
-        }
-        !is_other
     }
 
     /// Aborts all requests in flight and closes all connections.
@@ -130,16 +106,6 @@ impl Router {
     pub(crate) fn to(self: &Arc<Self>, partition: &TopicPartition, place: TopicIdPartition) -> Arc<dyn ReplicaFetcher> {
         let shard = ShardKey::of(partition.topic.as_str(), place);
         Arc::new(RemotePartition { routes: Arc::clone(self), partition: partition.clone(), place: raw(place), shard })
-    }
-
-    /// Signals that the cached metadata may be stale.
-    pub(crate) fn report_stale(&self) {
-        self.stale.notify_one();
-    }
-
-    /// Waits until [`report_stale`](Self::report_stale) is called.
-    pub(crate) async fn until_stale(&self) {
-        self.stale.notified().await;
     }
 
     pub(crate) fn known(&self) -> Topology {
@@ -193,22 +159,6 @@ impl Router {
         });
     }
 
-    /// Sends a request to one node. On failure, signals that the cached metadata may be stale and returns `None`, so
-    /// that the caller can try the next node.
-    pub(crate) async fn try_at(
-        &self,
-        address: &str,
-        lane: Lane,
-        request: &Request,
-        timeout: Duration,
-    ) -> Option<Vec<u8>> {
-        let answer = self.call(address, lane, request, timeout).await;
-        if answer.is_err() {
-            self.report_stale();
-        }
-        answer.ok()
-    }
-
     /// Tries the nodes in turn, each with the given timeout, until `accept` returns `Some` for a response.
     ///
     /// # Errors
@@ -227,7 +177,7 @@ impl Router {
                 if left.is_zero() {
                     return Err(self.unreachable_error());
                 }
-                let answer = self.try_at(&address, Lane::Bulk, request, timeout.min(left)).await;
+                let answer = self.call(&address, Lane::Bulk, request, timeout.min(left)).await.ok();
                 if let Some(accepted) = answer.and_then(|answer| decode_extended(&answer)).and_then(&accept) {
                     return Ok(accepted);
                 }
@@ -241,14 +191,7 @@ impl Router {
         let way_out =
             "try again; if no node is ever reached, check that the seeds use the cluster port, not the Kafka port";
         let what = "waiting for a response from the cluster";
-        self.other_cluster_error().unwrap_or(Error::Timeout { what, after: self.request_timeout, way_out })
-    }
-
-    /// Returns the error for a request that has timed out, if the cause is that the addresses lead to another cluster.
-    pub(crate) fn other_cluster_error(&self) -> Option<Error> {
-        let what = "waiting for a response from the cluster";
-        let way_out = "its address now leads to another cluster, as after a forced recovery; connect again";
-        self.has_met_other_cluster.lock().then_some(Error::Timeout { what, after: self.request_timeout, way_out })
+        Error::Timeout { what, after: self.request_timeout, way_out }
     }
 
     /// Runs `work` on the router's runtime and blocks the calling thread until it finishes.
@@ -368,7 +311,7 @@ impl RemotePartition {
                 let lane = if is_behind { Lane::Bulk } else { Lane::LongPoll };
                 // After a failure allow more time: the next batch may be much larger than the requested size.
                 let timeout = if failing.is_some() { BULK_TIMEOUT } else { attempt_timeout(bytes as usize) + hold };
-                routes.try_at(address, lane, &Request::Client(read), timeout).await
+                routes.call(address, lane, &Request::Client(read), timeout).await.ok()
             };
             let Some(answer) = unless(feed.until_reader_dropped(), asking).await else { return };
             match answer.and_then(|answer| decode(&answer)) {
@@ -405,8 +348,8 @@ impl RemotePartition {
 impl Router {
     /// Returns a router that knows no nodes.
     pub(crate) fn nowhere() -> Arc<Self> {
-        use crate::cluster::rpc::PeerSecurity;
         use crate::cluster::rpc::transport::Sockets;
+        use crate::cluster::rpc::{Hello, PeerSecurity};
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, PeerSecurity::Insecure);
         runtime.block_on(async { Self::new(peers, Vec::new(), ATTEMPT_TIMEOUT, 1) })

@@ -7,33 +7,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
-
-use crate::batch::filler;
-use crate::broker::group::offsets::OFFSETS_TOPIC;
-use crate::broker::group::store::MEMBERS_TOPIC;
-use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::replication::ControlCommand;
-use crate::broker::state_store::changelog::Changelog;
-use crate::broker::state_store::prepared_gaps;
-use crate::broker::state_store::writer_fence::GAP;
 use crate::broker::topic::handle::Topic;
 use crate::broker::{Broker, BrokerBuilder};
-use crate::cluster::client::ClusterClient;
-use crate::cluster::client::connection::ClusterConnection;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::runtime;
-use crate::cluster::router::Router;
 pub use crate::cluster::rpc::transport::{Acceptor, BoxFuture, Net, Stream};
-use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
 use crate::cluster::{ClusterHandle, RunningNode};
-use crate::common::config::{OpenMode, TopicConfig};
+use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
-use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, Timestamp, TopicName};
-use crate::log::proxy::READ_AHEAD_DEFAULT;
+use crate::common::types::TopicName;
 
 /// Seeds this thread's RNG, which determines the Raft election timeouts.
 pub fn load_dice(seed: u64) {
@@ -63,58 +48,6 @@ pub async fn start(broker: &Broker, cluster: &ClusterConfig, net: Arc<dyn Net>) 
     Ok(())
 }
 
-/// Makes `broker` a client of a cluster, on the current runtime. The async variant of [`Broker::connect`] for a cluster
-/// port. Its consumers join their groups in the background, and must start at an explicit offset.
-///
-/// # Errors
-/// As [`ClusterClientBuilder::open`](crate::ClusterClientBuilder::open).
-pub async fn connect(mut broker: Broker, seeds: Vec<String>, timeout: Duration, net: Arc<dyn Net>) -> Result<Broker> {
-    let peers = RpcClient::new(net, Hello { cluster: 0, node: Hello::CLIENT }, PeerSecurity::Insecure);
-    let routes = Router::new(peers, seeds, timeout, READ_AHEAD_DEFAULT as usize);
-    let connection = ClusterConnection::new(Arc::clone(&broker.registry().context().fs), routes);
-    ClusterClient::start(&broker, connection).await?.attach_to(&mut broker);
-    Ok(broker)
-}
-
-/// Loads the groups whenever the node becomes their coordinator, which it otherwise does in a blocking step of the
-/// first request. Must be spawned for each node before a consumer joins a group. Never returns.
-pub async fn coordinate_groups(broker: Broker) {
-    prepared_gaps::set(SortedMap::new());
-    let groups = broker.all_groups();
-    loop {
-        if groups.check_coordinates().is_ok()
-            && groups.cached_offsets().is_err()
-            && let Ok(offsets) = commit_gap(&broker, OFFSETS_TOPIC).await
-            && let Ok(members) = commit_gap(&broker, MEMBERS_TOPIC).await
-        {
-            prepared_gaps::set([(OFFSETS_TOPIC, offsets), (MEMBERS_TOPIC, members)].into());
-            // After a failure, the next round tries again.
-            let _ = groups.offsets();
-            prepared_gaps::set(SortedMap::new());
-        }
-        sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// Commits a new writer's gap to a changelog, which is created if needed. Returns the gap's end once this node has it.
-async fn commit_gap(broker: &Broker, changelog: &str) -> Result<Offset> {
-    let config = Changelog::topic_config();
-    if !Changelog::exists(broker.registry(), changelog) {
-        create_topic(broker, changelog, config.clone()).await?;
-    }
-    let topic = broker.registry().topic(&TopicName::new(changelog)?, OpenMode::Open, &config)?;
-    let (partition, completion) = (topic.partition(0)?, Arc::new(Completion::new()));
-    let (bytes, start) = (filler(GAP).to_vec(), partition.log().end());
-    let gap = AppendRequest { bytes, count: GAP, max_timestamp: Timestamp(0), completion: Arc::clone(&completion) };
-    partition.submit_at(start, gap);
-    completion.done().until(|| completion.end()).await?;
-    let end = start + u64::from(GAP);
-    while partition.log().end() < end {
-        sleep(Duration::from_millis(5)).await;
-    }
-    Ok(end)
-}
-
 /// Creates a topic. The async variant of [`TopicBuilder::create`](crate::TopicBuilder::create).
 ///
 /// # Errors
@@ -122,7 +55,7 @@ async fn commit_gap(broker: &Broker, changelog: &str) -> Result<Offset> {
 pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> Result<()> {
     config.check()?;
     let cluster = broker.cluster()?;
-    let node = cluster.node()?;
+    let node = cluster.node();
     let (name, id, config) = (TopicName::new(name)?, config.id_from(node.random_id()), Arc::new(config));
     node.commit_item(Item::from(ControlCommand::Create { name, id, config })).await.map(drop)
 }
@@ -133,7 +66,7 @@ pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> R
 /// As [`Broker::delete_topic`].
 pub async fn delete_topic(broker: &Broker, topic: &Topic) -> Result<()> {
     let change = ControlCommand::Delete { name: topic.name().clone(), id: topic.id() };
-    broker.cluster()?.node()?.commit_item(change.into()).await.map(drop)
+    broker.cluster()?.node().commit_item(change.into()).await.map(drop)
 }
 
 /// Changes a topic's settings. The async variant of [`Topic::alter`], but it does not retry after a concurrent change.
@@ -147,7 +80,7 @@ pub async fn alter_topic(broker: &Broker, topic: &Topic, after: TopicConfig) -> 
         before: topic.known_config(),
         after: after.into(),
     };
-    broker.cluster()?.node()?.commit_item(change.into()).await.map(drop)
+    broker.cluster()?.node().commit_item(change.into()).await.map(drop)
 }
 
 /// Deletes a partition's records before an offset. The async variant of [`Topic::delete_records_before`].
@@ -157,7 +90,7 @@ pub async fn alter_topic(broker: &Broker, topic: &Topic, after: TopicConfig) -> 
 pub async fn delete_records_before(broker: &Broker, topic: &Topic, partition: u32, before: u64) -> Result<()> {
     let (cluster, place) = (broker.cluster()?, (topic.id(), partition));
     let shard = ShardKey::of(topic.name().as_str(), place);
-    cluster.node()?.proposals().propose(shard, ControlCommand::Trim { place, before }.into()).wait().await.map(drop)
+    cluster.node().proposals().propose(shard, ControlCommand::Trim { place, before }.into()).wait().await.map(drop)
 }
 
 /// Starts removing a member. The async variant of [`ClusterHandle::remove`](crate::ClusterHandle::remove).
@@ -167,13 +100,13 @@ pub async fn delete_records_before(broker: &Broker, topic: &Topic, partition: u3
 pub async fn remove(broker: &Broker, name: &str) -> Result<()> {
     let cluster = broker.cluster()?;
     let node = cluster.member(name)?;
-    cluster.node()?.commit_item(Item::BeginRemoval { node }).await.map(drop)
+    cluster.node().commit_item(Item::BeginRemoval { node }).await.map(drop)
 }
 
 /// Adds a delay to every fsync of a node's Raft log. Has no effect unless the node is a member and uses a simulated
 /// disk.
 pub fn delay_syncs(cluster: &ClusterHandle, by: Duration) {
-    if let Some(node) = cluster.node().ok().filter(|node| node.metadata_state().is_some()) {
-        node.open_shards().wal.delay_syncs(by);
+    if cluster.node().metadata_state().is_some() {
+        cluster.node().open_shards().wal.delay_syncs(by);
     }
 }

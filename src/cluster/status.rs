@@ -7,11 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::broker::topic::handle::Topic;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::ShardInfo;
-use crate::cluster::raft::NodeId;
 use crate::cluster::raft::snapshot::Member;
-use crate::common::error::Error;
 use crate::common::shard_layout::{Layout, ShardKey};
-use crate::common::sorted::{CompactSort, SortedMap};
+use crate::common::sorted::CompactSort;
 use crate::common::types::PartitionId;
 
 /// The members of a cluster and the progress of its shards, as seen by one node.
@@ -81,7 +79,7 @@ pub struct ClusterStatus {
     /// The reason why the node has stopped participating in the cluster, or why it cannot join (for example, a
     /// duplicate name). A node that cannot join keeps retrying.
     pub failure: Option<String>,
-    /// The number of buckets in the layout, or 0 from a node of an earlier release.
+    /// The number of buckets in the layout.
     #[serde(default)]
     buckets: u32,
 }
@@ -133,22 +131,6 @@ pub struct ShardStatus {
 }
 
 impl ClusterStatus {
-    /// Builds the status that a cluster client reports when it cannot reach any node.
-    pub(crate) fn last_known(cluster: u128, members: &SortedMap<NodeId, String>, error: &Error) -> Self {
-        let member = |(id, address): (&NodeId, &String)| MemberStatus {
-            id: *id,
-            name: String::new(),
-            address: address.clone(),
-            is_leaving: false,
-        };
-        Self {
-            cluster: Some(format!("{cluster:032x}")),
-            members: members.iter().map(member).collect(),
-            failure: Some(error.to_string()),
-            ..Self::default()
-        }
-    }
-
     /// Returns whether the reporting node has failed or cannot reach a quorum of the metadata shard. The members and
     /// replicas are then the last ones that it knew, and may have changed.
     pub fn is_stale(&self) -> bool {

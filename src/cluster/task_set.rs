@@ -1,4 +1,4 @@
-//! The runtime and background tasks of a node or cluster client, and their shutdown.
+//! The runtime and background tasks of a node, and their shutdown.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
@@ -10,7 +10,8 @@ use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdmin
 use crate::broker::group::remote::client::Mailbox;
 use crate::broker::group::remote::mailboxes::Mailboxes;
 use crate::broker::group::remote::member_messages::JoinKind;
-use crate::cluster::group_forwarder::{CoordinatorClient, ForwardedMailbox, forward_mailbox, send_admin_request};
+use crate::cluster::group_forwarder::{ForwardedMailbox, forward_mailbox, send_admin_request};
+use crate::cluster::node::Node;
 use crate::cluster::router::Router;
 use crate::common::error::{Error, Result};
 use crate::net::runtime::{OwnedRuntime, thread_limit};
@@ -19,7 +20,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// The background tasks of a node or cluster client. Dropping the set aborts them.
+/// The background tasks of a node. Dropping the set aborts them.
 #[derive(Debug)]
 pub(crate) struct TaskSet {
     tasks: Tasks,
@@ -124,7 +125,7 @@ impl TaskSet {
 
     /// Spawns a task that relays messages between a local consumer, which queues them in `mailbox`, and the group
     /// coordinator.
-    pub(crate) fn spawn_forwarder(&self, coordinator: &Arc<impl CoordinatorClient>, mailbox: Arc<Mailbox>) {
+    pub(crate) fn spawn_forwarder(&self, coordinator: &Arc<Node>, mailbox: Arc<Mailbox>) {
         self.mailboxes.add(&mailbox);
         if self.runtime.lock().is_none() {
             // The caller's runtime may need this thread for the join.
@@ -140,11 +141,7 @@ impl TaskSet {
     ///
     /// # Errors
     /// As [`send_admin_request`], or [`Error::Closed`].
-    pub(crate) fn ask(
-        &self,
-        coordinator: &Arc<impl CoordinatorClient>,
-        request: GroupAdminRequest,
-    ) -> Result<GroupAdminResponse> {
+    pub(crate) fn ask(&self, coordinator: &Arc<Node>, request: GroupAdminRequest) -> Result<GroupAdminResponse> {
         let found = Arc::new(AdminResultSlot { result: OnceLock::new(), completed: Notify::new() });
         let (coordinator, theirs) = (Arc::clone(coordinator), AdminResponder(Arc::clone(&found)));
         self.spawn(async move { theirs.complete(send_admin_request(&coordinator, request).await) });

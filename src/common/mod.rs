@@ -5,6 +5,8 @@ pub(crate) mod seeded_bugs;
 pub(crate) mod sorted;
 pub(crate) mod types;
 pub(crate) mod error;
+#[cfg(feature = "client")]
+pub(crate) mod release;
 pub(crate) mod shard_layout;
 pub(crate) mod node_identity;
 pub(crate) mod record;

@@ -58,14 +58,9 @@ impl Identity {
 pub(crate) fn print(identity: &Identity) -> String {
     let Identity { cluster, node, layout, incarnation, is_recovering, is_retired, remote, initial_members } = identity;
     let Layout { buckets, initial, shards } = layout;
-    // Earlier releases read the versions up to 2. They must not start a retired node (F-58), and would look for
-    // partitions in the wrong shards (F-72).
-    let version = if layout.is_plain() { 2 + u32::from(*is_retired) } else { VERSION };
     let mut text =
-        format!("{FIRST_LINE}{version}\ncluster {cluster:032x}\nnode {node}\nshards {shards}\nstart {incarnation}\n");
-    if !layout.is_plain() {
-        text += &format!("buckets {buckets}\ninitial {initial}\n");
-    }
+        format!("{FIRST_LINE}{VERSION}\ncluster {cluster:032x}\nnode {node}\nshards {shards}\nstart {incarnation}\n");
+    text += &format!("buckets {buckets}\ninitial {initial}\n");
     if *is_recovering {
         text += "alone\n";
     }

@@ -149,7 +149,7 @@ impl ListenerBuilder {
         let pages = Dashboard {
             origin_check: OriginCheck::new(self.encryption.is_on(), self.settings.advertised.as_ref()),
             // A weak reference, so that the web UI does not keep the broker alive.
-            node: self.broker.cluster().ok().and_then(|cluster| cluster.downgrade()),
+            node: self.broker.cluster().ok().map(|cluster| cluster.downgrade()),
             sampler: Sampler::new(&self.broker)?,
             queue_cache: QueueCache::default(),
         };

@@ -34,9 +34,6 @@ pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     fn target_replicas(&self, shard: u32) -> Vec<i32>;
     /// Returns the progress of every member in the metadata shard, as of this node's last check.
     fn quorum(&self) -> Vec<QuorumMember>;
-    /// Returns whether every member can look up the end of a leader epoch. Until then, batches get no epoch, and
-    /// offsets get the epoch 0, which is the only one that Headwater's first release knows (format rule F-41).
-    fn has_batch_epochs(&self) -> bool;
     /// Returns the configured number of replicas per partition. A cluster with fewer nodes has fewer replicas.
     fn replication_factor(&self) -> u32;
     /// Returns the shard (Raft group) that replicates a partition of a non-internal topic.
@@ -80,8 +77,6 @@ pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// # Errors
     /// As [`dismiss`](Self::dismiss).
     fn set_replicas(&self, topic: Option<TopicId>, replicas: u32) -> Result<()>;
-    /// Returns whether all members run a release that has [`set_replicas`](Self::set_replicas).
-    fn is_upgraded(&self) -> bool;
 }
 
 /// A node's cluster ID and node ID.

@@ -168,8 +168,7 @@ impl Leaders {
     /// metadata whose epoch is below that of a committed offset, so the next member of its group would never fetch.
     pub(crate) fn offset_epoch(&self, current: i32) -> i32 {
         match &self.nodes {
-            Some(nodes) if nodes.has_batch_epochs() => current,
-            Some(_) => 0,
+            Some(_) => current,
             None => self.first_epoch,
         }
     }

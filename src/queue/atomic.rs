@@ -112,7 +112,7 @@ impl Outcomes<'_> {
             return Err(self.expired(answer.offset));
         }
         let scheduled = self.scheduled(&jobs, &[answer.offset]);
-        let updates = jobs.finishing(&[answer.offset], self.ending(JobOutcome::Succeeded));
+        let updates = jobs.finishing(&[answer.offset], Some(self.ending(JobOutcome::Succeeded)));
         let ack = self.table.append_ack((self.row, answer.offset), &updates, write, ack_log)?;
         jobs.remove_finished(&[answer.offset], &scheduled);
         if !seeded_bug!("atomic_queue_commits_before_ack") {

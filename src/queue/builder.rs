@@ -21,7 +21,6 @@ use crate::queue::access::Access;
 use crate::queue::backoff::Backoff;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{Gauge, LAST_WRITES_WAIT, OpenQueue};
-use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::state::Rules;
 use crate::queue::shared::{Settings, Shared};
 use crate::queue::store::state_store::Table;
@@ -230,12 +229,6 @@ impl QueueRegistry {
     /// Returns the store of a standalone broker, if it has been opened and no queue is being opened. Never blocks.
     pub(super) fn standalone_table(&self) -> Option<Arc<Table>> {
         self.opening.try_lock()?.clone()
-    }
-
-    /// Returns the dead-letter topics that the open queues write to, without keeping the queues open.
-    pub(super) fn dead_letter_topics(&self) -> Vec<Arc<DeadLetters>> {
-        let gauges = Vec::from_iter(self.queues.lock().values().map(|entry| entry.gauge.clone()));
-        gauges.iter().flat_map(Gauge::dead_letter_topics).collect()
     }
 
     /// Returns whether the application in this process has a handle to the queue.
@@ -534,11 +527,7 @@ impl QueueBuilder {
         if let Some(workers) = known.iter().filter_map(Weak::upgrade).find(is_equal) {
             return Ok(workers);
         }
-        registry.context().check_not_cluster_client().map_err(|_| Error::Unsupported {
-            what: "a cluster client on a cluster port has no queues; pass the address of a node's Kafka listener to \
-                   `Broker::connect`, or open the queue on a node"
-                .into(),
-        })?;
+        registry.context().check_has_data()?;
         let open = |name: &TopicName| registry.topic(name, OpenMode::Open, &TopicConfig::default());
         let sources = settings.topics.iter().map(open).collect::<Result<Vec<Topic>>>()?;
         check_group_name(&self.name)?;

@@ -1,16 +1,13 @@
 //! Finds one job of an open queue, and acts on it.
 
 use std::ops::ControlFlow;
-use std::time::Duration;
 
-use crate::broker::partition::replication::Capability;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, Timestamp};
-use crate::platform::time::Deadline;
 use crate::queue::catch_up::{CaughtUp, Control};
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, JobState};
-use crate::queue::open_queue::OpenQueue;
+use crate::queue::migrate;
 use crate::queue::partition::dead_letter::{DELIVERIES, ERROR, REASON, header, is_same_job, job_of, origin, removing};
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::partition::steering::{JOB_ID, Obstacle, id_is_taken};
@@ -19,11 +16,6 @@ use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::RetryDelay;
 use crate::queue::store::stored_state::RowId;
-
-/// The interval at which a node checks whether it has learnt the other nodes' releases.
-const LEVELS_CHECK: Duration = Duration::from_millis(10);
-/// The longest wait for that.
-const LEVELS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The partition and the offset of a job, and the time at which it was sent if that is known.
 type Place<'a> = (&'a QueuePartition, Offset, Option<Timestamp>);
@@ -45,7 +37,7 @@ struct DeadJob {
     info: JobInfo,
     /// The job as it was sent.
     record: JobRecord,
-    /// Its letters, newest first, each with the row of its partition. An earlier release can have left several.
+    /// Its letters, newest first, each with the row of its partition. One that has died before the migration can have several.
     letters: Vec<(RowId, JobRecord)>,
 }
 
@@ -55,45 +47,12 @@ impl DeadJob {
     }
 }
 
-/// Returns the error for steering while a node runs a release without it.
-pub(crate) fn too_old_to_steer() -> Error {
-    let what = "a node of the cluster is too old to steer jobs or pause a queue; upgrade every node first";
-    Error::Unsupported { what: what.into() }
-}
-
-impl OpenQueue {
-    /// Checks that every node knows the state that steering writes. Waits for their reports if this node has just started.
-    ///
-    /// # Errors
-    /// [`Error::Unsupported`], [`Error::Timeout`] or [`Error::Closed`].
-    pub(crate) fn check_steering(&self) -> Result<()> {
-        let deadline = Deadline::after(LEVELS_TIMEOUT);
-        loop {
-            self.context.check_open()?;
-            match self.context.role().supports(Capability::SteeredJobs) {
-                Some(true) => return Ok(()),
-                Some(false) => return Err(too_old_to_steer()),
-                None if deadline.left().is_none() => {
-                    let way_out = "nothing was changed; check that this node reaches the others, and try again";
-                    return Err(Error::Timeout {
-                        what: "learning the other nodes' releases",
-                        after: LEVELS_TIMEOUT,
-                        way_out,
-                    });
-                }
-                None => _ = self.changed.wait_without_spinning(Deadline::after(LEVELS_CHECK), || None::<()>),
-            }
-        }
-    }
-}
-
 impl Control<'_> {
     /// Applies `action` to the job `key`, and describes the result once it is durable. Returns `None` if no such job is known.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if `key` is ambiguous, or names another topic. Any error from reading or writing the queue.
     pub(crate) fn job(&self, key: &JobKey, action: JobAction) -> Result<Option<JobInfo>> {
-        self.queue.check_steering()?;
         let action = match action {
             JobAction::RunAfter(delay) => {
                 JobAction::RunAt(RetryDelay::new(self.queue.context.clock.now(), delay).not_before)
@@ -205,14 +164,9 @@ impl CaughtUp<'_> {
         let mut finished = None::<Place<'_>>;
         for first in self.firsts() {
             let hash = JobId::new(first.topic().id(), id, Timestamp(0), Timestamp(0)).hash;
-            let read = || self.queue.table.read(|state| Vec::from_iter(state.ids(first.row).with_hash(hash)));
             let line_of = |partition| self.find_line(first.topic().name().as_str(), partition);
-            let mut claims = read();
-            if claims.iter().any(|(_, claim)| claim.offset.is_none()) {
-                let mut lines = claims.iter().filter_map(|(partition, _)| line_of(*partition));
-                lines.try_for_each(|line| line.single_jobs().locate_old_ids())?;
-                claims = read();
-            }
+            self.topic_of(first).try_for_each(migrate::job_ids)?;
+            let claims = self.queue.table.read(|state| Vec::from_iter(state.ids(first.row).with_hash(hash)));
             let former = self.queue.table.read(|state| state.ids(first.row).former.get(hash));
             for (partition, claim) in former.into_iter().chain(claims.iter().copied()) {
                 let Some((line, offset)) = line_of(partition).zip(claim.offset) else { continue };
@@ -293,6 +247,7 @@ impl CaughtUp<'_> {
     ) -> Result<Option<DeadJob>> {
         let mut newest = None::<DeadJob>;
         for topic in &self.dead_letters {
+            migrate::letters(&self.queue.table, &self.queue.context, topic)?;
             topic.find(hash, &mut |row, letter| {
                 let info = describe_letter(&letter.view())
                     .filter(|job| is_meant(job) && !self.is_of_other_topic(&letter, Redrive::InPlace));

@@ -329,7 +329,6 @@ impl Delivery {
     pub(crate) fn retry_with(mut self, delay: Option<Duration>, reason: Reason) -> Result<()> {
         match &self.origin {
             Origin::Local { shared, line } => shared.retry(line, self.taken.id(), delay, reason, self.error.as_deref()),
-            // Release 0.1.2 makes such a job a dead letter at once.
             Origin::Elsewhere(held) if reason == Reason::Undecodable && self.taken.is_last => {
                 held.settle(Settlement::Reject { is_undecodable: true, error: self.error_to_send() })
             }
@@ -379,7 +378,7 @@ impl Delivery {
     pub(crate) fn release_after(mut self, delay: Option<Duration>) -> Result<()> {
         match &self.origin {
             Origin::Local { shared, line } => shared.release(line, self.taken.id(), delay),
-            Origin::Elsewhere(held) => held.settle(Settlement::Release(delay.unwrap_or(Settlement::IN_PLACE))),
+            Origin::Elsewhere(held) => held.settle(delay.map_or(Settlement::ReleaseInPlace, Settlement::Release)),
         }?;
         self.is_settled = true;
         Ok(())
@@ -428,10 +427,11 @@ impl Delivery {
     pub(crate) fn reject_with(mut self, reason: Reason) -> Result<()> {
         match &self.origin {
             Origin::Local { shared, line } => shared.reject(line, self.taken.id(), reason, self.error.as_deref()),
+            Origin::Elsewhere(held) if reason == Reason::Undecodable => {
+                held.settle(Settlement::RejectUndecodable { error: self.error_to_send() })
+            }
             Origin::Elsewhere(held) => {
-                let prefix = if reason == Reason::Undecodable { Settlement::UNDECODABLE } else { "" };
-                let error = self.error_to_send().map(|text| format!("{prefix}{text}"));
-                held.settle(Settlement::Reject { is_undecodable: false, error })
+                held.settle(Settlement::Reject { is_undecodable: false, error: self.error_to_send() })
             }
         }?;
         self.is_settled = true;
@@ -510,17 +510,13 @@ impl Delivery {
         let ended = match settlement {
             Settlement::Ack => self.ack(),
             Settlement::Retry { delay, error } => with(self, error).retry_with(delay, Reason::Retried),
-            Settlement::Release(Settlement::IN_PLACE) => self.release_after(None),
+            Settlement::ReleaseInPlace => self.release_after(None),
             Settlement::Release(delay) => self.release(delay),
             Settlement::Reject { is_undecodable: true, error } => {
                 with(self, error).retry_with(None, Reason::Undecodable)
             }
-            Settlement::Reject { is_undecodable: false, error } => {
-                match error.as_deref().and_then(|text| text.strip_prefix(Settlement::UNDECODABLE)) {
-                    Some(text) => self.with_error(text).reject_with(Reason::Undecodable),
-                    None => with(self, error).reject(),
-                }
-            }
+            Settlement::Reject { is_undecodable: false, error } => with(self, error).reject(),
+            Settlement::RejectUndecodable { error } => with(self, error).reject_with(Reason::Undecodable),
             Settlement::Drop { error } => {
                 drop(with(self, error));
                 Ok(())
@@ -562,7 +558,7 @@ impl Drop for Delivery {
             }
             Origin::Elsewhere(held) => {
                 let settlement = match self.is_settled {
-                    true => Settlement::Release(Settlement::IN_PLACE),
+                    true => Settlement::ReleaseInPlace,
                     false => Settlement::Drop { error: self.error_to_send() },
                 };
                 held.end(self.offsets(), &settlement);

@@ -1,5 +1,5 @@
 //! The part of housekeeping that concerns queues, whether or not one is open. It deletes the job store's copies of finished jobs
-//! and of deleted topics, and gives entries to untracked dead letters. On a standalone broker it also frees the rows of deleted
+//! and of deleted topics. On a standalone broker it also frees the rows of deleted
 //! queues, and finishes a compaction of their state.
 //!
 //! A broker with a job store has committed offsets, so its housekeeping passes run anyway. A standalone broker has one store,
@@ -22,7 +22,6 @@ use crate::log::Log;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::queue::builder::{QueueRegistry, table_if_any};
-use crate::queue::store::state_record::SETTINGS_PARTITION;
 use crate::queue::store::state_store::{QUEUE_TOPIC, Table};
 use crate::queue::store::stored_state::StoredState;
 
@@ -78,14 +77,6 @@ impl QueueHousekeeping {
         self.broker.extension(QueueRegistry::default)
     }
 
-    /// Gives entries to the untracked letters of the open queues, so that no count has to read them.
-    fn index_letters(&self) {
-        for topic in self.queues().dead_letter_topics() {
-            // Whoever reads those letters gets the error.
-            while !self.is_ended() && topic.index_some().unwrap_or(false) {}
-        }
-    }
-
     fn keep_standalone(&self, pass: Pass) -> Result<()> {
         let table = match self.queues().standalone_table() {
             None if self.partition_if_used(JOB_STORE_TOPIC)?.is_none() => None,
@@ -139,7 +130,7 @@ impl QueueHousekeeping {
         let mut state = StoredState::default();
         Changelog::follow(registry, &state_topic, Duration::ZERO, |key, value| state.apply(key, value).map(drop))?;
         // A name that does not fit into a topic name is hashed there, but the rows have it whole.
-        let row = state.rows_from("").map(|(_, row)| &row.key).find(|key| key.partition != SETTINGS_PARTITION);
+        let row = state.rows_from("").map(|(_, row)| &row.key).find(|key| !key.is_of_settings());
         let name = row.map_or_else(|| suffix[1..].to_owned(), |key| key.queue.clone());
         state.retain_topics(&registry.ids());
         if store.log().end().saturating_sub(store.log().start()) <= state.chunks() {
@@ -169,7 +160,6 @@ impl Eraser for QueueHousekeeping {
         if !registry.context().may_erase(self.is_node) {
             return Ok(());
         }
-        self.index_letters();
         // Only a node opens queues here. A program that cannot be one, and uses no queue, thus links much less of them.
         if !(cfg!(feature = "network") && self.is_node) {
             return self.keep_standalone(pass);

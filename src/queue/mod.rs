@@ -20,6 +20,7 @@ pub(crate) mod access;
 pub(crate) mod backoff;
 mod death_alerts;
 pub(crate) mod partition;
+mod migrate;
 pub(crate) mod metrics;
 pub(crate) mod wishes;
 pub(crate) mod backlog;
@@ -59,7 +60,6 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::alert::Alert;
 use crate::queue::open_queue::WorkerStatus;
 pub use backoff::Backoff;
 pub use builder::QueueBuilder;
@@ -194,10 +194,6 @@ pub(crate) const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// If the owner does not store a partition, a priority applies once the node has fetched the job, so a few other jobs
 /// may run first.
-///
-/// Set job options only once every node runs a release that knows them. An older node ignores them, and a newer one
-/// stops the partition with an error until then. `job` and `set_paused` fail with [`Error::Unsupported`] until every node
-/// has 0.1.3.
 ///
 /// The owner delivers jobs only while a quorum has confirmed it within the last 1.25 s. After a longer silence or a pause of its
 /// process or machine, it first checks that no other node has taken over.

@@ -30,14 +30,16 @@ use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::queue::backlog::Backlog;
 use crate::queue::death_alerts::DeathAlerts;
 use crate::queue::metrics::QueueMetrics;
+use crate::queue::migrate;
 use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::death::{Death, store_deaths, store_deaths_in};
 use crate::queue::partition::mover::copy_jobs;
 use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpec, Rules};
 use crate::queue::store::state_record::{Key, PersistedState};
-use crate::queue::store::state_store::{Pin, Table, WorkerSettings};
+use crate::queue::store::state_store::{Pin, Table};
 use crate::queue::store::stored_state::RowId;
+use crate::queue::store::worker_settings::WorkerSettings;
 use crate::queue::wishes::Wishes;
 use crate::ring::Notify;
 
@@ -341,6 +343,8 @@ impl OpenQueue {
         }
         for (_, line) in &lines {
             line.set_rules(&self.effective_rules(line.topic(), rules));
+            // The first look-up by ID tries again.
+            let _ = migrate::job_ids(line);
             line.committer().commit(&self.membership, CommitPolicy::Now);
         }
         self.partitions.lock().extend(lines.iter().cloned());
@@ -377,9 +381,8 @@ impl OpenQueue {
     /// Stops or resumes the delivery of jobs, and blocks until that is durable.
     ///
     /// # Errors
-    /// As [`check_steering`](Self::check_steering), or any error from writing the queue's state topic.
+    /// Any error from writing the queue's state topic.
     pub(crate) fn set_paused(&self, is_paused: bool) -> Result<()> {
-        self.check_steering()?;
         let _no_new_partition = self.opening.lock();
         let end = self.table.set_paused(self.membership.group(), is_paused)?;
         self.partitions().iter().for_each(|line| line.jobs.lock().is_paused = is_paused);
@@ -448,7 +451,7 @@ impl OpenQueue {
         dead.check(sources)?;
         let is_used_for = |topic: &Topic| match self.table.worker_settings(self.membership.group(), topic.id()) {
             Some(settings) => settings.dead_letter.is_some_and(|(_, name)| name == *dead.name()),
-            // Release 0.1.0 has stored no settings.
+            // A queue can be stored without settings.
             None => self.membership.committed().iter().any(|((id, _), _, by)| *id == topic.id() && by == BY_QUEUE),
         };
         if dead.is_compacted() && !sources.iter().any(is_used_for) {
@@ -460,10 +463,8 @@ impl OpenQueue {
             });
         }
         self.report_if_compacted(dead);
-        if self.context.role().is_standalone() {
-            // Housekeeping tries again, and so does the first letter.
-            let _ = dead.track_all();
-        }
+        // The first use of the letters tries again.
+        let _ = migrate::letters(&self.table, &self.context, dead);
         Ok(())
     }
 
@@ -514,7 +515,7 @@ impl OpenQueue {
     /// no such job.
     fn keep_without_letters(&self, line: &QueuePartition) -> Option<Result<()>> {
         let failed = line.deaths().without_letter_topic();
-        if failed.is_empty() || !line.may_steer() {
+        if failed.is_empty() {
             return None;
         }
         if line.deaths().may_free_id(&failed) {
@@ -534,7 +535,9 @@ impl OpenQueue {
         if line.claim_of(&death.letter.record).is_some() {
             self.drop_duplicates(line);
         }
-        let written = line.deaths().write_letter(death);
+        let migrated =
+            death.topic.ensure_topic().and_then(|()| migrate::letters(&self.table, &self.context, &death.topic));
+        let written = migrated.and_then(|()| line.deaths().write_letter(death));
         self.report_if_compacted(&death.topic);
         let ended = line.deaths().end(death, written);
         match &ended {
@@ -732,13 +735,6 @@ impl Gauge {
     /// Returns the number of typed workers that are running.
     pub(crate) fn typed_workers(&self) -> usize {
         self.workers.lock().iter().filter(|worker| worker.strong_count() > 0).count()
-    }
-
-    /// Returns the dead-letter topic of each topic that the queue has open.
-    pub(super) fn dead_letter_topics(&self) -> Vec<Arc<DeadLetters>> {
-        let lines = self.partitions.upgrade().map(|lines| lines.lock().clone()).unwrap_or_default();
-        let firsts = lines.iter().filter(|((_, partition), _)| *partition == 0);
-        firsts.filter_map(|(_, line)| line.rules().dead_letters().cloned()).collect()
     }
 
     /// Returns `false` once the queue has closed and released its group.

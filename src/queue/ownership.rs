@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::writer_fence::leader_end;
 use crate::broker::topic::knowledge::Freshness;
 use crate::clients::consumer::keyed::stop::StopHandle;
@@ -94,16 +93,15 @@ impl Shared {
         }
         let shards = || lines.iter().map(|line| line.partition().shard());
         knowledge.catch_up_if_connected(shards().chain([ShardKey::METADATA]))?;
-        // A node that allows stale reads has not asked.
+        // A node that is cut off has not asked.
         if knowledge.freshness(shards()).is_cut_off() {
             return Err(knowledge.timeout_error());
         }
-        let leaders_answer = context.role().supports(Capability::LeaderAdmissions) == Some(true);
         for partition in lines.iter().map(|line| line.partition()) {
             let Some(proxy) = partition.log().remote() else { continue };
-            match leaders_answer.then(|| leader_end(partition)) {
-                Some(Some(end)) if end <= partition.log().end() => {}
-                Some(None) if if_leaderless == IfLeaderless::Fail => return Err(knowledge.timeout_error()),
+            match leader_end(partition) {
+                Some(end) if end <= partition.log().end() => {}
+                None if if_leaderless == IfLeaderless::Fail => return Err(knowledge.timeout_error()),
                 _ => drop(proxy.offset_of(Start::Latest)?),
             }
         }

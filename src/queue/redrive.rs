@@ -16,6 +16,7 @@ use crate::queue::control::Redrive;
 use crate::queue::job_info::JobState;
 use crate::queue::job_info::{JobAction, JobKey};
 use crate::queue::job_options::JobHeaders;
+use crate::queue::migrate;
 use crate::queue::open_queue::OpenQueue;
 #[cfg(feature = "network")]
 use crate::queue::partition::commit::CommitPolicy;
@@ -26,7 +27,6 @@ use crate::queue::partition::state::QueuePartition;
 use crate::queue::partition::steering::{JOB_ID, Obstacle, Returning, due_after_redrive};
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
-use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
 
 /// The most dead jobs that are redriven with one fsync. Their updates fit into one batch of the changelog.
@@ -65,10 +65,6 @@ impl Control<'_> {
 
     /// Brings back up to `max` dead jobs, oldest first, and returns their number once that is durable.
     pub(crate) fn redrive(&self, max: u64, how: Redrive) -> Result<u64> {
-        // A node that has just started has to learn first whether the jobs can return in place.
-        self.queue
-            .check_steering()
-            .or_else(|error| if matches!(error, Error::Unsupported { .. }) { Ok(()) } else { Err(error) })?;
         self.wait_for_quota()?;
         // An owner that is cut off may not know of the newest deaths.
         self.queue.context.knowledge.catch_up([ShardKey::METADATA])?;
@@ -116,7 +112,7 @@ impl Control<'_> {
 }
 
 impl CaughtUp<'_> {
-    /// Returns whether a dead letter comes from a topic of the queue that this handle does not read. As in release 0.1.2, only
+    /// Returns whether a dead letter comes from a topic of the queue that this handle does not read. Only
     /// the topics that have consumers count for a new record.
     pub(super) fn is_of_other_topic(&self, letter: &JobRecord, how: Redrive) -> bool {
         let topic = origin(&letter.view()).map(|(topic, ..)| topic).filter(|topic| self.find_line(topic, 0).is_none());
@@ -211,10 +207,9 @@ impl CaughtUp<'_> {
         let mut count = 0;
         let mut shortage = None;
         let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
-        let mut with_gaps = Vec::new();
         for topic in &self.dead_letters {
-            topic.scan(most(count), |Letters { row, mut records, end }| {
-                let before = records.len();
+            migrate::letters(table, &self.queue.context, topic)?;
+            topic.scan(most(count), |Letters { row, mut records }| {
                 records.retain(|letter| !self.is_of_other_topic(letter, how));
                 let (staying, goes_on) = match handle(row, &records) {
                     Err(error) if error.is_full() => (self.handle_each(row, &records, handle, &mut shortage)?, true),
@@ -222,17 +217,9 @@ impl CaughtUp<'_> {
                 };
                 let mut indexes = 0..;
                 records.retain(|_| indexes.next().is_some_and(|index| !staying.contains(&index)));
-                with_gaps.extend((records.len() < before).then_some(row));
                 count += records.len() as u64;
                 let letters = Vec::from_iter(records.iter().map(|letter| (row, letter.offset())));
-                table.update_rows(|state| {
-                    // The base also passes the untracked letters of other queues.
-                    let may_pass = !with_gaps.contains(&row) && !state.at(row).untracked().is_empty();
-                    removing(state, &letters)
-                        .into_iter()
-                        .chain(may_pass.then_some((row, StateUpdate::Base(end))))
-                        .collect()
-                })?;
+                table.update_rows(|state| removing(state, &letters))?;
                 if !letters.is_empty() {
                     self.sync()?;
                 }
@@ -254,7 +241,7 @@ impl CaughtUp<'_> {
         let mut staying = Vec::new();
         for (index, letter) in letters.iter().enumerate() {
             // The call that has failed may have brought some jobs back.
-            let mut stays = self.queue.table.read(|state| state.at(row).is_dead(letter.offset()));
+            let mut stays = self.queue.table.read(|state| state.at(row).dead.has(letter.offset()));
             if stays && shortage.is_none() {
                 let handled = handle(row, std::slice::from_ref(letter));
                 *shortage = shortage_of(handled.map(|(staying, _)| stays = !staying.is_empty()))?;
@@ -297,12 +284,12 @@ impl CaughtUp<'_> {
                 let is_rival = |(row, older): &(RowId, Claim)| {
                     claim.is_some_and(|(its_row, claim)| *row != its_row && older.excludes(&claim))
                 };
-                if (claims.iter().any(is_rival) && line.may_steer()) || line.single_jobs().has_rival(&record, &rivals) {
+                if claims.iter().any(is_rival) || line.single_jobs().has_rival(&record, &rivals) {
                     obstacles.push((index, Obstacle::Id));
                     continue;
                 }
                 claims.extend(claim);
-                if is_own != Some(false) && line.may_park() {
+                if is_own != Some(false) {
                     let stored = || line.table.read(|state| state.entries_in_topic(line.row));
                     let used = entries.entry(topic).or_insert_with(stored);
                     let needed = line.single_jobs().entries_for(&record);

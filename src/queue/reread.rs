@@ -7,6 +7,7 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
 use crate::common::error::Result;
 use crate::queue::job_options::JobHeaders;
+use crate::queue::migrate;
 use crate::queue::open_queue::OpenQueue;
 use crate::queue::partition::dead_letter::{DeadLetters, Letters, job_of, origin, removing};
 use crate::queue::partition::loader::Loader;
@@ -29,7 +30,7 @@ fn keep_if_unique(line: &QueuePartition, record: &JobRecord) -> Result<()> {
     let view = record.view();
     let Some(options) = JobHeaders::parse(&view).ok().filter(|options| options.id.is_some()) else { return Ok(()) };
     let (mut jobs, now) = line.lock_and_tick();
-    if line.may_park() && line.read_row(|row| row.parked.get(record.offset()).is_none()) {
+    if line.read_row(|row| row.parked.get(record.offset()).is_none()) {
         let due = options.due.unwrap_or(record.timestamp()).min(line.clock.now());
         let job = ParkedJob::new(record.offset(), options.priority, RetryDelay::new(due, Duration::ZERO));
         line.table.append(line.row, &[StateUpdate::Parked(job)])?;
@@ -58,7 +59,8 @@ impl OpenQueue {
     }
 
     fn end_deaths_in(&self, topic: &DeadLetters, lines: &[&QueuePartition]) -> Result<()> {
-        topic.scan(LETTERS_AT_ONCE, |Letters { row, records, .. }| {
+        migrate::letters(&self.table, &self.context, topic)?;
+        topic.scan(LETTERS_AT_ONCE, |Letters { row, records }| {
             let mut ended = Vec::new();
             for letter in records {
                 let Some((topic, partition, offset)) = origin(&letter.view()) else { continue };

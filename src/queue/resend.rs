@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use crate::batch::encoded_len;
-use crate::broker::partition::replication::Capability;
 use crate::common::config::{SEGMENT_BYTES_MAX, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record};
@@ -17,32 +16,21 @@ use crate::queue::partition::letter_mark::LetterMark;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::store::dead_jobs::LetterPlace;
 use crate::queue::store::job_record::JobRecord;
-use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
 
 impl CaughtUp<'_> {
     /// Sends the jobs of `letters`, which belong to `row`, as new records. The caller holds the `redriving` lock.
     pub(super) fn resend(&self, row: RowId, letters: &[JobRecord], how: Redrive) -> Result<()> {
-        self.add_entries(row, letters)?;
+        // A mark ends only an entry, which must thus be durable first. The migration may just have added it.
+        if !letters.is_empty() {
+            self.sync()?;
+        }
         let mut by_line = BTreeMap::<RowId, (&QueuePartition, Vec<&JobRecord>)>::new();
         for letter in letters {
             let line = self.destination(letter);
             by_line.entry(line.row).or_insert((line, Vec::new())).1.push(letter);
         }
         by_line.into_values().try_for_each(|(line, letters)| self.resend_to(line, row, &letters, how))
-    }
-
-    /// Gives the letters of earlier releases durable entries, because a mark ends only an entry. Otherwise a producer could
-    /// name any row of the queue.
-    fn add_entries(&self, row: RowId, letters: &[JobRecord]) -> Result<()> {
-        if self.queue.context.role().supports(Capability::JobOutcomes) != Some(true) {
-            return Ok(());
-        }
-        let (_, added) = self.queue.table.update(row, |state| {
-            let untracked = letters.iter().filter(|letter| state.at(row).is_untracked(letter.offset()));
-            untracked.map(|letter| StateUpdate::Dead(entry_of(&letter.view()))).collect()
-        })?;
-        if added.is_empty() { Ok(()) } else { self.sync() }
     }
 
     /// Returns the partition of the job of `letter`, or one of the first topic if the job's topic is not the queue's any more.
@@ -57,14 +45,14 @@ impl CaughtUp<'_> {
         let from = line.jobs.lock().scanned;
         let key = self.queue.table.read(|state| state.at(row).key.clone());
         let mut jobs = Vec::new();
-        for letter in letters.iter().filter(|it| self.queue.table.read(|state| state.at(row).is_dead(it.offset()))) {
+        for letter in letters.iter().filter(|it| self.queue.table.read(|state| state.at(row).dead.has(it.offset()))) {
             let place = LetterPlace { topic: key.topic, partition: key.partition, offset: letter.offset() };
             let mark = LetterMark { place, position_hash: entry_of(&letter.view()).hashes[0] };
             jobs.push((job_of(letter)?.0, mark.to_string()));
         }
         let topic = line.topic();
         let limit = topic.known_config().max_message_bytes as usize;
-        let only_queue = (how == Redrive::InPlace && line.may_steer()).then(|| self.queue.membership.group());
+        let only_queue = (how == Redrive::InPlace).then(|| self.queue.membership.group());
         let mut batches: Vec<(Vec<Record<'_>>, usize)> = Vec::new();
         for (job, mark) in &jobs {
             let mut record = as_new_record(job, only_queue);
@@ -98,7 +86,7 @@ impl CaughtUp<'_> {
 /// Returns the record that brings `job` back. If that is for `only_queue`, the job keeps its ID.
 fn as_new_record<'a>(job: &'a JobRecord, only_queue: Option<&'a str>) -> Record<'a> {
     let mut record = copy_of(&job.view());
-    // With its delay, the job would wait again. An older node would drop it as a duplicate of itself. Invalid
+    // With its delay, the job would wait again. Invalid
     // options all stay: the job has never waited, and would run too early without them.
     let is_valid = JobHeaders::parse(&job.view()).is_ok();
     let is_kept = |name: &str| {

@@ -20,6 +20,7 @@ pub(crate) enum Settlement {
         error: Option<String>,
     },
     Release(Duration),
+    /// A job that `is_undecodable` dies only if this is its last delivery.
     Reject {
         is_undecodable: bool,
         error: Option<String>,
@@ -28,22 +29,24 @@ pub(crate) enum Settlement {
         error: Option<String>,
     },
     Extend(Duration),
+    /// A release after which the job keeps its place in the queue.
+    ReleaseInPlace,
+    /// A reject with the reason `undecodable`.
+    RejectUndecodable {
+        error: Option<String>,
+    },
 }
 
 impl Settlement {
-    /// The delay of a `Release` that keeps the job's place in the queue. A broker before 0.1.4 takes it for an ordinary delay,
-    /// whereas a new variant would end the session.
-    pub(crate) const IN_PLACE: Duration = Duration::from_nanos(1);
-    /// The start of the error of a `Reject` with the reason `undecodable`. Release 0.1.3 would retry a job that `is_undecodable`.
-    pub(crate) const UNDECODABLE: &str = "headwater.undecodable: ";
-
     /// Returns whether the application has asked for a later delivery. It waits for the result of such a call.
     fn postpones(&self) -> bool {
-        match self {
-            Self::Retry { .. } => true,
-            Self::Release(delay) => *delay != Self::IN_PLACE,
-            _ => false,
-        }
+        matches!(self, Self::Retry { .. } | Self::Release(_))
+    }
+
+    /// Returns whether the job may get a dead letter, which takes fsyncs.
+    #[cfg(feature = "client")]
+    pub(crate) fn rejects(&self) -> bool {
+        matches!(self, Self::Reject { .. } | Self::RejectUndecodable { .. })
     }
 }
 

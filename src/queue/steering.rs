@@ -12,7 +12,7 @@ impl Queue {
     /// returned. Returns the job as it is afterwards, once any change is durable. Returns `None` if no such job is known.
     /// [`JobOutcome`](crate::JobOutcome) says how long the queue remembers a finished job.
     ///
-    /// The time to find a job hardly depends on the size of the queue. Dead letters from before release 0.1.4 are read once.
+    /// The time to find a job hardly depends on the size of the queue.
     ///
     /// ```
     /// use headwater::{Broker, JobAction, JobOptions, JobState, Record};
@@ -36,7 +36,7 @@ impl Queue {
     ///   not name one of the queue's topics, or another job has the ID of a job to redrive.
     /// - [`Error::Denied`](crate::Error::Denied) without `Read` on the dead-letter topic. A redrive also needs `Write` on
     ///   the queue's topics.
-    /// - [`Error::Unsupported`](crate::Error::Unsupported) on Apache Kafka, or while a broker runs an earlier release.
+    /// - [`Error::Unsupported`](crate::Error::Unsupported) on Apache Kafka.
     /// - Any error from reading or writing the queue. After a timeout, the action may have taken effect.
     #[doc(alias = "cancel", alias = "look_up", alias = "reschedule")]
     pub fn job(&self, key: impl Into<JobKey>, action: JobAction) -> Result<Option<JobInfo>> {
@@ -97,8 +97,7 @@ impl Queue {
         self.bring_back(max, Redrive::InPlace)
     }
 
-    /// Sends up to `max` dead letters to their topics as new records, oldest first, and returns the count. This is what
-    /// [`redrive`](Self::redrive) did before release 0.1.3.
+    /// Sends up to `max` dead letters to their topics as new records, oldest first, and returns the count.
     ///
     /// The records get the current timestamp, and keep only the priority among their options. Other queues and groups see them
     /// too. Each has the header `headwater.job.letter`, so that a crash cannot make the queue send it twice. The job of a topic that no consumer
@@ -106,7 +105,6 @@ impl Queue {
     ///
     /// # Errors
     /// As [`redrive`](Self::redrive). [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic.
-    /// [`Error::Unsupported`](crate::Error::Unsupported) if a remote broker is older than 0.1.4.
     pub fn redrive_as_new(&self, max: u64) -> Result<u64> {
         self.bring_back(max, Redrive::AsNew)
     }

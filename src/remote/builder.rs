@@ -1,4 +1,4 @@
-//! [`Broker::connect`]: the builder, and the detection of the protocol that a seed speaks.
+//! [`Broker::connect`]: the builder, and the search for a seed that responds.
 
 use std::fmt::Display;
 use std::io;
@@ -8,8 +8,6 @@ use std::time::Duration;
 use crate::batch::Compression;
 use crate::batch::rewrite::Compressor;
 use crate::broker::Broker;
-#[cfg(feature = "network")]
-use crate::cluster::{client::open_client, rpc::PeerSecurity};
 use crate::common::config::{TopicCompression, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::log::proxy::READ_AHEAD_DEFAULT;
@@ -49,8 +47,6 @@ impl Broker {
     /// - The address of a [listener](Self::listen), on a single broker or a cluster node. Users, ACLs and quotas apply.
     /// - The address of Apache Kafka, Redpanda or another Kafka broker. What needs Headwater then fails with
     ///   [`Error::Unsupported`].
-    /// - The node-to-node address of a cluster node, for a trusted client. This needs the feature `network`, whereas
-    ///   `client` is enough for the others.
     ///
     /// The result is an ordinary [`Broker`]. Producers retry without creating duplicates, and consumers prefetch records
     /// and follow the partition leaders. [`docs::kafka`](crate::docs::kafka) shows both sides, with TLS and a user.
@@ -98,31 +94,11 @@ impl Broker {
     /// - **Atomic batches.** One is not sent again after a lost response. It fails with a timeout, and may have been
     ///   stored.
     /// - **Other brokers.** Named producers, expected offsets, atomic batches and Headwater's own topic settings fail
-    ///   with [`Error::Unsupported`]. So they do with Headwater's earlier releases.
+    ///   with [`Error::Unsupported`].
     /// - **Local only.** Listeners, pipelines and backups need the broker that has the data. Memory topics stay in the
     ///   client's process.
     /// - **Queues on other brokers.** A queue is a share group there. Setting its `dead_letter`, `visibility_timeout`,
     ///   `max_in_flight` or a `backoff` fails with [`Error::Unsupported`].
-    ///
-    /// # On a cluster port
-    ///
-    /// A client of a cluster port has no user and no vote, and the cluster never waits for it. It differs from a
-    /// listener's client in these ways:
-    ///
-    /// - **Sends** go to the leader, directly or through another node. A send without a response is retried and
-    ///   deduplicated. Each shard remembers its last 1,000 clients, so a retry can be stored twice only if that many
-    ///   others wrote in between.
-    /// - **Reads** prefetch up to [`ClusterClientBuilder::read_ahead`] bytes per partition from a replica. If that node
-    ///   stops or lags, the client switches to another one, without gaps or duplicates.
-    /// - **Timeouts.** If no node responds within [`ClusterClientBuilder::request_timeout`], sends, admin calls and
-    ///   polls fail with [`Error::Timeout`]. They can be retried.
-    /// - **Cluster ID.** After a forced recovery, and also after a restore, calls time out until you connect again.
-    /// - **Not available** are queues, named producers, listeners, and the administration of groups, ACLs, quotas and
-    ///   users. They fail with [`Error::Unsupported`]. Memory topics are local to the client's process.
-    ///
-    /// A cluster client declares that it is not a node. The nodes then do not let it vote, join, remove a member or
-    /// access internal topics. It has full access to all other topics, and **its certificate is also valid for a
-    /// node**. Give less trusted applications a user and the address of a listener instead.
     pub fn connect(seeds: impl IntoIterator<Item = impl Into<String>>) -> ClusterClientBuilder {
         ClusterClientBuilder {
             seeds: seeds.into_iter().map(Into::into).collect(),
@@ -197,7 +173,7 @@ impl ClusterClientBuilder {
     ///
     /// - A [`TlsConfig`], which trusts the system's certificate authorities or a file, and may have a client certificate.
     ///   It is exported as `connect::TlsConfig`.
-    /// - A [`Tls`], for mutual TLS with certificates that can be reloaded. A cluster port needs this one.
+    /// - A [`Tls`], for mutual TLS with certificates that can be reloaded.
     #[cfg(feature = "client-tls")]
     pub fn tls(mut self, tls: impl Into<TlsSettings>) -> Self {
         self.encryption = Some(tls.into().0);
@@ -292,16 +268,12 @@ impl ClusterClientBuilder {
     /// # Errors
     /// - [`Error::Timeout`], with the cause, if no seed responds.
     /// - [`Error::Authentication`] if the broker needs other TLS or SASL settings, or rejects the password.
-    /// - [`Error::Unsupported`], with the node's reason, if a cluster port rejects the connection.
-    /// - [`Error::InvalidConfig`] if there are no seeds, neither `tls` nor `insecure` was called, or a setting is out of
+    /// - [`Error::InvalidConfig`] if there are no seeds, a seed is a cluster port, neither `tls` nor `insecure` was called, or a setting is out of
     ///   range. [`Error::Io`] if a certificate cannot be read.
     pub fn open(mut self) -> Result<Broker> {
         self.request_timeout = usable_timeout("request_timeout", self.request_timeout)?;
         let settings = self.settings()?;
-        match detect(&settings)? {
-            Some(connector) => open(connector),
-            None => self.open_cluster_port(),
-        }
+        open(first_responding(&settings)?)
     }
 
     /// Connects to the cluster asynchronously; see [`open`](Self::open). This method is cancel-safe.
@@ -362,47 +334,14 @@ impl ClusterClientBuilder {
         let codec = compressor.map_or(Compression::None, |compressor| compressor.codec);
         Ok(Settings { seeds, security, client_id, request_timeout, read_ahead, read_ahead_total, codec })
     }
-
-    #[cfg(not(feature = "network"))]
-    fn open_cluster_port(self) -> Result<Broker> {
-        let limit = "a cluster port needs the feature `network`; give the address of a Kafka listener";
-        Err(refusal("seeds", &self.seeds[0], limit))
-    }
-
-    #[cfg(feature = "network")]
-    fn open_cluster_port(self) -> Result<Broker> {
-        let Self { seeds, encryption, user, request_timeout: timeout, read_ahead, .. } = self;
-        let first = seeds[0].clone();
-        let security = match encryption {
-            _ if user.is_some() => {
-                return Err(refusal(
-                    "seeds",
-                    &first,
-                    "a cluster port has no users; give the address of a Kafka listener",
-                ));
-            }
-            #[cfg(feature = "client-tls")]
-            Some(Encryption::Files(_) | Encryption::Loaded(_)) => {
-                return Err(refusal(
-                    "seeds",
-                    &first,
-                    "a cluster port needs mutual TLS; pass a `Tls`, not a `TlsConfig`",
-                ));
-            }
-            #[cfg(feature = "tls")]
-            Some(Encryption::Identity(tls)) => PeerSecurity::Tls(tls),
-            Some(Encryption::None) | None => PeerSecurity::Insecure,
-        };
-        open_client(seeds, security, timeout, read_ahead as usize)
-    }
 }
 
 fn refusal(setting: &'static str, value: &str, limit: &str) -> Error {
     Error::InvalidConfig { setting, value: value.into(), limit: limit.into() }
 }
 
-/// Tries the seeds until one responds. Returns a connector if it is a Kafka listener, and `None` if it is a cluster port.
-fn detect(settings: &Settings) -> Result<Option<Connector>> {
+/// Tries the seeds until one responds.
+fn first_responding(settings: &Settings) -> Result<Connector> {
     let deadline = Deadline::after(settings.request_timeout);
     let mut retry = Retry::until(deadline);
     let mut mismatch_deadline = Deadline::never();
@@ -415,12 +354,13 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
             }
             let timeout = left.min(PROBE_TIMEOUT * (1 << retry.failures().min(4))).max(Duration::from_millis(100));
             match Connector::probe(settings, seed, timeout) {
-                Ok(connector) => return Ok(Some(connector)),
+                Ok(connector) => return Ok(connector),
                 // A cluster port closes the connection at a Kafka request, which looks like one of these.
                 Err(ClientError::Mismatch { mismatch: Mismatch::NoResponse | Mismatch::WantsCertificate, .. })
                     if is_cluster_port(settings, seed, timeout) =>
                 {
-                    return Ok(None);
+                    let limit = "this is a cluster port, which serves only nodes; give the address of the node's Kafka listener";
+                    return Err(refusal("seeds", seed, limit));
                 }
                 Err(ClientError::Mismatch { address, mismatch: Mismatch::NoResponse | Mismatch::NoHandshake })
                     if !has_server(seed, timeout) =>

@@ -436,7 +436,7 @@ impl ListenerBuilder {
         self.limits.frame_timeout = usable_timeout("frame_timeout", self.limits.frame_timeout)?;
         // Clients act as their own principals and not as this handle's, so only an administrator may open a listener.
         self.broker.caller().check_administrator()?;
-        self.broker.registry().context().check_not_cluster_client()?;
+        self.broker.registry().context().check_has_data()?;
         if self.settings.sasl.is_some() {
             // Load the users now, so that the first login does not wait for them.
             users::credential_store(&self.broker)?;

@@ -23,7 +23,7 @@ use crate::storage::mmap::{Map, MapWriter};
 
 const MAGIC: &[u8; 8] = b"HWCNTRL\0"; // F-5
 const VERSION: u32 = 1; // F-18
-/// The version of a slot that names a run of the shared log (F-60). A release that cannot find that run's files rejects it.
+/// The version of a slot that names a run of the shared log (F-60).
 const VERSION_WITH_RUN: u32 = 2;
 const SLOT_LEN: u64 = 4096;
 /// The number of writes between two fsyncs from which a map saves more time than it takes to create.
@@ -280,19 +280,6 @@ impl ControlFile {
     /// Writes `control` over the older of the two copies of the state in the control file. The write is guaranteed to
     /// be durable only after [`sync`](Self::sync), but may reach the disk earlier.
     pub(crate) fn write(&mut self, control: &Control) -> io::Result<()> {
-        // Leave no slot of version 2 behind, so that earlier releases can open the partition again.
-        if self.shared_log_run().is_some() && control.shared_log_run.is_none() {
-            self.write_slot(control)?;
-        }
-        self.write_slot(control)
-    }
-
-    /// Returns the run of the shared log that the latest state names.
-    pub(crate) fn shared_log_run(&self) -> Option<u64> {
-        self.newest?.control.shared_log_run
-    }
-
-    fn write_slot(&mut self, control: &Control) -> io::Result<()> {
         let sequence = self.sequence() + 1;
         let has_producers = self.has_producers;
         let slot = control.encode(sequence, self.owner, has_producers);
@@ -307,6 +294,11 @@ impl ControlFile {
         self.writes = self.writes.saturating_add(1);
         self.newest = Some(Written { sequence, control: *control, has_producers });
         Ok(())
+    }
+
+    /// Returns the run of the shared log that the latest state names.
+    pub(crate) fn shared_log_run(&self) -> Option<u64> {
+        self.newest?.control.shared_log_run
     }
 
     /// Maps the file if it is written often, so that the writes until its next fsync need no system call. One per synced send

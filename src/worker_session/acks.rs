@@ -33,7 +33,7 @@ impl RemoteDelivery {
     /// Applies `settlement`, and returns the delivery if it goes on. Blocks.
     pub(super) fn settle(mut self, settlement: Settlement) -> (Result<()>, Option<Self>) {
         let has_output = matches!(settlement, Settlement::AckWith(_));
-        let has_letter = matches!(settlement, Settlement::Reject { .. });
+        let has_letter = settlement.rejects();
         let goes_on = matches!(settlement, Settlement::Extend(_));
         let result = self.outcome(self.queue.start(Call::Settle(self.key, settlement)).wait());
         if result.is_err() || goes_on {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
+use crate::common::types::TopicPartition;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::job_info::{JobInfo, Steering};
@@ -55,7 +55,7 @@ pub(crate) trait QueueLink: Send + Sync {
         Duration::ZERO
     }
 
-    /// Returns whether the broker knows [`Call::Resume`].
+    /// Returns whether the broker knows [`Call::Resume`]. A share group does not.
     fn can_resume(&self) -> bool {
         false
     }
@@ -100,8 +100,6 @@ pub(crate) enum Call {
     Metrics,
     /// Waits until the queue's node has the jobs that were sent before. Answer: `Done`.
     CatchUp,
-    /// Acks a job that an earlier link has delivered, on a node of release 0.1.4. Answer: `Done` or `Expired`.
-    AckMoved(TopicIdPartition, Offset),
     /// Holds or acks the jobs that an earlier link has delivered. Each comes with its signal. Answer: `Resumed`.
     Resume(Vec<(Resumption, StopHandle)>),
 }

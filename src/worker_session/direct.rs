@@ -3,7 +3,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::broker::partition::replication::Capability;
 use crate::broker::topic::knowledge::Freshness;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
@@ -65,7 +64,7 @@ impl DirectDelivery {
     }
 
     pub(super) fn give_back(self) {
-        self.end(Settlement::Release(Settlement::IN_PLACE));
+        self.end(Settlement::ReleaseInPlace);
     }
 
     /// Removes and returns the jobs from index `at` on.
@@ -196,9 +195,7 @@ impl Direct {
                 return Ok(results.into_iter().map(|result| result.map(untraced)).collect());
             }
             Self::Remote(remote) if remote.link.can_resume() => remote,
-            Self::Remote(remote) => {
-                return requests.iter().map(|(it, _)| resume_with_older_owner(remote, it)).collect();
-            }
+            Self::Remote(_) => return Ok(requests.iter().map(|_| Resumed::Gone).collect()),
         };
         let mut all = Vec::new();
         for requests in requests.chunks(CALLS_MAX) {
@@ -215,19 +212,5 @@ impl Direct {
     /// Returns for how long the owner has not confirmed this handle.
     pub(super) fn silence(&self) -> Duration {
         self.remote().map_or(Duration::ZERO, |remote| remote.link.silence())
-    }
-}
-
-/// Does what release 0.1.4 offers, which is an ack from another node.
-fn resume_with_older_owner(remote: &RemoteQueue, request: &Resumption) -> Result<Resumed<DirectDelivery>> {
-    let context = &remote.context;
-    let is_known =
-        context.knowledge.is_of_node() && context.role().supports(Capability::ForwardedQueues) != Some(false);
-    match *request {
-        Resumption::Ack(JobRef { topic_id: Some(topic), partition, offset, .. }) if is_known => {
-            let answer = remote.start(Call::AckMoved((topic, partition), offset)).wait()?;
-            Ok(if matches!(answer, Answer::Done) { Resumed::Acked } else { Resumed::Gone })
-        }
-        _ => Ok(Resumed::Gone),
     }
 }

@@ -7,7 +7,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::alert::Alert;
-use crate::broker::partition::replication::Capability;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::knowledge::{FRESHNESS_CHECK, Freshness};
 use crate::clients::consumer::keyed::stop::StopHandle;
@@ -270,9 +269,7 @@ impl Follower {
         let Some(remote) = direct.remote() else { return Ok(false) };
         let mark = self.search.write_mark();
         // Relaxed: an outdated value only repeats the request.
-        if mark <= self.shown_writes.load(Ordering::Relaxed)
-            || remote.context.role().supports(Capability::ForwardedQueues) == Some(false)
-        {
+        if mark <= self.shown_writes.load(Ordering::Relaxed) {
             return Ok(false);
         }
         remote.start(Call::CatchUp).wait()?;

@@ -141,7 +141,6 @@ impl Lane<'_> {
             Call::Redrive(max) => WorkerCall::Redrive(*max),
             Call::Metrics => WorkerCall::Metrics,
             Call::CatchUp => WorkerCall::CatchUp,
-            Call::AckMoved(place, offset) => WorkerCall::AckMoved(*place, *offset),
             Call::Resume(jobs) => WorkerCall::Resume(jobs.iter().map(|(request, _)| *request).collect()),
             Call::Watch => unreachable!("the heartbeats serve watches"),
         };

@@ -12,7 +12,8 @@ use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::Settings;
-use crate::wire::native::queue::{WorkerOperation, WorkerReply, WorkerRequest, WorkerSettings, can_resume};
+use crate::wire::native::previous;
+use crate::wire::native::queue::{WorkerOperation, WorkerReply, WorkerRequest, WorkerSettings};
 use crate::worker_session::call::{Call, Pending, QueueLink, RemoteJob};
 use crate::worker_session::state::{Kind, Session, Stage, State, Submitted};
 use crate::worker_session::transport::{CLOSE_WAIT, CLOSED, Failure, THREAD, Transport, spawn};
@@ -37,11 +38,12 @@ impl SessionLink {
         settings: &Settings,
     ) -> Result<Self, Failure> {
         let (mut channel, sent) = (heartbeats::channel_for_heartbeats(&transport), LeaseAge::default());
-        let operation = WorkerOperation::Open { client: transport.client };
+        let operation = WorkerOperation::Open { client: transport.client, is_node: context.knowledge.is_of_node() };
         let request = WorkerRequest { queue: queue.into(), settings: WorkerSettings::new(settings), operation };
         let WorkerReply::Opened(id) = channel(&request)? else {
             return Err(Failure::Passing { cause: "the broker is closing".into(), may_have_arrived: true });
         };
+        previous::check_session(id).map_err(Failure::Final)?;
         let session = Arc::new(Session {
             id,
             transport,
@@ -131,7 +133,7 @@ impl QueueLink for SessionLink {
     }
 
     fn can_resume(&self) -> bool {
-        can_resume(self.session.id)
+        true
     }
 
     fn steer(&self, steering: Steering) -> Result<Vec<JobInfo>> {
@@ -148,9 +150,7 @@ impl QueueLink for SessionLink {
 
     fn give_back(&self, jobs: Vec<RemoteJob>) {
         self.submit(
-            jobs.iter()
-                .map(|job| (Call::Settle(job.key, Settlement::Release(Settlement::IN_PLACE)), Pending::new()))
-                .collect(),
+            jobs.iter().map(|job| (Call::Settle(job.key, Settlement::ReleaseInPlace), Pending::new())).collect(),
         );
     }
 

@@ -11,7 +11,6 @@ use crate::broker::topic::knowledge::{FRESHNESS_CHECK, Freshness};
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicPartition};
-use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::access::Access;
 use crate::queue::control::Redrive;

@@ -31,8 +31,9 @@ impl Kind {
     pub(super) fn of(call: &Call) -> Self {
         match call {
             Call::Settle(_, Settlement::Ack) => Self::Ack,
-            Call::Settle(_, Settlement::AckWith(_) | Settlement::Reject { .. }) | Call::Redrive(_) => Self::Slow,
-            Call::CatchUp | Call::AckMoved(..) | Call::Resume(_) => Self::Slow,
+            Call::Settle(_, settlement) if settlement.rejects() => Self::Slow,
+            Call::Settle(_, Settlement::AckWith(_)) | Call::Redrive(_) => Self::Slow,
+            Call::CatchUp | Call::Resume(_) => Self::Slow,
             _ => Self::Quick,
         }
     }

@@ -28,7 +28,7 @@ fn cluster_accepts_replicated_acks_from_nodes_and_clients() {
     let seeds = addresses(2);
     let nodes = [open("a", &seeds[0], &seeds), open("b", &seeds[1], &seeds)];
     nodes[0].topic("orders").create().expect("created");
-    let remote = Broker::connect(&seeds).insecure().open().expect("connected");
+    let (_listeners, remote) = crate::connect_to(&nodes);
     for (broker, number) in [(&nodes[0], 0_u32), (&remote, 1)] {
         let orders = broker.topic("orders").open_or_create().expect("exists");
         let mut producer = orders.producer_builder().acks(Acks::Replicated).build().expect("a producer");

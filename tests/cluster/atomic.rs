@@ -86,7 +86,7 @@ fn atomic_batch_rejects_invalid_records_and_stores_the_rest() {
     let seeds = addresses(1);
     let (node, alone) = (open(0, &seeds, &Simulated::memory()), Broker::in_memory().expect("a broker"));
     let (orders, _) = (topics(&node), topics(&alone));
-    let remote = Broker::connect(&seeds).insecure().open().expect("connected");
+    let (_listeners, remote) = crate::connect_to(std::slice::from_ref(&node));
     let mut batch = large(&remote, 500);
     let mut refusal = |broker: &Broker, topic, record| {
         let mut producer = broker.topic(topic).open().unwrap().producer().unwrap();
@@ -230,9 +230,7 @@ fn processing_is_exactly_once_across_power_cuts() {
     let mut nodes: Vec<_> = (0..3).map(|at| open(at, &seeds, &disks[at])).collect();
     topics(&nodes[0]);
     nodes.iter().for_each(|node| until("the topics", || node.topic("orders").open().is_ok()));
-    let remote = Broker::connect(&seeds).insecure().open().expect("connected");
-    let mut workers: Vec<_> = nodes.iter().chain([&remote]).map(worker).collect();
-    let mut orders = remote.topic("orders").open().unwrap().producer().unwrap();
+    let mut workers: Vec<_> = nodes.iter().map(worker).collect();
     for round in 0..3 {
         let mut coordinator = None;
         until("a coordinator", || {
@@ -244,6 +242,7 @@ fn processing_is_exactly_once_across_power_cuts() {
         let audit = nodes[first].topic("audit").open().unwrap();
         let is_cut = on_nth_operation(&disks[first], &audit, 20 + round, Simulated::cut_power);
         let values: Vec<_> = (round * PER_ROUND..(round + 1) * PER_ROUND).map(u32::to_be_bytes).collect();
+        let mut orders = nodes[(first + 1) % 3].topic("orders").open().unwrap().producer().unwrap();
         orders.send_batch(&Vec::from_iter(values.iter().map(|value| Record::new(value).key(value)))).expect("sent");
         until("the power cut", || is_cut.load(Ordering::SeqCst));
 

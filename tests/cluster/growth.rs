@@ -105,7 +105,7 @@ fn clients_stay_exact_while_shards_split_and_move() {
     let site = Site::new(|cluster, _| cluster);
     let mut nodes = site.start(3);
     let (node, before) = (nodes[0].clone(), status(&nodes[0]).shards.len());
-    let client = Broker::connect(&site.addresses[..3]).insecure().open().expect("connected");
+    let client = nodes[2].clone();
     let billing = |broker: &Broker| broker.consumer("billing", Start::Earliest).topics(["orders"]).build();
     let (mut billing, mut billed) = (billing(&client).expect("a member"), Expected::default());
     let mailers = nodes[1].queue("mailers").topic("orders").build().expect("a queue");

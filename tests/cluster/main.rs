@@ -43,7 +43,6 @@ mod spread_queues;
 #[cfg(unix)]
 mod processes;
 mod transport;
-mod visitors;
 mod whole_path;
 mod wide;
 
@@ -205,4 +204,11 @@ fn lost_files_are_restored_from_other_nodes() {
         let status = status();
         status.members.len() == 3 && status.shards.iter().all(|shard| shard.voters == [1, 2, 4])
     });
+}
+
+/// Starts a listener on each of `nodes`, and returns them with a client.
+fn connect_to(nodes: &[Broker]) -> (Vec<headwater::Listener>, Broker) {
+    let listeners = Vec::from_iter(nodes.iter().map(|node| node.listen("127.0.0.1:0").expect("a listener")));
+    let client = Broker::connect(listeners.iter().map(|listener| listener.addr().to_string())).insecure().open();
+    (listeners, client.expect("connected"))
 }

@@ -338,8 +338,8 @@ fn node_and_client_open_and_drop_in_async_task() {
             send_numbers(&node.topic("orders").create().expect("created"), 0..3);
             until("the node to become a member", || !status(&node).members.is_empty());
             let address = status(&node).members.remove(0).address;
-            let visitor = Broker::connect([&address]).insecure().open().expect("connected");
-            assert_eq!(read_numbers(&visitor, "orders", 3), [0, 1, 2]);
+            let (_listeners, client) = crate::connect_to(std::slice::from_ref(&node));
+            assert_eq!(read_numbers(&client, "orders", 3), [0, 1, 2]);
             let twin = Broker::builder().in_memory().cluster(ClusterConfig::new("b", address).insecure()).open();
             assert!(matches!(twin, Err(Error::Listen { .. })), "{twin:?}");
         });
@@ -419,4 +419,12 @@ fn node_with_full_disk_gives_up_its_queue() {
     // The node may have missed the topic that has the job.
     let cancelled = queue.job("unknown", headwater::JobAction::Cancel);
     assert!(cancelled.is_err(), "{cancelled:?}");
+}
+
+#[test]
+fn application_is_refused_at_a_cluster_port() {
+    let node = open("a", "127.0.0.1:0", &[]);
+    until("the node to become a member", || !status(&node).members.is_empty());
+    let refusal = Broker::connect([status(&node).members.remove(0).address]).insecure().open().expect_err("refused");
+    assert!(matches!(&refusal, Error::InvalidConfig { limit, .. } if limit.contains("Kafka listener")), "{refusal}");
 }

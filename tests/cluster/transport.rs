@@ -82,10 +82,12 @@ fn tls_cluster_rejects_clients_without_trusted_certificate() {
     };
     let nodes: Vec<_> = (0..3).map(open).collect();
     crate::send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..3);
-    let visitor = Broker::connect(&seeds).tls(tls).open().expect("connected");
-    assert_eq!([&nodes[2], &visitor].map(|broker| crate::read_numbers(broker, "orders", 3)), [[0, 1, 2]; 2]);
+    assert_eq!(crate::read_numbers(&nodes[2], "orders", 3), [0, 1, 2]);
 
-    let knocking = || Broker::connect(&seeds).request_timeout(Duration::from_secs(2));
-    knocking().tls(strange).open().expect_err("the certificate is not trusted");
-    knocking().insecure().open().expect_err("the client has no certificate");
+    let dir = tempfile::tempdir().expect("a directory");
+    let backup = || headwater::ClusterBackup::new(&seeds).min_free_bytes(0).request_timeout(Duration::from_secs(2));
+    backup().tls(strange).run(dir.path().join("strange")).expect_err("the certificate is not trusted");
+    backup().insecure().run(dir.path().join("plain")).expect_err("the caller has no certificate");
+    let trusted = backup().request_timeout(Duration::from_secs(60)).tls(tls);
+    trusted.run(dir.path().join("trusted")).expect("the certificate is trusted");
 }

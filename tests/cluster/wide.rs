@@ -22,10 +22,9 @@ fn sends_continue_while_a_wide_topic_is_created() {
     let node = open(&disk);
     let orders = node.topic("orders").partitions(2).segment_bytes(64 << 10).create().expect("created");
     let mut producer = orders.producer().expect("a producer");
-    // A client is told of the members when it connects, so it knows whom to ask for the files.
+    // The members are asked to create the files.
     until("the members", || !node.cluster().expect("a node").status().members.is_empty());
-    let address = node.cluster().expect("a node").status().members[0].address.clone();
-    let client = Broker::connect([address]).insecure().open().expect("a client");
+    let (_listeners, client) = crate::connect_to(std::slice::from_ref(&node));
 
     // Block the disk at the last partition of the new topic.
     let ((reached, is_reached), go_on) = (channel(), Arc::new(OnceLock::new()));

@@ -283,7 +283,7 @@ fn aborted_records_neither_add_lag_nor_block_retention() {
 }
 
 #[test]
-fn read_committed_works_on_all_nodes_and_cluster_clients() {
+fn read_committed_works_on_all_nodes_and_remote_brokers() {
     let nodes = cluster::open();
     let ports: Vec<SocketAddr> = nodes.iter().map(|(port, _)| port.addr()).collect();
     let topic = nodes[0].1.topic("t").create().expect("a topic");
@@ -293,8 +293,7 @@ fn read_committed_works_on_all_nodes_and_cluster_clients() {
     write(&mut loader, &[4]);
     send_plain(&topic, 5);
 
-    let address = nodes[0].1.cluster().expect("a node").status().members[0].address.clone();
-    let remote = Broker::connect([address]).insecure().open().expect("connected");
+    let remote = Broker::connect([ports[0].to_string()]).insecure().open().expect("connected");
     let read = |broker: &Broker| {
         wait_until("the topic", || broker.topic("t").open().is_ok());
         let mut reader = committed(broker.reader(Start::Earliest).topics(["t"]));

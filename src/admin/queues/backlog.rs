@@ -20,7 +20,7 @@ use crate::queue::partition::commit::BY_QUEUE;
 use crate::queue::store::failure::Failure;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::{Attempts, Key, PersistedState, StateUpdate};
-use crate::queue::store::state_store::worker_settings;
+use crate::queue::store::worker_settings::worker_settings;
 
 /// The number of parked jobs that are visited under one hold of the lock of the state.
 const PARKED_AT_ONCE: usize = 16 << 10;
@@ -49,8 +49,8 @@ impl StoredQueue {
     /// `commits` must have been read before `state`, because a commit passes a job once the state has parked it.
     pub(crate) fn new(name: &str, commits: Commits, state: StateHandle, is_share_read_committed: bool) -> Self {
         let worker_topics = state.read(|state| {
-            let settings = worker_settings(state, Some(name));
-            settings.map(|(_, topic, settings)| (topic, settings.dead_letter.map(|(_, name)| name))).collect()
+            let settings = worker_settings(state, name);
+            settings.map(|(topic, settings)| (topic, settings.dead_letter.map(|(_, name)| name))).collect()
         });
         let duplicates = Mutex::new(Duplicates::new());
         Self { name: name.into(), commits, state, worker_topics, is_share_read_committed, duplicates }

@@ -29,8 +29,9 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 use crate::queue::job_info::{JobFilter, Steering};
 use crate::queue::store::ranges::next_in;
-use crate::queue::store::state_store::{QUEUE_TOPIC, replicated_topic_of, worker_settings};
+use crate::queue::store::state_store::{QUEUE_TOPIC, replicated_topic_of};
 use crate::queue::store::stored_state::StoredState;
+use crate::queue::store::worker_settings::queues_with_settings;
 
 /// How often a changelog is read again because the broker has compacted it meanwhile.
 const REPLAY_ATTEMPTS: usize = 16;
@@ -199,7 +200,7 @@ impl StoredGroups {
             let queue = suffix.strip_prefix('.').unwrap_or(suffix);
             if !names.contains(queue) {
                 match self.state_if_here(queue)? {
-                    Some(state) => state.read(|it| names.extend(worker_settings(it, None).map(|it| it.0.to_owned()))),
+                    Some(state) => state.read(|it| names.extend(queues_with_settings(it))),
                     None => _ = names.insert(queue.into()),
                 }
             }

@@ -15,7 +15,6 @@ use crate::broker::Broker;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
-use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::table::Table as _;
 use crate::broker::topic::knowledge::Freshness;
 use crate::common::config::{OnThrottle, Start};
@@ -30,7 +29,8 @@ use crate::queue::control::Redrive;
 use crate::queue::job_info::{JobAction, JobFilter, JobInfo, JobKey, Steering};
 use crate::queue::partition::run::Holder;
 use crate::queue::partition::state::Rules;
-use crate::queue::store::state_store::{QUEUE_TOPIC, worker_settings};
+use crate::queue::store::state_store::QUEUE_TOPIC;
+use crate::queue::store::worker_settings::queues_with_settings;
 
 /// Returns the names of the queues and share groups that the caller may `Describe`, sorted.
 ///
@@ -60,7 +60,7 @@ fn known_names(broker: &Broker) -> Result<Vec<String>> {
         let queue = suffix.strip_prefix('.').unwrap_or(suffix);
         if !names.contains(queue) {
             match StateHandle::if_reachable(broker, queue) {
-                Ok(state) => state.read(|state| names.extend(worker_settings(state, None).map(|it| it.0.to_owned()))),
+                Ok(state) => state.read(|state| names.extend(queues_with_settings(state))),
                 // The queue's shard is down. Its description says so.
                 Err(Error::Timeout { .. }) if !queue.is_empty() => _ = names.insert(queue.into()),
                 Err(error) => return Err(error),
@@ -236,12 +236,6 @@ impl AuthorizedCommand {
         } else {
             broker.registry().refresh(None)?;
         }
-        if matches!(command, Command::Steer(Steering::RedriveAsNew(..)))
-            && context.role().supports(Capability::JobOutcomes) == Some(false)
-        {
-            let what = "a node of the cluster is too old to redrive jobs as new records; upgrade every node first";
-            return Err(Error::Unsupported { what: what.into() });
-        }
         if command.opens_queue() {
             broker.extension(QueueRegistry::default).follow_topics(name)?;
         }
@@ -369,7 +363,7 @@ impl AuthorizedCommand {
                     description.mark_stale(NOT_CAUGHT_UP);
                 }
                 if is_elsewhere {
-                    let warning = "the node that has the queue open does not respond, or runs an earlier release";
+                    let warning = "the node that has the queue open does not respond";
                     description.warnings.push(warning.into());
                 }
                 Ok(QueueReply::Description(description))

@@ -52,7 +52,7 @@ pub enum QueueRequest {
     GroupLag(String),
     /// Sees or steers jobs of the queue with this name. Reply: `Job`, `Changed` or `Jobs`.
     Steer(String, Steering),
-    /// Finds the node that has the queue with this name open. Releases up to 0.1.4 refuse it as invalid. Reply: `Owner`.
+    /// Finds the node that has the queue with this name open. Reply: `Owner`.
     Owner(String),
 }
 
@@ -74,10 +74,13 @@ pub enum QueueReply {
     Workers(Option<Vec<WorkerDescription>>),
     /// A group's position and lag in each partition.
     Progress(Vec<PartitionProgress>),
-    /// One job after an action, or `None` if it is not known.
-    Job(#[cfg_attr(feature = "client", serde(with = "with_outcome"))] Option<JobInfo>),
+    /// The form of `Job` in version 0 of the protocol. Only its codec sees this.
+    #[doc(hidden)]
+    PreviousJob(Option<JobInfo>),
     /// Where the queue is open.
     Owner(QueueOwner),
+    /// One job after an action, or `None` if it is not known.
+    Job(#[cfg_attr(feature = "client", serde(with = "with_outcome"))] Option<JobInfo>),
 }
 
 /// The broker that has a queue open, and so delivers its jobs.
@@ -110,30 +113,22 @@ impl QueueOwner {
     }
 }
 
-/// Sends the outcome of a finished job as its `reason`, because earlier releases could not decode another field.
+/// Sends a job with its outcome, which a serialized [`JobInfo`] lacks.
 #[cfg(feature = "client")]
 mod with_outcome {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use crate::queue::job_info::{JobInfo, JobState};
+    use crate::queue::job_info::JobInfo;
     use crate::queue::store::endings::JobOutcome;
 
     pub(super) fn serialize<S: Serializer>(job: &Option<JobInfo>, to: S) -> Result<S::Ok, S::Error> {
-        match job {
-            Some(job @ JobInfo { outcome: Some(outcome), .. }) => {
-                Some(JobInfo { reason: Some(outcome.as_str().into()), ..job.clone() }).serialize(to)
-            }
-            _ => job.serialize(to),
-        }
+        job.as_ref().map(|job| (job, job.outcome.map(|outcome| outcome as u8))).serialize(to)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<JobInfo>, D::Error> {
-        let mut job = Option::<JobInfo>::deserialize(from)?;
-        if let Some(job) = job.as_mut().filter(|job| job.state == JobState::Finished) {
-            let name = job.reason.take();
-            job.outcome = JobOutcome::ALL.into_iter().find(|outcome| name.as_deref() == Some(outcome.as_str()));
-        }
-        Ok(job)
+        let outcome_of = |number| JobOutcome::ALL.into_iter().find(|outcome| Some(*outcome as u8) == number);
+        let job = Option::<(JobInfo, Option<u8>)>::deserialize(from)?;
+        Ok(job.map(|(job, number)| JobInfo { outcome: outcome_of(number), ..job }))
     }
 }
 

@@ -237,7 +237,7 @@ const CLI_NAMES: [(&str, &str); 19] = [
     ("read through `Broker::connect` or the Kafka listener", "connect to a node with --broker"),
     ("seek to an offset or a time from which to read again", "run the command again with --from"),
     ("run the follower as", "run the command as"),
-    ("open it with `Broker::builder().cluster(..)` or `Broker::connect`", "connect to a cluster node with --broker"),
+    ("open it with `Broker::builder().cluster(..)`", "connect to a cluster node with --broker"),
     ("open it with `Broker::builder().cluster(..)`", "start it with `headwater serve --node NAME --cluster ADDR`"),
     ("`cluster().status()`", "`headwater cluster status`"),
     ("`status` lists", "`headwater cluster status` lists"),

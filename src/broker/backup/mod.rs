@@ -309,7 +309,6 @@ impl<'a> DirectoryCopy<'a> {
         // The marker is read before `producers`, because it must not be ahead of it.
         let names = data_dir::list(files.from, source)?.unwrap_or_default();
         if let Some(producers) = read_optional(files.from, &source.join(PRODUCERS))? {
-            let producers = table::without_edits(&source.join(PRODUCERS), producers)?;
             files.write(&target.join(PRODUCERS), &producers)?;
             if let Some(marker) = names.iter().find(|name| name.starts_with(NEXT_ID_MARKER)) {
                 files.write(&target.join(marker), &[])?;

@@ -248,8 +248,8 @@ impl ActiveGroup {
     }
 
     /// Leaves the next assignment to a leader client. See [`GroupStateMachine::await_leader`].
-    pub(crate) fn await_leader(&self, is_allowed: bool) -> bool {
-        self.with(|state, now| state.coordinator.await_leader(now, is_allowed))
+    pub(crate) fn await_leader(&self) -> bool {
+        self.with(|state, now| state.coordinator.await_leader(now))
     }
 
     /// Records a leader client's assignment. See [`GroupStateMachine::follow_leader`].

@@ -10,7 +10,6 @@ use crate::broker::group::offsets::{Commit, Offsets};
 use crate::broker::group::remote::member_messages::{
     CoordinatorError, Granted, HeartbeatRequest, HeartbeatResponse, MemberOp,
 };
-use crate::broker::group::resume::LATEST_MARK;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
@@ -151,7 +150,7 @@ impl MemberSession {
                 }
                 (MemberOp::Subscribe(topics), Reader::Member(member)) => member.subscribe(topics.clone())?,
                 (MemberOp::Release(places), Reader::Member(member)) => member.release(places),
-                (MemberOp::Begin(LATEST_MARK, _), _) => state.starts_at_latest = true,
+                (MemberOp::StartAtLatest, _) => state.starts_at_latest = true,
                 (MemberOp::Begin(place, offset), Reader::Member(member)) => {
                     let begun = member.begin(*place, || Ok(*offset))?;
                     member.offsets().record_start(member.group(), *place, begun, state.starts_at_latest);

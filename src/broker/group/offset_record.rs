@@ -69,6 +69,8 @@ pub(crate) struct Resume {
 }
 
 /// One record of the committed-offsets changelog. It replaces any earlier record with the same key.
+///
+/// `Resume`, `Negative` and `Pending` share the key type of `Alive`, and are told apart by a prefix of the name (F-16).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Entry {
     /// A group's committed offset in a partition. `None` deletes it.
@@ -77,15 +79,11 @@ pub(crate) enum Entry {
     /// record.
     Alive { group: Arc<str>, until: Option<Timestamp> },
     /// The offset at which a group continues in a partition without a commit. `None` deletes the record.
-    ///
-    /// Unless it is for a [whole topic](WHOLE_TOPIC), it is encoded like the `Alive` variant, so that older releases preserve it without interpreting it.
     Resume { key: Key, resume: Option<Resume> },
     /// A negative commit, which applies only if the key has no `Commit`. `None` deletes it.
-    ///
-    /// It is encoded like the `Alive` variant, so older releases find no commit instead of a very large offset.
     Negative { key: Key, committed: Option<Committed> },
     /// The rank of an offset that a transaction has sent but not committed yet. A later offset has a higher rank, and 0
-    /// means that it has been superseded. `None` deletes the record. It is encoded like the `Alive` variant.
+    /// means that it has been superseded. `None` deletes the record.
     Pending { key: Key, transaction: TransactionKey, rank: Option<u64> },
     /// A client record, for which a coordinator of the previous release would expire the group's offsets. It is only read and
     /// deleted, which is what `false` does.

@@ -24,7 +24,6 @@ use crate::broker::group::group_map::GroupMap;
 use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, WHOLE_TOPIC, is_reserved_name};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints, START_METADATA};
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::context::BrokerContext;
@@ -277,10 +276,9 @@ impl Offsets {
         let _ = self.apply(&mut table, entries);
     }
 
-    /// Returns the partition count of `topic`, if every node can read its record.
+    /// Returns the partition count of `topic`, if it exists.
     fn partition_count_to_record(&self, topic: TopicId) -> Option<PartitionId> {
-        let context =
-            self.context.upgrade().filter(|it| it.role().supports(Capability::PartitionCounts) == Some(true))?;
+        let context = self.context.upgrade()?;
         Some(context.meta.find(&context.meta.name_of(topic)?)?.config.partitions)
     }
 

@@ -18,10 +18,6 @@ pub(crate) const RESUME_POINTS_MAX: usize = 100_000;
 /// does not make its group a returning one, because other members of a new group may not have started yet.
 pub(crate) const START_METADATA: &str = "headwater: start offset";
 
-/// The partition in which a cluster's member reports a start to say that its other starts are for `Start::Latest`. No topic has
-/// this ID, so the coordinator of an earlier release ignores it, whereas it could not decode a new operation.
-pub(crate) const LATEST_MARK: TopicIdPartition = (TopicId(0), 0);
-
 /// The positions at which one group continues in partitions where it has no committed offset.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]

@@ -74,9 +74,6 @@ pub(crate) trait NodeHooks: Replication {
     /// Returns the replica counts of the Raft group of `shard` as of the node's last check, or zeros if they are unknown.
     fn replica_counts(&self, shard: ShardKey) -> ReplicaCounts;
 
-    /// Returns whether every member has `capability`, or `None` while a node that has just started waits for their reports.
-    fn supports(&self, capability: Capability) -> Option<bool>;
-
     /// Returns whether this node's disk was full at the last check. Its replicas then fall behind until space is freed.
     fn is_disk_full(&self) -> bool;
 
@@ -101,11 +98,10 @@ pub(crate) trait NodeHooks: Replication {
     fn deletion_time(&self, own: Timestamp) -> Option<Timestamp>;
 
     /// Returns an ID that places a new queue's state in a lightly loaded shard, given the IDs of the topics that exist.
-    /// Returns `None` if it must stay in the metadata shard. May block for a moment in a new cluster.
+    /// Returns `None` if the node has stopped. May block for a moment in a new cluster.
     fn spread_id(&self, topics: &SortedSet<TopicId>, random: u64) -> Option<TopicId>;
 
-    /// Blocks until this node has applied all that the metadata shard had committed before the call. Needs
-    /// [`Capability::SpreadQueues`], or a topic that proves it.
+    /// Blocks until this node has applied all that the metadata shard had committed before the call.
     ///
     /// # Errors
     /// [`Error::Timeout`](crate::Error::Timeout) without a quorum.
@@ -116,40 +112,8 @@ pub(crate) trait NodeHooks: Replication {
     fn committed_end(&self, shard: ShardKey, place: TopicIdPartition) -> Option<Offset>;
 
     /// Queues the admission of a producer, given by its ID and epoch, whose transaction was open at the offset `since`. It is
-    /// proposed with the next batch. Does nothing before [`Capability::LeaderAdmissions`]. Never blocks.
+    /// proposed with the next batch. Never blocks.
     fn admit_since(&self, shard: ShardKey, place: TopicIdPartition, producer: (i64, i16), since: Offset);
-}
-
-/// Something that the nodes of an earlier release cannot do.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Capability {
-    /// Storing the members of groups.
-    StoredMembers,
-    /// The messages between nodes that serve transactions on behalf of the coordinator.
-    ForwardedTransactions,
-    /// Reading the state of parked jobs (F-51).
-    ParkedJobs,
-    /// Restoring a group that has both a leader and owner entries (F-69).
-    GroupLeaders,
-    /// Reading the failures of jobs, the offsets of their IDs and the pause of a queue (F-74), and their messages.
-    SteeredJobs,
-    /// Reading a source's notes about its tables (F-75), and following the header `hw-table`.
-    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code, reason = "for database sources"))]
-    TableStates,
-    /// Keeping the state of queues outside the metadata shard (F-76), and the messages that come with that.
-    SpreadQueues,
-    /// Admitting a producer with the first batch of its transaction.
-    LeaderAdmissions,
-    /// Reading and applying the deletion of a producer name (F-19).
-    DeletedNames,
-    /// Reading the outcomes of jobs and the entries of dead ones (F-81), and redriving jobs as new records.
-    JobOutcomes,
-    /// The calls of a worker session that only the handles of nodes make.
-    ForwardedQueues,
-    /// Reading the partition count at a group's start (F-82).
-    PartitionCounts,
-    /// The call with which a worker goes on with its jobs in a new session.
-    ResumedJobs,
 }
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.
@@ -329,11 +293,6 @@ impl Role {
         if self.is_standalone() { Some(0) } else { self.node()?.term() }
     }
 
-    /// Returns [`NodeHooks::supports`] on a node. Any other broker shares no state with an earlier release.
-    pub(crate) fn supports(&self, capability: Capability) -> Option<bool> {
-        self.node().map_or(Some(true), |node| node.supports(capability))
-    }
-
     /// Returns the time against which to measure the age of data, or `None` if nothing may be deleted for its age yet. See
     /// [`NodeHooks::deletion_time`].
     pub(crate) fn deletion_time(&self, own: Timestamp) -> Option<Timestamp> {
@@ -430,19 +389,6 @@ impl Replicated {
     pub(crate) fn raise_epoch(&self, producer_id: i64, epoch: i16) -> Result<()> {
         self.by().change(self.shard, ControlCommand::RaiseEpoch { place: self.place, producer_id, epoch }).map(drop)
     }
-}
-
-/// Adds `partitions` to a producer's transaction, so that all their replicas accept its batches until the transaction
-/// ends. `coordinator` is the epoch of the transaction coordinator.
-///
-/// # Errors
-/// The errors of [`Replication::change_all`].
-pub(crate) fn admit(partitions: &[&Replicated], producer_id: i64, epoch: i16, coordinator: i32) -> Result<()> {
-    let admission = |partition: &&Replicated| {
-        (partition.shard, ControlCommand::Admit { place: partition.place, producer_id, epoch, coordinator })
-    };
-    let admissions = partitions.iter().map(admission).collect();
-    partitions.first().map_or(Ok(()), |first| first.by().change_all(admissions))
 }
 
 /// A replicated command other than an append.

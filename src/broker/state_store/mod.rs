@@ -1,7 +1,6 @@
 //! Key-value tables that persist in internal changelog topics, and the tables of ACLs, quotas, share groups,
 //! and group and broker settings built on them.
 
-pub(crate) mod prepared_gaps;
 pub(crate) mod writer_fence;
 pub(crate) mod changelog;
 pub(crate) mod table;

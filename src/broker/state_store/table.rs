@@ -94,7 +94,7 @@ impl<T: Table> StateStore<T> {
     /// # Errors
     /// [`Error::Unsupported`] in a cluster client, whose own table is always empty.
     pub(crate) fn table_to_list(&self) -> Result<&T> {
-        self.registry.context().check_not_cluster_client().map(|()| &self.table)
+        self.registry.context().check_has_data().map(|()| &self.table)
     }
 
     /// Changes the table: calls `decide` with its current content, applies the returned entries, and blocks until they
@@ -106,7 +106,7 @@ impl<T: Table> StateStore<T> {
     /// - If only the fsync fails, the change is in effect but may be lost in a power failure.
     /// - [`Error::Timeout`] if the cluster has no quorum. The change may still be committed.
     pub(crate) fn change(&self, mut decide: impl FnMut(&T) -> Result<Vec<T::Entry>>) -> Result<()> {
-        self.registry.context().check_not_cluster_client()?;
+        self.registry.context().check_has_data()?;
         if !self.registry.context().role().is_standalone() {
             return self.change_replicated(decide);
         }

@@ -16,7 +16,6 @@ use crate::batch::filler;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::state_store::prepared_gaps;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
@@ -102,13 +101,11 @@ impl WriterFence {
     pub(crate) fn new(partition: &Arc<Partition>) -> Result<Self> {
         let (bytes, max_timestamp) = (&mut filler(GAP)[..], Timestamp(0));
         let gap = EncodedBatch { bytes, count: GAP, max_timestamp };
-        let end = match prepared_gaps::get(partition.name().topic.as_str())? {
-            Some(end) => end,
-            None if partition.log().partition_key().0.is_spread() => {
-                partition.start_append(gap, None, Acks::Replicated)?.wait_for_ack(partition)? + u64::from(GAP)
-            }
-            None => partition.append(gap)? + u64::from(GAP),
+        let base = match partition.log().partition_key().0.is_spread() {
+            true => partition.start_append(gap, None, Acks::Replicated)?.wait_for_ack(partition)?,
+            false => partition.append(gap)?,
         };
+        let end = base + u64::from(GAP);
         let state = State {
             end,
             committed: end,
@@ -356,17 +353,11 @@ pub(crate) fn catch_up(partition: &Arc<Partition>) -> Result<()> {
 /// [`Error::Timeout`] without a quorum.
 #[cfg(feature = "network")]
 pub(crate) fn current_ends(partitions: &[&Arc<Partition>]) -> Result<Vec<Offset>> {
-    use crate::broker::partition::replication::Capability;
-
     /// Leaders answer without an fsync, but are asked one after another. Raft entries serve all partitions at once.
     const LEADERS_ASKED_MAX: usize = 4;
 
-    let ask_leader = |partition: &&Arc<Partition>| {
-        let can_answer = partition.replicated()?.role.supports(Capability::LeaderAdmissions)?;
-        if can_answer { leader_end(partition) } else { None }
-    };
     if partitions.len() <= LEADERS_ASKED_MAX
-        && let Some(ends) = partitions.iter().map(ask_leader).collect()
+        && let Some(ends) = partitions.iter().map(|partition| leader_end(partition)).collect()
     {
         return Ok(ends);
     }

@@ -53,7 +53,7 @@ pub(crate) fn is_node_dir(fs: &dyn Fs, dir: &Path) -> Result<bool> {
 
 /// Returns the error for a call that a remote broker cannot serve.
 pub(crate) fn needs_the_data() -> Error {
-    let what = "this broker is a cluster client or is connected to a listener; make this call on the broker that has the \
+    let what = "this broker is connected to a listener; make this call on the broker that has the \
                 data, or on one of the cluster's nodes";
     Error::Unsupported { what: what.into() }
 }
@@ -179,11 +179,11 @@ impl BrokerContext {
         if self.is_closed.load(Ordering::Acquire) { Err(Error::Closed { what: "the broker" }) } else { Ok(()) }
     }
 
-    /// Returns an error if this broker is a cluster client, which stores no data of its own.
+    /// Returns an error if this broker is remote, and so stores no data of its own.
     ///
     /// # Errors
     /// [`Error::Unsupported`].
-    pub(crate) fn check_not_cluster_client(&self) -> Result<()> {
+    pub(crate) fn check_has_data(&self) -> Result<()> {
         if self.role().is_remote() { Err(needs_the_data()) } else { Ok(()) }
     }
 

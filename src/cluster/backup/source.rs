@@ -94,8 +94,8 @@ impl Nodes {
     }
 }
 
-/// A connection to the running cluster. It introduces itself as a node that is not a member yet, because a cluster client
-/// may not read internal topics. All methods block, and each RPC is retried on other nodes until the request timeout.
+/// A connection to the running cluster. It introduces itself as a node that is not a member yet.
+/// All methods block, and each RPC is retried on other nodes until the request timeout.
 pub(super) struct Source {
     nodes: Arc<Nodes>,
     /// Always set, except in `drop`.
@@ -133,8 +133,7 @@ impl Source {
         let (nodes, router) = (Arc::clone(&self.nodes), &self.nodes.router);
         let found = router.wait_blocking(async move {
             let request = Request::Client(ClientRequest::Metadata { seen: None, after: 0, hold_ms: 0 });
-            // A starting node of an earlier release lists no shards, which would make their partitions look empty.
-            let accept = |found: Option<ClusterMetadata>| found.filter(|found| !found.leaders.is_empty());
+            let accept = |found: Option<ClusterMetadata>| found;
             nodes.call_any(0, &request, 2 * ATTEMPT_TIMEOUT, nodes.deadline(), accept).await
         })?;
         router.set_topology(Topology::from(&found));
@@ -197,17 +196,11 @@ fn is_intact(batch: &Batch) -> bool {
 async fn fetch_snapshot(nodes: &Nodes, shard: ShardId) -> Result<ShardSnapshot> {
     let (mut bytes, mut checksum, late) = (Vec::new(), 0, nodes.deadline());
     let unsupported = |reason: &str| Error::Unsupported {
-        what: format!("cannot back up shard {shard}: {reason}; all nodes must run a release with cluster backups"),
+        what: format!("cannot back up shard {shard}: {reason}; use the backup tool of the cluster's release"),
     };
-    // Nodes of earlier releases refuse the newer forms of the request. An older form would make a newer node raise an alert.
-    let mut refusals = 0;
     loop {
         let from = bytes.len() as u64;
-        let request = Request::Client(match refusals {
-            0 => ClientRequest::SnapshotForLevel { shard, from, level: FEATURE_LEVEL },
-            1 => ClientRequest::SnapshotForQueues { shard, from },
-            _ => ClientRequest::CurrentSnapshot { shard, from },
-        });
+        let request = Request::Client(ClientRequest::SnapshotForLevel { shard, from, level: FEATURE_LEVEL });
         let accept = |page: Result<SnapshotPage, Fault>| match page {
             Ok(page) => Some(Ok(page)),
             Err(Fault::Refused(reason)) => Some(Err(unsupported(&reason))),
@@ -216,10 +209,6 @@ async fn fetch_snapshot(nodes: &Nodes, shard: ShardId) -> Result<ShardSnapshot> 
         let way_out = "every shard needs a quorum, and its leader some free disk space; check the cluster's status";
         let page = nodes.call_any(shard, &request, BULK_TIMEOUT, late, accept).await;
         let page = page.map_err(|error| explain(error, "asking a shard's leader for the backup", way_out))?;
-        if page.is_err() && refusals < 2 {
-            refusals += 1;
-            continue;
-        }
         let page = page?;
         if !bytes.is_empty() && page.checksum != checksum {
             bytes.clear();

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
 use crate::alert::Alert;
-use crate::broker::partition::producer_state::snapshot::without_markers;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::client::SnapshotPage;
 use crate::cluster::protocol::node::{Fault, encode};
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::snapshot::ShardSnapshot;
+use crate::common::release::PREVIOUS_RELEASE;
 use crate::platform::sync::plain::Mutex;
 
 /// The size of a page, which is half the limit of an RPC.
@@ -38,34 +38,36 @@ pub(super) async fn current_snapshot(node: &Node, shard: ShardId, from: u64) -> 
         }
     };
     timeout(SNAPSHOT_WAIT, catching_up).await.map_err(|_| Fault::NotReady)?;
-    let read = blocking(|| ShardSnapshot::read(node.registry().context(), shard).map(|it| encode(&for_backup(it))));
+    let read = blocking(|| ShardSnapshot::read(node.registry().context(), shard).map(|it| encode(&it)));
     let whole = read.map_err(|_| Fault::NotReady)?;
     let rest = usize::try_from(from).ok().and_then(|from| whole.get(from..)).unwrap_or_default();
     let bytes = Bytes::copy_from_slice(&rest[..rest.len().min(PAGE_BYTES)]);
     Ok(SnapshotPage { checksum: crc32fast::hash(&whole), is_last: bytes.len() == rest.len(), bytes })
 }
 
-/// The time of the last alert about an old backup tool. The lock guards only this field.
+/// The time of the last alert about a refused caller. The lock guards only this field.
 #[derive(Default)]
 struct LastAlert(Mutex<Option<Instant>>);
 
-/// Returns the refusal for a backup tool that would copy queues wrongly, and raises an alert.
+/// Returns the refusal for a backup tool that is too old, and raises an alert.
 pub(super) fn refuse_old_tool(node: &Node) -> Fault {
-    const REASON: &str = "the cluster has queues that need a backup tool of 0.1.3 or later";
-    raise_alert(node, format!("a backup was refused, because {REASON}; upgrade the tool to the cluster's release"));
-    Fault::Refused(REASON.into())
+    let reason = format!("the backup tool is older than {PREVIOUS_RELEASE}; upgrade the tool to the cluster's release");
+    alert_rarely(node, format!("a backup was refused, because {reason}"));
+    Fault::Refused(reason)
 }
 
-/// Raises an alert if the cluster writes formats that a backup tool of feature level `level` cannot read.
+/// Raises an alert if the cluster writes formats that a backup tool of feature level `level` may be unable to read.
 pub(super) fn report_old_tool(node: &Node, level: u32) {
-    if node.proposals().levels.feature_level() > Some(level) {
-        let problem = "a backup tool of an earlier release is in use, and fails on this release's queues and groups; upgrade the tool";
-        raise_alert(node, problem.into());
+    if node.proposals().levels.lowest() > Some(level) {
+        alert_rarely(
+            node,
+            "a backup tool of the previous release is in use, and may fail on newer data; upgrade the tool".into(),
+        );
     }
 }
 
-/// Raises at most one alert a minute. A backup tool usually runs unattended, so its own error may go unnoticed.
-fn raise_alert(node: &Node, problem: String) {
+/// Raises at most one alert a minute. A refused program often runs unattended, so its own error may go unnoticed.
+pub(crate) fn alert_rarely(node: &Node, problem: String) {
     let last = node.broker().extension(LastAlert::default);
     let mut last = last.0.lock();
     if last.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
@@ -73,15 +75,4 @@ fn raise_alert(node: &Node, problem: String) {
         drop(last);
         node.registry().context().alerts.raise(Alert::ClusterProblem { problem });
     }
-}
-
-/// Removes the recent transaction markers, which a backup does not need and the tool of 0.1.2 cannot read.
-fn for_backup(mut snapshot: ShardSnapshot) -> ShardSnapshot {
-    for partition in &mut snapshot.partitions {
-        if let Some(producers) = without_markers(&partition.producers) {
-            partition.producers = producers;
-        }
-    }
-    snapshot.children = snapshot.children.into_iter().map(|(shard, child)| (shard, for_backup(child))).collect();
-    snapshot
 }

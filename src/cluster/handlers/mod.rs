@@ -1,5 +1,5 @@
 //! Handlers for RPCs from other nodes and from cluster clients.
 
-mod backup;
+pub(crate) mod backup;
 pub(crate) mod client;
 pub(crate) mod node;

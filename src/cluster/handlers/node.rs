@@ -12,13 +12,13 @@ use crate::broker::group::remote::member_messages::{CoordinatorError, JoinKind};
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::metadata::Entry;
-use crate::cluster::compat::FEATURE_LEVEL;
+use crate::cluster::compat::{FEATURE_LEVEL, PEER_LEVEL_MIN, outdated_node};
+use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
-use crate::cluster::node::{Node, is_upgraded};
 use crate::cluster::protocol::compat;
 use crate::cluster::protocol::node::{
-    ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, BootstrapConfig, Deletions, Fault, Installed, NodeInfo, PeerReport,
-    PlainBootstrapConfig, Replica, Request, ShardInfo, encode,
+    ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, BootstrapConfig, Deletions, Fault, Installed, NodeInfo, PeerReport, Replica,
+    Request, ShardInfo, UNKNOWN_REQUEST, encode,
 };
 use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{Item, RawPartitionKey, place, raw};
@@ -30,7 +30,7 @@ use crate::cluster::raft::state_machine::{RecordFetcher, install_snapshot};
 use crate::cluster::raft::{NodeId, Raft, ShardId, Types, Vote};
 use crate::cluster::recovery::survey;
 use crate::cluster::rpc::transport::BoxFuture;
-use crate::cluster::rpc::{Hello, Lane, relay};
+use crate::cluster::rpc::{Lane, relay};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
 use crate::common::sorted::CompactSort;
@@ -38,6 +38,7 @@ use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::Cursor;
 use crate::log::writer::EncodedBatch;
 use crate::queue::builder::QueueRegistry;
+use crate::wire::native::previous;
 use crate::wire::native::queue::CallError;
 
 /// How long an incoming AppendEntries request waits for the local replica to apply its backlog of committed entries.
@@ -48,10 +49,9 @@ const BACKLOG_WAIT: Duration = Duration::from_secs(1);
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl Node {
-    /// Handles a request from the node `from` or a cluster client, and returns the encoded response.
+    /// Handles a request from the node `from` or a backup, and returns the encoded response.
     pub(crate) async fn handle_request(self: Arc<Self>, from: NodeId, request: Vec<u8>) -> Vec<u8> {
-        let is_visitor = from == Hello::CLIENT;
-        if let Some((target, lane, inner)) = relay::decode_request(&request).filter(|_| !is_visitor) {
+        if let Some((target, lane, inner)) = relay::decode_request(&request) {
             let Some(address) = self.address_of(0, target) else { return relay::encode_response(None) };
             // The caller cancels the request when its own timeout has passed.
             return relay::encode_response(
@@ -59,15 +59,15 @@ impl Node {
             );
         }
         let refuse = |reason: &str| encode(&Err::<(), Fault>(Fault::Refused(reason.into())));
-        let Some(request) = decode_shared::<Request>(request) else {
-            return refuse(compat::UNKNOWN_REQUEST);
+        let Some(mut request) = decode_shared::<Request>(request) else {
+            return refuse(UNKNOWN_REQUEST);
         };
-        if is_visitor && !request.is_allowed_for_clients() {
-            return refuse("only a node may make this request"); // CLIENT-1
+        compat::decode_request(&mut request);
+        // The check of an outdated member is answered, so that it shows this node's release.
+        if let Some(reason) = self.peer_table.outdated(from).filter(|_| !matches!(request, Request::Applied { .. })) {
+            return refuse(&reason);
         }
-        let is_join =
-            matches!(request, Request::Join { .. } | Request::JoinWithLayout { .. } | Request::JoinWithLevel { .. });
-        if (is_visitor || is_join) && self.is_recovering() {
+        if matches!(request, Request::JoinWithLevel { .. }) && self.is_recovering() {
             return Vec::new(); // RECOVERY-1
         }
         match request {
@@ -115,15 +115,12 @@ impl Node {
             Request::BootstrapWithLayout { config, initial_members } => {
                 encode(&self.accept_bootstrap(config, initial_members))
             }
-            Request::Join { .. } if is_upgraded(&self) => refuse(compat::JOIN_REFUSAL),
-            Request::Join { name, address, attempt } => {
-                encode(&self.admit_node(name, address, attempt).await.map(PlainBootstrapConfig::from))
+            Request::Join => refuse(&outdated_node("that is joining", 0)),
+            Request::JoinWithLayout => refuse(&outdated_node("that is joining", 3)),
+            Request::JoinWithLevel { name, level, .. } if level < PEER_LEVEL_MIN => {
+                refuse(&outdated_node(&name, level))
             }
-            Request::JoinWithLayout { .. } if self.metadata_state().is_some_and(|state| state.down().is_some()) => {
-                refuse(compat::JOIN_REFUSAL)
-            }
-            Request::JoinWithLayout { name, address, attempt }
-            | Request::JoinWithLevel { name, address, attempt, .. } => {
+            Request::JoinWithLevel { name, address, attempt, .. } => {
                 encode(&self.admit_node(name, address, attempt).await)
             }
             Request::WatchShards(watch) => encode(&self.led_shards.watch(&self, watch).await),
@@ -167,12 +164,11 @@ impl Node {
                 &self.run_blocking(|| self.broker().handle_group_admin(&inquiry).map_err(CoordinatorError::from)).await,
             ),
             Request::Queue(request) => encode(&Ok::<_, Fault>(Box::pin(self.serve_queue(&request)).await)),
-            Request::QueueAdmin { queue, command } => {
-                let reply = Box::pin(self.serve_queue_admin(&queue, &command, "")).await;
-                encode(&Ok::<_, Fault>(reply.map_err(|error| error.to_string())))
-            }
+            Request::QueueAdmin => refuse(UNKNOWN_REQUEST),
             Request::QueueAdminFor { queue, command, principal } => {
                 let reply = Box::pin(self.serve_queue_admin(&queue, &command, &principal)).await;
+                let reply =
+                    if self.proposals().levels.are_current() { reply } else { reply.map(previous::encode_reply) };
                 encode(&Ok::<_, Fault>(reply.map_err(CallError::from)))
             }
             Request::Recovery(request) => Box::pin(survey::serve(&self, request)).await,

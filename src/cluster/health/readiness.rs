@@ -57,14 +57,7 @@ impl Readiness {
 fn unplaced(node: &Node, id: NodeId) -> Option<String> {
     let (state, members) = (&node.shard(0).state, node.members());
     let (placement, roster) = (state.placement(), state.roster());
-    let is_planned = match state.has_roster() {
-        true => roster.profiles.contains_key(&id) && !roster.absent.contains(&id),
-        // A leader of an earlier release lists no members, and may leave one without replicas.
-        false => {
-            placement.voters.iter().any(|it| it.contains(&id))
-                || members.len() > placement.replication_factor.max(3) as usize
-        }
-    };
+    let is_planned = roster.profiles.contains_key(&id) && !roster.absent.contains(&id);
     let is_known = node.in_sync(0).contains(&id) && placement.voters.len() == node.rafts().len();
     if !is_planned || !is_known {
         return Some("this node does not know yet which replicas it must have".into());

@@ -21,7 +21,7 @@ pub(crate) fn without_partitions(node: &Node) -> ClusterSnapshot {
             false => conditions.get(&id).is_some_and(|condition| *condition != Condition::Healthy),
         };
         let zone = profiles.remove(&id).and_then(|profile| profile.zone);
-        let version = node.liveness().versions.get(&id).cloned();
+        let version = node.liveness().reports.get(&id).map(|report| report.version.clone());
         MemberSnapshot { id, name: member.name, zone, is_up, is_leaving: member.is_leaving, is_stalled, version }
     });
     let identity = node.identity();

@@ -15,6 +15,7 @@ pub(crate) fn own(node: &Node) -> Vec<String> {
     );
     let detours = node.peers().detours();
     let members = node.members();
+    warnings.extend(members.keys().filter_map(|id| node.peer_table.outdated(*id)));
     let recorded = node.identity().and_then(|identity| members.get(&identity.node)).map(|member| &member.name);
     if let Some(recorded) = recorded.filter(|it| *it != name && members.values().any(|other| other.name == *name)) {
         warnings.push(format!(

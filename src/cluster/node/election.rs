@@ -8,7 +8,6 @@
 //! - ELECTION-1: a replica campaigns only if a quorum has no leader and has no longer log. It asks first, which changes
 //!   nothing on any node, so it can ask again soon.
 //! - ELECTION-2: a replica campaigns in a term above that of every voter that answered.
-//! - ELECTION-3: a node of a release without pre-votes counts as agreeing. Its real vote then decides.
 //!
 //! These rules affect only how soon a leader is elected. Safety rests on the real votes.
 
@@ -160,7 +159,6 @@ impl Node {
                     granted.extend(is_granted.then_some(node));
                     highest = if vote > highest { vote } else { highest };
                 }
-                Some((node, Err(Fault::Refused(_)))) => _ = granted.insert(node), // ELECTION-3
                 Some((_, Err(_))) | None => {}
             }
         }

@@ -26,15 +26,11 @@ const OUTAGES_KEPT: Duration = Duration::from_secs(300);
 pub(crate) struct Liveness {
     members: SortedMap<NodeId, MemberProgress>,
     fenced: SortedSet<NodeId>,
-    /// Whether every member is known to run a release that looks up the leader epochs in batches (format rule F-41).
-    pub(crate) has_batch_epochs: bool,
-    /// The last report of each member that has sent one. Earlier releases send none.
+    /// The last report of each member that has sent one.
     pub(crate) reports: SortedMap<NodeId, StorageReport>,
-    /// The release that each member ran when it last responded.
-    pub(crate) versions: SortedMap<NodeId, String>,
     /// The time since which each fenced member has been fenced.
     fenced_since: SortedMap<NodeId, Instant>,
-    /// The last report of each member that has feature level 4.
+    /// The last report of each member that has sent one.
     pub(crate) node_reports: SortedMap<NodeId, NodeReport>,
     /// The members that have not responded to the last check, which may be an extra one.
     pub(crate) silent: SortedSet<NodeId>,

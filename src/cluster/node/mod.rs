@@ -182,7 +182,7 @@ impl Node {
         let seeds = vec![settings.address.clone()];
         let routes = Router::new(peers.clone(), seeds, settings.request_timeout, READ_AHEAD_DEFAULT as usize);
         let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
-        proposals.levels.expect_feature_levels();
+        proposals.levels.expect_reports();
         let known = Identity::read(context)?;
         if known.is_none() && !registry.names().is_empty() {
             return Err(Error::InvalidConfig {
@@ -621,11 +621,6 @@ impl Node {
         let metrics = self.rafts()[shard as usize].metrics();
         self.shard_changes.until(|| ready(&metrics.borrow())).await
     }
-}
-
-/// Returns whether `node` knows that all members, including future ones, have feature level 3.
-pub(crate) fn is_upgraded(node: &Node) -> bool {
-    !node.proposals().layout().is_plain() || node.metadata_state().is_some_and(|state| state.has_roster())
 }
 
 /// Returns a random 128-bit ID.

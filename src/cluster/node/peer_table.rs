@@ -37,9 +37,24 @@ struct State {
     lacks_peers: bool,
     /// Whether this node reaches other members, and none has called it for several seconds.
     is_unreachable: bool,
+    /// The members that ran too old a release when they last responded, each with the reason to refuse it.
+    outdated: SortedMap<NodeId, String>,
 }
 
 impl PeerTable {
+    /// Returns the reason to refuse `node`, if its release is too old.
+    pub(crate) fn outdated(&self, node: NodeId) -> Option<String> {
+        self.0.lock().outdated.get(&node).cloned()
+    }
+
+    pub(crate) fn set_outdated(&self, node: NodeId, reason: Option<String>) {
+        let outdated = &mut self.0.lock().outdated;
+        match reason {
+            Some(reason) => outdated.insert(node, reason),
+            None => outdated.remove(&node),
+        };
+    }
+
     /// Returns the address at which `node` last responded, if it has since this node started.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
         self.0.lock().addresses.get(&node).cloned()

@@ -146,8 +146,15 @@ impl NetworkFactory {
         request: &Request,
         timeout: Duration,
     ) -> Result<T, NetworkError> {
-        let answer = self.peers.call(address, lane, encode(request), timeout).await;
-        let answer = answer.map_err(|error| NetworkError::new(&error)).and_then(|answer| {
+        let answer = match request.replica().and_then(|replica| self.peer_table.outdated(replica.node)) {
+            Some(reason) => Err(AnyError::error(reason).into()),
+            None => self
+                .peers
+                .call(address, lane, encode(request), timeout)
+                .await
+                .map_err(|error| NetworkError::new(&error)),
+        };
+        let answer = answer.and_then(|answer| {
             decode(&answer).ok_or_else(|| {
                 AnyError::error("cannot decode the response; the peer may run an incompatible release").into()
             })

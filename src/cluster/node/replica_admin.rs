@@ -14,7 +14,7 @@ use crate::common::types::TopicId;
 use crate::platform::time::Deadline;
 
 /// How long a change waits for a cluster that has just started to find that all members have this release.
-const UPGRADE_WAIT: Duration = Duration::from_secs(5);
+const PLACEMENT_WAIT: Duration = Duration::from_secs(5);
 
 /// The changes, as calls that block until they are committed.
 #[derive(Clone, Copy)]
@@ -36,7 +36,7 @@ impl ReplicaAdmin<'_> {
 
     pub(crate) fn set_factor(self, replicas: u32) -> Result<()> {
         check_replication_factor(replicas)?;
-        self.check_upgraded(replicas)?;
+        self.wait_for_placement(replicas)?;
         while !self.commit(Item::SetReplicas { replicas })? {
             self.check_topics(replicas, "replication_factor", replicas.to_string(), "keep the replication factor")?;
         }
@@ -44,7 +44,7 @@ impl ReplicaAdmin<'_> {
     }
 
     pub(crate) fn require(self, topic: TopicId, replicas: u32) -> Result<()> {
-        self.check_upgraded(replicas)?;
+        self.wait_for_placement(replicas)?;
         if self.commit(Item::RequireReplicas { topic: topic.0, replicas })? {
             return Ok(());
         }
@@ -58,13 +58,10 @@ impl ReplicaAdmin<'_> {
         Ok(self.0.proposals().propose(ShardKey::METADATA, item).wait_blocking()? != 0)
     }
 
-    fn check_upgraded(self, replicas: u32) -> Result<()> {
-        let is_upgraded = || self.0.metadata_state().filter(|state| state.has_roster()).map(drop);
-        self.0.shard_changes().wait(Deadline::after(UPGRADE_WAIT), is_upgraded).ok_or_else(|| {
-            refusal(
-                replicas,
-                "not every member is known to run this release; start or upgrade all of them first".into(),
-            )
+    fn wait_for_placement(self, replicas: u32) -> Result<()> {
+        let is_placed = || self.0.metadata_state().filter(|state| state.has_roster()).map(drop);
+        self.0.shard_changes().wait(Deadline::after(PLACEMENT_WAIT), is_placed).ok_or_else(|| {
+            refusal(replicas, "the cluster has not placed its shards yet; try again once it has a quorum".into())
         })
     }
 

@@ -1,52 +1,74 @@
-//! The messages of earlier releases. [`cluster::compat`](crate::cluster::compat) decides when they are needed.
+//! The codec for nodes of the previous release, and the response from which a node learns the release of any other.
 
+use std::borrow::Cow;
+
+use crate::broker::group::remote::member_messages::MemberOp;
+use crate::cluster::compat::{FeatureLevels, PEER_LEVEL_MIN, outdated_node};
 use crate::cluster::protocol::node::{
-    Applied, BootstrapConfig, Fault, NodeReport, PlainBootstrapConfig, Request, StorageReport, decode,
+    Applied, BootstrapConfig, NodeReport, PlainBootstrapConfig, Request, StorageReport, decode,
 };
 use crate::common::shard_layout::Layout;
+use crate::common::types::TopicId;
+use crate::kafka::share::messages::{QueueOperation, QueueRequest};
+use crate::wire::native::previous;
 
-/// The refusal of a request that a node does not know.
-pub(crate) const UNKNOWN_REQUEST: &str = "cannot decode the request; the sender may run an incompatible release";
-/// The refusal of a node of an earlier release that wants to join.
-pub(crate) const JOIN_REFUSAL: &str = "the cluster uses features that this node's release lacks; upgrade this node";
+/// The form of [`MemberOp::StartAtLatest`] at feature level 6. No topic has this ID.
+const START_AT_LATEST: MemberOp = MemberOp::Begin((TopicId(0), 0), 0);
 
-pub(crate) fn is_unknown_request(fault: &Fault) -> bool {
-    const OF_FIRST_RELEASE: &str = "the request is none of this release";
-    matches!(fault, Fault::Refused(reason) if reason == UNKNOWN_REQUEST || reason == OF_FIRST_RELEASE)
+/// Returns `request` in a form that every member reads.
+pub(crate) fn encode_request<'r>(request: &'r Request, levels: &FeatureLevels) -> Cow<'r, Request> {
+    if levels.are_current() {
+        return Cow::Borrowed(request);
+    }
+    let mut request = request.clone();
+    match &mut request {
+        Request::Heartbeat { call, .. } => replace(&mut call.operations, &MemberOp::StartAtLatest, &START_AT_LATEST),
+        Request::Queue(QueueRequest { operation: QueueOperation::Worker { request, .. }, .. }) => {
+            previous::encode_request(request);
+        }
+        _ => {}
+    }
+    Cow::Owned(request)
 }
 
-/// The response to `Request::Applied` of any release.
+/// Undoes [`encode_request`].
+pub(crate) fn decode_request(request: &mut Request) {
+    match request {
+        Request::Heartbeat { call, .. } => replace(&mut call.operations, &START_AT_LATEST, &MemberOp::StartAtLatest),
+        Request::Queue(QueueRequest { operation: QueueOperation::Worker { request, .. }, .. }) => {
+            previous::decode_request(request);
+        }
+        _ => {}
+    }
+}
+
+fn replace(operations: &mut [MemberOp], old: &MemberOp, new: &MemberOp) {
+    operations.iter_mut().filter(|operation| *operation == old).for_each(|operation| operation.clone_from(new));
+}
+
+/// A response to `Request::Applied`.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckResponse {
     pub(crate) applied: Applied,
     pub(crate) level: u32,
-    pub(crate) storage: Option<StorageReport>,
-    pub(crate) report: Option<NodeReport>,
+    pub(crate) storage: StorageReport,
+    pub(crate) report: NodeReport,
 }
 
-pub(crate) fn decode_applied(bytes: &[u8]) -> Option<CheckResponse> {
+/// Decodes the response of the node `name`. The error says what to do about a node that is too old to work with.
+pub(crate) fn decode_applied(name: &str, bytes: &[u8]) -> Option<Result<CheckResponse, String>> {
     let (applied, rest) = postcard::take_from_bytes(bytes).ok()?;
+    // The first release sends no level.
     let (level, rest) = postcard::take_from_bytes(rest).unwrap_or((0, &[]));
-    let (storage, rest) = postcard::take_from_bytes(rest).map_or((None, &[][..]), |(it, rest)| (Some(it), rest));
-    Some(CheckResponse { applied, level, storage, report: decode(rest) })
-}
-
-/// Returns the request that gives an initial member its identity, in the oldest form that can carry it.
-pub(crate) fn bootstrap_request(config: BootstrapConfig, initial_members: Vec<(String, String)>) -> Request {
-    match config.layout.is_plain() {
-        true => Request::Bootstrap { charter: config.into(), initial_members },
-        false => Request::BootstrapWithLayout { config, initial_members },
+    if level < PEER_LEVEL_MIN {
+        return Some(Err(outdated_node(name, level)));
     }
+    let (storage, report) = decode(rest)?;
+    Some(Ok(CheckResponse { applied, level, storage, report }))
 }
 
 impl From<PlainBootstrapConfig> for BootstrapConfig {
     fn from(PlainBootstrapConfig { cluster, shards, node }: PlainBootstrapConfig) -> Self {
         Self { cluster, layout: Layout::plain(shards), node }
-    }
-}
-
-impl From<BootstrapConfig> for PlainBootstrapConfig {
-    fn from(BootstrapConfig { cluster, layout, node }: BootstrapConfig) -> Self {
-        Self { cluster, shards: layout.buckets, node }
     }
 }

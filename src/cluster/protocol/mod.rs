@@ -1,5 +1,5 @@
-//! The messages that nodes and cluster clients exchange: `node` has the top-level request type, `client` the requests
-//! of cluster clients, and `snapshot_chunk` the chunks of a snapshot transfer.
+//! The messages that nodes exchange: `node` has the top-level request type, `client` the requests
+//! of readers and backups, and `snapshot_chunk` the chunks of a snapshot transfer.
 
 pub(crate) mod client;
 pub(crate) mod snapshot_chunk;

@@ -39,6 +39,9 @@ pub(crate) const fn attempt_timeout(bytes: usize) -> Duration {
 /// The timeout of one RPC attempt that may transfer a full 8 MiB frame.
 pub(crate) const BULK_TIMEOUT: Duration = attempt_timeout(8 << 20);
 
+/// The refusal of a request that a node does not know.
+pub(crate) const UNKNOWN_REQUEST: &str = "cannot decode the request; the sender may run an incompatible release";
+
 /// An RPC request to a node. Each variant's comment names its response type.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -69,21 +72,15 @@ pub(crate) enum Request {
         after: u64,
     },
     /// Asks a node for its name, cluster ID and state, and carries the same information about the sender. Response:
-    /// `NodeInfo`, followed by a [`PeerReport`], which older releases neither send nor read.
+    /// `NodeInfo`, followed by a [`PeerReport`].
     Probe(NodeInfo),
-    /// Assigns a cluster ID and node ID to one of a new cluster's initial members, and lists the names and addresses of
-    /// all of them. Response: `Result<(), Fault>`.
+    /// The form of `BootstrapWithLayout` that the previous release sends for a single shard.
     Bootstrap {
         charter: PlainBootstrapConfig,
         initial_members: Vec<(String, String)>,
     },
-    /// Asks to join the cluster, in the form of earlier releases. Response: `Result<PlainBootstrapConfig, Fault>`.
-    Join {
-        name: String,
-        address: String,
-        /// A random ID that stays the same across retries. It distinguishes a retry from a new node with the same name.
-        attempt: u64,
-    },
+    /// Sent by a node below feature level 3 that wants to join. It is refused.
+    Join,
     /// Asks any member to commit a change to the cluster's member list through the metadata shard (shard 0). Response:
     /// `Result<u64, Fault>`.
     CommitMetadata(Item),
@@ -114,7 +111,7 @@ pub(crate) enum Request {
     ReleaseLeader(Replica, Vote),
     /// Asks whether a node has been removed from the cluster. Response: `bool`.
     HasLeft(NodeId),
-    /// A request from a cluster client, or from a member that has no replica of a partition.
+    /// A request from a backup, or from a member that has no replica of a partition.
     Client(ClientRequest),
     /// An admin request for the group coordinator. Response: `Result<GroupAdminResponse, CoordinatorError>`.
     GroupAdmin(GroupAdminRequest),
@@ -137,61 +134,53 @@ pub(crate) enum Request {
     },
     /// Asks the member with this ID and name for its applied index in each shard, to determine the in-sync replicas.
     /// `from` is the sender's address. Response: [`Applied`], followed by the feature level, a [`StorageReport`] and a
-    /// [`NodeReport`]. Earlier releases send and read only the first one to three of these.
+    /// [`NodeReport`].
     Applied {
         node: NodeId,
         name: String,
         from: String,
     },
     /// Asks whether a replica would vote for a candidate whose log ends at this entry. Response:
-    /// `Result<PreVoteResponse, Fault>`. Older releases cannot decode the request, and respond with `Fault::Refused`.
+    /// `Result<PreVoteResponse, Fault>`.
     PreVote(Replica, Option<LogId>),
     /// Asks a node to create the partitions for an `Item::Create` that is about to be proposed. Response: `()`, which
-    /// the caller only waits for. Older releases refuse the request, and create the partitions when they apply the item.
+    /// the caller only waits for.
     PrepareTopic(Item),
     /// Runs an operation of a share consumer on the node that has its queue open. Response:
-    /// `Result<QueueResponse, Fault>`. Older releases refuse the request.
+    /// `Result<QueueResponse, Fault>`.
     Queue(QueueRequest),
-    /// Runs an operator's command on the node that has the queue open. Response:
-    /// `Result<Result<QueueReply, String>, Fault>`. Older releases refuse the request.
-    QueueAdmin {
-        queue: String,
-        command: AuthorizedCommand,
-    },
+    /// Reserved. It is refused.
+    QueueAdmin,
     /// Asks for the deletions that a node with a full disk can carry out early. `after` is an index in the metadata Raft
-    /// log by which the sender's topics had been created. Response: `Result<Deletions, Fault>`. Older releases refuse the
-    /// request.
+    /// log by which the sender's topics had been created. Response: `Result<Deletions, Fault>`.
     Deletions {
         after: u64,
     },
-    /// A request of a node that recovers from a lost quorum. Older releases refuse it.
+    /// A request of a node that recovers from a lost quorum.
     Recovery(RecoveryRequest),
-    /// Works like `Bootstrap`, with any layout. Older releases refuse it.
+    /// Assigns a cluster ID and node ID to one of a new cluster's initial members, and lists the names and addresses of
+    /// all of them. Response: `Result<(), Fault>`.
     BootstrapWithLayout {
         config: BootstrapConfig,
         initial_members: Vec<(String, String)>,
     },
-    /// Works like `Join`. Response: `Result<BootstrapConfig, Fault>`. Older releases refuse it.
-    JoinWithLayout {
-        name: String,
-        address: String,
-        attempt: u64,
-    },
+    /// Sent by a node of feature level 3 that wants to join. It is refused.
+    JoinWithLayout,
     /// Asks for changes in the shards that a node leads, and waits up to a second for one. Response:
-    /// `Result<ShardChanges, Fault>`. Older releases refuse it.
+    /// `Result<ShardChanges, Fault>`.
     WatchShards(Watch),
-    /// Works like `QueueAdmin`, and charges the quota of `principal`, which is empty for the application. Response:
-    /// `Result<Result<QueueReply, CallError>, Fault>`. Releases below feature level 4 refuse it.
+    /// Runs an operator's command on the node that has the queue open, and charges the quota of `principal`, which is empty for
+    /// the application. Response: `Result<Result<QueueReply, CallError>, Fault>`.
     QueueAdminFor {
         queue: String,
         command: AuthorizedCommand,
         principal: String,
     },
-    /// Works like `JoinWithLayout`, for a node with this feature level. Releases below level 4 refuse it, like those that
-    /// follow.
+    /// Asks to join the cluster, for a node with this feature level. Response: `Result<BootstrapConfig, Fault>`.
     JoinWithLevel {
         name: String,
         address: String,
+        /// A random ID that stays the same across retries. It distinguishes a retry from a new node with the same name.
         attempt: u64,
         level: u32,
     },
@@ -230,7 +219,7 @@ pub(crate) struct StorageReport {
     pub(crate) version: String,
 }
 
-/// What a node of feature level 4 adds to its response to `Request::Applied`.
+/// What a node adds to its response to `Request::Applied`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct NodeReport {
     pub(crate) node: NodeId,
@@ -247,11 +236,12 @@ pub(crate) struct NodeReport {
 }
 
 impl Request {
-    /// Returns whether a cluster client, which is not a member of the cluster, may send this request (invariant
-    /// CLIENT-1).
-    pub(crate) fn is_allowed_for_clients(&self) -> bool {
-        matches!(self, Self::Client(_) | Self::OpenSession { .. } | Self::Heartbeat { .. } | Self::CloseSession(_))
-            || matches!(self, Self::PrepareTopic(_))
+    /// Returns the replica whose Raft state the request would change.
+    pub(crate) fn replica(&self) -> Option<Replica> {
+        match self {
+            Self::Append { replica, .. } | Self::Vote(replica, _) | Self::Install { replica, .. } => Some(*replica),
+            _ => None,
+        }
     }
 }
 
@@ -361,7 +351,7 @@ pub(crate) struct BootstrapConfig {
     pub(crate) node: NodeId,
 }
 
-/// A [`BootstrapConfig`] with a [plain](Layout::plain) layout, as earlier releases know it.
+/// A [`BootstrapConfig`] with a [plain](Layout::plain) layout.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct PlainBootstrapConfig {
     pub(crate) cluster: u128,
@@ -412,7 +402,7 @@ pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
     encode_into(message, Vec::new()).expect("encoding a message into a Vec cannot fail")
 }
 
-/// Decodes a message. Returns `None` if the bytes are not a valid `T` for this release.
+/// Decodes a message. Returns `None` if the bytes are not a valid `T` .
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }

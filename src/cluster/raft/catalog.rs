@@ -178,7 +178,7 @@ impl Catalog {
     }
 }
 
-/// Converts a topic to the form stored in snapshots and sent to cluster clients.
+/// Converts a topic to the form stored in snapshots.
 pub(crate) fn listed(name: &TopicName, entry: &Entry) -> TopicEntry {
     TopicEntry { name: name.to_string(), id: entry.id.0, config: settings(&entry.config) }
 }

@@ -283,12 +283,12 @@ pub(crate) fn place((topic, partition): RawPartitionKey) -> TopicIdPartition {
 
 /// Encodes a topic's settings for other nodes.
 pub(crate) fn settings(config: &TopicConfig) -> Settings {
-    config.stored().into_iter().chain(config.second_segment_bytes()).collect()
+    config.stored()
 }
 
 pub(crate) fn config(settings: &Settings) -> Result<Arc<TopicConfig>> {
     let mut config = TopicConfig::default();
-    // In reverse, so that the first entry of a name wins.
+    // A stored entry can have a second, rounded `segment.bytes`. The first entry of a name wins.
     settings.iter().rev().try_for_each(|(name, value)| config.load(name, value))?;
     Ok(Arc::new(config))
 }
@@ -490,17 +490,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segment_bytes_is_encoded_compatibly_for_older_nodes() {
-        for (segment_bytes, max_message_bytes) in [(1 << 20, 1 << 20), (5_000_001, 1024), (64 << 20, 100_000_000)] {
-            let real = TopicConfig { segment_bytes, max_message_bytes, ..TopicConfig::default() };
-            assert_eq!(*config(&settings(&real)).expect("known settings"), real);
-            // An older node applies the entries in order, and then checks these limits.
-            let mut older = TopicConfig::default();
-            settings(&real).iter().for_each(|(name, value)| older.load(name, value).expect("a known setting"));
-            assert!(older.segment_bytes % 4096 == 0 && u64::from(max_message_bytes) <= older.segment_bytes / 4 - 64);
-            assert_eq!(older, real.for_older_nodes());
-            assert_eq!(older, older.for_older_nodes());
-        }
-        assert_eq!(settings(&TopicConfig::default()).len(), 15, "the settings that older nodes know, once each");
+    fn first_of_two_segment_sizes_counts() {
+        let real = TopicConfig { segment_bytes: 5_000_001, ..TopicConfig::default() };
+        let mut stored = settings(&real);
+        stored.push(("segment.bytes".into(), "5001216".into()));
+        assert_eq!(*config(&stored).expect("known settings"), real);
     }
 }

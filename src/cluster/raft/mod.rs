@@ -20,6 +20,7 @@ pub(crate) mod command;
 mod record_ages;
 pub(crate) mod wal;
 pub(crate) mod snapshot;
+mod alteration;
 pub(crate) mod catalog;
 pub(crate) mod state_machine;
 pub(crate) mod stager;

@@ -157,7 +157,7 @@ impl PartitionSnapshot {
     }
 }
 
-/// A topic's name, ID and settings, as stored in a snapshot and sent to cluster clients.
+/// A topic's name, ID and settings, as stored in a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct TopicEntry {
     pub(crate) name: String,

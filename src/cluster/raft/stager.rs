@@ -35,11 +35,7 @@ impl Stager {
     /// Stages the large batches of `entries`, which are about to be appended to the log of `shard`.
     pub(crate) fn stage(&self, wal: &Arc<Wal>, shard: ShardId, entries: &[Entry]) -> Vec<StagedBatch> {
         let mut staged = Vec::new();
-        // Until all members have this release, any of them may go back to one that cannot read such a log.
-        if !entries.iter().flat_map(items_of).any(|item| self.is_large(item))
-            || !self.metadata.has_roster()
-            || !self.has_room()
-        {
+        if !entries.iter().flat_map(items_of).any(|item| self.is_large(item)) || !self.has_room() {
             return staged;
         }
         let owner: Arc<dyn StagingOwner> = Arc::<Wal>::clone(wal);

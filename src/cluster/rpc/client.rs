@@ -76,7 +76,7 @@ impl RpcClient {
         links.iter().flat_map(SortedMap::values).for_each(|held| held.task.abort());
     }
 
-    /// Notes that the node at `address` advertises another one (RPC-5). An earlier release does not say so in its handshake.
+    /// Notes that the node at `address` advertises another one (RPC-5).
     pub(crate) fn mark_alias(&self, address: &str) {
         self.0.state.lock().links.iter().filter_map(|links| links.get(address)).for_each(|held| held.link.mark_alias());
     }

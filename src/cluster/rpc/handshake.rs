@@ -7,8 +7,7 @@
 //! ```
 //!
 //! All numbers are little-endian. The first eight bytes have the same layout in every version, so that incompatible
-//! peers can report the mismatch. A later version may append bytes, which earlier ones skip. Releases before 0.1.3
-//! send no addresses. An address only makes the client dial again; it does not authenticate the peer.
+//! peers can report the mismatch. An address only makes the client dial again; it does not authenticate the peer.
 
 use std::io;
 
@@ -32,12 +31,13 @@ const REMOVED: u8 = 3;
 pub(crate) struct Hello {
     /// The caller's cluster ID, or 0 if it has none yet.
     pub(crate) cluster: u128,
-    /// The caller's node ID, or 0 if it has none yet. A cluster client sends [`CLIENT`](Self::CLIENT).
+    /// The caller's node ID, or 0 if it has none yet.
     pub(crate) node: u64,
 }
 
 impl Hello {
-    pub(crate) const CLIENT: u64 = u64::MAX;
+    /// What `Broker::connect` of release 0.1.5 sends to a cluster port.
+    pub(crate) const APPLICATION: u64 = u64::MAX;
 }
 
 /// The reason why a server rejected a handshake. Retrying does not help.
@@ -59,6 +59,8 @@ pub(crate) enum HandshakeError {
     },
     #[error("this node was removed from the cluster and its ID cannot be reused; join with an empty data directory")]
     Removed,
+    #[error("a cluster port serves no applications; connect to a listener")]
+    Application,
 }
 
 impl HandshakeError {
@@ -69,6 +71,7 @@ impl HandshakeError {
             Self::OtherVersion { version } => (OTHER_VERSION, version.into()),
             Self::OtherCluster { cluster } => (OTHER_CLUSTER, cluster),
             Self::Removed => (REMOVED, 0),
+            Self::Application => (OTHER_VERSION, 0),
         }
     }
 }
@@ -81,9 +84,12 @@ pub(super) async fn client_handshake(
     dialled: &str,
 ) -> io::Result<Result<String, HandshakeError>> {
     // Ignore a write error. If the server has closed the connection, the read fails too and may carry a TLS alert.
-    let _ =
-        send(stream, &[&hello.cluster.to_le_bytes()[..], &hello.node.to_le_bytes(), encode_address(dialled)].concat())
-            .await;
+    let _ = send(
+        stream,
+        VERSION,
+        &[&hello.cluster.to_le_bytes()[..], &hello.node.to_le_bytes(), encode_address(dialled)].concat(),
+    )
+    .await;
     let (version, answer) = receive(stream).await?;
     let Some(([verdict], detail)) = answer.split_first_chunk() else { return Err(garbled("it is too short")) };
     let Some((detail, address)) = detail.split_first_chunk() else { return Err(garbled("it is too short")) };
@@ -115,7 +121,9 @@ pub(super) async fn server_handshake(
     };
     let admitted = hello.and_then(|(hello, dialled)| admits(&hello, dialled).map(|()| hello));
     let (verdict, detail) = admitted.map_or_else(HandshakeError::encode, |_| (ADMITTED, 0));
-    send(stream, &[&[verdict][..], &detail.to_le_bytes(), encode_address(address)].concat()).await?;
+    // Such a client can only be told to update. The new release then names the listener.
+    let version = VERSION + u16::from(admitted == Err(HandshakeError::Application));
+    send(stream, version, &[&[verdict][..], &detail.to_le_bytes(), encode_address(address)].concat()).await?;
     admitted.map_err(|rejection| io::Error::new(io::ErrorKind::PermissionDenied, rejection))
 }
 
@@ -131,9 +139,9 @@ fn decode_hello(bytes: &[u8]) -> io::Result<(Hello, &[u8])> {
     Ok((Hello { cluster: u128::from_le_bytes(*cluster), node: u64::from_le_bytes(*node) }, dialled))
 }
 
-async fn send(stream: &mut dyn Stream, bytes: &[u8]) -> io::Result<()> {
+async fn send(stream: &mut dyn Stream, version: u16, bytes: &[u8]) -> io::Result<()> {
     let length = u16::try_from(bytes.len()).expect("a handshake message fits a u16 length");
-    stream.write_all(&[&MAGIC[..], &VERSION.to_le_bytes(), &length.to_le_bytes(), bytes].concat()).await?;
+    stream.write_all(&[&MAGIC[..], &version.to_le_bytes(), &length.to_le_bytes(), bytes].concat()).await?;
     stream.flush().await
 }
 

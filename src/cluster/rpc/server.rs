@@ -62,8 +62,7 @@ pub(crate) struct Caller {
     pub(crate) hello: Hello,
 }
 
-/// The connection limits of the RPC server, which closes excess connections immediately. Cluster clients may use at
-/// most half of each limit, so that they cannot lock out the nodes.
+/// The connection limits of the RPC server, which closes excess connections immediately.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) connections: usize,
@@ -77,10 +76,6 @@ impl Default for Limits {
     }
 }
 
-/// The two semaphores that limit connections from cluster clients: one for all clients, and one for the connecting
-/// client's IP address.
-type ClientPermits = [Arc<Semaphore>; 2];
-
 /// Accepts and serves connections until the future is dropped, which closes all of them.
 pub(crate) async fn serve(
     mut acceptor: Box<dyn Acceptor>,
@@ -90,15 +85,13 @@ pub(crate) async fn serve(
 ) {
     let mut connections = JoinSet::new();
     let mut by_address = SortedMap::new();
-    let half = |connections: usize| Arc::new(Semaphore::new(connections.div_ceil(2)));
-    let for_visitors = half(limits.connections);
     loop {
         let accepted = acceptor.accept().await;
         while let Some(left) = connections.try_join_next() {
             let left = left.expect("connection tasks catch panics and are never aborted");
             match by_address.remove(&left) {
-                None | Some((1, _)) => {}
-                Some((there, room)) => drop(by_address.insert(left, (there - 1, room))),
+                None | Some(1) => {}
+                Some(there) => _ = by_address.insert(left, there - 1),
             }
         }
         let Ok((stream, address)) = accepted else {
@@ -107,17 +100,15 @@ pub(crate) async fn serve(
         };
         // Map IPv4-mapped IPv6 addresses to IPv4, so that each host is counted once.
         let ip = address.ip().to_canonical();
-        let known = by_address.get(&ip).cloned();
-        let (there, room) = known.unwrap_or_else(|| (0, half(limits.connections_per_address)));
+        let there = by_address.get(&ip).copied().unwrap_or(0);
         if connections.len() >= limits.connections || there >= limits.connections_per_address {
             continue;
         }
-        by_address.insert(ip, (there + 1, Arc::clone(&room)));
-        let room = [Arc::clone(&for_visitors), room];
+        by_address.insert(ip, there + 1);
         let (service, security) = (Arc::clone(&service), security.clone());
         connections.spawn(async move {
             // The error can be ignored: the client has either closed the connection or sees the failure itself.
-            let _ = caught(serve_connection(stream, address, service, &security, &room)).await;
+            let _ = caught(serve_connection(stream, address, service, &security)).await;
             ip
         });
     }
@@ -129,7 +120,6 @@ async fn serve_connection(
     address: SocketAddr,
     service: Arc<dyn Service>,
     security: &PeerSecurity,
-    for_visitors: &ClientPermits,
 ) -> io::Result<Infallible> {
     let arriving = async {
         let mut stream = security.accept(stream).await?;
@@ -144,9 +134,6 @@ async fn serve_connection(
         Ok::<_, io::Error>((stream, hello))
     };
     let (stream, hello) = timeout(HANDSHAKE_MAX, arriving).await??;
-    let is_visitor = hello.node == Hello::CLIENT;
-    let places = for_visitors.iter().filter(|_| is_visitor).map(|room| room.try_acquire());
-    let _places = places.collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
     let (reading, writing) = split(stream);
     let (outbox, batches) = unbounded_channel();
     let room = Arc::new(Semaphore::new(FLIGHT_BYTES_MAX));

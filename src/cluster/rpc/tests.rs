@@ -201,28 +201,6 @@ fn real_sockets_carry_one_megabyte() {
     });
 }
 
-#[test]
-fn cluster_clients_leave_connections_for_nodes() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let acceptor = Sockets.listen("127.0.0.1:0").await.unwrap();
-        let address = acceptor.address().to_string();
-        let limits = Limits { connections: 4, connections_per_address: 4 };
-        let serving = tokio::spawn(serve(acceptor, Arc::<TestService>::default(), PeerSecurity::Insecure, limits));
-        let come = async |node| {
-            let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: CLUSTER, node }, PeerSecurity::Insecure);
-            let is_answered = peers.call(&address, Lane::Bulk, b"ea".into(), Duration::from_secs(5)).await.is_ok();
-            (peers, is_answered)
-        };
-        let visitors = [come(Hello::CLIENT).await, come(Hello::CLIENT).await, come(Hello::CLIENT).await];
-        assert_eq!(visitors.each_ref().map(|(_, is_answered)| *is_answered), [true, true, false]);
-        let [_first, _second, refused] = visitors;
-        drop(refused);
-        assert!(come(1).await.1, "there is no room for a node");
-        serving.abort();
-    });
-}
-
 /// A log of calls: the time, the caller and callee, and whether the call succeeded.
 type CallLog = Vec<(Duration, String, bool)>;
 

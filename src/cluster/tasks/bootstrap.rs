@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::compat::{FEATURE_LEVEL, SPLIT_LEVEL};
+use crate::cluster::compat::FEATURE_LEVEL;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::compat;
-use crate::cluster::protocol::node::{BootstrapConfig, Fault, NodeInfo, PlainBootstrapConfig, Request};
+use crate::cluster::protocol::node::{BootstrapConfig, Fault, NodeInfo, Request};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::rpc::Lane;
@@ -26,7 +26,6 @@ use crate::cluster::tasks::isr_monitor;
 use crate::cluster::tasks::shared_seed::{SharedSeed, may_hide_nodes};
 use crate::common::error::Result;
 use crate::common::node_identity::Identity;
-use crate::common::shard_layout::Layout;
 use crate::common::sorted::CompactSort;
 
 /// The pause between two attempts of a new node to contact the other nodes, while it bootstraps or joins a cluster.
@@ -111,10 +110,14 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
             && !node.has_rejoin_address()
             && new.len() == expect as usize
             && new[0] == (name.clone(), address.clone())
-            && let Some(layout) = layout_for(node, &new).await
+            && let Some(releases) = check_releases(node, &new).await
         {
-            let bootstrap = BootstrapConfig { cluster: node.random_id(), layout, node: 1 };
-            return node.accept(Identity { initial_members: new, ..Identity::new(bootstrap) });
+            let Err(reason) = releases else {
+                let layout = node.config().layout_for(new.len());
+                let bootstrap = BootstrapConfig { cluster: node.random_id(), layout, node: 1 };
+                return node.accept(Identity { initial_members: new, ..Identity::new(bootstrap) });
+            };
+            rejection = Some(reason);
         }
         node.set_refusal(rejection);
         tokio::time::sleep(ROUND).await;
@@ -122,33 +125,29 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
 }
 
 async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<BootstrapConfig, Fault>> {
-    let (name, address) = (node.config().name.clone(), node.config().address.clone());
-    let (level, timeout) = (FEATURE_LEVEL, node.config().request_timeout);
-    for request in [
-        Request::JoinWithLevel { name: name.clone(), address: address.clone(), attempt, level },
-        Request::JoinWithLayout { name: name.clone(), address: address.clone(), attempt },
-    ] {
-        match node.ask(seed, Lane::Control, &request, timeout).await? {
-            Err(fault) if compat::is_unknown_request(&fault) => {}
-            joined => return Some(joined),
-        }
+    if let Err(reason) = check_release(node, seed).await? {
+        return Some(Err(Fault::Refused(reason)));
     }
-    let plain: Result<PlainBootstrapConfig, Fault> =
-        node.ask(seed, Lane::Control, &Request::Join { name, address, attempt }, timeout).await?;
-    Some(plain.map(BootstrapConfig::from))
+    let (name, address) = (node.config().name.clone(), node.config().address.clone());
+    let request = Request::JoinWithLevel { name, address, attempt, level: FEATURE_LEVEL };
+    node.ask(seed, Lane::Control, &request, node.config().request_timeout).await
 }
 
-/// Returns the shards of a new cluster in a form that all its `members` know, or `None` if one of them does not respond.
-async fn layout_for(node: &Node, members: &[(String, String)]) -> Option<Layout> {
-    let layout = node.config().layout_for(members.len());
+/// Returns the reason to refuse the node at `address` if its release is too old, or `None` if it does not respond.
+async fn check_release(node: &Node, address: &str) -> Option<Result<(), String>> {
+    let request = Request::Applied { node: 0, name: String::new(), from: String::new() };
+    let response = node.router().call(address, Lane::Control, &request, RPC_TIMEOUT).await.ok()?;
+    Some(compat::decode_applied(&format!("at {address}"), &response)?.map(drop))
+}
+
+/// Does [`check_release`] for the other initial members of a new cluster.
+async fn check_releases(node: &Node, members: &[(String, String)]) -> Option<Result<(), String>> {
     for (_, address) in members.iter().filter(|(_, address)| *address != node.config().address) {
-        let request = Request::Applied { node: 0, name: String::new(), from: String::new() };
-        let response = node.router().call(address, Lane::Control, &request, RPC_TIMEOUT).await.ok()?;
-        if compat::decode_applied(&response)?.level < SPLIT_LEVEL {
-            return Some(Layout::plain(node.config().shards.unwrap_or(layout.buckets)));
+        if let Err(reason) = check_release(node, address).await? {
+            return Some(Err(reason));
         }
     }
-    Some(layout)
+    Some(Ok(()))
 }
 
 /// Completes the bootstrap: gives every initial member its identity, starts elections and commits the member list. If
@@ -214,7 +213,7 @@ async fn assign_identities(node: &Node, identity: &Identity) -> usize {
     }
     for (id, address) in new {
         let config = BootstrapConfig { cluster: identity.cluster, layout: identity.layout, node: id };
-        let request = compat::bootstrap_request(config, identity.initial_members.clone());
+        let request = Request::BootstrapWithLayout { config, initial_members: identity.initial_members.clone() };
         let taken: Option<Result<(), Fault>> = node.ask(address, Lane::Control, &request, RPC_TIMEOUT).await;
         placed += usize::from(taken.is_some_and(|taken| taken.is_ok()));
     }

@@ -77,7 +77,7 @@ async fn catch_up(node: &Node, mut keys: Vec<ShardKey>, if_cut_off: IfCutOff) ->
     let mut synced = SortedSet::new();
     loop {
         if if_cut_off == IfCutOff::Fail && keys.iter().any(|key| node.proposals().freshness(Some(*key)).is_cut_off()) {
-            return Err(node.proposals().explain_timeout(catch_up_timeout));
+            return Err(catch_up_timeout(node.proposals().request_timeout()));
         }
         keys.retain(|key| is_awaited(node.proposals(), *key, if_cut_off));
         if keys.is_empty() {
@@ -153,14 +153,12 @@ impl KnowledgeSource for NodeKnowledge {
         self.proposals.check_running()?;
         self.proposals.router().wait_blocking(async move {
             let node = node.upgrade().ok_or(Error::Closed { what: "the broker" })?;
-            timeout(limit, catch_up(&node, shards, if_cut_off))
-                .await
-                .map_err(|_| node.proposals().explain_timeout(catch_up_timeout))?
+            timeout(limit, catch_up(&node, shards, if_cut_off)).await.map_err(|_| catch_up_timeout(limit))?
         })
     }
 
     fn timeout_error(&self) -> Error {
-        self.proposals.check_running().err().unwrap_or_else(|| self.proposals.explain_timeout(catch_up_timeout))
+        self.proposals.check_running().err().unwrap_or_else(|| catch_up_timeout(self.request_timeout()))
     }
 
     fn request_timeout(&self) -> Duration {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::compat::{FEATURE_LEVEL, REPORT_LEVEL, SPLIT_LEVEL, release_of};
+use crate::cluster::compat::FEATURE_LEVEL;
 use crate::cluster::health::warnings;
 use crate::cluster::majority_clock::corrected_time;
 use crate::cluster::node::Node;
@@ -75,10 +75,8 @@ impl IsrMonitor<'_> {
         let members = node.members();
         levels.extend(responses.iter().map(|(id, response)| (*id, response.level)));
         levels.retain(|id, _| members.contains_key(id));
-        node.proposals().levels.set_lowest_level(levels.values().copied().min().unwrap_or(FEATURE_LEVEL));
-        if levels.len() == members.len().max(1) {
-            node.proposals().levels.set_feature_levels_known();
-        }
+        let have_all_reported = levels.len() == members.len();
+        node.proposals().levels.set_lowest(levels.values().copied().min().filter(|_| have_all_reported));
         for (shard, mark) in node.shard_ids().zip(marks) {
             set_in_sync(node, shard, mark.check_in_sync(&applied_in(&responses, shard), node.leader_of(shard)));
         }
@@ -95,18 +93,11 @@ impl IsrMonitor<'_> {
         let mut liveness = node.liveness();
         liveness.record(&checks, now);
         for id in members.keys() {
-            liveness
-                .record_response(*id, responses.get(id).map(|it| it.report.as_ref().map_or(0, |it| it.incarnation)));
+            liveness.record_response(*id, responses.get(id).map(|it| it.report.incarnation));
         }
-        liveness.reports.extend(responses.iter().filter_map(|(id, it)| Some((*id, it.storage.clone()?))));
-        liveness.reports.retain(|id, _| levels.get(id) >= Some(&SPLIT_LEVEL));
-        liveness.node_reports.retain(|id, _| levels.get(id) >= Some(&REPORT_LEVEL));
-        let version = |(id, level): (&NodeId, &u32)| {
-            let reported = liveness.reports.get(id).map(|report| report.version.as_str());
-            Some((*id, reported.or(release_of(*level))?.to_owned()))
-        };
-        liveness.versions = levels.iter().filter_map(version).collect();
-        liveness.has_batch_epochs = levels.values().filter(|level| **level >= 1).count() == members.len().max(1);
+        liveness.reports.extend(responses.iter().map(|(id, it)| (*id, it.storage.clone())));
+        liveness.reports.retain(|id, _| members.contains_key(id));
+        liveness.node_reports.retain(|id, _| members.contains_key(id));
     }
 
     /// Makes an extra check. It takes back what the last regular one has found if a member has stopped or restarted since.
@@ -148,21 +139,21 @@ async fn ask_all(node: &Arc<Node>) -> Responses {
         let node = Arc::clone(node);
         asking.spawn(async move {
             if node.is(id) {
-                let (storage, report) = (Some(DiskSpace(&node).report()), Some(node.report()));
+                let (storage, report) = (DiskSpace(&node).report(), node.report());
                 return Some((id, CheckResponse { applied: node.applied(id), level: FEATURE_LEVEL, storage, report }));
             }
-            let request = Request::Applied { node: id, name: member.name, from: node.config().address.clone() };
+            let request = Request::Applied { node: id, name: member.name.clone(), from: node.config().address.clone() };
             let response = node.router().call(&member.address, Lane::Control, &request, INTERVAL).await.ok()?;
+            let response = decode_applied(&member.name, &response)?;
+            node.peer_table.set_outdated(id, response.as_ref().err().cloned());
             // Another node may have the address by now.
-            let is_other = |it: &CheckResponse| it.report.as_ref().is_some_and(|report| report.node != id);
-            Some((id, decode_applied(&response).filter(|it| !is_other(it))?))
+            Some((id, response.ok().filter(|response| response.report.node == id)?))
         });
     }
     let responses = Responses::from_iter(asking.join_all().await.into_iter().flatten());
-    // An earlier release does not tell its time, and trusts each node's clock.
     let clock = &node.registry().context().clock;
     let own = clock.own_time();
-    let times = responses.values().map(|it| it.report.as_ref().map_or(own, |report| Timestamp(report.now)));
+    let times = responses.values().map(|it| Timestamp(it.report.now));
     let (is_first, before) = (!node.proposals().clock.is_compared(), clock.now());
     if let Some(agreed) = node.proposals().clock.record(own, times.collect(), members.len()) {
         clock.correct(corrected_time(own, agreed, node.shard(0).state.places().clock().now()));
@@ -171,7 +162,7 @@ async fn ask_all(node: &Arc<Node>) -> Responses {
         }
     }
     let mut liveness = node.liveness();
-    liveness.node_reports.extend(responses.iter().filter_map(|(id, it)| Some((*id, it.report.clone()?))));
+    liveness.node_reports.extend(responses.iter().map(|(id, it)| (*id, it.report.clone())));
     liveness.silent = members.into_keys().filter(|id| !responses.contains_key(id)).collect();
     responses
 }

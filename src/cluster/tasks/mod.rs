@@ -145,9 +145,6 @@ async fn maintenance_loop(node: &Node) -> Result<Infallible> {
         for shard in node.shard_ids() {
             node.proposals().queue(shard).set_majority(node.has_quorum(shard));
         }
-        if node.shard(0).state.down().is_some() {
-            node.proposals().levels.set_level_committed();
-        }
         keep_log_short(node).await;
         let now: Vec<u64> = node.rafts().iter().map(|raft| raft.metrics().borrow().current_term).collect();
         calm = if now == terms { calm + 1 } else { 0 };
@@ -348,9 +345,7 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
         if asked.is_empty() {
             continue;
         }
-        if node.liveness().has_batch_epochs {
-            asked.iter_mut().for_each(|asked| request_leader_epoch(&mut asked.item));
-        }
+        asked.iter_mut().for_each(|asked| request_leader_epoch(&mut asked.item));
         let items = asked.iter().map(|asked| asked.item.clone()).collect();
         let late = asked[0].since + node.proposals().request_timeout();
         let at = node.entry_time().await.0;

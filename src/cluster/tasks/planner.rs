@@ -11,8 +11,8 @@
 
 use crate::cluster::balance::spread;
 use crate::cluster::config::slots_for;
+use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
-use crate::cluster::node::{Node, is_upgraded};
 use crate::cluster::protocol::node::{Condition, ShardInfo};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
@@ -29,12 +29,6 @@ pub(super) fn next_placement(node: &Node, staying: &SortedSet<NodeId>) -> Option
     staying.first()?;
     if placement.replication_factor == 0 {
         placement.replication_factor = node.config().replication_factor;
-    }
-    let have_reported = node.members().keys().all(|id| node.liveness().reports.contains_key(id));
-    if !have_reported && !is_upgraded(node) {
-        let weights = Vec::from_iter((0..layout.shards).map(|shard| u64::from(shard > 0)));
-        spread(&mut placement, &staying.iter().map(|id| (*id, Profile::default())).collect(), &weights);
-        return (placement != before).then_some(Item::Place(placement));
     }
     let (known, factor) = (state.roster(), placement.replication_factor);
     let roster = next_roster(node, staying, &known, &placement);

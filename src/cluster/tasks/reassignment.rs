@@ -39,14 +39,12 @@ pub(crate) async fn move_replicas(node: &Node) {
     }
 }
 
-/// Returns the item that commits which members are down, if that has changed and every member knows such an item.
+/// Returns the item that commits which members are down, if that has changed. The first one also starts the committed facts about
+/// the members.
 fn next_down_set(node: &Node) -> Option<Item> {
-    let (committed, members) = (node.shard(0).state.down(), node.members());
-    let liveness = node.liveness();
-    let nodes = liveness.down_after(committed.as_ref().unwrap_or(&SortedSet::new()));
-    let is_upgraded = !members.is_empty()
-        && members.keys().all(|id| liveness.node_reports.contains_key(id) && !liveness.silent.contains(id));
-    committed.map_or(is_upgraded, |committed| committed != nodes).then_some(Item::SetDown { nodes })
+    let committed = node.shard(0).state.down();
+    let nodes = node.liveness().down_after(committed.as_ref().unwrap_or(&SortedSet::new()));
+    (committed.as_ref() != Some(&nodes)).then_some(Item::SetDown { nodes })
 }
 
 /// Returns the next change that the metadata leader should commit: the members that are down, a replica assignment that

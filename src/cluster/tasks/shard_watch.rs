@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::{Fault, Request, ShardChanges, ShardInfo, Watch};
+use crate::cluster::protocol::node::{Request, ShardChanges, ShardInfo, Watch};
 use crate::cluster::raft::command::place;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{NodeId, ShardId};
@@ -83,16 +83,6 @@ async fn poll(node: Arc<Node>, mut watch: Watch, watched: Vec<ShardId>) {
                 let shards = shards.into_iter().filter(|(shard, _)| watched.contains(shard));
                 let failures = shards.filter_map(|(shard, info)| (!record(&node, shard, info)).then_some(())).count();
                 Some(version).filter(|_| failures == 0)
-            }
-            // A member of an earlier release has to be asked for each shard.
-            Some(Err(Fault::Refused(_))) => {
-                for shard in watched.iter().copied() {
-                    match node.fetch_shard_info(shard, member).await {
-                        Some(info) => _ = record(&node, shard, info),
-                        None => forget_leader(&node, shard, member),
-                    }
-                }
-                None
             }
             Some(Err(_)) | None => {
                 watched.iter().for_each(|shard| forget_leader(&node, *shard, member));

@@ -13,7 +13,6 @@ use crate::batch::txn_marker::Outcome;
 use crate::batch::{BatchBuilder, ProducerStamp};
 use crate::broker::Broker;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::changelog::Changelog;
 use crate::cluster::config::ClusterConfig;
 use crate::common::config::Visibility;
@@ -198,8 +197,6 @@ fn batch_after_transaction_end_is_rejected_by_all_nodes() {
 fn admission_that_is_delayed_past_the_abort_lets_no_batch_in() {
     let (nodes, at) = open();
     let (coordinator, other) = (&nodes[at], &nodes[(at + 1) % 3]);
-    let role = coordinator.registry().context().role();
-    until("feature level 4", || role.supports(Capability::LeaderAdmissions) == Some(true));
     let loader = Loader::begin(coordinator, "loader", TIMEOUT);
     // The partition tracks its markers only from the first round on.
     for round in 0..2 {
@@ -283,7 +280,7 @@ fn fenced_coordinator_returns_not_coordinator() {
 /// Makes a node snapshot every shard and purge its Raft log.
 fn checkpoint(node: &Broker) {
     let cluster = node.cluster().expect("a cluster");
-    for raft in cluster.node().expect("it is a member").rafts().iter() {
+    for raft in cluster.node().rafts().iter() {
         let noted = || raft.metrics().borrow().snapshot.map(|noted| noted.index);
         let applied = raft.metrics().borrow().last_applied.map(|applied| applied.index);
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");

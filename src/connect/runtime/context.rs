@@ -44,17 +44,6 @@ impl Context {
         self.control.wait(duration)
     }
 
-    /// Returns whether every node that may run a pipeline knows notes about tables and the header `hw-table`. Waits for
-    /// their reports if this node has just started.
-    #[cfg(any(feature = "postgres", feature = "sqlite"))]
-    pub(in crate::connect) fn knows_table_states(&self) -> Result<bool, ConnectorError> {
-        use crate::broker::partition::replication::Capability;
-        let supports = || self.ownership.broker().registry().context().role().supports(Capability::TableStates);
-        let mut checks = 0..1000;
-        while supports().is_none() && checks.next().is_some() && self.wait(Duration::from_millis(10)) {}
-        supports().ok_or_else(|| ConnectorError::retry("this node does not know the other nodes' releases yet"))
-    }
-
     /// Reports how many records a source has not read yet.
     pub fn set_lag(&self, records: u64) {
         self.control.update(|status| status.lag = Some(records));

@@ -220,7 +220,7 @@ impl Rejects {
             letter.headers.push((ORIGIN_HEADER.into(), Some(origin.clone().into())));
             let letter = letter.as_record().partition(0);
             make_room(open.producer.topic(), &letter)?;
-            open.producer.produce(letter).map_err(|refused| match ConnectorError::from(*refused.error) {
+            open.producer.produce(letter).map_err(|refused| match ConnectorError::from(refused) {
                 ConnectorError::Fatal(error) => {
                     ConnectorError::fatal(format!("cannot write {position} to the dead-letter topic: {error}"))
                 }

@@ -155,7 +155,7 @@ impl PipelineStore {
     /// Those of [`StateStore::open`], and [`Error::Unsupported`] for a cluster client.
     pub(in crate::connect) fn of(broker: &Broker) -> Result<Arc<Self>> {
         broker.registry().context().check_open()?;
-        broker.registry().context().check_not_cluster_client()?;
+        broker.registry().context().check_has_data()?;
         let opened = broker.extension(Mutex::<Option<Arc<Self>>>::default);
         let mut opened = opened.lock();
         if let Some(this) = &*opened {

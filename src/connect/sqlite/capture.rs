@@ -172,18 +172,13 @@ impl Capture {
         is_requested: bool,
     ) -> Result<Option<Step>, Failure> {
         let Some(mut layout) = Layout::read(database, name, triggers)? else { return Ok(None) };
-        if !self.states.are_stored {
-            // A node of an earlier release would not recognise the triggers.
-            layout.optional.clear();
-            layout.is_announced = false;
-        }
         let old = match self.current.iter().find(|(_, old)| old.table.eq_ignore_ascii_case(name)) {
             None => self.former_layout(database, name)?,
             old => old,
         };
         let step = match old.filter(|_| !is_requested) {
             Some((id, old)) => {
-                let may_rename = self.states.are_stored && *self.states.get(&old.table) == TableState::Current;
+                let may_rename = *self.states.get(&old.table) == TableState::Current;
                 Step::between(database, &self.installation.statements(*id, old), layout, triggers, may_rename)?
             }
             None => Step::snapshot(layout),
@@ -264,8 +259,7 @@ impl Capture {
     /// Returns whether sinks may be loading an announced snapshot of `layout`. One that was given up never ends, or a sink
     /// would show its part.
     fn is_loading(&self, layout: i64) -> bool {
-        self.states.are_stored
-            && self.announced.contains(&layout)
+        self.announced.contains(&layout)
             && !self.copied.has(layout)
             && (self.with_cursor.contains(&layout) || !self.current.contains_key(&layout))
     }

@@ -73,12 +73,11 @@ impl Reader {
         (database, outbox, mut capture): (Database, Outbox, Option<Capture>),
         durable: Resume,
         is_known: bool,
-        reads_unclaimed: bool,
     ) -> Result<Self, Failure> {
         let state = outbox.state(&database, durable.read)?;
         let select = outbox.select(&match &mut capture {
             Some(capture) => {
-                let states = TableStates::new(durable.notes.clone(), reads_unclaimed);
+                let states = TableStates::new(durable.notes.clone());
                 capture.open(&database, durable.copied.clone(), states).map(|()| "*".into())?
             }
             None => Message::columns(&database, &outbox)?,

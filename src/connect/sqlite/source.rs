@@ -181,7 +181,6 @@ impl Source for SqliteSource {
     fn open(&mut self, context: &Context, from: Option<&Checkpoint>) -> Result<(), ConnectorError> {
         self.explained(|source| {
             let (database, outbox, capture) = source.connect(context.pipeline())?;
-            let is_shared = context.knows_table_states()?;
             let resume = match from {
                 Some(checkpoint) => Resume::decode(checkpoint)?,
                 None => Resume::at(register(&database, &outbox, capture.as_ref(), context.pipeline())?),
@@ -189,7 +188,7 @@ impl Source for SqliteSource {
             if capture.is_some() {
                 note_origin(context, &database.provisional_origin(), &format!("sqlite:{}", database.origin()?));
             }
-            source.reader = Some(Reader::new((database, outbox, capture), resume, from.is_some(), is_shared)?);
+            source.reader = Some(Reader::new((database, outbox, capture), resume, from.is_some())?);
             Ok(())
         })
     }

@@ -15,20 +15,18 @@ use crate::connect::sqlite::message::Message;
 #[derive(Debug, Default)]
 pub(super) struct TableStates {
     notes: SourceNotes,
-    /// Whether every node that may run the pipeline can read the notes.
-    pub(super) are_stored: bool,
     /// Whether a state has changed since the last report.
     pub(super) has_news: bool,
 }
 
 impl TableStates {
-    pub(super) fn new(notes: SourceNotes, are_stored: bool) -> Self {
-        Self { notes, are_stored, has_news: true }
+    pub(super) fn new(notes: SourceNotes) -> Self {
+        Self { notes, has_news: true }
     }
 
     /// Returns the notes for a checkpoint.
     pub(super) fn notes(&self) -> SourceNotes {
-        if self.are_stored { self.notes.clone() } else { SourceNotes::default() }
+        self.notes.clone()
     }
 
     pub(super) fn get(&self, table: &str) -> &TableState {
@@ -49,9 +47,6 @@ impl TableStates {
         context: &Context,
         known: impl Iterator<Item = &'a str>,
     ) -> Result<(), ConnectorError> {
-        if !self.are_stored {
-            return Ok(());
-        }
         let known = SortedSet::from_iter(known.map(|table| table_key(&qualified(table))));
         let mut memory = Memory::load(context)?;
         memory.tables().filter(|key| !known.contains(key)).for_each(|key| self.notes.set(key, TableState::Gone));
@@ -90,9 +85,7 @@ impl TableStates {
                 return Ok(false);
             }
             Ok(()) => TableState::Incomplete(format!("{} has become a dead letter", row())),
-            Err(ConnectorError::BadRecord(reason)) if self.are_stored => {
-                TableState::SetAside(format!("{}: {reason}", row()))
-            }
+            Err(ConnectorError::BadRecord(reason)) => TableState::SetAside(format!("{}: {reason}", row())),
             Err(error) => return Err(error),
         };
         self.set(table, state);

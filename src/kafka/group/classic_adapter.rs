@@ -27,7 +27,6 @@ use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::state_machine::client_led::LeaderAssignment;
-use crate::broker::partition::replication::Capability;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::Result;
@@ -223,9 +222,8 @@ impl ClassicAdapter {
             self.generation = classic.generation();
             self.release_deadline = now.saturating_add(RELEASE_TIMEOUT);
             self.deletion_deadline = None;
-            let may_lead = self.all_nodes_can_restore_a_leader();
-            let has_leader = self.active_group().is_some_and(|group| group.await_leader(may_lead));
-            self.was_mixed = may_lead && !has_leader;
+            let has_leader = self.active_group().is_some_and(ActiveGroup::await_leader);
+            self.was_mixed = !has_leader;
             classic.set_leader_kind(if has_leader { Leader::Member } else { Leader::Server });
         }
         if classic.members().len() < self.members.len() {
@@ -284,12 +282,6 @@ impl ClassicAdapter {
             self.seen = Some((0, topics));
         }
         Ok(())
-    }
-
-    /// Returns whether no node is known to be too old for F-69. As the next coordinator, such a node would reserve a group
-    /// that has a leader, and so lock out in-process consumers.
-    fn all_nodes_can_restore_a_leader(&self) -> bool {
-        self.registry.context().role().supports(Capability::GroupLeaders) != Some(false)
     }
 
     fn replace_leader(&mut self, classic: &mut Classic) {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::state_machine::MemberDescription;
 use crate::broker::group::store::not_coordinator;
-use crate::broker::partition::replication::Capability;
 use crate::common::error::Error;
 use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition};
@@ -174,7 +173,7 @@ fn existing_group(session: &RequestContext, name: &str) -> Result<Arc<ClientGrou
     let store = session.groups().store_if_loaded().ok_or_else(|| unavailable(not_coordinator()))?;
     let group = ClientGroups::of(session).find(name);
     let group = group.filter(|group| group.with(|state, _| !state.consumer_protocol.is_empty()));
-    // An earlier release stored no type for an empty group.
+    // An empty group may be stored without a type.
     let may_rejoin = || {
         store.read(name, |stored| stored.clients.is_consumer_group() || stored.clients.classic.protocol_type.is_empty())
     };
@@ -188,11 +187,10 @@ fn existing_group(session: &RequestContext, name: &str) -> Result<Arc<ClientGrou
     }
 }
 
-/// Returns whether a group that the store lacks may have had members under the first release, which stored none. They
+/// Returns whether a group that the store lacks may have had members that were never stored. They
 /// must be told to rejoin, because clients stop for good at `GROUP_ID_NOT_FOUND`.
 fn may_have_unstored_members(session: &RequestContext, name: &str) -> bool {
-    session.registry().context().role().supports(Capability::StoredMembers) == Some(false)
-        || session.groups().offsets_if_open().is_some_and(|offsets| offsets.has_group(name))
+    session.groups().offsets_if_open().is_some_and(|offsets| offsets.has_group(name))
 }
 
 fn not_consumer_group(name: &str) -> ApiError {

@@ -17,6 +17,7 @@ use super::APIS;
 use crate::kafka::authorize::operations;
 use crate::kafka::cluster_view::{Leadership, Node};
 use crate::kafka::context::RequestContext;
+use crate::wire::native;
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
@@ -75,7 +76,8 @@ pub(crate) async fn api_versions(
         min_version_level: level,
         ..Default::default()
     });
-    let own = [QUEUE_ADMIN, NATIVE].map(|api_key| ApiVersion { api_key, ..Default::default() });
+    let own =
+        [QUEUE_ADMIN, NATIVE].map(|api_key| ApiVersion { api_key, max_version: native::VERSION, ..Default::default() });
     let limit = ApiVersion::of_request_limit(session.limits().request_bytes);
     let own = own.into_iter().chain([limit]).filter(|_| session.client_id() == CLI_CLIENT_ID);
     Some(ApiVersionsResponse {

@@ -49,6 +49,7 @@ use std::future::Future;
 
 use self::cost::cost_for;
 use crate::kafka::context::RequestContext;
+use crate::wire::native::VERSION as NATIVE_VERSION;
 use crate::wire::protocol::messages::header::{RequestHeader, read_request, response_frame};
 use crate::wire::protocol::messages::native::NATIVE;
 use crate::wire::protocol::messages::queue_admin::QUEUE_ADMIN;
@@ -84,8 +85,8 @@ macro_rules! apis {
             let version = header.api_version;
             match (header.api_key, version) {
                 $(($key, $first..=$last) => cost_for($family::$handler, body, version),)*
-                (QUEUE_ADMIN, 0) => cost_for(queue_admin::queue_admin, body, version),
-                (NATIVE, 0) => cost_for(native::native, body, version),
+                (QUEUE_ADMIN, 0..=NATIVE_VERSION) => cost_for(queue_admin::queue_admin, body, version),
+                (NATIVE, 0..=NATIVE_VERSION) => cost_for(native::native, body, version),
                 _ => Ok(0),
             }
         }
@@ -105,8 +106,8 @@ macro_rules! apis {
                     call::<$key, _, _, _>(session, header, body, $family::$handler).await
                 })*
                 // Headwater's own APIs are not in the table, because other clients are not told of them.
-                (QUEUE_ADMIN, 0) => call::<QUEUE_ADMIN, _, _, _>(session, header, body, queue_admin::queue_admin).await,
-                (NATIVE, 0) => call::<NATIVE, _, _, _>(session, header, body, native::native).await,
+                (QUEUE_ADMIN, 0..=NATIVE_VERSION) => call::<QUEUE_ADMIN, _, _, _>(session, header, body, queue_admin::queue_admin).await,
+                (NATIVE, 0..=NATIVE_VERSION) => call::<NATIVE, _, _, _>(session, header, body, native::native).await,
                 (API_VERSIONS, _) => Ok(Some(metadata::unknown_api_versions(header.correlation_id))),
                 (api_key, version) => Err(WireError::Version { api_key, version }),
             }

@@ -6,6 +6,7 @@ use crate::common::error::Error;
 use crate::common::types::TopicName;
 use crate::kafka::context::RequestContext;
 use crate::kafka::share::admin::Routing;
+use crate::wire::native::{encode, previous};
 use crate::wire::protocol::api_error::{ApiError, outcome};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::native::decode_payload;
@@ -15,25 +16,30 @@ use crate::wire::protocol::messages::queue_admin::{QueueAdminRequest, QueueAdmin
 pub(crate) async fn queue_admin(
     session: &RequestContext,
     request: QueueAdminRequest<'_>,
-    _version: i16,
+    version: i16,
 ) -> Option<QueueAdminResponse<'static>> {
-    let reply = session.blocking(|| reply(session, &request.request)).await;
+    let reply = session.blocking(|| reply(session, &request.request, version)).await;
     let mut response = QueueAdminResponse::default();
     (response.error_code, response.error_message) = outcome(reply.map(|reply| response.reply = reply.into()));
     Some(response)
 }
 
-fn reply(session: &RequestContext, request: &[u8]) -> Result<Vec<u8>, ApiError> {
+fn reply(session: &RequestContext, request: &[u8], version: i16) -> Result<Vec<u8>, ApiError> {
     let request: QueueRequest = decode_payload(request).map_err(|_| {
         ApiError::new(error_code::INVALID_REQUEST, "cannot decode the request; use the command of the broker's release")
     })?;
-    Ok(run(session, &request, AuthorizedCommand::route)?)
+    Ok(run(session, &request, AuthorizedCommand::route, version)?)
 }
 
 /// Runs `request` with the permissions of the session's user, charges its quota, and returns the encoded reply. Blocks.
-pub(super) fn run(session: &RequestContext, request: &QueueRequest, route: Routing) -> Result<Vec<u8>, Error> {
+pub(super) fn run(
+    session: &RequestContext,
+    request: &QueueRequest,
+    route: Routing,
+    version: i16,
+) -> Result<Vec<u8>, Error> {
     let reply = request.run_with(&session.broker().for_caller(session.caller().clone()), route)?;
-    let bytes = postcard::to_stdvec(&reply).expect("a reply has only strings, numbers and lists");
+    let bytes = if version == 0 { encode(&previous::encode_reply(reply.clone())) } else { encode(&reply) };
     let command = match request {
         QueueRequest::Queue(_, command) => Command::from(*command),
         QueueRequest::Steer(_, steering) => Command::Steer(steering.clone()),

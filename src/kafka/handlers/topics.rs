@@ -137,7 +137,7 @@ fn create(
     let topic = registry.topic(&name, OpenMode::Create, &config)?;
     let asked = wanted.assignments.first().map_or(wanted.replication_factor.max(0) as usize, |it| it.broker_ids.len());
     let is_required = asked > 1 && !session.limits().any_replication_factor;
-    if let Some(cluster) = session.cluster().filter(|cluster| is_required && cluster.is_upgraded()) {
+    if let Some(cluster) = session.cluster().filter(|_| is_required) {
         cluster.set_replicas(Some(topic.id()), asked as u32)?;
     }
     Ok((topic.id(), config))

@@ -8,9 +8,8 @@ use std::sync::Arc;
 
 use crate::batch::txn_marker::Outcome;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::offsets::{METADATA_BYTES_MAX, is_metadata_too_long};
+use crate::broker::group::offsets::is_metadata_too_long;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::Capability;
 use crate::common::sorted::SortedMap;
 use crate::common::types::TopicIdPartition;
 
@@ -185,9 +184,6 @@ pub(crate) async fn txn_offset_commit(
     let is_allowed = authorize_offsets(session, &request.transactional_id, &request.group_id);
     // Keep only the last offset of a repeated partition, because each one is stored with a copy of the group's name.
     let (mut commits, mut has_partition) = (SortedMap::new(), false);
-    // A coordinator of the first release may have to complete the transaction. It would read a negative offset as one
-    // beyond the end of the log, and could never commit metadata that has more bytes than the limit.
-    let is_mixed = session.registry().context().role().supports(Capability::ForwardedTransactions) == Some(false);
     let mut topics = Vec::with_capacity(request.topics.len());
     for asked in &request.topics {
         if is_allowed.is_ok() {
@@ -204,8 +200,6 @@ pub(crate) async fn txn_offset_commit(
             has_partition |= found.is_ok();
             let error_code = match found {
                 Ok(_) if is_metadata_too_long(metadata) => error_code::OFFSET_METADATA_TOO_LARGE,
-                Ok(_) if is_mixed && metadata.len() > METADATA_BYTES_MAX => error_code::OFFSET_METADATA_TOO_LARGE,
-                Ok(_) if is_mixed && commit.committed_offset < 0 => error_code::INVALID_REQUEST,
                 Ok(partition) => {
                     let (offset, leader_epoch) = (commit.committed_offset, leader_epoch(commit.committed_leader_epoch));
                     let pending = PendingCommit { offset, leader_epoch, metadata: metadata.into() };

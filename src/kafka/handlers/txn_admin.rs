@@ -4,7 +4,6 @@ use std::borrow::Cow;
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
-use crate::broker::partition::replication::Capability;
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::TopicPartition;
@@ -84,11 +83,6 @@ fn abort(session: &RequestContext, marker: &Marker<'_>, topic: &str, index: i32)
     }
     if is_stale && known.is_some_and(|known| known.transaction_start.is_some()) {
         return Err(error_code::INVALID_PRODUCER_EPOCH);
-    }
-    // A coordinator of the first release would not understand the request.
-    let role = session.registry().context().role();
-    if !session.coordinates() && role.supports(Capability::ForwardedTransactions) == Some(false) {
-        return Err(error_code::UNSUPPORTED_VERSION);
     }
     let request = GroupAdminRequest::AbortTransaction { place: partition.log().partition_key(), producer_id, epoch };
     match session.broker().send_group_admin(request) {

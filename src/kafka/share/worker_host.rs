@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use crate::admin::queues::local::may_be_open;
 use crate::broker::Broker;
-use crate::broker::partition::replication::Capability;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::kafka::share::task::TaskContext;
-use crate::kafka::share::worker_session::{Ending, WorkerSession};
+use crate::kafka::share::worker_session::{Client, Ending, WorkerSession};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::wire::native::queue::{CallError, SessionId, WorkerOperation, WorkerReply, WorkerRequest, with_resume_mark};
+use crate::wire::native::previous;
+use crate::wire::native::queue::{CallError, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
 
 /// The most sessions on a node.
 const SESSIONS_MAX: usize = 10_000;
@@ -51,7 +51,9 @@ impl WorkerHost {
         request: &WorkerRequest,
     ) -> WorkerReply {
         let id = match &request.operation {
-            WorkerOperation::Open { client } => {
+            WorkerOperation::PreviousOpen { .. } => return WorkerReply::Failed(previous::too_old("the client").into()),
+            WorkerOperation::Open { client, is_node } => {
+                let client = &Client { number: *client, is_node: *is_node };
                 let broker = broker.for_caller(task.identity(broker, principal));
                 return task.block_on_work(|| self.open(&broker, principal, *client, request)).await;
             }
@@ -90,14 +92,14 @@ impl WorkerHost {
                 .await;
                 return WorkerReply::Ended;
             }
-            WorkerOperation::Open { .. } => unreachable!("handled above"),
+            WorkerOperation::Open { .. } | WorkerOperation::PreviousOpen { .. } => unreachable!("handled above"),
         };
         // The errors of a broker that is closing would tell the client that its own broker is closed.
         if broker.registry().context().check_open().is_ok() { reply } else { WorkerReply::Lost { is_certain: false } }
     }
 
     /// Opens the queue and starts a session. Blocks.
-    fn open(&self, broker: &Broker, principal: &str, client: u64, request: &WorkerRequest) -> WorkerReply {
+    fn open(&self, broker: &Broker, principal: &str, client: Client, request: &WorkerRequest) -> WorkerReply {
         if broker.role().is_cut_off() {
             return WorkerReply::Unavailable("the node reaches no quorum".into());
         }
@@ -119,7 +121,7 @@ impl WorkerHost {
         }
     }
 
-    fn try_open(&self, broker: &Broker, principal: &str, client: u64, request: &WorkerRequest) -> Result<SessionId> {
+    fn try_open(&self, broker: &Broker, principal: &str, client: Client, request: &WorkerRequest) -> Result<SessionId> {
         // A queue that has lost its state store still reserves the group.
         self.sweep();
         let count = self.sessions.lock().len();
@@ -134,9 +136,7 @@ impl WorkerHost {
         let session =
             Arc::new(WorkerSession::new(shared, principal, broker.caller().clone(), client, request.settings.clone()));
         let fs = &broker.registry().context().fs;
-        let id = SessionId::from(fs.random()) << 64 | SessionId::from(fs.random());
-        let can_resume = broker.role().supports(Capability::ResumedJobs) != Some(false);
-        let id = if can_resume { with_resume_mark(id) } else { id };
+        let id = previous::session_id(SessionId::from(fs.random()) << 64 | SessionId::from(fs.random()));
         let replaced = self.sessions.lock().insert(id, session);
         drop(replaced);
         Ok(id)

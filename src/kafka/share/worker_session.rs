@@ -7,12 +7,11 @@ use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
-use crate::broker::partition::replication::Capability;
 use crate::broker::topic::knowledge::{FRESHNESS_CHECK, Freshness};
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, TopicIdPartition};
+use crate::common::types::Offset;
 use crate::kafka::share::task::TaskContext;
 use crate::platform::runtime_thread;
 use crate::platform::sync::Ordering;
@@ -26,7 +25,7 @@ use crate::queue::open_queue::WorkerStatus;
 use crate::queue::ownership::IfLeaderless;
 use crate::queue::partition::state::takeover_grace;
 use crate::queue::partition::take::Budget;
-use crate::queue::resume::{JobRef, Resumed, Resumption};
+use crate::queue::resume::Resumption;
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::{Shared, Taker};
 use crate::queue::store::job_store::encode_copy;
@@ -34,7 +33,7 @@ use crate::queue::suspects::Isolation;
 use crate::ring::{Waiting, arm_all};
 use crate::wire::native::queue::{
     CALLS_MAX, CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT,
-    WorkerAnswer, WorkerCall, WorkerReply, WorkerSettings, is_node, knows_steering,
+    WorkerAnswer, WorkerCall, WorkerReply, WorkerSettings,
 };
 
 /// The size of the jobs in one reply, so that it fits into an RPC frame. A larger job comes alone.
@@ -49,7 +48,6 @@ pub(super) struct WorkerSession {
     pub(super) principal: String,
     pub(super) settings: WorkerSettings,
     caller: Caller,
-    knows_steering: bool,
     pub(super) is_of_node: bool,
     taker: Taker,
     /// The turn of suspects in the client's process.
@@ -155,7 +153,7 @@ impl WorkerSession {
         shared: Arc<Shared>,
         principal: &str,
         caller: Caller,
-        client: u64,
+        client: Client,
         settings: WorkerSettings,
     ) -> Self {
         let state = State {
@@ -169,14 +167,13 @@ impl WorkerSession {
             ending: Ending::Interrupted,
             cancelled: (Vec::new(), 0),
         };
-        let isolation = shared.isolation.of_client(client);
+        let isolation = shared.isolation.of_client(client.number);
         Self {
             shared,
             principal: principal.into(),
             settings,
             caller,
-            knows_steering: knows_steering(client),
-            is_of_node: is_node(client),
+            is_of_node: client.is_node,
             taker: Taker::default(),
             isolation,
             state: Mutex::new(state),
@@ -232,7 +229,7 @@ impl WorkerSession {
         let count = counters.cancelled.value() + counters.revocations.value();
         let mut state = self.state.lock();
         let State { held, cancelled: (numbers, seen), .. } = &mut *state;
-        if self.knows_steering && std::mem::replace(seen, count) != count {
+        if std::mem::replace(seen, count) != count {
             *numbers = held.iter().filter(|(_, job)| job.is_cancelled()).map(|(number, _)| *number).collect();
         }
         numbers.retain(|number| held.contains_key(number));
@@ -247,11 +244,7 @@ impl WorkerSession {
                 result => result?,
             };
         let values = Box::new(MetricValues::new(&metrics));
-        // The answer may pass through another node.
-        match self.knows_steering && self.shared.queue.context.role().supports(Capability::SteeredJobs) == Some(true) {
-            true => Ok(WorkerAnswer::AllMetrics { values, failed, cancelled, is_paused }),
-            false => Ok(WorkerAnswer::Metrics(values)),
-        }
+        Ok(WorkerAnswer::AllMetrics { values, failed, cancelled, is_paused })
     }
 
     /// Waits for at most one heartbeat interval, and returns whether a take may find a job or an error.
@@ -387,7 +380,7 @@ impl WorkerSession {
                 WorkerCall::Metrics if self.is_catching_up() => Ok(WorkerAnswer::Postponed),
                 WorkerCall::Metrics => self.metrics(),
                 WorkerCall::CatchUp => self.shared.catch_up().map(|()| WorkerAnswer::Done),
-                WorkerCall::AckMoved(place, offset) => self.ack_moved(*place, *offset),
+                WorkerCall::AckMoved => Err(Error::Unsupported { what: "this call is reserved".into() }),
                 WorkerCall::Resume(requests) => self.resume(requests),
                 WorkerCall::Refused(error) => Ok(WorkerAnswer::Failed(error.clone())),
             };
@@ -475,18 +468,14 @@ impl WorkerSession {
         let mut state = self.state.lock();
         Ok(WorkerAnswer::Resumed(results.into_iter().map(|it| it.map(|job| state.add(job))).collect()))
     }
+}
 
-    /// Acks a job for a node of release 0.1.4.
-    fn ack_moved(&self, (id, partition): TopicIdPartition, offset: Offset) -> Result<WorkerAnswer> {
-        let name = self.shared.queue.context.meta.name_of(id);
-        let topic = self.shared.settings.topics.iter().position(|topic| Some(topic) == name.as_ref());
-        let Some(topic) = topic else { return Ok(WorkerAnswer::Expired) };
-        let ack = Resumption::Ack(JobRef { topic, topic_id: Some(id), partition, offset, checksum: None });
-        match self.shared.resume(&self.isolation, &[(ack, StopHandle::new())])?[..] {
-            [Resumed::Acked] => Ok(WorkerAnswer::Done),
-            _ => Ok(WorkerAnswer::Expired),
-        }
-    }
+/// The process that has opened a session.
+#[derive(Clone, Copy)]
+pub(super) struct Client {
+    /// A random number that its sessions share.
+    pub(super) number: u64,
+    pub(super) is_node: bool,
 }
 
 fn failure(error: Error) -> WorkerAnswer {

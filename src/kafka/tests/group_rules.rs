@@ -15,9 +15,6 @@ use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{
-    Capability, ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication, Role,
-};
 use crate::clients::consumer::Consumer;
 use crate::common::config::{Assignor, Start};
 use crate::common::error::Result;
@@ -494,112 +491,6 @@ fn assignment_of_a_leader_is_kept_across_a_restart_and_a_recreated_topic() {
     assert_eq!((polled(here), beat(&session, &a)), (vec![], code::REBALANCE_IN_PROGRESS));
     let a = join(&session, joining(&a.member_id, "range"));
     assert_eq!((&*a.leader, sync(&session, &a, &[]), polled(here)), ("", vec![0], vec![1]));
-}
-
-/// A cluster that reports only its feature level. The topics that were opened before it are not replicated.
-#[derive(Debug)]
-struct FeatureLevel(AtomicU32);
-
-impl NodeHooks for FeatureLevel {
-    fn supports(&self, capability: Capability) -> Option<bool> {
-        let is_old = matches!(capability, Capability::StoredMembers | Capability::ForwardedTransactions);
-        Some(is_old || self.0.load(Ordering::SeqCst) >= 2) // SeqCst: a test's setting
-    }
-
-    fn term(&self) -> Option<u64> {
-        Some(0)
-    }
-
-    fn leads(&self, _: ShardKey) -> bool {
-        false
-    }
-
-    fn are_all_in_sync(&self, _: ShardKey) -> bool {
-        false
-    }
-
-    fn replica_counts(&self, _: ShardKey) -> ReplicaCounts {
-        ReplicaCounts::default()
-    }
-
-    fn is_disk_full(&self) -> bool {
-        false
-    }
-
-    fn has_majority(&self) -> bool {
-        true
-    }
-
-    fn is_stalled(&self) -> bool {
-        false
-    }
-
-    fn is_cut_off(&self) -> bool {
-        false
-    }
-
-    fn reaches_quorum(&self, _: ShardKey) -> bool {
-        true
-    }
-
-    fn admit_since(&self, _: ShardKey, _: TopicIdPartition, _: (i64, i16), _: Offset) {}
-
-    fn finds_leader(&self, _: ShardKey) -> bool {
-        true
-    }
-
-    fn deletion_time(&self, own: Timestamp) -> Option<Timestamp> {
-        Some(own)
-    }
-
-    fn spread_id(&self, _: &crate::common::sorted::SortedSet<types::TopicId>, _: u64) -> Option<types::TopicId> {
-        None
-    }
-
-    fn sync_metadata(&self) -> Result<()> {
-        Ok(())
-    }
-
-    fn committed_end(&self, _: ShardKey, _: TopicIdPartition) -> Option<Offset> {
-        None
-    }
-}
-
-impl Replication for FeatureLevel {
-    fn submit(&self, _: ShardKey, _: TopicIdPartition, _: Option<Offset>, _: AppendRequest) {
-        unreachable!("nothing is replicated")
-    }
-
-    fn submit_atomic(&self, _: Option<Offset>, _: Vec<PartitionBatch>, _: Arc<Completion>) {
-        unreachable!("nothing is replicated")
-    }
-
-    fn change(&self, _: ShardKey, _: ControlCommand) -> Result<bool> {
-        unreachable!("nothing is replicated")
-    }
-
-    fn change_all(&self, _: Vec<(ShardKey, ControlCommand)>) -> Result<()> {
-        unreachable!("nothing is replicated")
-    }
-
-    fn replica(&self, _: &types::TopicPartition, _: TopicIdPartition) -> Replica {
-        unreachable!("nothing is replicated")
-    }
-}
-
-/// F-69.
-#[test]
-fn broker_assigns_while_a_node_cannot_restore_a_leader() {
-    let (broker, _) = broker();
-    let session = RequestContext::for_test(&broker);
-    let a = join(&session, joining("", "range"));
-    sync(&session, &a, &[(&a, &[1])]);
-    let level = Arc::new(FeatureLevel(AtomicU32::new(1)));
-    broker.cluster_hooks().set_role(Role::Node(Arc::clone(&level) as _));
-    let a = join(&session, joining(&a.member_id, "range"));
-    assert_eq!((&*a.leader, sync(&session, &a, &[]), beat(&session, &a)), ("", vec![0, 1], 0));
-    level.0.store(2, Ordering::SeqCst); // SeqCst: a test's setting
-    assert_eq!(join(&session, joining(&a.member_id, "range")).leader, a.member_id);
 }
 
 #[test]

@@ -6,7 +6,6 @@
 
 use crate::broker::Broker;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::Capability;
 use crate::common::error::Result;
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::kafka::txn::coordinator::Transactions;
@@ -68,7 +67,7 @@ fn catch_up(broker: &Broker) -> Result<()> {
     let role = broker.registry().context().role();
     match (Transactions::if_any(broker)?, role.node()) {
         (Some(coordinator), _) => coordinator.store.changelog.wait_until_current(),
-        (None, Some(node)) if role.supports(Capability::LeaderAdmissions) == Some(true) => node.sync_metadata(),
-        (None, _) => Ok(()),
+        (None, Some(node)) => node.sync_metadata(),
+        (None, None) => Ok(()),
     }
 }

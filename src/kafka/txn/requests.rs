@@ -8,7 +8,6 @@ use crate::batch::txn_marker::Outcome;
 use crate::broker::Broker;
 use crate::broker::group::offset_record::Key;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::{self, Capability};
 use crate::broker::state_store::writer_fence::current_ends;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicIdPartition};
@@ -124,22 +123,7 @@ impl TransactionCoordinator {
                 producer.partitions.entry(log.partition_key()).or_insert_with(|| log.known_end().max(committed));
             }
             Ok(())
-        })?;
-        let do_leaders_admit = broker.registry().context().role().supports(Capability::LeaderAdmissions) == Some(true);
-        if do_leaders_admit || replicated.is_empty() { Ok(()) } else { self.admit(claim, &replicated) }
-    }
-
-    /// Tells the replicas of `partitions` to accept transactional writes from the producer in `claim`. A concurrent
-    /// commit or abort waits for this call, so a replica never gets this permission after the transaction marker that
-    /// should end it (invariant TXN-3).
-    fn admit(&self, claim: ProducerIdAndEpoch<'_>, partitions: &[&Arc<Partition>]) -> Result<(), i16> {
-        let ending = Arc::clone(&self.store.table.read().find(claim)?.ending);
-        let _ending = ending.lock();
-        for partition in partitions {
-            drop(self.writing(claim, partition.log().partition_key())?);
-        }
-        let replicated: Vec<_> = partitions.iter().filter_map(|partition| partition.replicated()).collect();
-        replication::admit(&replicated, claim.id, claim.epoch, self.coordinator_epoch()).map_err(failed)
+        })
     }
 
     /// Checks that the producer has an open transaction, which includes the partition `place` if one is given.

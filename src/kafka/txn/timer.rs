@@ -110,7 +110,7 @@ impl Timed for Ticker {
 impl TransactionCoordinator for TransactionTimer {
     fn last_stable_offset(&self, partition: TopicIdPartition, end: Offset) -> Result<Offset> {
         // A cluster client (`Broker::connect`) cannot read the cluster's internal topics.
-        if self.context.check_not_cluster_client().is_err() {
+        if self.context.check_has_data().is_err() {
             return Ok(end);
         }
         Ok(self.transactions.coordinator()?.map_or(end, |coordinator| coordinator.stable_end(partition, end)))

@@ -7,7 +7,6 @@ use std::time::Duration;
 use crate::batch::encoded_len;
 use crate::broker::auth::caller::Caller;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::Capability;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::clients::producer::Producer;
@@ -44,8 +43,6 @@ const PREFIX: &str = "headwater.dead.";
 const VISIT_BYTES: usize = 4 << 20;
 /// The number of letters that a search reads at once.
 const SEARCH_LETTERS: usize = 1024;
-/// The number of records that one step of indexing reads.
-const INDEX_STEP_OFFSETS: u64 = 256;
 /// How long a letter waits for those before it. Without a quorum, each of them takes a request timeout.
 const TURN_WAIT: Duration = Duration::from_secs(2);
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
@@ -99,8 +96,6 @@ pub(crate) struct Letters {
     /// The row that records which letters of that partition have been redriven or dropped.
     pub(crate) row: RowId,
     pub(crate) records: Vec<JobRecord>,
-    /// The offset before which there are no others.
-    pub(crate) end: Offset,
 }
 
 impl DeadLetters {
@@ -169,7 +164,12 @@ impl DeadLetters {
         Ok(Arc::clone(opened.insert(Arc::new(Opened { topic, producer }))))
     }
 
-    fn existing(&self) -> Result<Option<Topic>> {
+    /// Creates the topic if it does not exist.
+    pub(in crate::queue) fn ensure_topic(&self) -> Result<()> {
+        self.opened().map(drop)
+    }
+
+    pub(in crate::queue) fn existing(&self) -> Result<Option<Topic>> {
         match self.registry.topic(&self.name, OpenMode::Open, &TopicConfig::default()) {
             Err(Error::UnknownTopic { .. }) => Ok(None),
             opened => opened.map(Some),
@@ -177,13 +177,13 @@ impl DeadLetters {
     }
 
     /// Copies a job to the dead-letter topic and waits until the copy is on disk. The copy gets the current time as its
-    /// timestamp, so it is kept for the topic's full retention period. Calls `before_write` with the end of the letter's partition,
-    /// if the queue tracks the letters there. `earlier` is what the last attempt has passed to it.
+    /// timestamp, so it is kept for the topic's full retention period. Calls `before_write` with the end of the letter's partition.
+    /// `earlier` is what the last attempt has passed to it.
     pub(crate) fn send(
         &self,
         letter: &DeadLetter<'_>,
         earlier: Option<LetterPlace>,
-        before_write: impl FnOnce(Option<LetterPlace>) -> Result<()>,
+        before_write: impl FnOnce(LetterPlace) -> Result<()>,
     ) -> Result<LetterPlace> {
         let DeadLetter { from, record, deliveries, reason, error } = letter;
         let opened = self.opened()?;
@@ -204,11 +204,10 @@ impl DeadLetters {
         self.make_room(&opened.topic, encoded_len(&copy))?;
         let partition = opened.topic.partition(from.partition % opened.topic.partition_count())?;
         let end = end_of(partition)?;
-        let is_tracked = self.track(partition, end)?;
         if partition.is_replicated() {
             // The letter of an earlier attempt can still arrive.
             let from = earlier.filter(|it| (it.topic, it.partition) == (end.topic, end.partition)).unwrap_or(end);
-            before_write(is_tracked.then_some(from))?;
+            before_write(from)?;
             let _turn = runtime_thread::blocking(|| self.turn.try_lock_for(TURN_WAIT));
             let is_copy =
                 |stored: &JobRecord, _: &Record<'_>| is_from(&stored.view(), &self.queue) && letter.is(stored);
@@ -217,68 +216,9 @@ impl DeadLetters {
                 ..end
             });
         }
-        before_write(is_tracked.then_some(end))?;
+        before_write(end)?;
         copy.partition = Some(end.partition);
         Ok(LetterPlace { offset: opened.producer.clone().produce(copy)?.offset, ..end })
-    }
-
-    /// Stores that the letters from `end` on count only with an entry, if every node knows such entries. Returns whether they do.
-    fn track(&self, partition: &Partition, end: LetterPlace) -> Result<bool> {
-        let row = self.row_of(end);
-        let untracked_end = self.table.read(|state| state.at(row).dead.untracked.end);
-        if untracked_end == Offset::MAX
-            && !self.table.has_outcomes()
-            && self.registry.context().role().supports(Capability::JobOutcomes) != Some(true)
-        {
-            return Ok(false);
-        }
-        if untracked_end > end.offset {
-            // First every death has to end with an entry. The letters without one are then before the next end that is read.
-            self.table.append(row, &[StateUpdate::Untracked(0..Offset::MAX - 1)])?;
-            self.table.append(row, &[StateUpdate::Untracked(0..end_of(partition)?.offset)])?;
-        }
-        Ok(true)
-    }
-
-    /// Stores that all later letters count only with an entry, so that those of other queues are never read.
-    ///
-    /// # Errors
-    /// Any error from opening the topic or appending to the queue's state.
-    pub(crate) fn track_all(&self) -> Result<()> {
-        let Some(topic) = self.existing()? else { return Ok(()) };
-        (0..topic.partition_count()).try_for_each(|at| {
-            let partition = topic.partition(at)?;
-            self.track(partition, end_of(partition)?).map(drop)
-        })
-    }
-
-    /// Gives entries to the next untracked letters. Returns whether another call may find more.
-    ///
-    /// # Errors
-    /// As [`scan`](Self::scan).
-    pub(crate) fn index_some(&self) -> Result<bool> {
-        let context = self.registry.context();
-        let Some(topic) = self.existing()? else { return Ok(false) };
-        let Some(_no_redrive) = self.table.redriving.try_lock() else { return Ok(false) };
-        let mut has_advanced = false;
-        for at in 0..topic.partition_count() {
-            let row = self.row_of(LetterPlace { topic: topic.id(), partition: at, offset: 0 });
-            let untracked = || self.table.read(|state| state.at(row).untracked());
-            let before = untracked();
-            if before.is_empty() || context.role().supports(Capability::JobOutcomes) != Some(true) {
-                continue;
-            }
-            let partition = topic.partition(at)?;
-            // A replica that is behind would leave letters out.
-            context.knowledge.catch_up([partition.shard()])?;
-            let end = end_of(partition)?;
-            let step = before.start.max(partition.log().start()).saturating_add(INDEX_STEP_OFFSETS);
-            if self.track(partition, end)? {
-                self.read_untracked(partition, LetterPlace { offset: end.offset.min(step), ..end }, true, |_| ())?;
-            }
-            has_advanced |= untracked() != before;
-        }
-        Ok(has_advanced)
     }
 
     pub(crate) fn row_of(&self, LetterPlace { topic, partition, .. }: LetterPlace) -> RowId {
@@ -330,7 +270,7 @@ impl DeadLetters {
             let partition = topic.partition(end.partition)?;
             let mut unread = 0..end.offset;
             while most > 0 {
-                let ranges = self.table.read(|state| state.at(row).letters_in(&unread, SEARCH_LETTERS));
+                let ranges = self.table.read(|state| state.at(row).dead.letters_in(&unread, SEARCH_LETTERS));
                 let Some(last) = ranges.last() else { break };
                 let mut first = std::mem::replace(&mut unread.start, last.end);
                 most = self.read(partition, &ranges, most, &mut |mut records, end| {
@@ -344,8 +284,8 @@ impl DeadLetters {
                         let gone = read.filter(|at| records.binary_search_by_key(at, JobRecord::offset).is_err());
                         gone.map(|at| StateUpdate::NotDead(at..at + 1)).collect()
                     })?;
-                    self.table.read(|state| records.retain(|letter| state.at(row).is_dead(letter.offset())));
-                    visit(Letters { row, records, end })
+                    self.table.read(|state| records.retain(|letter| state.at(row).dead.has(letter.offset())));
+                    visit(Letters { row, records })
                 })?;
             }
         }
@@ -353,8 +293,7 @@ impl DeadLetters {
     }
 
     /// Visits the letters of the dead jobs that may have the position or ID with this `hash`, newest first in each partition. A
-    /// `Break` ends the visits in that partition. The first call reads the untracked letters, and gives them entries. The caller
-    /// holds the `redriving` lock.
+    /// `Break` ends the visits in that partition. The caller holds the `redriving` lock.
     ///
     /// # Errors
     /// As [`scan`](Self::scan).
@@ -368,14 +307,7 @@ impl DeadLetters {
             let partition = topic.partition(at)?;
             let end = end_of(partition)?;
             let row = self.row_of(end);
-            // A look-up must not be what locks an earlier release out. It also works while the state cannot be written.
-            let may_add = self.table.has_outcomes() && self.track(partition, end).unwrap_or(false);
-            let mut found = self.table.read(|state| Vec::from_iter(state.at(row).dead.with_hash(hash)));
-            self.read_untracked(partition, end, may_add, |job| {
-                found.extend(job.hashes.contains(&hash).then_some(job.letter))
-            })?;
-            found.sort_unstable();
-            found.dedup();
+            let found = self.table.read(|state| Vec::from_iter(state.at(row).dead.with_hash(hash)));
             for letter in found.into_iter().rev() {
                 let mut flow = ControlFlow::Continue(());
                 let offsets = letter..end.offset.min(letter + 1);
@@ -391,31 +323,9 @@ impl DeadLetters {
         Ok(())
     }
 
-    /// Visits the entries that the untracked letters before `end` would have. If it `may_add` them, those letters are never read again.
-    fn read_untracked(
-        &self,
-        partition: &Arc<Partition>,
-        end: LetterPlace,
-        mut may_add: bool,
-        mut visit: impl FnMut(&DeadJob),
-    ) -> Result<()> {
-        let row = self.row_of(end);
-        let untracked = self.table.read(|state| state.at(row).untracked());
-        let offsets = untracked.start..untracked.end.min(end.offset);
-        let read = self.read(partition, &[offsets], SEARCH_LETTERS, &mut |records, next| {
-            let mut jobs = Vec::from_iter(records.iter().map(|letter| entry_of(&letter.view())));
-            self.table.read(|state| jobs.retain(|job| state.at(row).is_untracked(job.letter)));
-            jobs.iter().for_each(&mut visit);
-            let updates = jobs.into_iter().map(StateUpdate::Dead).chain([StateUpdate::Untracked(next..Offset::MAX)]);
-            may_add = may_add && self.table.append(row, &Vec::from_iter(updates)).is_ok();
-            Ok(SEARCH_LETTERS)
-        });
-        read.map(drop)
-    }
-
     /// Makes the records in the sorted `ranges` durable, and visits the queue's letters among them, with the offset after each
     /// batch of letters. `most` and the result of `visit` are as in [`scan`](Self::scan). Returns the last of them.
-    fn read(
+    pub(in crate::queue) fn read(
         &self,
         partition: &Arc<Partition>,
         mut ranges: &[Range<Offset>],
@@ -453,7 +363,7 @@ impl DeadLetters {
 }
 
 /// Returns the end of a partition's log. That may take a request to another node.
-fn end_of(partition: &Partition) -> Result<LetterPlace> {
+pub(in crate::queue) fn end_of(partition: &Partition) -> Result<LetterPlace> {
     let offset = partition.log().offset_of(Start::Latest, Visibility::APPENDED)?;
     let (topic, partition) = partition.log().partition_key();
     Ok(LetterPlace { topic, partition, offset })
@@ -465,12 +375,8 @@ pub(crate) fn entry_of(letter: &RecordView<'_>) -> DeadJob {
 
 /// Returns the updates after which `letters` stand for no dead job.
 pub(crate) fn removing(state: &StoredState, letters: &[LetterId]) -> Vec<(RowId, StateUpdate)> {
-    let mut updates = Vec::new();
-    for &(row, letter) in letters {
-        updates.extend(state.at(row).dead.has(letter).then_some((row, StateUpdate::NotDead(letter..letter + 1))));
-        updates.extend(state.at(row).is_untracked(letter).then_some((row, StateUpdate::Done(letter..letter + 1))));
-    }
-    updates
+    let entries = letters.iter().filter(|(row, letter)| state.at(*row).dead.has(*letter));
+    entries.map(|&(row, letter)| (row, StateUpdate::NotDead(letter..letter + 1))).collect()
 }
 
 /// Returns the job of a dead letter as it was sent, as a record and as an encoded copy.

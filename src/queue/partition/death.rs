@@ -106,12 +106,12 @@ impl<'a> Deaths<'a> {
             return Ok(found);
         }
         death.topic.send(&death.letter, earlier, |letter_from| {
-            if (letter_from.is_none() && !self.may_steer()) || seeded_bug!("queue_writes_letter_before_death") {
+            if seeded_bug!("queue_writes_letter_before_death") {
                 return Ok(());
             }
             let mut jobs = self.jobs.lock();
             if death.is_current(&jobs) {
-                self.store(&mut jobs, death.offset(), letter_from)?;
+                self.store(&mut jobs, death.offset(), Some(letter_from))?;
             }
             drop(jobs);
             self.sync()
@@ -120,9 +120,7 @@ impl<'a> Deaths<'a> {
 
     /// Makes the death of the job at `offset` durable without waiting for its letter, which another thread has claimed.
     pub(crate) fn store_claimed(&self, offset: Offset) -> Result<()> {
-        if self.may_steer() {
-            self.store(&mut self.jobs.lock(), offset, None)?;
-        }
+        self.store(&mut self.jobs.lock(), offset, None)?;
         self.sync()
     }
 
@@ -144,7 +142,7 @@ impl<'a> Deaths<'a> {
     /// tries again.
     fn store_failed(&self, offsets: &[Offset]) {
         let mut jobs = self.jobs.lock();
-        if !jobs.is_closed && self.may_steer() {
+        if !jobs.is_closed {
             let _ = offsets.iter().try_for_each(|offset| self.store(&mut jobs, *offset, None));
         }
     }
@@ -225,13 +223,8 @@ impl<'a> Deaths<'a> {
             let ended = written.and_then(|place| self.replace_with_entry(&mut jobs, death, place));
             return ended.inspect_err(|_| self.postpone(&mut jobs, death));
         }
-        // The job was cancelled or redriven, or the broker has closed. An untracked letter would still count.
-        let place = written?;
-        let row = death.topic.row_of(place);
-        let done = StateUpdate::Done(place.offset..place.offset + 1);
-        self.table
-            .update(row, |state| Vec::from_iter(state.at(row).is_untracked(place.offset).then_some(done)))
-            .map(drop)
+        // The job was cancelled or redriven, or the broker has closed. Without an entry, its letter does not count (DEATH-1).
+        written.map(drop)
     }
 
     fn replace_with_entry(&self, jobs: &mut Jobs, death: &Death<'_>, place: LetterPlace) -> Result<()> {
@@ -240,10 +233,9 @@ impl<'a> Deaths<'a> {
         let job = DeadJob::new(place.offset, position, JobHeaders::id_of(&record.view()));
         let entry = StateUpdate::Dead(DeadJob { topic: topic_tag(self.topic().id()), ..job });
         let row = death.topic.row_of(place);
-        let entry = self.table.read(|state| state.at(row).dead.is_tracking()).then_some((row, entry));
         // So far the verdict has kept the ID free, and that goes with the parked job.
-        let freed = self.single_jobs().freeing(record).filter(|_| self.may_steer()).map(|update| (self.row, update));
-        let updates = Vec::from_iter(entry.into_iter().chain(freed));
+        let freed = self.single_jobs().freeing(record).map(|update| (self.row, update));
+        let updates = Vec::from_iter([(row, entry)].into_iter().chain(freed));
         let end = self.finish_with(jobs, &[record.offset()], Some(JobOutcome::Failed), &updates)?;
         jobs.unsynced_acks.push((record.offset(), end)); // DEATH-2
         Ok(())
@@ -265,7 +257,7 @@ impl<'a> Deaths<'a> {
         let verdict = is_dead.then_some(death.letter.reason);
         let wait = Wait::failed(offset, verdict, death.letter.error.as_deref());
         jobs.parking.postpone_failed(offset, now);
-        if !self.may_steer() || self.outcomes().park(jobs, &[wait], now).is_err() {
+        if self.outcomes().park(jobs, &[wait], now).is_err() {
             match verdict {
                 Some(_) => jobs.state.postpone_dead_letter(offset, now.saturating_add(DEAD_LETTER_RETRY)),
                 None => jobs.state.release(offset, Reason::Retried),

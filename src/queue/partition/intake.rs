@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alert::Alert;
-use crate::broker::partition::replication::Capability;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName};
@@ -307,11 +306,11 @@ impl Intake<'_> {
     }
 
     /// Drops the duplicates among `records`, and parks those that wait or have a priority. The records are the next ones
-    /// of the log, and end before `position`. Returns `false` if that has to wait: until this node knows the others'
-    /// releases, or until the state has room. If the caller `may_refuse` them, jobs without room are failed instead.
+    /// of the log, and end before `position`. Returns `false` if that has to wait until the state has room.
+    /// If the caller `may_refuse` them, jobs without room are failed instead.
     ///
     /// # Errors
-    /// Any error from appending to the state topic. [`Error::Unsupported`] while a node is too old to obey the options.
+    /// Any error from appending to the state topic.
     /// [`Error::InvalidConfig`] if a job has to be refused, and cannot become a dead letter.
     fn apply_options(
         &self,
@@ -331,18 +330,11 @@ impl Intake<'_> {
             .filter(|(record, options)| *options != JobHeaders::default() && !jobs.state.is_done(record.offset()));
         let options = Vec::from_iter(options);
         let is_checkpoint = position / SCAN_CHECKPOINT > jobs.scanned / SCAN_CHECKPOINT
-            && position > jobs.state.next() + SCAN_CHECKPOINT
-            && self.may_park();
+            && position > jobs.state.next() + SCAN_CHECKPOINT;
         let wall = self.clock.now();
         if !options.is_empty() || is_checkpoint {
-            let needs = |(_, options): &(_, JobHeaders<'_>)| options.until_finished || options.queue.is_some();
-            let capability = if options.iter().any(needs) { Capability::SteeredJobs } else { Capability::ParkedJobs };
-            if !self.nodes_obey_options(capability)? {
-                jobs.parking.pause_loading(self.clock.uptime());
-                return Ok(false);
-            }
             let as_duplicate = self.ending(JobOutcome::Duplicate);
-            let can_refuse = may_refuse && jobs.rules.dead_letters().is_some() && self.may_steer();
+            let can_refuse = may_refuse && jobs.rules.dead_letters().is_some();
             let (end, updates) = self.table.update(self.row, |state| {
                 let updates = self.decide(state, &options, position, wall, as_duplicate);
                 let refuses = updates.iter().any(|update| matches!(update, StateUpdate::Failed(..)));
@@ -373,7 +365,7 @@ impl Intake<'_> {
                         jobs.parking.add_failed(offset, true);
                         self.death_alerts.note_death(Reason::StateLimit);
                     }
-                    StateUpdate::Done(duplicate) | StateUpdate::Ended(duplicate, _) => {
+                    StateUpdate::Ended(duplicate, _) => {
                         jobs.state.mark_done(duplicate.start);
                         self.duplicates.add(1);
                     }
@@ -395,13 +387,12 @@ impl Intake<'_> {
         options: &[(&JobRecord, JobHeaders<'_>)],
         position: Offset,
         now: Timestamp,
-        as_duplicate: Option<Ending>,
+        as_duplicate: Ending,
     ) -> Vec<StateUpdate> {
         let row = state.at(self.row);
         let mut updates = Vec::new();
         let mut claimed = Vec::<Claim>::new();
         let limit = self.topic().context().queue_state_limit;
-        let may_steer = self.may_steer();
         let mut room = limit.saturating_sub(state.entries_in_topic(self.row));
         for (record, options) in options {
             let offset = record.offset();
@@ -416,7 +407,7 @@ impl Intake<'_> {
                 }),
             };
             if is_duplicate {
-                updates.extend((!is_parked).then(|| StateUpdate::done(offset..offset + 1, as_duplicate)));
+                updates.extend((!is_parked).then(|| StateUpdate::Ended(offset..offset + 1, as_duplicate)));
                 continue;
             }
             let due = options.due.map_or(sent, |due| due.max(sent));
@@ -443,26 +434,11 @@ impl Intake<'_> {
                 room = room.saturating_sub(1);
             }
         }
-        let stored = |claim: Claim| if may_steer { claim } else { Claim::plain(claim.id) };
-        updates.extend(claimed.into_iter().map(stored).map(StateUpdate::claim));
+        updates.extend(claimed.into_iter().map(StateUpdate::Named));
         if !seeded_bug!("queue_forgets_scanned_offset") {
             updates.push(StateUpdate::Scanned(position));
         }
         updates
-    }
-
-    /// Returns whether all nodes are known to obey job options, and fails if one is known not to.
-    fn nodes_obey_options(&self, capability: Capability) -> Result<bool> {
-        let can_park = self.topic().context().role().supports(capability);
-        if can_park != Some(false) {
-            return Ok(can_park.is_some());
-        }
-        let what = format!(
-            "{} has a job with a due time, priority or ID, but a node of the cluster is too old to obey it; \
-             the partition's jobs wait until every node is upgraded",
-            self.partition().name()
-        );
-        Err(Error::Unsupported { what })
     }
 }
 

@@ -125,7 +125,7 @@ impl Purge<'_> {
             if !ready.is_empty() {
                 let runs = ready.chunk_by(|one, next| one + 1 == *next);
                 let ending = self.ending(JobOutcome::Cancelled);
-                let done = runs.map(|run| StateUpdate::done(run[0]..run[0] + run.len() as u64, ending));
+                let done = runs.map(|run| StateUpdate::Ended(run[0]..run[0] + run.len() as u64, ending));
                 let claimed = records.iter().filter(|record| record.offset() < scanned);
                 let freed = claimed.filter_map(|record| self.id_of(record)).map(StateUpdate::Unclaimed);
                 synced = self.table.append(self.row, &Vec::from_iter(done.chain(freed)))?;

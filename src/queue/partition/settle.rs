@@ -13,7 +13,7 @@ use crate::queue::partition::state_machine::RetryOutcome;
 use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
-use crate::queue::store::state_record::{Attempts, StateUpdate};
+use crate::queue::store::state_record::StateUpdate;
 
 /// The result of acking jobs in one partition.
 pub(crate) struct Acked {
@@ -132,23 +132,17 @@ impl Outcomes<'_> {
         error: Option<&str>,
     ) -> Result<Option<RetryOutcome>> {
         let (mut jobs, now) = self.lock_and_tick();
-        let DeliveryId { offset, delivery, .. } = answered;
+        let offset = answered.offset;
         if !jobs.holds(answered, now) {
             return Ok(None);
         }
         let is_stored = reason != Reason::Dropped;
         if !jobs.state.is_used_up(offset) {
-            if !jobs.state.is_in_order(offset) || self.may_park() {
-                let wait = Wait { is_stored, failure: error.map(|_| (None, error)), ..Wait::new(offset, Some(delay)) };
-                match self.park(&mut jobs, &[wait], now) {
-                    Ok(()) => return Ok(Some(RetryOutcome::Again)),
-                    Err(error) if is_stored => return Err(error),
-                    Err(_) => {}
-                }
-            } else if is_stored {
-                let retry_delay = Some(RetryDelay::new(self.clock.now(), delay));
-                self.table
-                    .append(self.row, &[StateUpdate::Tried(offset, Attempts { deliveries: delivery, retry_delay })])?;
+            let wait = Wait { is_stored, failure: error.map(|_| (None, error)), ..Wait::new(offset, Some(delay)) };
+            match self.park(&mut jobs, &[wait], now) {
+                Ok(()) => return Ok(Some(RetryOutcome::Again)),
+                Err(error) if is_stored => return Err(error),
+                Err(_) => {}
             }
             jobs.parking.has_stragglers = true;
         }
@@ -164,7 +158,6 @@ impl Outcomes<'_> {
         let wait = |offset| Wait { is_stored: false, failure, ..Wait::new(offset, Some(delay)) };
         jobs.holds_all(run, now)
             && !jobs.state.is_used_up(run.offset)
-            && self.may_park()
             && self.park(&mut jobs, &Vec::from_iter(run.offsets().map(wait)), now).is_ok()
     }
 
@@ -216,26 +209,20 @@ impl Outcomes<'_> {
     pub(in crate::queue) fn park_reserved(&self, jobs: &mut Jobs, now: Duration) {
         let reserved = jobs.state.taken().map(|(offset, _)| offset).filter(|offset| jobs.state.is_reserved(*offset));
         let waits = Vec::from_iter(reserved.map(|offset| Wait::new(offset, Some(jobs.state.reservation_left(now)))));
-        if !waits.is_empty() && self.may_park() {
+        if !waits.is_empty() {
             // If this cannot be stored, the queue is lost.
             let _ = self.park(jobs, &waits, now);
         }
     }
 
     fn give_back(&self, jobs: &mut Jobs, offsets: &[Offset], delay: Option<Duration>, now: Duration) -> Result<()> {
-        if self.may_park() {
-            let waits = offsets.iter().map(|&offset| Wait { is_counted: false, ..Wait::new(offset, delay) });
-            return self.park(jobs, &Vec::from_iter(waits), now);
-        }
-        // The state format of older nodes cannot lower a count, so this lasts only while the queue stays open.
-        offsets.iter().for_each(|offset| jobs.state.give_back(*offset, now.saturating_add(delay.unwrap_or_default())));
-        jobs.parking.has_stragglers = true;
-        Ok(())
+        let waits = offsets.iter().map(|&offset| Wait { is_counted: false, ..Wait::new(offset, delay) });
+        self.park(jobs, &Vec::from_iter(waits), now)
     }
 
     /// Parks the jobs that wait in the window, because they could not be parked when they were retried.
     pub(in crate::queue) fn park_stragglers(&self, jobs: &mut Jobs, now: Duration) {
-        if jobs.parking.has_stragglers && self.may_park() {
+        if jobs.parking.has_stragglers {
             // A parked job is not filtered again, so a worker could get one whose transaction has been aborted.
             let may_be_aborted = |offset| {
                 !jobs.rules.is_read_committed() && jobs.state.job(offset).is_some_and(|(job, _)| job.is_transactional())
@@ -250,7 +237,6 @@ impl Outcomes<'_> {
     /// Moves jobs out of the window, after storing their entries.
     pub(super) fn park(&self, jobs: &mut Jobs, waits: &[Wait<'_>], now: Duration) -> Result<()> {
         let wall = self.clock.now();
-        let may_steer = self.may_steer();
         let mut rows = Vec::new();
         self.table.update(self.row, |state| {
             let stored = state.at(self.row);
@@ -261,7 +247,7 @@ impl Outcomes<'_> {
                 if let Some(delay) = delay {
                     job.wait = RetryDelay::new(wall, if is_stored { delay } else { Duration::ZERO });
                 }
-                let failure = failure.filter(|_| may_steer).map(|(verdict, error)| Failure {
+                let failure = failure.map(|(verdict, error)| Failure {
                     letter_from: verdict.and_then(|_| stored.failures.get(offset)?.letter_from),
                     ..Failure::new(verdict, error, state.room_for_errors(self.row))
                 });
@@ -289,7 +275,7 @@ impl Outcomes<'_> {
         let (mut jobs, now) = self.lock_and_tick();
         let long = jobs.state.overtaken(LONG_RUN_BYTES).take_while(|(_, since)| since.saturating_add(LONG_RUN) <= now);
         let offsets = Vec::from_iter(long.map(|(offset, _)| offset).take(LONG_RUNS_AT_ONCE));
-        if offsets.is_empty() || !self.may_park() {
+        if offsets.is_empty() {
             return Ok(());
         }
         let rows = offsets.iter().map(|offset| jobs.entry_of(*offset, None));

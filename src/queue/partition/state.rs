@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use crate::alert::Alert;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::Capability;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::keyed::stop::StopHandle;
@@ -131,8 +130,6 @@ pub(in crate::queue) struct Jobs {
     pub(super) cancelled: Vec<(Holder, Offset)>,
     /// The most parked jobs and job IDs that the queue keeps for the topic.
     pub(super) state_limit: usize,
-    /// Whether the offsets of all IDs of unfinished jobs are known to be stored.
-    pub(super) has_located_ids: bool,
     /// The jobs whose [atomic acks](crate::queue::atomic) or deaths may not be durable yet, each with its ack's end in the state topic.
     pub(in crate::queue) unsynced_acks: Vec<(Offset, Offset)>,
     /// The first job of each read whose job IDs may not be durable yet, with their end in the state topic. Jobs before the
@@ -327,7 +324,6 @@ impl QueuePartition {
                 is_paused,
                 cancelled: Vec::new(),
                 state_limit: topic.context().queue_state_limit,
-                has_located_ids: false,
                 unsynced_acks: Vec::new(),
                 unsynced_ids,
                 ids_sync_at: Duration::ZERO,
@@ -492,7 +488,7 @@ impl QueuePartition {
         others: &[(RowId, StateUpdate)],
     ) -> Result<Offset> {
         let scheduled = self.scheduled(jobs, offsets);
-        let updates = jobs.finishing(offsets, outcome.and_then(|outcome| self.ending(outcome)));
+        let updates = jobs.finishing(offsets, outcome.map(|outcome| self.ending(outcome)));
         let end = match (offsets, others) {
             ([], _) => 0,
             (_, []) => self.table.append(self.row, &updates)?,
@@ -504,11 +500,9 @@ impl QueuePartition {
         Ok(end)
     }
 
-    /// Returns `outcome` with the current time, if every node that may open the queue next can read it (F-81).
-    pub(in crate::queue) fn ending(&self, outcome: JobOutcome) -> Option<Ending> {
-        let is_known =
-            self.topic.context().role().supports(Capability::JobOutcomes) == Some(true) || self.table.has_outcomes();
-        is_known.then(|| Ending::new(outcome, self.clock.now()))
+    /// Returns `outcome` with the current time.
+    pub(in crate::queue) fn ending(&self, outcome: JobOutcome) -> Ending {
+        Ending::new(outcome, self.clock.now())
     }
 
     /// Returns the entries of the parked jobs among `offsets` that are not in the window.
@@ -520,16 +514,6 @@ impl QueuePartition {
     /// Returns the ID of the job of `record`, if it has one.
     pub(in crate::queue) fn claim_of(&self, record: &JobRecord) -> Option<Claim> {
         JobHeaders::parse(&record.view()).ok()?.claim(self.topic.id(), &record.view())
-    }
-
-    /// Returns whether every node that may open the queue next can read failures, and the offsets of IDs (F-74).
-    pub(in crate::queue) fn may_steer(&self) -> bool {
-        self.topic.context().role().supports(Capability::SteeredJobs) == Some(true)
-    }
-
-    /// Returns whether every node that may open the queue next can read the entries of parked jobs.
-    pub(in crate::queue) fn may_park(&self) -> bool {
-        self.topic.context().role().supports(Capability::ParkedJobs) == Some(true)
     }
 
     pub(crate) fn expired(&self, offset: Offset) -> Error {

@@ -11,7 +11,7 @@
 //!                                                                  └── due ────┘
 //! ```
 //! These jobs are the *window*. A job that has to wait leaves it to be parked, and is loaded again when it is due. It waits
-//! here only if it cannot be parked: in a cluster with old nodes, or after a failed write.
+//! here only if it cannot be parked: after a failed write.
 //!
 //! - QUEUE-1: an offset below `next` that is not in `jobs` is finished, parked or has no record.
 //! - QUEUE-2: a job's phase determines whether it is in `ready`, `timers` or `failed`. It is in at most one of them.
@@ -490,11 +490,6 @@ impl<R> State<R> {
         let records = self.remove(offsets).records;
         self.len -= records.len();
         records
-    }
-
-    /// Takes back the delivery of a held job without counting it, and schedules the next one at `due`.
-    pub(crate) fn give_back(&mut self, offset: Offset, due: Duration) {
-        self.enter(offset, Phase::Delayed { due }).deliveries -= 1;
     }
 
     /// Sets the text for the dead letter of the job at `offset`.

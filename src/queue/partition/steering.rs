@@ -22,7 +22,7 @@ use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
-use crate::queue::store::state_record::{StateUpdate, UPDATES_PER_RECORD};
+use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
 
 /// The setting that an error about a job's ID names.
@@ -156,7 +156,7 @@ impl SingleJobs<'_> {
         self.outcomes().check_not_abandoned(&jobs)?;
         let Some(job) = self.describe(&jobs, &record, now) else { return Ok(None) };
         let is_free = matches!(job.state, JobState::Ready | JobState::Waiting) || jobs.state.is_reserved(offset);
-        if !is_free || job.deliveries > Some(delivery) || delivery == 0 || !self.may_park() {
+        if !is_free || job.deliveries > Some(delivery) || delivery == 0 {
             return Ok(None);
         }
         let due = RetryDelay::new(record.timestamp().min(self.clock.now()), Duration::ZERO);
@@ -210,7 +210,12 @@ impl SingleJobs<'_> {
     }
 
     /// Visits the committed records from `start` up to `end`.
-    fn read_log(&self, start: Offset, end: Offset, mut visit: impl FnMut(JobRecord)) -> Result<()> {
+    pub(in crate::queue) fn read_log(
+        &self,
+        start: Offset,
+        end: Offset,
+        mut visit: impl FnMut(JobRecord),
+    ) -> Result<()> {
         let mut reader = Reader::new(self.topic().context(), Arc::clone(self.partition()), start).uncounted();
         while reader.position() < end {
             let before = reader.position();
@@ -293,7 +298,7 @@ impl SingleJobs<'_> {
     }
 
     /// Returns whether the dead job `record` is from this topic, and not from an earlier one of its name. That is unknown if its
-    /// `letter` is from an earlier release and the topic has deleted the record.
+    /// `letter` has an entry without a topic, and the topic has deleted the record.
     ///
     /// # Errors
     /// Any error from reading the topic.
@@ -322,7 +327,7 @@ impl SingleJobs<'_> {
         let offset = record.offset();
         let is_own = self.is_own(&mut Loader::new(self.topic().context(), self.partition()), letter, record);
         let is_dead = !self.has_ended_otherwise(offset) && !self.read_row(|row| row.is_unfinished(offset));
-        let ending = self.ending(JobOutcome::Cancelled).filter(|_| is_dead && matches!(is_own, Ok(Some(true))));
+        let ending = (is_dead && matches!(is_own, Ok(Some(true)))).then(|| self.ending(JobOutcome::Cancelled));
         let ended = ending.map(|ending| StateUpdate::Ended(offset..offset + 1, ending));
         let former = ending.and(self.claim_of(record)).map(StateUpdate::FormerId);
         [ended, self.freeing(record), former].into_iter().flatten().map(|update| (self.row, update)).collect()
@@ -380,7 +385,7 @@ impl SingleJobs<'_> {
 
     /// Returns whether another job, which may be one of `rivals`, has the ID of the dead job `record`.
     pub(crate) fn has_rival(&self, record: &JobRecord, rivals: &[Claim]) -> bool {
-        self.may_steer() && self.reclaim(record).is_some_and(|claim| self.is_taken(&claim, rivals))
+        self.reclaim(record).is_some_and(|claim| self.is_taken(&claim, rivals))
     }
 
     /// Returns how many entries the queue's state gains if the dead job `record` returns.
@@ -402,10 +407,10 @@ impl SingleJobs<'_> {
         let mut refused = Vec::new();
         for (index, Returning { record, copy, due, .. }) in returning.iter().enumerate() {
             let offset = record.offset();
-            let claim = self.reclaim(record).filter(|_| self.may_steer());
+            let claim = self.reclaim(record);
             let earlier = returning[..index].iter().find(|other| other.record.offset() == offset);
             match (jobs.state.phase_of(offset), earlier) {
-                // An earlier release can have left two letters of one job.
+                // A job that has died before the migration can have two letters.
                 (_, Some(earlier)) if is_same_job(earlier.record, record) => {}
                 (_, Some(_)) => refused.push((index, Obstacle::Offset)),
                 (Some(Phase::Taken { .. }), _) => {}
@@ -427,39 +432,6 @@ impl SingleJobs<'_> {
         // If a crash loses an entry, the job is still a dead letter.
         offsets.into_iter().for_each(|offset| jobs.parking.release_record(offset));
         Ok(refused)
-    }
-
-    /// Stores the offsets of the unfinished jobs whose IDs an earlier release has stored without them. That reads each of
-    /// their records, so it is done once.
-    ///
-    /// # Errors
-    /// Any error from reading the records or appending to the state topic.
-    pub(crate) fn locate_old_ids(&self) -> Result<()> {
-        let (first, scanned) = match &*self.jobs.lock() {
-            jobs if jobs.has_located_ids => return Ok(()),
-            jobs => (jobs.state.first_unfinished(), jobs.scanned),
-        };
-        let mut claims = Vec::new();
-        self.read_log(first, scanned, |record| claims.extend(self.claim_of(&record)))?;
-        let start = self.partition().log().start();
-        let mut loader = Loader::new(self.topic().context(), self.partition());
-        let earlier = |job: &ParkedJob| job.offset < first.max(start);
-        for offset in self.read_row(|row| Vec::from_iter(row.parked.iter().take_while(earlier).map(|job| job.offset))) {
-            let record = self.rows().wait_for_parked(&mut loader, offset)?;
-            claims.extend(record.and_then(|record| self.claim_of(&record)));
-        }
-        for claims in claims.chunks(UPDATES_PER_RECORD) {
-            self.table.update(self.row, |state| {
-                let is_old = |claim: &&Claim| {
-                    let mut stored = state.ids(self.row).with_hash(claim.id.hash);
-                    claim.offset.is_some_and(|offset| state.at(self.row).is_unfinished(offset))
-                        && stored.any(|(_, old)| old.offset.is_none() && old.id.sent == claim.id.sent)
-                };
-                claims.iter().filter(is_old).copied().map(StateUpdate::Named).collect()
-            })?;
-        }
-        self.jobs.lock().has_located_ids = true;
-        Ok(())
     }
 }
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alert::Alert;
-use crate::broker::partition::replication::Capability;
 use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
@@ -369,12 +368,7 @@ impl<'a> Dispatch<'a> {
         // A job cannot crash this process from another one, so its first count need not be stored before it runs.
         let may_wait = matches!(recipient, Recipient::RemoteWorker | Recipient::ShareConsumer(_))
             && chosen.iter().all(|(offset, deliveries)| *deliveries == 1 && jobs.state.is_in_order(*offset))
-            && self
-                .topic()
-                .context()
-                .role()
-                .node()
-                .is_some_and(|it| it.supports(Capability::SpreadQueues) == Some(true));
+            && self.topic().context().role().node().is_some();
         if may_wait {
             self.table.append_first_counts(self.row, &Vec::from_iter(chosen.iter().map(|job| tried(job.0, 1))))?;
         } else {

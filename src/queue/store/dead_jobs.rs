@@ -1,7 +1,7 @@
 //! The dead jobs of a queue whose letters are in one partition of a dead-letter topic (F-81).
 //!
 //! A job is dead because it has an entry here. Its letter is only the copy of its record, and a letter without an entry means
-//! nothing to the queue. The exception are the *untracked* letters of earlier releases, which count until they are marked as done.
+//! nothing to the queue.
 
 use std::ops::Range;
 
@@ -69,7 +69,7 @@ pub(crate) struct DeadJobs {
     by_letter: PagedSet<[u64; 3]>,
     /// Each hash with its letter's offset, and a zero that takes no memory.
     by_hash: PagedSet<[u64; 3]>,
-    /// The offsets at which letters count without an entry. The range only ever shrinks.
+    /// The offsets whose letters have not been [migrated](crate::queue::migrate) yet. The range only ever shrinks.
     pub(crate) untracked: Range<Offset>,
 }
 
@@ -84,7 +84,7 @@ impl DeadJobs {
         self.by_letter.len()
     }
 
-    /// Returns whether a new letter needs an entry.
+    /// Returns whether the migration of the letters has begun, so that the row says which of them count.
     pub(crate) fn is_tracking(&self) -> bool {
         self.untracked.end < Offset::MAX
     }
@@ -95,6 +95,18 @@ impl DeadJobs {
 
     pub(crate) fn get(&self, letter: Offset) -> Option<DeadJob> {
         self.iter_from(letter).next().filter(|job| job.letter == letter)
+    }
+
+    /// Returns the letters of the first `max` entries in `offsets`, as ranges.
+    pub(crate) fn letters_in(&self, offsets: &Range<Offset>, max: usize) -> Vec<Range<Offset>> {
+        let mut ranges: Vec<Range<Offset>> = Vec::new();
+        for letter in self.iter_from(offsets.start).map(|job| job.letter).take_while(|at| *at < offsets.end).take(max) {
+            match ranges.last_mut().filter(|last| last.end == letter) {
+                Some(last) => last.end += 1,
+                None => ranges.push(letter..letter + 1),
+            }
+        }
+        ranges
     }
 
     /// Counts the entries whose letters are in `offsets`.

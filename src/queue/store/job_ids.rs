@@ -54,14 +54,14 @@ pub(crate) enum Claimant {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Claim {
     pub(crate) id: JobId,
-    /// The job's offset. Release 0.1.2 did not store it.
+    /// The job's offset. After the [migration](crate::queue::migrate), only a finished job can lack it.
     pub(crate) offset: Option<Offset>,
     /// Whether the ID also drops duplicates until the job has finished.
     pub(crate) until_finished: bool,
 }
 
 impl Claim {
-    /// Creates a claim in the form that every release reads.
+    /// Creates a claim without an offset.
     pub(crate) fn plain(id: JobId) -> Self {
         Self { id, offset: None, until_finished: false }
     }

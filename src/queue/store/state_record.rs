@@ -17,16 +17,11 @@ use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
 use crate::queue::store::ranges::Ranges;
 
 const KEY_VERSION: u16 = 1; // F-21
-const VALUE_VERSION: u16 = 1; // F-21
-/// The version of a value that has an update of kind 5 to 10.
-const VALUE_VERSION_PARKING: u16 = 2; // F-51
-/// The version of a value that has an update of kind 11 to 13.
-const VALUE_VERSION_STEERING: u16 = 3; // F-74
-/// The version of a value that has an update of a higher kind.
-const VALUE_VERSION_OUTCOMES: u16 = 4; // F-81
+/// Each earlier version has fewer kinds of updates.
+const VALUE_VERSION: u16 = 4; // F-21
 
 /// The partition in the key of a row that holds the settings of workers.
-pub(crate) const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
+pub(super) const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
 
 const KIND_BEGIN: u8 = 0; // F-21
 const KIND_BASE: u8 = 1; // F-21
@@ -77,9 +72,13 @@ impl Key {
         self.topic == TopicId(0)
     }
 
+    pub(crate) fn is_of_settings(&self) -> bool {
+        self.partition == SETTINGS_PARTITION
+    }
+
     /// Returns the queue that the row belongs to. The key of a row with worker settings also names a dead-letter topic.
     pub(crate) fn queue_name(&self) -> &str {
-        let of_settings = self.queue.rsplit_once('/').filter(|_| self.partition == SETTINGS_PARTITION);
+        let of_settings = self.queue.rsplit_once('/').filter(|_| self.is_of_settings());
         of_settings.map_or(&self.queue, |(queue, _)| queue)
     }
 }
@@ -101,7 +100,7 @@ pub(crate) enum StateUpdate {
     Unparked(Offset),
     /// The job options of all records before this offset have been applied.
     Scanned(Offset),
-    /// A job of this partition has this ID.
+    /// A job of this partition, whose offset is unknown, has this ID.
     Claimed(JobId),
     /// The job with this ID was purged or cancelled, so the ID is free again.
     Unclaimed(JobId),
@@ -131,26 +130,11 @@ impl StateUpdate {
         if claim.offset.is_some() { Self::Named(claim) } else { Self::Claimed(claim.id) }
     }
 
-    /// Returns the update that finishes `jobs` that are not parked, with their `ending` if that may be stored.
+    /// Returns the update that finishes `jobs` that are not parked, with their `ending` unless they were lost.
     pub(crate) fn done(jobs: Range<Offset>, ending: Option<Ending>) -> Self {
         match ending {
             Some(ending) => Self::Ended(jobs, ending),
             None => Self::Done(jobs),
-        }
-    }
-
-    /// Returns the lowest version of a value that can hold this update.
-    fn version(&self) -> u16 {
-        match self {
-            Self::Begin(_) | Self::Base(_) | Self::Done(_) | Self::Tried(..) => VALUE_VERSION,
-            Self::Failed(_, Failure { letter_from: Some(_), .. })
-            | Self::Ended(..)
-            | Self::FormerId(_)
-            | Self::Dead(_)
-            | Self::NotDead(_)
-            | Self::Untracked(_) => VALUE_VERSION_OUTCOMES,
-            Self::Named(_) | Self::Failed(..) | Self::Paused(_) => VALUE_VERSION_STEERING,
-            _ => VALUE_VERSION_PARKING,
         }
     }
 }
@@ -280,17 +264,14 @@ pub(crate) fn encode_values(notes: &[StateUpdate]) -> impl Iterator<Item = Vec<u
     let mut notes = notes.iter();
     std::iter::from_fn(move || {
         let mut bytes = Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len().min(UPDATES_PER_RECORD));
-        let mut version = None;
-        bytes.extend_from_slice(&[0; 2]);
+        bytes.extend_from_slice(&VALUE_VERSION.to_le_bytes());
         for note in notes.by_ref().take(UPDATES_PER_RECORD) {
             encode_note(note, &mut bytes);
-            version = version.max(Some(note.version()));
             if bytes.len() >= VALUE_BYTES_MAX {
                 break;
             }
         }
-        bytes[..2].copy_from_slice(&version?.to_le_bytes());
-        Some(bytes)
+        (bytes.len() > 2).then_some(bytes)
     })
 }
 
@@ -367,10 +348,8 @@ pub(crate) fn decode_key(bytes: &[u8]) -> Result<Key, RecordDecodeError> {
 }
 
 pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<StateUpdate>, RecordDecodeError> {
-    let mut reader = after_version(bytes, VALUE_VERSION, MALFORMED)
-        .or_else(|_| after_version(bytes, VALUE_VERSION_PARKING, MALFORMED))
-        .or_else(|_| after_version(bytes, VALUE_VERSION_STEERING, MALFORMED))
-        .or_else(|_| after_version(bytes, VALUE_VERSION_OUTCOMES, MALFORMED))?;
+    let earlier = (1..VALUE_VERSION).find_map(|version| after_version(bytes, version, MALFORMED).ok());
+    let mut reader = earlier.map_or_else(|| after_version(bytes, VALUE_VERSION, MALFORMED), Ok)?;
     let mut notes = Vec::new();
     while !reader.is_empty() {
         notes.push(decode_note(&mut reader).ok_or(MALFORMED)?);

@@ -2,14 +2,6 @@
 //!
 //! Each row holds the state of one queue in one partition. An update is appended and applied to its row under one lock,
 //! as the changelog requires. Only the changelog's append lock is taken under that lock.
-//!
-//! The settings of a queue's workers for one topic are stored as a row too, which older releases keep and ignore:
-//!
-//! ```text
-//! key    partition  0xffffffff
-//!        queue      the queue's name, `/`, and the name of its dead-letter topic if it has one
-//! base   bits 0-31  max_in_flight         bits 32-63  max_deliveries, or 0         A base of 0 withdraws the row.
-//! ```
 
 use std::ops::ControlFlow;
 use std::slice::from_ref;
@@ -32,7 +24,7 @@ use crate::queue::store::ack_log::{self, AtomicAck};
 use crate::queue::store::collection::Collector;
 use crate::queue::store::job_store::JobStore;
 use crate::queue::store::state_copy::CopyCursor;
-use crate::queue::store::state_record::{Key, PersistedState, SETTINGS_PARTITION, StateUpdate, encode_values};
+use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, encode_values};
 use crate::queue::store::stored_state::{Row, RowId, StoredState};
 
 /// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
@@ -42,14 +34,6 @@ pub(crate) const QUEUE_TOPIC: &str = "__queue_state";
 const UPDATES_AT_ONCE: usize = 256;
 /// How long an update that nobody waits for may wait for the next one, such as a job's first delivery count for its ack.
 const UPDATE_DELAY: Duration = Duration::from_millis(200);
-
-/// The settings of in-process workers that also apply to share consumers.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct WorkerSettings {
-    pub(crate) max_in_flight: usize,
-    /// The delivery limit, and the topic for the jobs that reach it.
-    pub(crate) dead_letter: Option<(u32, TopicName)>,
-}
 
 /// The store for work queues' acks and delivery counts. It keeps one row in memory per queue partition, and appends
 /// every update to an internal topic, the changelog.
@@ -125,16 +109,6 @@ impl Rows {
         updates.iter().for_each(|update| self.state.update(row, update));
         self.updates += updates.len();
     }
-
-    /// Returns the rows that hold settings of the workers of `queue`, each with its key and base.
-    fn settings(&self, queue: &str) -> Vec<(Key, RowId, Offset)> {
-        let prefix = format!("{queue}/");
-        let rows = self.state.rows_from(&prefix).take_while(|(_, row)| row.key.queue.starts_with(&prefix));
-        let rows = rows.map(|(id, row)| (row.key.clone(), id, row.saved.base()));
-        // A queue's name can contain `/`, but that of its dead-letter topic cannot.
-        let rows = rows.filter(|(key, ..)| !key.queue[prefix.len()..].contains('/'));
-        rows.filter(|(key, _, base)| key.partition == SETTINGS_PARTITION && *base > 0).collect()
-    }
 }
 
 impl OwnedTable for Rows {
@@ -148,28 +122,6 @@ impl OwnedTable for Rows {
         next.get_or_insert_default();
         self.copy_some(next)
     }
-}
-
-/// Returns the stored settings of the workers of `queue`, or of all queues, each with its queue and topic.
-pub(crate) fn worker_settings<'a>(
-    state: &'a StoredState,
-    queue: Option<&str>,
-) -> impl Iterator<Item = (&'a str, TopicId, WorkerSettings)> {
-    let prefix = queue.map(|queue| format!("{queue}/")).unwrap_or_default();
-    let rows = state.rows_from(&prefix);
-    let name_len = queue.map(str::len);
-    let rows = rows.take_while(move |(_, row)| row.key.queue.starts_with(&prefix));
-    let rows = rows.filter(|(_, row)| row.key.partition == SETTINGS_PARTITION && row.saved.base() > 0);
-    rows.filter_map(move |(_, row)| {
-        let parts = row.key.queue.rsplit_once('/').filter(|(queue, _)| name_len.is_none_or(|len| queue.len() == len));
-        let (queue, dead_letter) = parts?;
-        let base = row.saved.base();
-        let settings = WorkerSettings {
-            max_in_flight: usize::try_from(base & u64::from(u32::MAX)).ok()?,
-            dead_letter: u32::try_from(base >> 32).ok().zip(TopicName::new(dead_letter).ok()),
-        };
-        Some((queue, row.key.topic, settings))
-    })
 }
 
 impl Table {
@@ -307,48 +259,6 @@ impl Table {
         read(&self.store.table.lock().state)
     }
 
-    /// Returns the settings with which workers of `queue` last opened `topic`.
-    pub(crate) fn worker_settings(&self, queue: &str, topic: TopicId) -> Option<WorkerSettings> {
-        self.read(|state| worker_settings(state, Some(queue)).find(|it| it.1 == topic).map(|(.., settings)| settings))
-    }
-
-    pub(crate) fn has_worker_settings(&self, queue: &str) -> bool {
-        self.read(|state| worker_settings(state, Some(queue)).next().is_some())
-    }
-
-    /// Stores the settings with which workers of `queue` open `topic`, without an fsync, unless they are unchanged.
-    /// Returns whether it has appended anything.
-    ///
-    /// # Errors
-    /// As [`append`](Self::append).
-    pub(crate) fn store_worker_settings(&self, queue: &str, topic: TopicId, settings: &WorkerSettings) -> Result<bool> {
-        let (deliveries, dead) = settings.dead_letter.as_ref().map_or((0, ""), |(max, name)| (*max, name.as_str()));
-        let row = self.row(&Key { queue: format!("{queue}/{dead}"), topic, partition: SETTINGS_PARTITION });
-        let base = (u64::from(deliveries) << 32) | settings.max_in_flight as u64;
-        // The new row comes first, so that a crash cannot leave the topic without settings.
-        let mut changes = if self.saved(row).base() == base { Vec::new() } else { vec![(row, base)] };
-        let stored = self.store.table.lock().settings(queue);
-        let replaced = stored.into_iter().filter(|(key, other, _)| key.topic == topic && *other != row);
-        changes.extend(replaced.map(|(_, other, _)| (other, 0)));
-        for &(row, base) in &changes {
-            self.append(row, &[StateUpdate::Begin(base)])?;
-        }
-        Ok(!changes.is_empty())
-    }
-
-    /// Discards the stored settings of the workers of `queue`, and its pause. Returns the offset up to which the caller must fsync the
-    /// [changelog](Self::changelog) to make that durable.
-    ///
-    /// # Errors
-    /// As [`append`](Self::append).
-    pub(crate) fn forget_worker_settings(&self, queue: &str) -> Result<Offset> {
-        let _pin = self.pin(queue);
-        let stored = self.store.table.lock().settings(queue);
-        stored
-            .into_iter()
-            .try_fold(self.set_paused(queue, false)?, |_, (_, row, _)| self.append(row, &[StateUpdate::Begin(0)]))
-    }
-
     /// Keeps [`remove_unused_rows`](Self::remove_unused_rows) away from `queue`. Whoever holds the ID of a row needs that.
     pub(crate) fn pin(&self, queue: &str) -> Pin {
         let mut pins = self.pins.lock();
@@ -361,7 +271,7 @@ impl Table {
     pub(in crate::queue) fn remove_unused_rows(&self, registry: &Registry) {
         let meta = &registry.context().meta;
         // The row of a dead-letter topic says which letters have been redriven, so it outlasts its queue until there are none.
-        let is_orphan = |state: &StoredState, row: &Row| worker_settings(state, Some(&row.key.queue)).next().is_none();
+        let is_orphan = |state: &StoredState, row: &Row| state.settings_rows(&row.key.queue).next().is_none();
         let of_letters = self.read(|state| {
             let rows = state.rows_from("").filter(|(id, row)| row.dead.is_tracking() && state.has_no_jobs(*id));
             let rows = rows.filter(|(_, row)| is_orphan(state, row));
@@ -494,11 +404,6 @@ impl Table {
         rows.append_all(self.changelog(), &updates)
     }
 
-    /// Returns whether the changelog has outcomes, so that every node that reads it knows them (F-81).
-    pub(crate) fn has_outcomes(&self) -> bool {
-        self.read(|state| state.last_ending.is_some())
-    }
-
     /// Drops the entries of the dead jobs whose letters were deleted. The next rewrite removes them from the changelog.
     pub(crate) fn forget_deleted_letters(&self, registry: &Registry) {
         let rows = self.read(|state| {
@@ -574,6 +479,11 @@ impl Table {
     /// See [`StoredState::note_limit`].
     pub(in crate::queue) fn note_limit(&self, row: RowId, limit: Option<u32>, is_in_window: impl Fn(Offset) -> bool) {
         self.store.table.lock().state.note_limit(row, limit, is_in_window);
+    }
+
+    /// Notes that the IDs of the row's unfinished jobs have their offsets.
+    pub(in crate::queue) fn note_ids_located(&self, row: RowId) {
+        self.store.table.lock().state.note_ids_located(row);
     }
 
     /// See [`StoredState::note_running`].
@@ -656,37 +566,5 @@ mod tests {
         drop(broker);
         let table = Table::open(open().registry(), "q").expect("the changelog exists");
         assert_eq!(table.read(StoredState::size).0, 2, "the partition of b, and the settings for b");
-    }
-
-    #[test]
-    fn worker_settings_match_documented_format() {
-        // F-21
-        let broker = Broker::in_memory().unwrap();
-        let table = Table::open(broker.registry(), "q").unwrap();
-        let topic = TopicId(7);
-        let base =
-            |queue: &str| table.saved(table.row(&Key { queue: queue.into(), topic, partition: u32::MAX })).base();
-        let limited = WorkerSettings { max_in_flight: 3, dead_letter: Some((5, TopicName::new("dead").unwrap())) };
-        assert!(table.store_worker_settings("q", topic, &limited).unwrap());
-        assert!(!table.store_worker_settings("q", topic, &limited).unwrap());
-        assert_eq!((base("q/dead"), table.worker_settings("q", topic)), (0x5_0000_0003, Some(limited)));
-        let unlimited = WorkerSettings { max_in_flight: 4, dead_letter: None };
-        assert!(table.store_worker_settings("q", topic, &unlimited).unwrap());
-        assert_eq!((base("q/dead"), base("q/"), table.worker_settings("q", topic)), (0, 4, Some(unlimited)));
-        table.forget_worker_settings("q").unwrap();
-        assert_eq!(table.worker_settings("q", topic), None);
-    }
-
-    #[test]
-    fn queue_whose_name_starts_with_anothers_keeps_its_own_settings() {
-        let broker = Broker::in_memory().unwrap();
-        let table = Table::open(broker.registry(), "mail").unwrap();
-        let topic = TopicId(7);
-        let settings = |max_in_flight| WorkerSettings { max_in_flight, dead_letter: None };
-        table.store_worker_settings("mail/eu", topic, &settings(1)).unwrap();
-        assert_eq!(table.worker_settings("mail", topic), None);
-        table.store_worker_settings("mail", topic, &settings(2)).unwrap();
-        table.forget_worker_settings("mail").unwrap();
-        assert_eq!(table.worker_settings("mail/eu", topic), Some(settings(1)));
     }
 }

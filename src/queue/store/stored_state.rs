@@ -35,7 +35,7 @@ pub(crate) struct StoredState {
     entries: usize,
     /// The number of records in the job store that parked jobs refer to.
     chunks: u64,
-    /// The ending that was applied last. If there is one, earlier releases cannot read the changelog any more.
+    /// The ending that was applied last.
     pub(in crate::queue) last_ending: Option<Ending>,
 }
 
@@ -114,6 +114,8 @@ pub(crate) struct Row {
     pub(crate) dead: DeadJobs,
     /// Only the row with the key [`Key::of_queue`] has this set.
     pub(crate) is_paused: bool,
+    /// Whether the IDs of unfinished jobs may lack their offsets, until the [migration](crate::queue::migrate) has run.
+    pub(in crate::queue) has_ids_without_offsets: bool,
     /// The index of the topic's state.
     topic: usize,
 }
@@ -148,39 +150,6 @@ impl Row {
 
     pub(super) fn has_outcome(&self, claim: &Claim) -> bool {
         claim.offset.is_some_and(|offset| self.endings.outcome(offset).is_some())
-    }
-
-    /// Returns whether a letter of the queue at this offset stands for a dead job.
-    pub(crate) fn is_dead(&self, letter: Offset) -> bool {
-        self.dead.has(letter) || self.is_untracked(letter)
-    }
-
-    /// Returns whether it does so without an entry.
-    pub(crate) fn is_untracked(&self, letter: Offset) -> bool {
-        self.dead.untracked.contains(&letter) && !self.saved.is_done(letter)
-    }
-
-    /// Returns the offsets at which such letters can be.
-    pub(crate) fn untracked(&self) -> Range<Offset> {
-        self.saved.base().max(self.dead.untracked.start)..self.dead.untracked.end
-    }
-
-    /// Returns the first parts of `offsets` in which letters can stand for dead jobs: the untracked range, or the letters of up
-    /// to `max` entries. The result is empty if there are none.
-    pub(crate) fn letters_in(&self, offsets: &Range<Offset>, max: usize) -> Vec<Range<Offset>> {
-        let untracked = self.untracked().start.max(offsets.start)..self.untracked().end.min(offsets.end);
-        let end = if untracked.is_empty() { offsets.end } else { untracked.start };
-        let mut ranges: Vec<Range<Offset>> = Vec::new();
-        for letter in self.dead.iter_from(offsets.start).map(|job| job.letter).take_while(|at| *at < end).take(max) {
-            match ranges.last_mut().filter(|last| last.end == letter) {
-                Some(last) => last.end += 1,
-                None => ranges.push(letter..letter + 1),
-            }
-        }
-        if ranges.is_empty() && !untracked.is_empty() {
-            ranges.push(untracked);
-        }
-        ranges
     }
 
     /// Returns whether the row says nothing about any job.
@@ -284,7 +253,10 @@ impl StoredState {
                 }
             }
             StateUpdate::Scanned(offset) => row.scanned = row.scanned.max(offset),
-            StateUpdate::Claimed(id) => claim(ids, row.key.partition, Claim::plain(id)),
+            StateUpdate::Claimed(id) => {
+                claim(ids, row.key.partition, Claim::plain(id));
+                row.has_ids_without_offsets = true;
+            }
             StateUpdate::Named(named) => claim(ids, row.key.partition, named),
             StateUpdate::Unclaimed(id) => ids.remove(&id),
             StateUpdate::Paused(is_paused) => row.is_paused = is_paused,
@@ -338,6 +310,7 @@ impl StoredState {
             used_up: SortedSet::new(),
             dead: DeadJobs::default(),
             is_paused: false,
+            has_ids_without_offsets: false,
             topic,
         };
         let id = RowId(place(&mut self.rows, self.free_rows.pop().map(|id| id.0), row));
@@ -362,6 +335,13 @@ impl StoredState {
     pub(crate) fn rows_from<'a>(&'a self, queue: &str) -> impl Iterator<Item = (RowId, &'a Row)> + use<'a> {
         let first = Key { queue: queue.into(), topic: TopicId(0), partition: 0 };
         self.by_key.range(first..).map(|(_, id)| (*id, self.at(*id)))
+    }
+
+    /// Returns the rows that hold [worker settings](super::worker_settings) of `queue`.
+    pub(super) fn settings_rows<'a>(&'a self, queue: &'a str) -> impl Iterator<Item = (RowId, &'a Row)> {
+        let prefix = format!("{queue}/");
+        let rows = self.rows_from(&prefix).take_while(move |(_, row)| row.key.queue.starts_with(&prefix));
+        rows.filter(move |(_, row)| row.key.is_of_settings() && row.key.queue_name() == queue && row.saved.base() > 0)
     }
 
     /// Returns the topics that have the letters of dead jobs with entries of `queue`.
@@ -415,6 +395,10 @@ impl StoredState {
         let jobs = limit.filter(|_| self.ids(id).len() > 0).into_iter().flat_map(|limit| row.delivered_at_least(limit));
         let used_up = jobs.filter(|offset| !row.has_verdict(*offset) && !is_in_window(*offset)).collect();
         self.rows[id.0].used_up = used_up;
+    }
+
+    pub(in crate::queue) fn note_ids_located(&mut self, id: RowId) {
+        self.rows[id.0].has_ids_without_offsets = false;
     }
 
     /// Notes that the worker of the job at `offset` has come back.

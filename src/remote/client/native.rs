@@ -6,14 +6,14 @@ use super::Client;
 use super::error::ClientError;
 use crate::common::error::Error;
 use crate::wire::native::error::RemoteError;
-use crate::wire::native::{NativeRequest, encode};
+use crate::wire::native::{NativeRequest, VERSION, encode, previous};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::native::{NativeApiRequest, NativeApiResponse};
 
 impl Client {
     /// Returns whether the broker has the Native API.
     pub(crate) fn is_headwater(&mut self) -> Result<bool, ClientError> {
-        self.with_link(None, |link| Ok(link.version::<NativeApiRequest<'_>>(0).is_ok()))
+        self.with_link(None, |link| Ok(link.version::<NativeApiRequest<'_>>(VERSION).is_ok()))
     }
 
     /// Sends a request to `node`, or to the bootstrap node if it is `None`. The inner result is the broker's.
@@ -25,8 +25,19 @@ impl Client {
         node: Option<i32>,
         request: &NativeRequest,
     ) -> Result<Result<R, Error>, ClientError> {
-        let message = NativeApiRequest { request: encode(request).into(), ..Default::default() };
-        let answer = self.request(node, &message, 0)?;
+        let answer = self.with_link(node, |link| {
+            let version = link.version::<NativeApiRequest<'_>>(VERSION)?;
+            let request = match request {
+                NativeRequest::Queue(request) if version == 0 => {
+                    let mut request = request.clone();
+                    previous::encode_request(&mut request);
+                    encode(&NativeRequest::Queue(request))
+                }
+                _ => encode(request),
+            };
+            let answer = link.request(&NativeApiRequest { request: request.into(), ..Default::default() }, version);
+            link.explain_first(answer)
+        })?;
         let response: NativeApiResponse<'_> = answer.read()?;
         if response.error_code == error_code::NONE {
             let reply = postcard::from_bytes(&response.reply);

@@ -2,7 +2,8 @@
 
 use super::Client;
 use super::error::ClientError;
-use crate::admin::queues::messages::{QueueOwner, QueueReply, QueueRequest};
+use crate::admin::queues::messages::{QueueReply, QueueRequest};
+use crate::wire::native::{VERSION, previous};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::queue_admin::{QueueAdminRequest, QueueAdminResponse};
 
@@ -10,24 +11,20 @@ impl Client {
     /// Sends an operator's request about work queues to the bootstrap node, or that for a group's lag to its coordinator.
     ///
     /// # Errors
-    /// [`ClientError`], with the code `UNSUPPORTED_VERSION` if the broker is Apache Kafka or an earlier Headwater.
+    /// [`ClientError`], with the code `UNSUPPORTED_VERSION` if the broker is not Headwater.
     pub fn queue_admin(&mut self, request: &QueueRequest) -> Result<QueueReply, ClientError> {
         let encoded = postcard::to_stdvec(request).expect("a request has only strings and numbers");
         let message = QueueAdminRequest { request: encoded.into(), ..Default::default() };
         let node = if let QueueRequest::GroupLag(group) = request { Some(self.coordinator(group)?) } else { None };
-        let answer = match self.request(node, &message, 0) {
+        let answer = match self.request(node, &message, VERSION) {
             Err(error) if error.is_unsupported() => {
-                let reason = "the broker is not Headwater, or is an earlier release, and cannot show or change its \
+                let reason = "the broker is not Headwater, and cannot show or change its \
                               queues; `headwater groups describe` shows the lag of a share group";
                 return Err(ClientError::refused(error_code::UNSUPPORTED_VERSION, Some(reason), self.seed.clone()));
             }
             answer => answer?,
         };
         let response: QueueAdminResponse<'_> = answer.read()?;
-        // Releases up to 0.1.4 cannot decode the request.
-        if matches!(request, QueueRequest::Owner(_)) && response.error_code == error_code::INVALID_REQUEST {
-            return Ok(QueueReply::Owner(QueueOwner::Unknown));
-        }
         ClientError::check(response.error_code, response.error_message.as_deref(), || match request {
             QueueRequest::List => "listing queues".into(),
             QueueRequest::GroupLag(group) => format!("group {group}"),
@@ -35,6 +32,7 @@ impl Client {
                 format!("queue {queue}")
             }
         })?;
-        postcard::from_bytes(&response.reply).map_err(|error| answer.unexpected(format!("{error} in a queue's reply")))
+        let reply = postcard::from_bytes(&response.reply).map(previous::decode_reply);
+        reply.map_err(|error| answer.unexpected(format!("{error} in a queue's reply")))
     }
 }

@@ -15,7 +15,7 @@ use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::client::Mailbox;
 use crate::broker::group::remote::kafka_member::{Beat, MemberSettings};
 use crate::broker::group::remote::member_messages::{Granted, HeartbeatResponse, JoinKind, MemberOp};
-use crate::broker::group::resume::{LATEST_MARK, START_METADATA};
+use crate::broker::group::resume::START_METADATA;
 use crate::broker::group::state_machine::{HELD_ON, REFUSED, REPLACED, STALLED, UNKNOWN};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::topic::registry::Registry;
@@ -475,6 +475,7 @@ impl<'a> Session<'a> {
                     self.expect_rebalance();
                     None
                 }
+                MemberOp::StartAtLatest => None,
                 MemberOp::Begin(..) => self.store_starts(run).map(|()| None)?,
                 MemberOp::Commit(commits, _) => {
                     Some(self.commit(commits, &self.mailbox.epochs_of_commit(self.done), "")?)
@@ -510,7 +511,6 @@ impl<'a> Session<'a> {
     /// points, by which it later tells the partitions that were added.
     fn store_starts(&mut self, begins: &[MemberOp]) -> Result<()> {
         let start = |operation: &MemberOp| match *operation {
-            MemberOp::Begin(LATEST_MARK, _) => None,
             MemberOp::Begin((topic, partition), offset) => Some(Commit { topic, partition, offset }),
             _ => None,
         };

@@ -22,7 +22,6 @@ use crate::queue::shared::Settings;
 use crate::remote::connector::Connector;
 use crate::remote::queues::share_group::ShareLink;
 use crate::remote::replication::RemoteBroker;
-use crate::wire::native::queue::client_number;
 use crate::worker_session::call::QueueLink;
 use crate::worker_session::direct::Direct;
 use crate::worker_session::follower::{Miss, OwnerSearch};
@@ -43,7 +42,7 @@ struct RemoteQueues {
 
 /// Makes `broker` open its queues through `connector`, and returns the service that closes them with the broker.
 pub(super) fn install(broker: &Broker, remote: &RemoteBroker, connector: &Connector) -> Arc<dyn BrokerService> {
-    let client = client_number(broker.registry().context().fs.random());
+    let client = broker.registry().context().fs.random();
     let queues = Arc::new(RemoteQueues { connector: connector.clone(), client, links: Links::default() });
     remote.offer::<dyn QueueConnector>(Arc::clone(&queues) as _);
     queues

@@ -12,8 +12,8 @@ use crate::queue::shared::Settings;
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
 use crate::remote::connector::Connector;
-use crate::wire::native::NativeRequest;
 use crate::wire::native::queue::{NOT_STEERED, WorkerReply, WorkerRequest};
+use crate::wire::native::{NativeRequest, previous};
 use crate::wire::protocol::error_code;
 use crate::worker_session::link::SessionLink;
 use crate::worker_session::transport::{CLOSED, Channel, Failure, Transport};
@@ -108,7 +108,7 @@ fn steer(connector: &Connector, queue: &str, steering: Steering) -> Result<Queue
                 is_sent = what != NOT_STEERED;
                 Err(ClientError::refused(error_code::NOT_COORDINATOR, None, what))
             }
-            reply => Ok(reply),
+            reply => Ok(reply.map(previous::decode_reply)),
         }
     })?
 }

@@ -277,7 +277,7 @@ impl Consumer {
                 Call::Watch => self.watches.push(pending),
                 Call::Redrive(_) => pending.complete(Err(unsupported("`redrive`"))),
                 Call::Metrics => pending.complete(Err(unsupported("`metrics`"))),
-                Call::CatchUp | Call::AckMoved(..) | Call::Resume(_) => {
+                Call::CatchUp | Call::Resume(_) => {
                     pending.complete(Err(unsupported("following a queue to its next owner")))
                 }
                 Call::Settle(key, settlement) => match self.acknowledgement(key.number, &settlement) {
@@ -310,11 +310,11 @@ impl Consumer {
             Settlement::Retry { delay: None | Some(Duration::ZERO), .. } | Settlement::Drop { .. } => {
                 Acknowledge::Release
             }
-            Settlement::Reject { .. } => Acknowledge::Reject,
+            Settlement::Reject { .. } | Settlement::RejectUndecodable { .. } => Acknowledge::Reject,
             Settlement::Extend(by) if *by <= self.member.lock_duration => Acknowledge::Renew,
             Settlement::Extend(_) => return Err(unsupported("`extend` by more than the group's lock duration")),
             Settlement::Retry { .. } => return Err(unsupported("`retry_after`")),
-            Settlement::Release(_) => return Err(unsupported("`release`")),
+            Settlement::Release(_) | Settlement::ReleaseInPlace => return Err(unsupported("`release`")),
             Settlement::AckWith(_) => return Err(unsupported("`ack_with`")),
         };
         let held = if kind == Acknowledge::Renew { self.held.get(&number).copied() } else { self.held.remove(&number) };

@@ -1,7 +1,8 @@
 //! The requests of Native, the API through which `Broker::connect` does what the Kafka protocol has no form for.
 //!
 //! Requests and replies are encoded with postcard. Variants may therefore only be added at the end, and a struct cannot
-//! change. A broker answers a variant that it does not know with `UNSUPPORTED_VERSION`.
+//! change. A new variant comes with a new [`VERSION`]. As for Kafka's APIs, a client uses the highest version that the broker lists,
+//! and [`previous`] converts the messages for the one before.
 
 pub(crate) mod intern;
 pub(crate) mod error;
@@ -9,10 +10,14 @@ pub(crate) mod topics;
 pub(crate) mod producers;
 pub(crate) mod queue;
 pub(crate) mod groups;
+pub(crate) mod previous;
 
 use serde::{Deserialize, Serialize};
 
 use crate::queue::job_info::Steering;
+
+/// The newest version of Native and of QueueAdmin.
+pub(crate) const VERSION: i16 = 1;
 
 /// A request to a Headwater broker. Each variant's documentation names the type of its reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -28,9 +28,9 @@ pub(crate) enum ProducerRequest {
     /// Allocates a producer ID like InitProducerId, whose error code does not tell a full disk from a passing problem.
     /// `Write` on any topic is enough. The reply is an `i64`.
     NewId,
-    /// Lists a topic's producer names, from 0.1.4 on. The response is a `Vec<String>`.
+    /// Lists a topic's producer names. The response is a `Vec<String>`.
     Names { topic: TopicId },
-    /// Deletes a producer name, from 0.1.4 on. The response is a `bool`: whether it existed.
+    /// Deletes a producer name. The response is a `bool`: whether it existed.
     DeleteName { topic: TopicId, name: String },
 }
 

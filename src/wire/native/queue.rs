@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::broker::Broker;
 use crate::common::config::Acks;
 use crate::common::error::Error;
-use crate::common::types::{Offset, PartitionId, TopicIdPartition};
+use crate::common::types::PartitionId;
 use crate::queue::backoff::Backoff;
 use crate::queue::builder::QueueBuilder;
 use crate::queue::metrics::QueueMetrics;
@@ -42,46 +42,8 @@ pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The subject of the [`Error::NotCoordinator`] with which a node without a quorum refuses to steer a queue. It has changed nothing.
 pub(crate) const NOT_STEERED: &str = "any queue, because it reaches no quorum";
 
-/// The upper half of the number of a client that knows [`WorkerReply::Cancelled`] and [`WorkerAnswer::AllMetrics`]. An
-/// older broker would refuse any new field or request, but takes this for part of a random number.
-const STEERING_MARK: u64 = 0x4857_0003 << 32;
-
-/// Returns the number of a client of this release, given a random one.
-pub(crate) fn client_number(random: u64) -> u64 {
-    STEERING_MARK | (random >> 33)
-}
-
-/// The bits that are all set in the number of a node, and in no other client's of this release.
-const NODE_MARK: u64 = 0xfff << 20;
-
-/// Returns the number under which a node opens the sessions of its handles, given a random one.
-pub(crate) fn node_number(random: u64) -> u64 {
-    client_number(random) | NODE_MARK
-}
-
-pub(crate) fn is_node(client: u64) -> bool {
-    knows_steering(client) && client & NODE_MARK == NODE_MARK
-}
-
-pub(crate) fn knows_steering(client: u64) -> bool {
-    client >> 32 << 32 == STEERING_MARK
-}
-
 /// A random number that identifies a session.
 pub(crate) type SessionId = u128;
-
-/// The first 32 bits of a session whose broker knows [`WorkerCall::Resume`], as do all nodes through which that may pass. An older
-/// broker would end the session at that call.
-const RESUME_MARK: u128 = 0x4857_0005;
-
-/// Returns the ID of a session in which jobs can be resumed, given a random one.
-pub(crate) fn with_resume_mark(random: SessionId) -> SessionId {
-    (RESUME_MARK << 96) | (random >> 32)
-}
-
-pub(crate) fn can_resume(session: SessionId) -> bool {
-    session >> 96 == RESUME_MARK
-}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct WorkerRequest {
@@ -93,11 +55,8 @@ pub(crate) struct WorkerRequest {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum WorkerOperation {
-    /// Opens the queue if needed, and starts a session that ends with this connection. Reply: `Opened`.
-    Open {
-        /// A random number that the sessions of one `Broker::connect` share. Suspects run alone among their jobs.
-        client: u64,
-    },
+    /// The form of `Open` in [version 0](super::previous). A client that is too old for it is refused.
+    PreviousOpen { client: u64 },
     /// Keeps a session alive, and moves it to this connection. Reply: `Alive`.
     Heartbeat {
         session: SessionId,
@@ -118,6 +77,13 @@ pub(crate) enum WorkerOperation {
     },
     /// Ends a session. The deliveries that it holds count unless the end `is_orderly`. Reply: `Ended`.
     End { session: SessionId, is_orderly: bool },
+    /// Opens the queue if needed, and starts a session that ends with this connection. Reply: `Opened`.
+    Open {
+        /// A random number that the sessions of one `Broker::connect` share. Suspects run alone among their jobs.
+        client: u64,
+        /// Whether the handle is on a node of the cluster.
+        is_node: bool,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -154,11 +120,11 @@ pub(crate) enum WorkerCall {
     Metrics,
     /// Stands for a call that the client may not make. Its answer is the error.
     Refused(CallError),
-    /// Waits for the jobs that were sent before the call. Only nodes send this and the next call, from feature level 5.
+    /// Waits for the jobs that were sent before the call. Only nodes send this.
     CatchUp,
-    /// Acks the job at an offset, which an earlier session has delivered.
-    AckMoved(TopicIdPartition, Offset),
-    /// Holds or acks the jobs that an earlier session has delivered. See [`can_resume`].
+    /// Reserved. It is refused.
+    AckMoved,
+    /// Holds or acks the jobs that an earlier session has delivered.
     Resume(#[serde(deserialize_with = "resumptions")] Vec<Resumption>),
 }
 
@@ -168,11 +134,12 @@ pub(crate) enum WorkerAnswer {
     Expired,
     Jobs(Vec<DeliveredJob>),
     Redriven(u64),
+    /// A broker of the previous release may send this in place of `AllMetrics` just after its start.
     Metrics(Box<MetricValues>),
     /// The take was not run, because the reply is full or the node is catching up.
     Postponed,
     Failed(CallError),
-    /// As `Metrics`, with the figures that [`MetricValues`] lacks.
+    /// The answer to `Metrics`.
     AllMetrics {
         values: Box<MetricValues>,
         failed: u64,

@@ -8,22 +8,20 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::simulation::{
-    alter_topic, coordinate_groups, create_topic, delay_syncs, delete_records_before, delete_topic, open, remove,
-    stage_from, start,
+    alter_topic, create_topic, delay_syncs, delete_records_before, delete_topic, open, remove, stage_from, start,
 };
 use headwater::time::Clock;
 use headwater::{Broker, ClusterConfig, ClusterHandle, Error, Record, Start, Topic, TopicConfig, TopicId};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::client::Group;
 use super::history::{Client, Event, PartitionOffset, Value};
 use super::operation::{PROBE_PARTITIONS, PROBE_TOPIC, Probes, StaleNames};
 use crate::placement::is_placed;
 use crate::random::Random;
 
-/// The first of the seeds whose runs have cluster clients, and a node that stays down.
-pub(crate) const FIRST_CLIENT_SEED: u64 = 1_000_000;
+/// The first of the seeds whose runs have a node that stays down.
+pub(crate) const FIRST_DEATH_SEED: u64 = 1_000_000;
 /// The first of the seeds whose runs grow to nine hosts in three zones, so that shards split.
 pub(crate) const FIRST_GROWTH_SEED: u64 = 2_000_000;
 /// The first of the seeds whose runs have the faults of everyday operation, and check that shards make progress.
@@ -59,7 +57,6 @@ pub(crate) struct World {
     pub(crate) is_writing: Cell<bool>,
     /// The hosts that stay down for good, although they remain members.
     pub(crate) dead: RefCell<Vec<usize>>,
-    pub(crate) group: RefCell<Group>,
     pub(crate) net: StaleNames,
 }
 
@@ -69,8 +66,8 @@ impl World {
         !self.seed.is_multiple_of(2)
     }
 
-    pub(crate) fn has_clients(&self) -> bool {
-        (FIRST_CLIENT_SEED..FIRST_OPERATION_SEED).contains(&self.seed) && (!self.grows() || self.seed.is_multiple_of(3))
+    pub(crate) fn has_deaths(&self) -> bool {
+        (FIRST_DEATH_SEED..FIRST_OPERATION_SEED).contains(&self.seed) && (!self.grows() || self.seed.is_multiple_of(3))
     }
 
     pub(crate) fn grows(&self) -> bool {
@@ -173,9 +170,6 @@ impl Host {
         let broker = open(broker)?;
         start(&broker, &self.settings(), Arc::new(self.world.net.clone())).await?;
         *self.broker.borrow_mut() = Some(broker.clone());
-        if self.world.has_clients() {
-            spawn_local(coordinate_groups(broker.clone()));
-        }
         let host = Rc::clone(&self);
         let dismissing = broker.clone();
         spawn_local(async move {

@@ -13,7 +13,6 @@ use headwater::time::Clock;
 use headwater::{ClusterStatus, Timestamp};
 use turmoil::Sim;
 
-use super::client::CLIENT_NAMES;
 use super::history::{Event, violations};
 use super::host::{Host, INITIAL_MEMBERS, NAMES, REBUILD_AFTER, RESERVE, World, ZONES};
 use super::operation::{Progress, Troubles};
@@ -58,9 +57,6 @@ pub(crate) enum Fault {
     NoDescriptors,
     /// The host of the group coordinator stays down for good.
     Death,
-    ClientKill,
-    /// A client cannot reach some or all of the nodes.
-    ClientIsolation,
     /// All hosts of a zone lose power, often for long enough that their replicas are rebuilt.
     ZoneOutage,
     /// All hosts of a zone stay down for good.
@@ -95,8 +91,6 @@ impl Fault {
         (Self::Brownout, "brownouts"),
         (Self::NoDescriptors, "periods without file descriptors"),
         (Self::Death, "coordinators that stay down"),
-        (Self::ClientKill, "killed clients"),
-        (Self::ClientIsolation, "isolated clients"),
         (Self::ZoneOutage, "zone outages"),
         (Self::ZoneLoss, "zones that stay down"),
         (Self::BrokenLink, "broken links"),
@@ -151,8 +145,6 @@ struct Simulation {
     random: Random,
     world: Rc<World>,
     hosts: Vec<Rc<Host>>,
-    /// The hosts of the cluster clients.
-    clients: Vec<Rc<Host>>,
     /// Scheduled steps, keyed by simulated time.
     agenda: BTreeMap<Duration, Vec<Step>>,
     faults: Vec<(Duration, Fault)>,
@@ -179,10 +171,8 @@ pub(crate) fn run_seed(seed: u64) -> Report {
     let mut some: Vec<Fault> = drawn.filter(|_| life.random.one_in(2)).collect();
     some.extend([Fault::NoDescriptors; 3].into_iter().filter(|_| seed % 4 == 1));
     some.extend(life.world.shards_move().then_some(Fault::Join));
-    if life.world.has_clients() {
-        // A coordinator blocks while it waits for the repair of its changelogs.
-        some.retain(|fault| *fault != Fault::Corruption);
-        some.extend([Fault::Death, Fault::Death, Fault::ClientKill, Fault::ClientIsolation]);
+    if life.world.has_deaths() {
+        some.extend([Fault::Death, Fault::Death]);
     }
     if life.world.grows() {
         some.extend([Fault::PowerCut, Fault::ZoneOutage]);
@@ -245,7 +235,6 @@ impl Simulation {
             failures: RefCell::default(),
             is_writing: Cell::new(true),
             dead: RefCell::default(),
-            group: RefCell::default(),
             net: Default::default(),
         });
         let mut host = |(at, name): (usize, &&'static str)| {
@@ -254,16 +243,10 @@ impl Simulation {
             Rc::new(Host::new(at as u8, name, Rc::clone(&world), machine, clock))
         };
         let hosts: Vec<Rc<Host>> = world.names().iter().enumerate().map(&mut host).collect();
-        let clients = (hosts.len()..).zip(&CLIENT_NAMES).filter(|_| world.has_clients());
-        let clients: Vec<Rc<Host>> = clients.map(host).collect();
         for (at, host) in hosts.iter().enumerate() {
             host.is_on.set(at < INITIAL_MEMBERS);
             let theirs = Rc::clone(host);
             sim.host(host.name, move || Rc::clone(&theirs).run());
-        }
-        for client in &clients {
-            let theirs = Rc::clone(client);
-            sim.host(client.name, move || Rc::clone(&theirs).run_client());
         }
         let (agenda, faults) = Default::default();
         Self {
@@ -271,7 +254,6 @@ impl Simulation {
             random,
             world,
             hosts,
-            clients,
             agenda,
             faults,
             has_link_fault: false,
@@ -297,7 +279,7 @@ impl Simulation {
         if let Err(error) = self.sim.step() {
             self.world.fail(format!("a host failed: {error}"));
         }
-        self.hosts.iter().chain(&self.clients).for_each(|host| host.clock.advance(TICK));
+        self.hosts.iter().for_each(|host| host.clock.advance(TICK));
         PANICS.with_borrow_mut(|panics| panics.drain(..).for_each(|panic| self.world.fail(panic)));
     }
 
@@ -480,7 +462,6 @@ impl Simulation {
                 let clock = &self.hosts[*self.skewed.get_or_insert(one)].clock;
                 clock.jump(Timestamp(clock.now().0 + self.random.below(2 * MONTH as u64) as i64 - MONTH));
             }
-            Fault::ClientKill => self.sim.bounce(self.random.pick(&CLIENT_NAMES)),
             Fault::Corruption => {
                 if !self.corrupt(one) {
                     return;
@@ -498,14 +479,6 @@ impl Simulation {
                 }
                 self.has_link_fault = true;
                 self.after(3 * SOON, Step::HealLinks);
-            }
-            Fault::ClientIsolation => {
-                let (client, is_total) = (self.random.pick(&CLIENT_NAMES), self.random.one_in(2));
-                for name in self.world.names().iter().filter(|_| is_total || self.random.one_in(2)) {
-                    self.sim.partition(client, *name);
-                }
-                self.has_link_fault = true;
-                self.later(4 * SOON, Step::HealLinks);
             }
             _ => {
                 self.inject_link_fault(fault, one, &others);
@@ -605,7 +578,6 @@ impl Simulation {
                 self.sim.set_link_max_message_latency(*one, *other, LATENCY_MAX);
                 self.sim.release(*one, *other);
             }
-            self.clients.iter().for_each(|client| self.sim.release(*one, client.name));
         }
         (self.has_link_fault, self.troubles.isolated, self.troubles.broken_link) = (false, None, None);
     }
@@ -650,18 +622,12 @@ impl Simulation {
             }
             let is_through = !self.world.is_writing.get() && self.hosts.iter().all(|host| host.is_settled());
             let is_through =
-                is_through && self.world.is_group_done() && self.clients.iter().all(|client| client.writers.get() == 0);
-            let is_through =
                 is_through && (!self.world.grows() || self.has_lost_a_member || self.is_spread_over_zones());
             still = if is_through { still + TICK } else { Duration::ZERO };
             if self.sim.elapsed() > since + RECOVERY_MAX {
                 self.hosts.iter().filter(|host| !host.is_settled()).for_each(|host| host.report_hang());
                 if self.problems().is_empty() && !is_through {
-                    let (group, ends) = (self.world.group.borrow(), self.world.ends.borrow());
-                    self.world.fail(format!(
-                        "a zone lacks a replica, or a client hangs: its group has committed {:?} of {ends:?}",
-                        group.committed
-                    ));
+                    self.world.fail("a zone lacks a replica".into());
                 }
                 break;
             }
@@ -678,7 +644,6 @@ impl Simulation {
             self.world.fail(format!("the hosts have different topics under one name: {scratch:?}"));
         }
         self.check_clock_warnings();
-        self.world.check_group();
         let found = violations(&self.world.history.borrow());
         found.iter().take(10).for_each(|violation| self.world.fail(format!("{violation:?}")));
     }

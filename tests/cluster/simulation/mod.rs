@@ -7,19 +7,18 @@
 //! - `HEADWATER_SEED`: run only this seed, and print its faults and counts.
 //! - `HEADWATER_SEEDS`: the number of seeds to run in addition to the regression seeds (default: 300 at full size,
 //!   0 at quick size).
-//! - `HEADWATER_CLIENT_SEEDS`: the number of seeds with cluster clients (default: 100 at full size, 2 at quick
+//! - `HEADWATER_DEATH_SEEDS`: the number of seeds with nodes that stay down (default: 100 at full size, 2 at quick
 //!   size).
 //! - `HEADWATER_GROWTH_SEEDS`: the number of seeds with splits, zones and batches that are written once (default: 100 at
 //!   full size, 2 at quick size).
 //! - `HEADWATER_OPERATION_SEEDS`: the number of seeds with broken links, nearly full disks, swapped addresses and skewed
 //!   clocks, which also check progress (default: 100 at full size, 2 at quick size).
 //!
-//! The cluster clients here use a cluster port, and have no queues. `remote` tests the clients of Kafka listeners, with
+//! The producers and readers here run on the nodes. `remote` tests the clients of Kafka listeners, with groups and
 //! queues. Its faults also come from a seed, but it is not deterministic.
 
 pub(crate) mod history;
 mod host;
-mod client;
 mod life;
 mod operation;
 mod failover;
@@ -83,12 +82,8 @@ fn simulated_faults_lose_and_duplicate_no_record() {
 }
 
 #[test]
-fn simulated_clients_finish_their_group_although_nodes_stay_down() {
-    run_seeds(
-        "cluster clients in a group, with nodes that stay down",
-        host::FIRST_CLIENT_SEED,
-        "HEADWATER_CLIENT_SEEDS",
-    );
+fn simulated_nodes_that_stay_down_lose_no_record() {
+    run_seeds("nodes that stay down", host::FIRST_DEATH_SEED, "HEADWATER_DEATH_SEEDS");
 }
 
 #[test]
@@ -133,7 +128,7 @@ fn command_for(seed: u64) -> String {
 /// A failure can only be debugged if its seed reproduces it.
 #[test]
 fn same_seed_produces_the_same_run() {
-    for seed in [1, host::FIRST_CLIENT_SEED, host::FIRST_GROWTH_SEED] {
+    for seed in [1, host::FIRST_DEATH_SEED, host::FIRST_GROWTH_SEED] {
         let [one, other] = [seed; 2].map(|seed| run_in_child_process(seed).expect("the seed passes"));
         assert!(one.iter().any(|(_, what)| what == EVENTS), "{one:?}");
         assert_eq!(one, other);

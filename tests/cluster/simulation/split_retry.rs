@@ -1,4 +1,4 @@
-//! A cluster client that retries a send across a split, in simulated time (SPLIT-3).
+//! A node that retries a send across a split, in simulated time (SPLIT-3).
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::future::pending;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use headwater::fs::Simulated;
-use headwater::simulation::{connect, create_topic, load_dice, open, start};
+use headwater::simulation::{create_topic, load_dice, open, start};
 use headwater::{Broker, BrokerBuilder, ClusterConfig, Record, TopicConfig};
 use tokio::time::sleep;
 use turmoil::Sim;
@@ -17,9 +17,10 @@ use super::turmoil::TurmoilNet;
 use crate::placement::{is_placed, status};
 
 const PARTITIONS: u32 = 24;
-const CLIENT: &str = "client";
+/// The node that sends.
+const SENDER: usize = 2;
 const POLL: Duration = Duration::from_millis(20);
-/// The simulated time that the test may take, which is also the client's request timeout.
+/// The simulated time that the test may take, which is also the nodes' request timeout.
 const DURATION_MAX: Duration = Duration::from_secs(300);
 
 fn seeds() -> Vec<String> {
@@ -30,10 +31,11 @@ fn builder(seed: u64) -> BrokerBuilder {
     Broker::builder().fs(Simulated::new(seed)).data_dir("/data").min_free_bytes(0)
 }
 
-async fn run_node(at: usize, started: Rc<OnceCell<Broker>>) -> turmoil::Result {
+async fn run_node(at: usize, started: Rc<OnceCell<Broker>>, client: Rc<Client>) -> turmoil::Result {
     let config = ClusterConfig::new(NAMES[at], format!("{}:7400", NAMES[at])).seeds(seeds()).bootstrap_expect(3);
     let broker = open(builder(at as u64))?;
-    start(&broker, &config.log_segment_bytes(1 << 20).insecure(), Arc::new(TurmoilNet)).await?;
+    start(&broker, &config.request_timeout(DURATION_MAX).log_segment_bytes(1 << 20).insecure(), Arc::new(TurmoilNet))
+        .await?;
     if at == 0 {
         let mut config = TopicConfig::default();
         (config.partitions, config.segment_bytes, config.max_message_bytes) = (PARTITIONS, 64 << 10, 1024);
@@ -42,8 +44,8 @@ async fn run_node(at: usize, started: Rc<OnceCell<Broker>>) -> turmoil::Result {
         }
         create_topic(&broker, "orders", config).await?;
     }
-    started.get_or_init(|| broker);
-    pending().await
+    let broker = started.get_or_init(|| broker);
+    if at == SENDER { client.run(broker).await } else { pending().await }
 }
 
 #[derive(Default)]
@@ -55,8 +57,10 @@ struct Client {
 }
 
 impl Client {
-    async fn run(self: Rc<Self>) -> turmoil::Result {
-        let broker = connect(builder(0).open()?, seeds(), DURATION_MAX, Arc::new(TurmoilNet)).await?;
+    async fn run(&self, broker: &Broker) -> turmoil::Result {
+        while self.wanted.get() == 0 {
+            sleep(POLL).await;
+        }
         let mut producer = broker.topic("orders").open()?.producer_builder().linger(Duration::ZERO).build()?;
         loop {
             while self.acked.borrow().len() == self.wanted.get() {
@@ -72,10 +76,10 @@ impl Client {
     }
 }
 
-fn add_node(sim: &mut Sim<'_>, at: usize) -> Rc<OnceCell<Broker>> {
+fn add_node(sim: &mut Sim<'_>, at: usize, client: &Rc<Client>) -> Rc<OnceCell<Broker>> {
     let node = Rc::new(OnceCell::new());
-    let theirs = Rc::clone(&node);
-    sim.host(NAMES[at], move || run_node(at, Rc::clone(&theirs)));
+    let (theirs, client) = (Rc::clone(&node), Rc::clone(client));
+    sim.host(NAMES[at], move || run_node(at, Rc::clone(&theirs), Rc::clone(&client)));
     node
 }
 
@@ -100,7 +104,8 @@ fn send_whose_ack_is_lost_before_a_split_is_stored_once() {
         .tcp_capacity(1 << 14)
         .ephemeral_ports(1024..=65535)
         .build();
-    let mut nodes = Vec::from_iter((0..3).map(|at| add_node(&mut sim, at)));
+    let client = Rc::new(Client::default());
+    let mut nodes = Vec::from_iter((0..3).map(|at| add_node(&mut sim, at, &client)));
     let are_placed = |nodes: &[Rc<OnceCell<Broker>>], shards_min: usize| {
         let is_ready = |node| is_placed(&status(node)) && status(node).shards.len() >= shards_min;
         nodes.iter().all(|node| node.get().is_some_and(is_ready))
@@ -108,20 +113,20 @@ fn send_whose_ack_is_lost_before_a_split_is_stored_once() {
     run_until(&mut sim, "three nodes", || are_placed(&nodes, 1));
     let shards = status(nodes[0].get().unwrap()).shards.len();
 
-    let client = Rc::new(Client { wanted: 1.into(), ..Client::default() });
-    let theirs = Rc::clone(&client);
-    sim.host(CLIENT, move || Rc::clone(&theirs).run());
+    client.wanted.set(1);
     run_until(&mut sim, "the first acks", || client.acked.borrow().len() == 1);
 
-    NAMES[..3].iter().for_each(|node| sim.partition_oneway(*node, CLIENT));
+    let others = || NAMES[..6].iter().filter(|name| **name != NAMES[SENDER]);
+    others().take(2).for_each(|node| sim.partition_oneway(*node, NAMES[SENDER]));
     client.wanted.set(2);
     let topic = nodes[0].get().unwrap().topic("orders").open().unwrap();
     run_until(&mut sim, "the second records", || (0..PARTITIONS).all(|at| topic.offsets(at).unwrap().end == 2));
-    nodes.extend((3..6).map(|at| add_node(&mut sim, at)));
-    run_until(&mut sim, "the split", || are_placed(&nodes, shards + 1));
+    nodes.extend((3..6).map(|at| add_node(&mut sim, at, &client)));
+    others().for_each(|node| sim.partition_oneway(*node, NAMES[SENDER]));
+    run_until(&mut sim, "the split", || status(nodes[0].get().unwrap()).shards.len() > shards);
     assert_eq!(client.acked.borrow().len(), 1);
 
-    NAMES[..3].iter().for_each(|node| sim.repair_oneway(*node, CLIENT));
+    others().for_each(|node| sim.repair_oneway(*node, NAMES[SENDER]));
     client.wanted.set(3);
     run_until(&mut sim, "all acks", || client.acked.borrow().len() == 3);
     assert_eq!(*client.acked.borrow(), [0, 1, 2].map(|offset| vec![offset; PARTITIONS as usize]));

@@ -14,7 +14,6 @@ use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::member_messages::{Granted, JoinKind, MemberOp};
 use crate::broker::group::remote::member_messages::{HeartbeatRequest, HeartbeatResponse};
-use crate::broker::group::resume::LATEST_MARK;
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::common::error::{Error, Result};
@@ -244,7 +243,7 @@ impl RemoteMember {
     pub(crate) fn start_at_latest(&self) {
         if !std::mem::replace(&mut self.0.state.lock().starts_at_latest, true) {
             // An evicted member has no start offset to record.
-            let _ = self.send(|_| MemberOp::Begin(LATEST_MARK, 0));
+            let _ = self.send(|_| MemberOp::StartAtLatest);
         }
     }
 

@@ -29,6 +29,8 @@ rpc_messages!(
         Commit(Vec<Commit>, String),
         /// Commits offsets and appends record batches atomically: either both happen or neither does.
         CommitWith(Vec<Commit>, Vec<PartitionBatch>),
+        /// Says that the offsets of the member's `Begin` operations are for `Start::Latest`.
+        StartAtLatest,
     }
 
     /// A member's heartbeat request. Requests and responses can be lost, so each request repeats all unacknowledged

@@ -32,11 +32,11 @@ impl GroupStateMachine {
         self.members.values().all(|member| member.spec.is_classic_client())
     }
 
-    /// Leaves the next assignment to a leader client, if that `is_allowed` and the group has no other kind of member.
+    /// Leaves the next assignment to a leader client, if the group has no other kind of member.
     /// Returns whether it did.
-    pub(crate) fn await_leader(&mut self, now: Duration, is_allowed: bool) -> bool {
+    pub(crate) fn await_leader(&mut self, now: Duration) -> bool {
         let had_leader = self.is_client_led;
-        self.is_client_led = is_allowed && self.has_only_classic_clients();
+        self.is_client_led = self.has_only_classic_clients();
         if had_leader && !self.is_client_led {
             self.rebalance(now);
         }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 
 use crate::broker::partition::producer_state::state::{DELETED_EPOCH, NAMED_PRODUCER_ID_MIN};
-use crate::broker::partition::producer_state::table::{Edit, NameEdit, Table, allows_edits, parse, print};
+use crate::broker::partition::producer_state::table::{Edit, NameEdit, Table, parse, print};
 use crate::common::error::{Error, Result};
 use crate::common::line_file::{APPENDED_FROM, Extent};
 use crate::common::types::{TopicId, check_name};
@@ -56,7 +56,7 @@ pub(crate) struct ProducerIds {
 struct TableFile {
     /// `None` until the first use.
     table: Option<Table>,
-    /// The layout of the file, if this process has written it in the version that allows edits, and no write has failed since.
+    /// The layout of the file, if this process appends its edits to it, and no write has failed since.
     extent: Option<Extent>,
     /// Whether this process has changed the table. A program that opens one name leaves a plain file, and its close has no work.
     has_changed: bool,
@@ -219,21 +219,18 @@ impl ProducerIds {
     }
 
     fn rewrite(&self, table: &Table, extent: &mut Option<Extent>, is_open: bool) -> Result<()> {
-        let (text, layout) = print(table, is_open);
+        let (text, layout) = print(table);
         *extent = None;
         replace_file(&*self.fs, &self.dir, PRODUCERS_NEW, &self.dir.join(PRODUCERS), text.as_bytes())?;
-        *extent = layout;
+        *extent = is_open.then_some(layout);
         let _ = self.mark_next_id(table.next);
         Ok(())
     }
 
-    /// Rewrites a file that allows edits as a plain table, which earlier releases read. If that fails, the file is still valid.
+    /// Moves the appended edits under the table's checksum, because a damaged last edit would pass for a torn write. If that fails,
+    /// the file is still valid.
     pub(crate) fn close(&self) {
-        let TableFile { table, extent, .. } = &mut *self.file.lock();
-        // An earlier process may have left the file.
-        let is_open =
-            self.store.get().is_none() && self.fs.read(&self.dir.join(PRODUCERS)).is_ok_and(|it| allows_edits(&it));
-        if is_open && let Ok(table) = self.load(table) {
+        if let TableFile { table: Some(table), extent: extent @ Some(_), .. } = &mut *self.file.lock() {
             let _ = self.rewrite(table, extent, false);
         }
     }

@@ -29,8 +29,8 @@ const MAGIC: &[u8; 8] = b"HWPRODS\0"; // F-20
 const VERSION: u32 = 3; // F-18
 /// The snapshot format version that has open transactions, but no recent markers.
 const ADMISSIONS_VERSION: u32 = 2; // F-18
-/// The snapshot format version that has no section for open transactions. A standalone broker always writes this
-/// version.
+/// The snapshot format version that has no section for open transactions, which only replicas have. The version is the one
+/// field that says which sections follow.
 const PLAIN_VERSION: u32 = 1; // F-18
 const CRC_AT: usize = 12;
 const SUMMED_FROM: usize = 16;
@@ -286,17 +286,6 @@ pub(crate) fn empty(offset: Offset, owner: Owner) -> Vec<u8> {
     encode(&ProducerStates::default(), offset, owner)
 }
 
-/// Converts an encoded snapshot to the version that earlier releases read. Returns `None` if it has that version already, or
-/// is corrupt.
-#[cfg(any(test, feature = "network"))]
-pub(crate) fn without_markers(bytes: &[u8]) -> Option<Vec<u8>> {
-    let mut header = ByteReader::new(bytes.get(SUMMED_FROM..)?);
-    let owner = Owner { topic: TopicId(header.u128()?), partition: header.u32()? };
-    let (_count, offset) = (header.u32()?, header.u64()?);
-    let Found::Whole(mut states) = decode(bytes, offset, owner) else { return None };
-    states.transactions.markers.take().map(|_| encode(&states, offset, owner))
-}
-
 fn encode(states: &ProducerStates, offset: Offset, owner: Owner) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_LEN + states.entries.len() * (ENTRY_LEN + BATCHES_KEPT * BATCH_LEN));
     let transactions = (states.transactions != OpenTransactions::default()).then_some(&states.transactions);
@@ -514,9 +503,6 @@ mod tests {
         let golden = [&word(5)[..], &[1, 0, 0, 0], &word(4), &word(6), &[9, 0, 0, 0], &word(4), &[2, 0]].concat();
         assert_eq!((bytes[8], &bytes[HEADER_LEN..]), (3, &golden[..]));
         assert!(matches!(decode(&bytes, 60, OWNER), Found::Whole(decoded) if decoded == states));
-        let older = without_markers(&bytes).expect("it has markers");
-        let transactions = OpenTransactions { markers: None, ..states.transactions };
-        assert_eq!(older, encode(&ProducerStates { transactions, ..states }, 60, OWNER));
     }
 
     #[test]

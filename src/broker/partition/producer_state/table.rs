@@ -12,9 +12,7 @@ use crate::common::types::{TopicId, check_name};
 /// The name of the file in the data directory that stores the allocated producer IDs and epochs (format rule F-19).
 pub(crate) const PRODUCERS: &str = "producers";
 const FIRST_LINE: &str = "headwater producers "; // F-19: followed by the version
-/// The version of a file that ends with the table's checksum.
-const VERSION_PLAIN: u32 = 1;
-/// The version of a file to which edits may have been appended.
+/// A file of version 1 has no edits after the table's checksum.
 const VERSION: u32 = 2; // F-18
 const FORMAT: line_file::Format =
     line_file::Format { name: PRODUCERS, first_line: FIRST_LINE, version: VERSION, remedy: "restore it from a backup" };
@@ -171,24 +169,15 @@ impl NameEdit {
     }
 }
 
-/// Encodes `table` as a whole file. If edits are going to be appended to it (`is_open`), also returns its layout.
-pub(super) fn print(table: &Table, is_open: bool) -> (String, Option<Extent>) {
-    let mut text = format!("{FIRST_LINE}{}\nnext {}\n", if is_open { VERSION } else { VERSION_PLAIN }, table.next);
+/// Encodes `table` as a whole file. Also returns its layout, so that edits can be appended.
+pub(super) fn print(table: &Table) -> (String, Extent) {
+    let mut text = format!("{FIRST_LINE}{VERSION}\nnext {}\n", table.next);
     for put in table.puts() {
         text += &put.print();
         text.push('\n');
     }
     let extent = line_file::seal(&mut text);
-    (text, is_open.then_some(extent))
-}
-
-/// Converts the content of the file at `path` to the version that earlier releases read.
-pub(crate) fn without_edits(path: &Path, file: Vec<u8>) -> Result<Vec<u8>> {
-    Ok(if allows_edits(&file) { print(&parse(path, &file)?, false).0.into_bytes() } else { file })
-}
-
-pub(super) fn allows_edits(file: &[u8]) -> bool {
-    FORMAT.allows_changes(file)
+    (text, extent)
 }
 
 pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<Table> {
@@ -232,13 +221,12 @@ mod tests {
         let mut table = Table::new(72);
         open(&mut table, ORDERS, "a").expect("opened");
         open(&mut table, TopicId(u128::MAX), "b.c").expect("opened");
-        for (text, _) in [print(&table, false), print(&table, true)] {
-            assert_eq!(parse(Path::new("d/producers"), text.as_bytes()).expect("as written"), table);
-            for at in 0..text.len() {
-                let mut bytes = text.clone().into_bytes();
-                bytes[at] ^= 1;
-                parse(Path::new("d/producers"), &bytes).expect_err("a byte was changed");
-            }
+        let (text, _) = print(&table);
+        assert_eq!(parse(Path::new("d/producers"), text.as_bytes()).expect("as written"), table);
+        for at in 0..text.len() {
+            let mut bytes = text.clone().into_bytes();
+            bytes[at] ^= 1;
+            parse(Path::new("d/producers"), &bytes).expect_err("a byte was changed");
         }
     }
 

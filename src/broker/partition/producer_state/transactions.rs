@@ -7,7 +7,7 @@
 //!
 //! The partition's leader proposes the admission together with the transaction's first batch. The transaction may end while
 //! that entry is on its way, so the admission names an offset at which it was still open. It has no effect if the producer has
-//! a marker from there on. While a member runs an earlier release, the coordinator proposes the admission instead.
+//! a marker from there on. A stored Raft entry can also have an admission from the coordinator, which names no offset.
 
 use crate::batch::BatchView;
 use crate::batch::header::TRANSACTIONAL_BIT;
@@ -27,7 +27,7 @@ pub(crate) struct OpenTransactions {
     pub(crate) coordinator: i32,
     /// The epoch of each producer that has an open transaction in this partition, by producer ID.
     pub(crate) open: SortedMap<i64, i16>,
-    /// `None` until the first [`admit_since`](Self::admit_since), because earlier releases do not track the markers.
+    /// `None` until the first [`admit_since`](Self::admit_since).
     pub(crate) markers: Option<RecentMarkers>,
 }
 

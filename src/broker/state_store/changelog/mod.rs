@@ -34,9 +34,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::append::Appendable;
 use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, PartitionBatch};
 #[cfg(feature = "network")]
-use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::changelog::deferred::Deferred;
-use crate::broker::state_store::prepared_gaps;
 use crate::broker::state_store::writer_fence;
 use crate::broker::state_store::writer_fence::{Gate, WriterFence};
 use crate::broker::topic::handle::Topic;
@@ -181,8 +179,6 @@ impl Changelog {
         name: &str,
         mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
-        // Creating the topic can block too.
-        prepared_gaps::get(name)?;
         Self::load(registry, Self::ensure_topic(registry, name)?, true, REPAIR_WAIT, &mut each)
     }
 
@@ -191,7 +187,7 @@ impl Changelog {
     /// # Errors
     /// Any error from opening or creating the topic.
     pub(crate) fn ensure_topic(registry: &Registry, name: &str) -> Result<Topic> {
-        registry.context().check_not_cluster_client()?;
+        registry.context().check_has_data()?;
         registry.topic(&TopicName::new(name)?, OpenMode::OpenOrCreate, &Self::topic_config())
     }
 
@@ -218,7 +214,7 @@ impl Changelog {
         repair_timeout: Duration,
         mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
-        registry.context().check_not_cluster_client()?;
+        registry.context().check_has_data()?;
         let topic = registry.topic(&TopicName::new(name)?, OpenMode::Open, &TopicConfig::default())?;
         Self::load(registry, topic, false, repair_timeout, &mut each)
     }
@@ -296,10 +292,6 @@ impl Changelog {
     /// [`Error::NotCoordinator`] if the changelog's leader does not respond, or [`Error::Timeout`].
     #[cfg(feature = "network")]
     pub(crate) fn wait_until_current(&self) -> Result<()> {
-        let role = self.partition.replicated().map(|replicated| &replicated.role);
-        if role.is_some_and(|role| role.supports(Capability::LeaderAdmissions) == Some(false)) {
-            return writer_fence::catch_up(&self.partition);
-        }
         let unconfirmed = || Error::NotCoordinator { what: self.partition.name().topic.to_string() };
         self.wait_until_local(writer_fence::leader_end(&self.partition).ok_or_else(unconfirmed)?)
     }

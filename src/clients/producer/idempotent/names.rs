@@ -1,7 +1,6 @@
 //! Listing and deleting the names of a topic's idempotent producers.
 
 use crate::broker::auth::resource::Operation;
-use crate::broker::partition::replication::Capability;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
 use crate::common::types::{PIPELINE_GROUP_PREFIX, check_name};
@@ -11,7 +10,7 @@ impl Topic {
     ///
     /// # Errors
     /// [`Error::Denied`] without `Describe` on the topic, [`Error::TopicDeleted`], [`Error::Closed`], [`Error::Io`], or
-    /// [`Error::Unsupported`] on a remote broker other than the listener of Headwater 0.1.4 or later.
+    /// [`Error::Unsupported`] on a remote broker that is not Headwater.
     pub fn producer_names(&self) -> Result<Vec<String>> {
         self.caller().check(Operation::Describe, &self.resource())?;
         self.check_open()?;
@@ -38,7 +37,7 @@ impl Topic {
     /// # Errors
     /// - Those of [`producer_names`](Self::producer_names), [`Error::InvalidName`] and [`Error::StorageFull`].
     /// - [`Error::Denied`] without `Delete` on the topic.
-    /// - [`Error::Unsupported`] for the name of a pipeline, or in a cluster with a node that is not known to run 0.1.4 or later.
+    /// - [`Error::Unsupported`] for the name of a pipeline.
     pub fn delete_producer_name(&self, name: &str) -> Result<bool> {
         check_name("producer name", name)?;
         self.caller().check(Operation::Delete, &self.resource())?;
@@ -51,10 +50,6 @@ impl Topic {
             return Err(Error::Unsupported {
                 what: format!("{name} belongs to a pipeline, which would store records twice"),
             });
-        }
-        if role.supports(Capability::DeletedNames) != Some(true) {
-            let what = "a producer name can be deleted once every node has reported that it runs 0.1.4 or later";
-            return Err(Error::Unsupported { what: what.into() });
         }
         // The table goes first. A name without its sequence numbers would store records twice.
         let deleted = self.context().producer_ids.delete(self.id(), name)?;

@@ -159,13 +159,13 @@ impl Captured {
             && self.failure.as_ref().is_none_or(|failure| failure.retry_at.left().is_none())
     }
 
-    /// Notes how the table differs from its last definition. `sinks_follow` says that they know of renames and removals.
-    pub(super) fn note(&mut self, difference: Difference, snapshot: Snapshot, sinks_follow: bool) {
+    /// Notes how the table differs from its last definition.
+    pub(super) fn note(&mut self, difference: Difference, snapshot: Snapshot) {
         let Known { added, dropped, renamed, removed } = match difference {
             Difference::Content(reason) => return self.invalidate(&reason, snapshot),
             Difference::Known(known) => known,
         };
-        let can_tell = sinks_follow && snapshot == Snapshot::Initial && self.phase == Phase::Current;
+        let can_tell = snapshot == Snapshot::Initial && self.phase == Phase::Current;
         if !removed.is_empty() && !can_tell {
             return self.invalidate("a partition was dropped or detached", snapshot);
         }

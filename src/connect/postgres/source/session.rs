@@ -251,7 +251,7 @@ impl Session {
             // A table that is refused at present has no OID in the checkpoint, and may have copies too.
             let refused = progress.tables.iter().filter(|table| table.oid == 0).map(|table| table.name);
             let captured = self.watch.tables().map(|it| it.table.name.checksum());
-            let present = captured.chain(refused).filter(|_| self.watch.sinks_follow);
+            let present = captured.chain(refused);
             self.memory.save(&self.watch.context, &progress.notes, present)?;
         }
         Ok((before != (progress.lsn, progress.anchor, *generation)).then(|| progress.encode()))

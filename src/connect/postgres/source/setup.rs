@@ -108,7 +108,7 @@ impl Setup {
             slot::check_room(&mut sql)?;
         }
 
-        // A pipeline stores no notes while a node of an earlier release may run it. Its restart is not a first read.
+        // A checkpoint may have no notes. Its restart is not a first read.
         let known = match exclusions.is_empty() && resumed.is_some() {
             true => &exclusion::presume_known(&options.exclusions()?, &options.selectors()?, server.system),
             false => &exclusions,
@@ -185,11 +185,9 @@ impl Setup {
         let (server, name) = (self.server, &self.slot_name);
         let mut notes = SourceNotes::default();
         notes.exclusions.clone_from(&self.exclusions);
-        if out.context().knows_table_states()? {
-            let present = self.catalog.tables.iter().chain(&self.catalog.unpublished);
-            let present = HashSet::<u32>::from_iter(present.map(|table| table.name.checksum()));
-            self.stored_names.iter().filter(|it| !present.contains(it)).for_each(|it| notes.set(*it, TableState::Gone));
-        }
+        let present = self.catalog.tables.iter().chain(&self.catalog.unpublished);
+        let present = HashSet::<u32>::from_iter(present.map(|table| table.name.checksum()));
+        self.stored_names.iter().filter(|it| !present.contains(it)).for_each(|it| notes.set(*it, TableState::Gone));
         let at = |lsn: Lsn, claim| Progress {
             server,
             lsn,

@@ -260,7 +260,7 @@ impl Job {
         watch: &mut Watch,
         encoder: &mut Encoder,
     ) -> Result<Option<Self>, ConnectorError> {
-        let (snapshot, sinks_follow) = (watch.options.snapshot, watch.sinks_follow);
+        let snapshot = watch.options.snapshot;
         let id = format!("{}/{}", watch.context.pipeline(), table.oid);
         let name = [watch.sql.database(), &table.name.schema, &table.name.table].map(String::from);
         let begin = Notice::begin(&id, name, &watch.context, |request| table.name.is_requested_as(request));
@@ -277,15 +277,15 @@ impl Job {
             _ => (Renames::default(), Vec::new()),
         };
         // An empty table has no row that could carry the end, so its truncation does.
-        let mut is_empty = sinks_follow && !known.is_trusted() && table.estimated_rows.unwrap_or(0) == 0;
+        let mut is_empty = !known.is_trusted() && table.estimated_rows.unwrap_or(0) == 0;
         for member in table.members.iter().filter(|member| member.file != 0) {
             is_empty = is_empty && watch::is_empty(sql, member)?;
         }
-        let first_notice = sinks_follow.then(|| Notice { end: is_empty.then(|| id.clone()), ..begin }.encode());
+        let first_notice = Some(Notice { end: is_empty.then(|| id.clone()), ..begin }.encode());
         let last_notice = match method {
             Method::Header if removed.is_empty() => None,
             Method::Header => Some(encoder.removal_notice(sql, &table, &removed)?.encode()),
-            _ => (sinks_follow && !is_empty).then(|| Notice::end(id).encode()),
+            _ => (!is_empty).then(|| Notice::end(id).encode()),
         };
         // No change comes between the rows of the first snapshot.
         let is_copying = method == Method::Parts && !is_first;

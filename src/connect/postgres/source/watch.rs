@@ -49,8 +49,6 @@ pub(super) struct Watch {
     /// What the checkpoints tell the sinks about tables, apart from the states of those in `tables`.
     notes: SourceNotes,
     pub(super) screen: Screen,
-    /// Whether every node knows notes, renames and the header `hw-table`.
-    pub(super) sinks_follow: bool,
     /// A number that rises with each change of `tables`.
     generation: u64,
     /// The checksums of the names that were captured and are still selected, although they cannot be captured now.
@@ -106,7 +104,6 @@ impl Watch {
             tables: catalog.tables.iter().filter_map(restore).collect(),
             notes: progress.notes.clone(),
             screen: Screen::new(progress.notes.exclusions.clone()),
-            sinks_follow: context.knows_table_states()?,
             generation: 0,
             gone: progress.tables.iter().map(|table| table.name).collect(),
             heirs: heirs.map(|(ancestor, name)| (name, ancestor)).collect(),
@@ -385,8 +382,7 @@ impl Watch {
         let Options { snapshot, topic_per_table, .. } = self.options;
         // A sink links tables by their names, and the events of two topics have no order.
         let is_alone = |table: &Table| table.parents.is_empty() && table.heirs.is_empty() && !topic_per_table;
-        self.sinks_follow
-            && snapshot == Snapshot::Initial
+        snapshot == Snapshot::Initial
             && (&captured.phase, captured.is_waiting(snapshot), captured.cannot_repeat(snapshot))
                 == (&Phase::Current, false, false)
             && is_alone(&captured.table)
@@ -407,7 +403,7 @@ impl Watch {
             };
             let difference =
                 compare((&captured.table, captured.signature), &table, self.options.snapshot, is_streamed)?;
-            captured.note(difference, self.options.snapshot, self.sinks_follow);
+            captured.note(difference, self.options.snapshot);
         }
         captured.define(table);
         Ok(captured)
@@ -479,9 +475,7 @@ impl Watch {
         if progress.has_started {
             self.store_tables(progress);
         }
-        if self.sinks_follow {
-            progress.notes.exclusions.clone_from(&self.screen.notes);
-        }
+        progress.notes.exclusions.clone_from(&self.screen.notes);
     }
 
     fn store_tables(&self, progress: &mut Progress) {
@@ -504,16 +498,14 @@ impl Watch {
         let tables =
             self.tables().map(|captured| captured.stored(progress.anchor.lsn, self.options.snapshot)).chain(gone);
         progress.tables = tables.map(|table| StoredTable { heir: heir(table.name), ..table }).collect();
-        if self.sinks_follow {
-            progress.notes.clone_from(&self.notes);
-            // The sinks are about to rename their copies.
-            let renamed = self.tables().filter(|it| it.owes_header).filter_map(|it| it.renames.table.as_ref());
-            renamed.for_each(|(former, _)| progress.notes.set(former.checksum(), TableState::Current));
-            let renamed = self.tables().filter(|it| !it.renames.columns.is_empty());
-            progress.notes.renames = renamed.map(|it| (it.table.name.checksum(), it.renames.columns.clone())).collect();
-            let troubled = self.tables().filter(|captured| captured.state != TableState::Current);
-            troubled.for_each(|captured| progress.notes.set(captured.table.name.checksum(), captured.state.clone()));
-        }
+        progress.notes.clone_from(&self.notes);
+        // The sinks are about to rename their copies.
+        let renamed = self.tables().filter(|it| it.owes_header).filter_map(|it| it.renames.table.as_ref());
+        renamed.for_each(|(former, _)| progress.notes.set(former.checksum(), TableState::Current));
+        let renamed = self.tables().filter(|it| !it.renames.columns.is_empty());
+        progress.notes.renames = renamed.map(|it| (it.table.name.checksum(), it.renames.columns.clone())).collect();
+        let troubled = self.tables().filter(|captured| captured.state != TableState::Current);
+        troubled.for_each(|captured| progress.notes.set(captured.table.name.checksum(), captured.state.clone()));
         progress.newest_oid = self.newest_oid;
         progress.read_at = self.tables().map(|captured| captured.read_at).max().unwrap_or_default();
     }

@@ -11,7 +11,7 @@ use crate::common::error::{Error, Result};
 use crate::kafka::context::RequestContext;
 use crate::wire::native::error::RemoteError;
 use crate::wire::native::queue::NOT_STEERED;
-use crate::wire::native::{NativeRequest, encode};
+use crate::wire::native::{NativeRequest, encode, previous};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::native::{NativeApiRequest, NativeApiResponse, decode_payload};
 
@@ -19,7 +19,7 @@ use crate::wire::protocol::messages::native::{NativeApiRequest, NativeApiRespons
 pub(crate) async fn native(
     session: &RequestContext,
     request: NativeApiRequest<'_>,
-    _version: i16,
+    version: i16,
 ) -> Option<NativeApiResponse<'static>> {
     let refusal = |error_code, message: String, reply: Vec<u8>| NativeApiResponse {
         error_code,
@@ -32,7 +32,7 @@ pub(crate) async fn native(
             "the request is too large, or the broker does not know it; upgrade the broker to the client's release";
         return Some(refusal(error_code::UNSUPPORTED_VERSION, message.into(), Vec::new()));
     };
-    Some(match dispatch(session, request).await {
+    Some(match dispatch(session, request, version).await {
         Ok(reply) => NativeApiResponse { reply: reply.into(), ..Default::default() },
         Err(error) => {
             let reply = RemoteError::of(&error).as_ref().map(encode).unwrap_or_default();
@@ -42,7 +42,7 @@ pub(crate) async fn native(
 }
 
 /// Runs a request and returns its encoded reply.
-async fn dispatch(session: &RequestContext, request: NativeRequest) -> Result<Vec<u8>> {
+async fn dispatch(session: &RequestContext, request: NativeRequest, version: i16) -> Result<Vec<u8>> {
     match request {
         NativeRequest::Topic(request) => topics::run(session, request).await,
         NativeRequest::Producer(request) => session.blocking(|| producers::run(session, request)).await,
@@ -57,10 +57,16 @@ async fn dispatch(session: &RequestContext, request: NativeRequest) -> Result<Ve
                         session,
                         &QueueRequest::Steer(queue, steering),
                         AuthorizedCommand::route_once,
+                        version,
                     )
                 })
                 .await
         }
-        NativeRequest::Queue(request) => Box::pin(queue::serve(session, request)).await.map(|reply| encode(&reply)),
+        NativeRequest::Queue(mut request) => {
+            if version == 0 {
+                previous::decode_request(&mut request);
+            }
+            Box::pin(queue::serve(session, request)).await.map(|reply| encode(&reply))
+        }
     }
 }

@@ -30,6 +30,7 @@ pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) 
     let (meta, mut is_denied) = (&session.registry().context().meta, false);
     let topic_wait = if session.cluster().is_some() { NEW_TOPIC_WAIT } else { Duration::ZERO };
     match &mut request.operation {
+        WorkerOperation::PreviousOpen { .. } => return Err(crate::wire::native::previous::too_old("the client")),
         WorkerOperation::Open { .. } => {
             may_take?;
             if let Some(name) = &request.settings.dead_letter {
@@ -93,7 +94,7 @@ fn authorize(
             WorkerCall::Redrive(_) => may_take.clone().and_then(|()| may_redrive()),
             WorkerCall::Settle(_, Settlement::AckWith(batches)) => admit_output(session, batches),
             WorkerCall::Settle(..) | WorkerCall::Refused(_) => Ok(()),
-            WorkerCall::CatchUp | WorkerCall::AckMoved(..) => {
+            WorkerCall::CatchUp | WorkerCall::AckMoved => {
                 Err(Error::Unsupported { what: "only a node of the cluster may make this call".into() })
             }
         };

@@ -14,13 +14,13 @@ const STRUCTURE_BYTES_MAX: usize = 512 << 10;
 
 messages! {
     /// A Native request.
-    struct NativeApiRequest: 0x4858, 0..=0 {
+    struct NativeApiRequest: 0x4858, 0..=1 {
         /// A [`NativeRequest`](crate::wire::native::NativeRequest), encoded with postcard.
         request: Cow<'a, [u8]>,
     }
 
     /// The response to a [`NativeApiRequest`].
-    struct NativeApiResponse: 0x4858, 0..=0 {
+    struct NativeApiResponse: 0x4858, 0..=1 {
         throttle_time_ms: i32,
         error_code: i16,
         error_message: Option<Cow<'a, str>>,

@@ -12,13 +12,13 @@ pub(crate) const CLI_CLIENT_ID: &str = "headwater";
 
 messages! {
     /// A QueueAdmin request.
-    struct QueueAdminRequest: 0x4857, 0..=0 {
+    struct QueueAdminRequest: 0x4857, 0..=1 {
         /// A [`QueueRequest`](crate::admin::queues::messages::QueueRequest), encoded with postcard.
         request: Cow<'a, [u8]>,
     }
 
     /// The response to a [`QueueAdminRequest`].
-    struct QueueAdminResponse: 0x4857, 0..=0 {
+    struct QueueAdminResponse: 0x4857, 0..=1 {
         throttle_time_ms: i32,
         error_code: i16,
         error_message: Option<Cow<'a, str>>,
