@@ -242,7 +242,7 @@ fn send(session: &mut Session, model: &mut Model, random: &mut Random, sent: &mu
         model.end(partition)
     };
     let producer = if is_synced { &mut session.synced } else { &mut session.appended };
-    let at = producer.produce(record).map_err(|refused| refused.error).expect(what);
+    let at = producer.produce(record).expect(what);
     assert_eq!((at.partition as usize, at.offset), (partition, expected), "{what}");
     model.log[partition].push(value);
     if is_synced {

@@ -1,4 +1,4 @@
-//! The size limit of a durable channel, at which its senders wait in line.
+//! The size limit of a durable channel, at which its senders wait in partition.
 //!
 //! Senders measure what retention has to keep, for the queue or for another group, so the limit has no state that a restart
 //! or another producer could outdate. A send is admitted while the backlog is below the limit, whatever its own size. A large
@@ -147,34 +147,37 @@ impl SizeLimit {
 
     /// Measures the backlog unless it is far below `bytes`, because that competes with the receivers for their locks.
     fn is_backlog_below(&self, bytes: u64, usage: &mut Usage) -> Result<bool, Error> {
-        let lines = self.queue.lines();
-        let appended = lines.iter().map(|line| line.partition().bytes_appended()).sum();
+        let partitions = self.queue.partitions();
+        let appended = partitions.iter().map(|partition| partition.source().bytes_appended()).sum();
         if usage.measured.and_then(|last| last.upper_bound(appended)).is_some_and(|bound| bound < bytes) {
             return Ok(true);
         }
         // The topic's settings can change while the channel is open.
-        lines.iter().try_for_each(|line| check_topic(&line.partition().log().settings().config(), self.bytes))?;
-        let kept = |line: &QueuePartition| self.slowest_other(line).map_or(Offset::MAX, |(_, offset)| offset);
-        let stored = lines.iter().map(|line| line.census().backlog_bytes(kept(line))).sum::<Result<_, _>>()?;
+        partitions
+            .iter()
+            .try_for_each(|partition| check_topic(&partition.source().log().settings().config(), self.bytes))?;
+        let kept = |partition: &QueuePartition| self.slowest_other(partition).map_or(Offset::MAX, |(_, offset)| offset);
+        let stored =
+            partitions.iter().map(|partition| partition.backlog_bytes(kept(partition))).sum::<Result<_, _>>()?;
         usage.measured = Some(Measurement { stored, appended });
         Ok(stored < bytes)
     }
 
-    fn slowest_other(&self, line: &QueuePartition) -> Option<(Arc<str>, Offset)> {
-        self.queue.queue.membership.local_offsets()?.slowest_other(line.partition(), self.queue.name())
+    fn slowest_other(&self, partition: &QueuePartition) -> Option<(Arc<str>, Offset)> {
+        self.queue.queue.membership.local_offsets()?.slowest_other(partition.source(), self.queue.name())
     }
 
     /// Notes how far the other groups are, if they keep acked values in a full channel. Returns the time after which to look
     /// again, because their commits wake no sender. Raises an alert if they have stopped.
     fn watch_other_groups(&self) -> Option<Duration> {
-        let lines = self.queue.lines();
-        let laggard = |line: &Arc<QueuePartition>| {
-            let (group, offset) = self.slowest_other(line)?;
-            let bytes = |kept| line.census().backlog_bytes(kept).unwrap_or(0);
+        let partitions = self.queue.partitions();
+        let laggard = |partition: &Arc<QueuePartition>| {
+            let (group, offset) = self.slowest_other(partition)?;
+            let bytes = |kept| partition.backlog_bytes(kept).unwrap_or(0);
             let acked_bytes = bytes(offset).saturating_sub(bytes(Offset::MAX));
             (acked_bytes > 0).then_some(Laggard { group, offset, acked_bytes })
         };
-        let laggards = Vec::from_iter(lines.iter().filter_map(laggard));
+        let laggards = Vec::from_iter(partitions.iter().filter_map(laggard));
         let Laggard { group, .. } = laggards.iter().max_by_key(|it| it.acked_bytes)?;
         let acked_bytes: u64 = laggards.iter().map(|it| it.acked_bytes).sum();
         let offsets = laggards.iter().map(|it| it.offset).sum();
@@ -199,7 +202,7 @@ impl SizeLimit {
     /// Seals the segments that were started under a higher limit, or without one.
     fn roll_large_segments(&self) {
         let max = segment_bytes(self.bytes).next_multiple_of(PAGE);
-        for partition in self.queue.lines().iter().map(|line| line.partition()) {
+        for partition in self.queue.partitions().iter().map(|partition| partition.source()) {
             if partition.log().flush().last_segment().is_some_and(|active| active.header().bytes > max) {
                 // After a failure, the next segment's worth of values tries again.
                 let _ = partition.roll_without_sync(self.queue.queue.context.clock.now(), Some(Offset::MAX));

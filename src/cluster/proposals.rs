@@ -673,12 +673,6 @@ impl Replication for Proposals {
         Ok(changed == 1)
     }
 
-    fn change_all(&self, changes: Vec<(ShardKey, ControlCommand)>) -> Result<()> {
-        self.wait_open()?;
-        let asked: Vec<_> = changes.into_iter().map(|(shard, change)| self.propose(shard, change.into())).collect();
-        asked.iter().try_for_each(|answer| answer.wait_blocking().map(drop))
-    }
-
     fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica {
         if partition.topic.as_str() == MEMBERS_TOPIC {
             self.members_topic.get_or_init(|| place.0.0);

@@ -168,13 +168,6 @@ impl TaskSet {
         }
     }
 
-    /// Blocks like [`wait_for_leaving`](Self::wait_for_leaving), but for up to `timeout`.
-    pub(crate) fn wait_for_leaving_within(&self, timeout: Duration) {
-        if self.runtime.lock().is_some() {
-            self.mailboxes.wait_for_leaving_until(Deadline::after(timeout));
-        }
-    }
-
     /// Lets the consumers leave their groups, calls `before`, and then stops all tasks. `before` receives the runtime if
     /// this set owns one. Returns `false` without doing anything if the tasks were already stopped.
     pub(crate) fn end(&self, routes: &Router, timeout: Duration, before: impl FnOnce(Option<&OwnedRuntime>)) -> bool {

@@ -55,10 +55,6 @@ impl Layout {
         Self { buckets: shards.max(1), initial: shards, shards }
     }
 
-    pub(crate) fn is_plain(self) -> bool {
-        self.shards <= self.buckets
-    }
-
     pub(crate) fn is_valid(self) -> bool {
         self.buckets >= 1 && self.buckets <= self.initial && self.initial <= self.shards && self.shards <= SHARDS_MAX
     }

@@ -81,15 +81,15 @@ pub(crate) fn append_acks(shared: &Shared, jobs: &mut [Delivery], mut fail: impl
     SortedMap::from_iter(freeing.map(|job| (&job.topic_partition().topic, job)))
         .into_values()
         .for_each(Delivery::drop_duplicates);
-    let mut by_line = SortedMap::new();
+    let mut by_partition = SortedMap::new();
     for (index, job) in jobs.iter_mut().enumerate() {
-        let Origin::Local { line, .. } = &job.origin else { continue };
-        by_line.entry(line.row).or_insert_with(|| (Arc::clone(line), Vec::new())).1.push((index, job));
+        let Origin::Local { partition, .. } = &job.origin else { continue };
+        by_partition.entry(partition.row).or_insert_with(|| (Arc::clone(partition), Vec::new())).1.push((index, job));
     }
     let mut noted_to = 0;
-    for (line, jobs) in by_line.into_values() {
+    for (partition, jobs) in by_partition.into_values() {
         let answers: Vec<DeliveryId> = jobs.iter().map(|(_, job)| job.taken.id()).collect();
-        match shared.ack_partition(&line, &answers) {
+        match shared.ack_partition(&partition, &answers) {
             Ok((end, expired)) => {
                 noted_to = end.max(noted_to);
                 // The expired deliveries are in the order of `answers`.
@@ -98,7 +98,7 @@ pub(crate) fn append_acks(shared: &Shared, jobs: &mut [Delivery], mut fail: impl
                     job.set_settled();
                     let own = std::iter::from_fn(|| expired.next_if(|it| job.taken.id().includes(*it)));
                     if let Some(offset) = own.map(|it| it.offset).min() {
-                        fail(index, line.expired(offset));
+                        fail(index, partition.expired(offset));
                     }
                 }
             }

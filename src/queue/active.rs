@@ -1,6 +1,6 @@
 //! The partitions that a take has to visit. The others are quiet: they have no unfinished job and no unread record.
 //!
-//! Every append marks its partition and wakes a taker for each record, so a taker waits in one line however many partitions there are.
+//! Every append marks its partition and wakes a taker for each record, so a taker waits in one partition however many partitions there are.
 //!
 //! - ACTIVE-1: each partition's waking marker is registered, or its mark has yet to be taken. Whoever takes the mark registers
 //!   the marker again before it looks for jobs. An append that finds no marker is therefore seen by that look.
@@ -85,15 +85,15 @@ impl WorkerPartitions {
 
     /// Replaces the partitions, and makes all of them active.
     pub(super) fn replace(&self, all: Lines) {
-        let watch = |(at, line): (usize, &Arc<QueuePartition>)| {
+        let watch = |(at, queue_partition): (usize, &Arc<QueuePartition>)| {
             let marker = Arc::new(AppendMarker {
                 silent: self.ready.silent_marker(at),
                 ready: Arc::clone(&self.ready),
-                partition: Arc::downgrade(line.partition()),
+                partition: Arc::downgrade(queue_partition.source()),
                 end: AtomicU64::new(0),
             });
-            let mut watch = Watch { marker, appends: line.partition().waiting_for_appends(), silent: None };
-            watch.arm(line.partition());
+            let mut watch = Watch { marker, appends: queue_partition.source().waiting_for_appends(), silent: None };
+            watch.arm(queue_partition.source());
             watch
         };
         // Without the lock, a mark of the new list could be applied to the old one (ACTIVE-1).
@@ -113,7 +113,7 @@ impl WorkerPartitions {
         for at in marked.drain(..) {
             // The mark may belong to a list that was replaced.
             let Some(watch) = watches.get_mut(at) else { continue };
-            watch.arm(all[at].partition());
+            watch.arm(all[at].source());
             if watch.silent.take().is_some() {
                 active.insert(at);
                 *listed = None;
@@ -133,12 +133,12 @@ impl WorkerPartitions {
         });
     }
 
-    fn watch_if_idle(&self, at: usize, line: &QueuePartition) -> Option<[Waiting<Arc<Notify>>; 2]> {
-        let log = line.partition().log();
-        if line.partition().name().partition == 0 || log.remote().is_some() {
+    fn watch_if_idle(&self, at: usize, partition: &QueuePartition) -> Option<[Waiting<Arc<Notify>>; 2]> {
+        let log = partition.log();
+        if partition.name().partition == 0 || log.remote().is_some() {
             return None;
         }
-        let mut jobs = line.jobs.try_lock()?;
+        let mut jobs = partition.jobs.try_lock()?;
         let end = jobs.idle_position().filter(|position| *position == log.end())?;
         let marker = self.ready.silent_marker(at);
         Some([log.watch_end(end, &marker)?, jobs.watch(&marker)])

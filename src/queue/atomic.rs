@@ -14,8 +14,7 @@ use crate::common::error::Result;
 use crate::platform::sync::Ordering;
 use crate::queue::delivery::{Delivery, Origin};
 use crate::queue::partition::commit::CommitPolicy;
-use crate::queue::partition::settle::Outcomes;
-use crate::queue::partition::state::DeliveryId;
+use crate::queue::partition::state::{DeliveryId, QueuePartition};
 use crate::queue::settlement::Settlement;
 use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::state_store::PendingAck;
@@ -67,8 +66,8 @@ impl Delivery {
     }
 
     pub(crate) fn ack_with_batches(&mut self, batches: Vec<PartitionBatch>) -> Result<()> {
-        let (shared, line) = match &self.origin {
-            Origin::Local { shared, line } => (shared, line),
+        let (shared, partition) = match &self.origin {
+            Origin::Local { shared, partition } => (shared, partition),
             Origin::Elsewhere(held) => {
                 let acked = held.settle(Settlement::AckWith(batches));
                 self.is_settled = !held.is_held();
@@ -77,28 +76,28 @@ impl Delivery {
         };
         let queue = &shared.queue;
         self.drop_duplicates();
-        let ack_log = if batches.is_empty() { None } else { line.table.open_ack_log(&queue.registry)? };
-        let write = line.table.changelog().prepare(batches)?;
+        let ack_log = if batches.is_empty() { None } else { partition.table.open_ack_log(&queue.registry)? };
+        let write = partition.table.changelog().prepare(batches)?;
         // Relaxed: a gauge that no longer counts the job has taken the partition's lock after this.
         queue.counters.pending_outputs.fetch_add(1, Ordering::Relaxed);
-        let finished = line.outcomes().append_ack_with(self.taken.id(), &write, ack_log).and_then(|ack| {
+        let finished = partition.append_ack_with(self.taken.id(), &write, ack_log).and_then(|ack| {
             let end = ack.end;
             self.is_settled = true;
             queue.counters.acked.add(1);
             queue.changed.notify_all();
-            line.table.finish_ack(ack, write).map(|()| end)
+            partition.table.finish_ack(ack, write).map(|()| end)
         });
         // Release: pairs with the Acquire in `Gauge::read`, which then sees the outputs.
         queue.counters.pending_outputs.fetch_sub(1, Ordering::Release);
         let end = finished?;
-        line.committer().note_synced(end);
-        line.committer().commit(&queue.membership, CommitPolicy::AfterEnoughProgress);
-        shared.schedule_commit(line);
+        partition.note_synced(end);
+        partition.commit(&queue.membership, CommitPolicy::AfterEnoughProgress);
+        shared.schedule_commit(partition);
         Ok(())
     }
 }
 
-impl Outcomes<'_> {
+impl QueuePartition {
     /// Appends the ack that commits `write`, without an fsync.
     fn append_ack_with(
         &self,
@@ -116,7 +115,7 @@ impl Outcomes<'_> {
         let ack = self.table.append_ack((self.row, answer.offset), &updates, write, ack_log)?;
         jobs.remove_finished(&[answer.offset], &scheduled);
         if !seeded_bug!("atomic_queue_commits_before_ack") {
-            jobs.unsynced_acks.push((answer.offset, ack.end));
+            jobs.progress.hold_for_end(answer.offset, ack.end);
         }
         Ok(ack)
     }

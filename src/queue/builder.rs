@@ -120,7 +120,7 @@ impl BrokerService for ReleaseOnClose {
         let Some(registry) = self.0.upgrade() else { return };
         // A standalone queue outlives a broker that is only dropped.
         for queue in registry.open_queues().filter(|queue| queue.context.check_open().is_err()) {
-            queue.partitions().iter().flat_map(|line| line.outcomes().release_taken()).for_each(|signal| signal.stop());
+            queue.partitions().iter().flat_map(|partition| partition.release_taken()).for_each(|signal| signal.stop());
         }
     }
 
@@ -245,7 +245,7 @@ impl QueueRegistry {
         let mut opened = Vec::new();
         let entry = self.entry(name).filter(|_| self.find(name).is_some());
         for workers in entry.iter().flat_map(|entry| &entry.workers).filter_map(Weak::upgrade) {
-            let topics = || Vec::from_iter(workers.lines().iter().map(|line| line.topic().id()));
+            let topics = || Vec::from_iter(workers.partitions().iter().map(|partition| partition.topic().id()));
             let before = topics();
             workers.follow_topics()?;
             opened.extend(topics().into_iter().filter(|id| !before.contains(id)));
@@ -454,7 +454,7 @@ impl QueueBuilder {
     }
 
     /// Validates the builder's values and returns them as settings.
-    pub(super) fn settings(&self) -> Result<Settings> {
+    pub(crate) fn settings(&self) -> Result<Settings> {
         let refuse = |setting, value: &dyn std::fmt::Debug, limit: &str| {
             Err(Error::InvalidConfig { setting, value: format!("{value:?}"), limit: limit.into() })
         };

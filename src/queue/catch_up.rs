@@ -22,7 +22,7 @@ use crate::queue::store::stored_state::RowId;
 /// The partitions and dead-letter topics of a queue that `caller` has been authorized to steer.
 pub(crate) struct Control<'a> {
     pub(crate) queue: &'a OpenQueue,
-    pub(crate) lines: &'a [Arc<QueuePartition>],
+    pub(crate) partitions: &'a [Arc<QueuePartition>],
     pub(crate) dead_letters: Vec<Arc<DeadLetters>>,
     /// The identity whose quota a redrive uses.
     pub(crate) caller: &'a Caller,
@@ -45,35 +45,40 @@ struct Progress {
 impl Control<'_> {
     /// Catches up with the partitions that can have the job `key`, or with all. Blocks.
     pub(super) fn catch_up(&self, key: Option<&JobKey>) -> CaughtUp<'_> {
-        let progress = self.lines.iter().map(|line| (line.row, Progress::default())).collect();
+        let progress =
+            self.partitions.iter().map(|queue_partition| (queue_partition.row, Progress::default())).collect();
         let caught_up = CaughtUp { control: self, progress };
-        let is_meant = |line: &&Arc<QueuePartition>| match key {
+        let is_meant = |queue_partition: &&Arc<QueuePartition>| match key {
             Some(JobKey::Position { topic, partition, .. }) => {
-                let name = line.partition().name();
+                let name = queue_partition.name();
                 name.partition == *partition && topic.as_deref().is_none_or(|topic| topic == name.topic.as_str())
             }
             Some(JobKey::Id(_)) | None => true,
         };
         // Each failure can take a timeout, so after the first, a partition is read only if a step needs it.
-        let _ = self.lines.iter().filter(is_meant).try_for_each(|line| caught_up.end_of(line).map(drop));
+        let _ = self
+            .partitions
+            .iter()
+            .filter(is_meant)
+            .try_for_each(|queue_partition| caught_up.end_of(queue_partition).map(drop));
         self.queue.store_deaths();
         caught_up
     }
 }
 
 impl CaughtUp<'_> {
-    /// Returns the offset after the records that were sent to `line` before the operation.
+    /// Returns the offset after the records that were sent to `partition` before the operation.
     ///
     /// # Errors
-    /// The error of catching up with `line`.
-    pub(super) fn end_of(&self, line: &QueuePartition) -> Result<Offset> {
-        self.progress_of(line).end.get_or_init(|| line.intake().catch_up()).clone()
+    /// The error of catching up with `partition`.
+    pub(super) fn end_of(&self, partition: &QueuePartition) -> Result<Offset> {
+        self.progress_of(partition).end.get_or_init(|| partition.catch_up()).clone()
     }
 
-    /// Returns the partitions that share their IDs with `line`, including itself.
-    pub(super) fn topic_of(&self, line: &QueuePartition) -> impl Iterator<Item = &QueuePartition> {
-        let topic = line.topic().id();
-        self.lines.iter().map(|other| &**other).filter(move |other| other.topic().id() == topic)
+    /// Returns the partitions that share their IDs with `partition`, including itself.
+    pub(super) fn topic_of(&self, partition: &QueuePartition) -> impl Iterator<Item = &QueuePartition> {
+        let topic = partition.topic().id();
+        self.partitions.iter().map(|other| &**other).filter(move |other| other.topic().id() == topic)
     }
 
     /// Returns the claims to the `id` of the job at `offset` by other jobs that the queue could not accept yet. They are
@@ -83,24 +88,23 @@ impl CaughtUp<'_> {
     /// Any error from reading a partition of the topic. It is then unknown whether the ID is free.
     pub(super) fn pending_rivals(
         &self,
-        line: &QueuePartition,
+        partition: &QueuePartition,
         offset: Offset,
         id: Option<&[u8]>,
     ) -> Result<Vec<Claim>> {
         let Some(id) = id else { return Ok(Vec::new()) };
-        let hash = JobId::new(line.topic().id(), id, Timestamp(0), Timestamp(0)).hash;
+        let hash = JobId::new(partition.topic().id(), id, Timestamp(0), Timestamp(0)).hash;
         let mut rivals = Vec::new();
-        for other in self.topic_of(line) {
-            let pending =
-                self.progress_of(other).pending.get_or_init(|| other.intake().pending_ids(self.end_of(other)?));
+        for other in self.topic_of(partition) {
+            let pending = self.progress_of(other).pending.get_or_init(|| other.pending_ids(self.end_of(other)?));
             let claims = pending.as_ref().map_err(Clone::clone)?.with_hash(hash).map(|(_, claim)| claim);
-            rivals.extend(claims.filter(|claim| other.row != line.row || claim.offset != Some(offset)));
+            rivals.extend(claims.filter(|claim| other.row != partition.row || claim.offset != Some(offset)));
         }
         Ok(rivals)
     }
 
-    fn progress_of(&self, line: &QueuePartition) -> &Progress {
-        self.progress.get(&line.row).expect("an operation uses only its own partitions")
+    fn progress_of(&self, partition: &QueuePartition) -> &Progress {
+        self.progress.get(&partition.row).expect("an operation uses only its own partitions")
     }
 }
 

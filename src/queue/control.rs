@@ -9,8 +9,8 @@ use crate::queue::catch_up::{CaughtUp, Control};
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, JobState};
 use crate::queue::migrate;
 use crate::queue::partition::dead_letter::{DELIVERIES, ERROR, REASON, header, is_same_job, job_of, origin, removing};
+use crate::queue::partition::single_job::{JOB_ID, Obstacle, id_is_taken};
 use crate::queue::partition::state::QueuePartition;
-use crate::queue::partition::steering::{JOB_ID, Obstacle, id_is_taken};
 use crate::queue::store::dead_jobs::{id_hash, position_hash};
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
@@ -65,7 +65,7 @@ impl Control<'_> {
             if action == JobAction::Redrive {
                 self.wait_for_quota()?;
             }
-            self.queue.catch_up(self.lines)?;
+            self.queue.catch_up(self.partitions)?;
             let _no_redrive = self.queue.table.redriving.lock();
             // A redrive may have brought the job back meanwhile, or a producer may have sent it again.
             caught_up = self.catch_up(Some(key));
@@ -91,7 +91,7 @@ impl Control<'_> {
 
     /// Returns one partition of each topic.
     pub(super) fn firsts(&self) -> impl Iterator<Item = &QueuePartition> {
-        self.lines.iter().map(|line| &**line).filter(|line| line.partition().name().partition == 0)
+        self.partitions.iter().map(|partition| &**partition).filter(|partition| partition.name().partition == 0)
     }
 }
 
@@ -100,56 +100,63 @@ impl CaughtUp<'_> {
     fn act_on_unfinished(&self, key: &JobKey, action: JobAction) -> Result<Result<JobInfo, Option<Finished>>> {
         let place = match key {
             JobKey::Id(id) => self.find_id(id)?,
-            JobKey::Position { topic, partition, offset } => match self.line(topic.as_deref(), *partition)? {
-                Some(line) if *offset < self.end_of(line)? => Some((line, *offset, None)),
+            JobKey::Position { topic, partition, offset } => match self.partition(topic.as_deref(), *partition)? {
+                Some(queue_partition) if *offset < self.end_of(queue_partition)? => {
+                    Some((queue_partition, *offset, None))
+                }
                 _ => None,
             },
         };
-        let Some((line, offset, sent)) = place else { return Ok(Err(None)) };
-        Ok(self.apply(line, offset, action)?.ok_or_else(|| {
+        let Some((queue_partition, offset, sent)) = place else { return Ok(Err(None)) };
+        Ok(self.apply(queue_partition, offset, action)?.ok_or_else(|| {
             // A record behind an open transaction is not a job yet.
-            let job = describe_finished(line, offset);
-            (job.outcome.is_some() || offset < line.jobs.lock().scanned).then_some((job, sent))
+            let job = describe_finished(queue_partition, offset);
+            (job.outcome.is_some() || offset < queue_partition.jobs.lock().scanned).then_some((job, sent))
         }))
     }
 
     /// Applies `action` to the job at `offset`, if that is unfinished.
-    pub(super) fn apply(&self, line: &QueuePartition, offset: Offset, action: JobAction) -> Result<Option<JobInfo>> {
-        let Some(job) = line.single_jobs().apply(offset, JobAction::LookUp, &[])? else { return Ok(None) };
+    pub(super) fn apply(
+        &self,
+        partition: &QueuePartition,
+        offset: Offset,
+        action: JobAction,
+    ) -> Result<Option<JobInfo>> {
+        let Some(job) = partition.apply_action(offset, JobAction::LookUp, &[])? else { return Ok(None) };
         let mut rivals = Vec::new();
         match action {
             JobAction::LookUp => return Ok(Some(job)),
-            JobAction::Cancel => self.drop_duplicates(line, &job),
+            JobAction::Cancel => self.drop_duplicates(partition, &job),
             // Running a job now claims no ID, and so needs no other partition.
             JobAction::RunAt(time) if time <= self.queue.context.clock.now() => {}
             JobAction::RunAt(_) | JobAction::Redrive => {
-                rivals = self.pending_rivals(line, offset, job.id.as_deref())?
+                rivals = self.pending_rivals(partition, offset, job.id.as_deref())?
             }
             _ => {}
         }
-        line.single_jobs().apply(offset, action, &rivals)
+        partition.apply_action(offset, action, &rivals)
     }
 
     /// Keeps the duplicates of a job that is about to be cancelled from inheriting its ID, as far as they can be read.
-    fn drop_duplicates(&self, line: &QueuePartition, job: &JobInfo) {
+    fn drop_duplicates(&self, partition: &QueuePartition, job: &JobInfo) {
         if job.id.is_some() {
-            let _ = self.topic_of(line).try_for_each(|other| self.end_of(other).map(drop));
+            let _ = self.topic_of(partition).try_for_each(|other| self.end_of(other).map(drop));
         }
     }
 
-    pub(super) fn find_line(&self, topic: &str, partition: PartitionId) -> Option<&QueuePartition> {
-        let is_meant = |line: &&QueuePartition| {
-            line.partition().name().partition == partition && line.topic().name().as_str() == topic
+    pub(super) fn find_partition(&self, topic: &str, partition: PartitionId) -> Option<&QueuePartition> {
+        let is_meant = |queue_partition: &&QueuePartition| {
+            queue_partition.name().partition == partition && queue_partition.topic().name().as_str() == topic
         };
-        self.lines.iter().map(|line| &**line).find(is_meant)
+        self.partitions.iter().map(|queue_partition| &**queue_partition).find(is_meant)
     }
 
     /// Returns the partition that a position names, if it exists.
-    fn line(&self, topic: Option<&str>, partition: PartitionId) -> Result<Option<&QueuePartition>> {
-        let names = Vec::from_iter(self.firsts().map(|line| line.topic().name().as_str()));
+    fn partition(&self, topic: Option<&str>, partition: PartitionId) -> Result<Option<&QueuePartition>> {
+        let names = Vec::from_iter(self.firsts().map(|queue_partition| queue_partition.topic().name().as_str()));
         match (topic, &names[..]) {
-            (Some(topic), _) if names.contains(&topic) => Ok(self.find_line(topic, partition)),
-            (None, [only]) => Ok(self.find_line(only, partition)),
+            (Some(topic), _) if names.contains(&topic) => Ok(self.find_partition(topic, partition)),
+            (None, [only]) => Ok(self.find_partition(only, partition)),
             _ => {
                 let limit = format!("a job's position must name one of the queue's topics: {}", names.join(", "));
                 Err(Error::InvalidConfig { setting: "topic", value: topic.unwrap_or("nothing").into(), limit })
@@ -159,21 +166,21 @@ impl CaughtUp<'_> {
 
     /// Returns the place of the unfinished job with `id`, or else of the newest one that is finished or dead.
     fn find_id(&self, id: &[u8]) -> Result<Option<Place<'_>>> {
-        self.lines.iter().try_for_each(|line| self.end_of(line).map(drop))?;
+        self.partitions.iter().try_for_each(|queue_partition| self.end_of(queue_partition).map(drop))?;
         let mut unfinished = Vec::new();
         let mut finished = None::<Place<'_>>;
         for first in self.firsts() {
             let hash = JobId::new(first.topic().id(), id, Timestamp(0), Timestamp(0)).hash;
-            let line_of = |partition| self.find_line(first.topic().name().as_str(), partition);
+            let partition_of = |partition| self.find_partition(first.topic().name().as_str(), partition);
             self.topic_of(first).try_for_each(migrate::job_ids)?;
             let claims = self.queue.table.read(|state| Vec::from_iter(state.ids(first.row).with_hash(hash)));
             let former = self.queue.table.read(|state| state.ids(first.row).former.get(hash));
             for (partition, claim) in former.into_iter().chain(claims.iter().copied()) {
-                let Some((line, offset)) = line_of(partition).zip(claim.offset) else { continue };
-                let place = (line, offset, Some(claim.id.sent));
-                if line.read_row(|row| row.is_live(offset)) {
+                let Some((queue_partition, offset)) = partition_of(partition).zip(claim.offset) else { continue };
+                let place = (queue_partition, offset, Some(claim.id.sent));
+                if queue_partition.read_row(|row| row.is_live(offset)) {
                     // A redriven job can have its ID both as a former and as a current one.
-                    unfinished.retain(|(other, at, _): &Place<'_>| (other.row, *at) != (line.row, offset));
+                    unfinished.retain(|(other, at, _): &Place<'_>| (other.row, *at) != (queue_partition.row, offset));
                     unfinished.push(place);
                 } else if finished.is_none_or(|(.., sent)| sent <= place.2) {
                     finished = Some(place);
@@ -181,8 +188,10 @@ impl CaughtUp<'_> {
             }
         }
         if let [_, _, ..] = unfinished[..] {
-            let shown =
-                unfinished.iter().take(10).map(|(line, offset, _)| format!("{} at {offset}", line.partition().name()));
+            let shown = unfinished
+                .iter()
+                .take(10)
+                .map(|(queue_partition, offset, _)| format!("{} at {offset}", queue_partition.name()));
             let count = unfinished.len();
             let shown = Vec::from_iter(shown).join(", ");
             let limit = format!("{count} unfinished jobs have this ID ({shown}); name one by its position");
@@ -201,8 +210,8 @@ impl CaughtUp<'_> {
         let is_superseded = |dead: &DeadJob| match &finished {
             // The letter is from an earlier topic of that name, or from before a reset.
             Some((job, _)) if JobKey::from(job) == JobKey::from(&dead.info) => {
-                let line = self.find_line(&job.topic, job.partition);
-                line.is_some_and(|line| line.single_jobs().has_ended_otherwise(job.offset))
+                let partition = self.find_partition(&job.topic, job.partition);
+                partition.is_some_and(|partition| partition.has_ended_otherwise(job.offset))
             }
             // A job that was sent again after its death may have succeeded, and must not be run once more by its ID.
             Some((_, sent)) => *sent >= Some(dead.record.timestamp()),
@@ -217,7 +226,8 @@ impl CaughtUp<'_> {
         let id = match key {
             JobKey::Id(id) => &id[..],
             JobKey::Position { topic, partition, offset } => {
-                let only_topic = self.firsts().next().map_or("", |line| line.topic().name().as_str());
+                let only_topic =
+                    self.firsts().next().map_or("", |queue_partition| queue_partition.topic().name().as_str());
                 return self.dead_at((topic.as_deref().unwrap_or(only_topic), *partition, *offset), None);
             }
         };
@@ -272,12 +282,12 @@ impl CaughtUp<'_> {
     fn act_on_dead(&self, DeadJob { info: dead, record, letters }: DeadJob, action: JobAction) -> Result<JobInfo> {
         let mut updates = Vec::new();
         let (row, letter) = letters.first().expect("a dead job has a letter");
-        let line = self.find_line(&dead.topic, dead.partition);
+        let partition = self.find_partition(&dead.topic, dead.partition);
         let job = match action {
             JobAction::Cancel => {
-                if let Some(line) = line {
-                    self.drop_duplicates(line, &dead);
-                    updates = line.single_jobs().cancelling((*row, letter.offset()), &record);
+                if let Some(partition) = partition {
+                    self.drop_duplicates(partition, &dead);
+                    updates = partition.cancelling((*row, letter.offset()), &record);
                 }
                 JobInfo { state: JobState::Cancelled, ..dead }
             }
@@ -290,13 +300,15 @@ impl CaughtUp<'_> {
                     ref obstacles => obstacles.is_empty(),
                 };
                 let sent = JobInfo { state: JobState::Ready, deliveries: Some(0), error: None, reason: None, ..dead };
-                match line.filter(|_| is_in_place) {
+                match partition.filter(|_| is_in_place) {
                     // The job is not there if it has run already.
-                    Some(line) => self.apply(line, sent.offset, JobAction::LookUp)?.unwrap_or_else(|| JobInfo {
-                        state: JobState::Finished,
-                        outcome: describe_finished(line, sent.offset).outcome,
-                        ..sent
-                    }),
+                    Some(partition) => {
+                        self.apply(partition, sent.offset, JobAction::LookUp)?.unwrap_or_else(|| JobInfo {
+                            state: JobState::Finished,
+                            outcome: describe_finished(partition, sent.offset).outcome,
+                            ..sent
+                        })
+                    }
                     None => sent,
                 }
             }
@@ -320,8 +332,8 @@ fn describe_letter(letter: &RecordView<'_>) -> Option<JobInfo> {
 }
 
 /// Describes the finished job at `offset`.
-fn describe_finished(line: &QueuePartition, offset: Offset) -> JobInfo {
-    let name = line.partition().name();
-    let outcome = line.read_row(|row| row.endings.outcome(offset));
+fn describe_finished(partition: &QueuePartition, offset: Offset) -> JobInfo {
+    let name = partition.name();
+    let outcome = partition.read_row(|row| row.endings.outcome(offset));
     JobInfo { outcome, ..JobInfo::new(JobState::Finished, name.topic.as_str(), name.partition, offset) }
 }

@@ -68,7 +68,7 @@ pub struct Delivery {
 /// The queue that has made a delivery.
 #[derive(Clone)]
 pub(super) enum Origin {
-    Local { shared: Arc<Shared>, line: Arc<QueuePartition> },
+    Local { shared: Arc<Shared>, partition: Arc<QueuePartition> },
     Elsewhere(Arc<dyn HeldElsewhere>),
 }
 
@@ -106,8 +106,8 @@ pub(crate) trait HeldElsewhere: Any + Send + Sync {
 }
 
 impl Delivery {
-    pub(crate) fn new(shared: &Arc<Shared>, Job { line, taken }: Job) -> Self {
-        Self::with_origin(Origin::Local { shared: Arc::clone(shared), line }, taken)
+    pub(crate) fn new(shared: &Arc<Shared>, Job { partition, taken }: Job) -> Self {
+        Self::with_origin(Origin::Local { shared: Arc::clone(shared), partition }, taken)
     }
 
     pub(crate) fn from_elsewhere(held: Arc<dyn HeldElsewhere>, taken: Taken) -> Self {
@@ -142,7 +142,7 @@ impl Delivery {
 
     /// Returns the ID of the job's topic, as far as this broker knows it.
     pub(crate) fn topic_id(&self) -> Option<TopicId> {
-        if let Origin::Local { line, .. } = &self.origin { Some(line.topic().id()) } else { None }
+        if let Origin::Local { partition, .. } = &self.origin { Some(partition.topic().id()) } else { None }
     }
 
     pub(crate) fn offsets(&self) -> Range<Offset> {
@@ -162,7 +162,7 @@ impl Delivery {
 
     pub(crate) fn topic_partition(&self) -> &TopicPartition {
         match &self.origin {
-            Origin::Local { line, .. } => line.partition().name(),
+            Origin::Local { partition, .. } => partition.name(),
             Origin::Elsewhere(held) => held.partition(),
         }
     }
@@ -236,17 +236,17 @@ impl Delivery {
 
     /// Drops the duplicates that were sent while this job ran, if its ack is going to free its ID. Blocks.
     pub(crate) fn drop_duplicates(&self) {
-        if let Origin::Local { shared, line } = &self.origin
+        if let Origin::Local { shared, partition } = &self.origin
             && frees_id(&self.taken.record)
         {
-            shared.queue.drop_duplicates(line);
+            shared.queue.drop_duplicates(partition);
         }
     }
 
     /// Returns whether an ack has to [read records](Self::drop_duplicates) first.
     pub(super) fn has_duplicates_to_drop(&self) -> bool {
-        matches!(&self.origin, Origin::Local { shared, line }
-            if frees_id(&self.taken.record) && !shared.queue.unscanned(line).is_empty())
+        matches!(&self.origin, Origin::Local { shared, partition }
+            if frees_id(&self.taken.record) && !shared.queue.unscanned(partition).is_empty())
     }
 
     /// Emits the event for a delivery that has failed. `outcome` says how.
@@ -285,9 +285,9 @@ impl Delivery {
     /// the job is redelivered. If only the fsync fails, the job may or may not be redelivered.
     pub fn ack(mut self) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => {
+            Origin::Local { shared, partition } => {
                 self.drop_duplicates();
-                let end = shared.ack(line, self.taken.id())?;
+                let end = shared.ack(partition, self.taken.id())?;
                 self.is_settled = true;
                 shared.wait_for(end)
             }
@@ -305,8 +305,8 @@ impl Delivery {
             return self.threads().if_task_has_waker().await.unblock(move || self.ack()).await;
         }
         match &self.origin {
-            Origin::Local { shared, line } => {
-                let end = shared.ack(line, self.taken.id())?;
+            Origin::Local { shared, partition } => {
+                let end = shared.ack(partition, self.taken.id())?;
                 self.is_settled = true;
                 shared.wait_for_async(end).await
             }
@@ -328,7 +328,9 @@ impl Delivery {
     /// Retries the job. `reason` goes into its dead letter if this was the last delivery.
     pub(crate) fn retry_with(mut self, delay: Option<Duration>, reason: Reason) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => shared.retry(line, self.taken.id(), delay, reason, self.error.as_deref()),
+            Origin::Local { shared, partition } => {
+                shared.retry(partition, self.taken.id(), delay, reason, self.error.as_deref())
+            }
             Origin::Elsewhere(held) if reason == Reason::Undecodable && self.taken.is_last => {
                 held.settle(Settlement::Reject { is_undecodable: true, error: self.error_to_send() })
             }
@@ -377,7 +379,7 @@ impl Delivery {
     /// Releases the job. Without a `delay`, it keeps its place.
     pub(crate) fn release_after(mut self, delay: Option<Duration>) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => shared.release(line, self.taken.id(), delay),
+            Origin::Local { shared, partition } => shared.release(partition, self.taken.id(), delay),
             Origin::Elsewhere(held) => held.settle(delay.map_or(Settlement::ReleaseInPlace, Settlement::Release)),
         }?;
         self.is_settled = true;
@@ -402,7 +404,7 @@ impl Delivery {
     /// If that cannot be stored, the job is dropped.
     pub(crate) fn give_back(mut self) {
         self.is_settled = match &self.origin {
-            Origin::Local { shared, line } => shared.release(line, self.taken.id(), None).is_ok(),
+            Origin::Local { shared, partition } => shared.release(partition, self.taken.id(), None).is_ok(),
             Origin::Elsewhere(_) => true,
         };
     }
@@ -426,7 +428,9 @@ impl Delivery {
 
     pub(crate) fn reject_with(mut self, reason: Reason) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => shared.reject(line, self.taken.id(), reason, self.error.as_deref()),
+            Origin::Local { shared, partition } => {
+                shared.reject(partition, self.taken.id(), reason, self.error.as_deref())
+            }
             Origin::Elsewhere(held) if reason == Reason::Undecodable => {
                 held.settle(Settlement::RejectUndecodable { error: self.error_to_send() })
             }
@@ -490,7 +494,7 @@ impl Delivery {
     /// [`Error::DeliveryExpired`] if the job has already timed out. Stop working on it.
     pub fn extend(&mut self, by: Duration) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => shared.extend(line, self.taken.id(), by),
+            Origin::Local { shared, partition } => shared.extend(partition, self.taken.id(), by),
             Origin::Elsewhere(held) => held.settle(Settlement::Extend(by)),
         }
     }
@@ -532,8 +536,8 @@ impl Delivery {
 
     /// Ends the delivery like a crash of the process does. It stands for one in another process, which has died.
     pub(crate) fn interrupt(mut self) {
-        if let Origin::Local { shared, line } = &self.origin {
-            shared.interrupt(line, self.taken.id());
+        if let Origin::Local { shared, partition } = &self.origin {
+            shared.interrupt(partition, self.taken.id());
             self.is_settled = true;
         }
     }
@@ -550,9 +554,9 @@ impl Drop for Delivery {
             self.trace_failure("dropped");
         }
         match &self.origin {
-            Origin::Local { shared, line } => {
+            Origin::Local { shared, partition } => {
                 if !self.is_settled {
-                    shared.drop_job(line, self.taken.id(), self.error.as_deref());
+                    shared.drop_job(partition, self.taken.id(), self.error.as_deref());
                 }
                 shared.isolation.note_delivery_end();
             }

@@ -1,6 +1,6 @@
 //! How a call of `take` waits for a job.
 //!
-//! The takers of equal handles wait in line for appends, so a new job wakes one of them. When that one leaves, it wakes the
+//! The takers of equal handles wait in partition for appends, so a new job wakes one of them. When that one leaves, it wakes the
 //! next. That taker looks for further jobs, and also learns when the delivery that has just begun times out. All other changes
 //! of a queue wake every taker.
 
@@ -19,7 +19,7 @@ pub(crate) enum Wake {
     Always,
 }
 
-/// A taker's place in the line of a queue. It keeps that until it is dropped.
+/// A taker's place in the partition of a queue. It keeps that until it is dropped.
 pub(super) struct IdleTaker<'a> {
     shared: &'a Shared,
     wake: Wake,
@@ -31,7 +31,7 @@ impl<'a> IdleTaker<'a> {
         Self { shared, wake, turn: None }
     }
 
-    /// Returns the registrations that the taker needs besides its place in line.
+    /// Returns the registrations that the taker needs besides its place in partition.
     pub(super) fn other_waits(&self) -> Vec<Waiting<&'a Notify>> {
         match self.wake {
             Wake::InTurn => self.shared.changes().map(Waiting::new).into(),
@@ -39,16 +39,16 @@ impl<'a> IdleTaker<'a> {
         }
     }
 
-    /// Registers a task in the line, and with `others`. The caller must then look for work again, and keep the result until it
+    /// Registers a task in the partition, and with `others`. The caller must then look for work again, and keep the result until it
     /// is polled again.
     pub(super) fn arm(&mut self, others: &mut [Waiting<&Notify>], task: &Waker) -> Waker {
         let watched = self.shared.watchdog.watch(task);
-        self.join_line(&watched);
+        self.join_waiters(&watched);
         arm_all(others, task);
         watched
     }
 
-    fn join_line(&mut self, waker: &Waker) {
+    fn join_waiters(&mut self, waker: &Waker) {
         if self.wake == Wake::InTurn {
             let join = || Turn::new(self.shared.partitions.appended(), Line::of(self.shared));
             self.turn.get_or_insert_with(join).arm(waker);
@@ -61,7 +61,7 @@ impl<'a> IdleTaker<'a> {
         let sleep = |_| {
             let waker = thread_waker();
             loop {
-                self.join_line(&waker);
+                self.join_waiters(&waker);
                 arm_all(others, &waker);
                 if !has_news() {
                     park(deadline.left()?);
@@ -74,7 +74,7 @@ impl<'a> IdleTaker<'a> {
         backoff.with(|backoff| backoff.wait(deadline, || has_news().then_some(()), sleep));
     }
 
-    /// Gives up the place in line, because the taker cannot take a job for now.
+    /// Gives up the place in partition, because the taker cannot take a job for now.
     pub(super) fn step_aside(&mut self) {
         self.turn = None;
     }

@@ -68,32 +68,34 @@ fn letters_of_partition(table: &Table, dead: &DeadLetters, partition: &Arc<Parti
 ///
 /// # Errors
 /// Any error from reading the records or appending to the queue's state.
-pub(super) fn job_ids(line: &QueuePartition) -> Result<()> {
-    if !line.read_row(|row| row.has_ids_without_offsets) {
+pub(super) fn job_ids(partition: &QueuePartition) -> Result<()> {
+    if !partition.read_row(|row| row.has_ids_without_offsets) {
         return Ok(());
     }
-    let jobs = line.jobs.lock();
+    let jobs = partition.jobs.lock();
     let (first, scanned) = (jobs.state.first_unfinished(), jobs.scanned);
     drop(jobs);
     let mut claims = Vec::new();
-    line.single_jobs().read_log(first, scanned, |record| claims.extend(line.claim_of(&record)))?;
-    let start = line.partition().log().start();
-    let mut loader = Loader::new(line.topic().context(), line.partition());
+    partition.read_log(first, scanned, |record| claims.extend(partition.claim_of(&record)))?;
+    let start = partition.log().start();
+    let mut loader = Loader::new(partition.topic().context(), partition.source());
     let is_earlier = |job: &ParkedJob| job.offset < first.max(start);
-    for offset in line.read_row(|row| Vec::from_iter(row.parked.iter().take_while(is_earlier).map(|job| job.offset))) {
-        let record = line.rows().wait_for_parked(&mut loader, offset)?;
-        claims.extend(record.and_then(|record| line.claim_of(&record)));
+    for offset in
+        partition.read_row(|row| Vec::from_iter(row.parked.iter().take_while(is_earlier).map(|job| job.offset)))
+    {
+        let record = partition.wait_for_parked(&mut loader, offset)?;
+        claims.extend(record.and_then(|record| partition.claim_of(&record)));
     }
     for claims in claims.chunks(UPDATES_PER_RECORD) {
-        line.table.update(line.row, |state| {
+        partition.table.update(partition.row, |state| {
             let is_old = |claim: &&Claim| {
-                let mut stored = state.ids(line.row).with_hash(claim.id.hash);
-                claim.offset.is_some_and(|offset| state.at(line.row).is_unfinished(offset))
+                let mut stored = state.ids(partition.row).with_hash(claim.id.hash);
+                claim.offset.is_some_and(|offset| state.at(partition.row).is_unfinished(offset))
                     && stored.any(|(_, old)| old.offset.is_none() && old.id.sent == claim.id.sent)
             };
             claims.iter().filter(is_old).copied().map(StateUpdate::Named).collect()
         })?;
     }
-    line.table.note_ids_located(line.row);
+    partition.table.note_ids_located(partition.row);
     Ok(())
 }

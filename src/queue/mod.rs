@@ -495,7 +495,7 @@ impl Queue {
     /// Charges the quota for `jobs`, and makes them deliveries.
     fn hand_out(&self, shared: &Arc<Shared>, jobs: Vec<shared::Job>) -> Vec<Delivery> {
         let deliver = |job: shared::Job| {
-            Access::Work.charge(self.context(), self.broker.caller(), job.line.topic().name(), job.taken.size());
+            Access::Work.charge(self.context(), self.broker.caller(), job.partition.topic().name(), job.taken.size());
             Delivery::new(shared, job)
         };
         jobs.into_iter().map(deliver).collect()

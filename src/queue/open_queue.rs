@@ -188,9 +188,9 @@ impl OpenQueue {
         self.is_given_up.load(Ordering::Relaxed) || self.table.changelog().is_lost()
     }
 
-    /// Blocks until this node has the records that were sent to `lines` before the call.
-    pub(super) fn catch_up(&self, lines: &[Arc<QueuePartition>]) -> Result<()> {
-        self.context.knowledge.catch_up(lines.iter().map(|line| line.partition().shard()))
+    /// Blocks until this node has the records that were sent to `partitions` before the call.
+    pub(super) fn catch_up(&self, partitions: &[Arc<QueuePartition>]) -> Result<()> {
+        self.context.knowledge.catch_up(partitions.iter().map(|partition| partition.source().shard()))
     }
 
     /// Returns whether a handle or a share consumer has opened `topic` since the queue was opened.
@@ -206,12 +206,13 @@ impl OpenQueue {
     /// Returns all open partitions, after closing those whose topic was deleted.
     pub(crate) fn partitions(&self) -> Vec<Arc<QueuePartition>> {
         let all = self.partitions.lock().clone();
-        let (deleted, kept): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|(_, line)| matches!(line.topic().check_open(), Err(Error::TopicDeleted { .. })));
+        let (deleted, kept): (Vec<_>, Vec<_>) = all
+            .into_iter()
+            .partition(|(_, partition)| matches!(partition.topic().check_open(), Err(Error::TopicDeleted { .. })));
         for (place, _) in &deleted {
             self.partitions.lock().remove(place);
         }
-        kept.into_iter().map(|(_, line)| line).collect()
+        kept.into_iter().map(|(_, partition)| partition).collect()
     }
 
     /// Opens all partitions of `topics` that are not open yet, applies `rules` to all, and returns them in order.
@@ -229,9 +230,9 @@ impl OpenQueue {
         rules: &Rules,
         start: Start,
     ) -> Result<Vec<Arc<QueuePartition>>> {
-        let lines = self.open_partitions(topics, rules, start)?;
-        lines.iter().for_each(|line| line.jobs.lock().has_had_consumer = true);
-        Ok(lines)
+        let partitions = self.open_partitions(topics, rules, start)?;
+        partitions.iter().for_each(|partition| partition.jobs.lock().has_had_consumer = true);
+        Ok(partitions)
     }
 
     /// Does [`open_topics`](Self::open_topics) for a caller that is no consumer, such as a command.
@@ -249,11 +250,13 @@ impl OpenQueue {
             committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect();
         let own_commits = committed.iter().filter(|(_, (_, metadata))| metadata == BY_QUEUE);
         let open = self.partitions();
-        let read_before: SortedSet<_> =
-            own_commits.map(|((topic, _), _)| *topic).chain(open.iter().map(|line| line.topic().id())).collect();
+        let read_before: SortedSet<_> = own_commits
+            .map(|((topic, _), _)| *topic)
+            .chain(open.iter().map(|queue_partition| queue_partition.topic().id()))
+            .collect();
         let resume_points = LazyCell::new(|| self.groups.resume_points(name, REPAIR_WAIT));
         let mut taken_over = Vec::new();
-        let mut lines = Vec::new();
+        let mut partitions = Vec::new();
         let mut new_topics = Vec::new();
         let mut maybe_reset = Vec::new();
         for topic in topics {
@@ -271,8 +274,8 @@ impl OpenQueue {
             new_topics.extend((is_first_use && start == Start::Earliest).then_some(topic));
             for partition in 0..topic.partition_count() {
                 let place = (topic.id(), partition);
-                if let Some(line) = self.partition(place) {
-                    lines.push((place, line));
+                if let Some(queue_partition) = self.partition(place) {
+                    partitions.push((place, queue_partition));
                     continue;
                 }
                 let row = table.row(&Key { queue: name.into(), topic: topic.id(), partition });
@@ -312,10 +315,12 @@ impl OpenQueue {
                     changed: Arc::clone(&self.changed),
                     death_alerts: Arc::clone(&self.death_alerts),
                 };
-                let line = Arc::new(QueuePartition::open(spec)?);
+                let queue_partition = Arc::new(QueuePartition::open(spec)?);
                 // Every reset replaces or deletes the queue's own commit.
-                maybe_reset.extend(found.is_none_or(|(_, metadata)| metadata != BY_QUEUE).then(|| Arc::clone(&line)));
-                lines.push((place, line));
+                maybe_reset.extend(
+                    found.is_none_or(|(_, metadata)| metadata != BY_QUEUE).then(|| Arc::clone(&queue_partition)),
+                );
+                partitions.push((place, queue_partition));
             }
         }
         self.end_deaths_of_unfinished(&maybe_reset);
@@ -333,7 +338,8 @@ impl OpenQueue {
             self.membership.commit_durably(&taken_over, BY_QUEUE)?;
         }
         // Retention waits only for groups that have an offset, so a power failure must not lose the first one.
-        let first_commits: Vec<_> = lines.iter().filter_map(|(_, line)| line.committer().first_commit()).collect();
+        let first_commits: Vec<_> =
+            partitions.iter().filter_map(|(_, queue_partition)| queue_partition.first_commit()).collect();
         if !first_commits.is_empty() {
             match self.membership.commit_durably(&first_commits, BY_QUEUE) {
                 // Workers must be able to drain a full disk. The queue commits again as it advances.
@@ -341,16 +347,16 @@ impl OpenQueue {
                 committed => committed?,
             }
         }
-        for (_, line) in &lines {
-            line.set_rules(&self.effective_rules(line.topic(), rules));
+        for (_, queue_partition) in &partitions {
+            queue_partition.set_rules(&self.effective_rules(queue_partition.topic(), rules));
             // The first look-up by ID tries again.
-            let _ = migrate::job_ids(line);
-            line.committer().commit(&self.membership, CommitPolicy::Now);
+            let _ = migrate::job_ids(queue_partition);
+            queue_partition.commit(&self.membership, CommitPolicy::Now);
         }
-        self.partitions.lock().extend(lines.iter().cloned());
+        self.partitions.lock().extend(partitions.iter().cloned());
         self.changed.notify_all();
         new_topics.into_iter().for_each(|topic| self.report_missed_jobs(topic));
-        Ok(lines.into_iter().map(|(_, line)| line).collect())
+        Ok(partitions.into_iter().map(|(_, queue_partition)| queue_partition).collect())
     }
 
     /// Returns the rules for `topic` if a share group or workers open it with `rules`.
@@ -372,7 +378,10 @@ impl OpenQueue {
     pub(super) fn update_rules(&self, topic: &Topic) -> Result<()> {
         let _one_at_a_time = self.opening.lock();
         let rules = self.combined_rules(topic);
-        self.partitions().iter().filter(|line| line.topic().id() == topic.id()).for_each(|line| line.set_rules(&rules));
+        self.partitions()
+            .iter()
+            .filter(|partition| partition.topic().id() == topic.id())
+            .for_each(|partition| partition.set_rules(&rules));
         self.changed.notify_all();
         self.store_rules(topic, &rules)?;
         self.table.changelog().sync_to(self.table.changelog().end())
@@ -385,7 +394,7 @@ impl OpenQueue {
     pub(crate) fn set_paused(&self, is_paused: bool) -> Result<()> {
         let _no_new_partition = self.opening.lock();
         let end = self.table.set_paused(self.membership.group(), is_paused)?;
-        self.partitions().iter().for_each(|line| line.jobs.lock().is_paused = is_paused);
+        self.partitions().iter().for_each(|partition| partition.jobs.lock().is_paused = is_paused);
         self.changed.notify_all();
         self.table.changelog().sync_to(end)
     }
@@ -479,9 +488,9 @@ impl OpenQueue {
         }
     }
 
-    /// Stores the death of the failed job at `offset` of `line`, whose letter a later call writes. Never waits for the disk.
-    pub(super) fn store_death(&self, line: &QueuePartition, offset: Offset) {
-        store_deaths_in(line, &[offset], || self.partitions());
+    /// Stores the death of the failed job at `offset` of `partition`, whose letter a later call writes. Never waits for the disk.
+    pub(super) fn store_death(&self, partition: &QueuePartition, offset: Offset) {
+        store_deaths_in(partition, &[offset], || self.partitions());
     }
 
     /// Stores the deaths that only the partitions' windows know of, so that the rows have all dead jobs.
@@ -489,7 +498,7 @@ impl OpenQueue {
         store_deaths(&self.partitions());
     }
 
-    /// Writes the dead letter of the failed job at offset `wanted` of `line`, or of up to `most` of the oldest, and blocks until
+    /// Writes the dead letter of the failed job at offset `wanted` of `partition`, or of up to `most` of the oldest, and blocks until
     /// their deaths are durable. Without a dead-letter topic, all failed jobs are kept as dead ones instead. Returns whether there was
     /// such a job.
     ///
@@ -497,31 +506,31 @@ impl OpenQueue {
     /// The first write error. That job stays failed, and a later call tries it again.
     pub(crate) fn write_dead_letters(
         &self,
-        line: &QueuePartition,
+        partition: &QueuePartition,
         wanted: Option<Offset>,
         most: usize,
     ) -> Result<bool> {
-        let deaths = std::iter::from_fn(|| line.deaths().begin(wanted)).take(most);
-        let written = deaths.map(|death| self.write_dead_letter(line, &death)).reduce(Result::and);
-        let Some(written) = written.or_else(|| self.keep_without_letters(line)) else { return Ok(false) };
-        let synced = line.deaths().sync();
+        let deaths = std::iter::from_fn(|| partition.begin_death(wanted)).take(most);
+        let written = deaths.map(|death| self.write_dead_letter(partition, &death)).reduce(Result::and);
+        let Some(written) = written.or_else(|| self.keep_without_letters(partition)) else { return Ok(false) };
+        let synced = partition.sync_deaths();
         self.report_deaths(self.context.clock.uptime());
-        line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+        partition.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         self.changed.notify_all();
         written.and(synced).map(|()| true)
     }
 
-    /// Keeps the failed jobs of `line` as dead ones, without an fsync, if there is no dead-letter topic. Returns `None` if there is
+    /// Keeps the failed jobs of `partition` as dead ones, without an fsync, if there is no dead-letter topic. Returns `None` if there is
     /// no such job.
-    fn keep_without_letters(&self, line: &QueuePartition) -> Option<Result<()>> {
-        let failed = line.deaths().without_letter_topic();
+    fn keep_without_letters(&self, partition: &QueuePartition) -> Option<Result<()>> {
+        let failed = partition.failed_without_letter_topic();
         if failed.is_empty() {
             return None;
         }
-        if line.deaths().may_free_id(&failed) {
-            self.drop_duplicates(line);
+        if partition.may_free_id(&failed) {
+            self.drop_duplicates(partition);
         }
-        Some(line.deaths().keep(&failed, || self.copy_now()).map(|count| self.counters.archived.add(count)))
+        Some(partition.keep_dead(&failed, || self.copy_now()).map(|count| self.counters.archived.add(count)))
     }
 
     /// Raises the alert for the deaths so far, if that is due at the uptime `now`.
@@ -531,15 +540,15 @@ impl OpenQueue {
         }
     }
 
-    fn write_dead_letter(&self, line: &QueuePartition, death: &Death<'_>) -> Result<()> {
-        if line.claim_of(&death.letter.record).is_some() {
-            self.drop_duplicates(line);
+    fn write_dead_letter(&self, partition: &QueuePartition, death: &Death<'_>) -> Result<()> {
+        if partition.claim_of(&death.letter.record).is_some() {
+            self.drop_duplicates(partition);
         }
         let migrated =
             death.topic.ensure_topic().and_then(|()| migrate::letters(&self.table, &self.context, &death.topic));
-        let written = migrated.and_then(|()| line.deaths().write_letter(death));
+        let written = migrated.and_then(|()| partition.write_letter(death));
         self.report_if_compacted(&death.topic);
-        let ended = line.deaths().end(death, written);
+        let ended = partition.end_death(death, written);
         match &ended {
             Ok(()) => self.counters.dead_lettered.add(1),
             Err(_) => self.counters.dead_letters_refused.add(1),
@@ -555,46 +564,47 @@ impl OpenQueue {
         ended
     }
 
-    /// Makes the deaths of all failed jobs of the partition `line` durable, and commits the progress.
+    /// Makes the deaths of all failed jobs of the partition `partition` durable, and commits the progress.
     ///
     /// # Errors
     /// The first write error. The remaining jobs stay failed, and a later call retries them.
     #[cfg(feature = "network")]
-    pub(crate) fn remove_failed(&self, line: &QueuePartition) -> Result<()> {
-        drop(line.lock_and_tick());
-        while self.write_dead_letters(line, None, 1)? {}
-        line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+    pub(crate) fn remove_failed(&self, partition: &QueuePartition) -> Result<()> {
+        drop(partition.lock_and_tick());
+        while self.write_dead_letters(partition, None, 1)? {}
+        partition.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         Ok(())
     }
 
     /// Copies the dead and waiting jobs that retention might delete before the next round, or while the queue is closed. Blocks.
     pub(crate) fn copy_now(&self) {
-        let lines = self.partitions();
-        if lines.iter().any(|line| line.rows().next_copy().is_some()) {
+        let partitions = self.partitions();
+        if partitions.iter().any(|partition| partition.next_copy().is_some()) {
             // After a failure, the committed offset stays before those jobs.
-            let _ = copy_jobs(&self.table, &self.registry, &lines);
+            let _ = copy_jobs(&self.table, &self.registry, &partitions);
         }
     }
 
     /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records, commit, free space or report deaths, if it has to.
-    pub(crate) fn next_maintenance(&self, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
+    pub(crate) fn next_maintenance(&self, partitions: &[Arc<QueuePartition>]) -> Option<Duration> {
         let collection = self.table.needs_collection(&self.context.clock).then_some(Duration::ZERO);
         let others = [collection, self.death_alerts.next_due()].into_iter().flatten();
-        lines.iter().filter_map(|line| line.committer().next_maintenance()).chain(others).min()
+        partitions.iter().filter_map(|partition| partition.next_maintenance()).chain(others).min()
     }
 
     /// Does a bounded amount of the work that keeps the queue's files and memory small, as far as it is due. Blocks, so
     /// call it without a lock. A failure loses nothing; it raises an alert, and a later call tries again.
     ///
     /// A large state is compacted only if the caller `has_time`, as a background thread has.
-    pub(crate) fn maintain(&self, lines: &[Arc<QueuePartition>], has_time: bool) {
+    pub(crate) fn maintain(&self, partitions: &[Arc<QueuePartition>], has_time: bool) {
         let clock = &self.context.clock;
-        if self.next_maintenance(lines).is_some_and(|at| at <= clock.uptime()) {
+        if self.next_maintenance(partitions).is_some_and(|at| at <= clock.uptime()) {
             self.report_deaths(clock.uptime());
-            let is_due = lines.iter().any(|line| line.rows().next_copy().is_some_and(|at| at <= clock.uptime()));
-            let copied = if is_due { copy_jobs(&self.table, &self.registry, lines) } else { Ok(()) };
-            let synced = lines.iter().try_for_each(|line| line.committer().sync_ids());
-            lines.iter().for_each(|line| line.committer().commit(&self.membership, CommitPolicy::Now));
+            let is_due =
+                partitions.iter().any(|partition| partition.next_copy().is_some_and(|at| at <= clock.uptime()));
+            let copied = if is_due { copy_jobs(&self.table, &self.registry, partitions) } else { Ok(()) };
+            let synced = partitions.iter().try_for_each(|partition| partition.sync_ids());
+            partitions.iter().for_each(|partition| partition.commit(&self.membership, CommitPolicy::Now));
             self.backlog.shrunk.notify(1);
             let moved = copied.and(self.table.collect(&self.context));
             let outcome = moved.map_err(|error| ("move waiting jobs", error));
@@ -606,7 +616,7 @@ impl OpenQueue {
                 self.report_problem(format!("cannot {action}, so finished jobs stay on disk: {error}"));
             }
         }
-        self.sweep_ids(lines);
+        self.sweep_ids(partitions);
         if self.should_compact(has_time) {
             self.table.compact_if_needed();
         }
@@ -617,43 +627,46 @@ impl OpenQueue {
     }
 
     /// Returns whether [`maintain`](Self::maintain) has work now.
-    pub(crate) fn needs_maintenance(&self, lines: &[Arc<QueuePartition>], has_time: bool) -> bool {
-        self.next_maintenance(lines).is_some_and(|at| at <= self.context.clock.uptime())
+    pub(crate) fn needs_maintenance(&self, partitions: &[Arc<QueuePartition>], has_time: bool) -> bool {
+        self.next_maintenance(partitions).is_some_and(|at| at <= self.context.clock.uptime())
             || self.should_compact(has_time)
-            || self.to_be_swept(lines).next().is_some()
+            || self.to_be_swept(partitions).next().is_some()
     }
 
     /// Returns the first partition of each topic whose job IDs are due for a sweep.
-    fn to_be_swept<'a>(&'a self, lines: &'a [Arc<QueuePartition>]) -> impl Iterator<Item = &'a Arc<QueuePartition>> {
-        let firsts = lines.iter().filter(|line| line.partition().name().partition == 0);
-        firsts.filter(|line| self.table.needs_sweep(line.row, || self.context.clock.now()))
+    fn to_be_swept<'a>(
+        &'a self,
+        partitions: &'a [Arc<QueuePartition>],
+    ) -> impl Iterator<Item = &'a Arc<QueuePartition>> {
+        let firsts = partitions.iter().filter(|partition| partition.name().partition == 0);
+        firsts.filter(|partition| self.table.needs_sweep(partition.row, || self.context.clock.now()))
     }
 
     /// Forgets the job IDs whose windows have ended, if that is due.
-    fn sweep_ids(&self, lines: &[Arc<QueuePartition>]) {
-        for line in self.to_be_swept(lines) {
+    fn sweep_ids(&self, partitions: &[Arc<QueuePartition>]) {
+        for partition in self.to_be_swept(partitions) {
             let now = self.context.clock.now();
             let read_to = |other: &Arc<QueuePartition>| {
                 let jobs = other.jobs.lock();
-                if jobs.scanned >= other.partition().log().end() { now } else { jobs.scanned_at }
+                if jobs.scanned >= other.log().end() { now } else { jobs.scanned_at }
             };
-            // `lines` may be only those of one fetch.
-            let same_topic = self.partitions().into_iter().filter(|other| other.topic().id() == line.topic().id());
-            self.table.sweep_ids(line.row, same_topic.map(|other| read_to(&other)).min().unwrap_or(now), now);
+            // `partitions` may be only those of one fetch.
+            let same_topic = self.partitions().into_iter().filter(|other| other.topic().id() == partition.topic().id());
+            self.table.sweep_ids(partition.row, same_topic.map(|other| read_to(&other)).min().unwrap_or(now), now);
         }
     }
 
-    /// Returns the partitions of the topic of `line` that have records whose options have not been applied.
-    pub(super) fn unscanned(&self, line: &QueuePartition) -> Vec<Arc<QueuePartition>> {
-        let mut lines = self.partitions();
-        lines.retain(|other| other.topic().id() == line.topic().id() && other.intake().unscanned() > 0);
-        lines
+    /// Returns the partitions of the topic of `partition` that have records whose options have not been applied.
+    pub(super) fn unscanned(&self, partition: &QueuePartition) -> Vec<Arc<QueuePartition>> {
+        let mut partitions = self.partitions();
+        partitions.retain(|other| other.topic().id() == partition.topic().id() && other.unscanned() > 0);
+        partitions
     }
 
-    /// Reads the records that were sent to the topic of `line` while its jobs ran. Call it before finishing a job that
+    /// Reads the records that were sent to the topic of `partition` while its jobs ran. Call it before finishing a job that
     /// frees its ID, or its duplicates would run whenever no worker has taken meanwhile. Blocks.
-    pub(crate) fn drop_duplicates(&self, line: &QueuePartition) {
-        self.unscanned(line).iter().for_each(|other| other.intake().scan_to_end(Blocking::Allowed));
+    pub(crate) fn drop_duplicates(&self, partition: &QueuePartition) {
+        self.unscanned(partition).iter().for_each(|other| other.scan_to_end(Blocking::Allowed));
     }
 
     /// Raises [`Alert::QueueProblem`].
@@ -708,12 +721,12 @@ impl Drop for OpenQueue {
     /// are stored separately, so recovery does not depend on this commit.
     fn drop(&mut self) {
         runtime_thread::blocking(|| {
-            for line in self.partitions() {
-                let (mut jobs, now) = line.lock_and_tick();
-                line.outcomes().park_reserved(&mut jobs, now);
+            for partition in self.partitions() {
+                let (mut jobs, now) = partition.lock_and_tick();
+                partition.park_reserved(&mut jobs, now);
                 jobs.is_closed = true;
                 drop(jobs);
-                line.committer().commit(&self.membership, CommitPolicy::Now);
+                partition.commit(&self.membership, CommitPolicy::Now);
             }
             self.table.changelog().wait_for_writes(Deadline::after(LAST_WRITES_WAIT));
         });
@@ -760,33 +773,34 @@ impl Gauge {
             ..QueueMetrics::default()
         };
         let mut oldest = None;
-        let lines = self.partitions.upgrade()?.lock().clone();
+        let partitions = self.partitions.upgrade()?.lock().clone();
         // A command also opens the topics that the queue has read only in the past. Its consumers must not wait for those jobs.
         let read = SortedSet::from_iter(
-            lines.iter().filter(|(_, line)| line.jobs.lock().has_had_consumer).map(|(it, _)| it.0),
+            partitions.iter().filter(|(_, partition)| partition.jobs.lock().has_had_consumer).map(|(it, _)| it.0),
         );
-        let counted = || lines.values().filter(|line| read.is_empty() || read.contains(&line.topic().id()));
+        let counted =
+            || partitions.values().filter(|partition| read.is_empty() || read.contains(&partition.topic().id()));
         let ends = || {
-            counted().map(|line| line.partition().log().visible_end(Visibility::APPENDED)).fold(0, u64::saturating_add)
+            counted().map(|partition| partition.log().visible_end(Visibility::APPENDED)).fold(0, u64::saturating_add)
         };
         let ends_before = ends();
-        store_deaths(&Vec::from_iter(lines.values().cloned()));
-        for line in counted() {
+        store_deaths(&Vec::from_iter(partitions.values().cloned()));
+        for partition in counted() {
             // Until their options are applied, waiting jobs and duplicates would count as ready.
-            line.intake().scan_without_waiting();
-            let (count, unread) = line.census().count();
-            metrics.duplicates += line.duplicates.value();
+            partition.scan_without_waiting();
+            let (count, unread) = partition.count_jobs();
+            metrics.duplicates += partition.duplicates.value();
             metrics.ready += count.ready + unread;
             metrics.in_flight += count.taken;
             metrics.delayed += count.delayed;
             metrics.dead_waiting += count.failed;
             metrics.done_beyond_prefix += count.done_beyond;
             metrics.expired += count.expired;
-            metrics.is_paused |= line.jobs.lock().is_paused;
-            metrics.skipped += line.skipped();
-            metrics.partitions_full += usize::from(line.is_full());
+            metrics.is_paused |= partition.jobs.lock().is_paused;
+            metrics.skipped += partition.skipped();
+            metrics.partitions_full += usize::from(partition.is_full());
             // Ignore read errors here; `take` reports them.
-            oldest = oldest.into_iter().chain(line.census().oldest().ok().flatten()).min();
+            oldest = oldest.into_iter().chain(partition.oldest_job_time().ok().flatten()).min();
         }
         if metrics.unfinished() == 0 {
             // A job may have finished during the count, and have left another in a partition that was counted earlier.

@@ -37,8 +37,8 @@ impl OpenQueue {
     pub(super) fn give_up_within(&self, time: Duration, tell: fn(StopHandle)) {
         // Relaxed: the partitions' locks, taken next, publish the flag to whoever finds a job abandoned.
         self.is_given_up.store(true, Ordering::Relaxed);
-        for line in self.partitions() {
-            line.outcomes().release_taken().into_iter().for_each(tell);
+        for partition in self.partitions() {
+            partition.release_taken().into_iter().for_each(tell);
         }
         // The next owner fences every write that is still on its way.
         self.table.changelog().wait_for_writes(Deadline::after(time));
@@ -58,13 +58,13 @@ impl Shared {
         if knowledge.is_current() {
             return Freshness::Current;
         }
-        knowledge.freshness(self.lines().iter().map(|line| line.partition().shard()))
+        knowledge.freshness(self.partitions().iter().map(|partition| partition.source().shard()))
     }
 
     /// Blocks until this node has the jobs that were sent before the call.
     pub(crate) fn catch_up(&self) -> Result<()> {
         self.follow_topics()?;
-        self.queue.catch_up(&self.lines())
+        self.queue.catch_up(&self.partitions())
     }
 
     /// Returns the metrics. Before a node reports an empty queue, it blocks to ask for the jobs that others have just sent.
@@ -72,32 +72,33 @@ impl Shared {
         // `take` reports a partition that cannot be opened.
         let _ = self.follow_topics();
         loop {
-            let lines = self.lines();
+            let partitions = self.partitions();
             let mut confirmed = Ok(());
-            let metrics = self.queue.gauge().read_with(&mut || confirmed = self.learn_log_ends(&lines, if_leaderless));
+            let metrics =
+                self.queue.gauge().read_with(&mut || confirmed = self.learn_log_ends(&partitions, if_leaderless));
             let metrics = confirmed.map(|()| metrics.expect("this handle keeps the queue open"))?;
             // The node may have just learned of a new partition.
             let _ = self.follow_topics();
-            if metrics.unfinished() > 0 || Arc::ptr_eq(&lines, &self.lines()) {
+            if metrics.unfinished() > 0 || Arc::ptr_eq(&partitions, &self.partitions()) {
                 return Ok(metrics);
             }
         }
     }
 
-    /// Blocks until a node knows the topics, and the end offsets of `lines`, also of those that it does not store.
-    fn learn_log_ends(&self, lines: &[Arc<QueuePartition>], if_leaderless: IfLeaderless) -> Result<()> {
+    /// Blocks until a node knows the topics, and the end offsets of `partitions`, also of those that it does not store.
+    fn learn_log_ends(&self, partitions: &[Arc<QueuePartition>], if_leaderless: IfLeaderless) -> Result<()> {
         let context = &self.queue.context;
         let knowledge = &context.knowledge;
         if !knowledge.is_of_node() {
             return Ok(());
         }
-        let shards = || lines.iter().map(|line| line.partition().shard());
+        let shards = || partitions.iter().map(|queue_partition| queue_partition.source().shard());
         knowledge.catch_up_if_connected(shards().chain([ShardKey::METADATA]))?;
         // A node that is cut off has not asked.
         if knowledge.freshness(shards()).is_cut_off() {
             return Err(knowledge.timeout_error());
         }
-        for partition in lines.iter().map(|line| line.partition()) {
+        for partition in partitions.iter().map(|queue_partition| queue_partition.source()) {
             let Some(proxy) = partition.log().remote() else { continue };
             match leader_end(partition) {
                 Some(end) if end <= partition.log().end() => {}

@@ -23,8 +23,8 @@ use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::dead_letter::{LetterId, Letters, REASON, header, job_of, origin, removing};
 use crate::queue::partition::intake::state_limit_error;
 use crate::queue::partition::loader::Loader;
+use crate::queue::partition::single_job::{JOB_ID, Obstacle, Returning, due_after_redrive};
 use crate::queue::partition::state::QueuePartition;
-use crate::queue::partition::steering::{JOB_ID, Obstacle, Returning, due_after_redrive};
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::stored_state::RowId;
@@ -60,7 +60,11 @@ impl Control<'_> {
 
     /// Blocks while the caller has used up its quota for redrives.
     pub(super) fn wait_for_quota(&self) -> Result<()> {
-        Access::Redrive.wait_for_quota(&self.queue.context, self.caller, self.firsts().map(|line| line.topic().name()))
+        Access::Redrive.wait_for_quota(
+            &self.queue.context,
+            self.caller,
+            self.firsts().map(|partition| partition.topic().name()),
+        )
     }
 
     /// Brings back up to `max` dead jobs, oldest first, and returns their number once that is durable.
@@ -73,11 +77,11 @@ impl Control<'_> {
         match how {
             Redrive::InPlace => caught_up.bring_back(max),
             Redrive::AsNew => {
-                let write_letters = |line: &Arc<QueuePartition>| {
-                    while self.queue.write_dead_letters(line, None, REDRIVE_BATCH_MAX)? {}
+                let write_letters = |partition: &Arc<QueuePartition>| {
+                    while self.queue.write_dead_letters(partition, None, REDRIVE_BATCH_MAX)? {}
                     Ok(())
                 };
-                let unwritten = shortage_of(self.lines.iter().try_for_each(write_letters))?;
+                let unwritten = shortage_of(self.partitions.iter().try_for_each(write_letters))?;
                 let Removed { count, shortage } = caught_up.remove_letters(max, how, &mut |row, letters| {
                     caught_up.resend(row, letters, how).map(|()| (Vec::new(), true))
                 })?;
@@ -89,15 +93,15 @@ impl Control<'_> {
     /// Drops the jobs in `state`, and returns their number once that is durable.
     #[cfg(feature = "network")]
     pub(crate) fn purge(&self, state: JobState) -> Result<u64> {
-        self.queue.catch_up(self.lines)?;
+        self.queue.catch_up(self.partitions)?;
         let caught_up = self.catch_up(None);
         let mut jobs = 0;
-        for line in self.lines {
-            let purged = line.purge().jobs(state, caught_up.end_of(line)?);
+        for partition in self.partitions {
+            let purged = partition.purge(state, caught_up.end_of(partition)?);
             self.queue.changed.notify_all();
             let (count, end) = purged?;
             self.queue.table.changelog().sync_to(end)?;
-            line.committer().commit(&self.queue.membership, CommitPolicy::Now);
+            partition.commit(&self.queue.membership, CommitPolicy::Now);
             jobs += count;
         }
         // The letters go last, so that no job escapes by becoming one in between.
@@ -115,7 +119,8 @@ impl CaughtUp<'_> {
     /// Returns whether a dead letter comes from a topic of the queue that this handle does not read. Only
     /// the topics that have consumers count for a new record.
     pub(super) fn is_of_other_topic(&self, letter: &JobRecord, how: Redrive) -> bool {
-        let topic = origin(&letter.view()).map(|(topic, ..)| topic).filter(|topic| self.find_line(topic, 0).is_none());
+        let topic =
+            origin(&letter.view()).map(|(topic, ..)| topic).filter(|topic| self.find_partition(topic, 0).is_none());
         let topic = topic.and_then(|topic| self.queue.context.meta.find(&TopicName::new(topic).ok()?));
         topic.is_some_and(|topic| match how {
             Redrive::InPlace => self.queue.table.worker_settings(self.queue.membership.group(), topic.id).is_some(),
@@ -129,9 +134,11 @@ impl CaughtUp<'_> {
         let mut freed = Vec::new();
         for letter in letters {
             let Some((topic, partition, offset)) = origin(&letter.view()) else { continue };
-            let line = self.find_line(topic, partition).filter(|line| !line.read_row(|row| row.is_unfinished(offset)));
-            if let Some(line) = line.filter(|_| JobHeaders::id_of(&letter.view()).is_some()) {
-                freed.extend(line.single_jobs().freeing(&job_of(letter)?.0).map(|update| (line.row, update)));
+            let queue_partition = self
+                .find_partition(topic, partition)
+                .filter(|queue_partition| !queue_partition.read_row(|row| row.is_unfinished(offset)));
+            if let Some(queue_partition) = queue_partition.filter(|_| JobHeaders::id_of(&letter.view()).is_some()) {
+                freed.extend(queue_partition.freeing(&job_of(letter)?.0).map(|update| (queue_partition.row, update)));
             }
         }
         self.queue.table.update_rows(|_| freed).map(drop)
@@ -144,7 +151,8 @@ impl CaughtUp<'_> {
         let mut is_full = false;
         let limit = self.queue.context.queue_state_limit;
         // These may get their letters too late for the scan.
-        let without_letters = Vec::from_iter(self.lines.iter().map(|line| (line, line.jobs.lock().dead())));
+        let without_letters =
+            Vec::from_iter(self.partitions.iter().map(|partition| (partition, partition.jobs.lock().dead())));
         let Removed { mut count, shortage } = self.remove_letters(max, Redrive::InPlace, &mut |row, letters| {
             let mut staying = self.send_back(row, letters)?;
             for (_, obstacle) in &staying {
@@ -158,18 +166,19 @@ impl CaughtUp<'_> {
             }
             staying.retain(|(_, obstacle)| !matches!(obstacle, Obstacle::Offset | Obstacle::Ended));
             // A job takes up to two entries.
-            let room =
-                |line: &QueuePartition| line.table.read(|state| limit.saturating_sub(state.entries_in_topic(line.row)));
-            let goes_on = !is_full || self.firsts().any(|line| room(line) >= 2);
+            let room = |partition: &QueuePartition| {
+                partition.table.read(|state| limit.saturating_sub(state.entries_in_topic(partition.row)))
+            };
+            let goes_on = !is_full || self.firsts().any(|partition| room(partition) >= 2);
             Ok((staying.into_iter().map(|(index, _)| index).collect(), goes_on))
         })?;
         count -= ended;
-        for (line, offsets) in without_letters {
+        for (partition, offsets) in without_letters {
             let mut offsets = offsets.into_iter();
-            let name = line.partition().name();
+            let name = partition.name();
             while let Some(offset) = offsets.next().filter(|_| count < max) {
                 let key = JobKey::Position { topic: Some(name.topic.to_string()), partition: name.partition, offset };
-                let job = match self.apply(line, offset, JobAction::Redrive) {
+                let job = match self.apply(partition, offset, JobAction::Redrive) {
                     Ok(None) if !is_full => self.act_on_ended(&key, None, JobAction::Redrive),
                     job => job,
                 };
@@ -195,8 +204,8 @@ impl CaughtUp<'_> {
     }
 
     pub(super) fn state_limit_error(&self) -> Error {
-        let entries = |line: &&QueuePartition| line.table.read(|state| state.entries_in_topic(line.row));
-        let fullest = self.firsts().max_by_key(entries).unwrap_or(&self.lines[0]);
+        let entries = |partition: &&QueuePartition| partition.table.read(|state| state.entries_in_topic(partition.row));
+        let fullest = self.firsts().max_by_key(entries).unwrap_or(&self.partitions[0]);
         state_limit_error(self.queue.context.queue_state_limit, fullest.topic().name())
     }
 
@@ -258,41 +267,42 @@ impl CaughtUp<'_> {
         let mut obstacles = Vec::new();
         let mut claims = Vec::new();
         let mut entries = SortedMap::<&str, usize>::new();
-        let mut by_line: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
+        let mut by_partition: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
         for (index, letter) in letters.iter().enumerate() {
             let (record, bytes) = job_of(letter)?;
             let letter = letter.view();
             let (topic, partition, _) = origin(&letter).unwrap_or_default();
             let due = due_after_redrive(&record, header(&letter, REASON), context.clock.now());
-            if let Some(line) = self.find_line(topic, partition) {
-                let new = || (line, Loader::new(context, line.partition()), Vec::new());
-                let (_, loader, jobs) = by_line.entry(line.row).or_insert_with(new);
-                let is_own = line.single_jobs().is_own(loader, (row, letter.offset()), &record)?;
-                if is_own == Some(true) && line.single_jobs().has_ended_otherwise(record.offset()) {
+            if let Some(queue_partition) = self.find_partition(topic, partition) {
+                let new = || (queue_partition, Loader::new(context, queue_partition.source()), Vec::new());
+                let (_, loader, jobs) = by_partition.entry(queue_partition.row).or_insert_with(new);
+                let is_own = queue_partition.is_own_job(loader, (row, letter.offset()), &record)?;
+                if is_own == Some(true) && queue_partition.has_ended_otherwise(record.offset()) {
                     obstacles.push((index, Obstacle::Ended));
                     continue;
                 }
-                let rivals = match self.pending_rivals(line, record.offset(), JobHeaders::id_of(&record.view())) {
-                    Ok(rivals) => rivals,
-                    Err(error) => {
-                        obstacles.push((index, Obstacle::Unreadable(error)));
-                        continue;
-                    }
-                };
+                let rivals =
+                    match self.pending_rivals(queue_partition, record.offset(), JobHeaders::id_of(&record.view())) {
+                        Ok(rivals) => rivals,
+                        Err(error) => {
+                            obstacles.push((index, Obstacle::Unreadable(error)));
+                            continue;
+                        }
+                    };
                 // Of several dead jobs with one ID the oldest returns, whatever its partition.
-                let claim = line.claim_of(&record).map(|claim| (line.row, claim));
+                let claim = queue_partition.claim_of(&record).map(|claim| (queue_partition.row, claim));
                 let is_rival = |(row, older): &(RowId, Claim)| {
                     claim.is_some_and(|(its_row, claim)| *row != its_row && older.excludes(&claim))
                 };
-                if claims.iter().any(is_rival) || line.single_jobs().has_rival(&record, &rivals) {
+                if claims.iter().any(is_rival) || queue_partition.has_rival(&record, &rivals) {
                     obstacles.push((index, Obstacle::Id));
                     continue;
                 }
                 claims.extend(claim);
                 if is_own != Some(false) {
-                    let stored = || line.table.read(|state| state.entries_in_topic(line.row));
+                    let stored = || queue_partition.table.read(|state| state.entries_in_topic(queue_partition.row));
                     let used = entries.entry(topic).or_insert_with(stored);
-                    let needed = line.single_jobs().entries_for(&record);
+                    let needed = queue_partition.entries_for(&record);
                     if *used + needed > context.queue_state_limit {
                         obstacles.push((index, Obstacle::Room));
                         continue;
@@ -304,23 +314,23 @@ impl CaughtUp<'_> {
             }
             obstacles.push((index, Obstacle::Offset));
         }
-        for (line, _, jobs) in by_line.into_values().filter(|(.., jobs)| !jobs.is_empty()) {
-            obstacles.extend(self.park(line, jobs)?);
+        for (queue_partition, _, jobs) in by_partition.into_values().filter(|(.., jobs)| !jobs.is_empty()) {
+            obstacles.extend(self.park(queue_partition, jobs)?);
         }
         let resent = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Offset));
         let resent = Vec::from_iter(resent.map(|(index, _)| letters[*index].clone()));
         self.resend(row, &resent, Redrive::InPlace).map(|()| obstacles)
     }
 
-    /// Copies `jobs` to the job store, and parks them in `line`. Returns those that cannot return there now.
-    fn park(&self, line: &QueuePartition, mut jobs: Vec<ReturningJob>) -> Result<Vec<(usize, Obstacle)>> {
+    /// Copies `jobs` to the job store, and parks them in `partition`. Returns those that cannot return there now.
+    fn park(&self, partition: &QueuePartition, mut jobs: Vec<ReturningJob>) -> Result<Vec<(usize, Obstacle)>> {
         let OpenQueue { table, context, .. } = self.queue;
         let copies = Vec::from_iter(jobs.iter_mut().map(|job| std::mem::take(&mut job.bytes)));
         let store = table.open_job_store(&self.queue.registry)?;
         let bytes = copies.iter().map(Vec::len).sum();
         // The store may overdraw the disk budget to free other space, which a redrive does not.
         store.log().admit(bytes as u64)?;
-        Access::Redrive.charge(context, self.caller, line.topic().name(), bytes);
+        Access::Redrive.charge(context, self.caller, partition.topic().name(), bytes);
         let only_writer = table.collector.lock();
         let copies = store.append(&copies, context.clock.now())?;
         let returning = jobs.iter().zip(copies).map(|(job, copy)| Returning {
@@ -329,7 +339,7 @@ impl CaughtUp<'_> {
             due: job.due,
             letter: job.letter,
         });
-        let refused = line.single_jobs().take_back(&Vec::from_iter(returning))?;
+        let refused = partition.take_back(&Vec::from_iter(returning))?;
         drop(only_writer);
         self.queue.changed.notify_all();
         Ok(refused.into_iter().map(|(at, obstacle)| (jobs[at].index, obstacle)).collect())

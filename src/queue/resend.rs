@@ -25,24 +25,24 @@ impl CaughtUp<'_> {
         if !letters.is_empty() {
             self.sync()?;
         }
-        let mut by_line = BTreeMap::<RowId, (&QueuePartition, Vec<&JobRecord>)>::new();
+        let mut by_partition = BTreeMap::<RowId, (&QueuePartition, Vec<&JobRecord>)>::new();
         for letter in letters {
-            let line = self.destination(letter);
-            by_line.entry(line.row).or_insert((line, Vec::new())).1.push(letter);
+            let partition = self.destination(letter);
+            by_partition.entry(partition.row).or_insert((partition, Vec::new())).1.push(letter);
         }
-        by_line.into_values().try_for_each(|(line, letters)| self.resend_to(line, row, &letters, how))
+        by_partition.into_values().try_for_each(|(partition, letters)| self.resend_to(partition, row, &letters, how))
     }
 
     /// Returns the partition of the job of `letter`, or one of the first topic if the job's topic is not the queue's any more.
     fn destination(&self, letter: &JobRecord) -> &QueuePartition {
         let (topic, partition, _) = origin(&letter.view()).unwrap_or_default();
-        let first = self.find_line(topic, 0).unwrap_or(&self.lines[0]);
-        self.find_line(first.topic().name().as_str(), partition % first.topic().partition_count()).unwrap_or(first)
+        let first = self.find_partition(topic, 0).unwrap_or(&self.partitions[0]);
+        self.find_partition(first.topic().name().as_str(), partition % first.topic().partition_count()).unwrap_or(first)
     }
 
-    fn resend_to(&self, line: &QueuePartition, row: RowId, letters: &[&JobRecord], how: Redrive) -> Result<()> {
+    fn resend_to(&self, partition: &QueuePartition, row: RowId, letters: &[&JobRecord], how: Redrive) -> Result<()> {
         // A record before this offset has ended its dead job, so the offset is read before the check below.
-        let from = line.jobs.lock().scanned;
+        let from = partition.jobs.lock().scanned;
         let key = self.queue.table.read(|state| state.at(row).key.clone());
         let mut jobs = Vec::new();
         for letter in letters.iter().filter(|it| self.queue.table.read(|state| state.at(row).dead.has(it.offset()))) {
@@ -50,7 +50,7 @@ impl CaughtUp<'_> {
             let mark = LetterMark { place, position_hash: entry_of(&letter.view()).hashes[0] };
             jobs.push((job_of(letter)?.0, mark.to_string()));
         }
-        let topic = line.topic();
+        let topic = partition.topic();
         let limit = topic.known_config().max_message_bytes as usize;
         let only_queue = (how == Redrive::InPlace).then(|| self.queue.membership.group());
         let mut batches: Vec<(Vec<Record<'_>>, usize)> = Vec::new();
@@ -75,7 +75,7 @@ impl CaughtUp<'_> {
             header(&stored.view(), LETTER).map(str::as_bytes) == record.headers.last().and_then(|mark| mark.value)
         };
         for (records, _) in batches {
-            append_once(topic, line.partition(), from, records, is_copy)?;
+            append_once(topic, partition.source(), from, records, is_copy)?;
         }
         let bytes = jobs.iter().map(|(job, _)| job.size()).sum();
         Access::Redrive.charge(&self.queue.context, self.caller, topic.name(), bytes);

@@ -85,23 +85,25 @@ impl Shared {
         requests: &[(Resumption, StopHandle)],
     ) -> Result<Vec<Resumed<Delivery>>> {
         self.follow_topics()?;
-        let lines = self.lines();
+        let partitions = self.partitions();
         let mut ends = SortedMap::new();
         let mut find = |job: &JobRef| -> Result<Option<&Arc<QueuePartition>>> {
-            let Some(line) = lines.iter().find(|line| self.is_in(job, line)) else { return Ok(None) };
-            if ends.get(&line.row).is_none_or(|end| job.offset >= *end) {
-                line.topic().catch_up_for(job.partition, Start::Offset(job.offset.saturating_add(1)))?;
-                ends.insert(line.row, line.intake().catch_up()?);
-                self.queue.drop_duplicates(line);
+            let Some(partition) = partitions.iter().find(|partition| self.is_in(job, partition)) else {
+                return Ok(None);
+            };
+            if ends.get(&partition.row).is_none_or(|end| job.offset >= *end) {
+                partition.topic().catch_up_for(job.partition, Start::Offset(job.offset.saturating_add(1)))?;
+                ends.insert(partition.row, partition.catch_up()?);
+                self.queue.drop_duplicates(partition);
             }
-            Ok(ends.get(&line.row).filter(|end| job.offset < **end).map(|_| line))
+            Ok(ends.get(&partition.row).filter(|end| job.offset < **end).map(|_| partition))
         };
         // The acks come first, so that an error leaves no job held.
         let mut results = Vec::from_iter(requests.iter().map(|_| Resumed::Gone));
         for (result, (request, _)) in results.iter_mut().zip(requests) {
             if let Resumption::Ack(job) = request
-                && let Some(line) = find(job)?
-                && self.ack_moved(line, job)?
+                && let Some(partition) = find(job)?
+                && self.ack_moved(partition, job)?
             {
                 *result = Resumed::Acked;
             }
@@ -111,12 +113,11 @@ impl Shared {
         }
         for (result, (request, signal)) in results.iter_mut().zip(requests) {
             if let Resumption::Hold { job, delivery, lock } = request
-                && let Ok(Some(line)) = find(job)
-                && let Ok(Some(taken)) =
-                    line.single_jobs().hold_again(job.offset, job.checksum, *delivery, *lock, signal)
+                && let Ok(Some(partition)) = find(job)
+                && let Ok(Some(taken)) = partition.hold_again(job.offset, job.checksum, *delivery, *lock, signal)
             {
-                isolation.adopt(line, &taken);
-                *result = Resumed::Held(Delivery::new(self, Job { line: Arc::clone(line), taken }));
+                isolation.adopt(partition, &taken);
+                *result = Resumed::Held(Delivery::new(self, Job { partition: Arc::clone(partition), taken }));
             }
         }
         // Waiting takes do not know of the new timeouts.
@@ -125,22 +126,22 @@ impl Shared {
         Ok(results)
     }
 
-    fn is_in(&self, job: &JobRef, line: &QueuePartition) -> bool {
-        let name = line.partition().name();
+    fn is_in(&self, job: &JobRef, partition: &QueuePartition) -> bool {
+        let name = partition.name();
         name.partition == job.partition
             && self.settings.topics.get(job.topic) == Some(&name.topic)
-            && job.topic_id.is_none_or(|id| id == line.topic().id())
+            && job.topic_id.is_none_or(|id| id == partition.topic().id())
     }
 
     /// Acks `job` without an fsync, whoever holds it now. Returns `false` if it has died or was cancelled.
-    fn ack_moved(&self, line: &QueuePartition, job: &JobRef) -> Result<bool> {
-        if line.single_jobs().ack_moved(job.offset, job.checksum)? {
+    fn ack_moved(&self, partition: &QueuePartition, job: &JobRef) -> Result<bool> {
+        if partition.ack_moved(job.offset, job.checksum)? {
             self.queue.counters.acked.add(1);
             self.queue.counters.revocations.add(1);
             self.queue.backlog.shrunk.notify(1);
-            line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
-            self.schedule_commit(line);
+            partition.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
+            self.schedule_commit(partition);
         }
-        Ok(line.single_jobs().may_have_succeeded(job.offset))
+        Ok(partition.may_have_succeeded(job.offset))
     }
 }

@@ -27,7 +27,6 @@ use crate::queue::active::{Lines, WorkerPartitions};
 use crate::queue::backoff::Backoff;
 use crate::queue::catch_up::Control;
 use crate::queue::control::Redrive;
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{Counters, OpenQueue};
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::dead_letter::DeadLetters;
@@ -135,7 +134,7 @@ impl Drop for Taker {
 
 /// A delivered job, with its partition.
 pub(crate) struct Job {
-    pub(crate) line: Arc<QueuePartition>,
+    pub(crate) partition: Arc<QueuePartition>,
     pub(crate) taken: Taken,
 }
 
@@ -161,11 +160,11 @@ impl Timed for Background {
             queue.give_up();
             return None;
         }
-        let lines = queue.partitions();
+        let partitions = queue.partitions();
         // A failure is counted, and retried later.
-        let _ = write_due_dead_letters(queue, &lines);
-        queue.maintain(&lines, true);
-        next_timer(queue, &lines)
+        let _ = write_due_dead_letters(queue, &partitions);
+        queue.maintain(&partitions, true);
+        next_timer(queue, &partitions)
     }
 }
 
@@ -176,7 +175,7 @@ struct Cleanup {
     /// No other lock is taken while this one is held.
     topics: Mutex<Vec<TopicId>>,
     timer: Arc<Timer>,
-    lines: Mutex<Lines>,
+    partitions: Mutex<Lines>,
     counters: Arc<Counters>,
 }
 
@@ -190,16 +189,19 @@ impl TopicObserver for Cleanup {
 
 impl Timed for Cleanup {
     fn fire(self: Arc<Self>) -> Option<Duration> {
-        let lines = self.lines.lock();
-        lines.iter().filter(|line| line.topic().check_open().is_err()).for_each(|line| self.release(line));
+        let partitions = self.partitions.lock();
+        partitions
+            .iter()
+            .filter(|partition| partition.topic().check_open().is_err())
+            .for_each(|partition| self.release(partition));
         None
     }
 }
 
 impl Cleanup {
-    fn release(&self, line: &QueuePartition) {
-        let signals = line.jobs.lock().abandon();
-        line.release_records();
+    fn release(&self, partition: &QueuePartition) {
+        let signals = partition.jobs.lock().abandon();
+        partition.release_records();
         signals.iter().for_each(|signal| signal.stop());
         self.counters.revocations.add(1);
     }
@@ -208,7 +210,7 @@ impl Cleanup {
 impl Drop for Shared {
     fn drop(&mut self) {
         runtime_thread::blocking(|| {
-            *self.cleanup.lines.lock() = Lines::default();
+            *self.cleanup.partitions.lock() = Lines::default();
             self.timer.stop();
             self.background.0.lock().take();
             self.queue.wishes.remove(&self.wish);
@@ -233,20 +235,21 @@ impl Shared {
     ) -> Result<Self> {
         let wish = Arc::new(wish);
         queue.wishes.add(&wish);
-        let lines = queue.open_topics(topics, &rules, Start::Earliest).inspect_err(|_| queue.wishes.remove(&wish))?;
+        let queue_partitions =
+            queue.open_topics(topics, &rules, Start::Earliest).inspect_err(|_| queue.wishes.remove(&wish))?;
         let timer = Arc::new(queue.context.timers.create("headwater-queue", &queue.context.clock));
-        let lines = Lines::from(lines);
+        let queue_partitions = Lines::from(queue_partitions);
         let cleanup = Arc::new_cyclic(|this| Cleanup {
             this: Weak::clone(this),
             topics: Mutex::new(topics.iter().map(Topic::id).collect()),
             timer: Arc::clone(&timer),
-            lines: Mutex::new(Arc::clone(&lines)),
+            partitions: Mutex::new(Arc::clone(&queue_partitions)),
             counters: Arc::clone(&queue.counters),
         });
         queue.registry.observe(Arc::<Cleanup>::downgrade(&cleanup));
         let changed = Arc::clone(&queue.changed);
         Ok(Self {
-            partitions: WorkerPartitions::new(lines),
+            partitions: WorkerPartitions::new(queue_partitions),
             next_partition: AtomicUsize::new(0),
             isolation,
             timer,
@@ -284,20 +287,20 @@ impl Shared {
         self.queue.context.threads()
     }
 
-    pub(crate) fn lines(&self) -> Lines {
+    pub(crate) fn partitions(&self) -> Lines {
         self.partitions.all()
     }
 
     /// Returns whether a topic has partitions that are not open, or has been deleted and created again.
     fn has_changed_topics(&self) -> bool {
-        self.changed_topics(&self.lines()).next().is_some()
+        self.changed_topics(&self.partitions()).next().is_some()
     }
 
-    fn changed_topics<'a>(&'a self, mut lines: &'a [Arc<QueuePartition>]) -> impl Iterator<Item = &'a Topic> {
+    fn changed_topics<'a>(&'a self, mut partitions: &'a [Arc<QueuePartition>]) -> impl Iterator<Item = &'a Topic> {
         let by_topic = std::iter::from_fn(move || {
-            let topic = lines.first()?.topic();
-            let open = lines.partition_point(|line| line.topic().id() == topic.id());
-            lines = &lines[open..];
+            let topic = partitions.first()?.topic();
+            let open = partitions.partition_point(|partition| partition.topic().id() == topic.id());
+            partitions = &partitions[open..];
             Some((topic, open))
         });
         by_topic.filter_map(|(topic, open)| match topic.check_open() {
@@ -314,25 +317,25 @@ impl Shared {
     /// # Errors
     /// As [`OpenQueue::open_topics`].
     pub(crate) fn follow_topics(&self) -> Result<()> {
-        for old in self.changed_topics(&self.lines()) {
+        for old in self.changed_topics(&self.partitions()) {
             let topic = self.queue.registry.topic(old.name(), OpenMode::Open, &TopicConfig::default())?;
             let opened = self.queue.open_topics(std::slice::from_ref(&topic), &self.rules, Start::Earliest)?;
-            let mut lines = self.cleanup.lines.lock();
-            let is_old = |line: &Arc<QueuePartition>| line.topic().id() == old.id();
-            let at = lines.iter().position(is_old);
-            let count = lines.iter().filter(|line| is_old(line)).count();
+            let mut partitions = self.cleanup.partitions.lock();
+            let is_old = |partition: &Arc<QueuePartition>| partition.topic().id() == old.id();
+            let at = partitions.iter().position(is_old);
+            let count = partitions.iter().filter(|partition| is_old(partition)).count();
             // Another thread may have been quicker.
             let Some(at) = at.filter(|_| topic.id() != old.id() || count < opened.len()) else { continue };
-            let mut all = lines.to_vec();
+            let mut all = partitions.to_vec();
             let replaced = Vec::from_iter(all.splice(at..at + count, opened));
-            *lines = all.into();
-            self.partitions.replace(Arc::clone(&lines));
-            drop(lines);
+            *partitions = all.into();
+            self.partitions.replace(Arc::clone(&partitions));
+            drop(partitions);
             if topic.id() != old.id() {
                 self.queue.wishes.note_change();
                 self.cleanup.topics.lock().iter_mut().filter(|id| **id == old.id()).for_each(|id| *id = topic.id());
-                let lost: u64 = replaced.iter().map(|line| line.census().stored_unfinished()).sum();
-                replaced.iter().for_each(|line| self.cleanup.release(line));
+                let lost: u64 = replaced.iter().map(|partition| partition.stored_unfinished()).sum();
+                replaced.iter().for_each(|partition| self.cleanup.release(partition));
                 let name = topic.name();
                 self.queue.report_problem(format!(
                     "{name} was deleted with {lost} unfinished jobs; reading the new topic of that name"
@@ -350,8 +353,9 @@ impl Shared {
         if self.checked_wishes.load(Ordering::Relaxed) == version {
             return Vec::new();
         }
-        let lines = self.partitions.active();
-        let topics = lines.iter().filter(|line| line.partition().name().partition == 0).map(|line| line.topic());
+        let partitions = self.partitions.active();
+        let topics =
+            partitions.iter().filter(|partition| partition.name().partition == 0).map(|partition| partition.topic());
         let outdated =
             Vec::from_iter(topics.filter(|it| it.check_open().is_ok() && self.queue.has_outdated_rules(it)).cloned());
         if outdated.is_empty() {
@@ -365,11 +369,11 @@ impl Shared {
     fn prepare(&self) -> Option<Error> {
         let opened = self.follow_topics();
         let opened = opened.and(self.outdated_rules().iter().try_for_each(|topic| self.queue.update_rules(topic)));
-        let lines = self.partitions.active();
-        lines.iter().for_each(|line| line.intake().scan(Blocking::Allowed));
-        let written = write_due_dead_letters(&self.queue, &lines);
+        let partitions = self.partitions.active();
+        partitions.iter().for_each(|partition| partition.scan(Blocking::Allowed));
+        let written = write_due_dead_letters(&self.queue, &partitions);
         // Maintaining here also covers acks and retries, because a take follows them.
-        self.queue.maintain(&lines, self.lacks_timer());
+        self.queue.maintain(&partitions, self.lacks_timer());
         opened.and(written).err()
     }
 
@@ -388,7 +392,7 @@ impl Shared {
     pub(crate) fn take_for(&self, client: &Isolation, budget: Budget, lock: Duration) -> Result<Vec<Job>> {
         let jobs = self.take_in_turn(client, budget, lock)?;
         if !jobs.is_empty() {
-            jobs.iter().for_each(|job| client.adopt(&job.line, &job.taken));
+            jobs.iter().for_each(|job| client.adopt(&job.partition, &job.taken));
             // A suspect in this process may have begun to wait for these jobs.
             self.isolation.note_delivery_end();
         }
@@ -409,25 +413,27 @@ impl Shared {
     pub(crate) async fn take_now_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
         until_marked_open(self.queue.table.changelog().log(), &self.is_prepared).await;
-        let mut lines = self.partitions.active();
-        let has_dead_letter = |line: &QueuePartition| {
-            let (jobs, now) = line.lock_and_tick();
+        let mut partitions = self.partitions.active();
+        let has_dead_letter = |partition: &QueuePartition| {
+            let (jobs, now) = partition.lock_and_tick();
             jobs.state.failed().next().is_some() || jobs.parking.due_failed(now).is_some()
         };
         let may_block = self.has_changed_topics()
             || !self.outdated_rules().is_empty()
-            || lines.iter().any(|line| has_dead_letter(line) || line.intake().unscanned() > READ_WITHOUT_BLOCKING)
-            || self.queue.needs_maintenance(&lines, self.lacks_timer());
+            || partitions
+                .iter()
+                .any(|partition| has_dead_letter(partition) || partition.unscanned() > READ_WITHOUT_BLOCKING)
+            || self.queue.needs_maintenance(&partitions, self.lacks_timer());
         let mut problem = None;
         if may_block {
             let this = Arc::clone(self);
             problem = self.threads().if_task_has_waker().await.unblock(move || this.prepare()).await;
-            lines = self.partitions.active();
+            partitions = self.partitions.active();
         }
-        lines.iter().for_each(|line| line.intake().scan(Blocking::Forbidden));
-        if let Some(end) = lines.iter().filter_map(|line| line.committer().unsynced_ids_end()).max() {
+        partitions.iter().for_each(|partition| partition.scan(Blocking::Forbidden));
+        if let Some(end) = partitions.iter().filter_map(|partition| partition.unsynced_ids_end()).max() {
             self.queue.table.changelog().until_synced(end).await?;
-            lines.iter().for_each(|line| line.committer().note_synced(end));
+            partitions.iter().for_each(|partition| partition.note_synced(end));
         }
         self.deliver(&self.isolation, Budget::of_worker(max, TAKE_BYTES_MAX), lock, problem, Blocking::Forbidden)
     }
@@ -441,18 +447,18 @@ impl Shared {
         mut problem: Option<Error>,
         blocking: Blocking,
     ) -> Result<Vec<Job>> {
-        let lines = self.partitions.active();
+        let partitions = self.partitions.active();
         let mut jobs = Vec::new();
         // Reading can turn up suspects, so they get a second look if there is no other job.
         for is_first in [true, false].into_iter().filter(|_| budget.records > 0) {
-            match isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
+            match isolation.take(&partitions, self.clock(), self.settings.visibility_timeout, lock)? {
                 Turn::Others if is_first => {
                     let recipient = if self.settings.is_channel { Recipient::Channel } else { isolation.recipient() };
-                    jobs = self.take_in_order(&lines, budget, lock, &mut problem, blocking, recipient)
+                    jobs = self.take_in_order(&partitions, budget, lock, &mut problem, blocking, recipient)
                 }
                 Turn::Others | Turn::Wait => break,
-                Turn::Suspect((line, taken)) => {
-                    jobs.push(Job { line, taken });
+                Turn::Suspect((partition, taken)) => {
+                    jobs.push(Job { partition, taken });
                     // Other processes may be holding back their jobs for this suspect.
                     isolation.changed().notify_all();
                 }
@@ -464,12 +470,12 @@ impl Shared {
         if jobs.is_empty() {
             if blocking == Blocking::Allowed {
                 // Also write the dead letters that became due during this call.
-                problem = problem.or(write_due_dead_letters(&self.queue, &lines).err());
+                problem = problem.or(write_due_dead_letters(&self.queue, &partitions).err());
             }
             // The window may have passed records without delivering any.
-            lines
+            partitions
                 .iter()
-                .for_each(|line| line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress));
+                .for_each(|partition| partition.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress));
         }
         if problem.is_some() || jobs.iter().any(|job| job.taken.is_last) {
             self.set_timer();
@@ -478,10 +484,10 @@ impl Shared {
             self.set_timer_at(self.clock().uptime().saturating_add(LOSS_CHECK));
         }
         let compaction = (self.queue.table.needs_compaction() && self.queue.table.is_large()).then_some(Duration::ZERO);
-        if let Some(at) = compaction.or_else(|| self.queue.next_maintenance(&lines)) {
+        if let Some(at) = compaction.or_else(|| self.queue.next_maintenance(&partitions)) {
             self.set_timer_at(at);
         }
-        if lines.len() > 1 {
+        if partitions.len() > 1 {
             self.partitions.rest_idle();
         }
         self.queue.counters.delivered.add(jobs.iter().map(|job| job.taken.count as u64).sum());
@@ -494,7 +500,7 @@ impl Shared {
     /// Takes jobs by priority, and round-robin among partitions. Puts the first error into `problem`.
     fn take_in_order(
         &self,
-        lines: &Lines,
+        partitions: &Lines,
         mut budget: Budget,
         lock: Duration,
         problem: &mut Option<Error>,
@@ -502,20 +508,22 @@ impl Shared {
         recipient: Recipient,
     ) -> Vec<Job> {
         // Relaxed: the counter only affects fairness.
-        let turn = self.next_partition.fetch_add(1, Ordering::Relaxed) % lines.len();
-        let rotated = Vec::from_iter(lines[turn..].iter().chain(&lines[..turn]));
+        let turn = self.next_partition.fetch_add(1, Ordering::Relaxed) % partitions.len();
+        let rotated = Vec::from_iter(partitions[turn..].iter().chain(&partitions[..turn]));
         let mut jobs = Vec::with_capacity(1);
-        let mut may_share_sync = lines.len() > 1 && blocking == Blocking::Allowed;
+        let mut may_share_sync = partitions.len() > 1 && blocking == Blocking::Allowed;
         by_priority(&rotated, |at, floor| {
-            let line = rotated[at];
-            if may_share_sync && floor <= 0 && line.dispatch().to_be_synced().is_some() {
+            let partition = rotated[at];
+            if may_share_sync && floor <= 0 && partition.to_be_synced().is_some() {
                 // This call has to wait for an fsync, so it makes that one serve all partitions. `take` reports a
                 // partition that has failed.
                 may_share_sync = false;
-                sync_all(&to_be_synced(lines));
+                sync_all(&to_be_synced(partitions));
             }
-            match line.dispatch().take(&mut budget, floor, lock, blocking, recipient) {
-                Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { line: Arc::clone(line), taken })),
+            match partition.take(&mut budget, floor, lock, blocking, recipient) {
+                Ok(taken) => {
+                    jobs.extend(taken.into_iter().map(|taken| Job { partition: Arc::clone(partition), taken }))
+                }
                 Err(error) => drop(problem.get_or_insert(error)),
             }
             !budget.is_spent()
@@ -525,22 +533,22 @@ impl Shared {
 
     /// Schedules a copy of the waiting jobs that keep finished ones in the backlog, because a sender needs that room.
     pub(crate) fn hurry_copies(&self) {
-        for line in self.lines().iter().filter(|line| line.rows().hurry_copies()) {
-            self.announce_return(line);
+        for partition in self.partitions().iter().filter(|partition| partition.hurry_copies()) {
+            self.announce_return(partition);
         }
     }
 
     /// Commits the queue's progress, and has the finished segments deleted before the next pass of housekeeping.
     pub(crate) fn hurry_retention(&self) {
-        for line in self.lines().iter() {
-            line.committer().commit(&self.queue.membership, CommitPolicy::Now);
-            self.queue.context.maintenance.budget().note_rolled(line.partition().log().partition_key());
+        for partition in self.partitions().iter() {
+            partition.commit(&self.queue.membership, CommitPolicy::Now);
+            self.queue.context.maintenance.budget().note_rolled(partition.log().partition_key());
         }
     }
 
     /// Sets the background timer for a commit that a partition has postponed.
-    pub(super) fn schedule_commit(&self, line: &QueuePartition) {
-        line.committer().next_idle_commit().into_iter().for_each(|at| self.set_timer_at(at));
+    pub(super) fn schedule_commit(&self, partition: &QueuePartition) {
+        partition.next_idle_commit().into_iter().for_each(|at| self.set_timer_at(at));
     }
 
     /// Sets the background timer, so that its work is done even if no worker calls `take`.
@@ -562,12 +570,12 @@ impl Shared {
 
     /// Returns [`has_work`](Self::has_work) for the process that has the turn `isolation`.
     pub(crate) fn has_work_for(&self, isolation: &Isolation) -> bool {
-        let lines = self.partitions.active();
+        let partitions = self.partitions.active();
         if self.queue.context.check_open().is_err() || self.has_changed_topics() || !self.outdated_rules().is_empty() {
             return true;
         }
-        match isolation.turn(&lines, self.clock(), self.settings.visibility_timeout) {
-            Turn::Others => lines.iter().any(|line| line.dispatch().has_work()),
+        match isolation.turn(&partitions, self.clock(), self.settings.visibility_timeout) {
+            Turn::Others => partitions.iter().any(|partition| partition.has_work()),
             Turn::Wait => false,
             Turn::Suspect(_) => true,
         }
@@ -584,7 +592,7 @@ impl Shared {
         self.partitions
             .active()
             .iter()
-            .filter_map(|line| line.dispatch().next_tick())
+            .filter_map(|partition| partition.next_tick())
             .chain(isolated)
             .min()
             .filter(|at| *at < Duration::MAX)
@@ -632,24 +640,24 @@ impl Shared {
     ///
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from the changelog append.
-    pub(crate) fn ack(&self, line: &QueuePartition, answered: DeliveryId) -> Result<Offset> {
-        let (end, expired) = self.ack_partition(line, &[answered])?;
-        expired.first().map_or(Ok(end), |job| Err(line.expired(job.offset)))
+    pub(crate) fn ack(&self, partition: &QueuePartition, answered: DeliveryId) -> Result<Offset> {
+        let (end, expired) = self.ack_partition(partition, &[answered])?;
+        expired.first().map_or(Ok(end), |job| Err(partition.expired(job.offset)))
     }
 
-    /// Acks the deliveries in `answers`, which belong to the partition `line`, without an fsync. Returns the offset up
+    /// Acks the deliveries in `answers`, which belong to the partition `partition`, without an fsync. Returns the offset up
     /// to which the queue's state topic must be fsynced, and the deliveries that had timed out.
     pub(crate) fn ack_partition(
         &self,
-        line: &QueuePartition,
+        partition: &QueuePartition,
         answers: &[DeliveryId],
     ) -> Result<(Offset, Vec<DeliveryId>)> {
-        let Acked { end, finished, expired, has_made_room, wants_commit } = line.outcomes().ack(answers)?;
+        let Acked { end, finished, expired, has_made_room, wants_commit } = partition.ack(answers)?;
         self.queue.counters.acked.add(finished as u64);
         if wants_commit {
-            line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
+            partition.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
         }
-        self.schedule_commit(line);
+        self.schedule_commit(partition);
         if has_made_room {
             self.queue.changed.notify_all();
         }
@@ -692,27 +700,27 @@ impl Shared {
     /// [`Error::DeliveryExpired`], or any error from appending to the changelog or the dead-letter topic.
     pub(crate) fn retry(
         &self,
-        line: &QueuePartition,
+        partition: &QueuePartition,
         answered: DeliveryId,
         delay: Option<Duration>,
         reason: Reason,
         error: Option<&str>,
     ) -> Result<()> {
         let delay = delay.unwrap_or_else(|| self.backoff(answered.delivery));
-        let fate = line.outcomes().schedule_retry(answered, delay, reason, error)?;
+        let fate = partition.schedule_retry(answered, delay, reason, error)?;
         self.queue.counters.failed.add(u64::from(fate.is_some()));
-        self.announce_return(line);
+        self.announce_return(partition);
         match fate {
-            None => Err(line.expired(answered.offset)),
+            None => Err(partition.expired(answered.offset)),
             Some(RetryOutcome::Again) => Ok(()),
-            Some(RetryOutcome::Exhausted) => self.write_dead_letter(line, answered),
+            Some(RetryOutcome::Exhausted) => self.write_dead_letter(partition, answered),
         }
     }
 
     /// Writes the dead letter of a job that has just failed. If that fails, the background timer tries again.
-    fn write_dead_letter(&self, line: &QueuePartition, answered: DeliveryId) -> Result<()> {
-        if !self.queue.write_dead_letters(line, Some(answered.offset), 1).inspect_err(|_| self.set_timer())? {
-            line.deaths().store_claimed(answered.offset)?;
+    fn write_dead_letter(&self, partition: &QueuePartition, answered: DeliveryId) -> Result<()> {
+        if !self.queue.write_dead_letters(partition, Some(answered.offset), 1).inspect_err(|_| self.set_timer())? {
+            partition.store_claimed_death(answered.offset)?;
         }
         if let Some(at) = self.queue.death_alerts.next_due() {
             self.set_timer_at(at);
@@ -724,47 +732,52 @@ impl Shared {
     ///
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from appending to the changelog.
-    pub(crate) fn release(&self, line: &QueuePartition, answered: DeliveryId, delay: Option<Duration>) -> Result<()> {
-        let is_held = line.outcomes().release(answered, delay)?;
-        self.announce_return(line);
-        if is_held { Ok(()) } else { Err(line.expired(answered.offset)) }
+    pub(crate) fn release(
+        &self,
+        partition: &QueuePartition,
+        answered: DeliveryId,
+        delay: Option<Duration>,
+    ) -> Result<()> {
+        let is_held = partition.release(answered, delay)?;
+        self.announce_return(partition);
+        if is_held { Ok(()) } else { Err(partition.expired(answered.offset)) }
     }
 
-    /// Tells the waiting workers and the timer that a job has been given back to `line`.
-    fn announce_return(&self, line: &QueuePartition) {
-        line.rows().next_copy().into_iter().for_each(|at| self.set_timer_at(at));
+    /// Tells the waiting workers and the timer that a job has been given back to `partition`.
+    fn announce_return(&self, partition: &QueuePartition) {
+        partition.next_copy().into_iter().for_each(|at| self.set_timer_at(at));
         self.queue.changed.notify_all();
     }
 
     /// Schedules the retry of a job whose `Delivery` was dropped without an ack, retry or reject. The delivery count was
     /// stored when the job was taken.
-    pub(crate) fn drop_job(&self, line: &QueuePartition, answered: DeliveryId, error: Option<&str>) {
+    pub(crate) fn drop_job(&self, partition: &QueuePartition, answered: DeliveryId, error: Option<&str>) {
         // Apply the backoff, so that a job that makes workers panic does not keep them busy.
         let delay = self.backoff(answered.delivery);
         let retry = |job: &DeliveryId| {
-            let rested = line.outcomes().schedule_retry(*job, delay, Reason::Dropped, error);
+            let rested = partition.schedule_retry(*job, delay, Reason::Dropped, error);
             if matches!(rested, Ok(Some(RetryOutcome::Exhausted))) {
-                self.queue.store_death(line, job.offset);
+                self.queue.store_death(partition, job.offset);
             }
             debug_assert!(rested.is_ok(), "a dropped job stays in memory if it cannot be parked: {rested:?}");
             matches!(rested, Ok(Some(_)))
         };
-        let is_parked = answered.count > 1 && line.outcomes().park_dropped_run(answered, delay, error);
+        let is_parked = answered.count > 1 && partition.park_dropped_run(answered, delay, error);
         let failed = if is_parked { answered.count } else { answered.jobs().filter(retry).count() };
         self.queue.counters.failed.add(failed as u64);
         if answered.is_last {
             self.set_timer();
         }
-        self.announce_return(line);
+        self.announce_return(partition);
     }
 
     /// Ends a delivery whose worker, in another process, has died.
-    pub(crate) fn interrupt(&self, line: &QueuePartition, answered: DeliveryId) {
-        line.outcomes().interrupt(answered);
+    pub(crate) fn interrupt(&self, partition: &QueuePartition, answered: DeliveryId) {
+        partition.interrupt(answered);
         if answered.is_last {
             self.set_timer();
         }
-        self.announce_return(line);
+        self.announce_return(partition);
     }
 
     fn backoff(&self, delivery: u32) -> Duration {
@@ -778,7 +791,7 @@ impl Shared {
     /// the changelog or the dead-letter topic.
     pub(crate) fn reject(
         &self,
-        line: &QueuePartition,
+        partition: &QueuePartition,
         answered: DeliveryId,
         reason: Reason,
         error: Option<&str>,
@@ -788,16 +801,16 @@ impl Shared {
                 "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         }
-        if !line.outcomes().reject(answered, reason, error) {
-            return Err(line.expired(answered.offset));
+        if !partition.reject(answered, reason, error) {
+            return Err(partition.expired(answered.offset));
         }
         self.queue.counters.failed.add(1);
-        self.write_dead_letter(line, answered)
+        self.write_dead_letter(partition, answered)
     }
 
-    pub(crate) fn extend(&self, line: &QueuePartition, answered: DeliveryId, by: Duration) -> Result<()> {
-        if !line.outcomes().extend(answered, by) {
-            return Err(line.expired(answered.offset));
+    pub(crate) fn extend(&self, partition: &QueuePartition, answered: DeliveryId, by: Duration) -> Result<()> {
+        if !partition.extend(answered, by) {
+            return Err(partition.expired(answered.offset));
         }
         if answered.is_last {
             self.set_timer();
@@ -805,11 +818,6 @@ impl Shared {
         // Waiters may be sleeping until a later deadline.
         self.queue.changed.notify_all();
         Ok(())
-    }
-
-    /// Returns the metrics as this broker knows them.
-    pub(crate) fn metrics(&self) -> QueueMetrics {
-        self.queue.gauge().read().expect("this handle keeps the queue open")
     }
 
     /// Brings back up to `max` dead jobs.
@@ -838,10 +846,10 @@ impl Shared {
     pub(crate) fn control<R>(&self, caller: &Caller, steer: impl FnOnce(Control<'_>) -> Result<R>) -> Result<R> {
         self.queue.context.check_open()?;
         self.follow_topics()?;
-        let lines = self.lines();
+        let partitions = self.partitions();
         let mut dead_letters = Vec::from_iter(self.wish.dead_letters.clone());
-        for line in lines.iter().filter(|line| line.partition().name().partition == 0) {
-            let used = line.rules().dead_letters().cloned();
+        for partition in partitions.iter().filter(|partition| partition.name().partition == 0) {
+            let used = partition.rules().dead_letters().cloned();
             dead_letters.extend(used.filter(|used| dead_letters.iter().all(|known| known.name() != used.name())));
         }
         for id in self.queue.table.read(|state| state.topics_with_letters(self.name())) {
@@ -849,38 +857,39 @@ impl Shared {
                 dead_letters.iter().all(|known| known.name() != name)
                     && caller.may(Operation::Read, &Resource::topic(name.as_str()))
             });
-            dead_letters.extend(
-                former
-                    .map(|name| self.queue.dead_letters(name, std::slice::from_ref(lines[0].topic()), caller.clone())),
-            );
+            dead_letters.extend(former.map(|name| {
+                self.queue.dead_letters(name, std::slice::from_ref(partitions[0].topic()), caller.clone())
+            }));
         }
-        let open = Vec::from_iter(lines.iter().filter(|line| line.topic().check_open().is_ok()).cloned());
+        let open =
+            Vec::from_iter(partitions.iter().filter(|partition| partition.topic().check_open().is_ok()).cloned());
         if open.is_empty() {
-            lines[0].topic().check_open()?;
+            partitions[0].topic().check_open()?;
         }
-        steer(Control { queue: &self.queue, lines: &open, dead_letters, caller })
+        steer(Control { queue: &self.queue, partitions: &open, dead_letters, caller })
     }
 }
 
 /// Returns the logs that must be fsynced before their next jobs can be delivered, each with its end offset.
-pub(crate) fn to_be_synced(lines: &Lines) -> Vec<(&Arc<Log>, Offset)> {
-    lines.iter().filter_map(|line| line.dispatch().to_be_synced()).collect()
+pub(crate) fn to_be_synced(partitions: &Lines) -> Vec<(&Arc<Log>, Offset)> {
+    partitions.iter().filter_map(|partition| partition.to_be_synced()).collect()
 }
 
 /// Writes failed jobs to the dead-letter topic, at most `DEAD_LETTERS_PER_PASS` per partition. Continues after a
 /// failed write, and returns the first error.
-fn write_due_dead_letters(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Result<()> {
-    let written = lines.iter().map(|line| queue.write_dead_letters(line, None, DEAD_LETTERS_PER_PASS).map(drop));
+fn write_due_dead_letters(queue: &OpenQueue, partitions: &[Arc<QueuePartition>]) -> Result<()> {
+    let written =
+        partitions.iter().map(|partition| queue.write_dead_letters(partition, None, DEAD_LETTERS_PER_PASS).map(drop));
     written.reduce(Result::and).unwrap_or(Ok(()))
 }
 
 /// Returns the uptime at which the background timer has work: a job may have to be dead-lettered, for example because
 /// its last allowed delivery times out, or waiting jobs have to be moved.
-fn next_timer(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
-    let failure = lines.iter().filter_map(|line| line.dispatch().next_dead_letter()).min();
+fn next_timer(queue: &OpenQueue, partitions: &[Arc<QueuePartition>]) -> Option<Duration> {
+    let failure = partitions.iter().filter_map(|partition| partition.next_dead_letter()).min();
     let dead_letter = failure.and_then(|at| at.max(queue.context.clock.uptime()).checked_add(TIMER_DELAY));
-    let may_lose_jobs =
-        !queue.context.role().is_standalone() && lines.iter().any(|line| line.jobs.lock().state.timer_count() > 0);
+    let may_lose_jobs = !queue.context.role().is_standalone()
+        && partitions.iter().any(|partition| partition.jobs.lock().state.timer_count() > 0);
     let loss_check = may_lose_jobs.then(|| queue.context.clock.uptime().saturating_add(LOSS_CHECK));
-    dead_letter.into_iter().chain(loss_check).chain(queue.next_maintenance(lines)).min()
+    dead_letter.into_iter().chain(loss_check).chain(queue.next_maintenance(partitions)).min()
 }

@@ -22,7 +22,6 @@ use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
 use crate::queue::partition::run::Process;
 use crate::queue::partition::state::{DeliveryId, QueuePartition, Taken};
-use crate::queue::partition::take::Dispatch;
 use crate::queue::partition::take::Recipient;
 use crate::ring::Notify;
 
@@ -53,7 +52,7 @@ struct State {
 }
 
 struct RunningSuspect {
-    line: Weak<QueuePartition>,
+    partition: Weak<QueuePartition>,
     id: DeliveryId,
     /// The uptime until which no other suspect starts.
     alone_until: Duration,
@@ -69,7 +68,7 @@ pub(super) enum Turn<T> {
 
 /// A suspect that may start, and the uptime until which it is going to run alone.
 pub(super) struct Candidate {
-    line: Arc<QueuePartition>,
+    partition: Arc<QueuePartition>,
     offset: Offset,
     alone_until: Duration,
 }
@@ -112,8 +111,8 @@ impl Isolation {
     }
 
     /// Notes that this process runs a job that has just been taken. Until then, the job counts as the broker's.
-    pub(super) fn adopt(&self, line: &QueuePartition, taken: &Taken) {
-        let mut jobs = line.jobs.lock();
+    pub(super) fn adopt(&self, partition: &QueuePartition, taken: &Taken) {
+        let mut jobs = partition.jobs.lock();
         if jobs.holds(taken.id(), taken.since) {
             jobs.state.set_process(taken.record.offset(), self.process);
         }
@@ -131,8 +130,8 @@ impl Isolation {
         self.is_active.load(Ordering::Relaxed)
     }
 
-    fn is_needed(&self, lines: &[Arc<QueuePartition>]) -> bool {
-        self.is_active() || lines.iter().any(|line| line.dispatch().next_suspect().is_some())
+    fn is_needed(&self, partitions: &[Arc<QueuePartition>]) -> bool {
+        self.is_active() || partitions.iter().any(|partition| partition.next_suspect().is_some())
     }
 
     /// Returns the uptime after `now` at which the next search ends, which can change the turn.
@@ -141,10 +140,15 @@ impl Isolation {
         state.searches.values().map(|(until, _)| *until).filter(|until| *until > now).min()
     }
 
-    /// Returns whose turn it is, for the queue with the partitions `lines` and the visibility timeout `patience`.
-    pub(super) fn turn(&self, lines: &[Arc<QueuePartition>], clock: &Clock, patience: Duration) -> Turn<Candidate> {
-        if self.is_needed(lines) {
-            self.decide(&mut self.state.lock(), lines, clock.uptime(), patience)
+    /// Returns whose turn it is, for the queue with the partitions `partitions` and the visibility timeout `patience`.
+    pub(super) fn turn(
+        &self,
+        partitions: &[Arc<QueuePartition>],
+        clock: &Clock,
+        patience: Duration,
+    ) -> Turn<Candidate> {
+        if self.is_needed(partitions) {
+            self.decide(&mut self.state.lock(), partitions, clock.uptime(), patience)
         } else {
             Turn::Others
         }
@@ -156,23 +160,27 @@ impl Isolation {
     /// Any error from storing the delivery count.
     pub(super) fn take(
         &self,
-        lines: &[Arc<QueuePartition>],
+        partitions: &[Arc<QueuePartition>],
         clock: &Clock,
         patience: Duration,
         lock: Duration,
     ) -> Result<Turn<(Arc<QueuePartition>, Taken)>> {
-        if !self.is_needed(lines) {
+        if !self.is_needed(partitions) {
             return Ok(Turn::Others);
         }
         let mut state = self.state.lock();
-        Ok(match self.decide(&mut state, lines, clock.uptime(), patience) {
+        Ok(match self.decide(&mut state, partitions, clock.uptime(), patience) {
             Turn::Others => Turn::Others,
             Turn::Wait => Turn::Wait,
             // A share consumer may have taken the job.
-            Turn::Suspect(Candidate { line, offset, alone_until }) => {
-                line.dispatch().take_suspect(offset, lock)?.map_or(Turn::Others, |taken| {
-                    state.running.push(RunningSuspect { line: Arc::downgrade(&line), id: taken.id(), alone_until });
-                    Turn::Suspect((line, taken))
+            Turn::Suspect(Candidate { partition, offset, alone_until }) => {
+                partition.take_suspect(offset, lock)?.map_or(Turn::Others, |taken| {
+                    state.running.push(RunningSuspect {
+                        partition: Arc::downgrade(&partition),
+                        id: taken.id(),
+                        alone_until,
+                    });
+                    Turn::Suspect((partition, taken))
                 })
             }
         })
@@ -181,19 +189,24 @@ impl Isolation {
     fn decide(
         &self,
         state: &mut State,
-        lines: &[Arc<QueuePartition>],
+        partitions: &[Arc<QueuePartition>],
         now: Duration,
         patience: Duration,
     ) -> Turn<Candidate> {
         let State { running, searches } = state;
-        let queue = &lines[0].queue;
-        running.retain(|it| it.line.upgrade().is_some_and(|line| line.lock_and_tick().0.holds(it.id, now)));
-        searches.retain(|_, (_, line)| line.strong_count() > 0);
-        let runs_own = running.iter().any(|it| it.line.upgrade().is_some_and(|line| line.queue == *queue));
-        let suspects = lines.iter().filter_map(|line| Some((line, line.dispatch().next_suspect()?)));
+        let queue = &partitions[0].queue;
+        running
+            .retain(|it| it.partition.upgrade().is_some_and(|partition| partition.lock_and_tick().0.holds(it.id, now)));
+        searches.retain(|_, (_, partition)| partition.strong_count() > 0);
+        let runs_own =
+            running.iter().any(|it| it.partition.upgrade().is_some_and(|partition| partition.queue == *queue));
+        let suspects = partitions.iter().filter_map(|partition| Some((partition, partition.next_suspect()?)));
         let suspect = suspects.min_by_key(|(_, (_, is_last))| *is_last);
         let until = if suspect.is_some() || runs_own {
-            searches.entry(queue.clone()).or_insert_with(|| (now.saturating_add(patience), Arc::downgrade(&lines[0]))).0
+            searches
+                .entry(queue.clone())
+                .or_insert_with(|| (now.saturating_add(patience), Arc::downgrade(&partitions[0])))
+                .0
         } else {
             // A parked suspect is found only when its turn comes, and must not start another search right away.
             searches
@@ -207,19 +220,19 @@ impl Isolation {
         if is_searching && runs_own {
             return Turn::Wait;
         }
-        let Some((line, (offset, is_last))) = suspect else { return Turn::Others };
+        let Some((partition, (offset, is_last))) = suspect else { return Turn::Others };
         let alone_until = if is_last { Duration::MAX } else { until };
         if running.iter().any(|other| now < other.alone_until.max(alone_until)) {
             return Turn::Others;
         }
-        if is_searching && lines.iter().any(|line| line.lock_and_tick().0.state.runs_in(self.process)) {
+        if is_searching && partitions.iter().any(|partition| partition.lock_and_tick().0.state.runs_in(self.process)) {
             return Turn::Wait;
         }
-        Turn::Suspect(Candidate { line: Arc::clone(line), offset, alone_until })
+        Turn::Suspect(Candidate { partition: Arc::clone(partition), offset, alone_until })
     }
 }
 
-impl Dispatch<'_> {
+impl QueuePartition {
     /// Returns the offset of the suspect that goes first, and whether its next delivery is its last. Those go last.
     fn next_suspect(&self) -> Option<(Offset, bool)> {
         let jobs = self.jobs.lock();

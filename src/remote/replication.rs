@@ -126,10 +126,6 @@ impl Replication for RemoteBroker {
         Ok(true)
     }
 
-    fn change_all(&self, changes: Vec<(ShardKey, ControlCommand)>) -> Result<()> {
-        changes.into_iter().try_for_each(|(shard, change)| Replication::change(self, shard, change).map(drop))
-    }
-
     fn replica(&self, partition: &TopicPartition, (topic_id, _): TopicIdPartition) -> Replica {
         let others = Arc::new(RemotePartition {
             place: Place { topic_id, name: partition.clone() },

@@ -53,7 +53,7 @@ fn forked_child_changes_no_file_and_leaves_lock_held() {
     let before = files(&dir);
     let Some(child) = Pid::from_raw(fork()) else {
         let errors = [
-            producer.produce(Record::new("from the child")).err().map(Error::from),
+            producer.produce(Record::new("from the child")).err(),
             broker.topic("new").create().err(),
             broker.delete_topic("t").err(),
         ];

@@ -1,6 +1,6 @@
 //! The takes of a remote handle that are in flight, and the jobs that they have brought.
 //!
-//! The jobs form one line, and each caller gets the first ones, whoever has asked for them. So no job overtakes another if a take
+//! The jobs form one partition, and each caller gets the first ones, whoever has asked for them. So no job overtakes another if a take
 //! is cancelled, belongs to a stream that is not polled, or loses a `select!` to another take.
 
 use std::collections::VecDeque;

@@ -90,7 +90,7 @@ fn atomic_batch_rejects_invalid_records_and_stores_the_rest() {
     let mut batch = large(&remote, 500);
     let mut refusal = |broker: &Broker, topic, record| {
         let mut producer = broker.topic(topic).open().unwrap().producer().unwrap();
-        batch.produce(&mut producer, record).expect_err("refused").error.kind()
+        batch.produce(&mut producer, record).expect_err("refused").kind()
     };
     assert_eq!(
         refusal(&alone, "audit", Record::new("v")),
@@ -103,7 +103,7 @@ fn atomic_batch_rejects_invalid_records_and_stores_the_rest() {
     assert_eq!(refusal(&remote, "audit", Record::new(&[0; 20_000])), "record_too_large");
     let mut producer = producers(&remote).unwrap().remove(0);
     let full = (0..1000).find_map(|_| batch.produce(&mut producer, Record::new("").key(&[0; 1000])).err());
-    assert_eq!(full.expect("the batch has a size limit").error.kind(), "invalid_record");
+    assert_eq!(full.expect("the batch has a size limit").kind(), "invalid_record");
     batch.send().expect("sent");
     AtomicBatch::new().send().expect("an empty batch succeeds");
     assert_each_once(&node, 500);

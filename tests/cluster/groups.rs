@@ -208,7 +208,7 @@ fn idempotent_producer_deduplicates_across_nodes() {
         assert_eq!(ends, sends, "records were stored twice");
         if let Some(mut before) = before.replace(loader) {
             let refused = before.produce(1000, Record::new("late")).expect_err("a newer producer has the name");
-            assert!(matches!(*refused.error, Error::ProducerFenced { .. }), "{refused}");
+            assert!(matches!(refused, Error::ProducerFenced { .. }), "{refused}");
         }
     }
 }

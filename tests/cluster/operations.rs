@@ -87,7 +87,7 @@ fn nodes_can_leave_except_the_last_one() {
         until("the member count to drop", || status(&nodes[0]).members.len() == left);
         let refused =
             node.topic("orders").open().expect("a copy").producer().expect("a producer").produce(Record::new("x"));
-        assert!(matches!(*refused.expect_err("the node has left").error, Error::NotAMember));
+        assert!(matches!(refused.expect_err("the node has left"), Error::NotAMember));
     }
     send_numbers(&orders, 10..20);
     assert_eq!(read_numbers(&nodes[0], "orders", 20), (0..20).collect::<Vec<_>>());
@@ -108,7 +108,7 @@ fn oversized_batch_is_rejected_without_blocking_others() {
     let mut producer = orders.producer().expect("a producer");
     let long = vec![7; 9 << 20];
     let refused = producer.produce(Record::new(&long)).expect_err("the record is too large to replicate");
-    assert!(matches!(*refused.error, Error::InvalidRecord { .. }), "{refused}");
+    assert!(matches!(refused, Error::InvalidRecord { .. }), "{refused}");
     drop(producer);
     send_numbers(&orders, 0..10);
     assert_eq!(read_numbers(&nodes[2], "orders", 10), (0..10).collect::<Vec<_>>());
@@ -358,10 +358,7 @@ fn topics_can_be_deleted_during_sends() {
             for partition in 0..3 {
                 let mut producer = orders.producer().expect("a producer");
                 let mut send = move || {
-                    producer
-                        .produce(Record::new(&[7; 9000]).partition(partition))
-                        .err()
-                        .map(|refused| refused.error.kind())
+                    producer.produce(Record::new(&[7; 9000]).partition(partition)).err().map(|refused| refused.kind())
                 };
                 assert_eq!(send(), None);
                 scope.spawn(move || {

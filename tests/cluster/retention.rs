@@ -87,7 +87,7 @@ fn full_disk_budget_rejects_sends_until_records_are_consumed() {
     let topic = node.topic("t").segment_bytes(64 << 10).retention(Retention::forever().until_consumed());
     let topic = topic.create().expect("created");
     let mut producer = topic.producer().expect("a producer");
-    let mut send = || producer.produce(Record::new(&[0; 60_000])).map(drop).map_err(|refused| refused.error);
+    let mut send = || producer.produce(Record::new(&[0; 60_000])).map(drop);
     let refused = (0..60).find_map(|_| {
         node.housekeep().expect("housekeeping");
         send().err()

@@ -217,7 +217,7 @@ impl Group {
             let partition = random.below(u64::from(self.partitions)) as u32;
             let sent = producer.produce(Record::new("v").partition(partition));
             // An unacknowledged record may or may not be in the log. If it is, consumers receive it like any other.
-            let sent = sent.map_err(|refused| cut_or(&refused.error, "the send failed"))?;
+            let sent = sent.map_err(|refused| cut_or(&refused, "the send failed"))?;
             self.ends.insert(partition, sent.offset + 1);
         }
         Ok(())

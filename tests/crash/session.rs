@@ -282,7 +282,7 @@ impl Session {
             match self.producer(acks).produce_nowait(record(sent, partition)) {
                 Ok(ticket) => tickets.push(ticket),
                 Err(refused) => {
-                    failed = Some(*refused.error);
+                    failed = Some(refused);
                     break;
                 }
             }

@@ -25,10 +25,10 @@ fn send_until_closed(topic: &headwater::Topic, partition: u32, is_over: &AtomicB
         let value = format!("v{number}");
         let record = Record::new(&value).partition(partition);
         let sent = match number % 2 {
-            0 => producer.produce(record).map(drop).map_err(|refused| *refused.error),
+            0 => producer.produce(record).map(drop),
             _ => match producer.produce_nowait(record) {
                 Ok(ticket) => ticket.wait().map(drop).map_err(|refused| *refused.error),
-                Err(refused) => Err(*refused.error),
+                Err(refused) => Err(refused),
             },
         };
         if let Err(error) = sent {
@@ -187,12 +187,10 @@ fn closed_broker_rejects_calls_and_returns_the_record() {
     close(broker);
 
     let refused = producer.produce(Record::new("v1")).expect_err("closed");
-    assert!(refused.error.is_closed(), "{refused}");
-    assert_eq!(refused.into_inner().value_bytes(), Some(&b"v1"[..]));
-    assert!(unused.produce(Record::new("v1")).expect_err("closed").error.is_closed());
+    assert!(refused.is_closed(), "{refused}");
+    assert!(unused.produce(Record::new("v1")).expect_err("closed").is_closed());
     let refused = producer.produce_nowait(Record::new("v2")).expect_err("closed");
-    assert!(refused.error.is_closed(), "{refused}");
-    assert_eq!(refused.into_inner().value_bytes(), Some(&b"v2"[..]));
+    assert!(refused.is_closed(), "{refused}");
     let refused = producer.send_batch(&[Record::new("v3")]).expect_err("closed");
     assert!(refused.error.is_closed() && refused.sent == [None], "{refused}");
     assert!(consumer.poll(FOREVER).expect_err("closed").is_closed());

@@ -12,8 +12,8 @@ use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::time::Clock;
 use headwater::{
-    Broker, BrokerBuilder, CleanupPolicy, Error, HousekeepingReport, OnCorruption, Record, Retention, SendError, Start,
-    Timestamp, Topic, TopicConfig, Visibility,
+    Broker, BrokerBuilder, CleanupPolicy, Error, HousekeepingReport, OnCorruption, Record, Retention, Start, Timestamp,
+    Topic, TopicConfig, Visibility,
 };
 
 use crate::support::{
@@ -142,8 +142,8 @@ fn compacted_topic_rejects_record_without_key() {
     let broker = Broker::in_memory().expect("opens");
     let topic = eager_topic(&broker);
     let mut producer = topic.producer().expect("a producer");
-    let refused: SendError<'_> = producer.produce(Record::new(b"no key")).expect_err("rejected");
-    assert!(matches!(*refused.error, Error::InvalidRecord { .. }), "{refused}");
+    let refused = producer.produce(Record::new(b"no key")).expect_err("rejected");
+    assert!(matches!(refused, Error::InvalidRecord { .. }), "{refused}");
     assert!(refused.to_string().contains("without a key, in t"), "{refused}");
     assert!(producer.produce_nowait(Record::new(b"no key")).is_err());
     let both = [Record::new(b"a").key(b"k"), Record::new(b"no key")];
@@ -820,7 +820,7 @@ fn compaction_frees_space_when_disk_or_budget_is_full() {
         fs.set_capacity(capacity);
         let topic = eager_topic(&broker);
         let mut producer = topic.producer().expect("a producer");
-        let mut send = || producer.produce(Record::new(&[b'x'; 10_000]).key("k")).map_err(|refused| refused.error);
+        let mut send = || producer.produce(Record::new(&[b'x'; 10_000]).key("k"));
         let refused = (0..100).find_map(|_| send().err()).expect("the disk fills up");
         assert!(refused.is_full(), "{refused}");
         assert!(broker.housekeep().expect("housekeeping succeeds").segments_compacted > 0);

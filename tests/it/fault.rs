@@ -39,7 +39,7 @@ fn failed_fsync_fails_all_waiters_and_later_sends() {
             let mut producer = topic.producer().expect("a producer");
             let record = Record::new(&value);
             let refused = match waiter % 3 {
-                0 => producer.produce(record).map(drop).map_err(|refused| (*refused.error, true)),
+                0 => producer.produce(record).map(drop).map_err(|refused| (refused, true)),
                 1 => {
                     let ticket = producer.produce_nowait(record).expect("accepted");
                     ticket.wait().map(drop).map_err(|refused| (*refused.error, refused.record.is_none()))
@@ -66,7 +66,7 @@ fn failed_fsync_fails_all_waiters_and_later_sends() {
 
     // The fault is gone and another fsync would succeed, but the partition must not retry it.
     let refused = producer.produce(Record::new("later")).expect_err("the partition failed");
-    assert!(refused.error.is_partition_failed() && !refused.error.is_retriable(), "{refused}");
+    assert!(refused.is_partition_failed() && !refused.is_retriable(), "{refused}");
     let refused =
         producer.produce_nowait(Record::new("later")).expect("accepted").wait().expect_err("the partition failed");
     assert!(refused.error.is_partition_failed(), "{refused}");
@@ -78,7 +78,6 @@ fn failed_fsync_fails_all_waiters_and_later_sends() {
         unsynced_producer(&topic)
             .produce(Record::new("later"))
             .expect_err("the partition failed")
-            .error
             .is_partition_failed(),
         "with any acks"
     );
@@ -153,7 +152,7 @@ fn write_error_fails_the_partition() {
         let large = vec![b'x'; 8_000]; // large batches use a write call, not the memory map
         fs.fail(Fault::once(kind).only(OpKind::WriteAt));
         let refused = producer.produce(Record::new(&large)).expect_err("the write failed");
-        assert!(refused.error.is_partition_failed(), "{kind:?}: {refused}");
+        assert!(refused.is_partition_failed(), "{kind:?}: {refused}");
         assert_eq!(values(&topic), ["v0"]);
         assert!(broker.close(TEST_TIMEOUT).expect_err("the partition failed").is_partition_failed());
         drop((topic, producer));
@@ -173,20 +172,18 @@ fn full_disk_rejects_sends_allows_reads_and_recovers() {
     let value = |number: usize| format!("{number:0>1000}");
     fs.set_capacity(400 << 10);
     let mut sent = 0;
-    let refused = loop {
+    let error = loop {
         match producer.produce(Record::new(&value(sent))) {
             Ok(at) => assert_eq!(at.offset, sent as u64),
-            Err(refused) => break (refused.record.value_bytes().map(<[u8]>::to_vec), *refused.error),
+            Err(refused) => break refused,
         }
         sent += 1;
         assert!(sent < 1_000, "the disk does not fill up");
     };
-    let (record, error) = refused;
     assert!(matches!(error, Error::StorageFull { .. }) && error.is_full() && error.is_retriable(), "{error}");
-    assert_eq!(record, Some(value(sent).into_bytes()));
     assert!(sent > 100, "{sent} records fill 400 KiB");
     for _ in 0..5 {
-        assert!(producer.produce(Record::new(&value(sent))).expect_err("still full").error.is_full());
+        assert!(producer.produce(Record::new(&value(sent))).expect_err("still full").is_full());
     }
     let files_when_full = fs.files().len();
     let mut consumer = reader(&topic);
@@ -232,7 +229,7 @@ fn fill_to_min_free_bytes(fs: headwater::fs::Simulated) {
     let value = [b'x'; 1000];
     let error = loop {
         if let Err(refused) = producer.produce(Record::new(&value)) {
-            break *refused.error;
+            break refused;
         }
         assert!(topic.metrics()[0].records_appended < 3_000, "min_free_bytes is not enforced");
     };
@@ -262,8 +259,7 @@ fn roll_without_file_descriptors_fails_and_is_retried() {
             }
             assert!(topic.metrics()[0].records_appended < 1_000, "{kind:?}: the roll did not fail");
         };
-        assert!(matches!(*refused.error, Error::Io { .. }) && refused.error.is_retriable(), "{kind:?}: {refused}");
-        assert_eq!(refused.record.value_bytes(), Some(&value[..]));
+        assert!(matches!(refused, Error::Io { .. }) && refused.is_retriable(), "{kind:?}: {refused}");
         let end = topic.offsets(0).expect("the partition exists").end;
         for _ in 0..20 {
             producer.produce(Record::new(&value)).expect_err("still no file descriptor");
@@ -298,11 +294,11 @@ fn sends_fail_until_control_file_can_be_written() {
         let mut producer = topic.producer().expect("a producer");
         let refused = producer.produce(Record::new("v1")).expect_err("the control file cannot be written");
         fs.heal();
-        let is_said = matches!(&*refused.error, Error::Io { path, .. } if path.ends_with("control"));
-        assert!(is_said || refused.error.is_partition_failed(), "{kind:?}: {refused}");
+        let is_said = matches!(&refused, Error::Io { path, .. } if path.ends_with("control"));
+        assert!(is_said || refused.is_partition_failed(), "{kind:?}: {refused}");
         assert_eq!(values(&topic), ["v0"], "{kind:?}");
         if is_said {
-            assert_eq!(producer.produce(refused.into_inner()).expect("the retry succeeds").offset, 1);
+            assert_eq!(producer.produce(Record::new("v1")).expect("the retry succeeds").offset, 1);
             let after = open_on(&fs.crash(0));
             assert_eq!(values(&small_topic(&after, "t")), numbered(0..2), "{kind:?}");
         }
@@ -342,7 +338,7 @@ fn full_copy_on_write_disk_rejects_write_without_torn_tail() {
         topic.producer().expect("a producer").produce(Record::new("v2")).expect("synced");
         fs.set_capacity(u64::MAX - 1);
         fs.set_capacity(u64::MAX - 1 - fs.free_space(DATA.as_ref()).expect("free space") + room);
-        let refused = *producer.produce(Record::new(&vec![b'x'; len])).expect_err("full").error;
+        let refused = producer.produce(Record::new(&vec![b'x'; len])).expect_err("full");
         assert!(matches!(refused, Error::StorageFull { .. }), "{len}, {room}: {refused}");
         assert_eq!(values(&topic), numbered(0..3));
 
@@ -366,13 +362,15 @@ fn fsync_enospc_on_copy_on_write_disk_is_retried_safely() {
         unsynced_producer(&topic).produce(Record::new(&sent[1])).expect("appended");
         fs.fail(Fault::forever(FaultKind::Enospc).only(OpKind::SyncData));
         let unsynced = match seed % 2 {
-            0 => producer.produce(Record::new(&sent[2])).expect_err("no space").error,
+            0 => producer.produce(Record::new(&sent[2])).expect_err("no space"),
             _ => {
-                block_on(producer.produce_nowait(Record::new(&sent[2])).expect("accepted")).expect_err("no space").error
+                *block_on(producer.produce_nowait(Record::new(&sent[2])).expect("accepted"))
+                    .expect_err("no space")
+                    .error
             }
         };
         assert!(matches!(*unsynced, Error::StorageFull { .. }), "{unsynced}");
-        assert!(producer.produce(Record::new("not appended")).expect_err("still no space").error.is_full());
+        assert!(producer.produce(Record::new("not appended")).expect_err("still no space").is_full());
 
         fs.heal();
         assert_eq!(producer.produce(Record::new(&sent[3])).expect("space is free again").offset, 3);
@@ -388,7 +386,7 @@ fn pages_dropped_after_fsync_enospc_fail_the_partition() {
     let mut producer = topic.producer().expect("a producer");
     producer.produce(Record::new("v0")).expect("synced");
     fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SyncData));
-    assert!(producer.produce(Record::new(&vec![b'x'; 100_000])).expect_err("no space").error.is_full());
+    assert!(producer.produce(Record::new(&vec![b'x'; 100_000])).expect_err("no space").is_full());
     fs.open(&segments(&fs, &topic)[0]).and_then(|file| file.forget_cache()).expect("evicted");
-    assert!(producer.produce(Record::new("v1")).expect_err("an earlier record was lost").error.is_partition_failed());
+    assert!(producer.produce(Record::new("v1")).expect_err("an earlier record was lost").is_partition_failed());
 }

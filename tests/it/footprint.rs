@@ -87,7 +87,7 @@ fn pages_that_were_lost_while_a_segment_was_closed_fail_the_partition() {
     let (_broker, topic) = with_unreported_write_error(&fs);
     fs.open(&segments(&fs, &topic)[0]).and_then(|file| file.forget_cache()).expect("evicted");
     let refused = topic.producer().expect("a producer").produce(Record::new("later")).expect_err("a record is lost");
-    assert!(refused.error.is_partition_failed(), "{refused}");
+    assert!(refused.is_partition_failed(), "{refused}");
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn segment_that_cannot_be_reopened_does_not_fail_its_partition() {
     let large = "x".repeat(5000);
     for refused in [producer.produce(Record::new(&large)), producer.produce(Record::new("stored, but not synced"))] {
         let refused = refused.expect_err("there is no descriptor");
-        assert!(refused.error.is_retriable() && refused.error.kind() == "io", "{refused}");
+        assert!(refused.is_retriable() && refused.kind() == "io", "{refused}");
     }
     fs.set_descriptor_limit(LIMIT);
     producer.produce(Record::new("v2")).expect("synced");

@@ -72,7 +72,7 @@ fn bus_error_does_not_end_a_sender_and_still_ends_others() {
         let broker = Broker::open("data").expect("a broker");
         let topic = broker.topic("t").flush_interval(None).create().expect("a topic");
         let mut producer = topic.producer_builder().acks(headwater::Acks::Appended).build().expect("a producer");
-        let mut send = || producer.produce(Record::new(&[7; 1000])).map(drop).map_err(|rejected| rejected.error);
+        let mut send = || producer.produce(Record::new(&[7; 1000])).map(drop);
         (0..5000).try_for_each(|_| send()).expect("sent");
         let partition = std::fs::read_dir("data/topics").expect("a directory").next().expect("one").expect("a name");
         let segment = std::fs::File::options().write(true).open(partition.path().join(format!("{:020}.log", 0)));

@@ -84,13 +84,13 @@ fn retry_after_full_disk_stores_one_copy_in_order() {
     let large = vec![b'x'; 15_000];
     fs.set_capacity(1);
     let refused = (3..40).find(|number| producer.produce(*number, Record::new(&large)).is_err()).expect("it is full");
-    let error = producer.produce(refused, Record::new(&large)).expect_err("still full").error;
+    let error = producer.produce(refused, Record::new(&large)).expect_err("still full");
     assert!(error.is_full(), "{error}");
     fs.set_capacity(u64::MAX);
 
     // If a later number were accepted, the retry of the rejected record would count as a duplicate and be lost.
-    let error = producer.produce(refused + 1, Record::new("ahead")).expect_err("skips a pending retry").error;
-    let is_it = matches!(*error, Error::OutOfOrderSequence { expected, found, .. } if (expected, found) == (refused, refused + 1));
+    let error = producer.produce(refused + 1, Record::new("ahead")).expect_err("skips a pending retry");
+    let is_it = matches!(error, Error::OutOfOrderSequence { expected, found, .. } if (expected, found) == (refused, refused + 1));
     assert!(is_it, "{error}");
     let error = producer.send_batch(&[(refused + 1, Record::new("a")), (refused + 2, Record::new("b"))]);
     assert_eq!(error.expect_err("skips a pending retry").kind(), "out_of_order_sequence");
@@ -110,7 +110,7 @@ fn sequence_number_of_invalid_record_can_be_skipped() {
     let mut producer = loader(&topic);
     let large = vec![0; 4000];
     let refused = producer.produce(0, Record::new(&large)).expect_err("too large");
-    assert_eq!((refused.error.kind(), refused.into_inner().value_bytes()), ("record_too_large", Some(&large[..])));
+    assert_eq!(refused.kind(), "record_too_large");
     let error = producer.send_batch(&[(1, Record::new("v1")), (2, Record::new(&large))]).expect_err("too large");
     assert_eq!(error.kind(), "record_too_large");
     assert_eq!(topic.offsets(0).expect("the partition exists"), 0..0, "nothing was sent");
@@ -128,8 +128,8 @@ fn new_producer_instance_fences_older_one_immediately() {
     send(&mut old, 0..2);
     let mut new = loader(&topic);
     // The old instance is fenced before the new one has sent anything.
-    let error = old.produce(2, Record::new("late")).expect_err("replaced").error;
-    assert!(matches!(*error, Error::ProducerFenced { epoch: 0, current: 1, .. }), "{error}");
+    let error = old.produce(2, Record::new("late")).expect_err("replaced");
+    assert!(matches!(error, Error::ProducerFenced { epoch: 0, current: 1, .. }), "{error}");
     assert_eq!(old.last_sequence(0).expect_err("replaced").kind(), "producer_fenced");
     assert_eq!(new_ones(&send(&mut new, 0..4)), 2);
     let other = topic.producer_builder().build_idempotent("other").expect("a producer");
@@ -153,7 +153,7 @@ fn threads_competing_for_producer_name_store_each_number_once() {
                 let next = producer.last_sequence(0).map(|last| last.map_or(0, |last| last + 1));
                 for number in next.unwrap_or(END)..END {
                     match producer.produce(number, Record::new(&number.to_string())) {
-                        Err(refused) if refused.error.kind() == "producer_fenced" => {
+                        Err(refused) if refused.kind() == "producer_fenced" => {
                             replaced.fetch_add(1, Ordering::Relaxed);
                             continue 'anew;
                         }
@@ -213,8 +213,8 @@ fn fenced_producer_is_rejected_by_added_partitions() {
         let sent = producer.produce(1, Record::new("v1"));
         assert_eq!(topic.offsets(1).expect("the partition exists").end, u64::from(sent.is_ok()));
     }
-    let refused = older.produce(3, Record::new("v3")).expect_err("replaced").error;
-    assert!(matches!(*refused, Error::ProducerFenced { epoch: 0, current: 1, .. }), "{refused}");
+    let refused = older.produce(3, Record::new("v3")).expect_err("replaced");
+    assert!(matches!(refused, Error::ProducerFenced { epoch: 0, current: 1, .. }), "{refused}");
     assert_eq!(values(&topic), ["v1"]);
     newer.produce(3, Record::new("v3")).expect("stored");
 }
@@ -237,7 +237,7 @@ fn failed_batch_must_be_retried_first_on_all_its_partitions() {
     producer.send_batch(&both).expect_err("full");
     fs.set_capacity(u64::MAX);
     for ahead in [number + 2, number + 3] {
-        let error = producer.produce(ahead, Record::new("ahead")).expect_err("skips a pending retry").error;
+        let error = producer.produce(ahead, Record::new("ahead")).expect_err("skips a pending retry");
         assert_eq!(error.kind(), "out_of_order_sequence");
     }
     assert_eq!(new_ones(&producer.send_batch(&both).expect("stored")), 2);
@@ -328,7 +328,7 @@ fn retry_after_failed_fsync_and_restart_stores_one_copy() {
     send(&mut producer, 0..2);
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData).after(fs.operations_of(OpKind::SyncData)));
     let refused = producer.produce(2, Record::new("v2")).expect_err("the sync failed");
-    assert!(refused.error.is_partition_failed(), "{}", refused.error);
+    assert!(refused.is_partition_failed(), "{}", refused);
     drop((producer, topic, broker));
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -343,7 +343,7 @@ fn producer_snapshot_precedes_first_append_and_deletion() {
     let mut producer = loader(&topic);
     let fail = || fs.fail(Fault::once(FaultKind::Eio).only(OpKind::Rename));
     fail();
-    assert_eq!(producer.produce(0, Record::new("v0")).expect_err("no snapshot").error.kind(), "io");
+    assert_eq!(producer.produce(0, Record::new("v0")).expect_err("no snapshot").kind(), "io");
     assert_eq!(topic.offsets(0).expect("the partition exists"), 0..0);
     assert_eq!(new_ones(&send(&mut producer, 0..3)), 3);
     fail();
@@ -498,9 +498,7 @@ fn one_conditional_send_wins_and_others_get_log_end() {
                 // The value depends on the state that was read: each record contains the offset that it must get.
                 while let Err(refused) = producer.send_if_next_offset(0, expected, Record::new(&format!("v{expected}")))
                 {
-                    let Error::UnexpectedOffset { expected: asked, end, .. } = *refused.error else {
-                        panic!("{}", refused.error)
-                    };
+                    let Error::UnexpectedOffset { expected: asked, end, .. } = refused else { panic!("{}", refused) };
                     assert!(asked == expected && end > expected, "{asked} was expected, the end is {end}");
                     expected = end;
                 }
@@ -534,7 +532,7 @@ fn conditional_batch_is_atomic() {
     let many = [Record::new(&large), Record::new(&large), Record::new(&large)];
     assert_eq!(producer.send_batch_if_next_offset(0, 2, &many).expect_err("too large").kind(), "record_too_large");
     let refused = producer.send_if_next_offset(0, 7, Record::new("c")).expect_err("the end is 2");
-    assert_eq!(refused.into_inner().value_bytes(), Some(&b"c"[..]), "the record comes back");
+    assert!(matches!(refused, Error::UnexpectedOffset { end: 2, .. }), "{refused}");
     assert_eq!(topic.offsets(0).expect("the partition exists"), 0..2);
 }
 
@@ -545,7 +543,7 @@ fn conditional_send_flushes_buffered_records_first() {
     let mut producer = lingering_producer(&topic, Acks::Appended);
     let held = producer.produce_nowait(Record::new("v0")).expect("accepted");
     let refused = producer.send_if_next_offset(0, 0, Record::new("v1")).expect_err("a buffered record takes offset 0");
-    assert!(matches!(*refused.error, Error::UnexpectedOffset { end: 1, .. }), "{}", refused.error);
+    assert!(matches!(refused, Error::UnexpectedOffset { end: 1, .. }), "{}", refused);
     assert_eq!(held.wait_timeout(Duration::from_secs(60)).expect("in time").expect("sent"), 0);
     assert_eq!(producer.send_if_next_offset(0, 1, Record::new("v1")).expect("stored").offset, 1);
     assert_eq!(values(&topic), numbered(0..2));
@@ -558,8 +556,8 @@ fn idempotent_and_conditional_sends_fail_after_close() {
     let topic = small_topic(&broker, "t");
     let (mut plain, mut once) = (unsynced_producer(&topic), loader(&topic));
     close(broker);
-    assert!(plain.send_if_next_offset(0, 0, Record::new("v")).expect_err("closed").error.is_closed());
-    assert!(once.produce(0, Record::new("v")).expect_err("closed").error.is_closed());
+    assert!(plain.send_if_next_offset(0, 0, Record::new("v")).expect_err("closed").is_closed());
+    assert!(once.produce(0, Record::new("v")).expect_err("closed").is_closed());
     assert!(once.last_sequence(0).expect_err("closed").is_closed());
     assert!(topic.producer_builder().build_idempotent("loader").expect_err("closed").is_closed());
 }

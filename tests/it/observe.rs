@@ -173,7 +173,7 @@ fn partition_failure_raises_alert_and_clears_readiness() {
     producer.produce(Record::new("v")).expect("sent");
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
     for _ in 0..2 {
-        assert_eq!(producer.produce(Record::new("v")).expect_err("rejected").error.kind(), "fenced");
+        assert_eq!(producer.produce(Record::new("v")).expect_err("rejected").kind(), "fenced");
     }
     let alerts = drain_alerts(&mut alerts);
     let [Alert::PartitionFenced { partition, durable_end, .. }] = &alerts[..] else { panic!("{alerts:?}") };

@@ -78,9 +78,9 @@ fn removing_acl_revokes_access_of_open_handles() {
     assert_denied(batch.commit());
     assert_denied(consumer.poll(Duration::ZERO).map(drop));
     assert_denied(reader.poll(Duration::ZERO).map(drop));
-    assert_denied(producer.produce(Record::new("v2")).map_err(|refused| *refused.error));
-    assert_denied(producer.send_if_next_offset(0, 2, Record::new("v2")).map_err(|refused| *refused.error));
-    assert_denied(numbered.produce(1, Record::new("v2")).map_err(|refused| *refused.error));
+    assert_denied(producer.produce(Record::new("v2")));
+    assert_denied(producer.send_if_next_offset(0, 2, Record::new("v2")));
+    assert_denied(numbered.produce(1, Record::new("v2")));
     assert_denied(orders.offsets(0));
     assert_eq!(broker.topic("orders").open().expect("unrestricted").offsets(0).expect("unrestricted"), 0..2);
 
@@ -258,8 +258,7 @@ fn throttled_send_resumes_when_quota_is_raised() {
     let theirs = broker.as_principal(user("alice")).expect("a principal handle").topic("t").open().expect("opened");
     let mut producer = theirs.producer().expect("allowed");
     producer.produce(Record::new(&[7; 100_000])).expect("accepted, with a throttle time of a day");
-    let waiting =
-        std::thread::spawn(move || producer.produce(Record::new("next")).map(drop).map_err(|refused| *refused.error));
+    let waiting = std::thread::spawn(move || producer.produce(Record::new("next")).map(drop));
     topic.producer().expect("unrestricted").produce(Record::new("the program has no principal")).expect("sent");
     broker.quotas().set(entity, Quota::default()).expect("set");
     waiting.join().expect("no panic").expect("sent");

@@ -427,9 +427,9 @@ fn custom_partitioner_runs_once_and_its_errors_reject_record() {
     let before = in_log(&topic);
     for (value, kind) in [("panics", "panicked"), ("outside", "unknown_partition")] {
         let refused = producer.produce(Record::new(value)).expect_err(value);
-        assert_eq!((refused.error.kind(), refused.record.value_bytes()), (kind, Some(value.as_bytes())));
+        assert_eq!(refused.kind(), kind);
         let refused = producer.produce_nowait(Record::new(value)).expect_err(value);
-        assert_eq!((refused.error.kind(), refused.record.value_bytes()), (kind, Some(value.as_bytes())));
+        assert_eq!(refused.kind(), kind);
         let refused = producer.send_batch(&[Record::new(value)]).expect_err(value);
         assert_eq!((refused.error.kind(), &refused.sent[..]), (kind, &[None][..]));
     }
@@ -439,17 +439,16 @@ fn custom_partitioner_runs_once_and_its_errors_reject_record() {
 }
 
 #[test]
-fn oversized_record_is_returned_with_size_and_limit() {
+fn oversized_record_is_refused_with_size_and_limit() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").max_message_bytes(2048).create().expect("a topic");
     let mut producer = unsynced_producer(&topic);
     let too_large = [b'x'; 2048];
     let record = || Record::new(&too_large).key("k").header("h", "1");
     let refused = producer.produce(record()).expect_err("too large");
-    let Error::RecordTooLarge { topic: named, size, limit: 2048 } = &*refused.error else { panic!("{refused}") };
-    assert!(named == "t" && *size > 2048 && refused.error.is_invalid_input(), "{refused}");
-    assert_eq!(refused.into_inner(), record());
-    assert_eq!(producer.produce_nowait(record()).expect_err("too large").into_inner(), record());
+    let Error::RecordTooLarge { topic: named, size, limit: 2048 } = &refused else { panic!("{refused}") };
+    assert!(named == "t" && *size > 2048 && refused.is_invalid_input(), "{refused}");
+    assert_eq!(producer.produce_nowait(record()).expect_err("too large").kind(), "record_too_large");
     assert_eq!(producer.send_batch(&[record()]).expect_err("too large").sent, [None]);
     // A record about 100 bytes below the limit is accepted, even if it is larger than `batch_bytes`.
     let mut small = topic.producer_builder().batch_bytes(512).acks(Acks::Appended).build().expect("a producer");
@@ -472,9 +471,9 @@ fn send_on_full_disk_returns_record_and_appends_nothing() {
         let mut producer = topic.producer().expect("a producer");
         fs.fail(Fault::once(FaultKind::Enospc).only(kind).after(fs.operations_of(kind) + passed));
         let refused = producer.produce(Record::new("v0").key("k")).expect_err("no space for a segment");
-        assert!(refused.error.is_full() && refused.error.is_retriable(), "{kind:?} {passed}: {refused}");
+        assert!(refused.is_full() && refused.is_retriable(), "{kind:?} {passed}: {refused}");
         assert_eq!((topic.metrics()[0].appends_refused, topic.metrics()[0].log_end), (1, 0), "{kind:?} {passed}");
-        assert_eq!(producer.produce(refused.into_inner()).expect("space is free again").offset, 0);
+        assert_eq!(producer.produce(Record::new("v0").key("k")).expect("space is free again").offset, 0);
         assert_eq!(values(&topic), ["v0"]);
     }
 }

@@ -476,11 +476,8 @@ fn budget_deletes_by_priority_and_age_and_spares_forever_topics() {
             break refused;
         }
     };
-    assert!(refused.error.is_full() && refused.error.is_retriable(), "{refused}");
-    assert!(
-        matches!(*refused.error, Error::StorageFull { budget: Some(limit), .. } if limit == 24 * SMALL),
-        "{refused}"
-    );
+    assert!(refused.is_full() && refused.is_retriable(), "{refused}");
+    assert!(matches!(refused, Error::StorageFull { budget: Some(limit), .. } if limit == 24 * SMALL), "{refused}");
     assert!(refused.to_string().contains("disk budget of 1572864 bytes"), "{refused}");
     assert_eq!(range(&kept).start, 0);
     // Deleting topics frees space.
@@ -502,7 +499,7 @@ fn budget_counts_unopened_topics() {
     let topic = small(&broker, "t").create().expect("created");
     let mut producer = unsynced_producer(&topic);
     let refused = (0..3 * PER_SEGMENT).find_map(|_| producer.produce(Record::new(&[b'x'; LARGE])).err());
-    assert!(refused.expect("the budget is spent").error.is_full());
+    assert!(refused.expect("the budget is spent").is_full());
     broker.housekeep().expect("housekeeping succeeds");
     producer.produce(Record::new(&[b'x'; LARGE])).expect("space is free again");
 }
@@ -512,10 +509,10 @@ fn spend_budget(broker: &Broker, topic: &Topic) -> u64 {
     let mut producer = topic.producer().expect("a producer");
     let refused = (0..200).find_map(|sent| {
         broker.housekeep().expect("housekeeping succeeds");
-        producer.produce(Record::new(&[b'x'; LARGE])).err().map(|refused| (sent, refused.error))
+        producer.produce(Record::new(&[b'x'; LARGE])).err().map(|refused| (sent, refused))
     });
     let (sent, error) = refused.expect("the budget is never spent");
-    assert!(matches!(*error, Error::StorageFull { budget: Some(_), .. }), "{error}");
+    assert!(matches!(error, Error::StorageFull { budget: Some(_), .. }), "{error}");
     sent
 }
 

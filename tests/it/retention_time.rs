@@ -170,11 +170,11 @@ fn every_producer_enforces_the_timestamp_limits() {
         let record = || Record::new("v").timestamp(Timestamp(timestamp));
         let end = topic.offsets(0).expect("the partition exists").end;
         let errors = [
-            producer.send_if_next_offset(0, end, record()).err().map(|refused| *refused.error),
-            producer.produce(record()).err().map(|refused| *refused.error),
-            producer.produce_nowait(record()).err().map(|refused| *refused.error),
+            producer.send_if_next_offset(0, end, record()).err(),
+            producer.produce(record()).err(),
+            producer.produce_nowait(record()).err(),
             producer.send_batch(&[Record::new("v"), record()]).err().map(|refused| *refused.error),
-            idempotent.produce(number, record()).err().map(|refused| *refused.error),
+            idempotent.produce(number, record()).err(),
         ];
         for error in errors {
             let expected = (!is_allowed).then_some("invalid_timestamp");

@@ -155,7 +155,7 @@ fn each_partition_has_own_offsets_and_metrics() {
     let refusal = topic.offsets(3).expect_err("0 to 2");
     assert!(matches!(&refusal, Error::UnknownPartition { partition: 3, partitions: 3, .. }), "{refusal}");
     let refused = producer.produce(Record::new("v").partition(3)).expect_err("0 to 2");
-    assert!(matches!(*refused.error, Error::UnknownPartition { partition: 3, .. }), "{refused}");
+    assert!(matches!(refused, Error::UnknownPartition { partition: 3, .. }), "{refused}");
 }
 
 #[test]
@@ -256,10 +256,7 @@ fn batch_buffered_before_limits_were_lowered_is_accepted() {
         assert_eq!(ticket.wait().expect("appended"), 70 + index);
     }
     assert_eq!(values(&topic).len(), 90);
-    assert_eq!(
-        producer.produce(Record::new(&[b'x'; 20_000])).expect_err("too large now").error.kind(),
-        "record_too_large"
-    );
+    assert_eq!(producer.produce(Record::new(&[b'x'; 20_000])).expect_err("too large now").kind(), "record_too_large");
     filler.produce(Record::new("next")).expect("sent");
     assert_eq!(values(&topic).len(), 91);
 }
@@ -360,7 +357,7 @@ fn existing_producer_uses_added_partitions() {
     assert_eq!(all, [0, 1, 2, 3, 4], "{sent:?}");
     assert_eq!(producer.produce(Record::new("v").partition(4)).expect("sent").offset, 1);
     let refused = producer.produce(Record::new("v").partition(5)).expect_err("0 to 4");
-    assert!(matches!(*refused.error, Error::UnknownPartition { partitions: 5, .. }), "{refused}");
+    assert!(matches!(refused, Error::UnknownPartition { partitions: 5, .. }), "{refused}");
     assert_eq!(drain(&mut consumer).len(), 7, "Topic::consumer reads the added partitions");
     assert_eq!(values(&topic).len(), 7);
     topic.producer().expect("a producer").flush().expect("flushed");
@@ -426,9 +423,8 @@ fn delete_removes_files_and_fails_all_open_handles() {
     assert!(!fs.files().iter().any(|path| path.to_string_lossy().contains(&topic.id().to_string())), "files are left");
     let is_told = |error: &Error| matches!(error, Error::TopicDeleted { topic } if topic == "t");
     let refused = producer.produce(Record::new("late")).expect_err("deleted");
-    assert!(is_told(&refused.error), "{refused}");
-    assert_eq!(refused.into_inner().value_bytes(), Some(&b"late"[..]));
-    assert!(is_told(&producer.produce_nowait(Record::new("late")).expect_err("deleted").error));
+    assert!(is_told(&refused), "{refused}");
+    assert!(is_told(&producer.produce_nowait(Record::new("late")).expect_err("deleted")));
     let refused = ticket.wait().expect_err("deleted");
     assert!(is_told(&refused.error), "{refused}");
     let record = refused.record.expect("it comes back");
@@ -455,7 +451,7 @@ fn delete_removes_files_and_fails_all_open_handles() {
     let anew = small_topic(&broker, "t");
     assert_ne!(anew.id(), topic.id());
     assert_eq!(unsynced_producer(&anew).produce(Record::new("new")).expect("sent").offset, 0);
-    assert!(is_told(&producer.produce(Record::new("late")).expect_err("deleted").error));
+    assert!(is_told(&producer.produce(Record::new("late")).expect_err("deleted")));
     drop((producer, consumer, holding, topic));
     assert_eq!((values(&anew), values(&kept)), (vec!["new".to_owned()], vec!["v0".to_owned()]));
     drop((anew, kept));
@@ -509,7 +505,7 @@ fn sends_racing_with_delete_end_with_topic_deleted() {
                 thread::spawn(move || {
                     loop {
                         if let Err(refused) = producer.produce(Record::new(&[b'x'; 9_000])) {
-                            return refused.error;
+                            return refused;
                         }
                     }
                 })
@@ -519,7 +515,7 @@ fn sends_racing_with_delete_end_with_topic_deleted() {
         broker.delete_topic("t").expect("deleted");
         for sender in senders {
             let told = join_thread("the sender ends", sender);
-            assert!(matches!(*told, Error::TopicDeleted { .. }), "{told}");
+            assert!(matches!(told, Error::TopicDeleted { .. }), "{told}");
         }
         if cfg!(windows) {
             // A file that is open or mapped can keep its directory.

@@ -319,19 +319,6 @@ fn split_separates_code_from_literals_and_comments() {
 }
 
 #[test]
-fn question_mark_on_a_borrowing_send_is_found_in_examples() {
-    let source = concat!(
-        "/// producer.send(Record::new(&line).key(key()))?;\n",
-        "/// producer.produce(Record::new(&line))?;\n",
-        "/// topic.producer()?.send(Record::new(&line)).unwrap_err();\n",
-        "/// typed.send(TypedRecord::new(&order))?;\n",
-        "producer.send(Record::new(&line))?;\n"
-    );
-    let files = [("README.md", "batch.push(&mut producer, Record::new(&line))?;\n"), ("src/lib.rs", source)];
-    expect(borrowing_sends, &files, &["README.md:1", "src/lib.rs:1"]);
-}
-
-#[test]
 fn seeded_bug_that_no_step_tries_is_found() {
     let files = [
         ("src/a.rs", "seeded_bug!(\"tried\");\nseeded_bug!(\"misplaced\") || seeded_bug!(\"unlisted\");\n"),

@@ -438,12 +438,16 @@ impl JobSource for Reachable<'_> {
 /// Acts on a job. A remote handle does not say which topics it has, so a key without a topic means first of all those that the
 /// queue's consumers read.
 fn job_of_consumers_first(control: &Control<'_>, key: &JobKey, action: JobAction) -> Result<Option<JobInfo>> {
-    let read =
-        Vec::from_iter(control.lines.iter().filter(|line| control.queue.has_consumers_in(line.topic().id())).cloned());
-    if read.is_empty() || read.len() == control.lines.len() || matches!(key, JobKey::Position { topic: Some(_), .. }) {
+    let read = Vec::from_iter(
+        control.partitions.iter().filter(|partition| control.queue.has_consumers_in(partition.topic().id())).cloned(),
+    );
+    if read.is_empty()
+        || read.len() == control.partitions.len()
+        || matches!(key, JobKey::Position { topic: Some(_), .. })
+    {
         return control.job(key, action);
     }
-    let narrow = Control { lines: &read, dead_letters: control.dead_letters.clone(), ..*control };
+    let narrow = Control { partitions: &read, dead_letters: control.dead_letters.clone(), ..*control };
     match narrow.job(key, action)? {
         None if matches!(key, JobKey::Id(_)) => control.job(key, action),
         job => Ok(job),
@@ -465,11 +469,12 @@ fn with_open_queue<R: Default>(
         return Ok(R::default());
     }
     // The stored settings of workers take precedence over these.
-    let lines = queue.open_partitions(&sources, &Rules::of_share_group(&broker.group_config(name)), Start::Earliest)?;
+    let partitions =
+        queue.open_partitions(&sources, &Rules::of_share_group(&broker.group_config(name)), Start::Earliest)?;
     let open = |(topic, _): &(TopicName, _)| queue.dead_letters(topic.clone(), &sources, caller.clone());
     let result = act(&Control {
         queue: &queue,
-        lines: &lines,
+        partitions: &partitions,
         dead_letters: topics.dead_letters.iter().map(open).collect(),
         caller,
     });

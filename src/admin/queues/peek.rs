@@ -127,9 +127,9 @@ pub(super) fn activity(broker: &Broker, name: &str, share_members: &SortedMap<Ho
     queue.store_deaths();
     let mut held: SortedMap<Option<Holder>, u64> = SortedMap::new();
     for partition in queue.partitions() {
-        let jobs = activity.jobs.entry(partition.partition().log().partition_key()).or_default();
-        jobs.extend(partition.census().backing_off().into_iter().map(|offset| (offset, JobStatus::Waiting)));
-        for (offset, holder) in partition.census().running() {
+        let jobs = activity.jobs.entry(partition.log().partition_key()).or_default();
+        jobs.extend(partition.backing_off().into_iter().map(|offset| (offset, JobStatus::Waiting)));
+        for (offset, holder) in partition.running_jobs() {
             jobs.insert(offset, JobStatus::Running);
             *held.entry(holder).or_default() += 1;
         }

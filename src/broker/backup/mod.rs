@@ -27,7 +27,6 @@ use crate::broker::backup::files::{Files, read_optional};
 use crate::broker::backup::partition::PartitionCopy;
 use crate::broker::backup::target::Target;
 use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS};
-use crate::broker::partition::producer_state::table;
 use crate::broker::topic::context::is_node_dir;
 use crate::broker::topic::data_dir::{self, LOCK, TOPICS};
 use crate::broker::topic::leader_epoch::EPOCH_MARKER;

@@ -47,13 +47,6 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// does not commit the command.
     fn change(&self, shard: ShardKey, change: ControlCommand) -> Result<bool>;
 
-    /// Proposes several commands, each to the Raft group whose key it is paired with, and blocks until all are done.
-    /// This is not atomic: after an error, some of them may have been applied.
-    ///
-    /// # Errors
-    /// The errors of [`change`](Self::change).
-    fn change_all(&self, changes: Vec<(ShardKey, ControlCommand)>) -> Result<()>;
-
     /// Returns what this broker needs to open `partition`, such as its state in the last Raft snapshot. `place`
     /// identifies the same partition by topic ID.
     fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica;

@@ -339,14 +339,6 @@ impl State {
     }
 }
 
-/// Blocks until this node has all records that were committed to the partition before the call.
-///
-/// # Errors
-/// [`Error::Timeout`].
-pub(crate) fn catch_up(partition: &Arc<Partition>) -> Result<()> {
-    committed_ends(&[partition])?.into_iter().try_for_each(|end| partition.wait_until_applied(end))
-}
-
 /// Returns the offset after the records that were committed to each partition before the call. Blocks.
 ///
 /// # Errors

@@ -472,7 +472,7 @@ mod tests {
         }
         disk.fail(DiskFault::once(FaultKind::Eio).only(OpKind::Remove));
         orders.partition(0).expect("there").discard().expect_err("it stops halfway");
-        let fetched = broker.cluster().expect("a cluster").node().expect("a member").fetch((orders.id().0, 0), 0, 1);
+        let fetched = broker.cluster().expect("a cluster").node().fetch((orders.id().0, 0), 0, 1);
         assert!(fetched.is_err(), "{fetched:?}");
     }
 }

@@ -91,7 +91,6 @@ async fn start(node: &Arc<Node>, identity: &Identity, shard: ShardId) -> Result<
     let stager = Some(Stager {
         registry: Arc::clone(node.registry()),
         state: Arc::clone(state),
-        metadata: Arc::clone(&node.shard(0).state),
         bytes_min: node.config().staged_bytes_min,
     });
     wal.track_applied(shard, state.applied());

@@ -26,8 +26,6 @@ const ROOM_BYTES: u64 = 512 << 20;
 pub(crate) struct Stager {
     pub(crate) registry: Arc<Registry>,
     pub(crate) state: Arc<ShardState>,
-    /// The state of the metadata shard.
-    pub(crate) metadata: Arc<ShardState>,
     pub(crate) bytes_min: usize,
 }
 

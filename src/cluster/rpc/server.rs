@@ -240,10 +240,9 @@ mod tests {
             let (mut greedy, stream) = duplex(1 << 20);
             let address = SocketAddr::from(([127, 0, 0, 1], 1));
             let serving = Arc::clone(&service);
-            let room = std::array::from_fn(|_| Arc::new(Semaphore::new(1)));
-            tokio::spawn(async move {
-                serve_connection(Box::new(stream), address, serving, &PeerSecurity::Insecure, &room).await
-            });
+            tokio::spawn(
+                async move { serve_connection(Box::new(stream), address, serving, &PeerSecurity::Insecure).await },
+            );
             client_handshake(&mut greedy, Hello { cluster: 0, node: 0 }, "").await.unwrap().unwrap();
             let (reading, writing) = split(greedy);
             let (outbox, batches) = unbounded_channel();

@@ -272,8 +272,8 @@ mod tests {
 
         /// Returns the request with which the first member assigns `node` its identity.
         fn place(&self, node: NodeId) -> Request {
-            let charter = PlainBootstrapConfig { cluster: 7, shards: 2, node };
-            Request::Bootstrap { charter, initial_members: self.0.clone() }
+            let config = BootstrapConfig { cluster: 7, layout: crate::common::shard_layout::Layout::new(2), node };
+            Request::BootstrapWithLayout { config, initial_members: self.0.clone() }
         }
 
         /// Sends a request to `node`, as the first member did before it lost its disk. Returns whether the response was
@@ -313,7 +313,7 @@ mod tests {
     fn initial_member_with_identity_does_not_ask_to_join() {
         let initial_members = Founders::new();
         let brokers = [0, 1, 2].map(|at| initial_members.open(at));
-        let nodes = brokers.each_ref().map(|it| Arc::clone(it.cluster().expect("a cluster").node().expect("a member")));
+        let nodes = brokers.each_ref().map(|it| Arc::clone(it.cluster().expect("a cluster").node()));
         let asking = async {
             while nodes.iter().any(|node| node.members().is_empty()) {
                 tokio::time::sleep(ROUND).await;

@@ -20,7 +20,7 @@ fn open() -> (Broker, Arc<Node>, Arc<Partition>) {
     let cluster = ClusterConfig::new("a", "127.0.0.1:0").shards(1).insecure();
     let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
     let partition = Arc::clone(broker.topic("t").create().expect("made").partition(0).expect("it has one"));
-    let node = Arc::clone(broker.cluster().expect("a cluster").node().expect("a member"));
+    let node = Arc::clone(broker.cluster().expect("a cluster").node());
     (broker, node, partition)
 }
 

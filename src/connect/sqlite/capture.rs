@@ -17,9 +17,9 @@ use crate::connect::sqlite::layout::{EventWriter, Layout};
 use crate::connect::sqlite::lineage::Lineages;
 use crate::connect::sqlite::message::{Budget, Message};
 use crate::connect::sqlite::migration::{Resend, Step};
-use crate::connect::sqlite::outbox::{START_AGAIN, STEP_ROWS};
+use crate::connect::sqlite::outbox::START_AGAIN;
 use crate::connect::sqlite::own_triggers::OwnTriggers;
-use crate::connect::sqlite::snapshot::{Chunk, Copied, copy_step};
+use crate::connect::sqlite::snapshot::{Chunk, Copied};
 use crate::connect::sqlite::syntax::tokenize;
 use crate::connect::sqlite::table_states::{TableStates, qualified};
 use crate::platform::time::Deadline;
@@ -171,7 +171,7 @@ impl Capture {
         triggers: &OwnTriggers,
         is_requested: bool,
     ) -> Result<Option<Step>, Failure> {
-        let Some(mut layout) = Layout::read(database, name, triggers)? else { return Ok(None) };
+        let Some(layout) = Layout::read(database, name, triggers)? else { return Ok(None) };
         let old = match self.current.iter().find(|(_, old)| old.table.eq_ignore_ascii_case(name)) {
             None => self.former_layout(database, name)?,
             old => old,
@@ -275,21 +275,6 @@ impl Capture {
             }
         }
         Ok(chunks)
-    }
-
-    /// Continues the snapshots in the table of changes until `deadline`, by at least one step. Call it in a write transaction.
-    pub(super) fn copy(&mut self, database: &Database, deadline: Deadline) -> rusqlite::Result<()> {
-        loop {
-            let Some((id, layout)) = self.pending().next() else { return Ok(()) };
-            let rows = copy_step(database, &self.installation.statements(id, layout))?;
-            if rows < STEP_ROWS {
-                self.with_cursor.remove(&id);
-            }
-            self.copied_rows += rows.unsigned_abs();
-            if deadline.left().is_none() {
-                return Ok(());
-            }
-        }
     }
 
     /// Returns the progress of the snapshots, or `None` if they are complete.

@@ -84,7 +84,7 @@ impl Installation {
         all.push(statements.create_seal());
         all.extend(match resend {
             Resend::Nothing => Vec::new(),
-            Resend::OneRow => vec![statements.copy(false, 1)],
+            Resend::OneRow => vec![statements.log_first_row()],
             Resend::Rows => vec![statements.create_key_table("cursor")],
             Resend::TruncateAndRows => vec![statements.create_key_table("cursor"), statements.log_truncate()],
         });

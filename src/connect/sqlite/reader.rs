@@ -58,8 +58,6 @@ pub(super) struct Reader {
     older_events: OlderEvents,
     /// The version of the schema at the last look or write.
     schema_version: Option<i64>,
-    /// Whether every node that may run the pipeline can read a checkpoint of version 2. If not, only claimed rows are read.
-    reads_unclaimed: bool,
     /// Whether the pipeline's checkpoint has the outbox's identity.
     is_known: bool,
     /// Whether a round has ended in this session.
@@ -94,7 +92,6 @@ impl Reader {
             schedule: Schedule::new(),
             older_events: OlderEvents::default(),
             schema_version: None,
-            reads_unclaimed,
             is_known,
             has_read: false,
             has_news: true,
@@ -188,7 +185,7 @@ impl Reader {
         if is_outdated && self.schedule.waits_for_migrations() || self.schedule.resting_until().left().is_some() {
             return Ok(None);
         }
-        let readable = if self.reads_unclaimed { self.state.head } else { self.state.claimed };
+        let readable = self.state.head;
         match self.write(Some(&requests)) {
             // A sink on the same database may be waiting for the end of a source transaction of the last session.
             Err(failure) if !self.has_read && self.read.id < readable && self.is_locked_out(&failure) => {
@@ -225,14 +222,13 @@ impl Reader {
         let State { head, claimed, .. } = self.state;
         let mut round = Round { end: head.max(claimed).max(self.read.id), chunks: Vec::new() };
         let (has_rows, mut has_news) = (self.read.id < round.end, false);
-        if has_requests || !self.reads_unclaimed && claimed < head {
+        if has_requests {
             return Ok(Next::Write);
         }
         if let Some(capture) = capture {
             has_news = capture.states.has_news || capture.is_copying();
             if capture.is_outdated
                 || !capture.retries.is_empty()
-                || !self.reads_unclaimed && capture.is_copying()
                 || (has_rows || has_news) && capture.has_urgent_suspects(database)?
             {
                 return Ok(Next::Write);
@@ -273,9 +269,6 @@ impl Reader {
             }
             if is_reviewed && !capture.is_outdated {
                 capture.check_suspects(database, Deadline::after(WRITE_SLICE))?;
-            }
-            if requests.is_some() && !self.reads_unclaimed {
-                capture.copy(database, Deadline::after(WRITE_SLICE))?;
             }
         }
         state.claimed = outbox.claim(database)?;

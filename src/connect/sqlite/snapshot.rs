@@ -8,11 +8,9 @@
 use rusqlite::params_from_iter;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 
-use crate::connect::sql::identifier::Quoted;
 use crate::connect::sqlite::database::Database;
 use crate::connect::sqlite::layout::{EventWriter, FIXED_COLUMNS};
 use crate::connect::sqlite::message::{Budget, Message};
-use crate::connect::sqlite::outbox::STEP_ROWS;
 use crate::connect::sqlite::triggers::Statements;
 
 /// How far the snapshots have come. They run in the order of their layouts' IDs.
@@ -75,18 +73,6 @@ impl Chunk {
         }
         Ok(Self { messages, copied: Copied { layout, key: None } })
     }
-}
-
-/// Copies the next rows into the table of changes, and returns how many. Fewer than [`STEP_ROWS`] are the last.
-pub(super) fn copy_step(database: &Database, statements: &Statements<'_>) -> rusqlite::Result<i64> {
-    let cursor = Quoted(&statements.name("cursor")).to_string();
-    let has_cursor = database.integer(&format!("SELECT count(*) FROM {cursor}"))? > 0;
-    let rows = database.connection.prepare_cached(&statements.copy(has_cursor, STEP_ROWS))?.execute([])? as i64;
-    match rows {
-        STEP_ROWS => statements.move_cursor().iter().try_for_each(|sql| database.run(sql))?,
-        _ => database.connection.execute_batch(&format!("DROP TABLE {cursor}"))?,
-    }
-    Ok(rows)
 }
 
 /// Appends a value's type, its length and its bytes.

@@ -264,12 +264,9 @@ impl Statements<'_> {
         format!("SELECT ?1, {}, 'r', ?2, {values} {} LIMIT {limit}", self.id, self.rows_after(after))
     }
 
-    /// Returns the statement that copies the next rows of the snapshot: the first, or those after the table `cursor`.
-    pub(super) fn copy(&self, has_cursor: bool, limit: i64) -> String {
-        // The `+` removes the column's affinity, with which SQLite would seek only the key's first column.
-        let last = (0..self.layout.key.len()).map(|at| format!("(SELECT +v{at} FROM {})", self.quoted("cursor")));
-        let log = self.log("r", &[self.key_of("t"), self.row()].concat());
-        format!("{log} {} LIMIT {limit}", self.rows_after(has_cursor.then(|| last.collect())))
+    /// Returns the statement that logs the first row again.
+    pub(super) fn log_first_row(&self) -> String {
+        format!("{} {} LIMIT 1", self.log("r", &[self.key_of("t"), self.row()].concat()), self.rows_after(None))
     }
 
     /// Returns the clauses that select the rows after the key `last`, or all rows, in key order.
@@ -288,15 +285,6 @@ impl Statements<'_> {
             conditions.join(" AND "),
             collated(&key)
         )
-    }
-
-    /// Returns the statements that set the table `cursor` to the key that [`copy`](Self::copy) has copied last.
-    pub(super) fn move_cursor(&self) -> [String; 2] {
-        let (cursor, key, changes) = (self.quoted("cursor"), value_columns(self.layout.key.len()), self.changes());
-        [
-            format!("DELETE FROM {cursor}"),
-            format!("INSERT INTO {cursor} SELECT {key} FROM {changes} ORDER BY id DESC LIMIT 1"),
-        ]
     }
 
     /// Returns the start of a statement that logs `values`.
@@ -366,12 +354,7 @@ mod tests {
         let layout = Layout { table: "t".into(), key, ..Layout::default() };
         let statements = Statements { layout: &layout, id: 1, prefix: "" };
         let database = rusqlite::Connection::open_in_memory().unwrap();
-        let tables = "CREATE TABLE t (a TEXT, b INT, PRIMARY KEY (a COLLATE NOCASE, b));
-                      CREATE TABLE changes (layout, op, v0, v1);";
-        database.execute_batch(&(tables.to_owned() + &statements.create_key_table("cursor"))).unwrap();
-        let explain = format!("EXPLAIN QUERY PLAN {}", statements.copy(true, STEP_ROWS));
-        let plan: String = database.query_row(&explain, [], |row| row.get(3)).unwrap();
-        assert!(plan.contains("((a,b)>(?,?))"), "{plan}");
+        database.execute_batch("CREATE TABLE t (a TEXT, b INT, PRIMARY KEY (a COLLATE NOCASE, b))").unwrap();
         let explain = format!("EXPLAIN QUERY PLAN {}", statements.select_rows(true, 1));
         let plan: String = database.query_row(&explain, (0, 0, "a", 1), |row| row.get(3)).unwrap();
         assert!(plan.contains("((a,b)>(?,?))"), "{plan}");

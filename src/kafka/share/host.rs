@@ -205,10 +205,10 @@ impl QueueHost {
         };
         let Some(queue) = self.queue(group) else { return false };
         let holder = self.holder(member);
-        for line in partitions.iter().filter_map(|place| queue.partition(*place)) {
-            line.share_locks().release_all(holder);
+        for partition in partitions.iter().filter_map(|place| queue.partition(*place)) {
+            partition.release_all_of(holder);
             // `sweep` retries after a failure.
-            let _ = queue.remove_failed(&line);
+            let _ = queue.remove_failed(&partition);
         }
         queue.changed.notify_all();
         if let Some(hosted) = self.hosted.lock().get_mut(group) {
@@ -228,9 +228,9 @@ impl QueueHost {
                 continue;
             }
             // The next sweep retries after a failure.
-            let lines = queue.partitions();
-            lines.iter().for_each(|line| drop(queue.remove_failed(line)));
-            queue.maintain(&lines, true);
+            let partitions = queue.partitions();
+            partitions.iter().for_each(|partition| drop(queue.remove_failed(partition)));
+            queue.maintain(&partitions, true);
             self.close_if_unused(&queue);
         }
     }
@@ -242,7 +242,7 @@ impl QueueHost {
             !hosted.members.is_empty()
         };
         let is_fetched = self.hosted.lock().get_mut(group).is_some_and(has_members);
-        if is_fetched || queue.partitions().iter().any(|line| line.share_locks().has_pending_jobs()) {
+        if is_fetched || queue.partitions().iter().any(|partition| partition.has_pending_jobs()) {
             return;
         }
         queue.copy_now();
@@ -262,16 +262,19 @@ impl QueueHost {
         partitions: &[TopicIdPartition],
         timeout: Duration,
     ) -> Duration {
-        let lines: Vec<_> = partitions.iter().filter_map(|place| queue.partition(*place)).collect();
-        let next_tick = || lines.iter().filter_map(|line| line.dispatch().next_tick()).min().unwrap_or(Duration::MAX);
+        let queue_partitions: Vec<_> = partitions.iter().filter_map(|place| queue.partition(*place)).collect();
+        let next_tick =
+            || queue_partitions.iter().filter_map(|partition| partition.next_tick()).min().unwrap_or(Duration::MAX);
         let tick = next_tick();
         let timeout = timeout.min(tick.saturating_sub(queue.context.clock.uptime()));
-        let appended = lines.iter().map(|line| line.partition().visibility_notify(Visibility::APPENDED));
+        let appended =
+            queue_partitions.iter().map(|partition| partition.source().visibility_notify(Visibility::APPENDED));
         let mut waiting: Vec<_> = appended.chain([&*queue.changed]).map(Waiting::new).collect();
         let news = poll_fn(|cx| {
             arm_all(&mut waiting, cx.waker());
             let is_closing = !self.hosted.lock().contains_key(queue.membership.group());
-            let has_news = is_closing || next_tick() < tick || lines.iter().any(|line| line.dispatch().may_have_work());
+            let has_news =
+                is_closing || next_tick() < tick || queue_partitions.iter().any(|partition| partition.may_have_work());
             if has_news { Poll::Ready(()) } else { Poll::Pending }
         });
         if task.completes(timeout, news).await { Duration::ZERO } else { timeout }
@@ -289,43 +292,44 @@ fn acquire(
 ) -> Vec<(TopicIdPartition, Result<Acquired, Refusal>)> {
     let config = broker.group_config(queue.membership.group());
     let rules = Rules::of_share_group(&config);
-    let (mut results, mut lines) = (Vec::new(), Vec::new());
+    let (mut results, mut queue_partitions) = (Vec::new(), Vec::new());
     let mut opened: SortedMap<TopicId, Result<()>> = SortedMap::new();
     for &(topic, partition) in partitions {
-        let line = queue.partition((topic, partition)).map(Ok).unwrap_or_else(|| {
+        let queue_partition = queue.partition((topic, partition)).map(Ok).unwrap_or_else(|| {
             opened.entry(topic).or_insert_with(|| open_topic(broker, queue, topic, &rules, &config)).clone()?;
             // The partition is new, and this node has not learned of it yet.
             queue.partition((topic, partition)).ok_or_else(|| Error::UnknownTopic { topic: topic.to_string() })
         });
-        match line {
-            Ok(line) => lines.push(((topic, partition), line)),
+        match queue_partition {
+            Ok(queue_partition) => queue_partitions.push(((topic, partition), queue_partition)),
             Err(error) => results.push(((topic, partition), Err(Refusal::in_partition(&error)))),
         }
     }
-    let unsynced: Vec<_> = lines.iter().filter_map(|(_, line)| line.dispatch().to_be_synced()).collect();
+    let unsynced: Vec<_> =
+        queue_partitions.iter().filter_map(|(_, queue_partition)| queue_partition.to_be_synced()).collect();
     if unsynced.len() > 1 {
         // One fsync can serve all partitions. `acquire` reports a partition that has failed.
         sync_all(&unsynced);
     }
-    let (places, lines): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
-    for line in &lines {
-        line.set_rules(&rules);
-        line.intake().scan(Blocking::Allowed);
+    let (places, queue_partitions): (Vec<_>, Vec<_>) = queue_partitions.into_iter().unzip();
+    for queue_partition in &queue_partitions {
+        queue_partition.set_rules(&rules);
+        queue_partition.scan(Blocking::Allowed);
     }
-    queue.maintain(&lines, false);
-    let mut acquired: Vec<Result<Vec<Taken>>> = lines.iter().map(|_| Ok(Vec::new())).collect();
-    by_priority(&Vec::from_iter(&lines), |at, floor| {
+    queue.maintain(&queue_partitions, false);
+    let mut acquired: Vec<Result<Vec<Taken>>> = queue_partitions.iter().map(|_| Ok(Vec::new())).collect();
+    by_priority(&Vec::from_iter(&queue_partitions), |at, floor| {
         if budget.is_spent() {
             return false;
         }
-        let line = &lines[at];
+        let queue_partition = &queue_partitions[at];
         // Failed jobs count against the partition's limit. They are retried after an error, and delay no others.
-        let _ = queue.remove_failed(line);
+        let _ = queue.remove_failed(queue_partition);
         match (
-            line.share_locks().acquire(holder, &mut budget, floor, config.share_record_lock_duration),
+            queue_partition.acquire(holder, &mut budget, floor, config.share_record_lock_duration),
             &mut acquired[at],
         ) {
-            (Ok(taken), _) if taken.is_empty() => drop(queue.remove_failed(line)),
+            (Ok(taken), _) if taken.is_empty() => drop(queue.remove_failed(queue_partition)),
             (Ok(taken), Ok(earlier)) => earlier.extend(taken),
             (Ok(taken), failed) => *failed = Ok(taken),
             // The start offset was set beyond the end of the log, which has yet to reach it.
@@ -408,8 +412,11 @@ async fn acknowledge(
     let apply = |(place, acknowledgements): &(TopicIdPartition, Vec<Acknowledgement>)| {
         let not_fetched =
             || Refusal::new(error_code::INVALID_RECORD_STATE, "the member holds no record of the partition");
-        let line = queue.partition(*place).ok_or_else(not_fetched);
-        (*place, line.and_then(|line| acknowledge_partition(queue, &line, holder, acknowledgements, config)))
+        let partition = queue.partition(*place).ok_or_else(not_fetched);
+        (
+            *place,
+            partition.and_then(|partition| acknowledge_partition(queue, &partition, holder, acknowledgements, config)),
+        )
     };
     let applied: Vec<_> = task.block_on_work(|| partitions.iter().map(apply).collect()).await;
     queue.changed.notify_all();
@@ -421,7 +428,7 @@ async fn acknowledge(
 /// Applies the acknowledgements for one partition. Returns the offset up to which to fsync the queue's state topic.
 fn acknowledge_partition(
     queue: &OpenQueue,
-    line: &QueuePartition,
+    partition: &QueuePartition,
     holder: Holder,
     acknowledgements: &[Acknowledgement],
     config: &GroupConfig,
@@ -430,15 +437,15 @@ fn acknowledge_partition(
         let message = "share.renew.acknowledge.enable is false for this group, so a lock cannot be renewed";
         return Err(Refusal::new(error_code::INVALID_RECORD_STATE, message));
     }
-    if line.share_locks().frees_id(holder) {
-        queue.drop_duplicates(line);
+    if partition.holder_frees_id(holder) {
+        queue.drop_duplicates(partition);
     }
-    let acknowledged = line.share_locks().acknowledge(holder, acknowledgements, config.share_record_lock_duration);
+    let acknowledged = partition.acknowledge(holder, acknowledgements, config.share_record_lock_duration);
     match acknowledged.map_err(|error| Refusal::in_partition(&error))? {
         Acknowledged::Applied { end, accepted } => {
             queue.counters.acked.add(accepted);
             let has_reject = acknowledgements.iter().any(|it| it.verdict == Verdict::Reject);
-            match queue.remove_failed(line) {
+            match queue.remove_failed(partition) {
                 // The reject may not be durable. The write is retried in any case.
                 Err(error) if has_reject => Err(Refusal::in_partition(&error)),
                 _ => Ok(end),

@@ -2,8 +2,6 @@
 //! assignor or protocol, and what admin requests report. The expected values are from `GroupMetadataManager` and
 //! `GroupCoordinatorService`.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use super::groups::{ask, beat, broker, consumer, joining, poll, syncing};
@@ -13,13 +11,9 @@ use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
 use crate::broker::group::state_machine::GroupState;
-use crate::broker::partition::append_request::{AppendRequest, Completion};
-use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::clients::consumer::Consumer;
 use crate::common::config::{Assignor, Start};
-use crate::common::error::Result;
-use crate::common::shard_layout::ShardKey;
-use crate::common::types::{self, Offset, Timestamp, TopicIdPartition};
+use crate::common::types::Timestamp;
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::testing::run;
 use crate::kafka::group::classic::Caller;

@@ -62,57 +62,47 @@ impl Rules {
     }
 }
 
-part! {
-    /// Serves the members of a share group from a partition.
-    ShareLocks, share_locks
-}
-
-impl ShareLocks<'_> {
+impl QueuePartition {
     /// Delivers ready jobs of at least the priority `floor` to `holder` for the time `lock`, and subtracts them from
     /// `budget`.
     ///
     /// # Errors
-    /// As [`take`](super::take::Dispatch::take).
+    /// As [`take`](crate::queue::partition::state::QueuePartition::take).
     pub(crate) fn acquire(&self, holder: Holder, budget: &mut Budget, floor: i8, lock: Duration) -> Result<Vec<Taken>> {
         self.topic().check_open()?;
         if self.jobs.lock().is_paused {
             return Ok(Vec::new());
         }
-        let problem = self.load(budget).err().or(self.rows().load_parked(budget.records, budget.bytes, floor).err());
+        let problem = self.load_for_share(budget).err().or(self.load_parked(budget.records, budget.bytes, floor).err());
         let (mut jobs, now) = self.lock_and_tick();
         let mut left = *budget;
         let chosen = select(&jobs, &mut left, floor, Recipient::ShareConsumer(holder));
-        if self.dispatch().must_sync_ids(&mut jobs, &chosen) {
+        if self.must_sync_ids(&mut jobs, &chosen) {
             drop(jobs);
-            self.committer().sync_ids()?;
+            self.sync_ids()?;
             return self.acquire(holder, budget, floor, lock);
         }
-        let taken = self.dispatch().deliver(
-            &mut jobs,
-            chosen,
-            now..now.saturating_add(lock),
-            Recipient::ShareConsumer(holder),
-            problem,
-        )?;
+        let taken =
+            self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), Recipient::ShareConsumer(holder), problem)?;
         *budget = left;
-        self.dispatch().report_if_blocked(jobs, &taken);
+        self.report_if_blocked(jobs, &taken);
         Ok(taken)
     }
 
     /// Reads from the log until the ready jobs can fill `budget`.
-    fn load(&self, budget: &Budget) -> Result<()> {
+    fn load_for_share(&self, budget: &Budget) -> Result<()> {
         let mut enough_at = None;
         loop {
-            self.dispatch().skip_deleted(self.lock_and_tick().0)?;
+            self.skip_deleted(self.lock_and_tick().0)?;
             let is_inside_batch = self.reader.lock().is_inside_batch();
             let wanted = if is_inside_batch && !budget.is_exact { usize::MAX } else { budget.records };
             let has_enough = {
                 let (mut jobs, now) = self.lock_and_tick();
-                self.outcomes().park_stragglers(&mut jobs, now);
+                self.park_stragglers(&mut jobs, now);
                 let mut has_enough_bytes = || !is_inside_batch && jobs.has_read(budget.bytes, &mut enough_at);
                 jobs.room() == 0 || jobs.state.has_ready(wanted) || has_enough_bytes()
             };
-            if has_enough || !self.intake().read_more(wanted, Blocking::Allowed, Reach::OneBatch)? {
+            if has_enough || !self.read_more(wanted, Blocking::Allowed, Reach::OneBatch)? {
                 return Ok(());
             }
         }
@@ -153,7 +143,7 @@ impl ShareLocks<'_> {
             // The loop ends at the first offset that is not a job, however wide the range is.
             for offset in jobs.state.loaded_in(first..start.min(last.saturating_add(1))).chain(first.max(start)..=last)
             {
-                if jobs.cancelled.contains(&(holder, offset)) {
+                if jobs.overruled.has(holder, offset) {
                     continue;
                 }
                 let is_repeated = verdicts.last().is_some_and(|(previous, _)| *previous >= offset);
@@ -174,7 +164,7 @@ impl ShareLocks<'_> {
         let is_answered = |offset| {
             acknowledgements.iter().any(|it| it.verdict != Verdict::Renew && (it.first..=it.last).contains(&offset))
         };
-        jobs.cancelled.retain(|(member, offset)| *member != holder || !is_answered(*offset));
+        jobs.overruled.remove_for(holder, is_answered);
         // The jobs of one answer get the same jitter, so that they come back together.
         let mut random = None;
         let backoff = if jobs.state.deliveries_max() < u32::MAX { Backoff::default() } else { Backoff::BRIEF };
@@ -195,12 +185,12 @@ impl ShareLocks<'_> {
                 Verdict::Renew => jobs.state.extend(offset, now.saturating_add(lock)),
             }
         }
-        self.outcomes().park_stragglers(&mut jobs, now);
+        self.park_stragglers(&mut jobs, now);
         Ok(Acknowledged::Applied { end, accepted: accepted.len() as u64 })
     }
 
     /// Returns whether `holder` has a job that [frees its ID](frees_id).
-    pub(crate) fn frees_id(&self, holder: Holder) -> bool {
+    pub(crate) fn holder_frees_id(&self, holder: Holder) -> bool {
         if self.table.read(|state| state.ids(self.row).len()) == 0 {
             return false;
         }
@@ -210,9 +200,9 @@ impl ShareLocks<'_> {
     }
 
     /// Releases all jobs that `holder` has. Jobs may fail here, so call `OpenQueue::remove_failed` afterwards.
-    pub(crate) fn release_all(&self, holder: Holder) {
+    pub(crate) fn release_all_of(&self, holder: Holder) {
         let (mut jobs, _) = self.lock_and_tick();
-        jobs.cancelled.retain(|(member, _)| *member != holder);
+        jobs.overruled.remove_for(holder, |_| true);
         let held: Vec<_> = jobs.state.acquired().filter(|(_, theirs)| *theirs == holder).collect();
         held.into_iter().for_each(|(offset, _)| jobs.state.release(offset, Reason::Dropped));
     }

@@ -11,15 +11,10 @@ use crate::queue::partition::state_machine::Count;
 use crate::queue::store::job_store::CHUNK_BYTES;
 use crate::queue::store::stored_state::Row;
 
-part! {
-    /// Counts the jobs of a partition.
-    Census, census
-}
-
-impl Census<'_> {
+impl QueuePartition {
     /// Returns the counts of ready, taken, delayed and failed jobs, and the number of records that have not been read
     /// from the log and are not known to be parked or finished.
-    pub(crate) fn count(&self) -> (Count, u64) {
+    pub(crate) fn count_jobs(&self) -> (Count, u64) {
         let (jobs, _) = self.lock_and_tick();
         let mut count = jobs.state.count();
         let first = jobs.state.first_unfinished();
@@ -29,7 +24,7 @@ impl Census<'_> {
         if !jobs.parking.lacks_letter_topic {
             count.failed += jobs.parking.failed().len();
         }
-        let log = self.partition().log();
+        let log = self.log();
         let unread = next.max(log.start())..log.visible_end(Visibility::APPENDED);
         let undone = unread.start.max(jobs.state.unread_base())..unread.end;
         let (passed, ahead) = self.read_row(|row| (row.parked.count_in(&(first..next)), row.parked.count_in(&undone)));
@@ -41,7 +36,7 @@ impl Census<'_> {
 
     /// Returns the number of unfinished jobs without reading the log, so transaction markers count too.
     pub(crate) fn stored_unfinished(&self) -> u64 {
-        let offsets = self.jobs.lock().state.first_unfinished()..self.partition().log().end();
+        let offsets = self.jobs.lock().state.first_unfinished()..self.log().end();
         self.read_row(|row| row.unparked_in(&offsets) + row.parked.len() as u64)
     }
 
@@ -50,11 +45,11 @@ impl Census<'_> {
     pub(crate) fn backlog_bytes(&self, kept: Offset) -> Result<u64> {
         self.topic().check_open()?;
         let first = self.jobs.lock().first_needed().min(kept);
-        Ok(self.partition().log().stored_bytes_from(first) + self.read_row(|row| row.chunks) * CHUNK_BYTES as u64)
+        Ok(self.log().stored_bytes_from(first) + self.read_row(|row| row.chunks) * CHUNK_BYTES as u64)
     }
 
     /// Returns the offsets of the jobs that are held, each with the share group member that holds it.
-    pub(crate) fn running(&self) -> Vec<(Offset, Option<Holder>)> {
+    pub(crate) fn running_jobs(&self) -> Vec<(Offset, Option<Holder>)> {
         self.lock_and_tick().0.state.taken().collect()
     }
 
@@ -74,9 +69,9 @@ impl Census<'_> {
     /// Counts the records from `offset` on that a `read_committed` reader would see. This may read the log, so do not
     /// call it while holding the `jobs` lock.
     fn committed_from(&self, offset: Offset) -> u64 {
-        let log = self.partition().log();
+        let log = self.log();
         let offsets = offset.max(log.start())..log.visible_end(Visibility::APPENDED);
-        self.partition().transactions().lag(log, offsets, Counted::Committed)
+        self.source().transactions().lag(log, offsets, Counted::Committed)
     }
 
     /// Returns the time since which the oldest unfinished job has been due: its record's timestamp, or the time that it
@@ -84,7 +79,7 @@ impl Census<'_> {
     ///
     /// # Errors
     /// Any error from reading the log.
-    pub(crate) fn oldest(&self) -> Result<Option<Timestamp>> {
+    pub(crate) fn oldest_job_time(&self) -> Result<Option<Timestamp>> {
         let (in_window, next, parked) = {
             let jobs = self.jobs.lock();
             let schedule = &jobs.parking.schedule;
@@ -103,24 +98,22 @@ impl Census<'_> {
             let (next, parked) = self.read_row(look);
             (jobs.state.oldest().map(|record| record.timestamp()), next, parked)
         };
-        let log = self.partition().log();
+        let log = self.log();
         let mut times = Vec::from_iter(in_window);
         for job in parked {
             // Metrics must not wait for another node.
             let loader = self.loader.try_lock().filter(|_| log.remote().is_none() || job.copy().is_some());
-            let sent = match loader
-                .map(|mut loader| self.rows().read_parked(&mut loader, job.offset, job.copy()))
-                .transpose()?
-            {
-                Some(Loaded::Record(record)) => record.timestamp(),
-                _ => job.wait.not_before,
-            };
+            let sent =
+                match loader.map(|mut loader| self.read_parked(&mut loader, job.offset, job.copy())).transpose()? {
+                    Some(Loaded::Record(record)) => record.timestamp(),
+                    _ => job.wait.not_before,
+                };
             times.push(if job.wait.follows_wall_clock() { job.wait.not_before.max(sent) } else { sent });
         }
         if let Some(next) =
             next.filter(|next| in_window.is_none() && log.remote().is_none() && self.committed_from(*next) > 0)
         {
-            let next = self.partition().transactions().next_readable(log, next.max(log.start()), LAG_SCAN_BYTES);
+            let next = self.source().transactions().next_readable(log, next.max(log.start()), LAG_SCAN_BYTES);
             times.extend(log.time_of_next(next, log.visible_end(Visibility::APPENDED))?);
         }
         Ok(times.into_iter().min())

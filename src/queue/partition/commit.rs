@@ -16,8 +16,6 @@ const COMMIT_EVERY: u64 = 64;
 /// partition, and if not. Each costs the voters of the metadata shard an fsync.
 const IDLE_COMMIT_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
-/// The time after which maintenance fsyncs job IDs that hold back the commit, or tries that again.
-pub(in crate::queue) const IDS_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// The metadata string that a queue stores with its offset commits. It distinguishes them from a consumer's commit or
 /// an offset reset in the group of the same name.
 pub(crate) const BY_QUEUE: &str = "headwater.queue";
@@ -30,12 +28,7 @@ pub(crate) enum CommitPolicy {
     AfterEnoughProgress,
 }
 
-part! {
-    /// Commits a partition's progress as the offset of the queue's consumer group.
-    Committer, committer
-}
-
-impl Committer<'_> {
+impl QueuePartition {
     /// Commits the offset of the oldest job that needs its record in the topic as the offset of the queue's consumer group, if the given
     /// [`CommitPolicy`] calls for a commit.
     ///
@@ -52,41 +45,36 @@ impl Committer<'_> {
         }
         let _in_order = self.committing.lock();
         let Some(offset) = to_be_committed() else { return };
-        let commit = Commit { topic: self.topic().id(), partition: self.partition().name().partition, offset };
+        let commit = Commit { topic: self.topic().id(), partition: self.name().partition, offset };
         let is_committed = membership.commit(&[commit], BY_QUEUE).is_ok();
-        let mut jobs = self.jobs.lock();
-        jobs.committed_at = Some(self.clock.uptime());
+        self.jobs.lock().progress.note_commit(is_committed.then_some(offset), self.clock.uptime());
         if is_committed {
-            jobs.committed = Some(offset);
-            drop(jobs);
             self.table.advance_to(self.row, offset);
         }
     }
 
     /// Fsyncs the job IDs that hold back the commit.
     pub(crate) fn sync_ids(&self) -> Result<()> {
-        self.jobs.lock().ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
+        self.jobs.lock().progress.postpone_ids_sync(self.clock.uptime());
         let Some(end) = self.unsynced_ids_end() else { return Ok(()) };
         self.table.changelog().sync_to(end).map(|()| self.note_synced(end))
     }
 
     /// Returns the offset up to which the queue's state topic must be fsynced to make all job IDs durable.
     pub(crate) fn unsynced_ids_end(&self) -> Option<Offset> {
-        self.jobs.lock().unsynced_ids.back().map(|(_, end)| *end)
+        self.jobs.lock().progress.unsynced_ids_end()
     }
 
     /// Notes that the queue's state topic is durable up to `end`.
     pub(crate) fn note_synced(&self, end: Offset) {
-        let mut jobs = self.jobs.lock();
-        jobs.unsynced_ids.retain(|(_, its_end)| *its_end > end);
-        jobs.unsynced_acks.retain(|(_, its_end)| *its_end > end);
+        self.jobs.lock().progress.note_synced(|| end);
     }
 
     /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], because job IDs may hold back its commit,
     /// it has postponed one, or jobs are due to be copied.
     pub(crate) fn next_maintenance(&self) -> Option<Duration> {
         let jobs = self.jobs.lock();
-        let ids_sync = (!jobs.unsynced_ids.is_empty()).then_some(jobs.ids_sync_at);
+        let ids_sync = jobs.progress.next_ids_sync();
         let copy = jobs.next_copy();
         drop(jobs);
         [ids_sync, copy, self.next_idle_commit()].into_iter().flatten().min()
@@ -100,29 +88,27 @@ impl Committer<'_> {
 
     /// Returns the uptime before which a pause in the work calls for no commit, if there is such a limit.
     fn idle_commit_at(&self, jobs: &Jobs) -> Option<Duration> {
-        let last = jobs.committed_at.filter(|_| self.partition().is_replicated() && !self.clock.is_manual())?;
+        let last = jobs.progress.attempted_at().filter(|_| self.source().is_replicated() && !self.clock.is_manual())?;
         let (if_read, if_not) = IDLE_COMMIT_DELAYS;
-        Some(last.saturating_add(if jobs.state.next() >= self.partition().log().end() { if_read } else { if_not }))
+        Some(last.saturating_add(if jobs.state.next() >= self.log().end() { if_read } else { if_not }))
     }
 
     /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if it has postponed a commit.
     pub(crate) fn next_idle_commit(&self) -> Option<Duration> {
-        let jobs = self.partition().is_replicated().then(|| self.jobs.lock())?;
+        let jobs = self.source().is_replicated().then(|| self.jobs.lock())?;
         self.idle_commit_at(&jobs).filter(|_| jobs.due_commit(CommitPolicy::AfterEnoughProgress, || true).is_some())
     }
 
     /// Notes the job IDs and acks that some other fsync has made durable.
     pub(super) fn forget_synced_ids(&self, jobs: &mut Jobs) {
-        let is_synced = |(_, end): &mut (Offset, Offset)| *end <= self.table.changelog().log().durable_end();
-        while jobs.unsynced_ids.pop_front_if(is_synced).is_some() {}
-        jobs.unsynced_acks.retain_mut(|ack| !is_synced(ack));
+        jobs.progress.note_synced(|| self.table.changelog().log().durable_end());
     }
 
     /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.
     pub(crate) fn first_commit(&self) -> Option<Commit> {
         let jobs = self.jobs.lock();
-        let offset = jobs.committed.is_none().then(|| jobs.first_needed())?;
-        Some(Commit { topic: self.topic().id(), partition: self.partition().name().partition, offset })
+        let offset = jobs.progress.committed().is_none().then(|| jobs.first_needed())?;
+        Some(Commit { topic: self.topic().id(), partition: self.name().partition, offset })
     }
 }
 
@@ -130,8 +116,7 @@ impl Jobs {
     /// Returns the first offset whose record the queue still needs: all earlier jobs are finished or have a durable copy.
     pub(super) fn first_needed(&self) -> Offset {
         let uncopied = self.parking.first_uncopied().filter(|_| !seeded_bug!("queue_commits_past_uncopied_job"));
-        let unsynced = self.unsynced_acks.iter().chain(self.unsynced_ids.front()).map(|(job, _)| *job);
-        unsynced.chain(uncopied).fold(self.state.first_unfinished(), Offset::min)
+        self.progress.first_held().into_iter().chain(uncopied).fold(self.state.first_unfinished(), Offset::min)
     }
 
     /// Returns the first offset that is still needed if the queue should now commit it for its consumer group, or
@@ -139,7 +124,7 @@ impl Jobs {
     fn due_commit(&self, eagerness: CommitPolicy, may_commit_idle: impl FnOnce() -> bool) -> Option<Offset> {
         let prefix = self.first_needed();
         // Always make the first commit: it creates the group, which retention may have to wait for.
-        let Some(committed) = self.committed else { return Some(prefix) };
+        let Some(committed) = self.progress.committed() else { return Some(prefix) };
         let behind = prefix.saturating_sub(committed);
         let has_ready = self.state.ready_len() + self.parking.schedule.ready_len() > 0;
         let is_idle = self.state.len() == 0 || (self.state.oldest().is_none() && !has_ready);

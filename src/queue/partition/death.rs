@@ -43,14 +43,16 @@ impl Death<'_> {
     }
 }
 
-/// Does step 1, without an fsync, for the jobs of `lines` that have failed for good (DEATH-3).
-pub(crate) fn store_deaths(lines: &[Arc<QueuePartition>]) {
-    lines.iter().for_each(|line| store_deaths_in(line, &line.deaths().unstored(), || lines.to_vec()));
+/// Does step 1, without an fsync, for the jobs of `partitions` that have failed for good (DEATH-3).
+pub(crate) fn store_deaths(partitions: &[Arc<QueuePartition>]) {
+    partitions
+        .iter()
+        .for_each(|partition| store_deaths_in(partition, &partition.unstored_deaths(), || partitions.to_vec()));
 }
 
-/// Does the same for the jobs at `offsets` of `line`. `all` returns the queue's partitions. Waits for no disk or node.
+/// Does the same for the jobs at `offsets` of `partition`. `all` returns the queue's partitions. Waits for no disk or node.
 pub(crate) fn store_deaths_in(
-    line: &QueuePartition,
+    partition: &QueuePartition,
     offsets: &[Offset],
     all: impl FnOnce() -> Vec<Arc<QueuePartition>>,
 ) {
@@ -58,27 +60,22 @@ pub(crate) fn store_deaths_in(
         return;
     }
     // The duplicates that were sent before a death must not inherit its ID.
-    if line.deaths().may_free_id(offsets) {
-        let same_topic = all().into_iter().filter(|other| other.topic().id() == line.topic().id());
-        same_topic.for_each(|other| other.intake().scan_without_waiting());
+    if partition.may_free_id(offsets) {
+        let same_topic = all().into_iter().filter(|other| other.topic().id() == partition.topic().id());
+        same_topic.for_each(|other| other.scan_without_waiting());
     }
-    line.deaths().store_failed(offsets);
+    partition.store_deaths_at(offsets);
 }
 
-part! {
-    /// Records the deaths of a partition's jobs.
-    Deaths, deaths
-}
-
-impl<'a> Deaths<'a> {
+impl QueuePartition {
     /// Claims the failed job at offset `wanted`, or the oldest. The caller must pass the result of
-    /// [`write_letter`](Self::write_letter) to [`end`](Self::end).
-    pub(crate) fn begin(&self, wanted: Option<Offset>) -> Option<Death<'a>> {
+    /// [`write_letter`](Self::write_letter) to [`end_death`](Self::end_death).
+    pub(crate) fn begin_death(&self, wanted: Option<Offset>) -> Option<Death<'_>> {
         let mut jobs = Some(self.jobs.lock()).filter(|jobs| jobs.rules.dead_letters().is_some())?;
         let now = jobs.tick(&self.clock);
         if wanted.is_none() && jobs.state.failed().next().is_none() && jobs.parking.due_failed(now).is_some() {
             drop(jobs);
-            self.rows().load_failed();
+            self.load_failed();
             jobs = self.jobs.lock();
             jobs.rules.dead_letters()?;
         }
@@ -89,7 +86,7 @@ impl<'a> Deaths<'a> {
         let error = jobs.state.error(offset).map(Into::into).or_else(stored);
         Some(Death {
             topic: Arc::clone(jobs.rules.dead_letters()?),
-            letter: DeadLetter { from: self.0.partition().name(), record: record.clone(), deliveries, reason, error },
+            letter: DeadLetter { from: self.name(), record: record.clone(), deliveries, reason, error },
             phase: jobs.state.phase_of(offset)?,
         })
     }
@@ -111,21 +108,21 @@ impl<'a> Deaths<'a> {
             }
             let mut jobs = self.jobs.lock();
             if death.is_current(&jobs) {
-                self.store(&mut jobs, death.offset(), Some(letter_from))?;
+                self.store_death(&mut jobs, death.offset(), Some(letter_from))?;
             }
             drop(jobs);
-            self.sync()
+            self.sync_deaths()
         })
     }
 
     /// Makes the death of the job at `offset` durable without waiting for its letter, which another thread has claimed.
-    pub(crate) fn store_claimed(&self, offset: Offset) -> Result<()> {
-        self.store(&mut self.jobs.lock(), offset, None)?;
-        self.sync()
+    pub(crate) fn store_claimed_death(&self, offset: Offset) -> Result<()> {
+        self.store_death(&mut self.jobs.lock(), offset, None)?;
+        self.sync_deaths()
     }
 
     /// Returns the jobs that have failed for good, and whose rows do not say so.
-    fn unstored(&self) -> Vec<Offset> {
+    fn unstored_deaths(&self) -> Vec<Offset> {
         let (jobs, _) = self.lock_and_tick();
         let mut dead = Vec::from_iter(jobs.state.dead());
         self.read_row(|row| dead.retain(|offset| !row.has_verdict(*offset)));
@@ -140,40 +137,40 @@ impl<'a> Deaths<'a> {
 
     /// Does step 1 without an fsync for the jobs at `offsets` that have failed for good. After an error, writing their letters
     /// tries again.
-    fn store_failed(&self, offsets: &[Offset]) {
+    fn store_deaths_at(&self, offsets: &[Offset]) {
         let mut jobs = self.jobs.lock();
         if !jobs.is_closed {
-            let _ = offsets.iter().try_for_each(|offset| self.store(&mut jobs, *offset, None));
+            let _ = offsets.iter().try_for_each(|offset| self.store_death(&mut jobs, *offset, None));
         }
     }
 
     /// Returns the failed jobs in the window, unless the queue has a dead-letter topic for them.
-    pub(crate) fn without_letter_topic(&self) -> Vec<Offset> {
+    pub(crate) fn failed_without_letter_topic(&self) -> Vec<Offset> {
         let jobs = self.jobs.lock();
         if jobs.parking.lacks_letter_topic { jobs.state.failed().collect() } else { Vec::new() }
     }
 
-    /// Does step 1 without an fsync for [those jobs](Self::without_letter_topic), and takes them out of the window. Returns their number.
+    /// Does step 1 without an fsync for [those jobs](Self::failed_without_letter_topic), and takes them out of the window. Returns their number.
     /// In between, `copy` gets the chance to copy their records while the window still has them, whatever retention does.
     ///
     /// # Errors
     /// Any error from appending to the state topic. The jobs stay failed then.
-    pub(crate) fn keep(&self, offsets: &[Offset], copy: impl FnOnce()) -> Result<u64> {
+    pub(crate) fn keep_dead(&self, offsets: &[Offset], copy: impl FnOnce()) -> Result<u64> {
         let mut jobs = self.jobs.lock();
         for offset in offsets {
-            self.store(&mut jobs, *offset, None)?;
+            self.store_death(&mut jobs, *offset, None)?;
             jobs.parking.hurry_copy(*offset);
         }
         drop(jobs);
         copy();
         let mut jobs = self.jobs.lock();
         let before = jobs.parking.failed().len();
-        self.set_aside(&mut jobs);
+        self.set_dead_aside(&mut jobs);
         Ok(jobs.parking.failed().len() - before)
     }
 
     /// Takes the dead jobs out of the window of a queue that has no dead-letter topic, so that they stay dead.
-    pub(super) fn set_aside(&self, jobs: &mut Jobs) {
+    pub(super) fn set_dead_aside(&self, jobs: &mut Jobs) {
         let is_unclaimed = |offset: &Offset| matches!(jobs.state.phase_of(*offset), Some(Phase::Failed { .. }));
         let unclaimed = jobs.state.dead().filter(is_unclaimed);
         let dead = self.read_row(|row| {
@@ -183,12 +180,12 @@ impl<'a> Deaths<'a> {
         let waits = Vec::from_iter(dead.iter().map(|(offset, it)| Wait::failed(*offset, it.verdict, it.error())));
         if !waits.is_empty() {
             // Their rows do not change, so this appends nothing.
-            let _ = self.outcomes().park(jobs, &waits, self.clock.uptime());
+            let _ = self.park(jobs, &waits, self.clock.uptime());
         }
     }
 
     /// Parks a job that has failed for good with its verdict. It stays in the window.
-    fn store(&self, jobs: &mut Jobs, offset: Offset, letter_from: Option<LetterPlace>) -> Result<()> {
+    fn store_death(&self, jobs: &mut Jobs, offset: Offset, letter_from: Option<LetterPlace>) -> Result<()> {
         let Some(Phase::Failed { reason, .. } | Phase::DeadLettering { reason, .. }) = jobs.state.phase_of(offset)
         else {
             return Ok(());
@@ -212,16 +209,16 @@ impl<'a> Deaths<'a> {
         Ok(())
     }
 
-    /// Does step 3 if the letter was `written`, after which the caller must [`sync`](Self::sync). Otherwise takes the job out of the
+    /// Does step 3 if the letter was `written`, after which the caller must [`sync_deaths`](Self::sync_deaths). Otherwise takes the job out of the
     /// window until the next attempt, so that it keeps neither the window nor the disk full.
     ///
     /// # Errors
     /// The error in `written`, or any error from appending to the state topic.
-    pub(crate) fn end(&self, death: &Death<'_>, written: Result<LetterPlace>) -> Result<()> {
+    pub(crate) fn end_death(&self, death: &Death<'_>, written: Result<LetterPlace>) -> Result<()> {
         let mut jobs = self.jobs.lock();
         if death.is_current(&jobs) {
             let ended = written.and_then(|place| self.replace_with_entry(&mut jobs, death, place));
-            return ended.inspect_err(|_| self.postpone(&mut jobs, death));
+            return ended.inspect_err(|_| self.postpone_death(&mut jobs, death));
         }
         // The job was cancelled or redriven, or the broker has closed. Without an entry, its letter does not count (DEATH-1).
         written.map(drop)
@@ -234,22 +231,22 @@ impl<'a> Deaths<'a> {
         let entry = StateUpdate::Dead(DeadJob { topic: topic_tag(self.topic().id()), ..job });
         let row = death.topic.row_of(place);
         // So far the verdict has kept the ID free, and that goes with the parked job.
-        let freed = self.single_jobs().freeing(record).map(|update| (self.row, update));
+        let freed = self.freeing(record).map(|update| (self.row, update));
         let updates = Vec::from_iter([(row, entry)].into_iter().chain(freed));
         let end = self.finish_with(jobs, &[record.offset()], Some(JobOutcome::Failed), &updates)?;
-        jobs.unsynced_acks.push((record.offset(), end)); // DEATH-2
+        jobs.progress.hold_for_end(record.offset(), end); // DEATH-2
         Ok(())
     }
 
     /// Blocks until the queue's state is durable, and lets the committed offset pass the deaths that have ended.
-    pub(crate) fn sync(&self) -> Result<()> {
+    pub(crate) fn sync_deaths(&self) -> Result<()> {
         let end = self.table.changelog().end();
         self.table.changelog().sync_to(end)?;
-        self.committer().note_synced(end);
+        self.note_synced(end);
         Ok(())
     }
 
-    fn postpone(&self, jobs: &mut Jobs, death: &Death<'_>) {
+    fn postpone_death(&self, jobs: &mut Jobs, death: &Death<'_>) {
         let now = self.clock.uptime();
         let offset = death.offset();
         // Workers without a dead-letter topic may have changed the rules during the write.
@@ -257,7 +254,7 @@ impl<'a> Deaths<'a> {
         let verdict = is_dead.then_some(death.letter.reason);
         let wait = Wait::failed(offset, verdict, death.letter.error.as_deref());
         jobs.parking.postpone_failed(offset, now);
-        if self.outcomes().park(jobs, &[wait], now).is_err() {
+        if self.park(jobs, &[wait], now).is_err() {
             match verdict {
                 Some(_) => jobs.state.postpone_dead_letter(offset, now.saturating_add(DEAD_LETTER_RETRY)),
                 None => jobs.state.release(offset, Reason::Retried),

@@ -11,7 +11,6 @@ use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName};
 use crate::queue::job_options::JobHeaders;
-use crate::queue::partition::commit::IDS_SYNC_DELAY;
 use crate::queue::partition::dead_letter::removing;
 use crate::queue::partition::letter_mark::LetterMark;
 use crate::queue::partition::reader::{Reach, Read, Reader, wait_for_arrival};
@@ -43,12 +42,7 @@ const LIMIT_PAUSE: Duration = Duration::from_millis(200);
 /// The delay before a record is read again after an error.
 pub(super) const LOAD_RETRY: Duration = Duration::from_secs(1);
 
-part! {
-    /// Reads a partition's log into the window, and applies the options of its records.
-    Intake, intake
-}
-
-impl Intake<'_> {
+impl QueuePartition {
     /// Reads more records from the log, unless another worker has made `wanted` jobs ready in the meantime. Returns
     /// whether the caller should check for ready jobs again.
     pub(in crate::queue) fn read_more(&self, wanted: usize, blocking: Blocking, reach: Reach) -> Result<bool> {
@@ -65,7 +59,7 @@ impl Intake<'_> {
             if blocking == Blocking::Forbidden {
                 return Ok(false);
             }
-            let log = self.partition().log();
+            let log = self.log();
             log.sync_to(log.end())?;
         }
         let before = reader.position();
@@ -144,18 +138,18 @@ impl Intake<'_> {
         }
         // Some jobs were waiting for a retry when the queue was last open.
         jobs.parking.has_stragglers |= jobs.state.timer_count() > timers;
-        self.outcomes().park_stragglers(jobs, now);
+        self.park_stragglers(jobs, now);
     }
 
     /// Returns the number of durable records whose options have not been applied.
     pub(crate) fn unscanned(&self) -> u64 {
-        self.partition().log().durable_end().saturating_sub(self.jobs.lock().scanned)
+        self.log().durable_end().saturating_sub(self.jobs.lock().scanned)
     }
 
     /// Applies the options of the durable records beyond the window. It pauses after an error, which the window's
     /// reader reports when it gets there.
     pub(crate) fn scan(&self, blocking: Blocking) {
-        let end = self.partition().log().durable_end();
+        let end = self.log().durable_end();
         if self.jobs.lock().scanned >= end {
             return;
         }
@@ -197,7 +191,7 @@ impl Intake<'_> {
 
     /// Repeats a [`scan`](Self::scan) until it has passed the records that are durable now, or cannot go on.
     pub(crate) fn scan_to_end(&self, blocking: Blocking) {
-        let end = self.partition().log().durable_end();
+        let end = self.log().durable_end();
         loop {
             let before = self.jobs.lock().scanned;
             self.scan(blocking);
@@ -210,11 +204,7 @@ impl Intake<'_> {
 
     /// Does a [`scan_to_end`](Self::scan_to_end) that does not wait for another node.
     pub(crate) fn scan_without_waiting(&self) {
-        self.scan_to_end(if self.partition().log().remote().is_some() {
-            Blocking::Forbidden
-        } else {
-            Blocking::Allowed
-        });
+        self.scan_to_end(if self.log().remote().is_some() { Blocking::Forbidden } else { Blocking::Allowed });
     }
 
     /// Applies the options of all records that were sent before the call, as far as that is possible. Returns the offset
@@ -223,7 +213,7 @@ impl Intake<'_> {
     /// # Errors
     /// Any error from fsyncing the log, or from waiting for another node.
     pub(in crate::queue) fn catch_up(&self) -> Result<Offset> {
-        let log = self.partition().log();
+        let log = self.log();
         let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
         log.sync_to(end)?;
         self.scanner.lock().1 = Duration::ZERO;
@@ -249,8 +239,8 @@ impl Intake<'_> {
             return Ok(ids);
         }
         let context = self.topic().context();
-        let name = self.partition().name();
-        let mut reader = Reader::new(context, Arc::clone(self.partition()), scanned).uncounted();
+        let name = self.name();
+        let mut reader = Reader::new(context, Arc::clone(self.source()), scanned).uncounted();
         reader.set_read_committed(context, false);
         while reader.position() < end {
             let before = reader.position();
@@ -277,7 +267,7 @@ impl Intake<'_> {
     /// first, which shows in the scanner's position, or as a pause.
     fn wait_for_scanner(&self, end: Offset) -> Result<bool> {
         let mut first_position = None;
-        wait_for_arrival(self.partition(), || {
+        wait_for_arrival(self.source(), || {
             let (reader, paused_until) = &*self.scanner.lock();
             if self.clock.uptime() < *paused_until {
                 Some(false)
@@ -300,7 +290,7 @@ impl Intake<'_> {
         if !letters.is_empty() {
             let end = self.table.update_rows(|state| removing(state, &letters))?;
             // As for an ID, the committed offset must not pass these records until that is durable.
-            jobs.unsynced_ids.push_back((jobs.scanned, end));
+            jobs.progress.hold_for_ids(jobs.scanned, end, self.clock.uptime());
         }
         Ok(())
     }
@@ -336,7 +326,7 @@ impl Intake<'_> {
             let as_duplicate = self.ending(JobOutcome::Duplicate);
             let can_refuse = may_refuse && jobs.rules.dead_letters().is_some();
             let (end, updates) = self.table.update(self.row, |state| {
-                let updates = self.decide(state, &options, position, wall, as_duplicate);
+                let updates = self.updates_for_options(state, &options, position, wall, as_duplicate);
                 let refuses = updates.iter().any(|update| matches!(update, StateUpdate::Failed(..)));
                 if refuses && !can_refuse { Vec::new() } else { updates }
             })?;
@@ -351,10 +341,7 @@ impl Intake<'_> {
                 return Ok(false);
             }
             if let Some((first, _)) = options.iter().find(|(_, options)| options.id.is_some()) {
-                if jobs.unsynced_ids.is_empty() {
-                    jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
-                }
-                jobs.unsynced_ids.push_back((first.offset(), end));
+                jobs.progress.hold_for_ids(first.offset(), end, self.clock.uptime());
             }
             let now = self.clock.uptime();
             for update in updates {
@@ -374,14 +361,14 @@ impl Intake<'_> {
             }
         }
         jobs.scanned = position;
-        if position >= self.partition().log().end() {
+        if position >= self.log().end() {
             jobs.scanned_at = wall;
         }
         Ok(true)
     }
 
     /// Returns the updates that apply the `options` of records before `position`, at the time `now`.
-    fn decide(
+    fn updates_for_options(
         &self,
         state: &StoredState,
         options: &[(&JobRecord, JobHeaders<'_>)],

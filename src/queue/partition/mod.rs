@@ -2,30 +2,7 @@
 //!
 //! `state_machine` is the window, without clock or disk. It is made of the entries of `run`, which share their `records`.
 //! `schedule` and `parking` have the parked jobs, and `reader` and `loader` read the log. `state` combines them under their
-//! locks. Each module after it has a type for one kind of operation.
-
-/// Defines a type for one kind of operation on a partition, and the partition's method that returns it. The type
-/// dereferences to the partition, whose state and locks all operations share.
-macro_rules! part {
-    ($(#[$doc:meta])* $name:ident, $method:ident) => {
-        $(#[$doc])*
-        pub(crate) struct $name<'a>(&'a QueuePartition);
-
-        impl std::ops::Deref for $name<'_> {
-            type Target = QueuePartition;
-
-            fn deref(&self) -> &QueuePartition {
-                self.0
-            }
-        }
-
-        impl QueuePartition {
-            pub(crate) fn $method(&self) -> $name<'_> {
-                $name(self)
-            }
-        }
-    };
-}
+//! locks. `progress` and `overruled` are smaller parts of that state. Each module after it has one kind of operation.
 
 pub(crate) mod schedule;
 pub(crate) mod records;
@@ -38,6 +15,8 @@ pub(crate) mod append_once;
 pub(crate) mod dead_letter;
 pub(crate) mod letter_mark;
 pub(crate) mod watched;
+pub(crate) mod progress;
+mod overruled;
 pub(crate) mod state;
 pub(crate) mod commit;
 pub(crate) mod settle;
@@ -53,4 +32,4 @@ pub(crate) mod purge;
 pub(crate) mod mover;
 mod collect;
 mod erase;
-pub(crate) mod steering;
+pub(crate) mod single_job;

@@ -12,7 +12,6 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::time::Deadline;
 use crate::queue::partition::loader::{Loaded, Loader};
-use crate::queue::partition::rows::Rows;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::store::collection::JobCopy;
 use crate::queue::store::job_store::{JobStore, encode_copy};
@@ -72,33 +71,38 @@ impl Round {
     }
 }
 
-/// Does one round of copying for `lines`, which belong to `table`. The caller should then commit their offsets.
+/// Does one round of copying for `partitions`, which belong to `table`. The caller should then commit their offsets.
 ///
 /// # Errors
 /// Any error from reading the records or writing the copies. The jobs then stay in their topics.
-pub(in crate::queue) fn copy_jobs(table: &Table, registry: &Registry, lines: &[Arc<QueuePartition>]) -> Result<()> {
+pub(in crate::queue) fn copy_jobs(
+    table: &Table,
+    registry: &Registry,
+    partitions: &[Arc<QueuePartition>],
+) -> Result<()> {
     let clock = &registry.context().clock;
-    let postpone = || lines.iter().for_each(|line| line.jobs.lock().parking.postpone_copy(clock.uptime()));
+    let postpone =
+        || partitions.iter().for_each(|partition| partition.jobs.lock().parking.postpone_copy(clock.uptime()));
     let Some(_only_writer) = table.collector.try_lock() else {
         postpone();
         return Ok(());
     };
     let mut round = Round::default();
     let mut problem = None;
-    for line in lines {
+    for partition in partitions {
         // A record that cannot be read holds back only the later ones of its partition.
-        problem = problem.or(line.rows().gather(&mut round).err());
+        problem = problem.or(partition.gather(&mut round).err());
     }
     if !round.jobs.is_empty() {
         let written = table.open_job_store(registry).and_then(|store| round.write(table, store, clock.now()));
         written.inspect_err(|_| postpone())?;
     }
-    for line in lines {
-        let mut jobs = line.jobs.lock();
+    for partition in partitions {
+        let mut jobs = partition.jobs.lock();
         round
             .jobs
             .iter()
-            .filter(|(row, _)| *row == line.row)
+            .filter(|(row, _)| *row == partition.row)
             .for_each(|(_, offset)| jobs.parking.release_record(*offset));
         match round.jobs.is_empty() {
             true => jobs.parking.postpone_copy(clock.uptime()),
@@ -108,7 +112,7 @@ pub(in crate::queue) fn copy_jobs(table: &Table, registry: &Registry, lines: &[A
     problem.map_or(Ok(()), Err)
 }
 
-impl Rows<'_> {
+impl QueuePartition {
     /// Returns the uptime of the next round of copying, or `None` if this partition has nothing to copy.
     pub(crate) fn next_copy(&self) -> Option<Duration> {
         self.jobs.lock().next_copy()
@@ -120,21 +124,21 @@ impl Rows<'_> {
         let mut jobs = self.jobs.lock();
         let end = jobs.state.next();
         let in_window = jobs.state.len() as u64;
-        end >= self.partition().log().end() && jobs.parking.hurry_copies(end, in_window)
+        end >= self.log().end() && jobs.parking.hurry_copies(end, in_window)
     }
 
     /// Adds the records that are worth copying to `round`, until that is full.
     fn gather(&self, round: &mut Round) -> Result<()> {
-        self.outcomes().park_long_runs()?;
+        self.park_long_runs()?;
         self.give_up_deleted()?;
         let room = if round.is_full() { 0 } else { ROUND_JOBS - round.jobs.len() };
         let offsets = Vec::from_iter(self.jobs.lock().parking.to_copy().iter().flatten().take(room));
-        let mut loader = Loader::new(self.topic().context(), self.partition());
+        let mut loader = Loader::new(self.topic().context(), self.source());
         let mut gone: SortedMap<_, Vec<Offset>> = SortedMap::new();
         for offset in offsets {
             let mut loaded = loader.read(offset)?;
             if matches!(loaded, Loaded::Pending) {
-                let arrival = self.partition().visibility_notify(Visibility::APPENDED);
+                let arrival = self.source().visibility_notify(Visibility::APPENDED);
                 arrival.wait_without_spinning(Deadline::after(FETCH_TIMEOUT), || (!loader.is_waiting()).then_some(()));
                 loaded = loader.read(offset)?;
             }

@@ -20,18 +20,13 @@ use crate::queue::store::state_record::{StateUpdate, UPDATES_PER_RECORD};
 /// whole.
 const JOBS_PER_APPEND: usize = UPDATES_PER_RECORD / 2;
 
-part! {
-    /// Drops jobs of a partition without running them.
-    Purge, purge
-}
-
-impl Purge<'_> {
+impl QueuePartition {
     /// Finishes the jobs in `state` without running them, among those before `end`. Running jobs are
     /// never purged. Returns their number, and the offset up to which to fsync the queue's state topic.
     ///
     /// # Errors
     /// Any error from reading the log or appending to the state topic. Some jobs may have been purged.
-    pub(in crate::queue) fn jobs(&self, state: JobState, end: Offset) -> Result<(u64, Offset)> {
+    pub(in crate::queue) fn purge(&self, state: JobState, end: Offset) -> Result<(u64, Offset)> {
         let mut count = 0;
         let mut synced = 0;
         loop {
@@ -55,7 +50,7 @@ impl Purge<'_> {
             let is_full = jobs.room() == 0;
             drop(jobs);
             // At the limit of the queue's state, more jobs can be read once others are gone.
-            if scanned < end && self.intake().catch_up().map(|_| self.jobs.lock().scanned)? > scanned {
+            if scanned < end && self.catch_up().map(|_| self.jobs.lock().scanned)? > scanned {
                 continue;
             }
             if state != JobState::Ready || next >= end {
@@ -68,8 +63,8 @@ impl Purge<'_> {
             // Takes need the reader too, so this holds its lock only to check it.
             let mut first_position = None;
             let has_arrived = || self.reader.lock().poll_arrival(end, &mut first_position);
-            if !self.intake().read_more(usize::MAX, Blocking::Allowed, Reach::OneBatch)?
-                && !wait_for_arrival(self.partition(), has_arrived)?
+            if !self.read_more(usize::MAX, Blocking::Allowed, Reach::OneBatch)?
+                && !wait_for_arrival(self.source(), has_arrived)?
                 && self.jobs.lock().state.next() == next
             {
                 return Ok((count, synced));
@@ -81,15 +76,15 @@ impl Purge<'_> {
     /// until its window ends.
     fn read_ids(&self, offsets: &[Offset]) -> Result<SortedMap<Offset, StateUpdate>> {
         let mut ids = SortedMap::new();
-        let mut loader = Loader::new(self.topic().context(), self.partition());
+        let mut loader = Loader::new(self.topic().context(), self.source());
         if self.table.read(|state| state.ids(self.row).len()) == 0 {
             return Ok(ids);
         }
         for &offset in offsets {
-            match self.rows().wait_for_parked(&mut loader, offset) {
-                Ok(record) => ids.extend(record.and_then(|it| self.single_jobs().freeing(&it)).map(|it| (offset, it))),
+            match self.wait_for_parked(&mut loader, offset) {
+                Ok(record) => ids.extend(record.and_then(|it| self.freeing(&it)).map(|it| (offset, it))),
                 // Every other record would take as long.
-                Err(error @ Error::Timeout { .. }) if self.partition().log().remote().is_some() => return Err(error),
+                Err(error @ Error::Timeout { .. }) if self.log().remote().is_some() => return Err(error),
                 Err(_) => {}
             }
         }
@@ -103,7 +98,7 @@ impl Purge<'_> {
     /// Finishes the ready jobs in `offsets` that cannot be read into the window: running jobs fill it, or the queue's
     /// state has no room for them.
     fn purge_unread(&self, offsets: Range<Offset>) -> Result<(u64, Offset)> {
-        let mut reader = Reader::new(self.topic().context(), Arc::clone(self.partition()), offsets.start).uncounted();
+        let mut reader = Reader::new(self.topic().context(), Arc::clone(self.source()), offsets.start).uncounted();
         let mut count = 0;
         let mut synced = 0;
         while reader.position() < offsets.end {

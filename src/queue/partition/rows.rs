@@ -21,12 +21,7 @@ use crate::queue::store::state_record::StateUpdate;
 /// The alert reason for parked jobs whose copies cannot be read.
 const COPY_LOST: &str = "their copies in the queue's job store are corrupt or missing";
 
-part! {
-    /// Reads the records of a partition's parked jobs.
-    Rows, rows
-}
-
-impl Rows<'_> {
+impl QueuePartition {
     /// Loads the ready parked jobs that are among the next `wanted` to be delivered, and have at least the priority
     /// `floor`. Stops once the jobs that come first exceed `bytes`.
     ///
@@ -86,7 +81,7 @@ impl Rows<'_> {
                         Loaded::Gone(reason) => {
                             self.table.append(self.row, &[StateUpdate::Unparked(job.offset)])?;
                             jobs.forget(job.offset..job.offset + 1);
-                            return Ok(reason.filter(|_| !job.has_lost_its_ack(jobs.committed)));
+                            return Ok(reason.filter(|_| !job.has_lost_its_ack(jobs.progress.committed())));
                         }
                     }
                     Ok(None)
@@ -184,7 +179,7 @@ impl Rows<'_> {
             return Ok(Loaded::Record(record));
         }
         // The copy is lost, for example in a forced recovery, but the topic may still have the record.
-        let log = self.partition().log();
+        let log = self.log();
         match (log.start()..log.end()).contains(&offset).then(|| loader.read(offset)).transpose()? {
             Some(Loaded::Gone(_)) | None => Ok(Loaded::Gone(Some(COPY_LOST))),
             Some(loaded) => Ok(loaded),
@@ -193,7 +188,7 @@ impl Rows<'_> {
 
     /// Gives up the parked jobs whose records were deleted before they were copied, all at once.
     pub(in crate::queue) fn give_up_deleted(&self) -> Result<()> {
-        let deleted = self.jobs.lock().parking.uncopied_before(self.partition().log().start());
+        let deleted = self.jobs.lock().parking.uncopied_before(self.log().start());
         if deleted.is_empty() { Ok(()) } else { self.give_up(&deleted, Some(DELETED)) }
     }
 
@@ -205,7 +200,7 @@ impl Rows<'_> {
             let gone = offsets.iter().filter(|offset| jobs.state.job(**offset).is_none());
             let gone =
                 Vec::from_iter(gone.filter_map(|offset| row.parked.get(*offset).filter(|job| job.copy().is_none())));
-            let lost = gone.iter().filter(|job| !job.has_lost_its_ack(jobs.committed)).count();
+            let lost = gone.iter().filter(|job| !job.has_lost_its_ack(jobs.progress.committed())).count();
             (Vec::from_iter(gone.iter().map(|job| job.offset)), lost)
         });
         self.finish(&mut jobs, &gone, None)?;

@@ -25,7 +25,7 @@ pub(crate) struct Acked {
     pub(crate) expired: Vec<DeliveryId>,
     /// Whether the acks brought the partition's number of unfinished jobs back below `max_in_flight`.
     pub(crate) has_made_room: bool,
-    /// Whether the acks advanced the partition enough that the caller should [commit](super::commit::Committer::commit) the
+    /// Whether the acks advanced the partition enough that the caller should [commit](crate::queue::partition::state::QueuePartition::commit) the
     /// offset of the queue's consumer group.
     pub(crate) wants_commit: bool,
 }
@@ -60,12 +60,7 @@ impl<'a> Wait<'a> {
     }
 }
 
-part! {
-    /// Records the outcomes of a partition's deliveries.
-    Outcomes, outcomes
-}
-
-impl Outcomes<'_> {
+impl QueuePartition {
     /// Marks the jobs delivered as `answers` as finished, and appends the acks to the queue's internal state topic
     /// without an fsync.
     ///
@@ -90,7 +85,7 @@ impl Outcomes<'_> {
         offsets.sort_unstable();
         offsets.dedup();
         let mut end = self.finish(&mut jobs, &offsets, Some(JobOutcome::Succeeded))?;
-        if expired.extract_if(.., |answer| jobs.forestalled.remove(&answer.offset)).count() > 0 {
+        if expired.extract_if(.., |answer| jobs.overruled.remove_for_worker(answer.offset)).count() > 0 {
             end = self.table.changelog().end();
         }
         Ok(Acked {
@@ -98,7 +93,7 @@ impl Outcomes<'_> {
             finished: offsets.len(),
             expired,
             has_made_room: was_full && jobs.deliverable() > 0,
-            wants_commit: self.committer().to_be_committed(&mut jobs, CommitPolicy::AfterEnoughProgress).is_some(),
+            wants_commit: self.to_be_committed(&mut jobs, CommitPolicy::AfterEnoughProgress).is_some(),
         })
     }
 

@@ -4,7 +4,6 @@
 //! fsync runs under the `jobs` lock: state changes go to the page cache, and callers that need durability sync
 //! afterwards without a lock.
 
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +14,8 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
-use crate::common::sorted::SortedSet;
-use crate::common::types::{Offset, PartitionId, Timestamp};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicPartition};
+use crate::log::Log;
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
@@ -24,10 +23,11 @@ use crate::queue::death_alerts::DeathAlerts;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::loader::Loader;
+use crate::queue::partition::overruled::Overruled;
 use crate::queue::partition::parking::Parking;
+use crate::queue::partition::progress::Progress;
 use crate::queue::partition::reader::{DELETED, Reader};
 use crate::queue::partition::records::Records;
-use crate::queue::partition::run::Holder;
 use crate::queue::partition::state_machine::State;
 use crate::queue::partition::watched::{Guard, Idle, Watched};
 use crate::queue::store::endings::{Ending, JobOutcome};
@@ -103,11 +103,9 @@ impl Rules {
 pub(in crate::queue) struct Jobs {
     pub(in crate::queue) state: State<JobRecord>,
     pub(in crate::queue) rules: Rules,
-    /// The committed offset in this partition of the consumer group that has the queue's name, if there is one.
-    pub(in crate::queue) committed: Option<Offset>,
-    /// The uptime of the last attempt to commit.
-    pub(super) committed_at: Option<Duration>,
+    pub(in crate::queue) progress: Progress,
     pub(in crate::queue) parking: Parking,
+    pub(super) overruled: Overruled,
     /// The total size of the jobs that were ready when they were read into the window.
     pub(super) read_bytes: u64,
     /// The offset before which the job options of all records have been applied.
@@ -122,21 +120,10 @@ pub(in crate::queue) struct Jobs {
     pub(super) has_reported_state_limit: bool,
     /// Whether the workers were told that their deliveries have ended.
     pub(super) is_abandoned: bool,
-    /// The jobs that the ack of an earlier owner's delivery has finished while a worker held them. Its ack succeeds too.
-    pub(in crate::queue) forestalled: SortedSet<Offset>,
     /// Whether a handle or a share consumer has opened the partition, and not only a command.
     pub(in crate::queue) has_had_consumer: bool,
-    /// The jobs that were cancelled while share consumers held them. An answer for one must not void those for others.
-    pub(super) cancelled: Vec<(Holder, Offset)>,
     /// The most parked jobs and job IDs that the queue keeps for the topic.
     pub(super) state_limit: usize,
-    /// The jobs whose [atomic acks](crate::queue::atomic) or deaths may not be durable yet, each with its ack's end in the state topic.
-    pub(in crate::queue) unsynced_acks: Vec<(Offset, Offset)>,
-    /// The first job of each read whose job IDs may not be durable yet, with their end in the state topic. Jobs before the
-    /// commit are not read again, so a power cut must not keep a commit after these jobs and lose their IDs.
-    pub(in crate::queue) unsynced_ids: VecDeque<(Offset, Offset)>,
-    /// The uptime at which maintenance fsyncs `unsynced_ids` and commits, because an idle queue would not try again.
-    pub(in crate::queue) ids_sync_at: Duration,
 }
 
 /// How long the jobs that were running wait for their workers after a queue has moved to another node. A worker needs up to this
@@ -291,7 +278,7 @@ impl QueuePartition {
         }
         // After a crash of the process, IDs may be only in the page cache.
         let has_ids = table.read(|state| state.ids(row).len() > 0);
-        let unsynced_ids = VecDeque::from_iter(has_ids.then(|| (state.first_unfinished(), table.changelog().end())));
+        let unsynced_ids = has_ids.then(|| (state.first_unfinished(), table.changelog().end()));
         let mut reader = Reader::new(topic.context(), Arc::clone(&partition), state.next());
         reader.set_read_committed(topic.context(), rules.is_read_committed());
         let clock = topic.context().clock.clone();
@@ -299,7 +286,7 @@ impl QueuePartition {
             let parking = Parking::restore(stored.at(row), &clock, rules.max_in_flight() == 1);
             (parking, stored.at(row).scanned.max(state.next()), stored.is_paused(&queue))
         });
-        let line = Self {
+        let opened = Self {
             reader: Mutex::new(reader),
             scanner: Mutex::new((
                 Reader::new(topic.context(), Arc::clone(&partition), scanned).uncounted(),
@@ -309,8 +296,7 @@ impl QueuePartition {
             jobs: Watched::new(Jobs {
                 state,
                 rules,
-                committed,
-                committed_at: None,
+                progress: Progress::new(committed, unsynced_ids),
                 read_bytes: 0,
                 parking,
                 scanned,
@@ -319,14 +305,10 @@ impl QueuePartition {
                 has_reported_full: false,
                 has_reported_state_limit: false,
                 is_abandoned: false,
-                forestalled: SortedSet::new(),
+                overruled: Overruled::default(),
                 has_had_consumer: false,
                 is_paused,
-                cancelled: Vec::new(),
                 state_limit: topic.context().queue_state_limit,
-                unsynced_acks: Vec::new(),
-                unsynced_ids,
-                ids_sync_at: Duration::ZERO,
             }),
             committing: Mutex::new(()),
             skipped: Counter::new(),
@@ -341,9 +323,9 @@ impl QueuePartition {
             changed,
             death_alerts,
         };
-        line.apply_rules(&mut line.jobs.lock());
-        line.report_skip(deleted, missed, DELETED);
-        Ok(line)
+        opened.apply_rules(&mut opened.jobs.lock());
+        opened.report_skip(deleted, missed, DELETED);
+        Ok(opened)
     }
 
     pub(crate) fn rules(&self) -> Rules {
@@ -387,7 +369,7 @@ impl QueuePartition {
     fn apply_rules(&self, jobs: &mut Jobs) {
         jobs.parking.lacks_letter_topic = jobs.rules.dead_letters().is_none();
         if jobs.parking.lacks_letter_topic {
-            self.deaths().set_aside(jobs);
+            self.set_dead_aside(jobs);
         }
         match &jobs.rules {
             Rules::Workers { dead_letters, .. } => {
@@ -448,8 +430,17 @@ impl QueuePartition {
         &self.topic
     }
 
-    pub(crate) fn partition(&self) -> &Arc<Partition> {
+    /// Returns the topic's partition, which has the records.
+    pub(crate) fn source(&self) -> &Arc<Partition> {
         &self.partition
+    }
+
+    pub(crate) fn name(&self) -> &TopicPartition {
+        self.partition.name()
+    }
+
+    pub(crate) fn log(&self) -> &Arc<Log> {
+        self.partition.log()
     }
 
     /// Returns whether the partition's number of unfinished jobs has reached `max_in_flight`.
@@ -604,7 +595,7 @@ impl Idle for Jobs {
     fn idle_position(&self) -> Option<Offset> {
         let next = self.state.next();
         let is_empty = self.state.len() == 0 && self.parking.is_empty();
-        let is_stored = self.committed >= Some(next) && self.unsynced_ids.is_empty() && self.unsynced_acks.is_empty();
+        let is_stored = self.progress.committed() >= Some(next) && self.progress.first_held().is_none();
         (is_empty && is_stored && self.scanned >= next).then_some(next)
     }
 }

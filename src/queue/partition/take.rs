@@ -58,40 +58,35 @@ impl Budget {
     }
 }
 
-/// Visits partitions so that higher priorities are delivered first, and equal ones in the order of `lines`.
+/// Visits partitions so that higher priorities are delivered first, and equal ones in the order of `partitions`.
 ///
 /// `visit` gets a partition's index and the lowest priority that it may deliver now, and returns whether to go on. A
 /// partition is visited again for its lower priorities.
-pub(crate) fn by_priority(lines: &[&Arc<QueuePartition>], mut visit: impl FnMut(usize, i8) -> bool) {
-    if let [_] = lines {
+pub(crate) fn by_priority(partitions: &[&Arc<QueuePartition>], mut visit: impl FnMut(usize, i8) -> bool) {
+    if let [_] = partitions {
         visit(0, i8::MIN);
         return;
     }
     // Unread records have priority 0, and every partition gets a turn to report its errors.
     let turn =
-        |(at, line): (usize, &&Arc<QueuePartition>)| (line.dispatch().top_priority().unwrap_or(0).max(0), Reverse(at));
-    let mut turns = BinaryHeap::from_iter(lines.iter().enumerate().map(turn));
+        |(at, partition): (usize, &&Arc<QueuePartition>)| (partition.top_priority().unwrap_or(0).max(0), Reverse(at));
+    let mut turns = BinaryHeap::from_iter(partitions.iter().enumerate().map(turn));
     while let Some((_, Reverse(at))) = turns.pop() {
         let floor = turns.peek().map_or(i8::MIN, |(priority, _)| *priority);
         if !visit(at, floor) {
             return;
         }
-        let top = lines[at].dispatch().top_priority();
+        let top = partitions[at].top_priority();
         let next = if floor > 0 { top.max(Some(0)) } else { top };
         turns.extend(next.filter(|priority| *priority < floor).map(|priority| (priority, Reverse(at))));
     }
 }
 
-part! {
-    /// Delivers the ready jobs of a partition.
-    Dispatch, dispatch
-}
-
-impl<'a> Dispatch<'a> {
+impl QueuePartition {
     /// Returns whether a worker may find a job or an error, or a failed job is due to be written to the dead-letter
     /// topic. Suspects do not count.
     pub(crate) fn has_work(&self) -> bool {
-        let is_waiting = match self.partition().log().remote() {
+        let is_waiting = match self.log().remote() {
             Some(_) => self.reader.lock().is_waiting(),
             None => self.reader.try_lock().is_some_and(|reader| reader.is_waiting()),
         };
@@ -116,7 +111,7 @@ impl<'a> Dispatch<'a> {
             !is_waiting
                 && !jobs.parking.is_paused()
                 && self.unread(jobs) > 0
-                && !self.partition().log().awaits_repair(jobs.state.next())
+                && !self.log().awaits_repair(jobs.state.next())
         };
         let has_job = || self.may_deliver(jobs) && (can_deliver || (jobs.room() > 0 && can_read()));
         is_gone || is_due || jobs.state.failed().next().is_some() || has_job()
@@ -148,8 +143,8 @@ impl<'a> Dispatch<'a> {
 
     /// Returns the partition's log and the offset up to which it must be fsynced before the next jobs can be delivered,
     /// or `None` if no fsync is needed. An async caller awaits that fsync first, so that taking a job does not block.
-    pub(crate) fn to_be_synced(&self) -> Option<(&'a Arc<Log>, Offset)> {
-        let log = self.0.partition().log();
+    pub(crate) fn to_be_synced(&self) -> Option<(&Arc<Log>, Offset)> {
+        let log = self.log();
         if log.durable_end() >= log.end() {
             return None;
         }
@@ -159,7 +154,7 @@ impl<'a> Dispatch<'a> {
     }
 
     fn unread(&self, jobs: &Jobs) -> u64 {
-        self.partition().log().visible_end(Visibility::APPENDED).saturating_sub(jobs.state.next())
+        self.log().visible_end(Visibility::APPENDED).saturating_sub(jobs.state.next())
     }
 
     /// Returns the highest priority of a job that is known to be ready. Workers pass over suspects, so those count only
@@ -194,7 +189,7 @@ impl<'a> Dispatch<'a> {
         let locked = loop {
             let (jobs, now) = self.lock_and_tick();
             let Some(mut jobs) = self.skip_deleted(jobs)? else { continue };
-            self.outcomes().park_stragglers(&mut jobs, now);
+            self.park_stragglers(&mut jobs, now);
             if !self.may_deliver(&jobs) {
                 return Ok(Vec::new());
             }
@@ -211,7 +206,6 @@ impl<'a> Dispatch<'a> {
             drop(jobs);
             // The jobs that are already loaded are delivered before an error is reported.
             if !self
-                .intake()
                 .read_more(budget.records, blocking, Reach::Following)
                 .unwrap_or_else(|error| problem.replace(error).is_some())
             {
@@ -219,7 +213,7 @@ impl<'a> Dispatch<'a> {
             }
         };
         let (mut jobs, now) = locked.unwrap_or_else(|| {
-            problem = problem.take().or(self.rows().load_parked(budget.records, budget.bytes, floor).err());
+            problem = problem.take().or(self.load_parked(budget.records, budget.bytes, floor).err());
             self.lock_and_tick()
         });
         let mut left = *budget;
@@ -229,7 +223,7 @@ impl<'a> Dispatch<'a> {
             if blocking == Blocking::Forbidden {
                 return Ok(Vec::new());
             }
-            self.committer().sync_ids()?;
+            self.sync_ids()?;
             return self.take(budget, floor, lock, blocking, recipient);
         }
         let taken = self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), recipient, problem)?;
@@ -241,7 +235,7 @@ impl<'a> Dispatch<'a> {
     /// Drops the ready jobs that are before the log start, as Kafka does. Workers still get those of a batch that they have
     /// begun. Returns the lock if there were none.
     pub(super) fn skip_deleted<'j>(&self, mut jobs: Guard<'j, Jobs>) -> Result<Option<Guard<'j, Jobs>>> {
-        let start = self.partition().log().start();
+        let start = self.log().start();
         if jobs.state.first_unfinished() >= start {
             return Ok(Some(jobs));
         }
@@ -275,7 +269,7 @@ impl<'a> Dispatch<'a> {
                 "the job at offset {} of {} has failed {} times, and all later jobs of that partition wait for it, because \
                  `max_in_flight` is 1; fix or cancel it",
                 job.record.offset(),
-                self.partition().name(),
+                self.name(),
                 job.delivery - 1
             );
             self.topic().context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
@@ -285,7 +279,7 @@ impl<'a> Dispatch<'a> {
     /// Describes each limit at which takes wait, once. A low `max_in_flight` does not count, because it is meant to be reached.
     fn describe_new_limit(&self, jobs: &mut Jobs) -> Option<String> {
         let max = jobs.max_in_flight();
-        let partition = self.partition().name();
+        let partition = self.name();
         if jobs.is_at_state_limit() && !std::mem::replace(&mut jobs.has_reported_state_limit, true) {
             return Some(format!(
                 "the failed jobs of {partition} have reached `queue_state_limit`; new ones wait until they finish, or until the dead ones are purged"
@@ -300,8 +294,8 @@ impl<'a> Dispatch<'a> {
     /// Returns whether one of the `chosen` jobs has an ID that is not durable. It must not run yet: after a power failure,
     /// the queue might read one of its duplicates first, and run that too.
     pub(super) fn must_sync_ids(&self, jobs: &mut Jobs, chosen: &[(Offset, u32)]) -> bool {
-        self.committer().forget_synced_ids(jobs);
-        let Some(&(first, _)) = jobs.unsynced_ids.front() else { return false };
+        self.forget_synced_ids(jobs);
+        let Some(first) = jobs.progress.first_unsynced_id() else { return false };
         let has_id = |offset| jobs.state.job(offset).is_some_and(|(record, _)| self.claim_of(record).is_some());
         chosen.iter().any(|(offset, _)| *offset >= first && has_id(*offset))
             && !seeded_bug!("queue_runs_job_before_its_id_is_synced")

@@ -79,5 +79,5 @@ fn take_size(queue: &Queue, free_slots: usize) -> usize {
         return 1;
     }
     // A take serves one partition first, so each gets its share of the slots.
-    queue.local().map_or(free_slots, |shared| free_slots.div_ceil(shared.lines().len())).min(TAKE_MAX)
+    queue.local().map_or(free_slots, |shared| free_slots.div_ceil(shared.partitions().len())).min(TAKE_MAX)
 }

@@ -118,7 +118,7 @@ fn follower_names_the_leader_and_min_insync_replicas_rejects_durable_sends() {
     assert_eq!(send(&cluster, 1, &batch).error_code, 0);
     let sent = |acks| {
         let mut producer = topic.producer_builder().acks(acks).build().expect("a producer");
-        producer.produce(Record::new("v")).map_err(Error::from)
+        producer.produce(Record::new("v"))
     };
     until("a rejected in-process send", || {
         matches!(sent(Acks::Replicated), Err(Error::NotEnoughReplicas { in_sync: 2, required: 3, .. })).then_some(())

@@ -121,9 +121,8 @@ mod tests {
 
     /// Returns the bytes of `operation` in version 0, after checking that they convert back.
     fn in_version_0(operation: WorkerOperation) -> Vec<u8> {
-        let broker = Broker::in_memory().unwrap();
-        broker.topic("t").create().unwrap();
-        let settings = WorkerSettings::new(broker.queue("q").topic("t").build().unwrap().settings());
+        let broker = Broker::in_memory().expect("a broker");
+        let settings = WorkerSettings::new(&broker.queue("q").topic("t").settings().expect("valid settings"));
         let mut request = WorkerRequest { queue: "q".into(), settings, operation: operation.clone() };
         encode_request(&mut request);
         let bytes = encode(&request.operation);

@@ -100,7 +100,7 @@ fn write(topic: &Topic, by: Client, is_over: &AtomicBool) {
         {
             Ok(at) => print_line(&format!("acked {number} {count} {} {}", at.partition, at.offset)),
             // The outcome is unknown: the record may be stored, now or later.
-            Err(refused) if refused.error.is_retriable() => {}
+            Err(refused) if refused.is_retriable() => {}
             Err(refused) => return print_line(&format!("trouble {refused}")),
         }
     }

@@ -71,7 +71,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    const ALL: [(Self, &str); 27] = [
+    const ALL: [(Self, &str); 25] = [
         (Self::PowerCut, "power cuts"),
         (Self::PowerCutOfAll, "power cuts of all hosts"),
         (Self::Kill, "kills"),

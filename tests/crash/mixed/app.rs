@@ -232,7 +232,7 @@ impl App {
         let futures: Vec<_> = encoded.iter().map(|encoded| producer.produce_nowait(encoded.record())).collect();
         let mut outcome = if random.one_in(2) { producer.flush() } else { Ok(()) };
         for (record, future) in records.into_iter().zip(futures) {
-            match future.map_err(Error::from).and_then(|future| future.wait().map_err(|refused| *refused.error)) {
+            match future.and_then(|future| future.wait().map_err(|refused| *refused.error)) {
                 Ok(offset) => self.ack(kind, record, offset, Acks::Synced)?,
                 Err(error) => outcome = Err(error),
             }

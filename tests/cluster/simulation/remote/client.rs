@@ -117,7 +117,7 @@ impl Client {
                 let delay = JobOptions::new().delay(Duration::from_millis(random.below(3000)));
                 let (text, options) = (encode(value), if random.one_in(8) { delay } else { JobOptions::new() });
                 let sent = producer.produce_nowait(Record::new(&text).partition(partition).job(&options));
-                tickets.extend(self.check("send", sent.map_err(Error::from)).map(|it| (value, partition, it)));
+                tickets.extend(self.check("send", sent).map(|it| (value, partition, it)));
             }
             for (value, partition, ticket) in tickets {
                 if let Some(offset) = self.check("ack of a send", ticket.wait().map_err(Error::from)) {

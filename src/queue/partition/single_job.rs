@@ -53,25 +53,17 @@ pub(crate) enum Obstacle {
     Unreadable(Error),
 }
 
-part! {
-    /// Acts on single jobs of a partition.
-    SingleJobs, single_jobs
-}
-
-/// The most [forestalled](Jobs::forestalled) jobs in a partition. A worker that never acks leaves its entry behind.
-const FORESTALLED_MAX: usize = 10_000;
-
-impl SingleJobs<'_> {
+impl QueuePartition {
     /// Applies `action` to the unfinished job at `offset`, without an fsync, and describes the result. Returns `None` if
     /// there is no such job. `rivals` are the claims to its ID that are not stored yet.
     ///
     /// # Errors
     /// Any error from reading the job's record or appending to the state topic.
-    pub(crate) fn apply(&self, offset: Offset, action: JobAction, rivals: &[Claim]) -> Result<Option<JobInfo>> {
+    pub(crate) fn apply_action(&self, offset: Offset, action: JobAction, rivals: &[Claim]) -> Result<Option<JobInfo>> {
         let mut loader = self.loader.lock();
-        let Some(record) = self.read(&mut loader, offset)? else { return Ok(None) };
+        let Some(record) = self.read_job(&mut loader, offset)? else { return Ok(None) };
         let (mut jobs, now) = self.lock_and_tick();
-        let Some(job) = self.describe(&jobs, &record, now) else { return Ok(None) };
+        let Some(job) = self.describe_job(&jobs, &record, now) else { return Ok(None) };
         let wall = self.clock.now();
         let mut deliveries = job.deliveries.unwrap_or(0);
         let mut updates = Vec::new();
@@ -81,7 +73,9 @@ impl SingleJobs<'_> {
                 let member = jobs.state.holder(offset);
                 let freed = self.freeing(&record).map(|update| (self.row, update));
                 self.finish_with(&mut jobs, &[offset], Some(JobOutcome::Cancelled), freed.as_slice())?;
-                jobs.cancelled.extend(member.map(|member| (member, offset)));
+                if let Some(member) = member {
+                    jobs.overruled.add_for(member, offset);
+                }
                 drop((jobs, loader));
                 signal.inspect(|signal| signal.stop());
                 return Ok(Some(JobInfo { state: JobState::Cancelled, was_changed: true, due: None, ..job }));
@@ -90,7 +84,7 @@ impl SingleJobs<'_> {
             (JobAction::RunAt(time), JobState::Ready | JobState::Waiting) => time.max(wall),
             (JobAction::Redrive, JobState::Dead) => {
                 let claim = self.reclaim(&record);
-                if claim.is_some_and(|claim| self.is_taken(&claim, rivals)) {
+                if claim.is_some_and(|claim| self.is_id_taken(&claim, rivals)) {
                     return Err(id_is_taken(&job));
                 }
                 updates.push(StateUpdate::Failed(offset, Failure::default()));
@@ -106,19 +100,19 @@ impl SingleJobs<'_> {
         let mut row = ParkedJob::new(offset, job.priority.unwrap_or(0), RetryDelay::until(due));
         row.deliveries = deliveries;
         self.repark(&mut jobs, vec![row], updates, &[], now)?;
-        Ok(self.describe(&jobs, &record, now).map(|job| JobInfo { was_changed: true, ..job }))
+        Ok(self.describe_job(&jobs, &record, now).map(|job| JobInfo { was_changed: true, ..job }))
     }
 
     /// Finishes the job at `offset` as a success, without an fsync, unless it has ended or died. Returns whether it did.
     ///
     /// # Errors
-    /// As [`apply`](Self::apply).
+    /// As [`apply_action`](Self::apply_action).
     pub(crate) fn ack_moved(&self, offset: Offset, checksum: Option<u32>) -> Result<bool> {
         let mut loader = self.loader.lock();
         let Some(record) = self.read_checked(&mut loader, offset, checksum)? else { return Ok(false) };
         let (mut jobs, now) = self.lock_and_tick();
-        self.outcomes().check_not_abandoned(&jobs)?;
-        let Some(job) = self.describe(&jobs, &record, now).filter(|job| job.state != JobState::Dead) else {
+        self.check_not_abandoned(&jobs)?;
+        let Some(job) = self.describe_job(&jobs, &record, now).filter(|job| job.state != JobState::Dead) else {
             return Ok(false);
         };
         let signal = jobs.state.cancellation(offset);
@@ -126,11 +120,9 @@ impl SingleJobs<'_> {
         let has_worker = job.state == JobState::Running && !jobs.state.is_reserved(offset);
         self.finish(&mut jobs, &[offset], Some(JobOutcome::Succeeded))?;
         match member {
-            Some(member) => jobs.cancelled.extend([(member, offset)]),
-            None => jobs.forestalled.extend(has_worker.then_some(offset)),
-        }
-        if jobs.forestalled.len() > FORESTALLED_MAX {
-            jobs.forestalled.pop_first();
+            Some(member) => jobs.overruled.add_for(member, offset),
+            None if has_worker => jobs.overruled.add_for_worker(offset),
+            None => {}
         }
         drop((jobs, loader));
         signal.inspect(|signal| signal.stop());
@@ -141,7 +133,7 @@ impl SingleJobs<'_> {
     /// ended, or has been delivered again.
     ///
     /// # Errors
-    /// As [`apply`](Self::apply).
+    /// As [`apply_action`](Self::apply_action).
     pub(crate) fn hold_again(
         &self,
         offset: Offset,
@@ -153,8 +145,8 @@ impl SingleJobs<'_> {
         let mut loader = self.loader.lock();
         let Some(mut record) = self.read_checked(&mut loader, offset, checksum)? else { return Ok(None) };
         let (mut jobs, now) = self.lock_and_tick();
-        self.outcomes().check_not_abandoned(&jobs)?;
-        let Some(job) = self.describe(&jobs, &record, now) else { return Ok(None) };
+        self.check_not_abandoned(&jobs)?;
+        let Some(job) = self.describe_job(&jobs, &record, now) else { return Ok(None) };
         let is_free = matches!(job.state, JobState::Ready | JobState::Waiting) || jobs.state.is_reserved(offset);
         if !is_free || job.deliveries > Some(delivery) || delivery == 0 {
             return Ok(None);
@@ -178,9 +170,11 @@ impl SingleJobs<'_> {
         }))
     }
 
-    /// Does a [`read`](Self::read) that finds only a record with this `checksum`, if there is one.
+    /// Does a [`read_job`](Self::read_job) that finds only a record with this `checksum`, if there is one.
     fn read_checked(&self, loader: &mut Loader, offset: Offset, checksum: Option<u32>) -> Result<Option<JobRecord>> {
-        Ok(self.read(loader, offset)?.filter(|record| checksum.is_none_or(|checksum| checksum == record.checksum())))
+        Ok(self
+            .read_job(loader, offset)?
+            .filter(|record| checksum.is_none_or(|checksum| checksum == record.checksum())))
     }
 
     /// Returns whether the job at `offset` is finished, and is not known to have died or to have been cancelled.
@@ -191,7 +185,7 @@ impl SingleJobs<'_> {
     }
 
     /// Reads the record of the job at `offset`, unless the job is known to be finished.
-    fn read(&self, loader: &mut Loader, offset: Offset) -> Result<Option<JobRecord>> {
+    fn read_job(&self, loader: &mut Loader, offset: Offset) -> Result<Option<JobRecord>> {
         let jobs = self.jobs.lock();
         if let Some((record, _)) = jobs.state.job(offset) {
             return Ok(Some(record.clone()));
@@ -200,10 +194,10 @@ impl SingleJobs<'_> {
         let is_unread = offset >= jobs.state.next() && !jobs.state.is_done(offset);
         drop(jobs);
         if is_parked {
-            return self.rows().wait_for_parked(loader, offset);
+            return self.wait_for_parked(loader, offset);
         }
         let mut found = None;
-        if is_unread && offset < self.partition().log().durable_end() {
+        if is_unread && offset < self.log().durable_end() {
             self.read_log(offset, offset + 1, |record| found = Some(record))?;
         }
         Ok(found)
@@ -216,7 +210,7 @@ impl SingleJobs<'_> {
         end: Offset,
         mut visit: impl FnMut(JobRecord),
     ) -> Result<()> {
-        let mut reader = Reader::new(self.topic().context(), Arc::clone(self.partition()), start).uncounted();
+        let mut reader = Reader::new(self.topic().context(), Arc::clone(self.source()), start).uncounted();
         while reader.position() < end {
             let before = reader.position();
             let Read { records, position } = reader.read(usize::try_from(end - before).unwrap_or(usize::MAX))?;
@@ -229,7 +223,7 @@ impl SingleJobs<'_> {
     }
 
     /// Describes the job of `record` at the uptime `now`, or returns `None` if it is finished.
-    fn describe(&self, jobs: &Jobs, record: &JobRecord, now: Duration) -> Option<JobInfo> {
+    fn describe_job(&self, jobs: &Jobs, record: &JobRecord, now: Duration) -> Option<JobInfo> {
         let offset = record.offset();
         let wall = self.clock.now();
         let (row, failure, tried) = self.read_row(|row| {
@@ -261,7 +255,7 @@ impl SingleJobs<'_> {
         };
         let in_window = jobs.state.job(offset).map(|(_, deliveries)| deliveries);
         let deliveries = in_window.or(row.map(|row| row.deliveries)).or(tried.map(|tried| tried.deliveries));
-        let name = self.partition().name();
+        let name = self.name();
         Some(JobInfo {
             deliveries: deliveries.or(Some(0)),
             due,
@@ -284,9 +278,8 @@ impl SingleJobs<'_> {
 
     /// Returns the end of the stored window of a job's ID.
     fn stored_until(&self, claim: &Claim) -> Option<Timestamp> {
-        let is_own = |(partition, stored): &(_, Claim)| {
-            *partition == self.partition().name().partition && stored.is_of_same_record(claim)
-        };
+        let is_own =
+            |(partition, stored): &(_, Claim)| *partition == self.name().partition && stored.is_of_same_record(claim);
         self.table.read(|state| Some(state.ids(self.row).with_hash(claim.id.hash).find(is_own)?.1.id.until))
     }
 
@@ -302,18 +295,18 @@ impl SingleJobs<'_> {
     ///
     /// # Errors
     /// Any error from reading the topic.
-    pub(crate) fn is_own(
+    pub(crate) fn is_own_job(
         &self,
         loader: &mut Loader,
         (row, letter): LetterId,
         record: &JobRecord,
     ) -> Result<Option<bool>> {
-        if record.offset() >= self.partition().log().durable_end() {
+        if record.offset() >= self.log().durable_end() {
             return Ok(Some(false));
         }
         match self.table.read(|state| state.at(row).dead.get(letter)).filter(|job| job.topic != 0) {
             Some(job) => Ok(Some(job.topic == topic_tag(self.topic().id()))),
-            None => Ok(self.rows().wait_for_parked(loader, record.offset())?.map(|other| is_same_job(record, &other))),
+            None => Ok(self.wait_for_parked(loader, record.offset())?.map(|other| is_same_job(record, &other))),
         }
     }
 
@@ -325,7 +318,7 @@ impl SingleJobs<'_> {
     /// Returns the updates that free the ID of the dead job `record`, and record that it is cancelled.
     pub(crate) fn cancelling(&self, letter: LetterId, record: &JobRecord) -> Vec<(RowId, StateUpdate)> {
         let offset = record.offset();
-        let is_own = self.is_own(&mut Loader::new(self.topic().context(), self.partition()), letter, record);
+        let is_own = self.is_own_job(&mut Loader::new(self.topic().context(), self.source()), letter, record);
         let is_dead = !self.has_ended_otherwise(offset) && !self.read_row(|row| row.is_unfinished(offset));
         let ending = (is_dead && matches!(is_own, Ok(Some(true)))).then(|| self.ending(JobOutcome::Cancelled));
         let ended = ending.map(|ending| StateUpdate::Ended(offset..offset + 1, ending));
@@ -347,7 +340,7 @@ impl SingleJobs<'_> {
 
     /// Returns whether another job has the ID of a dead one. The dead job's own window may have ended long before its correction
     /// was sent.
-    fn is_taken(&self, claim: &Claim, others: &[Claim]) -> bool {
+    fn is_id_taken(&self, claim: &Claim, others: &[Claim]) -> bool {
         let now = self.clock.now();
         self.is_duplicate(claim, others)
             || others.iter().any(|other| other.id.hash == claim.id.hash && other.id.is_unique_at(now))
@@ -385,7 +378,7 @@ impl SingleJobs<'_> {
 
     /// Returns whether another job, which may be one of `rivals`, has the ID of the dead job `record`.
     pub(crate) fn has_rival(&self, record: &JobRecord, rivals: &[Claim]) -> bool {
-        self.reclaim(record).is_some_and(|claim| self.is_taken(&claim, rivals))
+        self.reclaim(record).is_some_and(|claim| self.is_id_taken(&claim, rivals))
     }
 
     /// Returns how many entries the queue's state gains if the dead job `record` returns.
@@ -414,7 +407,9 @@ impl SingleJobs<'_> {
                 (_, Some(earlier)) if is_same_job(earlier.record, record) => {}
                 (_, Some(_)) => refused.push((index, Obstacle::Offset)),
                 (Some(Phase::Taken { .. }), _) => {}
-                _ if claim.is_some_and(|claim| self.is_taken(&claim, &claims)) => refused.push((index, Obstacle::Id)),
+                _ if claim.is_some_and(|claim| self.is_id_taken(&claim, &claims)) => {
+                    refused.push((index, Obstacle::Id))
+                }
                 _ => {
                     let priority = JobHeaders::parse(&record.view()).map_or(0, |options| options.priority);
                     rows.push(ParkedJob::new(offset, priority, RetryDelay::until(*due)).with_copy(*copy));
