@@ -73,63 +73,60 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 // The layers, from the bottom up. A module imports only from those declared before it; tests/tidy.rs checks this.
-//
-// Some layers contain the parts that serve Kafka clients and cluster nodes even without the feature `network`, so that they
-// need few feature gates. The build with that feature still reports code that is really dead.
 #[macro_use]
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod common;
 #[macro_use]
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod platform;
 // Used by the CLI. Not a stable API.
 #[cfg(feature = "files")]
 #[doc(hidden)]
 pub mod input;
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
+#[cfg(feature = "broker")]
 pub(crate) mod batch;
 pub(crate) mod ring;
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
+#[cfg(feature = "broker")]
 pub(crate) mod storage;
+#[cfg(feature = "broker")]
 pub mod memory;
+#[cfg(feature = "broker")]
 pub(crate) mod alert;
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
+#[cfg(feature = "broker")]
 pub(crate) mod log;
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
+#[cfg(feature = "broker")]
 pub(crate) mod broker;
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
+#[cfg(feature = "broker")]
 pub(crate) mod clients;
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
+#[cfg(feature = "queues")]
 pub(crate) mod queue;
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
+#[cfg(feature = "broker")]
 pub(crate) mod admin;
 pub mod channel;
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
+#[cfg(feature = "broker")]
 pub(crate) mod monitoring;
 #[cfg(any(feature = "client", feature = "postgres", feature = "http"))]
 pub(crate) mod outbound;
 #[cfg(feature = "client")]
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod net;
 #[cfg(feature = "client")]
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod wire;
 #[cfg(feature = "client")]
-#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) mod worker_session;
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) mod kafka;
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) mod server;
 #[cfg(feature = "network")]
 pub(crate) mod cluster;
 #[cfg(feature = "client")]
 pub(crate) mod remote;
+#[cfg(feature = "pipelines")]
 pub mod connect;
 #[cfg(feature = "dashboard")]
 pub(crate) mod dashboard;
+#[cfg(feature = "broker")]
 mod services;
 // The examples of the manual have no feature gates, because a Git host would show those.
+#[cfg(feature = "queues")]
 #[cfg(any(not(doctest), all(feature = "cli", feature = "connectors", feature = "postcard", feature = "stream")))]
 pub mod docs;
 #[cfg(test)]
@@ -139,28 +136,41 @@ mod tests;
 #[doc(hidden)]
 pub mod fuzzing;
 
+#[cfg(feature = "broker")]
 pub use batch::Headers;
+#[cfg(feature = "broker")]
 pub use broker::topic::builder::TopicBuilder;
+#[cfg(feature = "broker")]
 pub use broker::topic::handle::Topic;
+#[cfg(feature = "broker")]
 pub use broker::{Broker, BrokerBuilder};
-pub use clients::consumer::{Batch, Consumer, ConsumerBuilder, ConsumerRecord, StopHandle};
+#[cfg(feature = "broker")]
+pub use clients::consumer::{Batch, Consumer, ConsumerBuilder, ConsumerRecord};
+#[cfg(feature = "broker")]
 pub use clients::inspect;
+#[cfg(feature = "broker")]
 pub use clients::producer::{Producer, ProducerBuilder};
+#[cfg(feature = "broker")]
 pub use common::config::{Acks, Retention, Start};
 pub use common::error::{Error, Result};
+#[cfg(feature = "broker")]
 pub use common::record::{Header, OwnedRecord, Record, RecordView};
 pub use common::types::{InvalidName, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};
 pub use common::{codec, config};
-pub use platform::{fs, time};
+#[cfg(feature = "broker")]
+pub use platform::fs;
+pub use platform::time;
 #[cfg(feature = "client")]
 pub use remote::builder::ClusterClientBuilder;
-#[cfg(feature = "network")]
+pub use ring::stop::StopHandle;
+#[cfg(feature = "listener")]
 pub use {
     kafka::fault,
     server::{Listener, ListenerBuilder},
 };
 
 /// The results of a [`Producer`]'s sends, partitioners, idempotent producers and atomic batches.
+#[cfg(feature = "broker")]
 pub mod producers {
     pub use crate::broker::partition::producer_state::state::SEQUENCE_HEADER;
     pub use crate::clients::producer::atomic::{AtomicBatch, AtomicBatchError};
@@ -171,6 +181,7 @@ pub mod producers {
 }
 
 /// A [`Consumer`]'s events, streams and processing by key, and the administration of groups.
+#[cfg(feature = "broker")]
 pub mod consumers {
     pub use crate::admin::groups::{GroupDescription, GroupHandle, GroupListing, GroupMember, GroupOffset};
     pub use crate::broker::group::state_machine::GroupState;
@@ -185,6 +196,7 @@ pub mod consumers {
 }
 
 /// Durable topics of Rust values. Start with [`Topic::typed`] and a [`codec`].
+#[cfg(feature = "broker")]
 pub mod typed {
     #[cfg(feature = "stream")]
     pub use crate::clients::typed::stream::{OwnedTypedRecord, TypedStream, TypedStreamError};
@@ -195,6 +207,7 @@ pub mod typed {
 }
 
 /// Job queues and their workers. Start with [`Broker::queue`] and [the guide](docs::queues).
+#[cfg(feature = "queues")]
 pub mod queues {
     #[cfg(feature = "stream")]
     pub use crate::queue::stream::QueueStream;
@@ -206,6 +219,7 @@ pub mod queues {
 }
 
 /// Readers of a data directory in other processes. Start with [`Follower::open`] and [the guide](docs::followers).
+#[cfg(feature = "broker")]
 pub mod followers {
     pub use crate::clients::follower::batch::{FollowerBatch, FollowerRecords};
     pub use crate::clients::follower::bookmark::Bookmark;
@@ -217,6 +231,7 @@ pub mod followers {
 }
 
 /// TLS, users, ACLs and quotas.
+#[cfg(feature = "broker")]
 pub mod security {
     pub use crate::broker::auth::quota::{Quota, QuotaEntity};
     pub use crate::broker::auth::{
@@ -224,7 +239,7 @@ pub mod security {
     };
     pub use crate::broker::state_store::acls::Acls;
     pub use crate::broker::state_store::quotas::Quotas;
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub use crate::net::security::sasl::Sasl;
     #[cfg(feature = "client")]
     pub use crate::net::security::sasl::SaslMechanism;
@@ -237,6 +252,7 @@ pub mod security {
 }
 
 /// Monitoring: alerts, metrics, and the reports of recoveries, backups and housekeeping. See [the guide](docs::operations).
+#[cfg(feature = "broker")]
 pub mod health {
     pub use crate::alert::{Alert, LagThreshold};
     pub use crate::broker::backup::BackupReport;
@@ -244,12 +260,14 @@ pub mod health {
     pub use crate::broker::topic::maintenance::HousekeepingReport;
     pub use crate::common::error::Corruption;
     pub use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
+    #[cfg(not(feature = "queues"))]
+    pub use crate::common::queue_metrics::QueueMetrics;
     pub use crate::monitoring::cluster::{ClusterHealth, ClusterSnapshot, MemberSnapshot, ShardSnapshot};
     pub use crate::monitoring::{
         DiskSnapshot, GroupPartition, GroupSnapshot, ListenerSnapshot, MemoryTopicSnapshot, MetricsSnapshot,
         NotReadyReason, PartitionSnapshot, QueueSnapshot, TopicSnapshot,
     };
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub use crate::server::MetricsListener;
     pub use crate::storage::recovery::{RecoveryReport, ShutdownKind, TornTail};
     pub use crate::storage::truncation::QuarantinedTail;
@@ -268,8 +286,13 @@ pub mod clusters {
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub use self::clusters::*;
+#[cfg(feature = "queues")]
 #[doc(hidden)]
-pub use self::{consumers::*, followers::*, health::*, producers::*, queues::*, security::*, typed::*};
+pub use self::queues::*;
+#[cfg(feature = "broker")]
+#[doc(hidden)]
+pub use self::{consumers::*, followers::*, health::*, producers::*, security::*, typed::*};
+#[cfg(feature = "broker")]
 #[doc(hidden)]
 pub use common::config::{
     Assignor, CleanupPolicy, MemoryRetention, OnCorruption, OnFull, OnThrottle, SlotLayout, TimestampType,
@@ -282,7 +305,7 @@ pub use common::config::{
 pub use common::json_record;
 
 // Used by the CLI. Not a stable API.
-#[cfg(feature = "kafka")]
+#[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use remote::client;
 

@@ -6,13 +6,15 @@ use crate::broker::Broker;
 use crate::broker::extensions::UpperServices;
 
 impl UpperServices for Broker {
-    #[cfg_attr(not(feature = "network"), allow(unused_variables))]
+    #[cfg_attr(not(feature = "listener"), allow(unused_variables))]
     fn start_recovering_services(&self, is_node: bool) {
-        #[cfg(feature = "network")]
+        #[cfg(feature = "listener")]
         self.start_transaction_coordinator(is_node);
     }
 
+    #[cfg_attr(not(feature = "queues"), allow(unused_variables))]
     fn add_upper_erasers(&self, is_node: bool) {
+        #[cfg(feature = "queues")]
         self.start_queue_housekeeping(is_node);
     }
 }

@@ -4,14 +4,15 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::admin::queues::backlog::{Commits, StoredQueue, is_by_queue};
-use crate::admin::queues::group_lag::{self, OpenPosition, Position, Reading};
-use crate::admin::queues::group_members::{GroupMembers, count_client_led};
-#[cfg(feature = "network")]
+use crate::admin::group_lag::OpenPosition;
+use crate::admin::group_members::{GroupMembers, count_client_led};
+use crate::admin::position::{self, Position, Reading};
+use crate::admin::queue_groups;
+#[cfg(feature = "listener")]
 use crate::admin::queues::messages::PartitionProgress;
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata, Offsets};
+use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::partition::offset_lookups::OffsetLookups;
@@ -28,13 +29,12 @@ use crate::common::types::{
 use crate::log::Log;
 use crate::log::isolation::IsolationLevel;
 use crate::platform::blocking::Threads;
-use crate::queue::builder::table_if_any;
 #[cfg(feature = "network")]
 use crate::queue::layout::commits_to_roll_back;
 #[cfg(feature = "network")]
 use crate::queue::partition::commit::BY_QUEUE;
 
-pub use crate::admin::queues::group_members::GroupMember;
+pub use crate::admin::group_members::GroupMember;
 
 /// A summary of a consumer group, returned by [`Broker::groups`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -292,7 +292,7 @@ impl Broker {
         let Some(offsets) = groups.offsets_if_any()? else { return Ok(0) };
         let committed = offsets.of_group(group).into_iter().map(|(topic, partition, _)| (topic, partition));
         let is_meant = |key: &TopicIdPartition| places.is_none_or(|places| places.contains(key));
-        let mut meant: Vec<_> = committed.filter(is_meant).collect();
+        let meant: Vec<_> = committed.filter(is_meant).collect();
         let resume_points = offsets.resume_points(group);
         let removed = groups.while_empty(group, || match places {
             None => offsets.remove_group(group),
@@ -305,24 +305,7 @@ impl Broker {
         }
         // Delete a queue's delivery state only after the fsync. Until then, a power failure could restore the offsets
         // without that state.
-        if let Some(queues) = table_if_any(self, group)? {
-            // A queue also has state where its committed offset has expired, or where an earlier deletion has failed here.
-            // Its other rows say how far it has redriven its dead letters, and stay.
-            let has_expired = |key: &TopicIdPartition| matches!(resume_points.of(*key), Some(Start::Offset(_)));
-            let has_jobs = |key: &TopicIdPartition| {
-                queues.worker_settings(group, key.0).is_some()
-                    || (groups.share_groups.is_known(group) && !queues.has_worker_settings(group))
-            };
-            let is_left = |key: &TopicIdPartition| has_expired(key) || (places.is_none() && has_jobs(key));
-            meant.extend(queues.partitions_of(group).into_iter().filter(is_meant).filter(is_left));
-            // A queue that continues to exist keeps the waiting jobs that have left their topic.
-            let kept_before = if places.is_none() { 0 } else { Offset::MAX };
-            let end = groups.while_empty(group, || {
-                let end = queues.rewind_partitions(group, meant.iter().map(|key| (*key, 0, kept_before)))?;
-                Ok(end.max(if places.is_none() { queues.forget_worker_settings(group)? } else { 0 }))
-            })?;
-            queues.changelog().sync_to(end)?;
-        }
+        queue_groups::delete_state(self, group, places, meant, &resume_points)?;
         Ok(removed.offsets)
     }
 
@@ -427,7 +410,7 @@ impl GroupHandle {
     ///
     /// # Errors
     /// As [`offsets`](Self::offsets).
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn progress(&self) -> Result<Vec<PartitionProgress>> {
         self.check(Operation::Describe)?;
         let (groups, mut all) = (self.broker.all_groups(), Vec::new());
@@ -473,8 +456,9 @@ impl GroupHandle {
         let reading =
             SortedMap::from([(self.name.clone(), Reading { started, assigned: assigned.unwrap_or_default() })]);
         let partition_counts = self.broker.registry().context().meta.partition_counts();
-        let positions = group_lag::positions(Some(&offsets), &partition_counts, reading, |group| group == self.name);
-        let (queue, mut open) = (self.as_queue(&offsets)?, SortedMap::<TopicId, Option<Topic>>::new());
+        let positions = position::positions(Some(&offsets), &partition_counts, reading, |group| group == self.name);
+        let (queue, mut open) =
+            (queue_groups::stored(&self.broker, &self.name, &offsets)?, SortedMap::<TopicId, Option<Topic>>::new());
         for (place, position) in positions.into_values().flatten() {
             let committed = offsets.committed_with_metadata(&self.name, place);
             let position = match &committed {
@@ -522,13 +506,6 @@ impl GroupHandle {
         }
         found.compact_sort_by(|a, b| a.partition.cmp(&b.partition));
         Ok(found)
-    }
-
-    /// Returns the stored state of the group if it is a work queue or share group.
-    fn as_queue(&self, offsets: &Offsets) -> Result<Option<StoredQueue>> {
-        let commits: Commits = offsets.of_group(&self.name).into_iter().map(|(id, at, it)| ((id, at), it)).collect();
-        let is_queue = commits.values().any(is_by_queue);
-        is_queue.then(|| StoredQueue::with_commits(&self.broker, &self.name, commits)).transpose()
     }
 
     /// Deletes the group and its committed offsets, and blocks until the deletion is on disk.
@@ -650,16 +627,11 @@ impl GroupHandle {
     ///
     /// # Errors
     /// Returns the same errors as [`set_offsets`](Self::set_offsets).
+    #[cfg(feature = "network")]
     pub(crate) fn rewind_to_ends(&self) -> Result<()> {
         let offsets = self.offsets()?;
-        if let Some(queues) = table_if_any(&self.broker, &self.name)? {
-            // Parked jobs before the commit are not read again, so they stay.
-            let places = offsets.iter().map(|at| Ok((self.partition_key(&at.partition)?, at.offset.min(at.log.end))));
-            let places: Vec<_> = places.collect::<Result<_>>()?;
-            queues
-                .changelog()
-                .sync_to(queues.rewind_partitions(&self.name, places.into_iter().map(|(key, at)| (key, at, at)))?)?;
-        }
+        let places = offsets.iter().map(|at| Ok((self.partition_key(&at.partition)?, at.offset.min(at.log.end))));
+        queue_groups::rewind(&self.broker, &self.name, places.collect::<Result<_>>()?)?;
         for at in offsets.into_iter().filter(|at| at.offset > at.log.end) {
             let (topic, partition) = self.partition_key(&at.partition)?;
             let commits = vec![Commit { topic, partition, offset: at.log.end }];

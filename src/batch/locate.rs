@@ -39,6 +39,7 @@ const GENERAL_RUN: usize = 16;
 
 impl RecordLocation {
     /// Returns the location of a record of which only the offset is known. It needs no buffer.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn empty(offset: Offset) -> Self {
         let null = Field { start: NULL, end: 0 };
         Self { offset, timestamp: Timestamp(0), key: null, value: null, end: 0 }
@@ -46,12 +47,14 @@ impl RecordLocation {
 
     /// Returns `false` only if the record has no headers. Their count then takes at most one byte.
     #[inline]
+    #[cfg(feature = "queues")]
     pub(crate) fn may_have_headers(&self) -> bool {
         self.end - self.value.end > 1
     }
 
     /// Returns the size of the record's key, value and headers.
     #[inline]
+    #[cfg(feature = "queues")]
     pub(crate) fn payload_len(&self) -> usize {
         let len = |field: Field| field.end.saturating_sub(field.start);
         (len(self.key) + len(self.value) + (self.end - self.value.end)) as usize
@@ -72,6 +75,7 @@ impl RecordLocation {
 
     /// Returns only the value of the [`view`](Self::view). A null value is empty.
     #[inline]
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn value<'a>(&self, buffer: &'a [u8]) -> &'a [u8] {
         buffer.get(self.value.start as usize..self.value.end as usize).unwrap_or_default()
     }
@@ -86,6 +90,7 @@ impl RecordLocation {
     }
 
     /// Returns the part of `buffer` that holds the record's fields, and the record's location in that part.
+    #[cfg(feature = "queues")]
     pub(crate) fn extract<'a>(&self, buffer: &'a [u8]) -> (Self, &'a [u8]) {
         let first = self.start();
         let shift = |Field { start, end }| Field {

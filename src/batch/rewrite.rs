@@ -70,6 +70,7 @@ fn records_from(plain: &[u8], start: Offset, codec: Compression) -> Result<Optio
 ///
 /// # Errors
 /// [`BatchError`] if the records cannot be decompressed or delimited.
+#[cfg_attr(not(feature = "listener"), allow(dead_code))]
 pub(crate) fn renumber(batch: &[u8]) -> Result<Vec<u8>, BatchError> {
     with_inflated(&BatchView::parse(batch)?, usize::MAX, |plain| renumber_plain(&plain))?
 }
@@ -107,6 +108,7 @@ pub(crate) struct Compressor {
 }
 
 impl Compressor {
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn new(codec: Compression) -> Self {
         Self { codec, levels: Levels::DEFAULT }
     }

@@ -24,6 +24,7 @@ const NO_TIMESTAMP: Timestamp = Timestamp(-1);
 
 /// Encodes the marker that ends a producer's transaction. `coordinator` is the coordinator epoch, which is 0 on a
 /// standalone broker.
+#[cfg_attr(not(feature = "listener"), allow(dead_code))]
 pub(crate) fn marker(producer_id: i64, epoch: i16, coordinator: i32, outcome: Outcome) -> Vec<u8> {
     // The key and the value both start with a 16-bit version, which is 0.
     let key = [0, 0, 0, outcome as u8];

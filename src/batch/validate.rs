@@ -16,6 +16,7 @@ use crate::batch::header::{
     put_field, reseal,
 };
 use crate::batch::{BatchError, compression};
+#[cfg(feature = "listener")]
 use crate::common::record::RecordView;
 use crate::common::types::Timestamp;
 
@@ -90,6 +91,7 @@ pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Valid
 
 /// Returns the index of each record for which `find` returns a value, with that value. Stops after `most` records. The
 /// batch must have passed [`check`].
+#[cfg(feature = "listener")]
 pub(crate) fn find_records<T>(
     bytes: &[u8],
     unpacked_left: &mut usize,

@@ -52,6 +52,7 @@ const MIN_FREE_SHARE: u64 = 16;
 /// Default limit on the number of topics.
 const TOPICS_MAX_DEFAULT: usize = 10_000;
 /// Smallest memory limit for client requests. Requests up to this size do not count against the limit.
+#[cfg(feature = "listener")]
 const REQUEST_MEMORY_MIN: usize = 64 << 10;
 /// Default housekeeping interval. It is shorter than Kafka's 5 minutes, so that size limits take effect promptly.
 const HOUSEKEEPING_INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
@@ -294,7 +295,7 @@ impl BrokerBuilder {
     ///
     /// Handlers get a quarter as much again for what they decode and build. A request that needs more than that is
     /// handled alone.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     #[doc(alias = "queued.max.request.bytes")]
     pub fn request_memory(mut self, bytes: usize) -> Self {
         self.request_memory = Some(bytes.max(REQUEST_MEMORY_MIN));
@@ -387,6 +388,7 @@ impl BrokerBuilder {
     }
 
     /// Allows opening a cluster node's data directory. The caller must then start the broker as a node.
+    #[cfg(feature = "network")]
     pub(crate) fn for_node(mut self) -> Self {
         self.is_node = true;
         self.never_blocks = false;
@@ -400,6 +402,7 @@ impl BrokerBuilder {
     }
 
     /// Sets up the broker that writes a cluster's backup into an empty directory on `fs`.
+    #[cfg(feature = "network")]
     pub(crate) fn for_backup(self, fs: Arc<dyn Fs>, min_free: Option<u64>) -> Self {
         // The application may have declined the signal handler.
         Self { fs, min_free, declines_stores: true, is_backup: true, ..self }
@@ -491,6 +494,11 @@ impl BrokerBuilder {
         let lock = lock(&*fs, &dir, may_take_over.then_some(&mut on_takeover))?;
         let meta =
             if is_backup { MetadataStore::open(Arc::clone(&fs), dir.clone()) } else { data_dir::check(&fs, &dir) }?;
+        // Queues keep copies of records, which this build could not erase with their topics.
+        if !cfg!(feature = "queues") && meta.topics().into_iter().any(|(name, _)| name.belongs_to_queues()) {
+            let what = format!("{} has queues or durable channels; build with the feature `queues`", dir.display());
+            return Err(Error::Unsupported { what });
+        }
         let topics = dir.join(TOPICS);
         fs.create_subdir(&topics).map_err(|e| Error::io("create", &topics, e))?;
         lock.lock_sibling(&topics).map_err(|error| lock_error(&*fs, &dir, &topics, error))?;

@@ -21,21 +21,27 @@ use crate::broker::partition::replication::Role;
 ///
 /// The last two are weak references, because their owners hold the broker's topic registry.
 pub(crate) struct ClusterHooks<'a> {
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(super) role: &'a OnceLock<Role>,
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(super) producer_ids: &'a OnceLock<Weak<dyn ProducerIdStore>>,
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(super) group_transport: &'a OnceLock<Weak<dyn GroupTransport>>,
 }
 
 impl ClusterHooks<'_> {
+    #[cfg(feature = "client")]
     pub(crate) fn set_role(&self, role: Role) {
         assert!(self.role.set(role).is_ok(), "the role was set twice");
     }
 
+    #[cfg(feature = "network")]
     pub(crate) fn set_producer_ids(&self, store: Weak<dyn ProducerIdStore>) {
         assert!(self.role.get().is_some(), "the producer ID hook was set before the role");
         assert!(self.producer_ids.set(store).is_ok(), "the producer ID hook was set twice");
     }
 
+    #[cfg(feature = "client")]
     pub(crate) fn set_group_transport(&self, transport: Weak<dyn GroupTransport>) {
         assert!(self.role.get().is_some(), "the group hook was set before the role");
         assert!(self.group_transport.set(transport).is_ok(), "the group hook was set twice");

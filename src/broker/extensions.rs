@@ -78,6 +78,7 @@ impl Extensions {
     }
 
     /// Adds a service that keeps running until both the map and the returned guard are dropped.
+    #[cfg(feature = "client")]
     pub(crate) fn insert_guarded<T: BrokerService>(&self, service: T, threads: Threads) -> (Arc<T>, Arc<ServiceGuard>) {
         crate::storage::mmap::wait_for_drops_at_exit();
         let value = Arc::new(service);

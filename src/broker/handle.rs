@@ -21,7 +21,9 @@ use crate::broker::partition::replication::Role;
 use crate::broker::state_store::acls::{AclTable, Acls};
 use crate::broker::state_store::config_table::ConfigTable;
 use crate::broker::state_store::quotas::{QuotaTable, Quotas};
-use crate::broker::state_store::table::{ReplicatedStore, StateStore};
+#[cfg(feature = "network")]
+use crate::broker::state_store::table::ReplicatedStore;
+use crate::broker::state_store::table::StateStore;
 use crate::broker::topic::builder::TopicBuilder;
 use crate::broker::topic::knowledge::Freshness;
 use crate::broker::topic::maintenance::HousekeepingReport;
@@ -79,7 +81,9 @@ pub struct Broker {
     pub(super) registry: Arc<Registry>,
     pub(super) acls: Arc<StateStore<AclTable>>,
     pub(super) quotas: Arc<StateStore<QuotaTable>>,
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(super) group_configs: Arc<StateStore<ConfigTable<GroupConfig>>>,
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(super) broker_configs: Arc<StateStore<ConfigTable<BrokerConfig>>>,
     pub(super) groups: Arc<GroupCoordinator>,
     pub(super) memory: Arc<memory::MemoryRegistry>,
@@ -465,21 +469,25 @@ impl Broker {
     }
 
     /// Returns the two persistent tables that hold the broker's ACLs and its quotas, in that order.
+    #[cfg(feature = "network")]
     pub(crate) fn access_stores(&self) -> [Arc<dyn ReplicatedStore>; 2] {
         [Arc::clone(&self.acls) as _, Arc::clone(&self.quotas) as _]
     }
 
     /// Returns the persistent table of group settings.
+    #[cfg(feature = "listener")]
     pub(crate) fn group_configs(&self) -> &Arc<StateStore<ConfigTable<GroupConfig>>> {
         &self.group_configs
     }
 
     /// Returns the persistent table of broker settings, by node ID. The empty name holds those of all nodes.
+    #[cfg(feature = "listener")]
     pub(crate) fn broker_configs(&self) -> &Arc<StateStore<ConfigTable<BrokerConfig>>> {
         &self.broker_configs
     }
 
     /// Returns the settings of `group`, whether or not it exists. Does not block, and works on every node of a cluster.
+    #[cfg(feature = "queues")]
     pub(crate) fn group_config(&self, group: &str) -> GroupConfig {
         self.group_configs.table().config(group)
     }
@@ -516,6 +524,7 @@ impl Broker {
     }
 
     /// Registers a listener for monitoring, and forgets listeners that were dropped.
+    #[cfg(feature = "listener")]
     pub(crate) fn add_port(&self, address: SocketAddr, port: Weak<dyn ListenerStats>) {
         let mut ports = self.ports.lock();
         ports.retain(|(_, port)| port.strong_count() > 0);
@@ -529,6 +538,7 @@ impl Broker {
     }
 
     /// Returns the hooks through which a cluster attaches to this broker.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn cluster_hooks(&self) -> ClusterHooks<'_> {
         let context = self.registry.context();
         ClusterHooks {
@@ -548,6 +558,7 @@ impl Broker {
 
     /// Starts `service` as this broker's connection to a cluster. Unlike other services, it runs until the broker closes
     /// or the last handle made from it is dropped.
+    #[cfg(feature = "client")]
     pub(crate) fn attach_connection<T: BrokerService>(&mut self, service: T) -> Arc<T> {
         let (service, guard) = self.services.insert_guarded(service, self.registry.context().threads());
         self.caller.hold_connection(guard);
@@ -559,6 +570,7 @@ impl Broker {
     }
 
     /// Returns this broker's service of type `T`, if it has been started.
+    #[cfg(feature = "listener")]
     pub(crate) fn service_if_started<T: BrokerService>(&self) -> Option<Arc<T>> {
         self.services.get()
     }
@@ -570,6 +582,7 @@ impl Broker {
     }
 
     /// Returns a [`detached`](Self::detached) handle with this one's caller, which keeps a remote broker connected.
+    #[cfg(feature = "queues")]
     pub(crate) fn without_services(&self) -> Self {
         Self { services: Arc::default(), ..self.clone() }
     }

@@ -1,4 +1,4 @@
-//! Creating a memory channel, and opening a durable one.
+//! Opening a durable channel.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,51 +11,12 @@ use crate::channel::sender::{self, Sender};
 use crate::channel::sink::Sink;
 use crate::channel::size_limit::{MAX_BYTES_MIN, SizeLimit, check_topic, segment_bytes};
 use crate::channel::source::Source;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::codec::Codec;
 use crate::common::config::{Acks, Retention};
 use crate::common::error::{Error, Result};
 use crate::queue::QueueBuilder;
 use crate::queue::builder::IN_FLIGHT_MAX;
-use crate::ring::mpmc;
-use crate::ring::multicast::CAPACITY_MAX;
-
-/// Creates a channel in memory that is full at exactly `capacity` values. It needs no broker and no codec.
-///
-/// # Panics
-/// If [`try_bounded`] would fail. In particular, there is no channel with a capacity of 0.
-#[track_caller]
-pub fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
-    match try_bounded(capacity) {
-        Ok(halves) => halves,
-        Err(error) => panic!("{error}"),
-    }
-}
-
-/// Creates a channel like [`bounded`], for a capacity that comes from a user.
-///
-/// # Errors
-/// [`Error::InvalidConfig`] unless the capacity is from 1 to 2^30, and its slots can be allocated.
-pub fn try_bounded<T>(capacity: usize) -> Result<(Sender<T>, Receiver<T>)> {
-    let invalid = |limit| Error::InvalidConfig { setting: "capacity", value: capacity.to_string(), limit };
-    if !(1..=CAPACITY_MAX).contains(&capacity) {
-        return Err(invalid(format!("1 to {CAPACITY_MAX} values are allowed")));
-    }
-    let no_memory = || invalid("there is no memory for this many values; use a smaller capacity".into());
-    mpmc::bounded(capacity).map(halves).ok_or_else(no_memory)
-}
-
-/// Creates a channel in memory that is never full, so a send never waits. It frees its memory as its values are received.
-///
-/// Only the process's memory limits the backlog. Prefer [`bounded`] wherever a sender can be faster than its receivers.
-pub fn unbounded<T>() -> (Sender<T>, Receiver<T>) {
-    halves(mpmc::unbounded())
-}
-
-#[inline]
-fn halves<T>((writer, reader): (mpmc::Writer<T>, mpmc::Reader<T>)) -> (Sender<T>, Receiver<T>) {
-    (Sender(sender::Flavor::Memory(writer)), Receiver::new(receiver::Flavor::Memory(reader)))
-}
+use crate::ring::stop::StopHandle;
 
 impl Broker {
     /// Returns a builder for the durable [channel](crate::channel) `name`, which is the topic and the queue of that name.

@@ -6,9 +6,7 @@ use std::time::Duration;
 use crate::channel::error::{RecvError, SendError};
 use crate::channel::received::Received;
 use crate::channel::transport::{ByteSender, Deliveries, DeliverySource, Sent, Taken, Waiter, rejected};
-use crate::clients::typed::consumer::decode_failed;
-use crate::clients::typed::producer::encode_failed;
-use crate::common::codec::{Codec, encode_checked};
+use crate::common::codec::{Codec, decode_failed, encode_checked, encode_failed};
 use crate::common::error::Error;
 use crate::platform::sync::plain::Mutex;
 
@@ -114,6 +112,7 @@ pub(super) struct DurableReceiver<T> {
 }
 
 impl<T> DurableReceiver<T> {
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(super) fn new(source: Arc<dyn DeliverySource>, codec: Arc<dyn Codec<T>>) -> Self {
         Self { source, codec, left_out: Mutex::new(None) }
     }

@@ -22,18 +22,25 @@
 mod error;
 mod transport;
 mod received;
+#[cfg(feature = "queues")]
 mod size_limit;
+#[cfg(feature = "queues")]
 mod sink;
+#[cfg(feature = "queues")]
 mod source;
 mod durable;
 mod permit;
 mod sender;
 mod receiver;
+mod memory;
+#[cfg(feature = "queues")]
 mod builder;
 mod select;
 
-pub use builder::{ChannelBuilder, bounded, try_bounded, unbounded};
+#[cfg(feature = "queues")]
+pub use builder::ChannelBuilder;
 pub use error::{RecvError, SendError};
+pub use memory::{bounded, try_bounded, unbounded};
 pub use permit::Permit;
 pub use received::{Receipt, Received};
 pub use receiver::{Iter, Receiver};

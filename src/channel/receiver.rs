@@ -26,6 +26,7 @@ pub struct Receiver<T> {
 
 pub(super) enum Flavor<T> {
     Memory(Reader<T>),
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     Durable(Arc<DurableReceiver<T>>),
 }
 

@@ -2,11 +2,10 @@
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
-
-use futures_util::future::LocalBoxFuture;
 
 use crate::platform::cooperative::without_pauses;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -37,7 +36,7 @@ use crate::ring::{park, thread_waker};
 /// ```
 #[must_use = "a select does nothing until `wait`"]
 pub struct Select<'a, R> {
-    branches: Vec<LocalBoxFuture<'a, Handler<'a, R>>>,
+    branches: Vec<Pin<Box<dyn Future<Output = Handler<'a, R>> + 'a>>>,
     is_biased: bool,
 }
 

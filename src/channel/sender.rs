@@ -11,8 +11,8 @@ use crate::channel::permit::{self, Permit};
 use crate::channel::transport::rejected;
 use crate::common::error::Error;
 use crate::platform::cooperative::within_budget;
+use crate::ring::capacity::PushError;
 use crate::ring::mpmc::{Closed, Vacancy, Writer};
-use crate::ring::multicast::PushError;
 
 /// The sending half of a [channel](crate::channel). Threads and tasks can share one, or have a clone each.
 ///
@@ -22,6 +22,7 @@ pub struct Sender<T>(pub(super) Flavor<T>);
 
 pub(super) enum Flavor<T> {
     Memory(Writer<T>),
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     Durable(Box<DurableSender<T>>),
 }
 

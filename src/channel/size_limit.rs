@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use crate::channel::error::SendError;
 use crate::channel::transport::rejected;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::config::{PAGE, Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::Error;
 use crate::common::types::Offset;
@@ -19,6 +18,7 @@ use crate::platform::time::Deadline;
 use crate::queue::backlog::{Backlog, GroupProgress, Measurement, Usage};
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::Shared;
+use crate::ring::stop::StopHandle;
 use crate::ring::{Line, Notify, Turn, Waiting, thread_waker};
 
 /// The interval at which the waiting senders look for rare changes, such as a purge or a deleted topic.

@@ -11,7 +11,6 @@ use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
 use crate::channel::error::RecvError;
 use crate::channel::transport::{BoxFuture, Deliveries, DeliverySource, Encoded, Taken, Waiter};
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::Deadline;
@@ -20,6 +19,7 @@ use crate::queue::delivery::WHILE_HELD;
 use crate::queue::idle_taker::Wake;
 use crate::queue::partition::state::IN_FLIGHT_DEFAULT;
 use crate::queue::{Delivery, Queue};
+use crate::ring::stop::StopHandle;
 
 pub(super) struct Source {
     queue: Queue,

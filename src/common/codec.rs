@@ -33,6 +33,9 @@
 //!   faster to decode than JSON. It stores no field names, so a type that gains or loses a field cannot decode older
 //!   records. Depends on `serde` and `postcard`.
 
+use crate::common::error::Error;
+use crate::common::types::{Offset, PartitionId, TopicName};
+use std::any::type_name;
 use std::fmt;
 use std::sync::Arc;
 
@@ -221,6 +224,18 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Postcard {
     fn check(&self, encoded: &[u8]) -> Result<(), CodecError> {
         Codec::<T>::decode(self, encoded).map(drop)
     }
+}
+
+/// Builds the error for a value of type `T` that cannot be encoded.
+pub(crate) fn encode_failed<T>(topic: &TopicName, cause: &CodecError) -> Error {
+    let what = format!("a value of type {} cannot be encoded, so it was not sent to topic {topic}", type_name::<T>());
+    Error::Codec { what, reason: cause.to_string() }
+}
+
+/// Builds the error for a record that cannot be decoded as `T`.
+pub(crate) fn decode_failed<T>(topic: &TopicName, partition: PartitionId, offset: Offset, cause: &CodecError) -> Error {
+    let what = format!("offset {offset} of {topic}-{partition} cannot be decoded as {}", type_name::<T>());
+    Error::Codec { what, reason: cause.to_string() }
 }
 
 #[cfg(test)]

@@ -662,6 +662,7 @@ fn lateness(after: Duration) -> String {
 
 impl Error {
     /// Wraps an I/O error from the operation `what` on `path`. A full disk always becomes [`Error::StorageFull`].
+    #[cfg_attr(not(feature = "broker"), allow(dead_code))]
     pub(crate) fn io(what: &'static str, path: impl AsRef<Path>, source: io::Error) -> Self {
         if is_full(&source) {
             return Self::StorageFull {
@@ -811,6 +812,7 @@ fn describe_shortage(free: u64, needed: u64, min_free: u64, budget: Option<u64>)
 }
 
 /// Returns whether an I/O error means that the disk is full or a file system quota is exceeded.
+#[cfg_attr(not(feature = "broker"), allow(dead_code))]
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
@@ -830,6 +832,7 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
 
 /// Returns whether a write or an fsync failed before it touched the file, so that it can be repeated: for lack of a
 /// [resource](is_shortage), or because its file may not be reopened, or is open in another program.
+#[cfg(feature = "broker")]
 pub(crate) fn is_not_started(error: &io::Error) -> bool {
     let is_own = error.raw_os_error().is_none();
     is_shortage(error) || is_own && matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::ResourceBusy)

@@ -54,7 +54,8 @@ impl Identity {
 }
 
 /// Encodes the contents of the identity file.
-#[cfg(any(test, feature = "network"))]
+#[cfg(any(test, feature = "listener"))]
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) fn print(identity: &Identity) -> String {
     let Identity { cluster, node, layout, incarnation, is_recovering, is_retired, remote, initial_members } = identity;
     let Layout { buckets, initial, shards } = layout;

@@ -1,6 +1,8 @@
 //! Basic types of a log: topic names and IDs, partitions, offsets, timestamps and leader epochs.
 
 use std::fmt;
+#[cfg(feature = "broker")]
+use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The name of a topic: 1 to 249 characters of `[A-Za-z0-9._-]`, neither `.` nor `..`.
@@ -31,6 +33,7 @@ impl TopicName {
     }
 
     /// Parses a topic name supplied by the application. Also rejects the names of [internal](Self::is_internal) topics.
+    #[cfg(feature = "broker")]
     pub(crate) fn new_for_users(name: &str) -> Result<Self, InvalidName> {
         if is_internal(name) {
             let reason = match name.starts_with("__headwater") {
@@ -57,21 +60,36 @@ impl TopicName {
     }
 
     /// Returns whether the topic has the state of one queue in a cluster.
+    #[cfg(feature = "broker")]
     pub(crate) fn is_state_of_one_queue(&self) -> bool {
         self.as_str().starts_with("__queue_state.")
     }
 
+    /// Returns whether only the code of queues can keep the topic up to date.
+    #[cfg(feature = "broker")]
+    pub(crate) fn belongs_to_queues(&self) -> bool {
+        self.as_str().starts_with(QUEUE_TOPIC) || self.as_str().starts_with(JOB_STORE_TOPIC)
+    }
+
     /// Returns whether the topic has users' records or copies of them, and not only the broker's state.
+    #[cfg(feature = "broker")]
     pub(crate) fn holds_records(&self) -> bool {
         !self.is_internal() || self.as_str() == REDO_TOPIC || self.as_str().starts_with(JOB_STORE_TOPIC)
     }
 }
 
 /// The start of the name of a pipeline's group. Its offsets never expire, so a stopped sink keeps its hold on retention.
+#[cfg(feature = "broker")]
 pub(crate) const PIPELINE_GROUP_PREFIX: &str = "__pipeline.";
 /// The internal topic of the redo log of atomic batches. The first batch that needs it creates it.
+#[cfg(feature = "broker")]
 pub(crate) const REDO_TOPIC: &str = "__headwater_atomic";
+/// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
+/// queue has its own topic, `__queue_state.<queue>`, because queues can be open on different nodes.
+#[cfg(feature = "broker")]
+pub(crate) const QUEUE_TOPIC: &str = "__queue_state";
 /// The internal topic with the copies of parked jobs. In a cluster, a dot and the queue's name follow.
+#[cfg(feature = "broker")]
 pub(crate) const JOB_STORE_TOPIC: &str = "__headwater_jobs"; // F-52
 
 /// Returns whether `topic` is reserved for an internal topic. A new internal topic takes the prefix `__headwater`.
@@ -95,6 +113,7 @@ pub(crate) fn is_internal(topic: &str) -> bool {
 }
 
 /// Validates the name of a group or queue. As in Kafka, it may have any characters.
+#[cfg(feature = "broker")]
 pub(crate) fn check_group_name(name: &str) -> Result<(), InvalidName> {
     let reason = match name.len() {
         0 => "it is empty",
@@ -163,17 +182,20 @@ impl TopicId {
     /// The mask of the low 32 bits of a topic ID. These bits are all zero if and only if the topic accepts atomic
     /// batches (all-or-nothing writes to several partitions). A cluster places such a topic in the Raft group that
     /// stores the metadata (format rule F-3).
+    #[cfg(feature = "broker")]
     pub(crate) const SHARD_BITS: u128 = (1 << 32) - 1;
 
     /// Returns whether a cluster places all of the topic's partitions in shard 0, the Raft group that also stores the
     /// metadata. The answer is encoded in the topic ID, because a node's topic list may be stale or may no longer
     /// contain the topic.
+    #[cfg(feature = "broker")]
     pub(crate) fn is_in_first_shard(self) -> bool {
         self.0 & Self::SHARD_BITS == 0
     }
 
     /// Bits 32 to 79 of the ID of an internal topic that a cluster places by its ID, like a user's topic (F-76). Other IDs
     /// are random there.
+    #[cfg(feature = "broker")]
     const SPREAD_MARK: u128 = 0x4857_0000_0000 << 32;
 
     /// Returns the ID of such a topic. `hash` must not be 0.
@@ -183,6 +205,7 @@ impl TopicId {
     }
 
     /// Returns whether a cluster places this topic by its ID even if it is internal.
+    #[cfg(feature = "broker")]
     pub(crate) fn is_spread(self) -> bool {
         self.0 & (((1 << 48) - 1) << 32) == Self::SPREAD_MARK
     }
@@ -204,6 +227,7 @@ impl fmt::Debug for TopicId {
 pub type PartitionId = u32;
 
 /// A partition, identified in a way that does not match a later topic of the same name.
+#[cfg(feature = "broker")]
 pub(crate) type TopicIdPartition = (TopicId, PartitionId);
 
 /// A topic name and a partition index, displayed as `orders-3`.
@@ -251,7 +275,19 @@ impl From<SystemTime> for Timestamp {
 }
 
 /// A number that increases when a partition's leader changes. It is always 0 on a standalone broker.
+#[cfg(feature = "broker")]
 pub type LeaderEpoch = i32;
+
+/// Removes the ranges that end at or before `offset`, and returns the first offset from `offset` on in the others.
+#[cfg(feature = "broker")]
+#[cfg(feature = "broker")]
+#[cfg_attr(not(feature = "queues"), allow(dead_code))]
+pub(crate) fn next_in(ranges: &mut &[Range<Offset>], offset: Offset) -> Option<Offset> {
+    while ranges.first()?.end <= offset {
+        *ranges = &ranges[1..];
+    }
+    Some(ranges[0].start.max(offset))
+}
 
 #[cfg(test)]
 mod tests {

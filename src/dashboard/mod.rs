@@ -6,6 +6,10 @@
 //! - `scan` reads one partition in either direction, and keeps the records that match a `search` as `record_json`.
 //! - `topics`, `groups`, `browse`, `records`, `queues` and `overview` implement the endpoints.
 
+#[cfg(feature = "network")]
+mod cluster;
+#[cfg(not(feature = "network"))]
+mod no_cluster;
 mod origin_check;
 mod query;
 mod history;
@@ -28,9 +32,10 @@ use serde::Serialize;
 
 use crate::broker::Broker;
 use crate::broker::auth::caller::Caller;
-use crate::cluster::ClusterStatus;
-use crate::cluster::node::Node;
 use crate::common::error::{Error, Result};
+use crate::dashboard::cluster::Cluster;
+#[cfg(not(feature = "network"))]
+use crate::dashboard::no_cluster as cluster;
 use crate::dashboard::origin_check::OriginCheck;
 use crate::dashboard::query::Query;
 use crate::dashboard::queues::QueueCache;
@@ -149,7 +154,7 @@ impl ListenerBuilder {
         let pages = Dashboard {
             origin_check: OriginCheck::new(self.encryption.is_on(), self.settings.advertised.as_ref()),
             // A weak reference, so that the web UI does not keep the broker alive.
-            node: self.broker.cluster().ok().map(|cluster| cluster.downgrade()),
+            cluster: Cluster::of(&self.broker),
             sampler: Sampler::new(&self.broker)?,
             queue_cache: QueueCache::default(),
         };
@@ -162,7 +167,7 @@ impl ListenerBuilder {
 struct Dashboard {
     origin_check: OriginCheck,
     /// The cluster node that this broker runs as, or `None` for a standalone broker.
-    node: Option<Weak<Node>>,
+    cluster: Cluster,
     sampler: Sampler,
     queue_cache: QueueCache,
 }
@@ -208,11 +213,6 @@ impl Dashboard {
             "/api/value" => records::value(broker, &query),
             _ => Ok(Response::failure(NOT_FOUND, "no such page; the web UI is at /\n")),
         }
-    }
-
-    /// Returns this node's view of the cluster, or `None` for a standalone broker.
-    fn cluster(&self) -> Option<ClusterStatus> {
-        Some(ClusterStatus::of(&*self.node.as_ref()?.upgrade()?))
     }
 }
 

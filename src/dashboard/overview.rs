@@ -9,11 +9,11 @@ use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::listener_stats::ClientSnapshot;
 use crate::broker::pipeline_status::PipelineStatus;
-use crate::cluster::{ClusterStatus, MemberStatus, ShardStatus};
 use crate::common::error::Result;
 use crate::common::metrics::ListenerMetrics;
 use crate::common::sorted::SortedMap;
 use crate::common::types::Timestamp;
+use crate::dashboard::cluster::ClusterOverview;
 use crate::dashboard::history::{self, STEP};
 use crate::dashboard::topics::Size;
 use crate::dashboard::{Dashboard, sampler};
@@ -66,42 +66,6 @@ struct ListenerRow {
     metrics: ListenerMetrics,
 }
 
-/// This node's view of the cluster.
-#[derive(Serialize)]
-struct ClusterOverview {
-    id: Option<String>,
-    node: Option<u64>,
-    is_short_of_space: bool,
-    failure: Option<String>,
-    is_stale: bool,
-    warnings: Vec<String>,
-    members: Vec<Member>,
-    shards: Vec<Shard>,
-}
-
-#[derive(Serialize)]
-struct Member {
-    id: u64,
-    name: String,
-    address: String,
-    is_leaving: bool,
-    is_up: bool,
-    /// The number of shards (Raft groups) that the node leads.
-    leads: usize,
-}
-
-#[derive(Serialize)]
-struct Shard {
-    leader: Option<u64>,
-    term: u64,
-    voters: Vec<u64>,
-    learners: Vec<u64>,
-    in_sync: Vec<u64>,
-    /// The replication lag in Raft log entries, by node ID. A follower knows only its own lag; the leader knows that of
-    /// every replica.
-    behind: SortedMap<u64, u64>,
-}
-
 /// The content of the banner on every view.
 #[derive(Serialize)]
 pub(super) struct Health {
@@ -130,14 +94,8 @@ impl Dashboard {
         let topics = || snapshot.topics.iter().filter(|topic| !topic.topic.is_internal());
         let lags: Vec<u64> = snapshot.groups.iter().map(|group| group.lag()).filter(|lag| *lag > 0).collect();
         let clients = || snapshot.ports.iter().flat_map(|port| &port.clients);
-        // The snapshot may be some seconds old.
-        let view = broker.cluster_snapshot();
         let alerts = self.sampler.alerts(snapshot.at, restriction);
-        let mut cluster = self.cluster().map(|status| ClusterOverview::new(status, view.as_ref()));
-        // The error that has stopped a node can name any topic.
-        if let Some(failure) = cluster.as_mut().and_then(|it| it.failure.as_mut()).filter(|_| restriction.is_some()) {
-            *failure = "the node's alerts have the reason".into();
-        }
+        let cluster = self.cluster.overview(broker, restriction.is_some());
         let history = self.sampler.history.lock();
         Ok(Overview {
             version: env!("CARGO_PKG_VERSION"),
@@ -164,39 +122,5 @@ impl Dashboard {
             pipelines: snapshot.pipelines.clone(),
             cluster,
         })
-    }
-}
-
-impl ClusterOverview {
-    fn new(status: ClusterStatus, view: Option<&ClusterSnapshot>) -> Self {
-        let mut leads: SortedMap<u64, usize> = SortedMap::new();
-        for leader in status.shards.iter().filter_map(|shard| shard.leader) {
-            *leads.entry(leader).or_default() += 1;
-        }
-        let member = |MemberStatus { id, name, address, is_leaving }: MemberStatus| Member {
-            id,
-            name,
-            address,
-            is_leaving,
-            is_up: !view.iter().flat_map(|view| &view.members).any(|member| member.id == id && !member.is_up),
-            leads: leads.get(&id).copied().unwrap_or(0),
-        };
-        let here = status.node.unwrap_or(0);
-        let shard = |shard: ShardStatus| {
-            let ShardStatus { leader, term, voters, learners, in_sync, last, applied, reached, .. } = shard;
-            let others = reached.into_iter().filter(|(node, _)| *node != here);
-            let behind = others.chain([(here, applied)]).map(|(node, has)| (node, last.saturating_sub(has))).collect();
-            Shard { leader, term, voters, learners, in_sync, behind }
-        };
-        Self {
-            is_stale: status.is_stale(),
-            warnings: view.map(|view| view.warnings.clone()).unwrap_or_default(),
-            id: status.cluster,
-            node: status.node,
-            is_short_of_space: status.is_short_of_space,
-            failure: status.failure,
-            members: status.members.into_iter().map(member).collect(),
-            shards: status.shards.into_iter().map(shard).collect(),
-        }
     }
 }

@@ -237,12 +237,7 @@ impl Dashboard {
             .collect();
         groups.sort_by_key(|group| Reverse(group.lag));
         let (group_count, _) = (groups.len(), groups.truncate(GROUPS_MAX));
-        let cluster = self.cluster();
-        let leader = |partition: PartitionId| {
-            let cluster = cluster.as_ref()?;
-            let leader = cluster.leader_of(opened.as_ref()?, partition)?;
-            Some(cluster.members.iter().find(|member| member.id == leader)?.name.clone())
-        };
+        let leaders = opened.as_ref().and_then(|topic| self.cluster.leaders(topic));
         let partition = |PartitionSnapshot { partition, is_fenced, metrics }: &PartitionSnapshot| Partition {
             partition: *partition,
             start: metrics.log_start,
@@ -251,7 +246,7 @@ impl Dashboard {
             bytes: metrics.bytes_on_disk,
             segments: metrics.segments,
             is_fenced: *is_fenced,
-            leader: leader(*partition),
+            leader: leaders.as_ref().and_then(|leaders| leaders.get(partition).cloned()),
         };
         let settings = settings(broker, topic);
         let history = self.sampler.history.lock();
@@ -267,7 +262,7 @@ impl Dashboard {
             groups,
             group_count,
             are_groups_known,
-            is_replicated: cluster.is_some() && opened.is_some(),
+            is_replicated: leaders.is_some(),
         })
     }
 }

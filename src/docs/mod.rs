@@ -8,9 +8,9 @@
 //! | Write an async service | [`services`] |
 //! | Run jobs | [`queues`] |
 //! | Read from other processes on the host | [`followers`] |
-//! | Share topics across hosts, or serve Kafka clients | `kafka` and `listener` (feature `network`) |
-//! | Replace Kafka in tests | `testing` (feature `network`) |
-//! | Add TLS, users and ACLs | `security` (feature `network`) |
+//! | Share topics across hosts, or serve Kafka clients | `kafka` and `listener` (feature `listener`) |
+//! | Replace Kafka in tests | `testing` (feature `listener`) |
+//! | Add TLS, users and ACLs | `security` (feature `listener`) |
 //! | Replicate, and add brokers | `cluster` (feature `network`) |
 //! | Move data from and to files, HTTP and Kafka | [`connectors`] |
 //! | Copy PostgreSQL and SQLite tables | [`databases`] |
@@ -66,19 +66,19 @@ pub mod databases {}
 #[doc = include_str!("operations.md")]
 pub mod operations {}
 
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 #[doc = include_str!("links.md")]
 #[doc = include_str!("kafka.md")]
 #[doc = ""]
 #[doc = include_str!("kafka_differences.md")]
 pub mod kafka {}
 
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 #[doc = include_str!("links.md")]
 #[doc = include_str!("listener.md")]
 pub mod listener {}
 
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 #[doc = include_str!("links.md")]
 #[doc = include_str!("testing.md")]
 pub mod testing {}
@@ -93,7 +93,7 @@ pub mod command_line {}
 #[doc = include_str!("import_export.md")]
 pub mod import_export {}
 
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 #[doc = include_str!("links.md")]
 #[doc = include_str!("security.md")]
 pub mod security {}

@@ -82,12 +82,14 @@ impl BatchBody for Body {
 
 impl Fetched {
     /// Wraps an uncompressed batch with these `offsets` that has been verified.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn in_memory(bytes: Vec<u8>, offsets: Range<Offset>) -> Self {
         Self::new(Body::Received(Arc::new(bytes)), offsets, false)
     }
 
     /// Returns a shared handle to all bytes appended to this batch's segment so far, so that the batch can be sent
     /// without copying. If the batch came from another node, the handle covers only the batch.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn committed(&self) -> Committed {
         match &self.body {
             Body::Mapped(segment, _) => Committed(Body::Mapped(Arc::clone(segment), 0..segment.committed())),
@@ -96,6 +98,7 @@ impl Fetched {
     }
 
     /// Returns the batch's byte range within `committed`, or `None` if `committed` does not contain the batch.
+    #[cfg(feature = "queues")]
     pub(crate) fn range_in(&self, committed: &Committed) -> Option<Range<usize>> {
         match (&self.body, &committed.0) {
             (Body::Mapped(segment, bytes), Body::Mapped(lent, committed)) => {

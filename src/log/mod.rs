@@ -498,6 +498,7 @@ impl Log {
     }
 
     /// Returns the base offset of the segment that covers `offset`.
+    #[cfg(feature = "queues")]
     pub(crate) fn segment_of(&self, offset: Offset) -> Option<Offset> {
         self.segments.base_of(offset)
     }
@@ -648,6 +649,7 @@ impl Log {
 
     /// Returns whether the segment of `offset` is being repaired. The partition's readers are notified when the repair
     /// ends.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn awaits_repair(&self, offset: Offset) -> bool {
         self.is_replica() && self.spec.workers.repair_queue.is_awaited(self.repair_candidate(offset))
     }

@@ -18,6 +18,7 @@ pub(crate) struct PrefetchBudget {
 }
 
 impl PrefetchBudget {
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn new(limit: u64) -> Arc<Self> {
         Arc::new(Self { limit, used: AtomicU64::new(0), changed: Notify::new() })
     }

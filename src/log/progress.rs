@@ -20,8 +20,10 @@ pub(crate) enum Work {
     /// A pass of compaction.
     Compaction,
     /// The rewrite of a changelog.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     Rewrite,
     /// The erasure of finished jobs in the job store.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     Erasure,
 }
 

@@ -3,6 +3,7 @@
 //! The proxy caches the last known offsets of the log and prefetches batches for each reader. A reader takes the
 //! batches that have arrived and never blocks on another node. A [`RemoteFetcher`] fills the reader's buffer and pauses
 //! when the buffer is full (backpressure), so a slow reader uses no more memory than a fast one.
+#![cfg_attr(not(feature = "network"), allow(dead_code, reason = "only a client or a node has a log elsewhere"))]
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,8 +23,10 @@ use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
 /// The default number of bytes prefetched per partition for a reader.
+#[cfg(feature = "client")]
 pub(crate) const READ_AHEAD_DEFAULT: u32 = 1 << 20;
 /// The time without a response of the leader after which a consumer's log end is looked up, and after which it is unknown.
+#[cfg(feature = "client")]
 const LOOKUP_AFTER: Duration = Duration::from_secs(3);
 const UNKNOWN_AFTER: Duration = Duration::from_secs(15);
 /// The age from which a timeout in the background is retried before a poll reports it, because the outage may be over.
@@ -115,6 +118,7 @@ impl ProxyLog {
     }
 
     /// Returns whether the partition has a consumer, and no fetch has reported the log end lately.
+    #[cfg(feature = "client")]
     pub(crate) fn needs_lookup(&self) -> bool {
         let is_due = |until: Deadline| until.left() < Some(UNKNOWN_AFTER - LOOKUP_AFTER);
         Arc::strong_count(&self.consumers) > 1 && self.known_until.lock().is_some_and(is_due)
@@ -397,6 +401,7 @@ impl PrefetchBuffer {
     }
 
     /// Returns the next offset to fetch with its epoch, if the buffer has a reader, and it and the budget have room.
+    #[cfg(feature = "client")]
     pub(crate) fn wanted(&self) -> Option<(Offset, Option<LeaderEpoch>)> {
         let state = self.state.lock();
         let is_starved = || state.bytes == 0 && self.demand.as_ref().is_none_or(|demand| demand.is_starved());
@@ -411,6 +416,7 @@ impl PrefetchBuffer {
     }
 
     /// Returns the notifier that fires when the buffer has capacity again or the reader is dropped.
+    #[cfg(feature = "client")]
     pub(crate) fn room_changed(&self) -> &Notify {
         &self.wake_fetcher
     }
@@ -421,6 +427,7 @@ impl PrefetchBuffer {
     }
 
     /// Returns the number of bytes to request from a replica in one fetch.
+    #[cfg(feature = "network")]
     pub(crate) fn ahead(&self) -> usize {
         self.remote.ahead
     }
@@ -431,6 +438,7 @@ impl PrefetchBuffer {
     }
 
     /// Returns whether a replica has responded yet. Until then a poll waits, so the fetch must not be a long poll.
+    #[cfg(feature = "client")]
     pub(crate) fn has_response(&self) -> bool {
         self.state.lock().exhausted.is_some()
     }
@@ -471,6 +479,7 @@ impl PrefetchBuffer {
     }
 
     /// Ends the prefetching, because the leader's log lacks the position. The buffered batches may be lost too.
+    #[cfg(feature = "client")]
     pub(crate) fn diverge(&self, divergence: Divergence) {
         self.discard(|state| state.divergence = Some(divergence));
         self.remote.data_arrived.notify_all();

@@ -22,6 +22,7 @@ pub(crate) enum RepairStatus {
     /// The repair is pending, and readers wait for it.
     Awaited,
     /// The repair has taken too long, so readers get a corruption error. The node keeps retrying.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     Overdue,
 }
 
@@ -51,6 +52,7 @@ impl RepairQueue {
     }
 
     /// Returns the partitions that have a segment whose repair is overdue.
+    #[cfg(feature = "network")]
     pub(crate) fn overdue(&self) -> Vec<(TopicId, PartitionId)> {
         let all = self.all.lock();
         all.iter()
@@ -65,18 +67,21 @@ impl RepairQueue {
     }
 
     /// Waits until at least one segment is queued for repair, and returns all queued segments.
+    #[cfg(feature = "network")]
     pub(crate) async fn until_any(&self) -> Vec<RepairCandidate> {
         let all = || self.all.lock().keys().copied().collect::<Vec<_>>();
         self.changed.until(|| Some(all()).filter(|all| !all.is_empty())).await
     }
 
     /// Marks the segment's repair as overdue, so that readers stop waiting for it.
+    #[cfg(feature = "network")]
     pub(crate) fn set_overdue(&self, candidate: RepairCandidate) {
         self.all.lock().insert(candidate, RepairStatus::Overdue);
         self.changed.notify_all();
     }
 
     /// Removes a segment that is now intact or deleted from the queue, and wakes its readers.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn clear(&self, candidate: RepairCandidate) {
         self.all.lock().remove(&candidate);
         self.changed.notify_all();

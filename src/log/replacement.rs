@@ -67,6 +67,7 @@ impl Log {
     ///
     /// # Errors
     /// [`Error::Io`], or an error of [`open`](Self::open). The call can be retried.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn discard(&self) -> Result<(Arc<Self>, LogWriter)> {
         self.mark_deleted();
         // A deleted file keeps its disk space while it is mapped, and this `Log` outlives its files.

@@ -30,6 +30,7 @@ pub(crate) fn sync_all(ends: &[(&Arc<Log>, Offset)]) -> Vec<Result<()>> {
 
 /// Blocks until each log's own files are fsynced below its offset, as [`Log::sync_local`] does for one log. Returns one
 /// result per log, in order.
+#[cfg(feature = "network")]
 pub(crate) fn sync_all_local(ends: &[(&Arc<Log>, Offset)]) -> Vec<Result<()>> {
     let unsynced = ends.iter().filter(|(log, end)| log.remote().is_none() && log.flush.flushed() < *end);
     start_in_parallel(unsynced.map(|(log, _)| *log).skip(1));

@@ -1,5 +1,6 @@
 //! Finds records by their timestamps.
 
+#[cfg(feature = "listener")]
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -95,6 +96,7 @@ impl Log {
     }
 
     /// Returns the offset and timestamp of the first record below `visible` that has the largest timestamp.
+    #[cfg(feature = "listener")]
     pub(crate) fn latest_record(self: &Arc<Self>, visible: Offset) -> Result<Option<(Offset, Timestamp)>> {
         let mut latest = None;
         for base in self.segments.bases() {
@@ -116,6 +118,7 @@ impl Log {
     }
 
     /// Returns the largest timestamp of the records in `offsets`.
+    #[cfg(feature = "listener")]
     fn latest_within(self: &Arc<Self>, offsets: Range<Offset>) -> Result<Option<Timestamp>> {
         let mut latest = None;
         let mut cursor = Cursor::new(Arc::clone(self), offsets.start);

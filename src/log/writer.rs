@@ -116,6 +116,7 @@ impl LogWriter {
     /// # Errors
     /// The errors of `append_with`.
     #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "only a cluster appends without acks"))]
+    #[cfg(feature = "broker")]
     pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
         self.append_with(appending, Acks::Appended)
     }
@@ -264,6 +265,7 @@ impl LogWriter {
     /// # Errors
     /// The errors of [`append`](Self::append). The batch is then not staged.
     #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "only a cluster stages batches"))]
+    #[cfg(feature = "broker")]
     pub(crate) fn stage(
         &mut self,
         batch: SharedBatch,
@@ -442,6 +444,7 @@ impl LogWriter {
     ///
     /// After a restart this often uses no new disk space: the file still has the blocks, but the writer does not know
     /// about them. Errors are ignored here, and the append reports them.
+    #[cfg(feature = "network")]
     pub(crate) fn allocate_beyond_limits(&mut self) {
         const SMALL_APPEND: usize = 512;
         let Some(current) = &mut self.current else { return };
@@ -453,6 +456,7 @@ impl LogWriter {
     }
 
     /// Returns the offset that the next batch will get.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn end(&self) -> Offset {
         self.end
     }

@@ -11,7 +11,8 @@ use crate::memory::channel::Channel;
 use crate::memory::handle::Handle;
 use crate::memory::registry::MemoryRegistry;
 use crate::memory::topic::Topic;
-use crate::ring::multicast::{CAPACITY_MAX, DropPolicy, Layout, RingConfig};
+use crate::ring::capacity::CAPACITY_MAX;
+use crate::ring::multicast::{DropPolicy, Layout, RingConfig};
 
 /// A builder that opens or creates a memory topic or queue. The settings only apply on creation: an existing topic or
 /// queue keeps its own.

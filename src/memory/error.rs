@@ -4,7 +4,8 @@ use std::fmt;
 
 use crate::common::error::Error;
 use crate::common::types::TopicName;
-use crate::ring::multicast::{PushError, ReadError};
+use crate::ring::capacity::PushError;
+use crate::ring::multicast::ReadError;
 
 // The messages apply to topics and queues alike, so they avoid the word "topic".
 /// The reason why a memory topic or queue rejected a value.

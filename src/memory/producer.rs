@@ -13,7 +13,8 @@ use crate::memory::queue::Queue;
 use crate::memory::topic::Topic;
 use crate::platform::cooperative::cooperate;
 use crate::platform::time::Deadline;
-use crate::ring::multicast::{BatchInput, PushError, SliceInput, VecInput, Writer};
+use crate::ring::capacity::PushError;
+use crate::ring::multicast::{BatchInput, SliceInput, VecInput, Writer};
 
 /// A producer that sends values to a memory topic or queue, in order. It is `Send`. Create one for each thread or task.
 ///

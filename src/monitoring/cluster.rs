@@ -9,7 +9,7 @@ use crate::broker::Broker;
 /// The members and shards of a cluster as one node sees them; see [`MetricsSnapshot::cluster`](crate::MetricsSnapshot::cluster).
 ///
 /// ```
-/// # #[cfg(feature = "network")] {
+/// # #[cfg(feature = "listener")] {
 /// use headwater::{Broker, ClusterConfig, ClusterHealth};
 /// let node = Broker::builder().in_memory().cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open()?;
 /// let cluster = node.snapshot()?.cluster.expect("the broker is a node");
@@ -213,7 +213,7 @@ pub(crate) trait ClusterObserver: Send + Sync {
 
     /// Checks the members now, and returns the names of those that do not respond. Blocks, and returns `None` if the node
     /// makes no checks.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     fn confirm(&self) -> Option<Vec<String>>;
 
     /// Returns why the node's replicas do not count yet, if they do not.
@@ -223,11 +223,11 @@ pub(crate) trait ClusterObserver: Send + Sync {
     fn refusal(&self) -> Option<String>;
 
     /// Returns whether the node has been waiting for some seconds for nodes that seem not to be running.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     fn lacks_peers(&self) -> bool;
 
     /// Returns the failure after which the node needs a restart, if there was one.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     fn restart_reason(&self) -> Option<String>;
 }
 
@@ -236,6 +236,7 @@ pub(crate) trait ClusterObserver: Send + Sync {
 struct Observer(OnceLock<Weak<dyn ClusterObserver>>);
 
 impl Broker {
+    #[cfg(feature = "network")]
     pub(crate) fn set_cluster_observer(&self, observer: Weak<dyn ClusterObserver>) {
         assert!(self.extension(Observer::default).0.set(observer).is_ok(), "the cluster observer was set twice");
     }

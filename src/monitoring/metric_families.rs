@@ -6,10 +6,10 @@
 
 use crate::broker::pipeline_status::{PipelineKind, PipelineState, PipelineStatus, SnapshotProgress};
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
+use crate::common::queue_metrics::QueueMetrics;
 use crate::memory;
 use crate::monitoring::cluster::{ClusterSnapshot, MemberSnapshot, ShardSnapshot};
 use crate::monitoring::{GroupPartition, GroupSnapshot, MetricsSnapshot, PartitionSnapshot};
-use crate::queue::metrics::QueueMetrics;
 
 /// A Prometheus metric family: all samples that share a metric name.
 pub(super) struct MetricFamily {

@@ -18,10 +18,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::admin::queues::backlog::{StoredQueue, commits_of_queues};
-use crate::admin::queues::group_lag::{self, OpenPosition, Position, Reading};
-use crate::admin::queues::group_members::{GroupMember, GroupMembers, count_workers};
-use crate::admin::queues::state::StateHandle;
+use crate::admin::group_lag::OpenPosition;
+use crate::admin::group_members::{GroupMember, GroupMembers};
+use crate::admin::position::{self, Position, Reading};
+use crate::admin::queue_groups::{QueueCommits, count_workers, open_queues};
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::active::GroupView;
@@ -35,6 +35,7 @@ use crate::broker::topic::metadata::Entry;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
+use crate::common::queue_metrics::QueueMetrics;
 use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{
     Offset, PIPELINE_GROUP_PREFIX, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition,
@@ -44,8 +45,6 @@ use crate::memory;
 use crate::monitoring::cluster::ClusterSnapshot;
 use crate::platform::fs::has_lost_name;
 use crate::platform::fs::lease::{Permit, TAKEN_OVER};
-use crate::queue::builder;
-use crate::queue::metrics::QueueMetrics;
 
 /// The metrics of a broker at one moment: see [`Broker::snapshot`]. With the feature `json` it implements `Serialize`,
 /// with durations in seconds.
@@ -442,10 +441,7 @@ impl Broker {
             disk,
             topics: listed.into_iter().map(|listed| TopicSnapshot::new(listed, &open)).collect(),
             groups,
-            queues: builder::metrics(self)
-                .into_iter()
-                .map(|(queue, metrics)| QueueSnapshot { queue, metrics })
-                .collect(),
+            queues: open_queues(self).into_iter().map(|(queue, metrics)| QueueSnapshot { queue, metrics }).collect(),
             memory_topics: self.memory_metrics(),
             pipelines,
             ports: self.ports().into_iter().filter_map(ListenerSnapshot::new).collect(),
@@ -518,15 +514,11 @@ impl Broker {
             all_members.insert(group.clone(), members);
             reading.insert(group, Reading { started, assigned });
         }
-        let positions = group_lag::positions(offsets.as_deref(), &context.meta.partition_counts(), reading, |_| true);
-        let mut queues = offsets.as_deref().map(commits_of_queues).unwrap_or_default();
+        let positions = position::positions(offsets.as_deref(), &context.meta.partition_counts(), reading, |_| true);
+        let mut queues = offsets.as_deref().map(QueueCommits::new).unwrap_or_default();
         let snapshot = |(group, positions): (String, SortedMap<TopicIdPartition, Position>)| {
-            let queue = queues.remove(group.as_str()).map(|commits| {
-                StateHandle::if_reachable(self, &group)
-                    .map(|state| StoredQueue::with_state(self, &group, commits, state))
-            });
             // Workers receive the error.
-            let queue = queue.transpose();
+            let queue = queues.take(self, &group);
             let partition = |(place, position): (TopicIdPartition, Position)| {
                 let name = TopicPartition { topic: names.get(&place.0)?.clone(), partition: place.1 };
                 let (Some(open), Ok(queue)) = (open.get(&place), &queue) else {

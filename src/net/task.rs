@@ -53,6 +53,7 @@ pub(crate) async fn caught<F: Future>(future: F) -> Result<F::Output, Panicked> 
 
 /// A set of tasks that any thread can spawn into. Dropping the set aborts them.
 #[derive(Debug)]
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) struct Tasks {
     handle: Handle,
     /// The spawned tasks. No other lock is taken while this lock is held.
@@ -61,21 +62,25 @@ pub(crate) struct Tasks {
 
 impl Tasks {
     /// Creates an empty set that spawns on the current runtime.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn new() -> Self {
         Self { handle: Handle::current(), running: Mutex::default() }
     }
 
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut running = self.running.lock();
         while running.try_join_next().is_some() {}
         running.spawn_on(task, &self.handle);
     }
 
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn is_empty(&self) -> bool {
         self.running.lock().is_empty()
     }
 
     /// Aborts every task spawned so far. Each stops at its next `await`.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn abort(&self) {
         *self.running.lock() = JoinSet::new();
     }

@@ -116,6 +116,7 @@ impl Threads {
 static UNFINISHED_DROPS: Mutex<Vec<(Process, BlockingTask<()>)>> = Mutex::new(Vec::new());
 
 /// Waits for the work of [`Threads::finish_drop`]. A remote broker registers this with `atexit`.
+#[cfg_attr(not(feature = "client"), allow(dead_code))]
 pub(crate) extern "C" fn wait_for_drops() {
     // A forked child has none of its parent's threads, which may have held the lock.
     let drops = UNFINISHED_DROPS.try_lock_for(Duration::from_secs(1)).map(|mut drops| std::mem::take(&mut *drops));

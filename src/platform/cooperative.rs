@@ -21,6 +21,7 @@ use crate::platform::time::Stopwatch;
 /// The calls that complete between two pauses, as in tokio.
 const BUDGET: u32 = 128;
 /// The calls for which a poll of a log or of a job queue counts, because far more work follows it than a value in memory.
+#[cfg(feature = "broker")]
 const FETCH_COST: u32 = 32;
 /// The polls of a pause. A single yield is not enough: tokio polls ready tasks 61 times before it checks its timers and sockets.
 const PAUSE_POLLS: u32 = 64;
@@ -83,6 +84,7 @@ impl Pacer {
         Self { progress: Progress::New, is_stream: false }
     }
 
+    #[cfg_attr(not(feature = "broker"), allow(dead_code))]
     pub(crate) const fn for_stream() -> Self {
         Self { progress: Progress::New, is_stream: true }
     }
@@ -103,6 +105,7 @@ impl Pacer {
 
     /// Yields like [`poll`](Self::poll). Call this before a step that does not wait.
     #[inline]
+    #[cfg(feature = "broker")]
     pub(crate) fn poll_proceed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll(cx, |_| Poll::Ready(()))
     }
@@ -210,6 +213,7 @@ pub(crate) fn within_budget<T>(attempt: impl FnOnce() -> Option<T>) -> Option<T>
 }
 
 /// Counts a poll of a log or of a job queue that has found something.
+#[cfg(feature = "broker")]
 pub(crate) fn charge_fetch() {
     charge(FETCH_COST);
 }
@@ -242,8 +246,9 @@ pub(crate) fn without_pauses<R>(wait: impl FnOnce() -> R) -> R {
 }
 
 /// Returns whether this thread is known to run async tasks. Without tokio, only an earlier async call on it shows that.
+#[cfg(feature = "broker")]
 pub(crate) fn runs_tasks() -> bool {
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     if tokio::runtime::Handle::try_current().is_ok() {
         return true;
     }
@@ -258,6 +263,7 @@ fn is_noop(waker: &Waker) -> bool {
 
 /// Returns whether the caller can be woken. If not, a step that is only incidental to its call must not make it wait for
 /// another thread.
+#[cfg(feature = "broker")]
 pub(crate) async fn has_waker() -> bool {
     poll_fn(|cx| Poll::Ready(!is_noop(cx.waker()))).await
 }

@@ -21,19 +21,23 @@ thread_local! {
 }
 
 /// Marks this thread as one of a multi-threaded runtime that Headwater owns.
+#[cfg_attr(not(feature = "listener"), allow(dead_code))]
 pub(crate) fn mark() {
     IS_MARKED.set(true);
 }
 
+/// Whether this build has a runtime. Behind a check of this constant, even a debug build generates no code without one.
+pub(crate) const MAY_BE_MARKED: bool = cfg!(feature = "listener");
+
 /// Returns whether this thread is marked, and is not within [`blocking`].
 #[inline]
 pub(crate) fn is_marked() -> bool {
-    cfg!(feature = "network") && IS_MARKED.get()
+    MAY_BE_MARKED && IS_MARKED.get()
 }
 
 /// Runs `work`, which may block. A marked thread first hands its other tasks to another thread.
 pub(crate) fn blocking<R>(work: impl FnOnce() -> R) -> R {
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     if IS_MARKED.replace(false) {
         struct MarkAgain;
         impl Drop for MarkAgain {

@@ -16,6 +16,7 @@ pub(crate) const IS_MODEL: bool = cfg!(any(loom, shuttle));
 pub(crate) type StaticCounter = std::sync::atomic::AtomicUsize;
 /// A flag for a `static`, with the same restriction.
 #[cfg(all(target_arch = "x86_64", not(miri)))]
+#[cfg(feature = "broker")]
 pub(crate) type StaticFlag = std::sync::atomic::AtomicBool;
 
 #[cfg(not(any(loom, shuttle)))]
@@ -24,8 +25,10 @@ mod imp {
     pub(crate) use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering, fence};
     pub(crate) use std::thread::yield_now;
 
+    pub(crate) use super::plain::Mutex;
     /// A mutex without poisoning: a panic simply unlocks it.
-    pub(crate) use super::plain::{Mutex, MutexGuard};
+    #[cfg(feature = "broker")]
+    pub(crate) use super::plain::MutexGuard;
 
     /// Parking and unparking of threads.
     pub(crate) mod thread {
@@ -190,6 +193,7 @@ impl Barrier {
     }
 
     #[inline]
+    #[cfg(feature = "broker")]
     pub(crate) fn light(self) {
         if self.is_asymmetric {
             // SeqCst, for the compiler only: the `membarrier` in `heavy` provides the hardware fence when it is needed.
@@ -210,7 +214,7 @@ impl Barrier {
     }
 }
 
-#[cfg(all(target_os = "linux", not(any(loom, shuttle, miri))))]
+#[cfg(all(target_os = "linux", feature = "broker", not(any(loom, shuttle, miri))))]
 mod asymmetric {
     use std::sync::OnceLock;
     use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -255,7 +259,7 @@ mod asymmetric {
     }
 }
 
-#[cfg(not(all(target_os = "linux", not(any(loom, shuttle, miri)))))]
+#[cfg(not(all(target_os = "linux", feature = "broker", not(any(loom, shuttle, miri)))))]
 mod asymmetric {
     pub(crate) fn is_ready() -> bool {
         false
@@ -266,6 +270,7 @@ mod asymmetric {
 
 /// Permanently lowers the scheduling priority of the calling thread. Does nothing on platforms other than Linux, or if
 /// the system call fails.
+#[cfg(feature = "broker")]
 pub(crate) fn lower_thread_priority() {
     #[cfg(all(target_os = "linux", not(miri)))]
     {
@@ -279,7 +284,7 @@ pub(crate) fn lower_thread_priority() {
 
 /// The nice value of background threads, which gives them about a tenth of a normal thread's CPU time. The lowest
 /// priority could starve them on a machine that is never idle.
-#[cfg(all(target_os = "linux", not(miri)))]
+#[cfg(all(target_os = "linux", feature = "broker", not(miri)))]
 const NICE: i32 = 10;
 
 /// Locks and atomics that always come from parking_lot and std, even in loom and shuttle builds. They are for code that is not
@@ -289,11 +294,13 @@ pub(crate) mod plain {
     pub(crate) use std::sync::atomic::AtomicU32;
     use std::time::Duration;
 
+    pub(crate) use parking_lot::MutexGuard;
     #[cfg(feature = "compression")]
     pub(crate) use parking_lot::ReentrantMutex;
-    pub(crate) use parking_lot::{Condvar, MutexGuard, RwLockReadGuard, RwLockWriteGuard};
+    #[cfg(feature = "broker")]
+    pub(crate) use parking_lot::{Condvar, RwLockReadGuard, RwLockWriteGuard};
 
-    use crate::platform::runtime_thread;
+    use crate::platform::runtime_thread::{self, MAY_BE_MARKED};
 
     /// How long a task waits for a lock before its runtime continues on another thread.
     const STALL_MAX: Duration = Duration::from_millis(10);
@@ -332,28 +339,45 @@ pub(crate) mod plain {
         };
     }
     lock!(Mutex);
+    #[cfg(feature = "broker")]
     lock!(RwLock);
 
     impl<T> Mutex<T> {
         #[inline]
         pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-            if runtime_thread::is_marked() { lock_in_task(|time| self.0.try_lock_for(time)) } else { self.0.lock() }
+            if MAY_BE_MARKED && runtime_thread::is_marked() {
+                lock_in_task(|time| self.0.try_lock_for(time))
+            } else {
+                self.0.lock()
+            }
         }
 
+        #[cfg(feature = "broker")]
         pub(crate) fn into_inner(self) -> T {
             self.0.into_inner()
         }
     }
 
+    #[cfg(feature = "broker")]
     impl<T> RwLock<T> {
         #[inline]
+        #[cfg_attr(not(feature = "broker"), allow(dead_code))]
         pub(crate) fn read(&self) -> RwLockReadGuard<'_, T> {
-            if runtime_thread::is_marked() { lock_in_task(|time| self.0.try_read_for(time)) } else { self.0.read() }
+            if MAY_BE_MARKED && runtime_thread::is_marked() {
+                lock_in_task(|time| self.0.try_read_for(time))
+            } else {
+                self.0.read()
+            }
         }
 
         #[inline]
+        #[cfg_attr(not(feature = "broker"), allow(dead_code))]
         pub(crate) fn write(&self) -> RwLockWriteGuard<'_, T> {
-            if runtime_thread::is_marked() { lock_in_task(|time| self.0.try_write_for(time)) } else { self.0.write() }
+            if MAY_BE_MARKED && runtime_thread::is_marked() {
+                lock_in_task(|time| self.0.try_write_for(time))
+            } else {
+                self.0.write()
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
+#[cfg(feature = "queues")]
 use crate::common::error::{Error, Result};
 use crate::common::types::Timestamp;
 use crate::platform::sync::plain::Mutex;
@@ -103,12 +104,14 @@ impl Clock {
     }
 
     /// Returns whether this is a manual clock.
+    #[cfg(feature = "broker")]
     pub(crate) fn is_manual(&self) -> bool {
         matches!(self.source, Source::Manual(_))
     }
 
     /// Registers an observer that is called whenever a manual clock advances, until the observer is dropped. Does
     /// nothing for the system clock.
+    #[cfg_attr(not(feature = "broker"), allow(dead_code))]
     pub(crate) fn watch(&self, watcher: Weak<dyn ClockObserver>) {
         if let Source::Manual(clock) = &self.source {
             clock.watchers.lock().push(watcher);
@@ -145,13 +148,15 @@ impl Clock {
     }
 
     /// Returns a clock with the same source that can be [corrected](Self::correct).
+    #[cfg(feature = "broker")]
     pub(crate) fn correctable(self) -> Self {
         let correction = Correction { origin: AtomicI64::new(i64::MIN), is_ahead: AtomicBool::new(false) };
         Self { correction: Some(Arc::new(correction)), ..self }
     }
 
     /// Records that it is `time` now. [`now`](Self::now) continues from there while the source differs by more than the tolerance.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn correct(&self, time: Timestamp) {
         let Some(correction) = &self.correction else { return };
         let is_ahead = self.own_time().0 > time.0.saturating_add_unsigned(CLOCK_TOLERANCE_MS);
@@ -171,6 +176,7 @@ impl Clock {
     }
 
     /// Returns the time that has elapsed since `time`, or zero if `time` is in the future.
+    #[cfg(feature = "broker")]
     pub(crate) fn since(&self, time: Timestamp) -> Duration {
         Duration::from_millis(u64::try_from(self.now().0.saturating_sub(time.0)).unwrap_or(0))
     }
@@ -201,6 +207,7 @@ fn system_now() -> Timestamp {
 }
 
 /// The longest timeout that is added to an instant without a check: 100 years.
+#[cfg(feature = "queues")]
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Returns a timeout that the user has set, in a form that can be added to any instant: at least 1 ms, and capped at 100
@@ -208,6 +215,7 @@ pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 86_400)
 ///
 /// # Errors
 /// [`Error::InvalidConfig`] for a shorter timeout, within which nothing could succeed.
+#[cfg(feature = "queues")]
 pub(crate) fn usable_timeout(setting: &'static str, timeout: Duration) -> Result<Duration> {
     if timeout < Duration::from_millis(1) {
         let limit = "it must be at least 1 ms; use `Duration::MAX` for no limit".into();
@@ -255,6 +263,7 @@ impl Deadline {
     }
 
     /// Returns the earlier of two deadlines.
+    #[cfg(feature = "broker")]
     pub(crate) fn earlier(self, other: Self) -> Self {
         self.min(other)
     }

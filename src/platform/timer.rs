@@ -118,6 +118,7 @@ impl Timer {
     }
 
     /// Removes the deadline of `target`, if it has one.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn cancel<T: Timed>(&self, target: &Arc<T>) {
         let mut schedule = self.0.schedule.lock();
         if let Some(slot) = schedule.slots.remove(&Arc::as_ptr(target).addr()) {

@@ -16,7 +16,9 @@ pub(crate) enum Access {
     /// Opening the queue, and taking and settling its jobs.
     Work,
     /// Counting the jobs of the topics that the caller may describe, or listing the workers.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     Count,
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     Describe,
     Peek,
     PeekDead,
@@ -25,7 +27,9 @@ pub(crate) enum Access {
     Steer,
     Pause,
     Redrive,
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     Purge,
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     PurgeDead,
 }
 

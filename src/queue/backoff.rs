@@ -44,6 +44,7 @@ impl Backoff {
     }
 
     /// Returns the first delay, the longest delay and the jitter.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn parts(&self) -> (Duration, Duration, u8) {
         (self.first, self.max, self.jitter_percent)
     }

@@ -12,6 +12,7 @@ use crate::broker::topic::handle::Topic;
 use crate::common::config::OpenMode;
 use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::queue_metrics::QueueMetrics;
 use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::TopicId;
 use crate::common::types::{TopicName, check_group_name};
@@ -19,7 +20,6 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::access::Access;
 use crate::queue::backoff::Backoff;
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{Gauge, LAST_WRITES_WAIT, OpenQueue};
 use crate::queue::partition::state::Rules;
 use crate::queue::shared::{Settings, Shared};
@@ -87,7 +87,7 @@ pub(crate) struct QueueRegistry {
     queues: Mutex<SortedMap<String, Entry>>,
     isolation: Arc<Isolation>,
     /// The end of a node's drain, once it has begun.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     drained_by: OnceLock<Deadline>,
     /// Set once that node stops.
     is_retired: OnceLock<()>,
@@ -162,7 +162,8 @@ impl QueueRegistry {
 
     /// Lets the workers of other processes finish their jobs before this broker stops, because those might be delivered
     /// again. Their takes wait meanwhile. Blocks until `deadline` at most.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn drain(&self, deadline: Deadline) {
         /// Less than the others need to replace a node that was killed.
         const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -182,6 +183,7 @@ impl QueueRegistry {
     }
 
     /// [Gives up](OpenQueue::give_up) all queues of a node that stops, and opens no more. Blocks briefly.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn retire(&self) {
         self.is_retired.get_or_init(|| ());
         let deadline = Deadline::after(LAST_WRITES_WAIT);
@@ -195,7 +197,8 @@ impl QueueRegistry {
     }
 
     /// Returns whether `broker` opens no more queues.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn is_stopping(broker: &Broker) -> bool {
         broker.extension(Self::default).check_open(broker.registry().context()).is_err()
     }
@@ -232,6 +235,7 @@ impl QueueRegistry {
     }
 
     /// Returns whether the application in this process has a handle to the queue.
+    #[cfg(feature = "listener")]
     pub(crate) fn has_handles(&self, name: &str) -> bool {
         self.entry(name).is_some_and(|entry| entry.workers.iter().filter_map(Weak::upgrade).any(|it| it.has_handles()))
     }
@@ -241,6 +245,7 @@ impl QueueRegistry {
     ///
     /// # Errors
     /// As [`Shared::follow_topics`].
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn follow_topics(&self, name: &str) -> Result<Vec<TopicId>> {
         let mut opened = Vec::new();
         let entry = self.entry(name).filter(|_| self.find(name).is_some());
@@ -254,6 +259,7 @@ impl QueueRegistry {
     }
 
     /// Returns whether workers have the queue open in this broker, in this process or through a session.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn has_workers(&self, name: &str) -> bool {
         self.entry(name).is_some_and(|entry| entry.has_workers()) && self.find(name).is_some()
     }
@@ -502,7 +508,7 @@ impl QueueBuilder {
 
     /// Returns the rules of the share group with this name, if there is one and this handle sets no rule of its own.
     fn share_group_rules(&self) -> Result<Option<Rules>> {
-        #[cfg(feature = "network")]
+        #[cfg(feature = "listener")]
         if self.dead_letter.is_none()
             && self.max_in_flight.is_none()
             && self.broker.all_groups().share_groups.contains(&self.name)?

@@ -10,7 +10,6 @@ use std::time::Duration;
 use crate::alert::Alert;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::batch::ConsumerRecord;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 #[cfg(doc)]
 use crate::common::error::Error;
@@ -23,6 +22,7 @@ use crate::queue::settlement::Settlement;
 use crate::queue::shared::{Job, Shared};
 use crate::queue::store::failure::{Reason, shorten};
 use crate::queue::store::job_record::JobRecord;
+use crate::ring::stop::StopHandle;
 
 /// The time for which a worker or a channel locks a job. The lock ends with the delivery, which cannot outlive the process. A
 /// remote lock also ends with its session.
@@ -68,7 +68,11 @@ pub struct Delivery {
 /// The queue that has made a delivery.
 #[derive(Clone)]
 pub(super) enum Origin {
-    Local { shared: Arc<Shared>, partition: Arc<QueuePartition> },
+    Local {
+        shared: Arc<Shared>,
+        partition: Arc<QueuePartition>,
+    },
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     Elsewhere(Arc<dyn HeldElsewhere>),
 }
 
@@ -110,6 +114,7 @@ impl Delivery {
         Self::with_origin(Origin::Local { shared: Arc::clone(shared), partition }, taken)
     }
 
+    #[cfg(feature = "client")]
     pub(crate) fn from_elsewhere(held: Arc<dyn HeldElsewhere>, taken: Taken) -> Self {
         Self::with_origin(Origin::Elsewhere(held), taken)
     }
@@ -123,12 +128,14 @@ impl Delivery {
     }
 
     /// Leaves the events for failures to the delivery that stands for this one in the application.
+    #[cfg(feature = "client")]
     pub(crate) fn untraced(mut self) -> Self {
         self.is_traced = false;
         self
     }
 
     /// Returns the records and facts of this local delivery, for one that stands for it in the application.
+    #[cfg(feature = "client")]
     pub(crate) fn lend(&mut self) -> Taken {
         let record = self.taken.record.clone();
         let cancellation = self.taken.cancellation.clone();
@@ -136,11 +143,13 @@ impl Delivery {
     }
 
     /// Returns a copy that can extend this delivery, and whose drop does not end it.
+    #[cfg(feature = "client")]
     pub(crate) fn stand_in(&mut self) -> Self {
         Self { origin: self.origin.clone(), taken: self.lend(), error: None, is_settled: true, is_traced: false }
     }
 
     /// Returns the ID of the job's topic, as far as this broker knows it.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn topic_id(&self) -> Option<TopicId> {
         if let Origin::Local { partition, .. } = &self.origin { Some(partition.topic().id()) } else { None }
     }
@@ -509,6 +518,7 @@ impl Delivery {
     }
 
     /// Calls the method that `settlement` stands for, on a local delivery. Returns the delivery if it goes on.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn settle(mut self, settlement: Settlement) -> (Result<()>, Option<Self>) {
         let with = |job: Self, error: Option<String>| error.iter().fold(job, Self::with_error);
         let ended = match settlement {
@@ -535,6 +545,7 @@ impl Delivery {
     }
 
     /// Ends the delivery like a crash of the process does. It stands for one in another process, which has died.
+    #[cfg(feature = "listener")]
     pub(crate) fn interrupt(mut self) {
         if let Origin::Local { shared, partition } = &self.origin {
             shared.interrupt(partition, self.taken.id());

@@ -5,8 +5,8 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::Result;
+use crate::common::queue_metrics::QueueMetrics;
 use crate::platform::time::Deadline;
 use crate::queue::Queue;
 use crate::queue::builder::QueueBuilder;
@@ -14,10 +14,10 @@ use crate::queue::control::Redrive;
 use crate::queue::delivery::{BoxFuture, Delivery};
 use crate::queue::idle_taker::Wake;
 use crate::queue::job_info::{JobInfo, Steering};
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::ownership::IfLeaderless;
 use crate::queue::shared::{Settings, Shared};
+use crate::ring::stop::StopHandle;
 
 /// Opens the queues of a broker. It must not hold a `Broker`, because the broker holds it.
 pub(crate) trait QueueConnector: Send + Sync {

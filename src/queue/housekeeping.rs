@@ -17,12 +17,12 @@ use crate::broker::topic::maintenance::erasure::{Eraser, Pass};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
-use crate::common::types::{JOB_STORE_TOPIC, Offset, TopicName};
+use crate::common::types::{JOB_STORE_TOPIC, Offset, QUEUE_TOPIC, TopicName};
 use crate::log::Log;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::queue::builder::{QueueRegistry, table_if_any};
-use crate::queue::store::state_store::{QUEUE_TOPIC, Table};
+use crate::queue::store::state_store::Table;
 use crate::queue::store::stored_state::StoredState;
 
 /// How long the state of a queue must stay unchanged before the coordinator opens it. An application that opens the queue
@@ -161,7 +161,7 @@ impl Eraser for QueueHousekeeping {
             return Ok(());
         }
         // Only a node opens queues here. A program that cannot be one, and uses no queue, thus links much less of them.
-        if !(cfg!(feature = "network") && self.is_node) {
+        if !(cfg!(feature = "listener") && self.is_node) {
             return self.keep_standalone(pass);
         }
         let tables = self.queues().open_tables();

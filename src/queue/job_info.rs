@@ -249,7 +249,7 @@ impl JobFilter {
 /// A call of a handle that sees or steers jobs. It travels to the node that has the queue open.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(not(feature = "kafka"), allow(unreachable_pub, reason = "only the Kafka client exports the type"))]
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only the CLI uses the type"))]
 pub enum Steering {
     /// Acts on one job, and describes it if it is known.
     Job(JobKey, JobAction),
@@ -259,13 +259,15 @@ pub enum Steering {
     Peek(JobFilter),
     /// Sends up to this many dead jobs as new records.
     /// The text names the topics whose jobs are meant, separated by commas. If it is empty, all are.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     RedriveAsNew(u64, String),
 }
 
-#[cfg_attr(not(feature = "kafka"), allow(unreachable_pub, reason = "only the Kafka client exports the type"))]
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only the CLI uses the type"))]
 impl Steering {
     /// Returns whether the call may be sent again. A repeated change could hit a later job with the same ID, or one that has
     /// failed again.
+    #[cfg(feature = "client")]
     pub fn may_repeat(&self) -> bool {
         matches!(self, Self::Job(_, JobAction::LookUp) | Self::SetPaused(_) | Self::Peek(_))
     }

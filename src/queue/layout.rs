@@ -12,13 +12,13 @@ use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
-use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicName};
+use crate::common::types::{JOB_STORE_TOPIC, Offset, QUEUE_TOPIC, Timestamp, TopicName};
 use crate::queue::partition::commit::BY_QUEUE;
 use crate::queue::store::ack_log::{self, ACK_LOG_TOPIC};
 use crate::queue::store::job_store::JobStore;
 use crate::queue::store::state_copy::CopyCursor;
 use crate::queue::store::state_record::{Key, StateUpdate};
-use crate::queue::store::state_store::{QUEUE_TOPIC, changes, replicated_topic_of};
+use crate::queue::store::state_store::{changes, replicated_topic_of};
 use crate::queue::store::stored_state::StoredState;
 
 /// The size of the copies of parked jobs that are read before they are written.

@@ -6,9 +6,8 @@ use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
-use crate::common::types::JOB_STORE_TOPIC;
+use crate::common::types::{JOB_STORE_TOPIC, QUEUE_TOPIC};
 use crate::queue::open_queue::OpenQueue;
-use crate::queue::store::state_store::QUEUE_TOPIC;
 use crate::queue::store::stored_state::StoredState;
 
 impl OpenQueue {

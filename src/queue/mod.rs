@@ -21,7 +21,6 @@ pub(crate) mod backoff;
 mod death_alerts;
 pub(crate) mod partition;
 mod migrate;
-pub(crate) mod metrics;
 pub(crate) mod wishes;
 pub(crate) mod backlog;
 pub(crate) mod open_queue;
@@ -39,6 +38,7 @@ pub(crate) mod ownership;
 pub(crate) mod idle_taker;
 pub(crate) mod settlement;
 pub(crate) mod delivery;
+#[cfg(feature = "client")]
 pub(crate) mod resume;
 mod atomic;
 pub(crate) mod builder;
@@ -60,13 +60,13 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
+pub use crate::common::queue_metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
 pub use backoff::Backoff;
 pub use builder::QueueBuilder;
 pub use delivery::Delivery;
 pub use job_info::{JobAction, JobFilter, JobInfo, JobKey, JobState};
 pub use job_options::JobOptions;
-pub use metrics::QueueMetrics;
 pub use store::endings::JobOutcome;
 pub use worker::Worker;
 pub use worker::handle::WorkerHandle;
@@ -75,7 +75,6 @@ pub use worker::job::{Job, JobError};
 use crate::broker::Broker;
 use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::topic::context::BrokerContext;
-use crate::clients::consumer::keyed::stop::StopHandle;
 #[cfg(doc)]
 use crate::common::error::Error;
 use crate::common::error::Result;
@@ -87,6 +86,7 @@ use crate::queue::access::Access;
 use crate::queue::elsewhere::{AnyQueue, NodeConnector, QueueConnector, QueueElsewhere};
 use crate::queue::idle_taker::{IdleTaker, Wake};
 use crate::queue::shared::{Settings, Shared, Taker, to_be_synced};
+use crate::ring::stop::StopHandle;
 use crate::ring::{Waiting, wait_any};
 
 /// The interval at which a throttled call checks whether its quota has changed.

@@ -20,6 +20,7 @@ use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
+use crate::common::queue_metrics::QueueMetrics;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::platform::counter::Counter;
@@ -29,7 +30,6 @@ use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering};
 use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::queue::backlog::Backlog;
 use crate::queue::death_alerts::DeathAlerts;
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::migrate;
 use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
 use crate::queue::partition::dead_letter::DeadLetters;
@@ -79,8 +79,10 @@ pub(crate) struct OpenQueue {
     /// Whether this node has begun to [give the queue up](Self::give_up).
     pub(super) is_given_up: AtomicBool,
     /// Whether this node is about to stop, and gives no more jobs to sessions.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) is_draining: AtomicBool,
     /// Each session holds a clone while it has jobs, or is taking or settling some.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) busy_sessions: Arc<()>,
 }
 
@@ -98,6 +100,7 @@ impl WorkerStatus {
     }
 
     /// Creates the status that a worker in another process has reported.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn remote(name: &str, concurrency: usize, running: usize) -> Self {
         Self { name: name.into(), concurrency, running: AtomicUsize::new(running) }
     }
@@ -568,7 +571,7 @@ impl OpenQueue {
     ///
     /// # Errors
     /// The first write error. The remaining jobs stay failed, and a later call retries them.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn remove_failed(&self, partition: &QueuePartition) -> Result<()> {
         drop(partition.lock_and_tick());
         while self.write_dead_letters(partition, None, 1)? {}
@@ -682,6 +685,7 @@ impl OpenQueue {
     }
 
     /// Lists the workers `new` in place of `old`, for as long as they live.
+    #[cfg(feature = "listener")]
     pub(crate) fn replace_workers(&self, old: &[Arc<WorkerStatus>], new: &[Arc<WorkerStatus>]) {
         if old.is_empty() && new.is_empty() {
             return;

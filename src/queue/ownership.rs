@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use crate::broker::state_store::writer_fence::leader_end;
 use crate::broker::topic::knowledge::Freshness;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
+use crate::common::queue_metrics::QueueMetrics;
 use crate::common::shard_layout::ShardKey;
 use crate::platform::sync::Ordering;
 use crate::platform::time::Deadline;
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{LAST_WRITES_WAIT, OpenQueue};
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::Shared;
+use crate::ring::stop::StopHandle;
 
 /// What confirming an empty queue does if the leader of a partition on other nodes does not respond.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,6 +50,7 @@ impl OpenQueue {
 
 impl Shared {
     /// Returns how current this node's view of the handles' jobs is.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn freshness(&self) -> Freshness {
         let knowledge = &self.queue.context.knowledge;
         if !self.queue.table.changelog().is_confirmed(knowledge) && knowledge.freshness([]) == Freshness::Current {
@@ -62,6 +63,7 @@ impl Shared {
     }
 
     /// Blocks until this node has the jobs that were sent before the call.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn catch_up(&self) -> Result<()> {
         self.follow_topics()?;
         self.queue.catch_up(&self.partitions())

@@ -12,13 +12,13 @@ use crate::common::types::{Timestamp, TopicName};
 use crate::queue::access::Access;
 use crate::queue::catch_up::{CaughtUp, Control};
 use crate::queue::control::Redrive;
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 use crate::queue::job_info::JobState;
 use crate::queue::job_info::{JobAction, JobKey};
 use crate::queue::job_options::JobHeaders;
 use crate::queue::migrate;
 use crate::queue::open_queue::OpenQueue;
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::dead_letter::{LetterId, Letters, REASON, header, job_of, origin, removing};
 use crate::queue::partition::intake::state_limit_error;
@@ -91,7 +91,7 @@ impl Control<'_> {
     }
 
     /// Drops the jobs in `state`, and returns their number once that is durable.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn purge(&self, state: JobState) -> Result<u64> {
         self.queue.catch_up(self.partitions)?;
         let caught_up = self.catch_up(None);
@@ -129,7 +129,7 @@ impl CaughtUp<'_> {
     }
 
     /// Frees the IDs of the dead jobs of `letters`, without an fsync.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     fn free_ids(&self, letters: &[JobRecord]) -> Result<()> {
         let mut freed = Vec::new();
         for letter in letters {

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::config::Start;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
@@ -17,6 +16,7 @@ use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::{Job, Shared};
 use crate::queue::suspects::Isolation;
+use crate::ring::stop::StopHandle;
 
 /// Names a job independently of the owner that has delivered it.
 #[derive(Clone, Copy, Debug)]

@@ -1,8 +1,10 @@
 //! The methods of a delivery as values, so that they can travel to the queue's owner.
+#![cfg_attr(not(feature = "client"), allow(dead_code, reason = "only a remote worker sends settlements"))]
 
 use std::time::Duration;
 
 use crate::broker::partition::atomic_batch::PartitionBatch;
+#[cfg(feature = "client")]
 use crate::common::types::Offset;
 use crate::queue::shared::Shared;
 
@@ -39,6 +41,7 @@ pub(crate) enum Settlement {
 
 impl Settlement {
     /// Returns whether the application has asked for a later delivery. It waits for the result of such a call.
+    #[cfg(feature = "client")]
     fn postpones(&self) -> bool {
         matches!(self, Self::Retry { .. } | Self::Release(_))
     }
@@ -53,6 +56,7 @@ impl Settlement {
 impl Shared {
     /// Returns the offset to [wait for](Self::wait_for) before a worker is told that its retry or release has succeeded. In a cluster,
     /// the next owner knows only what a quorum has. It would count a released delivery, and run a delayed job early.
+    #[cfg(feature = "client")]
     pub(crate) fn end_to_replicate(&self, settlement: &Settlement) -> Option<Offset> {
         if !settlement.postpones() || self.queue.context.role().is_standalone() {
             return None;

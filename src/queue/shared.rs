@@ -38,7 +38,9 @@ use crate::queue::partition::take::{Budget, Recipient, by_priority};
 use crate::queue::store::failure::Reason;
 use crate::queue::suspects::{Isolation, Turn};
 use crate::queue::unsynced_acks::UnsyncedAcks;
-use crate::queue::wishes::{DELIVERIES_DEFAULT, Wish};
+#[cfg(feature = "client")]
+use crate::queue::wishes::DELIVERIES_DEFAULT;
+use crate::queue::wishes::Wish;
 use crate::ring::{Notify, SharedBackoff, Waiting};
 
 /// Extra time that the queue's background timer waits before it moves a failed job to the dead-letter topic. It gives a
@@ -70,6 +72,7 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// Returns the delivery limit of a handle that takes jobs, or `None` for unlimited deliveries.
+    #[cfg(feature = "client")]
     pub(crate) fn delivery_limit(&self) -> Option<u32> {
         self.dead_letter.as_ref().map(|_| self.max_deliveries.unwrap_or(DELIVERIES_DEFAULT))
     }
@@ -275,6 +278,7 @@ impl Shared {
     }
 
     /// Returns whether the application in this process has a handle to the queue.
+    #[cfg(feature = "listener")]
     pub(crate) fn has_handles(&self) -> bool {
         Arc::strong_count(&self.handles) > 1
     }
@@ -389,6 +393,7 @@ impl Shared {
     }
 
     /// Delivers jobs like [`take_now`](Self::take_now), to the remote client that has the turn `client`.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn take_for(&self, client: &Isolation, budget: Budget, lock: Duration) -> Result<Vec<Job>> {
         let jobs = self.take_in_turn(client, budget, lock)?;
         if !jobs.is_empty() {
@@ -772,6 +777,7 @@ impl Shared {
     }
 
     /// Ends a delivery whose worker, in another process, has died.
+    #[cfg(feature = "listener")]
     pub(crate) fn interrupt(&self, partition: &QueuePartition, answered: DeliveryId) {
         partition.interrupt(answered);
         if answered.is_last {

@@ -38,6 +38,7 @@ pub(crate) struct Isolation {
 /// What the processes of one broker share.
 struct Common {
     /// The remote clients by their IDs, and the number of the newest one. No other lock is taken while this one is held.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     clients: Mutex<(SortedMap<u64, Weak<Isolation>>, u32)>,
     /// Wakes the workers of all queues when a suspect starts, or a delivery ends while a suspect waits or runs.
     changed: Notify,
@@ -91,6 +92,7 @@ impl Isolation {
     }
 
     /// Returns the turn of the remote client with the ID `client`, which all its sessions share.
+    #[cfg(feature = "listener")]
     pub(crate) fn of_client(&self, client: u64) -> Arc<Self> {
         let (clients, newest) = &mut *self.common.clients.lock();
         clients.get(&client).and_then(Weak::upgrade).unwrap_or_else(|| {

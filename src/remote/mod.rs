@@ -8,8 +8,8 @@
 //! closes.
 
 #[cfg_attr(
-    not(feature = "kafka"),
-    allow(dead_code, unreachable_pub, unused_imports, reason = "only the feature `kafka` exports the client")
+    not(feature = "cli"),
+    allow(dead_code, unreachable_pub, unused_imports, reason = "only the CLI uses all of the client")
 )]
 pub mod client;
 mod slow_upload;

@@ -47,12 +47,14 @@ impl SpinBackoff {
 
     /// Returns whether the strategy allows giving the core to another thread.
     #[inline]
+    #[cfg(feature = "broker")]
     pub(crate) fn may_yield(&self) -> bool {
         !IS_MODEL && self.strategy != WaitStrategy::BusySpin
     }
 
     /// Spins `count` times, or less if spinning has recently been in vain.
     #[inline]
+    #[cfg(feature = "broker")]
     pub(crate) fn delay(&self, count: u32) {
         spin(count.min(self.spins));
     }

@@ -11,25 +11,40 @@
 #![allow(unsafe_code)]
 
 mod seeded_bugs;
+pub(crate) mod capacity;
 mod first_panic;
+#[cfg(feature = "broker")]
 mod slot;
+#[cfg(feature = "broker")]
 mod mpsc;
+#[cfg(feature = "broker")]
 mod combiner;
 mod backoff;
 mod wakers;
 mod notify;
+pub(crate) mod stop;
+#[cfg(feature = "broker")]
 mod turn;
+#[cfg(feature = "broker")]
 mod ready;
+#[cfg(feature = "broker")]
 pub(crate) mod multicast;
 pub(crate) mod mpmc;
 #[cfg(test)]
 pub(crate) mod tests;
 
+#[cfg(feature = "broker")]
 pub(crate) use backoff::SharedBackoff;
+#[cfg(feature = "broker")]
 pub(crate) use combiner::{Combiner, Writer};
-pub(crate) use notify::{
-    Notify, Waiting, arm_all, park, pause_between_polls, thread_waker, wait_any, wait_any_with, wake_each,
-};
+#[cfg(feature = "broker")]
+pub(crate) use notify::Notify;
+#[cfg(feature = "broker")]
+pub(crate) use notify::{Waiting, arm_all, pause_between_polls, wait_any, wait_any_with, wake_each};
+pub(crate) use notify::{park, thread_waker};
+#[cfg(feature = "broker")]
 pub(crate) use ready::ReadySet;
+#[cfg(feature = "queues")]
 pub(crate) use turn::Turn;
+#[cfg(feature = "queues")]
 pub(crate) use wakers::Line;

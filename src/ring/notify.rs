@@ -77,6 +77,7 @@ impl Notify {
 
     /// Creates a `Notify` for an event that can happen millions of times a second. While waits are rare, the notifier runs
     /// no fence, and a wait calls `membarrier`, which interrupts all cores that run the process.
+    #[cfg(feature = "broker")]
     pub(crate) fn asymmetric() -> Self {
         Self::with_barrier(Barrier::new())
     }
@@ -159,12 +160,14 @@ impl Notify {
 
     /// Returns whether a waiter in a line was woken and has yet to run.
     #[inline]
+    #[cfg(feature = "broker")]
     pub(super) fn has_woken_waiters(&self) -> bool {
         // Relaxed: a waiter loads this again after `fence_registrations`, before it sleeps.
         self.state.woken.load(Ordering::Relaxed) > 0
     }
 
     /// Returns whether the waiter with this ticket, or a later one, has ever been woken.
+    #[cfg(feature = "broker")]
     pub(super) fn has_reached(&self, ticket: u64) -> bool {
         // Relaxed: a waiter takes the lock and loads this again before it sleeps or leaves.
         ticket < self.state.woken_end.load(Ordering::Relaxed)
@@ -203,12 +206,14 @@ impl Notify {
     ///
     /// `ready` is called before waiting, while spinning briefly, and after every wake-up. If the deadline has already
     /// passed, it is called exactly once.
+    #[cfg_attr(not(feature = "broker"), allow(dead_code))]
     pub(crate) fn wait<R>(&self, deadline: Deadline, ready: impl FnMut() -> Option<R>) -> Option<R> {
         wait_any(&[self], deadline, ready)
     }
 
     /// Blocks like [`wait`](Self::wait), but parks without spinning first. Use this for events that arrive over the
     /// network, because the thread that delivers them may need this core.
+    #[cfg(feature = "broker")]
     pub(crate) fn wait_without_spinning<R>(
         &self,
         deadline: Deadline,
@@ -225,6 +230,7 @@ impl Notify {
 
     /// Blocks like [`wait`](Self::wait), but uses the caller's `backoff` to decide how long to spin before parking.
     /// `backoff` adapts to whether the spinning succeeded.
+    #[cfg(feature = "broker")]
     pub(crate) fn wait_with<R>(
         &self,
         backoff: &mut SpinBackoff,
@@ -322,6 +328,7 @@ pub(crate) fn wake_each(wakers: impl IntoIterator<Item = Waker>) {
 }
 
 /// Registers `waker` with every entry of `waiting`, like [`Waiting::arm`], but runs the fence only once.
+#[cfg_attr(not(feature = "broker"), allow(dead_code))]
 pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], waker: &Waker) {
     for one in &mut *waiting {
         one.register(waker);
@@ -330,11 +337,13 @@ pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], wak
 }
 
 /// Blocks like [`Notify::wait`], but wakes up when any of `notifies` is notified.
+#[cfg_attr(not(feature = "broker"), allow(dead_code))]
 pub(crate) fn wait_any<R>(notifies: &[&Notify], deadline: Deadline, ready: impl FnMut() -> Option<R>) -> Option<R> {
     wait_any_with(&mut SpinBackoff::new(WaitStrategy::Park), notifies, deadline, ready)
 }
 
 /// Blocks like [`wait_any`], with a `backoff` that has learnt from the caller's earlier waits.
+#[cfg_attr(not(feature = "broker"), allow(dead_code))]
 pub(crate) fn wait_any_with<R>(
     backoff: &mut SpinBackoff,
     notifies: &[&Notify],
@@ -352,10 +361,12 @@ pub(crate) fn wait_any_with<R>(
 }
 
 /// Waits until `is_ready` or the deadline. With `dyn`, all callers share one copy of the spinning and parking.
+#[cfg_attr(not(feature = "broker"), allow(dead_code))]
 fn block(backoff: &mut SpinBackoff, notifies: &[&Notify], deadline: Deadline, is_ready: &mut dyn FnMut() -> bool) {
     backoff.wait(deadline, || is_ready().then_some(()), |ready| sleep(notifies, deadline, ready));
 }
 
+#[cfg_attr(not(feature = "broker"), allow(dead_code))]
 fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
     let waker = thread_waker();
     let mut waiting: Vec<_> = notifies.iter().map(|notify| Waiting::new(*notify)).collect();
@@ -373,6 +384,7 @@ fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() ->
 /// Blocks for `interval`, between two looks at a state whose changes nobody announces, such as that of another process.
 ///
 /// If the state belongs to this process, wait on a [`Notify`] instead.
+#[cfg(feature = "broker")]
 pub(crate) fn pause_between_polls(interval: Duration) {
     let deadline = Deadline::after(interval);
     while let Some(left) = deadline.left() {

@@ -1,4 +1,5 @@
 //! Deliberate bugs for mutation testing. The loom and shuttle tests enable one at a time and check that a model fails.
+#![cfg_attr(not(feature = "broker"), allow(dead_code, reason = "most bugs are in the multicast ring"))]
 
 /// A deliberate bug that omits or weakens one step of a concurrent algorithm.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -82,6 +82,7 @@ pub(crate) struct Line(usize);
 
 impl Line {
     /// Returns the line of those that share `owner`, which must stay in place while any of them waits.
+    #[cfg(feature = "broker")]
     pub(crate) fn of<T>(owner: &T) -> Self {
         Self(std::ptr::from_ref(owner).addr())
     }
@@ -93,6 +94,7 @@ pub(super) struct Lines {
     sleeping: BTreeMap<(Line, u64), Waker>,
     /// Number of waiters with a ticket, including the woken ones.
     waiters: usize,
+    #[cfg_attr(not(feature = "broker"), allow(dead_code))]
     next_ticket: u64,
     /// The highest ticket that was ever woken, plus one.
     woken_end: u64,
@@ -113,6 +115,7 @@ impl Lines {
     }
 
     /// Adds a waiter, and returns its ticket.
+    #[cfg(feature = "broker")]
     pub(super) fn join(&mut self) -> u64 {
         self.waiters += 1;
         self.next_ticket += 1;
@@ -120,11 +123,13 @@ impl Lines {
     }
 
     /// Stores a waiter's waker, and returns its previous one.
+    #[cfg_attr(not(feature = "broker"), allow(dead_code))]
     pub(super) fn sleep(&mut self, line: Line, ticket: u64, waker: Waker) -> Option<Waker> {
         self.sleeping.insert((line, ticket), waker)
     }
 
     /// Removes a waiter, and returns its waker unless it has been woken.
+    #[cfg_attr(not(feature = "broker"), allow(dead_code))]
     pub(super) fn leave(&mut self, line: Line, ticket: u64) -> Option<Waker> {
         self.waiters -= 1;
         self.sleeping.remove(&(line, ticket))

@@ -6,18 +6,18 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
+use crate::common::queue_metrics::QueueMetrics;
 use crate::common::types::TopicPartition;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::job_info::{JobInfo, Steering};
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::resume::{Resumed, Resumption};
 use crate::queue::settlement::Settlement;
 use crate::queue::store::job_record::JobRecord;
 use crate::ring::Notify;
+use crate::ring::stop::StopHandle;
 
 /// The connection of one handle and its clones to their queue.
 pub(crate) trait QueueLink: Send + Sync {

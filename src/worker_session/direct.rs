@@ -4,18 +4,18 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::topic::knowledge::Freshness;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
+use crate::common::queue_metrics::QueueMetrics;
 use crate::queue::Queue;
 use crate::queue::access::Access;
 use crate::queue::control::Redrive;
 use crate::queue::delivery::Delivery;
 use crate::queue::job_info::{JobInfo, Steering};
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::resume::{JobRef, Resumed, Resumption};
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::Shared;
+use crate::ring::stop::StopHandle;
 use crate::wire::native::queue::CALLS_MAX;
 use crate::worker_session::acks::RemoteDelivery;
 use crate::worker_session::call::{Answer, Call};
@@ -88,6 +88,7 @@ fn by_kind(jobs: Vec<DirectDelivery>) -> (Vec<Delivery>, Vec<RemoteDelivery>) {
 
 impl Direct {
     /// Wraps a handle of the node that owns the queue.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn local(queue: Queue) -> Self {
         Self::Local { shared: queue.local().expect("the handle is local"), queue }
     }

@@ -3,11 +3,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::types::Offset;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::resume::{JobRef, Resumption};
+use crate::ring::stop::StopHandle;
 use crate::worker_session::direct::{Direct, DirectDelivery};
 
 /// One job, or one run of jobs, from its take until the application has settled or dropped all of it.

@@ -1,12 +1,12 @@
 //! The threads that send the calls of a worker session. Calls that are submitted during a request share the next one.
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
+use crate::common::queue_metrics::QueueMetrics;
 use crate::common::types::TopicPartition;
 use crate::platform::time::Deadline;
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::resume::Resumed;
 use crate::queue::store::job_record::JobRecord;
+use crate::ring::stop::StopHandle;
 use crate::wire::native::queue::{CALLS_MAX, DeliveredJob, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply};
 use crate::worker_session::call::{Answer, Call, DeliveryKey, RemoteJob};
 use crate::worker_session::state::{Kind, Session, Stage, Submitted};

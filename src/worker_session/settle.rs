@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use crate::broker::topic::context::BrokerContext;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::blocking::Threads;
@@ -13,6 +12,7 @@ use crate::platform::time::Deadline;
 use crate::queue::delivery::{BoxFuture, Delivery, HeldElsewhere};
 use crate::queue::resume::{Resumed, Resumption};
 use crate::queue::settlement::Settlement;
+use crate::ring::stop::StopHandle;
 use crate::worker_session::direct::{Direct, DirectDelivery};
 use crate::worker_session::follower::Follower;
 use crate::worker_session::held::{HeldJobs, Part};

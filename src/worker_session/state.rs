@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 use crate::alert::{Alert, Alerts};
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::Error;
 use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
@@ -12,6 +11,7 @@ use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::time::{Deadline, LeaseAge};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::settlement::Settlement;
+use crate::ring::stop::StopHandle;
 use crate::wire::native::queue::{LANES, SESSION_TIMEOUT, SessionId, WorkerOperation, WorkerRequest, WorkerSettings};
 use crate::worker_session::call::{Call, DeliveryKey, Pending};
 use crate::worker_session::transport::Transport;

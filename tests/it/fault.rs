@@ -369,7 +369,7 @@ fn fsync_enospc_on_copy_on_write_disk_is_retried_safely() {
                     .error
             }
         };
-        assert!(matches!(*unsynced, Error::StorageFull { .. }), "{unsynced}");
+        assert!(matches!(unsynced, Error::StorageFull { .. }), "{unsynced}");
         assert!(producer.produce(Record::new("not appended")).expect_err("still no space").is_full());
 
         fs.heal();

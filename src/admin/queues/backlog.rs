@@ -3,12 +3,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::admin::job_log::{JobLog, ranges_from};
 use crate::admin::queues::duplicates::Duplicates;
-use crate::admin::queues::job_log::{JobLog, ranges_from};
 use crate::admin::queues::state::StateHandle;
 use crate::broker::Broker;
 use crate::broker::group::offsets::{Committed, Offsets};
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 use crate::common::error::Error;
 use crate::common::error::Result;
 use crate::common::record::RecordView;
@@ -77,7 +77,7 @@ impl StoredQueue {
     ///
     /// # Errors
     /// Any other error of [`read`](Self::read).
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn read_available(broker: &Broker, name: &str) -> Result<(Self, Option<Error>)> {
         let commits = commits_of(broker.all_groups().offsets_for_view()?, name);
         let (state, cause) = match StateHandle::if_reachable(broker, name) {
@@ -92,6 +92,7 @@ impl StoredQueue {
     }
 
     /// Returns whether workers or share consumers have read a topic under this name.
+    #[cfg(feature = "listener")]
     pub(crate) fn is_queue(&self) -> bool {
         !self.worker_topics.is_empty() || self.commits.values().any(is_by_queue)
     }
@@ -103,6 +104,7 @@ impl StoredQueue {
     }
 
     /// Returns whether a topic has the settings of workers or a commit of the queue, and not only those of a consumer.
+    #[cfg(feature = "listener")]
     pub(crate) fn has_jobs_in(&self, topic: TopicId) -> bool {
         let mut commits = self.commits.range((topic, 0)..).take_while(|((found, _), _)| *found == topic);
         self.worker_topics.contains_key(&topic) || commits.any(|(_, committed)| is_by_queue(committed))
@@ -237,6 +239,7 @@ impl JobFacts {
 
 impl Backlog {
     /// Returns the offset before which every job is finished or parked.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn start(&self) -> Offset {
         self.saved.base()
     }

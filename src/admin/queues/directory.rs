@@ -4,9 +4,9 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::admin::job_log::{JobLog, Visit, ranges_from};
+use crate::admin::position::Position;
 use crate::admin::queues::backlog::{Commits, StoredQueue, is_by_queue};
-use crate::admin::queues::group_lag::Position;
-use crate::admin::queues::job_log::{JobLog, Visit, ranges_from};
 use crate::admin::queues::lag::WaitingRuns;
 use crate::admin::queues::local::Command;
 use crate::admin::queues::messages::{QueueOwner, QueueReply, QueueRequest};
@@ -22,14 +22,13 @@ use crate::clients::follower::handle::Follower;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
+use crate::common::types::{Offset, QUEUE_TOPIC, Timestamp, TopicName, TopicPartition, next_in};
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 use crate::queue::job_info::{JobFilter, Steering};
-use crate::queue::store::ranges::next_in;
-use crate::queue::store::state_store::{QUEUE_TOPIC, replicated_topic_of};
+use crate::queue::store::state_store::replicated_topic_of;
 use crate::queue::store::stored_state::StoredState;
 use crate::queue::store::worker_settings::queues_with_settings;
 
@@ -131,7 +130,8 @@ impl StoredGroups {
                         .map_or(Position::Uncommitted(resume_point.copied().unwrap_or(0)), Position::Committed)
                         .checked(|offset| offset > log.offsets().end);
                     let jobs = queue.owns(place).then(|| queue.backlog(place, &log));
-                    end_and_lag = Some((log.offsets().end, position.lag(&log, jobs.as_ref())?));
+                    let lag = jobs.as_ref().map_or_else(|| position.lag(&log), |jobs| jobs.lag_at(position, &log))?;
+                    end_and_lag = Some((log.offsets().end, lag));
                     unread_since = match &jobs {
                         Some(jobs) => jobs.due_since(Some(&log), &WaitingRuns::default(), self.now()),
                         // As on a broker, a record that cannot be read has no age.

@@ -2,7 +2,7 @@
 
 use std::ops::{ControlFlow, Range};
 
-use crate::admin::queues::job_log::{JobLog, ScanBudget};
+use crate::admin::job_log::{JobLog, ScanBudget};
 use crate::admin::queues::state::StateHandle;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId};

@@ -3,11 +3,11 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
+use crate::admin::job_log::{JobLog, PartitionLog, ScanBudget, ranges_from, single_ranges};
+use crate::admin::position::Position;
 use crate::admin::queues::backlog::{Backlog, StoredQueue};
-use crate::admin::queues::job_log::{JobLog, PartitionLog, ScanBudget, ranges_from, single_ranges};
 use crate::broker::Broker;
 use crate::broker::partition::Partition;
-#[cfg(feature = "network")]
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
@@ -45,6 +45,7 @@ impl PartitionLag {
     }
 
     /// Returns the offset before which every job is finished or parked.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn start(&self) -> Offset {
         self.backlog.start()
     }
@@ -53,9 +54,17 @@ impl PartitionLag {
     ///
     /// # Errors
     /// As [`JobLog::count`].
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn lag(&self) -> Result<u64> {
         self.backlog.lag(&self.log)
+    }
+
+    /// Returns the lag of the queue's group, whose commit is `position`, with the log that it was counted in.
+    ///
+    /// # Errors
+    /// As [`JobLog::count`].
+    pub(crate) fn lag_at(&self, position: Position) -> Result<(u64, Range<Offset>)> {
+        Ok((self.backlog.lag_at(position, &self.log)?, self.log.offsets()))
     }
 
     /// Returns the time since which the oldest job that is not waiting has been due. Ignores read errors, which workers
@@ -66,7 +75,19 @@ impl PartitionLag {
     }
 }
 
+impl StoredQueue {
+    /// Returns the unfinished jobs in `partition`, or `None` if the queue does not take jobs from it.
+    pub(crate) fn lag_in(&self, partition: &Arc<Partition>) -> Option<PartitionLag> {
+        self.owns(partition.log().partition_key()).then(|| PartitionLag::new(self, partition))
+    }
+}
+
 impl Backlog {
+    /// Counts the unfinished jobs, unless the queue's commit `position` is beyond the end of the log and so tells nothing.
+    pub(super) fn lag_at(&self, position: Position, log: &dyn JobLog) -> Result<u64> {
+        if position.is_beyond_end() { position.lag(log) } else { self.lag(log) }
+    }
+
     /// Returns the time since which the oldest job that is not waiting has been due. Without the `log`, only the parked
     /// jobs count. Ignores read errors.
     pub(super) fn due_since(&self, log: Option<&dyn JobLog>, runs: &WaitingRuns, now: Timestamp) -> Option<Timestamp> {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::admin::job_log::JobLog;
 use crate::admin::outage;
 use crate::admin::queues::backlog::{StoredQueue, commits_of_queues};
-use crate::admin::queues::job_log::JobLog;
 use crate::admin::queues::messages::{JobStatus, NO_QUORUM, NOT_CAUGHT_UP, QueueCommand, QueueOwner, QueueReply};
 use crate::admin::queues::peek::{activity, catch_up, mark_unless_current, shards_of};
 use crate::admin::queues::state::{StateHandle, state_shard};
@@ -21,7 +21,7 @@ use crate::common::config::{OnThrottle, Start};
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Timestamp, TopicId, TopicName, TopicPartition};
+use crate::common::types::{QUEUE_TOPIC, Timestamp, TopicId, TopicName, TopicPartition};
 use crate::queue::access::Access;
 use crate::queue::builder::QueueRegistry;
 use crate::queue::catch_up::Control;
@@ -29,7 +29,6 @@ use crate::queue::control::Redrive;
 use crate::queue::job_info::{JobAction, JobFilter, JobInfo, JobKey, Steering};
 use crate::queue::partition::run::Holder;
 use crate::queue::partition::state::Rules;
-use crate::queue::store::state_store::QUEUE_TOPIC;
 use crate::queue::store::worker_settings::queues_with_settings;
 
 /// Returns the names of the queues and share groups that the caller may `Describe`, sorted.
@@ -288,6 +287,7 @@ impl AuthorizedCommand {
     }
 
     /// Returns whether the command changes the queue, so that it must not be repeated.
+    #[cfg(feature = "network")]
     pub(crate) fn is_change(&self) -> bool {
         self.command.opens_queue() && !matches!(self.command, Command::Steer(Steering::Job(_, JobAction::LookUp)))
     }

@@ -2,7 +2,7 @@
 //!
 //! They are encoded with postcard, between the CLI and a broker and between nodes. Variants may therefore only be added
 //! at the end, and a struct cannot change. The field names of the descriptions are keys of the JSON output.
-#![cfg_attr(not(feature = "kafka"), allow(dead_code, unreachable_pub, reason = "only the Kafka client exports these"))]
+#![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, reason = "only the CLI uses these"))]
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use std::time::Duration;
 #[cfg(feature = "client")]
 use serde::{Deserialize, Serialize};
 
-use crate::admin::queues::group_lag::Position;
-use crate::admin::queues::job_log::{JobLog, Visit, offsets_in};
+use crate::admin::job_log::{JobLog, Visit, offsets_in};
+use crate::admin::position::Position;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
 use crate::queue::job_info::{JobInfo, JobState, Steering};
@@ -156,7 +156,7 @@ impl QueueReply {
     }
 
     /// Returns whether a search for jobs has found none.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn has_no_job(&self) -> bool {
         matches!(self, Self::Job(None)) || matches!(self, Self::Jobs(jobs, _) if jobs.is_empty())
     }
@@ -233,7 +233,7 @@ impl PartitionProgress {
             committed,
             offset: position.offset(log.start),
             end: log.end,
-            lag: position.lag(&OffsetsOnly(log), None).unwrap_or_default(),
+            lag: position.lag(&OffsetsOnly(log)).unwrap_or_default(),
             is_beyond_end: position.is_beyond_end(),
             is_upper_bound: true,
             oldest_unread_age: None,
@@ -344,7 +344,7 @@ pub(super) const JOBS_OUTDATED: &str =
 
 impl QueueDescription {
     /// Adds `warning`, and makes each count of 0 unknown: a node that is not current cannot tell that there is nothing.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(super) fn mark_stale(&mut self, warning: &str) {
         self.warnings.push(warning.into());
         let of_partitions = self.partitions.iter_mut().map(|(.., jobs)| jobs);

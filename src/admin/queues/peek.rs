@@ -1,7 +1,7 @@
 //! Lists the jobs of a queue that is stored on a broker in this process.
 
+use crate::admin::job_log::{JobLog, PartitionLog};
 use crate::admin::queues::backlog::StoredQueue;
-use crate::admin::queues::job_log::{JobLog, PartitionLog};
 use crate::admin::queues::messages::{JOBS_OUTDATED, JobStatus, QueueReply, WorkerDescription};
 use crate::admin::queues::state::state_shard;
 use crate::admin::queues::view::{Activity, JobSource, QueueTopics, QueueView, partitions_of};

@@ -11,11 +11,11 @@ use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::SortedMap;
-use crate::common::types::TopicName;
+use crate::common::types::{QUEUE_TOPIC, TopicName};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::builder::{QueueRegistry, table_if_any};
-use crate::queue::store::state_store::{QUEUE_TOPIC, Table, topic_of};
+use crate::queue::store::state_store::{Table, topic_of};
 use crate::queue::store::stored_state::StoredState;
 
 /// How long a node keeps an unused copy of the state of a queue. It outlasts the usual interval between two scrapes.

@@ -3,8 +3,8 @@
 use std::collections::BinaryHeap;
 use std::ops::{ControlFlow, Range};
 
+use crate::admin::job_log::{JobLog, ScanBudget, single_ranges};
 use crate::admin::queues::backlog::{Backlog, JobFacts, StoredQueue, is_by_queue};
-use crate::admin::queues::job_log::{JobLog, ScanBudget, single_ranges};
 use crate::admin::queues::messages::{JobCounts, JobStatus, PAUSED, QueueDescription, QueueReply, WorkerDescription};
 use crate::admin::queues::sample::{PEEK_BYTES_MAX, Sample};
 use crate::broker::auth::caller::Caller;
@@ -77,6 +77,7 @@ impl QueueTopics {
         access.check(caller, name, &sources, &Vec::from_iter(self.dead_letter_names.iter().map(TopicName::as_str)))
     }
 
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(super) fn retain(&mut self, ids: &[TopicId]) {
         self.sources.retain(|(_, entry)| ids.contains(&entry.id));
         self.dead_letters.retain(|(_, entry)| ids.contains(&entry.id));
@@ -92,7 +93,7 @@ pub(super) fn partitions_of(topics: &[(TopicName, Entry)]) -> impl Iterator<Item
 }
 
 /// Describes a queue whose state cannot be read because of `cause`, so that all its figures are unknown.
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(super) fn describe_without_state(name: &str, topics: &QueueTopics, cause: &Error) -> QueueDescription {
     let unknown = |(name, _): (TopicPartition, _)| (name.topic.to_string(), name.partition, JobCounts::default());
     QueueDescription {
@@ -165,6 +166,7 @@ impl<'a> QueueView<'a> {
     ///
     /// # Errors
     /// Any error from reading a partition.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(super) fn lag(&self) -> Result<QueueReply> {
         let mut lags = Vec::new();
         for (name, place) in partitions_of(&self.topics.sources).filter(|(_, place)| self.queue.owns(*place)) {
@@ -175,6 +177,7 @@ impl<'a> QueueView<'a> {
     }
 
     /// Counts the jobs in each state. The figures of a partition that cannot be read are unknown, with a warning.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(super) fn describe(mut self) -> QueueDescription {
         if self.queue.state.read(|state| state.is_paused(&self.queue.name)) {
             self.warnings.push(PAUSED.into());

@@ -158,6 +158,7 @@ impl AccessControl {
 
     /// Returns whether the principal may perform `operation` on at least one resource of `kind`. A custom authorizer
     /// cannot answer this, so with one installed only super users get `true`.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn allows_any(
         &self,
         principal: &Principal,
@@ -200,6 +201,7 @@ impl AccessControl {
     }
 
     /// Returns whether authorization is enforced, by ACLs or by a custom authorizer.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn is_on(&self) -> bool {
         // Relaxed: as in `state`.
         self.authorizer.is_some() || self.version.load(Ordering::Relaxed) & ON != 0
@@ -229,6 +231,7 @@ impl AccessControl {
 
     /// Records whether this node may have missed changes to the cluster's ACLs or users. Open producers and consumers
     /// are authorized again on their next call, and threads that wait for current ACLs are woken.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn set_stale(&self, is_in_doubt: bool) {
         {
             let _order = self.rules.write();

@@ -35,6 +35,7 @@ impl Caller {
     }
 
     /// Creates a caller whose address is unknown, so that only the ACLs for all hosts apply.
+    #[cfg(feature = "queues")]
     pub(crate) fn from_anywhere(principal: Principal, guard: Arc<AccessControl>) -> Self {
         Self::at(principal, Ipv4Addr::UNSPECIFIED.into(), guard)
     }
@@ -46,6 +47,7 @@ impl Caller {
     }
 
     /// Makes this caller and its clones keep `connection` alive.
+    #[cfg(feature = "client")]
     pub(crate) fn hold_connection(&mut self, connection: Arc<dyn Any + Send + Sync>) {
         self.connection = Some(connection);
     }
@@ -66,6 +68,7 @@ impl Caller {
     }
 
     /// Returns whether the caller may perform `operation` on at least one resource of `kind`.
+    #[cfg(feature = "listener")]
     pub(crate) fn may_with_any(&self, operation: Operation, kind: ResourceKind) -> bool {
         let may = |AuthenticatedCaller { principal, host, guard }: &AuthenticatedCaller| {
             guard.allows_any(principal, *host, operation, kind)
@@ -115,6 +118,7 @@ impl Caller {
     ///
     /// # Errors
     /// As [`check`](Self::check).
+    #[cfg(feature = "client")]
     pub(crate) fn check_alter_user(&self, name: &str) -> Result<()> {
         self.check_administrator()?;
         let user = Principal::user(name);

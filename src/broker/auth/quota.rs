@@ -99,6 +99,7 @@ impl fmt::Display for QuotaEntity {
 pub(crate) enum QuotaType {
     Produce,
     Fetch,
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     Requests,
 }
 

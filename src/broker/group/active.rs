@@ -12,7 +12,10 @@ use crate::alert::Alert;
 use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::membership_record::{Owner, Ownership};
-use crate::broker::group::offsets::{Commit, OffsetAndMetadata, Offsets};
+#[cfg(feature = "listener")]
+use crate::broker::group::offsets::OffsetAndMetadata;
+use crate::broker::group::offsets::{Commit, Offsets};
+#[cfg(feature = "listener")]
 use crate::broker::group::state_machine::client_led::LeaderAssignment;
 use crate::broker::group::state_machine::{Evicted, GroupDescription, GroupStateMachine, Heartbeat};
 use crate::broker::group::store::MembershipStore;
@@ -20,6 +23,7 @@ use crate::broker::group::topic_metadata::Topics;
 use crate::broker::group::topics_cache::TopicsCache;
 use crate::broker::partition::atomic_batch::{PartitionBatch, check_partition_batches};
 use crate::broker::topic::registry::Registry;
+#[cfg(feature = "listener")]
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
@@ -195,6 +199,7 @@ impl ActiveGroup {
 
     /// Returns the store in which this group's members are persisted. In a cluster, the coordinator opens a new store
     /// in each Raft term.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn store(&self) -> &MembershipStore {
         &self.store
     }
@@ -203,6 +208,7 @@ impl ActiveGroup {
     ///
     /// # Errors
     /// The errors of [`save`](Self::save) and [`MembershipStore::until_durable`].
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) async fn persist(&self) -> Result<()> {
         self.save()?;
         self.store.until_durable(self.store.end_of(&self.name)).await
@@ -233,26 +239,31 @@ impl ActiveGroup {
     }
 
     /// Returns whether any member is a Headwater `Consumer`.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn has_native_members(&self) -> bool {
         self.state.lock().coordinator.has_native_members()
     }
 
     /// Returns whether all members are classic Kafka clients.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn has_only_classic_clients(&self) -> bool {
         self.state.lock().coordinator.has_only_classic_clients()
     }
 
     /// Returns whether a leader client computes the assignment. That ends when another kind of member joins.
+    #[cfg(feature = "listener")]
     pub(crate) fn is_client_led(&self) -> bool {
         self.state.lock().coordinator.is_client_led()
     }
 
     /// Leaves the next assignment to a leader client. See [`GroupStateMachine::await_leader`].
+    #[cfg(feature = "listener")]
     pub(crate) fn await_leader(&self) -> bool {
         self.with(|state, now| state.coordinator.await_leader(now))
     }
 
     /// Records a leader client's assignment. See [`GroupStateMachine::follow_leader`].
+    #[cfg(feature = "listener")]
     pub(crate) fn follow_leader(&self, assignments: &[LeaderAssignment]) -> Option<Vec<Heartbeat>> {
         self.with(|state, now| {
             self.refresh_topics(state, now);
@@ -261,6 +272,7 @@ impl ActiveGroup {
     }
 
     /// Refuses all further joins, unless a member is a Headwater `Consumer`. Returns whether it did.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(super) fn retire(&self) -> bool {
         let mut state = self.state.lock();
         state.is_retired = !state.coordinator.has_native_members();
@@ -268,6 +280,7 @@ impl ActiveGroup {
     }
 
     /// Sets the preferred assignor of these Kafka clients.
+    #[cfg(feature = "listener")]
     pub(crate) fn set_assignor(&self, ids: &[MemberId], assignor: Assignor) {
         self.with(|state, now| state.coordinator.set_assignor(now, ids, assignor));
     }
@@ -300,7 +313,7 @@ impl ActiveGroup {
     }
 
     /// Returns the partitions that were added while members subscribed to their topics.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn added_partitions(&self) -> Vec<TopicIdPartition> {
         let state = self.state.lock();
         let of_topic = |(&topic, &first)| (first..state.topics.partitions_of(topic)).map(move |at| (topic, at));
@@ -504,6 +517,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Error::Evicted`].
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn resume(&self) -> Result<Heartbeat> {
         self.group.with(|state, now| {
             state.tick(now);
@@ -513,6 +527,7 @@ impl LocalMember {
 
     /// Records the ID of this member's session with the cluster's group coordinator. The member is persisted with this
     /// ID, so that it can continue its session at the next coordinator.
+    #[cfg(feature = "network")]
     pub(crate) fn set_session_id(&self, session: u64) {
         let mut state = self.group.state.lock();
         state.session_ids.insert(self.id, session);
@@ -520,6 +535,7 @@ impl LocalMember {
     }
 
     /// Returns the member's group.
+    #[cfg(feature = "listener")]
     pub(crate) fn active_group(&self) -> &Arc<ActiveGroup> {
         &self.group
     }
@@ -544,6 +560,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Error::Evicted`].
+    #[cfg(feature = "listener")]
     pub(crate) fn subscribe_with_assignor(&self, topics: SortedSet<TopicId>, assignor: Assignor) -> Result<()> {
         self.group.with(|state, now| {
             self.group.refresh_topics(state, now);
@@ -552,12 +569,14 @@ impl LocalMember {
     }
 
     /// Returns the session timeout with which the member has joined, unless it has left.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn session_timeout(&self) -> Option<Duration> {
         let state = self.group.state.lock();
         state.coordinator.all_members().find(|(id, _)| *id == self.id).map(|(_, member)| member.spec.session_timeout)
     }
 
     /// Sets the session timeout of a KIP-848 client, and its rebalance timeout if one is given.
+    #[cfg(feature = "listener")]
     pub(crate) fn set_timeouts(&self, session: Duration, rebalance: Option<Duration>) {
         self.group.state.lock().coordinator.set_timeouts(self.id, session, rebalance);
     }
@@ -566,6 +585,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Error::Evicted`].
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn claim(&self, partitions: &SortedSet<TopicIdPartition>) -> Result<SortedSet<TopicIdPartition>> {
         self.group.with(|state, now| state.coordinator.claim(now, self.id, partitions))
     }
@@ -634,6 +654,7 @@ impl LocalMember {
     /// # Errors
     /// Any failure evicts the member and returns [`Error::Evicted`] (invariant ATOMIC-4). Nothing is committed or
     /// appended.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn commit_with(&self, commits: &[Commit], batches: &[PartitionBatch]) -> Result<Offset> {
         let checked = check_partition_batches(batches);
         self.group.with(|state, now| {
@@ -662,6 +683,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// The errors of [`commit`](Self::commit).
+    #[cfg(feature = "listener")]
     pub(crate) fn commit_for_kafka_client(&self, notes: &[OffsetAndMetadata<'_>]) -> Result<(Offset, Vec<bool>)> {
         self.group.with(|state, _| {
             let is_free = |note: &OffsetAndMetadata<'_>| {
@@ -698,6 +720,7 @@ impl LocalMember {
     }
 
     /// Returns whether the member is active, or is a static member that has left and whose assignment is kept.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn is_known(&self) -> bool {
         self.group.state.lock().coordinator.contains(self.id)
     }
@@ -710,6 +733,7 @@ impl LocalMember {
     /// Returns whether this member may be waiting for a Headwater `Consumer` (as opposed to a Kafka client) to release
     /// partitions. That is the case if this member lacks some of its assigned partitions and such a consumer has
     /// unreleased revoked partitions.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn waits_for_native_members(&self) -> bool {
         self.group.with(|state, _| state.coordinator.waits_for_native_members(self.id))
     }

@@ -1,6 +1,8 @@
 //! Exclusive use of a group by one reader, without partition assignment. Work queues and pipelines use it.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+#[cfg(feature = "listener")]
+use std::sync::Weak;
 
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::member::JoinSpec;
@@ -20,10 +22,12 @@ pub(crate) enum ExclusiveGroup {
 }
 
 /// A partition with its committed offset and the commit's metadata.
+#[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
 pub(crate) type CommittedPosition = (TopicIdPartition, Offset, String);
 
 impl ExclusiveGroup {
     /// Returns the group's name.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn group(&self) -> &str {
         match self {
             Self::Local(reserved) => &reserved.group,
@@ -35,6 +39,7 @@ impl ExclusiveGroup {
     ///
     /// # Errors
     /// [`Error::Evicted`](crate::Error::Evicted) if the coordinator has ended the reservation.
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     pub(crate) fn check(&self) -> Result<()> {
         match self {
             Self::Local(_) => Ok(()),
@@ -43,6 +48,7 @@ impl ExclusiveGroup {
     }
 
     /// Ends the reservation in a cluster before this value is dropped. Does not wait for the coordinator.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn release(&self) {
         if let Self::Remote(away) = self {
             away.leave();
@@ -50,12 +56,14 @@ impl ExclusiveGroup {
     }
 
     /// Returns the committed offsets of all groups, unless another node may coordinate them.
+    #[cfg(feature = "queues")]
     pub(crate) fn local_offsets(&self) -> Option<&Offsets> {
         if let Self::Local(reserved) = self { Some(reserved.offsets()) } else { None }
     }
 
     /// Returns all committed offsets of the group. In a cluster they come from a local cache, which was filled when the
     /// group was reserved.
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     pub(crate) fn committed(&self) -> Vec<CommittedPosition> {
         match self {
             Self::Local(reserved) => reserved.committed(),
@@ -70,6 +78,7 @@ impl ExclusiveGroup {
     ///
     /// # Errors
     /// An append error. No offset is committed in that case.
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     pub(crate) fn commit(&self, commits: &[Commit], metadata: &'static str) -> Result<()> {
         match self {
             Self::Local(reserved) => reserved.commit(commits, metadata).map(drop),
@@ -81,6 +90,7 @@ impl ExclusiveGroup {
     ///
     /// # Errors
     /// An append, fsync or replication error.
+    #[cfg(any(feature = "queues", feature = "pipelines"))]
     pub(crate) fn commit_durably(&self, commits: &[Commit], metadata: &'static str) -> Result<()> {
         match self {
             Self::Local(reserved) => reserved.offsets.changelog().sync_to(reserved.commit(commits, metadata)?),
@@ -103,6 +113,7 @@ impl GroupCoordinator {
 
     /// Asks the nodes to close the queue `group` if they keep it open only for share consumers. Returns whether its
     /// reservation is about to end, which is never the case on a standalone broker.
+    #[cfg(feature = "listener")]
     pub(crate) fn request_handover(&self, group: &str) -> bool {
         self.transport.get().and_then(Weak::upgrade).is_some_and(|transport| transport.request_handover(group))
     }
@@ -110,6 +121,7 @@ impl GroupCoordinator {
 
 /// The coordinator's reservation of a group for exclusive use. Dropping it frees the group.
 #[derive(Debug)]
+#[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
 pub(crate) struct GroupReservation {
     groups: Arc<GroupCoordinator>,
     offsets: Arc<Offsets>,
@@ -118,25 +130,30 @@ pub(crate) struct GroupReservation {
 }
 
 impl GroupReservation {
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     pub(crate) fn new(groups: Arc<GroupCoordinator>, offsets: Arc<Offsets>, group: String, term: u64) -> Self {
         Self { groups, offsets, group, term }
     }
 
     /// Returns whether the group is still reserved for exclusive use. A reservation ends when the Raft term of the
     /// coordinator that granted it ends.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn is_valid(&self) -> bool {
         self.groups.is_reserved(&self.group, self.term)
     }
 
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn group(&self) -> &str {
         &self.group
     }
 
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn offsets(&self) -> &Offsets {
         &self.offsets
     }
 
     /// Returns all committed offsets of the group.
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     pub(crate) fn committed(&self) -> Vec<CommittedPosition> {
         let committed = self.offsets.of_group(&self.group).into_iter();
         committed.map(|(topic, at, committed)| ((topic, at), committed.offset, committed.metadata)).collect()
@@ -147,6 +164,7 @@ impl GroupReservation {
     ///
     /// # Errors
     /// An append error. No offset is committed in that case.
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     pub(crate) fn commit(&self, commits: &[Commit], metadata: &str) -> Result<Offset> {
         let notes: Vec<OffsetAndMetadata<'_>> =
             commits.iter().map(|commit| OffsetAndMetadata { metadata, ..OffsetAndMetadata::from(*commit) }).collect();

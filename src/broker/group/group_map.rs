@@ -36,6 +36,7 @@ impl<V> GroupMap<V> {
     }
 
     /// Returns the entries of one partition, sorted by group.
+    #[cfg(feature = "queues")]
     pub(super) fn of_partition(&self, place: TopicIdPartition) -> impl Iterator<Item = (&Key, &V)> {
         let from = self.entries.range(Key::new(place.0, place.1, "")..);
         from.take_while(move |(key, _)| (key.topic, key.partition) == place)

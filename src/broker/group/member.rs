@@ -54,6 +54,7 @@ pub(crate) struct JoinSpec {
 impl JoinSpec {
     /// Returns placeholder settings, without topics or timeouts, for a reader that reserves the whole group (a work
     /// queue).
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     pub(crate) fn exclusive() -> Self {
         let never = Duration::MAX;
         Self {
@@ -258,6 +259,7 @@ impl Member {
     }
 
     /// Forgets the member's target assignment, its partitions and their revocations.
+    #[cfg(feature = "listener")]
     pub(crate) fn clear_partitions(&mut self) {
         (self.target, self.owned, self.revoked) = Default::default();
     }

@@ -110,6 +110,7 @@ pub(crate) struct ConsumerSubscription {
 }
 
 /// The protocol name that marks a group without classic members as a KIP-848 group (F-44).
+#[cfg(feature = "listener")]
 pub(crate) const CONSUMER_GROUP: &str = "/consumer";
 
 // The prefixes of the entries in a KIP-848 member's topic list that hold its other settings (F-44). No topic name has
@@ -176,6 +177,7 @@ impl Clients {
     }
 
     /// Returns whether the group has KIP-848 members, or had them when its last Kafka client left.
+    #[cfg(feature = "listener")]
     pub(crate) fn is_consumer_group(&self) -> bool {
         !self.consumer_members.is_empty()
             || (self.classic_members.is_empty() && self.classic.protocol == CONSUMER_GROUP)

@@ -260,7 +260,7 @@ impl GroupCoordinator {
     ///
     /// # Errors
     /// The error from reading the offsets topic.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn offsets_for_view(&self) -> Result<Option<Arc<Offsets>>> {
         if !Changelog::exists(&self.registry, OFFSETS_TOPIC) {
             return Ok(None);
@@ -391,6 +391,7 @@ impl GroupCoordinator {
     ///
     /// # Errors
     /// [`Error::NotCoordinator`].
+    #[cfg(feature = "listener")]
     pub(crate) fn reserved_group(&self, reservation: &GroupReservation) -> Result<Arc<ActiveGroup>> {
         if reservation.is_valid() { self.joinable(reservation.group(), true) } else { Err(not_coordinator()) }
     }
@@ -433,6 +434,7 @@ impl GroupCoordinator {
     /// # Errors
     /// [`Error::GroupInUse`] if the group has members or is reserved, [`Error::InvalidName`], or the error from loading
     /// the committed offsets.
+    #[cfg_attr(not(feature = "pipelines"), allow(dead_code))]
     pub(crate) fn take(self: &Arc<Self>, group: &str) -> Result<ExclusiveGroup> {
         check_group_name(group)?;
         self.take_any_name(group)
@@ -444,6 +446,7 @@ impl GroupCoordinator {
     ///
     /// # Errors
     /// [`Error::GroupInUse`] if the group has members or is reserved, or [`Error::NotCoordinator`].
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     pub(crate) fn reserve(self: &Arc<Self>, group: &str) -> Result<GroupReservation> {
         self.reserve_if(group, |live| live.strong_count() == 0)
     }
@@ -453,6 +456,7 @@ impl GroupCoordinator {
     ///
     /// # Errors
     /// [`Error::GroupInUse`] if the group has a Headwater consumer or is reserved, or [`Error::NotCoordinator`].
+    #[cfg(feature = "listener")]
     pub(crate) fn reserve_for_clients(self: &Arc<Self>, group: &str) -> Result<GroupReservation> {
         self.reserve_if(group, |live| live.upgrade().is_none_or(|live| live.retire()))
     }
@@ -477,11 +481,13 @@ impl GroupCoordinator {
 
     /// Returns whether `group` is still reserved for exclusive use by a reservation that was made in the Raft term
     /// `term`.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     fn is_reserved(&self, group: &str, term: u64) -> bool {
         self.state.lock().reserved.get(group) == Some(&term)
     }
 
     /// Ends the exclusive use of `group`, if the group was reserved in the Raft term `term`.
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     fn release_reservation(&self, group: &str, term: u64) {
         let mut state = self.state.lock();
         if state.reserved.get(group) == Some(&term) {

@@ -216,11 +216,13 @@ impl Offsets {
     }
 
     /// Returns a group's commit in a partition, even if it is negative.
+    #[cfg(feature = "listener")]
     pub(crate) fn committed_or_negative(&self, group: &str, (topic, partition): TopicIdPartition) -> Option<Committed> {
         self.store.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
     }
 
     /// Returns whether a group has a commit, even a negative or pending one.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn has_group(&self, group: &str) -> bool {
         let table = self.store.table.lock();
         let mut pending = table.pending.iter().filter(|(_, rank)| **rank != SUPERSEDED).map(|((key, _), _)| key);
@@ -360,6 +362,7 @@ impl Offsets {
     }
 
     /// Returns the group other than `own` that [holds back](Self::min_committed) retention in `partition` the most, and its offset.
+    #[cfg(feature = "queues")]
     pub(crate) fn slowest_other(&self, partition: &Partition, own: &str) -> Option<(Arc<str>, Offset)> {
         let commits = {
             let table = self.store.table.lock();
@@ -480,6 +483,7 @@ impl Offsets {
     ///
     /// # Errors
     /// An append error.
+    #[cfg(feature = "listener")]
     pub(crate) fn add_pending(&self, transaction: TransactionKey, keys: Vec<Key>) -> Result<Option<Offset>> {
         let mut table = self.store.table.lock();
         let needs_sync =
@@ -492,6 +496,7 @@ impl Offsets {
     ///
     /// # Errors
     /// An append error.
+    #[cfg(feature = "listener")]
     pub(crate) fn restore_pending(&self, transaction: TransactionKey, keys: Vec<Key>) -> Result<()> {
         let mut table = self.store.table.lock();
         let missing = keys.into_iter().filter(|key| !table.pending.contains_key(&(key.clone(), transaction)));
@@ -504,6 +509,7 @@ impl Offsets {
     ///
     /// # Errors
     /// An append error.
+    #[cfg(feature = "listener")]
     pub(crate) fn commit_pending<'a>(
         &self,
         transaction: TransactionKey,
@@ -776,6 +782,7 @@ impl Offsets {
 
 impl<'a> OffsetAndMetadata<'a> {
     /// Returns the commit of a Kafka client, whose offset may be negative.
+    #[cfg(feature = "listener")]
     pub(crate) fn signed(
         (topic, partition): TopicIdPartition,
         offset: i64,
@@ -873,6 +880,7 @@ impl Table {
     }
 
     /// Returns the entry that ranks a transaction's offset above the other pending offsets for `key`.
+    #[cfg(feature = "listener")]
     fn rank_last(&self, key: Key, transaction: TransactionKey) -> Entry {
         let highest = self.ranks(&key).map(|(_, rank)| rank).max().unwrap_or(SUPERSEDED);
         Entry::Pending { key, transaction, rank: Some(highest.saturating_add(1)) }

@@ -4,7 +4,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+#[cfg(feature = "network")]
 use crate::broker::group::active::LocalMember;
+#[cfg(feature = "listener")]
 use crate::broker::group::exclusive::GroupReservation;
 use crate::broker::group::membership_record::{Clients, Ownership};
 use crate::broker::group::restored::{Restored, RestoredClients, is_predecessor};
@@ -94,12 +96,14 @@ impl GroupCoordinator {
 
 impl GroupCoordinator {
     /// Records that a Kafka listener is open, so Kafka clients that were group members before a restart can reconnect.
+    #[cfg(feature = "listener")]
     pub(crate) fn expect_kafka_clients(&self) {
         self.state.lock().has_kafka_listener = true;
     }
 
     /// Records a member session ID that this process issued. The coordinator compares stored session IDs with it, and
     /// does not restore consumers that belonged to an earlier process of this node.
+    #[cfg(feature = "network")]
     pub(crate) fn set_own_session_id(&self, session: u64) {
         self.state.lock().own_session_id = Some(session);
     }
@@ -114,6 +118,7 @@ impl GroupCoordinator {
     ///
     /// # Errors
     /// The errors of [`offsets`](Self::offsets).
+    #[cfg(feature = "listener")]
     pub(crate) fn prepare_store(&self) -> Result<()> {
         self.load()?.store.open_topic()
     }
@@ -123,6 +128,7 @@ impl GroupCoordinator {
     ///
     /// If a group's leader client computes the assignments, the group is reserved for those clients, and the
     /// reservation is returned with them.
+    #[cfg(feature = "listener")]
     pub(crate) fn adopt_clients(
         self: &Arc<Self>,
         store: &Arc<MembershipStore>,
@@ -141,12 +147,14 @@ impl GroupCoordinator {
     }
 
     /// Returns the session IDs of the members that [`take_restored_sessions`](Self::take_restored_sessions) can return.
+    #[cfg(feature = "network")]
     pub(crate) fn restored_session_ids(&self) -> Vec<u64> {
         self.loaded().map(|loaded| loaded.restored.lock().sessions.keys().copied().collect()).unwrap_or_default()
     }
 
     /// Removes and returns the Headwater consumers that were restored after a change of coordinator, have not
     /// reconnected yet, and have a session ID that satisfies `matches`.
+    #[cfg(feature = "network")]
     pub(crate) fn take_restored_sessions(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<LocalMember>> {
         let Some(caretaker) = self.loaded() else { return Vec::new() };
         let sessions = &mut caretaker.restored.lock().sessions;
@@ -157,6 +165,7 @@ impl GroupCoordinator {
     ///
     /// # Errors
     /// The errors of [`MembershipStore::update`].
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn save(&self, store: &Arc<MembershipStore>, group: &str) -> Result<()> {
         store.check_open()?;
         self.loaded().map_or_else(|| store.check_open(), |caretaker| caretaker.save(group))

@@ -8,7 +8,9 @@ use crate::broker::group::group_map::GroupMap;
 use crate::broker::group::offset_record::{Committed, Resume, WHOLE_TOPIC};
 use crate::common::config::Start;
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
+#[cfg(feature = "client")]
+use crate::common::types::PartitionId;
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 
 /// Maximum number of resume points (positions in partitions without a commit) of all groups together, about 10 MB.
 /// Without a limit, groups that are used only once would leave their resume points behind forever.
@@ -64,13 +66,14 @@ impl ResumePoints {
     }
 
     /// Makes the group start at the beginning of those `partitions` in which it has no position, because they are new to it.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn with_added(mut self, partitions: impl IntoIterator<Item = TopicIdPartition>) -> Self {
         partitions.into_iter().for_each(|place| _ = self.offsets.entry(place).or_insert(0));
         self
     }
 
     /// Notes that the group knew `topic` when that had `count` partitions.
+    #[cfg(feature = "client")]
     pub(crate) fn note_partition_count(&mut self, topic: TopicId, count: PartitionId) {
         let lowest = self.offsets.entry((topic, WHOLE_TOPIC)).or_insert(count.into());
         *lowest = Offset::from(count).min(*lowest);
@@ -85,6 +88,7 @@ impl ResumePoints {
     }
 
     /// Removes the positions in the topics for which `is_kept` returns `false`.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn retain_topics(&mut self, is_kept: impl Fn(TopicId) -> bool) {
         self.offsets.retain(|(topic, _), _| is_kept(*topic));
         self.topics.retain(|topic, _| is_kept(*topic));

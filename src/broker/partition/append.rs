@@ -88,7 +88,7 @@ impl Append {
     ///
     /// # Errors
     /// The errors of [`wait`](Self::wait).
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) async fn until_committed(&self) -> Result<Offset> {
         match self {
             Self::Done(base) => Ok(*base),

@@ -52,11 +52,13 @@ pub(crate) struct FailureLatch {
 
 impl FailureLatch {
     /// Creates a latch that records a gap in the sequences as a failure, for `gap_retries` attempts at the same batch.
+    #[cfg(feature = "listener")]
     pub(crate) fn with_gap_retries(gap_retries: u8) -> Self {
         Self { failure: Arc::default(), gap_retries }
     }
 
     /// Returns the base sequence of the batch that came after a gap, if that is the failure.
+    #[cfg(feature = "listener")]
     pub(crate) fn sequence_after_gap(&self) -> Option<u64> {
         match self.failure() {
             Some(Error::OutOfOrderSequence { found, .. }) => Some(*found),
@@ -65,16 +67,19 @@ impl FailureLatch {
     }
 
     /// Returns the latch for another attempt at the batch that came after a gap.
+    #[cfg(feature = "listener")]
     pub(crate) fn for_gap_retry(&self) -> Self {
         Self::with_gap_retries(self.gap_retries.saturating_sub(1))
     }
 
     /// Returns the failure, if there has been one.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn failure(&self) -> Option<&Error> {
         self.failure.get()
     }
 
     /// Returns whether no batch has failed, and none is left that could.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn is_spent(&mut self) -> bool {
         Arc::get_mut(&mut self.failure).is_some_and(|failure| failure.get().is_none())
     }
@@ -134,15 +139,18 @@ impl Completion {
     }
 
     /// Creates the completion of a batch that shares `latch` with the neighbouring batches of its producer.
+    #[cfg(feature = "listener")]
     pub(crate) fn latched(latch: FailureLatch) -> Self {
         Self { latch: Some(latch), ..Self::new() }
     }
 
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn latch(&self) -> Option<&FailureLatch> {
         self.latch.as_ref()
     }
 
     /// Returns whether the batch comes from a producer's buffer, so that its senders may never look at the outcome.
+    #[cfg(feature = "client")]
     pub(crate) fn is_buffered(&self) -> bool {
         self.errors.is_some()
     }
@@ -194,6 +202,7 @@ impl Completion {
 
     /// Stores the results of the pieces of the batch `bytes`, like [`complete`](Self::complete). The batch as a whole has
     /// the error of the first piece that has failed.
+    #[cfg(feature = "client")]
     pub(crate) fn complete_in_pieces(&self, bytes: Vec<u8>, mut pieces: Vec<Piece>) {
         pieces.sort_by_key(|(records, _)| records.start);
         let ends = pieces.iter().map(|(records, base)| Ok(base.clone()?.saturating_add(records.len() as u64)));

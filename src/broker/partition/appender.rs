@@ -41,6 +41,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// Returns whether the producer state may have a producer that has written a transaction.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn has_transactions(&self) -> bool {
         // Relaxed: a client that knows of a transactional batch has received its response, which orders the two.
         self.has_transactions.load(Ordering::Relaxed)

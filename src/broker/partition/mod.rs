@@ -13,7 +13,7 @@ pub(crate) mod pending_batch;
 mod appender;
 pub(crate) mod append;
 mod replica;
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) mod active_producers;
 
 use std::fmt;

@@ -23,6 +23,7 @@ pub(crate) type Position = (Offset, Option<LeaderEpoch>);
 pub(crate) struct OffsetLookups {
     start: Start,
     /// With `ReadCommitted`, the end of a log is its last stable offset.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) isolation_level: IsolationLevel,
     /// No other lock is taken while this one is held.
     entries: Mutex<SortedMap<TopicIdPartition, Entry>>,
@@ -52,6 +53,7 @@ enum State {
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
     pub(crate) place: TopicIdPartition,
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) proxy: Arc<ProxyLog>,
 }
 
@@ -110,6 +112,7 @@ impl OffsetLookups {
     }
 
     /// Forgets the results, so that their partitions can be looked up again.
+    #[cfg(feature = "client")]
     pub(crate) fn forget_ended(&self) {
         self.entries.lock().retain(|_, entry| matches!(entry.state, State::Running));
     }
@@ -130,6 +133,7 @@ impl OffsetLookups {
     ///
     /// The caller of a late lookup has gone on, and may have sent records. The end of the log is then looked up by the time
     /// of the first attempt, so that they are not skipped.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn target(&self, place: TopicIdPartition) -> Option<Start> {
         let entries = self.entries.lock();
         let entry = entries.get(&place).filter(|entry| matches!(entry.state, State::Running))?;
@@ -137,10 +141,12 @@ impl OffsetLookups {
     }
 
     /// Lets the caller go on without `place`.
+    #[cfg(feature = "client")]
     pub(crate) fn mark_late(&self, place: TopicIdPartition) {
         self.update(place, |entry| entry.is_late = true);
     }
 
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn end(&self, place: TopicIdPartition, result: Result<Position>) {
         self.update(place, |entry| {
             entry.state = State::Ended(result);

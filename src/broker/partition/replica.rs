@@ -6,18 +6,23 @@ use std::sync::Arc;
 use crate::batch::header::{FILLER_OFFSETS_MAX, deletion_fillers};
 use crate::batch::{BatchView, filler};
 use crate::broker::partition::Partition;
+#[cfg(feature = "network")]
 use crate::broker::partition::appender::NO_RECORDS;
+#[cfg(feature = "listener")]
 use crate::broker::partition::producer_state::transactions::OpenTransactions;
+#[cfg(feature = "network")]
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::common::config::Acks;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
+#[cfg(feature = "network")]
 use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::Log;
 use crate::log::proxy::ProxyLog;
 use crate::log::staging::{SharedBatch, StagedSync, StagingOwner};
 use crate::log::writer::EncodedBatch;
+#[cfg(feature = "network")]
 use crate::platform::time::Clock;
 
 impl Partition {
@@ -38,6 +43,7 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`Log::discard`](crate::log::Log::discard).
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn discard(self: &Arc<Self>) -> Result<()> {
         let others = &self.replicated.as_ref().expect("only replicas are discarded").others;
         self.with_appender(|appender| {
@@ -59,6 +65,7 @@ impl Partition {
 
     /// Makes readers use the local log instead of fetching from other nodes. Call this once the local log has caught
     /// up.
+    #[cfg(feature = "network")]
     pub(crate) fn read_locally(&self) {
         if self.log().remote().is_some() {
             self.with_appender(|appender| self.log().replace_with(Arc::clone(&appender.log)));
@@ -66,6 +73,7 @@ impl Partition {
     }
 
     /// Sets the logical clock of the shard that applies entries to this partition. It changes when the shard splits.
+    #[cfg(feature = "network")]
     pub(crate) fn set_clock(&self, clock: &Clock) {
         self.with_appender(|appender| appender.producers.clock = clock.clone());
     }
@@ -75,6 +83,7 @@ impl Partition {
     /// # Errors
     /// The errors of [`start_append`](Self::start_append), or [`Error::InvalidRecord`] if the bytes are not exactly one batch
     /// with the stated number of offsets.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn apply(&self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
         let invalid = |what: String| Error::InvalidRecord { what };
         let batch = BatchView::parse(appending.bytes).map_err(|error| invalid(error.to_string()))?;
@@ -91,6 +100,7 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`apply`](Self::apply).
+    #[cfg(feature = "network")]
     pub(crate) fn apply_header(
         &self,
         expected: Option<Offset>,
@@ -110,6 +120,7 @@ impl Partition {
 
     /// Stages a batch that is not committed yet; see [`LogWriter::stage`](crate::log::writer::LogWriter::stage). Returns `None`
     /// if it is not staged, for whatever reason.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn stage(&self, batch: SharedBatch, ahead: u64, owner: &Arc<dyn StagingOwner>) -> Option<StagedSync> {
         self.with_appender(|appender| {
             let is_at_end =
@@ -152,6 +163,7 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`copy`](Self::copy).
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn skip_to(&self, end: Offset) -> Result<()> {
         self.copy(end..end, EncodedBatch { bytes: &mut [], count: 0, max_timestamp: Timestamp(0) })
     }
@@ -160,6 +172,7 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`copy`](Self::copy).
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn skip_deleted(&self, end: Offset) -> Result<()> {
         deletion_fillers(self.local_log().end()..end).try_for_each(|(offsets, mut bytes)| {
             let count = (offsets.end - offsets.start) as u32;
@@ -169,6 +182,7 @@ impl Partition {
 
     /// Returns this replica's log start offset, the offset up to which it has applied Raft entries, and its producer
     /// state.
+    #[cfg(feature = "network")]
     pub(crate) fn point(&self) -> ReplicaPoint {
         self.with_appender(|appender| {
             let (end, states) = (appender.end(), &appender.producers.states);
@@ -183,6 +197,7 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`rewind_to`](Self::rewind_to), or a failure to write the first producer snapshot.
+    #[cfg(feature = "network")]
     pub(crate) fn make_standalone(&self, point: &ReplicaPoint, forgotten: &SortedSet<i64>) -> Result<()> {
         self.rewind_to(point)?;
         self.with_appender(|appender| {
@@ -209,7 +224,7 @@ impl Partition {
     }
 
     /// Calls `access` with the replica's open transactions and its log end offset.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn with_transactions<R>(&self, access: impl FnOnce(&mut OpenTransactions, Offset) -> R) -> R {
         self.with_appender(|appender| {
             let end = appender.end();

@@ -6,6 +6,7 @@
 //! [`Registry::apply`](crate::broker::topic::registry::Registry::apply) apply them and must be deterministic: they may
 //! depend on the entry and on the state built from earlier entries, but never on a clock, a file size or a node's own
 //! settings.
+#![cfg_attr(not(feature = "network"), allow(dead_code, reason = "only a client or a node implements these hooks"))]
 
 use std::fmt;
 use std::sync::Arc;
@@ -203,7 +204,7 @@ pub(crate) enum Role {
     /// The broker owns its partitions, and writes to them directly.
     Standalone,
     /// The broker is a member of a cluster.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     Node(Arc<dyn NodeHooks>),
     /// The broker stores no data, and uses another broker or a cluster.
     #[cfg(feature = "client")]
@@ -221,7 +222,7 @@ impl Role {
 
     pub(crate) fn node(&self) -> Option<&dyn NodeHooks> {
         match self {
-            #[cfg(feature = "network")]
+            #[cfg(feature = "listener")]
             Self::Node(node) => Some(&**node),
             _ => None,
         }
@@ -261,6 +262,7 @@ impl Role {
     }
 
     /// Returns whether this is a node that [is stalled](NodeHooks::is_stalled).
+    #[cfg(feature = "listener")]
     pub(crate) fn is_stalled(&self) -> bool {
         self.node().is_some_and(NodeHooks::is_stalled)
     }
@@ -353,11 +355,13 @@ impl Replicated {
     }
 
     /// Returns whether this is a node that has lost [contact with the quorum](NodeHooks::reaches_quorum) of the partition.
+    #[cfg(feature = "listener")]
     pub(crate) fn lacks_quorum(&self) -> bool {
         self.role.node().is_some_and(|node| !node.reaches_quorum(self.shard))
     }
 
     /// Returns [`NodeHooks::committed_end`] on a node.
+    #[cfg(feature = "queues")]
     pub(crate) fn committed_end(&self) -> Option<Offset> {
         self.role.node()?.committed_end(self.shard, self.place)
     }

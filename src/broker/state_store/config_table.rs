@@ -28,6 +28,7 @@ impl<C: ResourceConfig> ConfigTable<C> {
         Self { rows: RwLock::default(), default: C::new(&Overrides::new()) }
     }
 
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn config(&self, name: &str) -> C {
         self.rows.read().get(name).map_or(self.default, |(_, config)| *config)
     }
@@ -37,6 +38,7 @@ impl<C: ResourceConfig> ConfigTable<C> {
     }
 
     /// Returns the names of the resources that override any setting.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn names(&self) -> Vec<String> {
         self.rows.read().keys().cloned().collect()
     }
@@ -66,6 +68,7 @@ impl<C: ResourceConfig> StateStore<ConfigTable<C>> {
     ///
     /// # Errors
     /// See [`ConfigTable::changed`] and [`StateStore::change`].
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn alter(&self, resource: &str, change: impl Fn(&mut Overrides) -> Result<()>) -> Result<()> {
         // An unchanged row is written too: in a cluster, only the conditional append shows that it was up to date.
         self.change(|table| Ok(vec![(resource.to_owned(), table.changed(resource, &change)?)]))

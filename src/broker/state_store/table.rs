@@ -53,6 +53,7 @@ pub(crate) trait ReplicatedStore: Send + Sync {
     fn catch_up(&self) -> Result<()>;
 
     /// Returns whether the store's changelog topic exists.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     fn has_changelog(&self) -> bool;
 }
 
@@ -167,6 +168,7 @@ impl<T: Table> StateStore<T> {
     ///
     /// # Errors
     /// See [`Changelog::rewrite`].
+    #[cfg_attr(not(feature = "pipelines"), allow(dead_code))]
     pub(crate) fn compact(&self) -> Result<()> {
         let Some(changelog) = self.changelog.lock().clone() else { return Ok(()) };
         if changelog.follows() { self.rewrite_replicated(&changelog) } else { self.rewrite(&changelog) }

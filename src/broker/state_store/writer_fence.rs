@@ -49,6 +49,7 @@ struct State {
     /// The error that made this node stop being the changelog's writer. All further appends fail with this error.
     lost: Option<Error>,
     /// The last lease of this node that the writer has seen, and the offset whose commit proves that it still was the writer.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     proof: (Option<u64>, Offset),
 }
 
@@ -62,6 +63,7 @@ enum Payload {
     /// Batches for several partitions that are committed atomically. The first one is the changelog's own batch.
     Atomic(Vec<PartitionBatch>),
     /// No records. The later batches wait for this completion, and are dropped if it fails.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     Gate(Arc<Completion>),
 }
 
@@ -69,6 +71,7 @@ enum Payload {
 /// changelog is lost.
 #[derive(Debug)]
 #[must_use]
+#[cfg_attr(not(feature = "queues"), allow(dead_code))]
 pub(crate) struct Gate {
     fence: Arc<WriterFence>,
     completion: Arc<Completion>,
@@ -76,6 +79,7 @@ pub(crate) struct Gate {
 
 impl Gate {
     /// Lets the batches pass if `outcome` is `Ok`. Otherwise the changelog is lost with that error.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn open(self, outcome: Result<()>) {
         self.completion.complete(outcome.map(|()| 0..0).map_err(|error| (error, Vec::new())));
     }
@@ -141,6 +145,7 @@ impl WriterFence {
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if one has; [`Error::Timeout`] without a quorum.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn confirm(&self) -> Result<()> {
         let end = committed_ends(&[&self.partition])?.into_iter().max().unwrap_or(0);
         let lost = Error::NotCoordinator { what: self.partition.name().topic.to_string() };
@@ -152,17 +157,20 @@ impl WriterFence {
 
     /// Returns whether the partition's leader confirms that no other node has taken over. Unlike [`confirm`](Self::confirm),
     /// this needs no Raft entry, and `false` proves nothing. Blocks.
+    #[cfg(feature = "listener")]
     pub(crate) fn is_confirmed_by_leader(&self) -> bool {
         leader_end(&self.partition).is_some_and(|end| self.is_writer_at(end))
     }
 
     /// Records that this node held `lease` before it took over.
+    #[cfg(feature = "queues")]
     pub(crate) fn set_lease(&self, lease: Option<u64>) {
         self.state.lock().proof.0 = lease;
     }
 
     /// Returns whether an append has been committed since this node got its `lease`. Another node may have taken over before that,
     /// which a node without a replica would not see. The first call with a new lease appends a batch without records. Never waits.
+    #[cfg(feature = "queues")]
     pub(crate) fn is_confirmed_in(&self, lease: u64) -> bool {
         self.settled(|state| {
             if state.lost.is_none() && state.proof.0 < Some(lease) {
@@ -178,6 +186,7 @@ impl WriterFence {
     }
 
     /// Blocks until all batches are committed, one has failed, or `deadline` passes.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn wait_for_all(&self, deadline: Deadline) {
         let end = self.end();
         while let Ok(Some(batch)) = self.waited_for(end)
@@ -194,6 +203,7 @@ impl WriterFence {
     ///
     /// # Errors
     /// See [`append`](Self::append).
+    #[cfg(feature = "queues")]
     pub(crate) fn close_gate(self: &Arc<Self>) -> Result<Gate> {
         let completion = Arc::new(Completion::new());
         self.enqueue(0, Payload::Gate(Arc::clone(&completion)))?;
@@ -343,7 +353,7 @@ impl State {
 ///
 /// # Errors
 /// [`Error::Timeout`] without a quorum.
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) fn current_ends(partitions: &[&Arc<Partition>]) -> Result<Vec<Offset>> {
     /// Leaders answer without an fsync, but are asked one after another. Raft entries serve all partitions at once.
     const LEADERS_ASKED_MAX: usize = 4;
@@ -357,6 +367,7 @@ pub(crate) fn current_ends(partitions: &[&Arc<Partition>]) -> Result<Vec<Offset>
 }
 
 /// Asks the partition's leader for the offset after its committed records, which needs no Raft entry. Blocks.
+#[cfg(feature = "queues")]
 pub(crate) fn leader_end(partition: &Partition) -> Option<Offset> {
     partition.replicated().and_then(|it| it.committed_end())
 }

@@ -262,6 +262,7 @@ impl TopicBuilder {
 
     /// Opens the topic whatever its settings, or creates it. This is for a caller whose settings the application has not
     /// named, or that alters the topic next.
+    #[cfg(any(feature = "queues", feature = "pipelines"))]
     pub(crate) fn open_or_create_with_defaults(self) -> Result<Topic> {
         self.get(OpenMode::OpenOrCreate)
     }

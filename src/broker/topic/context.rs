@@ -67,8 +67,10 @@ pub(crate) struct BrokerContext {
     pub(crate) clock: Clock,
     pub(crate) on_damage: OnCorruption,
     pub(crate) min_free: u64,
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) queue_state_limit: usize,
     /// Memory limit for requests from network clients, in bytes, if the application has set one.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) request_memory: Option<usize>,
     /// The ACLs, super users and custom authorizer that decide which operations a principal may perform.
     pub(crate) guard: Arc<AccessControl>,
@@ -91,6 +93,7 @@ pub(crate) struct BrokerContext {
     pub(crate) role: OnceLock<Role>,
     pub(crate) knowledge: Knowledge,
     /// The uptime at which a worker of another process first asked for a queue.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) first_remote_worker: OnceLock<Duration>,
     /// The transaction coordinator. It is set while the broker opens, and only if the `network` feature is enabled.
     pub(crate) transaction_coordinator: OnceLock<Weak<dyn TransactionCoordinator>>,
@@ -109,7 +112,7 @@ pub(crate) struct BrokerContext {
     pub(crate) lock_id: Option<(u64, u64)>,
 }
 
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 impl BrokerContext {
     /// Returns the memory limit for requests from network clients, in bytes. Kafka has no limit by default.
     pub(crate) fn request_memory(&self) -> usize {
@@ -297,6 +300,7 @@ impl BrokerContext {
     }
 
     /// Durably creates a directory inside the data directory, including missing parents.
+    #[cfg(feature = "network")]
     pub(crate) fn make_dir(&self, dir: &Path) -> Result<()> {
         let Some(above) = dir.parent().filter(|_| dir != self.dir) else { return Ok(()) };
         self.make_dir(above)?;

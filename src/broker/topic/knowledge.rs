@@ -31,6 +31,7 @@ pub(crate) enum Freshness {
     /// The node has found no quorum since its start, so the replica can be of any age.
     Unknown,
     /// The replica is catching up, or its shard is electing a leader.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     CatchingUp,
 }
 
@@ -46,6 +47,7 @@ impl Freshness {
 pub(crate) enum IfCutOff {
     Wait,
     Fail,
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     Skip,
 }
 
@@ -77,6 +79,7 @@ pub(crate) trait KnowledgeSource: Send + Sync + fmt::Debug {
 #[derive(Debug)]
 pub(crate) struct Knowledge {
     source: OnceLock<Arc<dyn KnowledgeSource>>,
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     forwarded_writes: Mutex<u64>,
     /// Notified when a shard's freshness may have changed.
     changed: Notify,
@@ -89,11 +92,13 @@ impl Default for Knowledge {
 }
 
 impl Knowledge {
+    #[cfg(feature = "network")]
     pub(crate) fn set_source(&self, source: Arc<dyn KnowledgeSource>) {
         assert!(self.source.set(source).is_ok(), "the source of knowledge was set twice");
     }
 
     /// Wakes the calls that [wait for](Self::wait_for) a shard.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn note_change(&self) {
         self.changed.notify_all();
     }
@@ -140,6 +145,7 @@ impl Knowledge {
     }
 
     /// Fails at once if a request to the cluster would wait in vain.
+    #[cfg(feature = "client")]
     pub(crate) fn check_connected(&self) -> Result<()> {
         if self.lease().is_none() && self.freshness([]).is_cut_off() { Err(self.timeout_error()) } else { Ok(()) }
     }
@@ -195,11 +201,13 @@ impl Knowledge {
     }
 
     /// Does [`catch_up`](Self::catch_up) for the shards that have a quorum. Success is no proof that something does not exist.
+    #[cfg(feature = "client")]
     pub(crate) fn catch_up_where_possible(&self, shards: impl IntoIterator<Item = ShardKey>) -> Result<()> {
         self.source_to_wait_for().map_or(Ok(()), |source| source.catch_up(shards.into_iter().collect(), IfCutOff::Skip))
     }
 
     /// Blocks until this node has what another one has just written to `shards` on its behalf, as it would after its own write.
+    #[cfg(feature = "client")]
     pub(crate) fn see_forwarded_write(&self, shards: impl IntoIterator<Item = ShardKey>) {
         *self.forwarded_writes.lock() += 1;
         // The write has succeeded in any case.
@@ -207,6 +215,7 @@ impl Knowledge {
     }
 
     /// Counts the calls of [`see_forwarded_write`](Self::see_forwarded_write).
+    #[cfg(feature = "network")]
     pub(crate) fn forwarded_writes(&self) -> u64 {
         *self.forwarded_writes.lock()
     }

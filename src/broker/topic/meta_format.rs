@@ -70,6 +70,7 @@ impl List {
         self.partitions_with_cleanup
     }
 
+    #[cfg(feature = "client")]
     pub(super) fn replace_topics(&mut self, topics: SortedMap<TopicName, Entry>) {
         *self = Self { cluster: self.cluster, deleted: std::mem::take(&mut self.deleted), ..Self::default() };
         topics.into_iter().for_each(|(name, entry)| self.apply(Change::Put(name, entry)));

@@ -240,6 +240,7 @@ impl MetadataStore {
     }
 
     /// Returns the number of topics, excluding internal topics.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn count(&self) -> usize {
         self.count_with([])
     }
@@ -267,12 +268,14 @@ impl MetadataStore {
     }
 
     /// Returns whether the topic with this ID is an internal topic.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn is_internal(&self, id: TopicId) -> bool {
         self.list.read().name_of(id).is_some_and(TopicName::is_internal)
     }
 
     /// Replaces the in-memory topic list with the topics of the cluster that this broker is a client of. Does not write
     /// the `meta` file.
+    #[cfg(feature = "client")]
     pub(crate) fn mirror(&self, topics: SortedMap<TopicName, Entry>) {
         let _files = self.files.lock();
         self.edit_topics(|list| list.replace_topics(topics));
@@ -297,6 +300,7 @@ impl MetadataStore {
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::StorageFull`] if a new ID cannot be persisted.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn cluster_id(&self) -> Result<u128> {
         if let Some(id) = self.list.read().cluster {
             return Ok(id);
@@ -314,6 +318,7 @@ impl MetadataStore {
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::StorageFull`].
+    #[cfg(feature = "network")]
     pub(crate) fn set_cluster_id(&self, id: u128) -> Result<()> {
         self.commit(&mut self.files.lock(), Change::Cluster(id)).map_err(|unwritten| unwritten.error)
     }

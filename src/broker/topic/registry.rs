@@ -114,6 +114,7 @@ impl Registry {
     }
 
     /// Registers `observer` until it is dropped.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn observe(&self, observer: Weak<dyn TopicObserver>) {
         let mut observers = self.observers.lock();
         observers.retain(|observer| observer.strong_count() > 0);
@@ -186,6 +187,7 @@ impl Registry {
     }
 
     /// Returns whether opening the topic `name` would do I/O, or wait for another thread's.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn is_pending(&self, name: &TopicName) -> bool {
         let topics = self.topics.lock();
         (!topics.open.contains_key(name) || topics.claimed.contains_key(name)) && self.context.meta.find(name).is_some()
@@ -225,10 +227,12 @@ impl Registry {
     }
 
     /// Returns the names of the open topics.
+    #[cfg(feature = "client")]
     pub(crate) fn open_names(&self) -> Vec<TopicName> {
         self.topics.lock().open.keys().cloned().collect()
     }
 
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn open_topics(&self) -> Vec<Topic> {
         self.topics.lock().open.values().cloned().collect()
     }
@@ -349,7 +353,8 @@ impl Registry {
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::StorageFull`]. `apply` then creates the partitions itself.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn prepare(&self, name: &TopicName, entry: Entry) -> Result<()> {
         let (topics, meta, id) = (self.lock_unclaimed(name), &self.context.meta, entry.id);
         let is_taken = meta.find(name).is_some() || meta.name_of(id).is_some() || topics.prepared.contains_key(name);
@@ -405,6 +410,7 @@ impl Registry {
     /// - [`Error::TopicExists`] if another topic has the name or the ID.
     /// - [`Error::UnknownTopic`] or [`Error::TopicDeleted`].
     /// - [`Error::Io`], [`Error::StorageFull`] or [`Error::Closed`] if this node failed to apply the command.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn apply(&self, change: &ControlCommand) -> Result<bool> {
         let listed = |name| self.context.meta.find(name).map(|entry| entry.id);
         match change {
@@ -448,6 +454,7 @@ impl Registry {
     ///
     /// # Errors
     /// [`Error::Closed`] and the errors of [`Topic::alter_from`].
+    #[cfg(feature = "client")]
     pub(crate) fn mirror(&self, listed: SortedMap<TopicName, Entry>) -> Result<()> {
         for topic in self.open_topics() {
             let (before, entry) = (topic.known_config(), listed.get(topic.name()));

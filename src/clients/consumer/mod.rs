@@ -34,7 +34,7 @@ use crate::common::sorted::{CompactSort, SortedSet};
 pub use batch::{Batch, ConsumerRecord, Records};
 pub use builder::ConsumerBuilder;
 pub use event::{Event, Revoked};
-pub use keyed::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, StopHandle};
+pub use keyed::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport};
 
 use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::auth::resource::{Operation, Resource};

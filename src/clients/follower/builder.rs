@@ -43,7 +43,7 @@ impl Follower {
 
 impl FollowerConsumerBuilder {
     /// Adds one partition, which may belong to an internal topic.
-    #[cfg(feature = "kafka")]
+    #[cfg(feature = "cli")]
     pub(crate) fn assign_any(mut self, partition: &crate::common::types::TopicPartition) -> Self {
         self.settings.subscription.allows_internal = true;
         self.assign(partition.topic.as_str(), [partition.partition])

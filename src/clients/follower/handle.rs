@@ -207,13 +207,13 @@ impl Follower {
     }
 
     /// Returns all topics, including the internal ones, sorted by name.
-    #[cfg(feature = "kafka")]
+    #[cfg(feature = "cli")]
     pub(crate) fn all_topics(&self) -> Result<Vec<(TopicName, Entry)>> {
         Ok(self.read_topics()?.iter().map(|(name, entry)| (name.clone(), entry.clone())).collect())
     }
 
     /// Returns the [`offsets`](Self::offsets) of a partition, which may belong to an internal topic.
-    #[cfg(feature = "kafka")]
+    #[cfg(feature = "cli")]
     pub(crate) fn offsets_of(&self, partition: &TopicPartition) -> Result<Range<Offset>> {
         self.query_any(partition, |files| files.offsets())
     }

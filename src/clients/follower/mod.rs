@@ -9,7 +9,7 @@ mod watch;
 mod cursor;
 mod isolation;
 pub(crate) mod handle;
-#[cfg(feature = "kafka")]
+#[cfg(feature = "cli")]
 mod outcomes;
 pub(crate) mod bookmark;
 mod subscription;

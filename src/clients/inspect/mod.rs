@@ -187,6 +187,7 @@ impl Directory {
     }
 
     /// Returns the file system and the path of the directory.
+    #[cfg(feature = "network")]
     pub(crate) fn location(&self) -> (&dyn Fs, &Path) {
         (&*self.fs, &self.dir)
     }
@@ -270,7 +271,8 @@ impl Directory {
 
     /// Reads the partition log in the directory `dir`, which need not belong to a listed topic, and calls `see` for
     /// each record and each corrupt range. `owner` is the topic ID and partition number that the files must carry.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn read_log(
         &self,
         dir: PathBuf,

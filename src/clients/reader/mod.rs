@@ -6,6 +6,8 @@
 pub(crate) mod active;
 pub(crate) mod runs;
 
+use std::time::Duration;
+
 use crate::batch::decode::{Progress, Wanted};
 use crate::batch::header::BatchHeader;
 use crate::batch::locate::RecordLocation;
@@ -17,6 +19,9 @@ use crate::log::batch_cursor::{BatchCursor, Fetched};
 use crate::log::isolation::filter::{BodyOf, MarkerSource, ReadCommittedFilter};
 use crate::log::isolation::log_markers::LogMarkers;
 use crate::storage::mmap::prefetch;
+
+/// How long a read for a queue or for its lag waits for a batch from another node.
+pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of records and bytes that one poll returns.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +73,7 @@ impl<S: MarkerSource> PartitionReader<S> {
 
     /// Frees the batch if the [budget](Self::exceeds_budget) is exceeded fourfold. The next read decompresses it again, which is
     /// too costly to do merely because consumers have filled the budget.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn shed(&mut self) {
         self.rest.iter_mut().filter(|(rest, _)| rest.exceeds_budget(4)).for_each(|(rest, _)| rest.deflate());
     }

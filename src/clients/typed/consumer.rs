@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::clients::consumer::{Batch, Consumer, ConsumerRecord, Event, Records, Revoked};
 use crate::clients::typed::Coder;
-use crate::common::codec::{Codec, CodecError};
+use crate::common::codec::{Codec, decode_failed};
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
+use crate::common::types::{Offset, TopicName, TopicPartition};
 
 /// A [`Consumer`] that decodes record values as `T`. Positions, groups and commits work as for the untyped consumer.
 ///
@@ -292,12 +292,6 @@ fn decode<'a, T>(
             Err(DecodeError { record, error: error.into() })
         }
     }
-}
-
-/// Builds the error for a record that cannot be decoded as `T`.
-pub(crate) fn decode_failed<T>(topic: &TopicName, partition: PartitionId, offset: Offset, cause: &CodecError) -> Error {
-    let what = format!("offset {offset} of {topic}-{partition} cannot be decoded as {}", type_name::<T>());
-    Error::Codec { what, reason: cause.to_string() }
 }
 
 /// A consumed record with its decoded value. Dereferences to [`ConsumerRecord`] for the key, headers, timestamp,

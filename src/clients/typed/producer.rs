@@ -8,11 +8,11 @@ use std::time::Duration;
 use crate::clients::producer::atomic::AtomicBatch;
 use crate::clients::producer::{Producer, RecordMetadata, SendBatchError, SendFuture};
 use crate::clients::typed::Coder;
-use crate::common::codec::{Codec, CodecError, encode_checked};
+use crate::common::codec::{Codec, encode_checked, encode_failed};
 use crate::common::config::Acks;
-use crate::common::error::{Error, Result};
+use crate::common::error::Result;
 use crate::common::record::Record;
-use crate::common::types::{PartitionId, Timestamp, TopicName};
+use crate::common::types::{PartitionId, Timestamp};
 
 /// A record to send, made of a borrowed value of type `T` and the optional key, headers, timestamp and partition of a
 /// [`Record`].
@@ -249,7 +249,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     pub fn send_batch_async<'s, 'a: 's, R: Into<TypedRecord<'a, T>>>(
         &'s mut self,
         records: impl IntoIterator<Item = R>,
-    ) -> impl Future<Output = Result<Vec<RecordMetadata>, SendBatchError>> + Send
+    ) -> impl Future<Output = Result<Vec<RecordMetadata>, SendBatchError>>
     where
         T: 'a,
     {
@@ -352,12 +352,6 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
 enum SendKind {
     Single,
     Batched,
-}
-
-/// Builds the error for a value of type `T` that cannot be encoded.
-pub(crate) fn encode_failed<T>(topic: &TopicName, cause: &CodecError) -> Error {
-    let what = format!("a value of type {} cannot be encoded, so it was not sent to topic {topic}", type_name::<T>());
-    Error::Codec { what, reason: cause.to_string() }
 }
 
 impl AtomicBatch {

@@ -11,8 +11,9 @@ use futures_core::stream::{FusedStream, Stream};
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 use crate::clients::consumer::stream::{ConsumerStream, StreamCommitter};
 use crate::clients::typed::Coder;
-use crate::clients::typed::consumer::{TypedConsumer, decode_failed};
+use crate::clients::typed::consumer::TypedConsumer;
 use crate::common::codec::Codec;
+use crate::common::codec::decode_failed;
 use crate::common::error::{Error, Result};
 
 /// A [`ConsumerStream`] that decodes record values as `T`, created by [`TypedConsumer::into_stream`]. Requires the

@@ -17,8 +17,7 @@ use crate::cluster::raft::{Entry, NodeId, ShardId, shared_bytes};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedSet;
-use crate::common::types::{InvalidName, Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
-use crate::queue::store::state_store::QUEUE_TOPIC;
+use crate::common::types::{InvalidName, Offset, QUEUE_TOPIC, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// The payload of one Raft entry: a list of operations, such as appends, that are applied in order and succeed or fail
 /// independently.

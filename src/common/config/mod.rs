@@ -1,24 +1,36 @@
 //! Configuration types, with each setting's default, limits, text form and Kafka name, if it has one.
 
+#[cfg(feature = "broker")]
 pub(crate) mod syntax;
+#[cfg(feature = "broker")]
 pub(crate) mod topic;
+#[cfg(feature = "broker")]
 pub(crate) mod topic_settings;
+#[cfg(feature = "broker")]
 mod topic_text;
+#[cfg(feature = "broker")]
 mod topic_inherited;
+#[cfg(feature = "broker")]
 pub(crate) mod resource;
+#[cfg(feature = "broker")]
 pub(crate) mod group;
 mod memory;
+#[cfg(feature = "broker")]
 mod client;
 
+#[cfg(feature = "broker")]
 pub use client::{Acks, Assignor, OnThrottle, Start, Visibility};
 pub use memory::{MemoryRetention, OnFull, SlotLayout, WaitStrategy};
+#[cfg(feature = "broker")]
 pub(crate) use topic::PAGE;
+#[cfg(feature = "broker")]
 pub use topic::{
     CleanupPolicy, MAX_MESSAGE_BYTES_DEFAULT, PARTITIONS_MAX, Retention, SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MAX,
     SEGMENT_BYTES_MIN, TimestampType, TopicCompression, TopicConfig,
 };
 
 /// Whether a call creates a topic, opens an existing topic, or does either.
+#[cfg(feature = "broker")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OpenMode {
     /// Create the topic, and fail if it exists.
@@ -29,6 +41,7 @@ pub(crate) enum OpenMode {
     OpenOrCreate,
 }
 /// The default memory limit in bytes for the map from each key to its latest offset, which log compaction builds.
+#[cfg(feature = "broker")]
 #[doc(alias = "log.cleaner.dedupe.buffer.size")]
 pub const COMPACTION_MEMORY_DEFAULT: usize = 128 << 20;
 
@@ -65,6 +78,7 @@ pub const COMPACTION_MEMORY_DEFAULT: usize = 128 << 20;
 ///
 /// A directory does not open if its `meta` file is missing, or omits a partition that has records. Checksums do not
 /// detect deliberate changes by an attacker with write access to the files.
+#[cfg(feature = "broker")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum OnCorruption {

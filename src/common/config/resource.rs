@@ -13,6 +13,7 @@ pub(crate) struct ResourceSetting {
     pub(crate) name: &'static str,
     pub(crate) syntax: Syntax,
     pub(crate) default: &'static str,
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) doc: &'static str,
 }
 

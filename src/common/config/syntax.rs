@@ -8,6 +8,7 @@ pub(crate) enum ValueType {
     Boolean = 1,
     String = 2,
     Int = 3,
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     Short = 4,
     Long = 5,
     Double = 6,

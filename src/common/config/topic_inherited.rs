@@ -31,7 +31,7 @@ impl Setting {
     }
 
     /// Returns the value that `config` has for this setting, if that is the topic's own choice.
-    #[cfg(feature = "client")]
+    #[cfg(feature = "listener")]
     pub(crate) fn own_value_in(&self, config: &TopicConfig) -> Option<String> {
         let is_chosen = config.inherited.values.contains_key(self.name) || self.override_in(config).is_some();
         (is_chosen && !self.is_inherited_in(config)).then(|| self.value_in(config))

@@ -17,8 +17,10 @@ pub(crate) struct Setting {
     pub(crate) syntax: Syntax,
     /// The name of Kafka's broker setting that holds the default.
     pub(crate) broker_name: Option<&'static str>,
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) doc: &'static str,
     /// Whether the setting is described only while a topic overrides it.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) is_hidden: bool,
     pub(crate) effect: Effect,
     /// Kafka's value for "no limit", if the setting accepts [`NEVER`].

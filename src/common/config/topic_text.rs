@@ -205,6 +205,7 @@ impl TopicConfig {
     }
 
     /// Takes from `after` every setting in which it differs from `before`. The partition count never decreases.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn apply_difference(&mut self, before: &Self, after: &Self) {
         let partitions = self.partitions.max(after.partitions);
         let changed = SETTINGS.iter().filter(|setting| setting.differs(before, after));
@@ -297,6 +298,7 @@ impl TopicConfig {
     }
 
     /// Returns this configuration without the values that only matter for describing it.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn fields_only(&self) -> Self {
         Self { given: Given::default(), inherited: Inherited::default(), ..self.clone() }
     }

@@ -175,6 +175,7 @@ impl<K: Ord, V> SortedMap<K, V> {
         }
     }
 
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn remove_entry<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<(K, V)>
     where
         K: Borrow<Q>,
@@ -266,6 +267,7 @@ pub(crate) struct VacantEntry<'a, K, V> {
 }
 
 impl<'a, K, V> Entry<'a, K, V> {
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn key(&self) -> &K {
         match self {
             Self::Occupied(entry) => entry.key(),
@@ -273,6 +275,7 @@ impl<'a, K, V> Entry<'a, K, V> {
         }
     }
 
+    #[cfg(feature = "client")]
     pub(crate) fn or_insert_with_key(self, create: impl FnOnce(&K) -> V) -> &'a mut V {
         match self {
             Self::Occupied(entry) => entry.into_mut(),
@@ -310,6 +313,7 @@ impl<'a, K, V> Entry<'a, K, V> {
 }
 
 impl<'a, K, V> OccupiedEntry<'a, K, V> {
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn key(&self) -> &K {
         &self.map.entries[self.slot].0
     }
@@ -338,6 +342,7 @@ impl<K: Ord, V> OccupiedEntry<'_, K, V> {
 }
 
 impl<'a, K, V> VacantEntry<'a, K, V> {
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn key(&self) -> &K {
         &self.key
     }

@@ -56,6 +56,7 @@ impl<T> SortedSet<T> {
         self.0.contains_key(value)
     }
 
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn get<Q: Ord + ?Sized>(&self, value: &Q) -> Option<&T>
     where
         T: Borrow<Q>,
@@ -76,6 +77,7 @@ impl<T: Ord> SortedSet<T> {
         self.0.remove(value).is_some()
     }
 
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn pop_first(&mut self) -> Option<T> {
         Some(self.0.pop_first()?.0)
     }

@@ -4,7 +4,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::admin::queues::group_lag::{OpenPosition, Position};
+use crate::admin::group_lag::OpenPosition;
+use crate::admin::position::Position;
 use crate::alert::Alert;
 use crate::broker::pipeline_status::{PipelineState, PipelineStatus, ReportsStatus};
 use crate::broker::topic::context::BrokerContext;

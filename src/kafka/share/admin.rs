@@ -27,10 +27,7 @@ impl QueueRequest {
     /// [`UnknownGroup`](crate::Error::UnknownGroup) if there is no such queue, [`Denied`](crate::Error::Denied), and any
     /// error from reading or changing the queue. A change fails with [`Timeout`](crate::Error::Timeout) if no node takes
     /// over from an owner that does not respond, or if the owner's reply is lost. The outcome of the latter is unknown.
-    #[cfg_attr(
-        not(feature = "kafka"),
-        allow(unreachable_pub, dead_code, reason = "only the Kafka client exports the type")
-    )]
+    #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, dead_code, reason = "only the CLI uses the type"))]
     pub fn run(&self, broker: &Broker) -> Result<QueueReply> {
         self.run_with(broker, AuthorizedCommand::route)
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
 use crate::broker::topic::knowledge::{FRESHNESS_CHECK, Freshness};
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
+use crate::common::queue_metrics::QueueMetrics;
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::kafka::share::task::TaskContext;
@@ -20,7 +20,6 @@ use crate::platform::time::Deadline;
 use crate::queue::ack_all::append_acks;
 use crate::queue::control::Redrive;
 use crate::queue::delivery::Delivery;
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::ownership::IfLeaderless;
 use crate::queue::partition::state::takeover_grace;
@@ -30,6 +29,7 @@ use crate::queue::settlement::Settlement;
 use crate::queue::shared::{Shared, Taker};
 use crate::queue::store::job_store::encode_copy;
 use crate::queue::suspects::Isolation;
+use crate::ring::stop::StopHandle;
 use crate::ring::{Waiting, arm_all};
 use crate::wire::native::queue::{
     CALLS_MAX, CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT,

@@ -88,6 +88,7 @@ pub(crate) fn describe(broker: &Broker, only: Option<&[&str]>) -> Result<Vec<Tra
 
 impl TransactionCoordinator {
     /// Returns each partition of an open transaction, with the ID and epoch of the producer that may write to it.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn open_partitions(&self) -> Vec<(TopicIdPartition, i64, i16)> {
         let table = self.store.table.read();
         let open = table.producers.values().filter(|producer| producer.stage == TransactionState::Open);

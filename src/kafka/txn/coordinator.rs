@@ -219,6 +219,7 @@ impl Transactions {
 
     /// Runs the periodic work of a cluster's transaction coordinator: completes decided transactions, aborts timed-out
     /// ones, and removes expired state. Blocks on disk I/O and on other nodes.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn run_maintenance(broker: &Broker) {
         // Failures are retried on the next run.
         if let Ok(Some(txn_coordinator)) = Self::if_any(broker) {
@@ -229,6 +230,7 @@ impl Transactions {
     }
 
     /// Returns whether [`run_maintenance`](Self::run_maintenance) has anything to do.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn needs_maintenance(&self) -> bool {
         let Some(registry) = self.registry.upgrade().filter(|registry| term(registry).is_some()) else { return false };
         let known = self.coordinator.read().clone();
@@ -246,6 +248,7 @@ impl Transactions {
 
     /// Returns whether the transaction changelog has records that [`coordinator`](Self::coordinator) has not applied to
     /// this node's in-memory state yet.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn is_behind(&self) -> bool {
         self.needs_reload()
             || self

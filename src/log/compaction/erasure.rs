@@ -103,6 +103,7 @@ impl DeletedPrefix<'_> {
     }
 
     /// Makes the next pass check the first segment again. A repair may have copied a batch with deleted records into it.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(super) fn recheck(self) {
         self.0.compactor.erasure.lock().erased_to = 0;
     }
@@ -170,6 +171,7 @@ pub(crate) type Edit<'a> = dyn Fn(&BatchView<'_>) -> Option<Vec<u8>> + 'a;
 ///
 /// # Errors
 /// As [`Log::compact`].
+#[cfg(feature = "queues")]
 pub(crate) fn edit_segment(log: &Arc<Log>, offset: Offset, edit: &Edit<'_>) -> Result<bool> {
     let Some(mut memory) = log.compactor.memory.try_lock() else { return Ok(false) };
     let offsets = log.segment_around(offset);

@@ -151,6 +151,7 @@ struct CompactorState {
 
 /// A guard that pauses a log's compaction and grants the right to replace its segments. It holds no lock, so a task can
 /// keep it across an `await`.
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(crate) struct Paused(Arc<Log>);
 
 impl Paused {
@@ -158,6 +159,7 @@ impl Paused {
     ///
     /// # Errors
     /// Returns the stored error if an earlier replacement of segment files failed halfway.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn new(log: &Arc<Log>) -> Result<Option<Self>> {
         let Some(mut memory) = log.compactor.memory.try_lock() else { return Ok(None) };
         memory.failure.clone().map_or(Ok(()), Err)?;
@@ -167,6 +169,7 @@ impl Paused {
 
     /// Replaces the segments with base offsets `bases` by the repaired `segment`. Returns `false` if the old segments
     /// no longer exist.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn swap(&self, bases: &[Offset], segment: Segment) -> Result<bool> {
         let mut memory = self.0.compactor.memory.lock();
         // The repaired segment may have the markers that were missing.

@@ -60,7 +60,7 @@ impl LogMarkers {
             return Ok(true);
         }
         if self.coordinator.as_ref().is_none_or(|it| it.strong_count() == 0) && !log.is_replica() {
-            let remedy = match cfg!(feature = "network") {
+            let remedy = match cfg!(feature = "listener") {
                 true => "keep the `Broker` until the consumer is built",
                 false => "enable the feature `network`, or run `headwater serve` on the directory until it times out",
             };

@@ -34,12 +34,16 @@ pub enum IsolationLevel {
 #[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) enum AbortResult {
     /// This request or an earlier one has aborted the transaction.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     Aborted,
     /// The producer has no unfinished transaction in the partition.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     NotOpen,
     /// The transaction belongs to a later epoch of the producer.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     StaleEpoch,
     /// The transaction's commit has been decided.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     Committing,
 }
 
@@ -59,5 +63,6 @@ pub(crate) trait TransactionCoordinator: Send + Sync {
     fn abort(&self, partition: (TopicId, PartitionId), producer_id: i64, epoch: i16) -> Result<AbortResult>;
 
     /// Starts the timer for transaction timeouts if it is not already running.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     fn start_timer(&self);
 }

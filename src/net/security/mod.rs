@@ -3,9 +3,9 @@
 pub(crate) mod random;
 pub(crate) mod scram;
 pub(crate) mod revocation;
-#[cfg_attr(not(feature = "network"), allow(unreachable_pub, reason = "only the listener exports these items"))]
+#[cfg_attr(not(feature = "listener"), allow(unreachable_pub, reason = "only the listener exports these items"))]
 pub(crate) mod sasl;
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) mod auth_state;
 pub(crate) mod users;
 #[cfg(feature = "tls")]

@@ -11,6 +11,7 @@ pub(crate) struct Revocation {
 }
 
 impl Revocation {
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(super) fn new() -> Self {
         Self { is_revoked: AtomicBool::new(false), revoked: Notify::new() }
     }
@@ -27,6 +28,7 @@ impl Revocation {
     }
 
     /// Completes when the credential is revoked.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) async fn wait(&self) {
         self.revoked.until(|| self.is_revoked().then_some(())).await;
     }

@@ -29,6 +29,7 @@ use crate::net::security::scram::ScramHash;
 /// # }
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(not(feature = "listener"), allow(dead_code))]
 pub struct Sasl {
     pub(crate) mechanisms: Vec<SaslMechanism>,
     pub(crate) session_lifetime: Option<Duration>,
@@ -37,12 +38,14 @@ pub struct Sasl {
 impl Sasl {
     /// Enables SCRAM-SHA-256 and SCRAM-SHA-512. The client proves that it knows the password without sending it. The
     /// server also authenticates itself, so the client detects an impostor.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub fn scram() -> Self {
         Self { mechanisms: vec![SaslMechanism::ScramSha256, SaslMechanism::ScramSha512], session_lifetime: None }
     }
 
     /// Also enables PLAIN, for clients without SCRAM support. PLAIN sends the password in clear text, so the listener
     /// needs TLS or [`allow_insecure`](crate::ListenerBuilder::allow_insecure).
+    #[cfg(feature = "listener")]
     pub fn and_plain(mut self) -> Self {
         if !self.mechanisms.contains(&SaslMechanism::Plain) {
             self.mechanisms.push(SaslMechanism::Plain);
@@ -53,6 +56,7 @@ impl Sasl {
     /// Sets how long a login is valid. A connection that has not re-authenticated by then is closed at its next
     /// request. Clients since Kafka 2.2 re-authenticate automatically. Minimum: 1 ms. Default: unlimited.
     #[doc(alias = "connections.max.reauth.ms")]
+    #[cfg(feature = "listener")]
     pub fn session_lifetime(mut self, lifetime: Duration) -> Self {
         self.session_lifetime = Some(lifetime);
         self

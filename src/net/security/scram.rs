@@ -135,6 +135,7 @@ pub(crate) struct ClientFirst<'a> {
 impl<'a> ClientFirst<'a> {
     /// Parses a SCRAM `client-first-message`. Returns `None` if it is malformed, requires channel binding, or has an
     /// authorization ID that differs from the user name.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn read(message: &'a [u8]) -> Option<Self> {
         let message = str::from_utf8(message).ok()?;
         let (binding, behind) = message.split_once(',')?;
@@ -170,6 +171,7 @@ fn read_name(written: &str) -> Option<String> {
 
 /// The server's state of a SCRAM exchange, between its first message and the client's proof.
 #[derive(Debug)]
+#[cfg_attr(not(feature = "listener"), allow(dead_code))]
 pub(crate) struct Exchange {
     credential: Credential,
     /// The client's nonce followed by the server's.
@@ -185,6 +187,7 @@ pub(crate) struct Exchange {
 impl Exchange {
     /// Starts the server side of a SCRAM exchange, and returns its state and the server's first message. `nonce` is the
     /// server's nonce, which must be newly generated and alphanumeric.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn begin(first: &ClientFirst<'_>, credential: Credential, nonce: &str) -> (Self, String) {
         let nonce = format!("{}{nonce}", first.nonce);
         let answer = format!("r={nonce},s={},i={}", STANDARD.encode(&credential.salt), credential.iterations);
@@ -193,11 +196,13 @@ impl Exchange {
     }
 
     /// Returns the credential against which the client's proof is verified.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn credential(&self) -> &Credential {
         &self.credential
     }
 
     /// Verifies the client's proof and returns the server's final message, or `None` if the proof is invalid.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn finish(self, message: &[u8]) -> Option<String> {
         let message = str::from_utf8(message).ok()?;
         let (rest, proof) = message.rsplit_once(",p=")?;

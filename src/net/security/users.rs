@@ -271,12 +271,14 @@ impl Credentials {
 
     /// Returns the user's SCRAM credential for either hash function, to check the password of a PLAIN login. For an
     /// unknown user, returns a fake credential that matches no password.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn any_credential(&self, name: &str) -> Credential {
         let hash = ScramHash::ALL.into_iter().find(|hash| self.has(name, *hash));
         self.credential(name, hash.unwrap_or(ScramHash::Sha256))
     }
 
     /// Returns the signal that ends a login with `credential`, or `None` if the user has lost it while the client was logging in.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn revocation(&self, name: &str, credential: &Credential) -> Option<Arc<Revocation>> {
         let (mut kept, key) = (self.0.lock(), (name.to_owned(), credential.hash));
         if kept.by_name.get(&key) != Some(credential) {

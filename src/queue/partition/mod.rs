@@ -24,10 +24,10 @@ pub(crate) mod intake;
 pub(crate) mod rows;
 pub(crate) mod death;
 pub(crate) mod take;
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) mod acquire;
 pub(crate) mod census;
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) mod purge;
 pub(crate) mod mover;
 mod collect;

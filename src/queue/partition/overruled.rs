@@ -32,13 +32,13 @@ impl Overruled {
         self.of_share_consumers.push((holder, job));
     }
 
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(super) fn has(&self, holder: Holder, job: Offset) -> bool {
         self.of_share_consumers.contains(&(holder, job))
     }
 
     /// Forgets the jobs of `holder` that it has answered.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(super) fn remove_for(&mut self, holder: Holder, is_answered: impl Fn(Offset) -> bool) {
         self.of_share_consumers.retain(|(other, job)| *other != holder || !is_answered(*job));
     }

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::batch::locate::RecordLocation;
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
+use crate::clients::reader::REMOTE_TIMEOUT;
 use crate::clients::reader::{Limits, PartitionReader};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
@@ -30,8 +30,6 @@ pub(crate) struct Reader {
     is_counted: bool,
 }
 
-/// How long an operation waits for a batch from another node.
-pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The alert reason for jobs that are skipped because they are before the log start.
 pub(crate) const DELETED: &str = "they were deleted before the queue delivered them";
 

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::types::Offset;
 use crate::queue::partition::records::Records;
 use crate::queue::partition::schedule::Rank;
 use crate::queue::store::failure::Reason;
+use crate::ring::stop::StopHandle;
 
 /// Identifies a share group member, which names its jobs by offset alone.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

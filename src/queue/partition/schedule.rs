@@ -276,6 +276,7 @@ impl Schedule {
         self.retries.len() + self.by_wall_clock.len()
     }
 
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn ready(&self) -> impl Iterator<Item = Offset> {
         self.ready.iter().map(|rank| rank.offset).chain(self.loading.iter().copied())
     }
@@ -285,6 +286,7 @@ impl Schedule {
         self.by_uptime.iter().map(|timer| timer.offset)
     }
 
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn waiting(&self) -> impl Iterator<Item = Offset> {
         self.by_uptime.iter().chain(self.by_wall_clock.iter()).map(|timer| timer.offset)
     }

@@ -3,7 +3,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::queue::partition::commit::CommitPolicy;
@@ -14,6 +13,7 @@ use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
 use crate::queue::store::state_record::StateUpdate;
+use crate::ring::stop::StopHandle;
 
 /// The result of acking jobs in one partition.
 pub(crate) struct Acked {
@@ -295,6 +295,7 @@ impl QueuePartition {
     }
 
     /// Ends a delivery whose worker has died, unless it has timed out. The job is ready again at once.
+    #[cfg(feature = "listener")]
     pub(crate) fn interrupt(&self, answered: DeliveryId) {
         let (mut jobs, now) = self.lock_and_tick();
         if jobs.holds(answered, now) {

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::queue::job_info::{JobAction, JobInfo, JobState};
@@ -24,6 +23,7 @@ use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
+use crate::ring::stop::StopHandle;
 
 /// The setting that an error about a job's ID names.
 pub(crate) const JOB_ID: &str = "job ID";
@@ -107,6 +107,7 @@ impl QueuePartition {
     ///
     /// # Errors
     /// As [`apply_action`](Self::apply_action).
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn ack_moved(&self, offset: Offset, checksum: Option<u32>) -> Result<bool> {
         let mut loader = self.loader.lock();
         let Some(record) = self.read_checked(&mut loader, offset, checksum)? else { return Ok(false) };
@@ -134,6 +135,7 @@ impl QueuePartition {
     ///
     /// # Errors
     /// As [`apply_action`](Self::apply_action).
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn hold_again(
         &self,
         offset: Offset,
@@ -178,6 +180,7 @@ impl QueuePartition {
     }
 
     /// Returns whether the job at `offset` is finished, and is not known to have died or to have been cancelled.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn may_have_succeeded(&self, offset: Offset) -> bool {
         self.read_row(|row| {
             !row.is_unfinished(offset) && row.endings.outcome(offset).is_none_or(|it| it == JobOutcome::Succeeded)

@@ -12,7 +12,6 @@ use crate::alert::Alert;
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicPartition};
 use crate::log::Log;
@@ -38,6 +37,7 @@ use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::state_store::{Pin, Table};
 use crate::queue::store::stored_state::{Row, RowId};
 use crate::ring::Notify;
+use crate::ring::stop::StopHandle;
 
 pub(crate) const IN_FLIGHT_DEFAULT: usize = 10_000;
 /// A running job is parked once it has run for this long, and this many bytes of later jobs have finished.
@@ -82,6 +82,7 @@ pub(crate) enum Rules {
         dead_letters: Option<(u32, Arc<DeadLetters>)>,
     },
     /// The settings of a share group whose topic no in-process worker has opened.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     Share { max_in_flight: usize, delivery_limit: u32, is_read_committed: bool },
 }
 

@@ -25,7 +25,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::types::{Offset, Timestamp};
 use crate::queue::partition::records::Records;
 use crate::queue::partition::run::{Holder, Phase, PhaseIndex, Process, Run};
@@ -33,6 +32,7 @@ use crate::queue::partition::schedule::Rank;
 use crate::queue::store::failure::Reason;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::{Attempts, PersistedState, StateUpdate};
+use crate::ring::stop::StopHandle;
 
 /// The unfinished jobs of one partition. `R` is a handle to a job's record.
 #[derive(Debug)]
@@ -628,6 +628,7 @@ impl<R> State<R> {
     }
 
     /// Returns the offset after the newest job that was delivered since the queue was opened.
+    #[cfg(feature = "listener")]
     pub(crate) fn delivered_end(&self) -> Offset {
         self.delivered_end
     }
@@ -660,6 +661,7 @@ impl<R> State<R> {
 
     /// Returns the share group member whose lock on the job at `offset` has timed out, if the job has not been delivered
     /// since. Call [`tick`](Self::tick) first.
+    #[cfg(feature = "listener")]
     pub(crate) fn late_holder(&self, offset: Offset) -> Option<Holder> {
         let is_late =
             |job: &&Run<R>| matches!(job.phase, Phase::Ready | Phase::Failed { reason: Reason::TimedOut, .. });
@@ -672,6 +674,7 @@ impl<R> State<R> {
     }
 
     /// Returns the jobs that share group members hold.
+    #[cfg(feature = "listener")]
     pub(crate) fn acquired(&self) -> impl Iterator<Item = (Offset, Holder)> {
         self.taken().filter_map(|(offset, holder)| Some((offset, holder?)))
     }
@@ -683,6 +686,7 @@ impl<R> State<R> {
     }
 
     /// Ends a delivery like a crash of the process does, so that the job can become a suspect.
+    #[cfg(feature = "listener")]
     pub(crate) fn interrupt(&mut self, offset: Offset) {
         self.get_mut(offset).is_interrupted = true;
         self.release(offset, Reason::Interrupted);

@@ -32,6 +32,7 @@ pub(crate) enum Recipient {
     Channel,
     /// A worker in another process.
     RemoteWorker,
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     ShareConsumer(Holder),
 }
 
@@ -96,6 +97,7 @@ impl QueuePartition {
 
     /// Returns whether a share consumer may find work, as in [`has_work`](Self::has_work). It errs on the side of `true`
     /// instead of waiting for the reader's lock, whose holder may be waiting for an RPC that needs the calling thread.
+    #[cfg(feature = "listener")]
     pub(crate) fn may_have_work(&self) -> bool {
         let is_waiting = self.reader.try_lock().is_some_and(|reader| reader.is_waiting());
         let jobs = self.jobs.lock();

@@ -91,6 +91,7 @@ pub(super) fn open(registry: &Registry, name: &str, state: &Changelog) -> Result
 ///
 /// # Errors
 /// As [`Changelog::follow`].
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
 pub(in crate::queue) fn read(registry: &Registry, name: &str) -> Result<Vec<AtomicAck>> {
     let mut acks = Vec::new();
     if Changelog::exists(registry, name) {

@@ -65,6 +65,7 @@ impl JobRecord {
     }
 
     /// Returns a checksum of the timestamp, the key and the value.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn checksum(&self) -> u32 {
         let view = self.view();
         let mut hasher = crc32fast::Hasher::new();
@@ -80,6 +81,7 @@ impl JobRecord {
     }
 
     /// Returns whether the record has no [stored batch](Self::stored_batch).
+    #[cfg(feature = "listener")]
     pub(crate) fn is_detached(&self) -> bool {
         !matches!(self.buffer, Buffer::Batch(_))
     }
@@ -130,6 +132,7 @@ impl JobRecord {
     }
 
     /// Returns whether the batches of two records differ, but have offsets in common.
+    #[cfg(feature = "listener")]
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.batch_offsets(), other.batch_offsets());
         ours != theirs && ours.start < theirs.end && theirs.start < ours.end

@@ -5,14 +5,6 @@ use std::ops::Range;
 
 use crate::common::types::Offset;
 
-/// Removes the ranges that end at or before `offset`, and returns the first offset from `offset` on in the others.
-pub(crate) fn next_in(ranges: &mut &[Range<Offset>], offset: Offset) -> Option<Offset> {
-    while ranges.first()?.end <= offset {
-        *ranges = &ranges[1..];
-    }
-    Some(ranges[0].start.max(offset))
-}
-
 /// A set of offsets that is small if they are mostly consecutive.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Ranges {

@@ -17,7 +17,7 @@ use crate::broker::topic::registry::Registry;
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicName};
+use crate::common::types::{JOB_STORE_TOPIC, Offset, QUEUE_TOPIC, Timestamp, TopicId, TopicIdPartition, TopicName};
 use crate::log::disk_budget::Budget;
 use crate::platform::sync::plain::Mutex;
 use crate::queue::store::ack_log::{self, AtomicAck};
@@ -27,9 +27,6 @@ use crate::queue::store::state_copy::CopyCursor;
 use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, encode_values};
 use crate::queue::store::stored_state::{Row, RowId, StoredState};
 
-/// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
-/// queue has its own topic, `__queue_state.<queue>`, because queues can be open on different nodes.
-pub(crate) const QUEUE_TOPIC: &str = "__queue_state";
 /// The number of updates after which a rewrite releases the table's lock.
 const UPDATES_AT_ONCE: usize = 256;
 /// How long an update that nobody waits for may wait for the next one, such as a job's first delivery count for its ack.

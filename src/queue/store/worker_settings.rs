@@ -29,6 +29,7 @@ pub(crate) fn worker_settings<'a>(
 }
 
 /// Returns the names of the queues that have settings, once for each topic.
+#[cfg(feature = "listener")]
 pub(crate) fn queues_with_settings(state: &StoredState) -> impl Iterator<Item = String> {
     let rows = state.rows_from("").filter(|(_, row)| row.key.is_of_settings() && row.saved.base() > 0);
     rows.map(|(_, row)| row.key.queue_name().to_owned())

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::platform::time::Clock;
 use crate::platform::timer::{Timed, Timer};
+use crate::ring::stop::StopHandle;
 
 /// A deadline on the broker's clock. Dropping it cancels it.
 pub(super) struct Alarm<'a> {

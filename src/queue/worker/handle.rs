@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::select;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::platform::time::Deadline;
 use crate::queue::worker::run::Run;
+use crate::ring::stop::StopHandle;
 use crate::ring::wait_any;
 
 /// A worker that runs in the background, from [`Worker::spawn`](crate::Worker::spawn). Dropping the handle stops the worker

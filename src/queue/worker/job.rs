@@ -7,7 +7,6 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::producer::atomic::AtomicBatch;
 use crate::common::error::Result as QueueResult;
 use crate::common::record::{Record, RecordView};
@@ -15,6 +14,7 @@ use crate::common::types::Timestamp;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::job_store::encode_at;
+use crate::ring::stop::StopHandle;
 
 /// The most causes of a handler's error that are looked at. A chain of sources can be a cycle.
 const CAUSES_MAX: usize = 64;

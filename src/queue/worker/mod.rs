@@ -22,7 +22,6 @@ use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::producer::atomic::AtomicBatch;
 use crate::common::codec::Codec;
 use crate::common::error::{Error, Result};
@@ -36,6 +35,7 @@ use crate::queue::worker::run::{Held, Run, Running};
 use crate::queue::worker::take::{take, take_async};
 use crate::queue::worker::threads::IdleThreads;
 use crate::ring::Waiting;
+use crate::ring::stop::StopHandle;
 
 /// The most jobs that one worker runs at a time, as threads and as futures.
 const THREADS_MAX: usize = 4096;

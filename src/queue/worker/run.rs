@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alert::Alert;
-use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
@@ -17,6 +16,7 @@ use crate::queue::delivery::Delivery;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::worker::alarm::Alarm;
 use crate::queue::worker::outcome::{PAUSE, may_pass};
+use crate::ring::stop::StopHandle;
 use crate::ring::wait_any;
 
 /// How long a worker waits for a deleted topic to be created again.

@@ -31,7 +31,7 @@ mod security_admin;
 mod queue_admin;
 pub(crate) mod share;
 mod native;
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 mod local;
 
 use std::io;
@@ -43,7 +43,7 @@ use crate::net::security::random::random;
 use crate::platform::time::Deadline;
 use crate::remote::client::sasl::Credentials;
 
-#[cfg(feature = "kafka")]
+#[cfg(feature = "cli")]
 pub use crate::admin::queues::directory::{StoredGroups, StoredPosition};
 pub use crate::admin::queues::messages::{
     JobCounts, JobStatus, PartitionProgress, PeekedJob, QueueCommand, QueueDescription, QueueOwner, QueueReply,

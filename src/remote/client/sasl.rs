@@ -175,7 +175,7 @@ impl BrokerConnection {
     }
 }
 
-#[cfg(all(test, feature = "network"))]
+#[cfg(all(test, feature = "listener"))]
 mod tests {
     use std::net::TcpStream;
 

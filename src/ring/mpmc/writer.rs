@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use crate::platform::cooperative::Pacer;
 use crate::platform::sync::Ordering;
+use crate::ring::capacity::PushError;
 use crate::ring::mpmc::place::{Attempt, Look, Place, Side, Watch};
 use crate::ring::mpmc::position::{CLOSED, FREE, HAS_PERMITS, STEP};
 use crate::ring::mpmc::slots::Claim;
 use crate::ring::mpmc::state::{State, step_aside};
 use crate::ring::mpmc::{Buffer, Closed, Queue};
-use crate::ring::multicast::PushError;
 
 /// A handle of the end that sends. Dropping the last one closes the queue.
 pub(crate) struct Writer<T>(pub(super) Arc<Queue<T>>);

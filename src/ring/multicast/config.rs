@@ -3,8 +3,6 @@
 use crate::common::config::OnFull;
 use crate::ring::multicast::slots::Layout;
 
-pub(crate) const CAPACITY_MAX: usize = 1 << 30;
-
 /// The settings of a ring, which are fixed when it is created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RingConfig {

@@ -9,17 +9,11 @@ use std::task::Waker;
 use crate::platform::counter::Counter;
 use crate::platform::time::{Deadline, Stopwatch};
 use crate::ring::backoff::SpinBackoff;
+use crate::ring::capacity::PushError;
 use crate::ring::multicast::ring::{CreditRequest, Ring};
 use crate::ring::notify::Notify;
 use crate::ring::turn::Turn;
 use crate::ring::wakers::Line;
-
-/// The reason why a ring rejected a value or a new writer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PushError {
-    Full,
-    Closed,
-}
 
 /// A writer that finds the ring full first spins until several slots are free, instead of taking them one by one. It
 /// waits for at most `capacity / PREFERRED_DIVISOR` slots.

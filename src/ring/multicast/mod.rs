@@ -100,8 +100,7 @@ mod reader;
 pub(crate) mod tests;
 
 pub(crate) use batch_input::{BatchInput, SliceInput, VecInput};
-pub(crate) use config::{CAPACITY_MAX, DropPolicy, RingConfig};
-pub(crate) use credit::PushError;
+pub(crate) use config::{DropPolicy, RingConfig};
 pub(crate) use groups::{JoinOptions, Start};
 pub(crate) use reader::{ReadError, Reader};
 pub(crate) use ring::Ring;

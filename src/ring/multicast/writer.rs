@@ -8,9 +8,9 @@ use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::sync::Ordering;
 use crate::platform::time::Deadline;
 use crate::ring::backoff::SpinBackoff;
+use crate::ring::capacity::PushError;
 use crate::ring::first_panic::drop_all;
 use crate::ring::multicast::batch_input::BatchInput;
-use crate::ring::multicast::credit::PushError;
 use crate::ring::multicast::ring::Ring;
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 

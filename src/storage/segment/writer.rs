@@ -288,6 +288,7 @@ impl SegmentWriter {
 
     /// Writes the records of `batch` to where they belong if its frame starts at `position`, beyond the end of the segment.
     /// Readers and recovery ignore them, because the frame has no head. The blocks must be reserved.
+    #[cfg(feature = "broker")]
     pub(crate) fn write_body(&mut self, position: u64, batch: &[u8]) -> io::Result<()> {
         let start = position + HEAD_LEN + HEADER_LEN as u64;
         let end = position + HEAD_LEN + batch.len() as u64;

@@ -160,7 +160,7 @@ fn consumer_on_any_node_cannot_join_a_share_group() {
     }
 }
 
-#[cfg(feature = "kafka")]
+#[cfg(feature = "cli")]
 #[test]
 fn listing_groups_fails_while_a_node_in_the_metadata_is_unreachable() {
     use std::io::ErrorKind;

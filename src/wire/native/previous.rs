@@ -42,7 +42,7 @@ pub(crate) fn encode_request(request: &mut WorkerRequest) {
 }
 
 /// Converts a request from version 0. The `PreviousOpen` of a client that is too old stays as it is.
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) fn decode_request(request: &mut WorkerRequest) {
     if let WorkerOperation::PreviousOpen { client } = request.operation
         && client >> 32 << 32 == CLIENT_MARK
@@ -71,7 +71,7 @@ fn settlements(request: &mut WorkerRequest) -> impl Iterator<Item = &mut Settlem
 }
 
 /// Converts a reply to version 0, which sends the outcome of a finished job as its `reason`.
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) fn encode_reply(reply: QueueReply) -> QueueReply {
     let QueueReply::Job(job) = reply else { return reply };
     QueueReply::PreviousJob(job.map(|job| match job.outcome {
@@ -93,7 +93,7 @@ pub(crate) fn decode_reply(reply: QueueReply) -> QueueReply {
 }
 
 /// Returns the ID of a new session, given a random one. A client of version 0 resumes its jobs only in such a session.
-#[cfg(feature = "network")]
+#[cfg(feature = "listener")]
 pub(crate) fn session_id(random: SessionId) -> SessionId {
     (SESSION_MARK << 96) | (random >> 32)
 }
@@ -112,7 +112,7 @@ pub(crate) fn too_old(peer: &str) -> Error {
     Error::Unsupported { what }
 }
 
-#[cfg(all(test, feature = "network"))]
+#[cfg(all(test, feature = "listener"))]
 mod tests {
     use super::*;
     use crate::broker::Broker;

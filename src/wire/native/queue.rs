@@ -14,10 +14,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::broker::Broker;
 use crate::common::config::Acks;
 use crate::common::error::Error;
+use crate::common::queue_metrics::QueueMetrics;
 use crate::common::types::PartitionId;
 use crate::queue::backoff::Backoff;
 use crate::queue::builder::QueueBuilder;
-use crate::queue::metrics::QueueMetrics;
 use crate::queue::partition::state::IN_FLIGHT_DEFAULT;
 use crate::queue::resume::{Resumed, Resumption};
 use crate::queue::settlement::{Settlement, bounded};
@@ -243,6 +243,7 @@ impl WorkerSettings {
         }
     }
 
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn builder(&self, broker: &Broker, queue: &str) -> QueueBuilder {
         let (first, max, jitter) = self.backoff;
         let builder = broker
@@ -293,6 +294,7 @@ macro_rules! metric_values {
         }
 
         impl MetricValues {
+            #[cfg_attr(not(feature = "listener"), allow(dead_code))]
             pub(crate) fn new(metrics: &QueueMetrics) -> Self {
                 Self { $($field: metrics.$field),* }
             }

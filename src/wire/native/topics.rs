@@ -41,6 +41,7 @@ impl StoredConfig {
     ///
     /// # Errors
     /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if one comes from a later release.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn load(&self) -> Result<TopicConfig> {
         let mut config = TopicConfig::default();
         self.0.iter().try_for_each(|(name, value)| config.load(name, value)).map(|()| config)

@@ -25,11 +25,13 @@ impl From<Error> for ApiError {
 }
 
 /// Builds the error for a failed authorization.
+#[cfg_attr(not(feature = "listener"), allow(dead_code))]
 pub(crate) fn denied(code: i16) -> ApiError {
     ApiError::new(code, "Authorization failed.")
 }
 
 /// Converts a result to the error code and error message of a response.
+#[cfg_attr(not(feature = "listener"), allow(dead_code))]
 pub(crate) fn outcome(done: Result<(), ApiError>) -> (i16, Option<Cow<'static, str>>) {
     match done {
         Ok(()) => (0, None),

@@ -83,6 +83,7 @@ pub(crate) fn quota(values: &[ValueData<'_>]) -> Quota {
     Quota { produce_bytes: limit(PRODUCE), fetch_bytes: limit(FETCH), requests: limit(REQUESTS) }
 }
 
+#[cfg_attr(not(feature = "listener"), allow(dead_code))]
 pub(crate) fn values(quota: &Quota) -> Vec<ValueData<'static>> {
     let value = |(key, limit): (&'static str, Option<u64>)| {
         // Kafka sends quotas as floats, which are exact up to 2^53.

@@ -21,6 +21,7 @@ rpc_messages!(
         /// Overwrites the group's committed offsets, and stores `metadata` with each.
         Set { group: String, commits: Vec<Commit>, metadata: String },
         /// Aborts the transaction that a producer has open in a partition. The first release lacks this request.
+        #[cfg_attr(not(feature = "client"), allow(dead_code))]
         AbortTransaction { place: TopicIdPartition, producer_id: i64, epoch: i16 },
     }
 
@@ -39,6 +40,7 @@ rpc_messages!(
         /// The number of committed offsets that were deleted.
         OffsetsDeleted(usize),
         Set,
+        #[cfg_attr(not(feature = "client"), allow(dead_code))]
         AbortTransaction(AbortResult),
     }
 );

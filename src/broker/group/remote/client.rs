@@ -3,10 +3,12 @@
 //! The consumer queues operations in a [`Mailbox`] and reads assignment changes from it. After joining, it blocks only
 //! for commits. A [`GroupTransport`] exchanges the mailbox's contents with the coordinator and reports whether the
 //! consumer is alive. A consumer that neither polls nor waits for records is evicted after its poll timeout.
+#![cfg_attr(not(feature = "network"), allow(dead_code, reason = "only a client or a node has a coordinator elsewhere"))]
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
+#[cfg(feature = "network")]
 use std::time::Duration;
 
 use crate::broker::group::member::{JoinSpec, MemberId};
@@ -29,6 +31,7 @@ use crate::ring::Notify;
 const FAILED: &str = "its session with the coordinator has failed";
 
 /// Returns the error of a member that has not reached its coordinator for the time `after`.
+#[cfg(feature = "network")]
 pub(crate) fn coordinator_timeout(after: Duration) -> Error {
     let way_out = "try again, and check that a majority of the cluster's nodes is running and reachable";
     Error::Timeout { what: "waiting for the group coordinator", after, way_out }
@@ -457,6 +460,7 @@ impl Mailbox {
 
     /// Resets the sequence number of the last heartbeat response, because a new coordinator numbers its responses from
     /// the start.
+    #[cfg(feature = "network")]
     pub(crate) fn reset_for_new_coordinator(&self) {
         self.state.lock().last_response = 0;
     }
@@ -472,17 +476,20 @@ impl Mailbox {
 
     /// Waits until there is a reason to contact the coordinator before the next regular heartbeat: an operation is
     /// queued, the consumer has resumed polling, or the consumer has left the group.
+    #[cfg(feature = "network")]
     pub(crate) async fn until_request_due(&self) {
         self.request_due.until(|| self.state.lock().is_request_due().then_some(())).await;
     }
 
     /// Blocking variant of [`until_request_due`](Self::until_request_due), which also ends at `deadline`.
+    #[cfg(feature = "client")]
     pub(crate) fn wait_request_due(&self, deadline: Deadline) {
         self.request_due.wait(deadline, || self.state.lock().is_request_due().then_some(()));
     }
 
     /// Limits the consumer's wait for its first assignment. A join that waits for other members needs this, because
     /// they may be polled by the thread that is waiting.
+    #[cfg(feature = "client")]
     pub(crate) fn set_join_deadline(&self, deadline: Deadline) {
         let mut state = self.state.lock();
         state.join_deadline = state.join_deadline.earlier(deadline);
@@ -490,16 +497,19 @@ impl Mailbox {
         self.notify_consumer();
     }
 
+    #[cfg(feature = "client")]
     pub(crate) fn expects_new_topics(&self) -> bool {
         self.state.lock().expects_new_topics
     }
 
     /// Returns whether the start offsets that the consumer reports depend on the time at which it has started.
+    #[cfg(feature = "client")]
     pub(crate) fn starts_at_latest(&self) -> bool {
         self.state.lock().starts_at_latest
     }
 
     /// Gives the consumer the epoch history of a partition that is about to be assigned to it.
+    #[cfg(feature = "client")]
     pub(crate) fn share_epochs(&self, place: TopicIdPartition, epochs: &Arc<EpochHistory>) {
         self.state.lock().epochs.insert(place, Arc::clone(epochs));
     }
@@ -511,11 +521,13 @@ impl Mailbox {
     }
 
     /// Returns the leader epochs of the queued commit with the sequence number `number`.
+    #[cfg(feature = "client")]
     pub(crate) fn epochs_of_commit(&self, number: u64) -> Vec<Option<LeaderEpoch>> {
         self.state.lock().commits.get(&number).map(|outcome| outcome.epochs.clone()).unwrap_or_default()
     }
 
     /// Fails the commit with the sequence number `number`. The membership continues.
+    #[cfg(feature = "client")]
     pub(crate) fn fail_commit(&self, number: u64, error: Error) {
         let outcome = self.state.lock().commits.remove(&number);
         outcome.inspect(|outcome| outcome.complete(Err(error)));
@@ -578,11 +590,13 @@ impl Mailbox {
         self.notify_consumer();
     }
 
+    #[cfg(feature = "client")]
     pub(crate) fn has_joined(&self) -> bool {
         matches!(self.state.lock().status, MemberStatus::Member(_))
     }
 
     /// Makes the consumer's next poll join again, instead of reporting the timeout that has ended the membership.
+    #[cfg(feature = "client")]
     pub(crate) fn forget_timeout(&self) {
         if let MemberStatus::Ended(error @ Error::Timeout { .. }) = &mut self.state.lock().status {
             *error = Error::Evicted { group: self.group.clone(), reason: FAILED, may_rejoin: true };
@@ -595,11 +609,13 @@ impl Mailbox {
         self.notify_consumer();
     }
 
+    #[cfg(feature = "client")]
     pub(crate) fn set_has_denied_partitions(&self, has_denied: bool) {
         self.state.lock().has_denied_partitions = has_denied;
     }
 
     /// Stops or resumes the consumer's reading, and keeps the membership.
+    #[cfg(feature = "network")]
     pub(crate) fn set_in_doubt(&self, is_in_doubt: bool) {
         if std::mem::replace(&mut self.state.lock().is_in_doubt, is_in_doubt) != is_in_doubt {
             self.notify_consumer();
@@ -614,6 +630,7 @@ impl Mailbox {
 }
 
 impl State {
+    #[cfg(feature = "client")]
     fn is_request_due(&self) -> bool {
         let is_back = self.is_silent && (self.has_polled || self.waits > 0);
         !self.operations.is_empty() || is_back || self.has_left

@@ -1,4 +1,5 @@
 //! The RPC messages between a consumer and the group coordinator of a cluster.
+#![cfg_attr(not(feature = "client"), allow(dead_code, reason = "only a client or a node has a coordinator elsewhere"))]
 
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::state_machine::{MOVED, reason};

@@ -4,16 +4,22 @@
 //! that any other kind of member can join at any time. Such a join ends the mode under the group's lock. The state
 //! machine then assigns again, starting from the recorded owners, and refuses an assignment that the leader sends later.
 
+#[cfg(feature = "listener")]
 use std::time::Duration;
 
 use crate::broker::group::member::MemberId;
-use crate::common::sorted::{SortedMap, SortedSet};
+#[cfg(feature = "listener")]
+use crate::common::sorted::SortedMap;
+use crate::common::sorted::SortedSet;
 use crate::common::types::TopicIdPartition;
 
-use super::{GroupStateMachine, Heartbeat};
+use super::GroupStateMachine;
+#[cfg(feature = "listener")]
+use super::Heartbeat;
 
 /// One member's part of the assignment that a leader client has computed.
 #[derive(Debug)]
+#[cfg_attr(not(feature = "listener"), allow(dead_code))]
 pub(crate) struct LeaderAssignment {
     pub(crate) member: MemberId,
     pub(crate) assigned: SortedSet<TopicIdPartition>,
@@ -23,6 +29,7 @@ pub(crate) struct LeaderAssignment {
 
 impl GroupStateMachine {
     /// Returns whether a leader client computes the assignment.
+    #[cfg(feature = "listener")]
     pub(crate) fn is_client_led(&self) -> bool {
         self.is_client_led
     }
@@ -34,6 +41,7 @@ impl GroupStateMachine {
 
     /// Leaves the next assignment to a leader client, if the group has no other kind of member.
     /// Returns whether it did.
+    #[cfg(feature = "listener")]
     pub(crate) fn await_leader(&mut self, now: Duration) -> bool {
         let had_leader = self.is_client_led;
         self.is_client_led = self.has_only_classic_clients();
@@ -57,6 +65,7 @@ impl GroupStateMachine {
     ///
     /// A member keeps a partition that is in use and has no new owner, until it releases it. Partitions that do not
     /// exist are ignored. If the leader has assigned a partition twice, the first member owns it.
+    #[cfg(feature = "listener")]
     pub(crate) fn follow_leader(&mut self, now: Duration, assignments: &[LeaderAssignment]) -> Option<Vec<Heartbeat>> {
         if !self.is_client_led {
             return None;

@@ -108,7 +108,9 @@ pub(crate) struct MemberDescription {
     pub(crate) topics: SortedSet<TopicId>,
     pub(crate) owned: Vec<TopicIdPartition>,
     /// The partitions that the assignor chose for this member. The member may not own all of them yet.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) target: Vec<TopicIdPartition>,
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) generation: u32,
     /// The coordinator's uptime at the member's last poll, or `None` for a static member that has left.
     pub(crate) last_poll: Option<Duration>,
@@ -202,6 +204,7 @@ impl GroupStateMachine {
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member was evicted because it did not reconnect in time.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn resume(&mut self, now: Duration, id: MemberId) -> Result<Heartbeat> {
         let member = self.active_member(id)?;
         (member.lease_ends, member.presence) = (None, Presence::Here { last_poll: now });
@@ -349,6 +352,7 @@ impl GroupStateMachine {
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group.
+    #[cfg(feature = "listener")]
     pub(crate) fn subscribe_with_assignor(
         &mut self,
         now: Duration,
@@ -368,6 +372,7 @@ impl GroupStateMachine {
     }
 
     /// Sets the preferred assignor of these Kafka clients, and rebalances if it changed. Unknown IDs are ignored.
+    #[cfg(feature = "listener")]
     pub(crate) fn set_assignor(&mut self, now: Duration, ids: &[MemberId], assignor: Assignor) {
         let mut is_other = false;
         for id in ids {
@@ -380,6 +385,7 @@ impl GroupStateMachine {
     }
 
     /// Sets the session timeout of a KIP-848 client, and its rebalance timeout if one is given.
+    #[cfg(feature = "listener")]
     pub(crate) fn set_timeouts(&mut self, id: MemberId, session: Duration, rebalance: Option<Duration>) {
         let Some(member) = self.members.get_mut(&id) else { return };
         let spec = &mut member.spec;
@@ -396,6 +402,7 @@ impl GroupStateMachine {
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn claim(
         &mut self,
         now: Duration,
@@ -526,6 +533,7 @@ impl GroupStateMachine {
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group.
+    #[cfg(feature = "listener")]
     pub(crate) fn kafka_client_may_commit(&self, id: MemberId, partition: TopicIdPartition) -> Result<bool> {
         self.members.get(&id).filter(|member| member.is_active()).ok_or_else(|| self.evicted(id))?;
         Ok(self.owners.get(&partition).is_none_or(|owner| self.members[owner].spec.is_kafka_client))

@@ -135,6 +135,7 @@ impl MembershipStore {
     }
 
     /// Returns the names of the stored groups.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn names(&self) -> Vec<String> {
         self.table().map(|table| table.groups.keys().cloned().collect()).unwrap_or_default()
     }
@@ -146,6 +147,7 @@ impl MembershipStore {
 
     /// Returns the changelog offset that must be [durable](Self::until_durable) before the group's state is sent to a
     /// member.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn end_of(&self, name: &str) -> Offset {
         self.table().and_then(|table| Some(table.groups.get(name)?.end)).unwrap_or(0)
     }
@@ -209,6 +211,7 @@ impl MembershipStore {
     ///
     /// # Errors
     /// The errors of [`Changelog::until_synced`].
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) async fn until_durable(&self, end: Offset) -> Result<()> {
         match self.changelog() {
             Some(changelog) => changelog.until_synced(end).await,

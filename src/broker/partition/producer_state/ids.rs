@@ -119,6 +119,7 @@ impl ProducerIds {
     ///
     /// # Errors
     /// Fails if the producer ID table cannot be read or persisted.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn unnamed(&self) -> Result<i64> {
         let mut unnamed = self.unnamed.lock();
         if unnamed.is_empty() {
@@ -179,6 +180,7 @@ impl ProducerIds {
     ///
     /// # Errors
     /// Fails if the table cannot be persisted.
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn replace(&self, with: &Table) -> Result<()> {
         let TableFile { table, extent, .. } = &mut *self.file.lock();
         self.rewrite(table.insert(with.clone()), extent, false)

@@ -264,6 +264,7 @@ impl ProducerStates {
     }
 
     /// Returns the producers that have written a batch and have not expired.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn active(&self, now: Timestamp) -> Vec<(i64, Entry)> {
         let active = self.entries.iter().filter(|(id, entry)| entry.end > 0 && !is_expired(**id, entry, now));
         active.map(|(id, entry)| (*id, entry.clone())).collect()

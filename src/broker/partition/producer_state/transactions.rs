@@ -60,14 +60,15 @@ impl OpenTransactions {
 
     /// Admits a producer whose transaction was open at the offset `since`, unless that may have ended. `end` is the log end
     /// offset. Returns whether it has admitted the producer.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
+    #[cfg_attr(not(feature = "network"), allow(dead_code))]
     pub(crate) fn admit_since(&mut self, producer_id: i64, epoch: i16, since: Offset, end: Offset) -> bool {
         self.markers.get_or_insert_with(|| RecentMarkers { complete_from: end, last: SortedMap::new() });
         self.has_no_marker_since(producer_id, since, end) && self.admit(producer_id, epoch, self.coordinator).is_ok()
     }
 
     /// Returns whether the producer is known to have no marker from the offset `since` to the log end offset `end`.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn has_no_marker_since(&self, producer_id: i64, since: Offset, end: Offset) -> bool {
         self.markers.as_ref().map_or(end <= since, |markers| {
             markers.complete_from <= since && markers.last.get(&producer_id).is_none_or(|marker| *marker < since)
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     fn admission_that_may_come_after_its_marker_has_no_effect() {
         let mut open = OpenTransactions::default();
         assert!(!open.admit_since(7, 0, 9, 10), "the batch at offset 9 may be a marker");

@@ -47,6 +47,7 @@ impl Deferred {
     }
 
     /// Adds changes that may wait for `delay`. Returns them if they cannot.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(super) fn add(self: &Arc<Self>, changes: Vec<Change>, delay: Duration) -> Option<Vec<Change>> {
         let size = |change: &Change| change.key.len() + change.value.as_ref().map_or(0, Vec::len);
         let mut waiting = self.waiting.lock();
@@ -64,6 +65,7 @@ impl Deferred {
         self.waiting.lock()
     }
 
+    #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.lock().changes.is_empty()
     }

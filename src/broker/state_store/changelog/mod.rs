@@ -33,11 +33,14 @@ use crate::broker::atomic::write::{AtomicWrite, Outputs};
 use crate::broker::partition::Partition;
 use crate::broker::partition::append::Appendable;
 use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, PartitionBatch};
-#[cfg(feature = "network")]
 use crate::broker::state_store::changelog::deferred::Deferred;
+#[cfg(feature = "queues")]
 use crate::broker::state_store::writer_fence;
-use crate::broker::state_store::writer_fence::{Gate, WriterFence};
+#[cfg(feature = "queues")]
+use crate::broker::state_store::writer_fence::Gate;
+use crate::broker::state_store::writer_fence::WriterFence;
 use crate::broker::topic::handle::Topic;
+#[cfg(feature = "queues")]
 use crate::broker::topic::knowledge::Knowledge;
 use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
@@ -290,7 +293,7 @@ impl Changelog {
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if the changelog's leader does not respond, or [`Error::Timeout`].
-    #[cfg(feature = "network")]
+    #[cfg(feature = "listener")]
     pub(crate) fn wait_until_current(&self) -> Result<()> {
         let unconfirmed = || Error::NotCoordinator { what: self.partition.name().topic.to_string() };
         self.wait_until_local(writer_fence::leader_end(&self.partition).ok_or_else(unconfirmed)?)
@@ -302,6 +305,7 @@ impl Changelog {
     }
 
     /// Returns whether this node is a follower of the changelog.
+    #[cfg_attr(not(any(feature = "pipelines", feature = "listener")), allow(dead_code))]
     pub(crate) fn follows(&self) -> bool {
         matches!(self.role, Role::Follower(_))
     }
@@ -323,6 +327,7 @@ impl Changelog {
     ///
     /// # Errors
     /// As [`append`](Self::append).
+    #[cfg(feature = "queues")]
     pub(crate) fn append_within(&self, delay: Duration, changes: Vec<Change>) -> Result<()> {
         let count = changes.len() as u64;
         let refused = match &self.deferred {
@@ -337,6 +342,7 @@ impl Changelog {
     }
 
     /// Returns whether changes [wait](Self::append_within) for the next append.
+    #[cfg(feature = "listener")]
     pub(crate) fn has_deferred(&self) -> bool {
         self.deferred.as_ref().is_some_and(|deferred| !deferred.is_empty())
     }
@@ -350,6 +356,7 @@ impl Changelog {
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] unless this node is the writer of a replicated changelog.
+    #[cfg(feature = "queues")]
     pub(crate) fn close_gate(&self) -> Result<Gate> {
         match &self.role {
             Role::Writer(fence) => fence.close_gate(),
@@ -566,6 +573,7 @@ impl Changelog {
     /// submitted only by a later call.
     ///
     /// Returns `None` unless this node is the writer of a replicated changelog.
+    #[cfg(feature = "queues")]
     pub(crate) fn backlog_before(&self, end: Offset) -> Option<Offset> {
         self.fence().map(|_| end.saturating_sub(Offset::from(writer_fence::GAP) - 1))
     }
@@ -577,6 +585,7 @@ impl Changelog {
     }
 
     /// Makes a replicated changelog [lost](Self::is_lost). Later appends fail with `error`.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn give_up(&self, error: Error) {
         if let Some(fence) = self.fence() {
             fence.give_up(error);
@@ -588,6 +597,7 @@ impl Changelog {
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if another node is the writer; [`Error::Timeout`] without a quorum.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn confirm(&self) -> Result<()> {
         match &self.role {
             Role::Standalone => Ok(()),
@@ -597,27 +607,32 @@ impl Changelog {
     }
 
     /// Returns whether this node has a lease, and was [confirmed](WriterFence::is_confirmed_in) as the writer in it.
+    #[cfg(feature = "queues")]
     pub(crate) fn is_confirmed(&self, knowledge: &Knowledge) -> bool {
         self.fence().is_none_or(|fence| knowledge.lease().is_some_and(|lease| fence.is_confirmed_in(lease)))
     }
 
     /// Calls [`WriterFence::set_lease`].
+    #[cfg(feature = "queues")]
     pub(crate) fn set_lease(&self, lease: Option<u64>) {
         self.fence().inspect(|fence| fence.set_lease(lease));
     }
 
     /// Blocks until a replicated changelog has no write on its way, or until `deadline`.
+    #[cfg(feature = "queues")]
     pub(crate) fn wait_for_writes(&self, deadline: Deadline) {
         self.flush_deferred();
         self.fence().inspect(|fence| fence.wait_for_all(deadline));
     }
 
     /// Calls [`WriterFence::is_confirmed_by_leader`].
+    #[cfg(feature = "listener")]
     pub(crate) fn is_confirmed_by_leader(&self) -> bool {
         self.fence().is_some_and(WriterFence::is_confirmed_by_leader)
     }
 
     /// Returns whether a cluster keeps the changelog outside its metadata shard.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn is_spread(&self) -> bool {
         self.partition.is_replicated() && self.log().partition_key().0.is_spread()
     }

@@ -2,7 +2,6 @@
 //! commits.
 
 pub(crate) mod schedule;
-pub(crate) mod stop;
 pub(crate) mod pool;
 pub(crate) mod dispatcher;
 
@@ -11,13 +10,13 @@ use std::thread;
 use std::time::Duration;
 
 pub use pool::FailedRecord;
-pub use stop::StopHandle;
 
 use crate::clients::consumer::Consumer;
 use crate::clients::consumer::batch::ConsumerRecord;
 use crate::clients::consumer::keyed::dispatcher::Dispatcher;
 use crate::clients::consumer::keyed::pool::{Failure, Pool, Reason, ShutdownGuard, earliest_failure};
 use crate::common::error::{Corruption, Error, Result};
+use crate::ring::stop::StopHandle;
 
 /// The most worker threads. Each needs several memory maps, and a thread that cannot get one aborts the process.
 const THREADS_MAX: usize = 4096;

@@ -380,6 +380,7 @@ impl IdempotentProducer {
     ///
     /// # Errors
     /// The first append error. The batches of other partitions may have been appended.
+    #[cfg(feature = "pipelines")]
     pub(crate) fn append_encoded<'b>(
         &mut self,
         batches: impl IntoIterator<Item = (PartitionId, u64, &'b mut BatchBuilder)>,

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::time::Deadline;
+use crate::ring::capacity::PushError;
 use crate::ring::multicast::batch_input::{SliceInput, VecInput};
 use crate::ring::multicast::config::{DropPolicy, RingConfig};
-use crate::ring::multicast::credit::PushError;
 use crate::ring::multicast::groups::{JoinOptions, Start};
 use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;

@@ -53,6 +53,7 @@ const REQUEST_LIMIT: i16 = 0x4859;
 
 impl ApiVersion<'_> {
     /// Returns the entry that tells the limit `bytes`.
+    #[cfg(feature = "listener")]
     pub(crate) fn of_request_limit(bytes: usize) -> Self {
         Self { api_key: REQUEST_LIMIT, min_version: (bytes >> 16) as i16, max_version: bytes as i16, ..Self::default() }
     }

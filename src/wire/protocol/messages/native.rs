@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use postcard::de_flavors::{Flavor, Slice};
+#[cfg(feature = "listener")]
 use serde::de::DeserializeOwned;
 
 use super::super::wire;
@@ -10,6 +11,7 @@ use super::super::wire;
 /// The API key, next to that of QueueAdmin.
 pub(crate) const NATIVE: i16 = 0x4858;
 /// The most bytes of numbers, lengths and tags in a request. Strings and record batches do not count.
+#[cfg(feature = "listener")]
 const STRUCTURE_BYTES_MAX: usize = 512 << 10;
 
 messages! {
@@ -34,6 +36,7 @@ messages! {
 ///
 /// An element of a list can take one byte on the wire and a hundred in memory, so the size of a request is no limit for
 /// its memory. Every element has at least one byte of structure, and those are limited.
+#[cfg(feature = "listener")]
 pub(crate) fn decode_payload<T: DeserializeOwned>(bytes: &[u8]) -> postcard::Result<T> {
     let flavor = Limited { bytes: Slice::new(bytes), structure_left: STRUCTURE_BYTES_MAX };
     T::deserialize(&mut postcard::Deserializer::from_flavor(flavor))

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use super::super::wire;
 
 /// The API key: "HW" in ASCII, far from the keys of Kafka and its forks.
+#[cfg(feature = "listener")]
 pub(crate) const QUEUE_ADMIN: i16 = 0x4857;
 /// The `client.id` of the `headwater` command. ApiVersions lists QueueAdmin only to this client, so that no other meets
 /// a key that it does not know.

@@ -1,5 +1,5 @@
 //! Generates requests in which one array or string has a chosen length, for tests of the listener's memory.
-#![cfg_attr(not(all(feature = "network", target_os = "linux")), allow(dead_code))]
+#![cfg_attr(not(all(feature = "listener", target_os = "linux")), allow(dead_code))]
 
 use std::sync::LazyLock;
 

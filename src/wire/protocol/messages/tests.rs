@@ -180,7 +180,7 @@ macro_rules! stretched_requests {
     ($($module:ident::$request:ident $_answers:ident::$_response:ident)*) => {
         impl super::stretch::Shape {
             /// Generates the request in which the stretched field has the length `len`.
-            #[cfg_attr(not(all(feature = "network", target_os = "linux")), allow(dead_code))]
+            #[cfg_attr(not(all(feature = "listener", target_os = "linux")), allow(dead_code))]
             pub(crate) fn request(self, len: usize) -> super::stretch::Stretch {
                 let mut entropy = Entropy::new(&[]);
                 entropy.stretch = Some(super::stretch::Stretch::new(self, len));

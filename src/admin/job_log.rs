@@ -4,15 +4,14 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use crate::broker::partition::Partition;
+use crate::clients::reader::REMOTE_TIMEOUT;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
-use crate::common::types::Offset;
+use crate::common::types::{Offset, next_in};
 use crate::log::isolation::index::Counted;
 use crate::log::{Cursor, Fetched};
 use crate::platform::time::Deadline;
-use crate::queue::partition::reader::REMOTE_TIMEOUT;
-use crate::queue::store::ranges::next_in;
 
 /// The size that a scan is charged for a record, besides its contents.
 const RECORD_OVERHEAD_BYTES: usize = 64;
@@ -31,14 +30,17 @@ pub(crate) trait JobLog {
     fn count(&self, ranges: &[Range<Offset>]) -> Result<u64>;
 
     /// Calls `visit` for each record in `ranges`, in order. Skips records that retention deletes meanwhile.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     fn scan(&self, ranges: &[Range<Offset>], visit: &mut Visit<'_>) -> Result<()>;
 }
 
 /// The number of bytes that scans may still read.
+#[cfg_attr(not(feature = "queues"), allow(dead_code))]
 pub(crate) struct ScanBudget(pub(crate) usize);
 
 impl ScanBudget {
     /// Charges a record. Returns `Break` if the budget was spent before it.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn spend(&mut self, record: &RecordView<'_>) -> ControlFlow<()> {
         if self.0 == 0 {
             return ControlFlow::Break(());
@@ -55,11 +57,13 @@ pub(crate) fn offsets_in(ranges: &[Range<Offset>]) -> u64 {
 }
 
 /// Returns the parts of `ranges` from `offset` on.
+#[cfg(feature = "queues")]
 pub(crate) fn ranges_from(ranges: &[Range<Offset>], offset: Offset) -> Vec<Range<Offset>> {
     ranges.iter().map(|range| range.start.max(offset)..range.end).filter(|range| !range.is_empty()).collect()
 }
 
 /// Returns a range for each of the sorted `offsets` that is in `log`.
+#[cfg(feature = "queues")]
 pub(crate) fn single_ranges(offsets: impl IntoIterator<Item = Offset>, log: &dyn JobLog) -> Vec<Range<Offset>> {
     offsets.into_iter().filter(|offset| log.offsets().contains(offset)).map(|offset| offset..offset + 1).collect()
 }
@@ -84,6 +88,7 @@ impl PartitionLog {
     ///
     /// # Errors
     /// Any error from asking that node.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) fn current(partition: &Arc<Partition>, is_read_committed: bool) -> Result<Self> {
         partition.log().offset_of(Start::Latest, Visibility::APPENDED)?;
         Ok(Self::cached(partition, is_read_committed))
@@ -104,6 +109,7 @@ impl PartitionLog {
     }
 
     /// Returns the next batch, or `None` at the end of the log.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     fn fetch(&self, cursor: &mut Cursor) -> Result<Option<Fetched>> {
         let deadline = Deadline::after(REMOTE_TIMEOUT);
         loop {

@@ -7,7 +7,6 @@ use crate::broker::group::membership_record::Clients;
 use crate::broker::group::state_machine::GroupDescription;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName, TopicPartition};
-use crate::queue::builder::QueueRegistry;
 
 /// A member of a consumer group.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -88,13 +87,6 @@ impl GroupMembers {
 /// Returns the number of Kafka clients in a group that they have reserved for their own assignor.
 pub(crate) fn count_client_led(broker: &Broker, group: &str) -> usize {
     read_clients(broker, group, |clients| clients.classic_members.len())
-}
-
-/// Counts the workers of the queue `group` in this broker, and its share consumers if this broker is the coordinator.
-pub(crate) fn count_workers(broker: &Broker, group: &str) -> usize {
-    let groups = broker.all_groups();
-    let share_consumers = groups.check_coordinates().map_or(0, |term| groups.share_groups.count_members(group, term));
-    share_consumers + broker.extension(QueueRegistry::default).count_workers(group)
 }
 
 /// Reads the stored Kafka clients of a group, which only the coordinator has.

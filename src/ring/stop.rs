@@ -1,10 +1,10 @@
-//! A stop signal for `for_each_key` runs.
+//! A stop signal for workers, channels and `for_each_key` runs.
 
 use std::sync::Arc;
 
 use crate::platform::cooperative::join_pause;
 use crate::platform::sync::{AtomicBool, Ordering};
-use crate::ring::Notify;
+use crate::ring::notify::Notify;
 
 /// A handle that stops a [`ForEachKey::run`](crate::ForEachKey::run) or a [`Worker`](crate::Worker) from any thread.
 /// Clones share the same signal.
@@ -41,6 +41,7 @@ impl StopHandle {
     }
 
     /// Returns the notifier that `stop` signals to wake a waiting `ForEachKey::run`.
+    #[cfg(feature = "broker")]
     pub(crate) fn notifier(&self) -> &Notify {
         &self.0.notify
     }

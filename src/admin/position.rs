@@ -1,24 +1,15 @@
-//! The lag of a group, as descriptions, metrics, alerts, pipelines, the dashboard and the CLI all show it.
+//! Where groups stand in their partitions.
 //!
 //! [`positions`] decides in which partitions a group has a lag, and from which offset. [`Position::lag`] counts it, in a
 //! broker's log or in the files of a directory.
 
-use std::ops::Range;
 use std::slice;
-use std::sync::Arc;
-use std::time::Duration;
 
-use crate::admin::queues::backlog::{Backlog, StoredQueue};
-use crate::admin::queues::job_log::{JobLog, PartitionLog};
-use crate::admin::queues::lag::PartitionLag;
-use crate::broker::Broker;
+use crate::admin::job_log::JobLog;
 use crate::broker::group::offsets::Offsets;
-use crate::broker::partition::Partition;
-use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
-use crate::log::isolation::index::LAG_SCAN_BYTES;
 
 /// Where a group stands in one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,74 +88,18 @@ impl Position {
         matches!(self, Self::BeyondEnd(_))
     }
 
-    /// Counts the offsets from this position to the end of `log`, without transaction markers and aborted records. For a
-    /// queue, whose unfinished `jobs` are given, it counts those.
+    /// Counts the offsets from this position to the end of `log`, without transaction markers and aborted records.
     ///
     /// As in Kafka, the offsets that retention has deleted after a commit count, and so do those that compaction has
     /// emptied. A commit beyond the end does not show what the group has read, so the whole log counts, and at least 1.
     ///
     /// # Errors
     /// As [`JobLog::count`].
-    pub(crate) fn lag(self, log: &dyn JobLog, jobs: Option<&Backlog>) -> Result<u64> {
+    pub(crate) fn lag(self, log: &dyn JobLog) -> Result<u64> {
         let offsets = log.offsets();
-        match (self, jobs) {
-            (Self::BeyondEnd(_), _) => Ok(log.count(slice::from_ref(&offsets))?.max(1)),
-            (_, Some(jobs)) => jobs.lag(log),
-            (_, None) => log.count(slice::from_ref(&(self.offset(offsets.start).min(offsets.end)..offsets.end))),
+        match self {
+            Self::BeyondEnd(_) => Ok(log.count(slice::from_ref(&offsets))?.max(1)),
+            _ => log.count(slice::from_ref(&(self.offset(offsets.start).min(offsets.end)..offsets.end))),
         }
-    }
-}
-
-/// A group's position in a partition that is open in this broker. It never waits for another node.
-pub(crate) struct OpenPosition<'a> {
-    pub(crate) position: Position,
-    pub(crate) partition: &'a Arc<Partition>,
-    jobs: Option<PartitionLag>,
-}
-
-impl<'a> OpenPosition<'a> {
-    /// `queue` is the group's state if a queue has committed for it.
-    pub(crate) fn new(position: Position, partition: &'a Arc<Partition>, queue: Option<&StoredQueue>) -> Self {
-        let queue = queue.filter(|queue| queue.owns(partition.log().partition_key()));
-        Self { position, partition, jobs: queue.map(|queue| PartitionLag::new(queue, partition)) }
-    }
-
-    /// Returns the committed offset, or else the first unread one.
-    pub(crate) fn offset(&self) -> Offset {
-        self.position.offset(self.partition.log().start())
-    }
-
-    /// Returns whether the lag is that of a queue.
-    #[cfg(feature = "network")]
-    pub(crate) fn is_queue(&self) -> bool {
-        self.jobs.is_some()
-    }
-
-    /// Returns the lag, with the log that it was counted in.
-    ///
-    /// # Errors
-    /// As [`Position::lag`].
-    pub(crate) fn lag(&self) -> Result<(u64, Range<Offset>)> {
-        let count = |log: &PartitionLog, jobs| Ok((self.position.lag(log, jobs)?, log.offsets()));
-        match &self.jobs {
-            Some(jobs) => count(&jobs.log, Some(&jobs.backlog)),
-            None => count(&PartitionLog::cached(self.partition, false), None),
-        }
-    }
-
-    /// Returns the age of the oldest record that the group has not committed, or of a queue's oldest job that is due.
-    /// Ignores read errors, which consumers receive.
-    pub(crate) fn oldest_unread_age(&self, broker: &Broker) -> Option<Duration> {
-        let (log, clock) = (self.partition.log(), &broker.registry().context().clock);
-        let since = match &self.jobs {
-            Some(jobs) => jobs.due_since(broker, clock.now()),
-            None if log.remote().is_some() => None,
-            None => {
-                let from = self.position.first_unread(log.start());
-                let next = self.partition.transactions().next_readable(log, from, LAG_SCAN_BYTES);
-                log.time_of_next(next, log.visible_end(Visibility::APPENDED)).ok().flatten()
-            }
-        };
-        since.map(|time| clock.since(time))
     }
 }
