@@ -44,24 +44,29 @@
 //!
 //! # Features
 //!
-//! All features are additive, and none is enabled by default.
+//! All features are additive. `broker` and `queues` are the default, and without them the crate has only the [channels](channel) in
+//! memory. A build without `queues` refuses a directory that has a queue.
 //!
 //! | Feature | Adds | Main dependencies |
 //! |---|---|---|
+//! | `broker` | [`Broker`], with topics, consumer groups, followers and monitoring | `rustix` |
+//! | `queues` | Job queues and durable channels. Enables `broker` | `futures-util` |
+//! | `pipelines` | The module `connect`, for sources and sinks of your own. Enables `broker` | |
 //! | `stream` | `futures_core::Stream` for consumers and queues, durable and in memory | `futures-core` |
 //! | `compression` | Reading batches that Kafka clients compressed with gzip, snappy, lz4 or zstd | `flate2`, `snap`, `lz4_flex`, `ruzstd` |
 //! | `json`, `postcard` | `codec::Json` and `codec::Postcard`, for [typed topics](TypedTopic) | `serde`, and `serde_json` or `postcard` |
 //! | `metrics` | `Broker::record_metrics`, which reports to the application's `metrics` recorder | `metrics` |
 //! | `tracing` | Diagnostic events and spans | `tracing` |
-//! | `client` | `Broker::connect`, to a listener or Apache Kafka. Enables `compression` | Hashes for SCRAM |
-//! | `network` | The Kafka listener (`Broker::listen`), Prometheus metrics (`Broker::serve_metrics`) and clusters (`ClusterConfig`). Enables `client` | `tokio`, `openraft` |
-//! | `dashboard` | A web dashboard (`Broker::dashboard`). Enables `network` and `json` | `form_urlencoded` |
-//! | `tls` | TLS for listeners and clusters (`Tls`). Enables `network` and `client-tls` | `tokio-rustls`, `ring` |
-//! | `postgres`, `sqlite`, `kafka`, `http`, `files`, `parquet`, `s3` | One [connector](docs::connectors) each. `connectors` enables them all, and `tls` | `postgres-protocol`, `rusqlite`, `ureq`, `parquet`, `rusty-s3` |
+//! | `client` | `Broker::connect`, to a listener or Apache Kafka. Enables `queues` and `compression` | Hashes for SCRAM |
+//! | `listener` | The Kafka listener (`Broker::listen`) and Prometheus metrics (`Broker::serve_metrics`). Enables `client` | `tokio` |
+//! | `network` | Clusters (`ClusterConfig`). Enables `listener` and `pipelines` | `openraft` |
+//! | `dashboard` | A web dashboard (`Broker::dashboard`). Enables `listener` and `json` | `form_urlencoded` |
+//! | `tls` | TLS for listeners and clusters (`Tls`). Enables `listener` and `client-tls` | `tokio-rustls`, `ring` |
+//! | `postgres`, `sqlite`, `kafka`, `http`, `files`, `parquet`, `s3` | One [connector](docs::connectors) each, with `pipelines`. `connectors` enables them all, and `tls` | `postgres-protocol`, `rusqlite`, `ureq`, `parquet`, `rusty-s3` |
 //! | `client-tls` | TLS for `Broker::connect` and connectors, without tokio | `rustls`, `ring` |
-//! | `cli` | The `headwater` command. Enables `dashboard`, `postgres`, `kafka`, `http` and `files` | `clap` and others that only the command uses |
+//! | `cli` | The `headwater` command. Enables `network`, `dashboard`, `postgres`, `kafka`, `http` and `files` | `clap` and others that only the command uses |
 //!
-//! With `network`, the first listener or cluster node starts a tokio runtime on its own threads. Only TLS (for
+//! The first listener or cluster node starts a tokio runtime on its own threads. Only TLS (for
 //! `ring`) and `sqlite` need a C compiler.
 //!
 //! # Platforms

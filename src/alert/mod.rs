@@ -207,8 +207,8 @@ pub enum Alert {
         path: PathBuf,
     },
     /// Segments were restored to a partition after their loss was [skipped](crate::OnCorruption::Skip), and they precede the
-    /// log start offset. They are kept, but not read. If an earlier release has skipped the loss, they are kept only until that
-    /// offset advances.
+    /// log start offset. They are kept, but not read. If the partition has no `losses` file, they are kept only until
+    /// that offset advances.
     ///
     /// Backups omit these segments. Move them out of the partition's directory, here to `saved/`, and recover their
     /// records through a copy of the stopped broker's directory:

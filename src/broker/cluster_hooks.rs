@@ -6,7 +6,7 @@ use crate::broker::group::remote::client::GroupTransport;
 use crate::broker::partition::producer_state::ids::ProducerIdStore;
 use crate::broker::partition::replication::Role;
 
-/// Three places where a cluster node, or a cluster client, takes over work from a standalone broker.
+/// Three places where a cluster node, or a remote broker, takes over work from a standalone broker.
 ///
 /// Other parts of the core declare hooks of their own, such as `KnowledgeSource` for topics and `ClusterObserver` for
 /// monitoring. Each of the three here is set once, while the broker opens and before the application gets its handle.

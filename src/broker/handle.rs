@@ -49,7 +49,7 @@ type OpenListener = (SocketAddr, Weak<dyn ListenerStats>);
 /// An event log that runs inside this process. It needs no daemon, network port or async runtime.
 ///
 /// Only one broker can have a data directory open at a time. Topics, producers and consumers keep the directory open
-/// after the `Broker` is dropped, and those of a cluster client keep its connection; [`close`](Self::close) shuts them all
+/// after the `Broker` is dropped, and those of a remote broker keep its connection; [`close`](Self::close) shuts them all
 /// down. Pipelines and a cluster node stop with the last `Broker`. Dropping loses no acknowledged record.
 ///
 /// ```
@@ -158,7 +158,7 @@ impl Broker {
     ///
     /// # Errors
     /// [`Error::Denied`] if this handle already has a principal. [`Error::OutOfTouch`] if the wait for a quorum times
-    /// out. [`Error::Unsupported`] if the broker is connected to a listener or a cluster port.
+    /// out. [`Error::Unsupported`] if the broker is connected to a listener.
     pub fn as_principal(&self, principal: Principal) -> Result<Self> {
         if let Some(is) = self.principal() {
             let (is, resource) = (is.to_string(), format!("the identity of {principal}"));
@@ -428,7 +428,7 @@ impl Broker {
     ///   there.
     /// - [`Error::Damaged`] if a record is corrupt, unless the broker [skips
     ///   corruption](crate::BrokerBuilder::on_corruption).
-    /// - [`Error::Unsupported`] on a [connected](crate::docs::cluster#cluster-clients) broker.
+    /// - [`Error::Unsupported`] on a remote broker.
     /// - [`Error::Timeout`] if transactions or atomic batches came too often, for a whole minute, to get a consistent copy,
     ///   or if a shard of the cluster has no quorum.
     /// - [`Error::Denied`] without `Alter` on the cluster; [`Error::Closed`]; [`Error::Io`].

@@ -64,8 +64,7 @@ impl ClusterConfig {
     /// Port 0 selects any free port, which only suits a node that no other node uses as a seed.
     ///
     /// A node's identity is its data directory, not its address. To move a node, stop it and start it with its
-    /// directory on the new address. With TLS, its certificate must be valid for the new host. All nodes must run 0.1.2
-    /// or later.
+    /// directory on the new address. With TLS, its certificate must be valid for the new host.
     ///
     /// A node that has not rejoined about five seconds after its start keeps trying. `status().failure` and `headwater
     /// serve` say which addresses it cannot reach, or that the others cannot reach it. A node that starts on a new

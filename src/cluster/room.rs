@@ -8,7 +8,7 @@
 //!   voter, so no tombstone that it lacks has been removed.
 //! - ROOM-4: a lost replica is rebuilt on a member that is down only if no other can take it.
 //!
-//! Unknown sizes hold back nothing, because earlier releases report none.
+//! Unknown sizes hold back nothing.
 
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::placement::{Placement, Profile};

@@ -120,11 +120,11 @@ mod tests {
             remote: [4].into(),
             initial_members: founders,
         };
-        let text = print(&identity);
-        let expected = "headwater cluster 2\ncluster 000000001c0000000000000000000000\nnode 3\nshards 6\nstart 41\nalone\n\
-                        remote 4\nfounder a 10.0.0.1:7400\nfounder b b.example:1\ncrc32 ";
-        assert_eq!(text.rsplit_once(' ').map(|(text, _)| text), expected.strip_suffix(' ')); // F-27
-        assert_eq!(parse(&text), Some(identity.clone()));
+        let version_2 = "headwater cluster 2\ncluster 000000001c0000000000000000000000\nnode 3\nshards 6\nstart 41\nalone\n\
+                         remote 4\nfounder a 10.0.0.1:7400\nfounder b b.example:1\n"; // F-27
+        let version_2 = format!("{version_2}crc32 {:08x}\n", crc32fast::hash(version_2.as_bytes()));
+        assert_eq!(parse(&version_2), Some(identity.clone()));
+        assert_eq!(parse(&print(&identity)), Some(identity.clone()));
         let identity = Identity { layout: Layout::new(4).with_slots(6), ..identity };
         let text = print(&identity);
         assert!(

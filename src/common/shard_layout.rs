@@ -6,7 +6,7 @@
 //!
 //! | Slot | Shard |
 //! |---|---|
-//! | 0 | `buckets`. While that shard does not exist, as in clusters of earlier releases, it is the metadata shard |
+//! | 0 | `buckets`. While that shard does not exist, it is the metadata shard |
 //! | 1 to `buckets` - 1 | The same number |
 //! | From `buckets` on | The next number |
 
@@ -50,7 +50,7 @@ impl Layout {
         Self { buckets: shards.saturating_sub(1).max(1), initial: shards, shards }
     }
 
-    /// Returns the layout of earlier releases, in which the metadata shard has slot 0.
+    /// Returns the layout in which the metadata shard has slot 0.
     pub(crate) fn plain(shards: u32) -> Self {
         Self { buckets: shards.max(1), initial: shards, shards }
     }
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn shards_follow_the_documented_rule() {
-        // F-72. The first line is the rule of both earlier releases.
+        // F-72. The first line is the rule of a plain layout.
         assert_eq!(shards_of(Layout::plain(3), 0..7), [0, 1, 2, 0, 1, 2, 0]);
         assert_eq!(shards_of(Layout::plain(3).with_slots(0), 0..7), [3, 1, 2, 3, 1, 2, 3]);
         assert_eq!(shards_of(Layout::new(4), 0..7), [3, 1, 2, 3, 1, 2, 3]);

@@ -134,7 +134,7 @@ impl SourceBuilder {
     /// - [`Error::InvalidName`] for the name of the pipeline or of a topic.
     /// - [`Error::InvalidConfig`] if a pipeline of this name is running in this process or has the state of another
     ///   type of connector, or if the [topic configuration](Self::topic_config) is invalid.
-    /// - [`Error::Denied`] without `Alter` on the cluster, [`Error::Unsupported`] on a cluster client,
+    /// - [`Error::Denied`] without `Alter` on the cluster, [`Error::Unsupported`] on a remote broker,
     ///   [`Error::Closed`], or an error of the log.
     pub fn start(mut self) -> Result<Pipeline> {
         TopicName::new_for_users(&self.task.topics.default)?;

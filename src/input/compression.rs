@@ -44,7 +44,7 @@ pub enum Compression {
 
 impl Compression {
     /// Returns the compression of the file that starts with `head`.
-    pub fn detect(head: &[u8]) -> Option<Self> {
+    pub(crate) fn detect(head: &[u8]) -> Option<Self> {
         match head {
             [0x1f, 0x8b, ..] => Some(Self::Gzip),
             // `pzstd` starts with a skippable frame.
@@ -108,7 +108,7 @@ pub fn strip_extension(name: &str) -> &str {
 }
 
 /// Returns what the file that starts with `head` is and what to do with it, if it has a well-known binary format.
-pub fn binary_format(head: &[u8]) -> Option<&'static str> {
+pub(crate) fn binary_format(head: &[u8]) -> Option<&'static str> {
     Some(match head {
         [b'B', b'Z', b'h', b'1'..=b'9', b'1', b'A', b'Y', ..] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, ..] => {
             "compressed with bzip2; decompress it with `bzip2 -d`"

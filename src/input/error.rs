@@ -35,7 +35,7 @@ impl InputError {
 
     /// Adds `line` to an error about content that has no place yet.
     #[must_use]
-    pub fn or_at(self, line: u64) -> Self {
+    pub(crate) fn or_at(self, line: u64) -> Self {
         match self {
             Self::Invalid { line: None, message } => Self::Invalid { line: Some(line), message },
             other => other,

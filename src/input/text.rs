@@ -116,17 +116,12 @@ impl<'a> TextReader<'a> {
         self.encoding
     }
 
-    /// Returns the number of the line that [`next_line`](Self::next_line) has returned last, from 1.
-    pub fn line_number(&self) -> u64 {
-        self.lines_returned
-    }
-
     /// Replaces `line` with the next line, without its LF, CRLF, CR or CR CR LF. Returns `false` at the end.
     ///
     /// # Errors
     ///
     /// Fails if the text cannot be read, or the line is longer than `max_bytes`.
-    pub fn next_line(&mut self, line: &mut Vec<u8>, max_bytes: usize) -> io::Result<bool> {
+    pub(crate) fn next_line(&mut self, line: &mut Vec<u8>, max_bytes: usize) -> io::Result<bool> {
         line.clear();
         // The rest of a line end is skipped only now, so that a line from a pipe does not wait for the next one.
         if std::mem::take(&mut self.is_after_cr) && !self.skip(b'\n')? && self.skip(b'\r')? {
@@ -218,7 +213,7 @@ impl<'a> TextReader<'a> {
 /// # Errors
 ///
 /// If the file is not text that can be read, returns what it is and the remedy.
-pub fn examine(head: &[u8], given: Option<Encoding>) -> Result<Option<Encoding>, &'static str> {
+pub(crate) fn examine(head: &[u8], given: Option<Encoding>) -> Result<Option<Encoding>, &'static str> {
     if let Some(format) = binary_format(head) {
         return Err(format);
     }

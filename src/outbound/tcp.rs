@@ -87,21 +87,6 @@ pub fn connect_to_broker(addresses: impl ToSocketAddrs, timeout: Duration) -> io
     connect(addresses, timeout).inspect(limit_unsent_bytes)
 }
 
-/// Connects like [`connect_to_broker`], but returns a blocking socket with the system's timeouts. Close it after a call has
-/// timed out, because Windows may have lost bytes.
-///
-/// # Errors
-/// The error of the name's resolution, or of the last address.
-#[cfg(feature = "client")]
-#[allow(clippy::disallowed_methods, reason = "a released function, which Headwater itself does not call")]
-pub fn connect_tcp(addresses: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
-    let stream = connect_to_broker(addresses, timeout)?.into_inner();
-    stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(timeout.max(TIMEOUT_MIN)))?;
-    stream.set_write_timeout(Some(timeout.max(TIMEOUT_MIN)))?;
-    Ok(stream)
-}
-
 /// Does the second part of [`connect_to_broker`].
 #[cfg(feature = "client")]
 pub(crate) fn limit_unsent_bytes(_socket: &PolledSocket) {

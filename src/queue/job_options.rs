@@ -67,7 +67,7 @@ pub(crate) fn is_about_id(name: &str) -> bool {
 /// let mailers = broker.queue("mailers").topic("mails").build()?;
 /// let jobs = mailers.take_batch(10, Duration::ZERO)?;
 /// assert_eq!(Vec::from_iter(jobs.iter().map(|job| job.record().value())), [&b"password"[..], b"welcome"]);
-/// assert_eq!((mailers.metrics().delayed, mailers.metrics().duplicates), (1, 1));
+/// assert_eq!((mailers.metrics()?.delayed, mailers.metrics()?.duplicates), (1, 1));
 /// # Ok(())
 /// # }
 /// ```

@@ -200,7 +200,7 @@ pub(crate) const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// # Workers on other hosts
 ///
-/// Pass the address of a listener to `Broker::connect`; a cluster port has no queues. Each `build` opens a *session* on
+/// Pass the address of a listener to `Broker::connect`. Each `build` opens a *session* on
 /// the broker, which holds the jobs of that handle and its clones. Heartbeats keep it alive, however long a handler
 /// runs. In a cluster, any node forwards to the one that has the queue open. A take that finds jobs waits there for a
 /// quorum, so that a node that is cut off delivers no job that was acked elsewhere. `take_batch` waits once for all its

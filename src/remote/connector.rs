@@ -12,6 +12,7 @@ use super::health::NodeHealth;
 use crate::batch::Compression;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
+use crate::common::release::PREVIOUS_RELEASE;
 use crate::common::sorted::CompactSort;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -170,8 +171,9 @@ impl Connector {
             return Ok(());
         }
         let seeds = self.0.settings.seeds.join(", ");
-        let what =
-            format!("{what} needs a Headwater broker, and the one at {seeds} is another kind or an earlier release");
+        let what = format!(
+            "{what} needs a Headwater broker, and the one at {seeds} is another kind, or older than release {PREVIOUS_RELEASE}"
+        );
         Err(Error::Unsupported { what })
     }
 

@@ -381,11 +381,14 @@ fn start_with_orders(machines: &Machines) -> Vec<Broker> {
     nodes
 }
 
-fn until_queue_opens(node: &Broker) {
-    until("the queue to be free", || match node.queue("workers").topic("orders").build() {
-        Err(Error::GroupInUse { .. }) => false,
-        opened => opened.map(|_| true).expect("opened"),
+/// Returns a handle once `node` has the queue open itself. Until then, a handle forwards to the owner.
+fn until_queue_opens(node: &Broker) -> headwater::Queue {
+    let mut queue = None;
+    until("the queue to be free", || {
+        queue = Some(node.queue("workers").topic("orders").build().expect("opened"));
+        !node.snapshot().expect("a snapshot").queues.is_empty()
     });
+    queue.expect("opened")
 }
 
 #[test]
@@ -410,8 +413,7 @@ fn node_with_full_disk_gives_up_its_queue() {
     let queue = nodes[2].queue("workers").topic("orders").build().expect("opened");
     machines.disks[2].set_capacity(0);
     send_numbers(&nodes[0].topic("orders").open().expect("exists"), 0..1);
-    until_queue_opens(&nodes[0]);
-    let _owner = nodes[0].queue("workers").topic("orders").build().expect("opened");
+    let _owner = until_queue_opens(&nodes[0]);
     queue.take(TIMEOUT).expect("it forwards to the new owner").expect("a job").ack().expect("acked");
     // The node may have missed the topic that has the job.
     let cancelled = queue.job("unknown", headwater::JobAction::Cancel);

@@ -86,16 +86,19 @@ impl ThreeNodes {
         reader.expect("built")
     }
 
-    /// Returns the values that the disk of node `at` has, without asking the cluster.
-    fn stored(&self, at: usize) -> Vec<Vec<u8>> {
-        let disk = std::sync::Arc::new(self.disks[at].clone());
+    /// Returns the values that the disk of node `at` has, from `offset` up to the first corrupt one. It does not ask the cluster.
+    fn stored(&self, at: usize, offset: u64) -> Vec<Vec<u8>> {
+        let disk = Arc::new(self.disks[at].clone());
         let follower = headwater::Follower::open_on(disk, Path::new("/data")).expect("a follower");
-        let mut reader = follower.consumer(Start::Earliest).topics(["orders"]).build().expect("a reader");
+        let mut reader = follower.consumer(Start::Offset(offset)).topics(["orders"]).build().expect("a reader");
         let mut values = Vec::new();
-        while let Some(batch) = reader.poll(Duration::ZERO).expect("polled") {
-            values.extend(batch.iter().map(|record| record.value().to_vec()));
+        loop {
+            match reader.poll(Duration::ZERO) {
+                Ok(Some(batch)) => values.extend(batch.iter().map(|record| record.value().to_vec())),
+                Ok(None) | Err(Error::Damaged(_)) => return values,
+                Err(error) => panic!("{error}"),
+            }
         }
-        values
     }
 
     /// Sends one record per offset, each with a unique key, and waits until all running nodes have them.
@@ -182,7 +185,7 @@ fn segment_corruption_is_repaired_transparently_for_consumers() {
     assert_eq!(disk.files().iter().filter(|path| path.starts_with("/data/quarantine")).count(), 4);
     three.send(RECORDS..RECORDS + 5);
     (0..3).for_each(|at| three.close(at));
-    assert!(three.stored(2) == Vec::from_iter((0..RECORDS + 5).map(value)));
+    assert!(three.stored(2, 0) == Vec::from_iter((0..RECORDS + 5).map(value)));
 }
 
 #[test]
@@ -215,7 +218,7 @@ fn log_with_corrupt_last_segment_keeps_earlier_segments() {
     (0..3).for_each(|at| three.close(at));
     three.disks[2].corrupt(three.find(2, &value(RECORDS - 1)).0, |bytes| bytes[20] ^= 1).expect("exists");
     three.open(2, |cluster| cluster);
-    assert!(three.stored(2) == Vec::from_iter((0..60).map(value)));
+    assert!(three.stored(2, 0) == Vec::from_iter((0..60).map(value)));
     three.open(1, |cluster| cluster);
     assert_eq!(read(&mut three.reader(2), RECORDS), Vec::from_iter(0..RECORDS));
 }
@@ -394,10 +397,10 @@ fn power_cut_during_repair_leaves_old_or_new_segment() {
     for image in images {
         three.disks[2] = image;
         three.open(2, with_short_timeout);
-        let from = |offset| three.orders(2).consumer(Start::Offset(offset)).build().expect("a reader");
-        let before = three.reader(2).poll(TIMEOUT).expect("polled").expect("records").len() as u64;
+        three.close(2);
+        let before = three.stored(2, 0).len() as u64;
         assert!([HIT, RECORDS].contains(&before), "{before} records are left");
-        assert_eq!(read(&mut from(HIT + 1), RECORDS), Vec::from_iter(HIT + 1..RECORDS));
+        assert!(three.stored(2, HIT + 1) == Vec::from_iter((HIT + 1..RECORDS).map(value)));
         are_repaired.push(before == RECORDS);
     }
     assert_eq!((are_repaired.first(), are_repaired.last()), (Some(&false), Some(&true)));

@@ -50,13 +50,13 @@ fn control_file_is_flagged_once_a_snapshot_exists() {
 
 #[test]
 fn producers_file_lists_id_and_epoch_per_name() {
-    for (what, home) in both() {
+    for ((what, home), version) in both().into_iter().zip([1, 2]) {
         // F-19
         let text = fs::read_to_string(home.path().join("producers")).expect("text");
         let (body, last) = text.split_at(text.trim_end().rfind('\n').expect("lines") + 1);
         assert_eq!(last, format!("crc32 {:08x}\n", crc32(body.as_bytes())), "F-19: {what}");
         let lines: Vec<_> = body.lines().collect();
-        assert_eq!(lines[0], "headwater producers 1", "F-19: {what}");
+        assert_eq!(lines[0], format!("headwater producers {version}"), "F-19: {what}");
         let ids = ids(home.path());
         assert!(ids.iter().all(|id| (NAMED..1 << 63).contains(id)) && ids[0] != ids[1], "F-19: {what}: {ids:x?}");
         assert_eq!(lines[1], format!("next {}", ids.iter().max().expect("two") + 1), "F-19: {what}");

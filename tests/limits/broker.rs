@@ -134,12 +134,12 @@ fn topic_settings() {
         }),
         row("TopicBuilder::timestamp_after_max, TopicConfig::timestamp_after_max", Works, Works, |v| topic(|t| t.timestamp_after_max(v))),
         row("TopicBuilder::disk_priority, TopicConfig::disk_priority", Works, Works, |v| topic(|t| t.disk_priority(v))),
-        row("TopicBuilder::retention_age, Retention::max_age", Works, Works, |level| {
+        row("TopicBuilder::retention_age, Retention::age, Retention::max_age", Works, Works, |level| {
             retention(level, Retention::forever().max_age(Value::at(level)))
         }),
         row("Retention::days", Works, Works, |level| retention(level, Retention::days(Value::at(level)))),
         row("Retention::bytes, Retention::max_bytes", Works, Works, |level| retention(level, Retention::bytes(Value::at(level)))),
-        row("Retention::max_records", Works, Works, |level| {
+        row("Retention::records, Retention::max_records", Works, Works, |level| {
             retention(level, Retention::forever().max_records(Value::at(level)))
         }),
         row("TopicConfig::min_dirty_percent", Works, Fails("dirty.ratio"), |v| altered(|c| c.min_dirty_percent = v)),

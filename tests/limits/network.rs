@@ -170,8 +170,5 @@ fn cluster_settings() {
         }),
         row("ClusterBackup::request_timeout", Fails("request_timeout"), Works, |v| backup(|b| b.request_timeout(v))),
         row("ClusterBackup::min_free_bytes", Works, Fails("min_free_bytes"), |v| backup(|b| b.min_free_bytes(v))),
-        row("ClusterClientBuilder::request_timeout on a cluster port", Fails("request_timeout"), Works, |level: Level| {
-            with_node(|_, address| use_and_close(client(address).request_timeout(Value::at(level)).open()?))
-        }),
     ]);
 }

@@ -54,7 +54,7 @@ mod model;
 mod moving_queue;
 mod observe;
 mod offsets;
-#[cfg(all(feature = "dashboard", feature = "kafka"))]
+#[cfg(feature = "cli")]
 mod operation;
 #[cfg(all(feature = "cli", unix))]
 mod pipelines;

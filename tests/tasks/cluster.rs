@@ -15,8 +15,8 @@ fn node_and_client_send_in_order_after_a_cancelled_send() {
         while node.cluster()?.status().members.is_empty() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let address = node.cluster()?.status().members[0].address.clone();
-        let client = Broker::connect([address]).insecure().open_async().await?;
+        let listener = node.listen("127.0.0.1:0")?;
+        let client = Broker::connect([listener.addr().to_string()]).insecure().open_async().await?;
         for (broker, name) in [(&node, "on-node"), (&client, "on-client")] {
             let topic = broker.topic(name).create_async().await?;
             let mut producer = topic.producer()?;

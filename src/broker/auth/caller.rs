@@ -16,7 +16,7 @@ use crate::platform::sync::{AtomicU64, Ordering};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Caller {
     identity: Option<Arc<AuthenticatedCaller>>,
-    /// Keeps a cluster client connected. Every handle of the application inherits its broker's `Caller`, so the
+    /// Keeps a remote broker connected. Every handle of the application inherits its broker's `Caller`, so the
     /// connection ends with the last handle.
     connection: Option<Arc<dyn Any + Send + Sync>>,
 }

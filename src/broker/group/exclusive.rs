@@ -16,6 +16,7 @@ use crate::common::types::{Offset, TopicIdPartition};
 #[derive(Debug)]
 pub(crate) enum ExclusiveGroup {
     /// The broker is standalone and coordinates the group itself.
+    #[cfg_attr(not(any(feature = "queues", feature = "pipelines")), allow(dead_code))]
     Local(GroupReservation),
     /// A cluster node coordinates the group, and the reservation is held through a session with that node.
     Remote(RemoteMember),

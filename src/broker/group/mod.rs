@@ -297,7 +297,7 @@ impl GroupCoordinator {
         }
         match self.read_only_offsets_within(repair_timeout) {
             Ok(Some(offsets)) => Ok(offsets.resume_points(group)),
-            // There is no offsets topic yet, or this is a cluster client, which has no copy of it.
+            // There is no offsets topic yet, or this is a remote broker, which has no copy of it.
             Ok(None) | Err(Error::UnknownTopic { .. } | Error::Unsupported { .. }) => Ok(ResumePoints::default()),
             Err(error) => Err(error),
         }

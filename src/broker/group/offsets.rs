@@ -690,7 +690,7 @@ impl Offsets {
         let by_age = SortedSet::from_iter(uncommitted.map(|group| (table.first_start(group), group)));
         let mut evicted = Vec::new();
         for (since, group) in by_age {
-            // Start offsets without a time are from another `Start` or an earlier release, and are never used.
+            // Start offsets without a time are from another `Start`, and are never used.
             if since.is_some() && table.resumes.len() + room <= RESUME_POINTS_MAX {
                 break;
             }
@@ -816,7 +816,7 @@ impl Table {
             Entry::Alive { group, until: None } => _ = self.alive_until.remove(&group),
             Entry::Resume { key, resume: Some(resume) } => self.resumes.insert(key, resume),
             Entry::Resume { key, resume: None } => self.resumes.remove(key),
-            // An older release does not delete a negative commit when it commits again.
+            // A stored negative commit can be followed by a commit without its deletion.
             Entry::Negative { key, .. } if self.commit(&key).is_some() => {}
             Entry::Negative { key, committed } => self.read(Entry::Commit { key, committed }),
             Entry::Pending { key, transaction, rank: Some(rank) } => _ = self.pending.insert((key, transaction), rank),

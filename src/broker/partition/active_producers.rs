@@ -48,7 +48,7 @@ impl Partition {
 
     /// Checks that a producer may append a batch that belongs to no transaction.
     ///
-    /// The appender does not check this, because the replicas of an older release would accept the batch.
+    /// The appender does not check this, because stored Raft entries must replay with the verdicts that they first had.
     ///
     /// # Errors
     /// [`Error::ProducerFenced`] if a transaction marker has a newer epoch, or [`Error::NoTransaction`] if the producer

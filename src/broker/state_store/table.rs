@@ -93,7 +93,7 @@ impl<T: Table> StateStore<T> {
     /// Returns the table for a listing.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] in a cluster client, whose own table is always empty.
+    /// [`Error::Unsupported`] on a remote broker, whose own table is always empty.
     pub(crate) fn table_to_list(&self) -> Result<&T> {
         self.registry.context().check_has_data().map(|()| &self.table)
     }

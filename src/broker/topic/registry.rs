@@ -464,7 +464,7 @@ impl Registry {
         }
         let gone: Vec<Topic> = {
             let mut topics = self.topics.lock();
-            // A cluster client's files are in memory, so neither this wait nor the change of the list involves I/O.
+            // A remote broker's files are in memory, so neither this wait nor the change of the list involves I/O.
             self.released.wait_while(&mut topics, |topics| !topics.claimed.is_empty());
             let is_gone =
                 |name: &TopicName, topic: &mut Topic| listed.get(name).is_none_or(|entry| entry.id != topic.id());

@@ -614,7 +614,7 @@ impl Consumer {
         self.wait_or(deadline, true, &[], || false)
     }
 
-    /// Blocks while records or a cluster client's assignment are on their way from another host, so that the delay does
+    /// Blocks while records or an assignment are on their way from another host, so that the delay does
     /// not look like the end of the log. Returns `false` if nothing is expected. The background tasks limit the wait,
     /// because they fail after the request timeout.
     fn wait_for_remote(&self) -> bool {

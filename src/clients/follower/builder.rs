@@ -125,7 +125,7 @@ impl FollowerConsumerBuilder {
     /// without an error. If corruption may hide a transaction's marker, its batches give [`Error::Damaged`].
     ///
     /// To find the open transactions, a follower reads the newest producer snapshot and the batches after it. If the
-    /// snapshots are corrupt, or 0.1.0 wrote them, it may read the whole partition once.
+    /// snapshots are corrupt, or list no transactions, it may read the whole partition once.
     #[doc(alias = "isolation.level")]
     pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
         self.settings.isolation_level = level;

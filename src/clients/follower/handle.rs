@@ -66,8 +66,8 @@ const OPEN_RETRY: Duration = Duration::from_millis(20);
 /// such a partition once the node has it, and `Start::Latest` then means the log start.
 ///
 /// If a node has fallen behind the retention of the others, its follower gets `OffsetOutOfRange` at the gap. Offsets
-/// that an unsafe recovery has lost remain a gap, which followers pass without an error, as all consumers do. They also
-/// pass a gap that a node copied from a node of 0.1.0, until its log start moves. On a replica that was just copied,
+/// that an unsafe recovery has lost remain a gap, which followers pass without an error, as all consumers do.
+/// On a replica that was just copied,
 /// `Start::Latest` may lie after the start of a transaction that was open during the copy.
 ///
 /// # Limits

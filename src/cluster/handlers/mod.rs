@@ -1,4 +1,4 @@
-//! Handlers for RPCs from other nodes and from cluster clients.
+//! Handlers for RPCs from other nodes and from backup tools.
 
 pub(crate) mod backup;
 pub(crate) mod client;

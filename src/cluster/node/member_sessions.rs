@@ -1,5 +1,4 @@
-//! The coordinator's sessions for group members, which may run on any node or cluster client and send heartbeats by
-//! RPC.
+//! The coordinator's sessions for group members, which may run on any node and send heartbeats by RPC.
 //!
 //! Members are persisted under their session IDs, so the next coordinator can resume their sessions. A member requests
 //! this with a heartbeat that acknowledges no response (`last_response` is 0). Releases that do not persist members

@@ -35,7 +35,7 @@ pub(crate) struct Command {
 /// The unique ID of a command. A command that is retried after a lost response keeps its ID, and is applied only once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct RequestId {
-    /// The proposing node's ID, or a cluster client's random ID, which has the highest bit set.
+    /// The proposing node's ID, or in an old entry a cluster client's random ID, which has the highest bit set.
     pub(crate) node: NodeId,
     /// The proposing node's start counter, which increases each time the node starts.
     pub(crate) incarnation: u64,

@@ -46,7 +46,7 @@ pub(crate) struct Profile {
     pub(crate) disk_bytes: u64,
 }
 
-/// The members for which a placement was computed. Empty while any member runs an earlier release.
+/// The members for which a placement was computed. Empty before the first placement.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Roster {
     pub(crate) profiles: SortedMap<NodeId, Profile>,

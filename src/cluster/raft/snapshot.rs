@@ -26,9 +26,6 @@ use crate::platform::fs::replace::replace_file;
 
 const MAGIC: &[u8; 8] = b"HWSHARD\x04"; // F-28: the last byte is the version
 const HEADER_LEN: usize = 12;
-/// The encoded size of the fields that version 3 adds, if all of them are empty.
-const EMPTY_VERSION_3_BYTES: usize = 5;
-
 /// A Raft snapshot: the state of a shard, excluding the records in its partitions.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ShardSnapshot {
@@ -259,17 +256,9 @@ impl ShardSnapshot {
     /// # Errors
     /// [`Error::Io`] or [`Error::StorageFull`]. The previous snapshot then stays valid.
     pub(crate) fn write(&self, context: &BrokerContext, shard: ShardId) -> Result<()> {
-        let mut body = self.encode();
+        let body = self.encode();
         let mut bytes = Vec::with_capacity(HEADER_LEN + body.len());
         bytes.extend_from_slice(MAGIC);
-        // A node can go back to an earlier release until all members have this one.
-        if self.facts.is_none() {
-            bytes[7] = 3;
-            if self.shards == 0 && self.roster == Roster::default() && self.required_replicas.is_empty() {
-                body.truncate(body.len() - EMPTY_VERSION_3_BYTES);
-                bytes[7] = 2;
-            }
-        }
         bytes.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
         let path = path(&context.dir, shard);

@@ -5,8 +5,8 @@
 //! response  0x7f │ the target's response
 //! ```
 //!
-//! No other request starts with that byte. Any other response means that the target was not reached, or that the third node
-//! runs an earlier release. A relay only calls members, and only directly, so a call never goes round in circles.
+//! No other request starts with that byte. Any other response means that the target was not reached.
+//! A relay only calls members, and only directly, so a call never goes round in circles.
 
 use crate::cluster::rpc::connection::Lane;
 use crate::cluster::rpc::frame::FRAME_BYTES_MAX;

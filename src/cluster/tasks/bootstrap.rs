@@ -181,6 +181,7 @@ pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Resu
             let _ = node.commit_item(Item::Bootstrap { members: initial_members.clone() }).await;
         }
     }
+    node.update_router();
     node.shard_ids().for_each(begin);
     node.update_identity(|identity| identity.initial_members.clear()).await
 }

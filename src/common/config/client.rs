@@ -114,8 +114,7 @@ pub enum Acks {
 /// With `Latest`, a group that has never committed continues where it first started, and the time of that start stands for
 /// its oldest commit. A deleted group counts as new.
 /// The broker remembers the start offsets and the expired offsets of up to
-/// 100,000 partitions and topics across all groups. Kafka clients and the clients of a cluster port do not use them, and start at
-/// their `auto.offset.reset` or `Start`.
+/// 100,000 partitions and topics across all groups. Kafka clients do not use them, and start at their `auto.offset.reset`.
 ///
 /// A Kafka client also applies its `auto.offset.reset` to a deleted offset. The broker reports a skip if it has
 /// rejected the client's fetch, and the client then commits past the deleted records. It matches the two requests by

@@ -105,8 +105,8 @@ pub struct TopicConfig {
     #[doc(alias = "compression.zstd.level")]
     pub zstd_level: i32,
     /// The number of in-sync replicas below which a write is refused, unless it has
-    /// [`Acks::Appended`](crate::Acks::Appended) or, from a Kafka client, `acks` 0 or 1. Writes of cluster clients are
-    /// not checked. At least 1, which is the default. A cluster commits every write on a quorum in any case.
+    /// [`Acks::Appended`](crate::Acks::Appended) or, from a Kafka client, `acks` 0 or 1.
+    /// At least 1, which is the default. A cluster commits every write on a quorum in any case.
     #[doc(alias = "min.insync.replicas")]
     pub min_insync_replicas: u32,
     /// Kafka's `internal.segment.bytes`, which replaces `segment_bytes`.

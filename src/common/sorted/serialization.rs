@@ -1,5 +1,5 @@
 //! Serde's traits for the sorted collections. They are written and read exactly as `BTreeMap` and `BTreeSet` are, because
-//! stored files and earlier releases' nodes have that form.
+//! stored files and other nodes have that form.
 
 use std::fmt;
 use std::marker::PhantomData;

@@ -152,7 +152,7 @@ impl PipelineStore {
     /// Returns the broker's store, opening it on first use. Its topic is created by the first change.
     ///
     /// # Errors
-    /// Those of [`StateStore::open`], and [`Error::Unsupported`] for a cluster client.
+    /// Those of [`StateStore::open`], and [`Error::Unsupported`] for a remote broker.
     pub(in crate::connect) fn of(broker: &Broker) -> Result<Arc<Self>> {
         broker.registry().context().check_open()?;
         broker.registry().context().check_has_data()?;

@@ -53,7 +53,7 @@ impl RowEncoder {
     }
 
     /// Gives the columns without a declared type the types that they have in a `sample` of the rows.
-    pub fn guess(&mut self, sample: &[Column]) {
+    pub(crate) fn guess(&mut self, sample: &[Column]) {
         for ((column, typing), seen) in self.columns.iter_mut().zip(sample) {
             if *typing != Typing::Declared && !seen.omitted {
                 column.kind = seen.kind;
@@ -78,7 +78,7 @@ impl RowEncoder {
     /// # Errors
     ///
     /// As [`encode`](Self::encode).
-    pub fn encode_noting_misfits(
+    pub(crate) fn encode_noting_misfits(
         &self,
         row: &RawRow,
         json: &mut Vec<u8>,

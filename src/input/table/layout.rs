@@ -37,7 +37,7 @@ impl Layout {
     /// # Errors
     ///
     /// Fails if the first rows are malformed, if the header is ambiguous, or if `options` do not fit the file.
-    pub fn detect(sample: &[u8], is_complete: bool, options: &TableOptions) -> Result<Option<Self>, InputError> {
+    pub(crate) fn detect(sample: &[u8], is_complete: bool, options: &TableOptions) -> Result<Option<Self>, InputError> {
         let mut text =
             TextSample { bytes: sample.strip_prefix(BYTE_ORDER_MARK).unwrap_or(sample), is_complete, first_line: 1 };
         let declared = match *text.bytes {

@@ -53,7 +53,7 @@ pub struct RawRow {
 
 impl RawRow {
     /// Returns the number of line ends in the row, including the one that ends it.
-    pub fn line_breaks(&self) -> u64 {
+    pub(crate) fn line_breaks(&self) -> u64 {
         self.line_breaks
     }
 
@@ -135,7 +135,12 @@ fn too_long() -> InputError {
 ///
 /// Fails on an unclosed quote, text after a closing quote, invalid UTF-8, and a row over [`MAX_ROW_BYTES`] or
 /// [`MAX_COLUMNS`]. The error has no line: add it with [`InputError::or_at`].
-pub fn split_row(dialect: &Dialect, bytes: &[u8], at_end: bool, row: &mut RawRow) -> Result<Option<usize>, InputError> {
+pub(crate) fn split_row(
+    dialect: &Dialect,
+    bytes: &[u8],
+    at_end: bool,
+    row: &mut RawRow,
+) -> Result<Option<usize>, InputError> {
     row.clear();
     if bytes.is_empty() {
         return Ok(None);

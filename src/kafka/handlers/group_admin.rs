@@ -76,7 +76,7 @@ impl GroupSummary {
         if clients.is_consumer_group() {
             return Some(Self::consumer("Empty"));
         }
-        // An earlier release stored no protocol type for an empty group.
+        // An empty group can be stored without a protocol type.
         let protocol_type = Some(&*clients.classic.protocol_type).filter(|name| !name.is_empty());
         (*clients != Clients::default()).then(|| Self::classic(protocol_type.unwrap_or(CONSUMER_TYPE), "Empty"))
     }

@@ -109,7 +109,7 @@ impl Timed for Ticker {
 
 impl TransactionCoordinator for TransactionTimer {
     fn last_stable_offset(&self, partition: TopicIdPartition, end: Offset) -> Result<Offset> {
-        // A cluster client (`Broker::connect`) cannot read the cluster's internal topics.
+        // A remote broker cannot read the internal topics.
         if self.context.check_has_data().is_err() {
             return Ok(end);
         }

@@ -215,7 +215,7 @@ struct InputSegment {
 impl InputSegment {
     /// Returns the offset up to which the segment is clean, that is, already compacted.
     ///
-    /// An earlier release could leave stubs: superseded records without their value. A segment that may contain a stub
+    /// A stored segment can have stubs (F-22): superseded records without their value. A segment that may contain a stub
     /// counts as not compacted at all.
     fn clean_to(&self) -> Offset {
         let compacted = self.known.compacted.filter(|compacted| !compacted.may_have_stubs);

@@ -135,7 +135,7 @@ impl Users {
     ///
     /// # Errors
     /// [`Error::Denied`] if the caller may not `Describe` the cluster, [`Error::Closed`], or any error from reading the
-    /// stored users. [`Error::Unsupported`] in a client of a cluster port.
+    /// stored users.
     pub fn list(&self) -> Result<Vec<User>> {
         self.broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
         if let Some(remote) = self.remote.clone()? {

@@ -559,7 +559,7 @@ mod tests {
         ];
         let number = |n: u64| n.to_le_bytes();
         let expected = [
-            &[1, 0][..],
+            &[4, 0][..],
             &[0],
             &number(1),
             &[1],
@@ -601,7 +601,7 @@ mod tests {
         let parked = [&[5][..], &number(1), &[5, 0, 0, 0], &number(3), &number(4), &[0xfe, 1], &number(6), &[7, 0]];
         let id = [&number(10)[..], &[11, 0, 0, 0], &number(12), &number(13)].concat();
         let expected = [
-            &[2, 0][..],
+            &[4, 0][..],
             &parked.concat(),
             &[6],
             &number(8),
@@ -633,7 +633,7 @@ mod tests {
         let named = [&[11][..], &number(1), &number(2), &[3, 0, 0, 0], &number(4), &number(5), &[1]].concat();
         let failed = [(6, &[8, 2, 0, 0xc3, 0xa9][..]), (7, &[0, 0, 0]), (8, &[0, 0xff, 0xff])];
         let failed = failed.map(|(offset, rest)| [&[12][..], &number(offset), rest].concat()).concat();
-        let expected = [&[3, 0][..], &named, &failed, &[13], &number(1)].concat();
+        let expected = [&[4, 0][..], &named, &failed, &[13], &number(1)].concat();
         assert_eq!(decode_value(&expected), Ok(notes.to_vec()));
         assert_eq!(Vec::from_iter(encode_values(&notes)), [expected]);
     }

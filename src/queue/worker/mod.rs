@@ -146,7 +146,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
         self
     }
 
-    /// Makes a job whose value the codec refuses a dead letter at once, as releases before 0.1.3 did. By default it is retried,
+    /// Makes a job whose value the codec refuses a dead letter at once. By default it is retried,
     /// because another release of the worker may know that kind of job.
     pub fn reject_undecodable(mut self) -> Self {
         self.rejects_undecodable = true;

@@ -126,7 +126,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`].
-    pub fn beat(&mut self, member: &mut Member) -> Result<Option<Vec<TopicPartition>>, ClientError> {
+    pub(crate) fn beat(&mut self, member: &mut Member) -> Result<Option<Vec<TopicPartition>>, ClientError> {
         Ok(match self.heartbeat(member)? {
             Beat::Unchanged => None,
             Beat::Assigned(partitions) => Some(partitions),

@@ -50,7 +50,7 @@ pub use crate::admin::queues::messages::{
     QueueRequest, WorkerDescription,
 };
 pub use crate::outbound::socket::PolledSocket;
-pub use crate::outbound::tcp::{connect_tcp, connect_to_broker, resolve as resolve_address};
+pub use crate::outbound::tcp::{connect_to_broker, resolve as resolve_address};
 pub use crate::queue::job_info::Steering;
 pub use crate::wire::protocol::transactions::TransactionDescription;
 pub use cluster::{ClusterListing, ClusterNode};

@@ -33,14 +33,6 @@ impl ClientTls {
         Self::load(&TlsConfig::new().ca_file(authorities))
     }
 
-    /// Creates a configuration that trusts the CAs in a PEM file and presents a client certificate.
-    ///
-    /// # Errors
-    /// As [`load`](Self::load).
-    pub fn with_certificate(certificate: &Path, key: &Path, authorities: &Path) -> Result<Self> {
-        Self::load(&TlsConfig::new().ca_file(authorities).client_certificate(certificate, key))
-    }
-
     #[cfg(feature = "tls")]
     pub(crate) fn from_config(config: std::sync::Arc<rustls::ClientConfig>) -> Self {
         Self(config.into())

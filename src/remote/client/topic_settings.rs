@@ -93,14 +93,6 @@ impl Client {
         Ok(topics.iter().map(settings).collect())
     }
 
-    /// Changes some of a topic's settings.
-    ///
-    /// # Errors
-    /// [`ClientError`]: nothing was changed.
-    pub fn alter_settings(&mut self, topic: &str, settings: &[(String, String)]) -> Result<(), ClientError> {
-        self.change_settings(topic, settings, &[])
-    }
-
     /// Changes `settings` of a topic and returns those named in `unset` to their defaults, all or nothing.
     ///
     /// # Errors

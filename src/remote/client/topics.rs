@@ -123,19 +123,6 @@ impl Client {
         self.request_creation(topic, (partitions, None), settings, false)
     }
 
-    /// Asks whether [`create_topic`](Self::create_topic) would succeed, without creating the topic.
-    ///
-    /// # Errors
-    /// The [`ClientError`] that creating the topic would give.
-    pub fn validate_topic(
-        &mut self,
-        topic: &str,
-        partitions: Option<PartitionId>,
-        settings: &[(String, String)],
-    ) -> Result<(), ClientError> {
-        self.request_creation(topic, (partitions, None), settings, true)
-    }
-
     /// Creates a topic with a partition count and a replication factor, or only asks whether that would succeed. The
     /// broker's default applies to either number if it is `None`.
     ///

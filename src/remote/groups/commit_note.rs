@@ -56,7 +56,7 @@ impl CommitNote {
         self.neighbours.extend(earlier.into_iter().take(NEIGHBOURS));
     }
 
-    /// Returns the metadata for a commit. Without a `time`, it has only the partition count, which 0.1.3 can read too.
+    /// Returns the metadata for a commit. Without a `time`, it has only the partition count.
     pub(super) fn text(&self, is_start: bool, time: Option<Timestamp>) -> String {
         let mut text = format!("{}{}", if is_start { START_PREFIX } else { PREFIX }, self.partitions);
         if let Some(Timestamp(time)) = time {

@@ -261,21 +261,6 @@ fn stopped_leader_is_fenced_and_its_epoch_ends() {
     });
 }
 
-// F-41
-#[test]
-fn batch_has_no_epoch_if_its_proposer_has_not_heard_from_every_member() {
-    let mut cluster = Cluster::start(1);
-    for node in 0..3 {
-        let shards = || cluster.broker(node).cluster().unwrap().status().shards;
-        until("the assignment", || shards().iter().all(|shard| shard.preferred.len() == 3).then_some(()));
-    }
-    cluster.stop_node(2);
-    cluster.stop_node(1);
-    cluster.start_node(1);
-    let offset = until("a batch", || send(cluster.broker(1), 1));
-    assert_eq!(ask_any(&cluster, "the batch", |connection| batch_epoch(connection, offset)), -1);
-}
-
 #[test]
 fn client_sends_to_added_partition_once_its_metadata_has_expired() {
     let broker = Broker::in_memory().expect("a broker");

@@ -289,13 +289,3 @@ fn open_skips_dead_and_silent_seeds_and_explains_bad_ones() -> Result<()> {
     assert_eq!(Broker::connect(["127.0.0.1"]).insecure().open().unwrap_err().kind(), "invalid_config");
     Ok(())
 }
-
-#[test]
-fn cluster_port_is_still_recognized_and_has_no_users() -> Result<()> {
-    let site = Site::cluster();
-    let port =
-        || Broker::connect([site.server.cluster().expect("a node").status().members.remove(0).address]).insecure();
-    assert_eq!(port().open()?.cluster()?.status().members.len(), 3);
-    assert_eq!(port().user("shop", "open sesame").open().unwrap_err().kind(), "invalid_config");
-    Ok(())
-}

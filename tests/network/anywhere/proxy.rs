@@ -109,7 +109,7 @@ impl Proxy {
 
     fn respond(state: &Mutex<ProxyState>, server: &TcpStream, client: &TcpStream) -> std::io::Result<()> {
         /// The entry of API 0x4858, with versions 0 to 0, in the first response of a connection.
-        const NATIVE_API: &[u8] = b"HX\0\0\0\0";
+        const NATIVE_API: &[u8] = b"HX\0\0\0\x01";
         let mut is_first = true;
         loop {
             let mut frame = read_frame(server)?;

@@ -273,7 +273,7 @@ fn workers_of_several_handles_share_a_queue(site: &Site) -> Result<()> {
             scope.spawn(move || worker.run(handler))
         });
         let (workers, _stop) = (Vec::from_iter(workers), StopOnDrop(&stop));
-        #[cfg(feature = "kafka")]
+        #[cfg(feature = "cli")]
         wait_until("all workers to be listed", || listed_workers(&site.server) == ["a 4", "b 4", "c 4"]);
         send(site, values.iter().zip(0..).map(|(value, at)| Record::new(value).partition(at % 2)))?;
         wait_until("all jobs to be acked", || queues[1].metrics().expect("known").acked == 200);
@@ -296,7 +296,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 /// Returns the name and the concurrency of the workers that `headwater queues describe` shows, sorted.
-#[cfg(feature = "kafka")]
+#[cfg(feature = "cli")]
 fn listed_workers(broker: &Broker) -> Vec<String> {
     use headwater::client::{QueueCommand, QueueReply, QueueRequest};
     let reply = QueueRequest::Queue("mailers".into(), QueueCommand::Workers).run(broker);

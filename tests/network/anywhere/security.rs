@@ -38,10 +38,8 @@ fn acls_deny_every_operation_with_its_name() -> Result<()> {
     let listener = server.port().sasl(Sasl::scram()).allow_insecure().listen("127.0.0.1:0")?;
     let remote = Broker::connect([listener.addr().to_string()]).insecure().user("shop", PASSWORD).open()?;
     let topic = remote.topic("t").open()?;
-    assert_eq!(
-        (remote.topics().expect("known"), topic.config().expect("known").disk_priority == 7),
-        (vec![topic.name().clone()], false)
-    );
+    assert_eq!(remote.topics()?, [topic.name().clone()]);
+    assert_eq!(topic.config().expect_err("it needs DescribeConfigs").kind(), "denied");
     let (mut producer, mut atomic) = (topic.producer()?, AtomicBatch::new());
     atomic.produce(&mut producer, Record::new("v"))?;
     let denied = |error: Option<Error>| match error {

@@ -371,7 +371,9 @@ mod tests {
         let machine = Simulated::new(3);
         machine.create_dir(Path::new("/data")).and_then(|()| machine.sync_dir(Path::new("/"))).expect("made");
         let ids = ids(&machine);
-        let first_line = |fs: &Simulated| fs.read(Path::new("/data/producers")).expect("read")[..21].to_vec();
+        let checksums = |fs: &Simulated| {
+            String::from_utf8_lossy(&fs.read(Path::new("/data/producers")).expect("read")).matches("crc32 ").count()
+        };
         for number in 0..400 {
             ids.open(ORDERS, &(number % 300).to_string()).expect("opened");
             if number % 7 == 6 {
@@ -379,9 +381,9 @@ mod tests {
             }
             assert_eq!(read_file(&machine.crash(number), Path::new("/data")).expect("read"), ids.file.lock().table);
         }
-        assert_eq!(first_line(&machine), b"headwater producers 2");
+        assert!(checksums(&machine) > 1, "changes are appended");
         ids.close();
-        assert_eq!(first_line(&machine), b"headwater producers 1");
+        assert_eq!(checksums(&machine), 1, "a close folds the changes");
         assert_eq!(read_file(&machine, Path::new("/data")).expect("read"), ids.file.lock().table);
     }
 }

@@ -112,7 +112,7 @@ pub(crate) struct Entry {
     pub(crate) last_number: Option<u64>,
     /// The first offset of the producer's open transaction.
     ///
-    /// An older release tracks neither this field nor the next, so the verdict on a replicated batch must not depend on
+    /// A snapshot can lack this field and the next (F-45), so the verdict on a replicated batch must not depend on
     /// them.
     pub(crate) transaction_start: Option<Offset>,
     /// The epoch of the producer's last transaction marker, or of its last batch if that came later. `None` before its

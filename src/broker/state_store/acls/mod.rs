@@ -49,7 +49,6 @@ impl Acls {
     ///
     /// # Errors
     /// [`Error::Denied`] without `Describe` permission on the cluster.
-    /// [`Error::Unsupported`] in a client of a cluster port.
     #[doc(alias = "describeAcls")]
     pub fn list(&self) -> Result<Vec<Acl>> {
         self.caller.check(Operation::Describe, &Resource::CLUSTER)?;

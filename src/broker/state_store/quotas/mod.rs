@@ -47,7 +47,6 @@ impl Quotas {
     ///
     /// # Errors
     /// [`Error::Denied`] without `DescribeConfigs` permission on the cluster.
-    /// [`Error::Unsupported`] in a client of a cluster port.
     #[doc(alias = "describeClientQuotas")]
     pub fn list(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
         self.caller.check(Operation::DescribeConfigs, &Resource::CLUSTER)?;

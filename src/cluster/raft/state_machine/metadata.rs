@@ -54,7 +54,7 @@ impl ShardState {
         !self.assignment.lock().roster.profiles.is_empty()
     }
 
-    /// Returns the committed facts about the members, or `None` while one of them may run an earlier release.
+    /// Returns the committed facts about the members, or `None` before the first leader has committed any.
     pub(crate) fn facts(&self) -> Option<MemberFacts> {
         self.assignment.lock().facts.clone()
     }

@@ -147,7 +147,7 @@ pub(super) fn check_content(
     }
     check_message_size(topic, settings, batch.0.len())?;
     if batch.is_compressed() && batch.producer().is_some_and(|producer| producer.id >= NAMED_PRODUCER_ID_MIN) {
-        // The replicas of an older release would reject such a batch, and the others could accept it.
+        // Named producers, which have these IDs, never compress.
         let message = "producer IDs from 2^62 are reserved; use the ID from InitProducerId";
         return Err(ProduceError::of_all(error_code::INVALID_RECORD, message));
     }
