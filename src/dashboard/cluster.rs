@@ -13,6 +13,7 @@ use crate::common::types::PartitionId;
 use crate::monitoring::cluster::ClusterSnapshot;
 
 /// The broker's node, if it is one.
+#[derive(Debug)]
 pub(super) struct Cluster(Option<Weak<Node>>);
 
 impl Cluster {

@@ -25,7 +25,7 @@ mod queues;
 mod overview;
 
 use std::net::ToSocketAddrs;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;

@@ -5,6 +5,7 @@ use crate::broker::topic::handle::Topic;
 use crate::common::sorted::SortedMap;
 use crate::common::types::PartitionId;
 
+#[derive(Debug)]
 pub(super) struct Cluster;
 
 pub(super) type ClusterOverview = ();

@@ -11,7 +11,6 @@ use crate::broker::listener_stats::ClientSnapshot;
 use crate::broker::pipeline_status::PipelineStatus;
 use crate::common::error::Result;
 use crate::common::metrics::ListenerMetrics;
-use crate::common::sorted::SortedMap;
 use crate::common::types::Timestamp;
 use crate::dashboard::cluster::ClusterOverview;
 use crate::dashboard::history::{self, STEP};

@@ -5,7 +5,7 @@
 use std::io::{self, BufRead, ErrorKind, Read, Seek};
 
 use encoding_rs::{Decoder, DecoderResult};
-use memchr::{memchr_iter, memchr2, memmem};
+use memchr::{memchr_iter, memmem};
 
 use super::compression::{Bytes, Compression, binary_format, invalid, peek};
 use super::encoding::Encoding;
@@ -38,10 +38,6 @@ pub struct TextReader<'a> {
     failure: Option<String>,
     /// The numbers of LF and CR that have been decoded.
     line_ends: (usize, usize),
-    lines_returned: u64,
-    /// Whether the last line has ended with CR, which can be the start of a longer line end.
-    is_after_cr: bool,
-    has_empty_line: bool,
 }
 
 impl<'a> TextReader<'a> {
@@ -95,9 +91,6 @@ impl<'a> TextReader<'a> {
             is_finished: false,
             failure: None,
             line_ends: (0, 0),
-            lines_returned: 0,
-            is_after_cr: false,
-            has_empty_line: false,
         })
     }
 
@@ -114,47 +107,6 @@ impl<'a> TextReader<'a> {
     /// Returns the encoding of the file.
     pub fn encoding(&self) -> Encoding {
         self.encoding
-    }
-
-    /// Replaces `line` with the next line, without its LF, CRLF, CR or CR CR LF. Returns `false` at the end.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the text cannot be read, or the line is longer than `max_bytes`.
-    pub(crate) fn next_line(&mut self, line: &mut Vec<u8>, max_bytes: usize) -> io::Result<bool> {
-        line.clear();
-        // The rest of a line end is skipped only now, so that a line from a pipe does not wait for the next one.
-        if std::mem::take(&mut self.is_after_cr) && !self.skip(b'\n')? && self.skip(b'\r')? {
-            self.has_empty_line = !self.skip(b'\n')?;
-        }
-        if std::mem::take(&mut self.has_empty_line) {
-            (self.is_after_cr, self.lines_returned) = (true, self.lines_returned + 1);
-            return Ok(true);
-        }
-        loop {
-            let number = self.lines_returned + 1;
-            let text = self.fill_buf()?;
-            let length = memchr2(b'\n', b'\r', text).unwrap_or(text.len());
-            if line.len() + length > max_bytes {
-                return Err(invalid(format!("line {number} is longer than the limit of {max_bytes} bytes")));
-            }
-            line.extend_from_slice(&text[..length]);
-            let (line_end, is_file_end) = (text.get(length).copied(), text.is_empty());
-            self.consume(length + usize::from(line_end.is_some()));
-            if is_file_end && line.is_empty() {
-                return Ok(false);
-            }
-            if is_file_end || line_end.is_some() {
-                (self.is_after_cr, self.lines_returned) = (line_end == Some(b'\r'), number);
-                return Ok(true);
-            }
-        }
-    }
-
-    fn skip(&mut self, byte: u8) -> io::Result<bool> {
-        let is_next = self.fill_buf()?.first() == Some(&byte);
-        self.consume(is_next.into());
-        Ok(is_next)
     }
 
     /// Decodes the next chunk. Requires that all text has been consumed.
@@ -419,16 +371,5 @@ mod tests {
         let padded = [&b"a,b\n"[..], &vec![0; 2 * PADDING_BYTES_MAX]].concat();
         assert_eq!(read(&padded).unwrap(), "a,b\n");
         assert!(read(&[&padded[..], b"c"].concat()).unwrap_err().contains("NUL"));
-    }
-
-    #[test]
-    fn lines_end_in_every_way() {
-        let mut reader = TextReader::new(&b"a\nb\r\nc\rd\r\r\ne\r\rf\n\ntoo long"[..], None).unwrap();
-        let mut line = Vec::new();
-        for expected in ["a", "b", "c", "d", "e", "", "f", ""] {
-            assert!(reader.next_line(&mut line, 4).unwrap());
-            assert_eq!(line, expected.as_bytes());
-        }
-        assert!(reader.next_line(&mut line, 4).unwrap_err().to_string().starts_with("line 9 is longer"));
     }
 }

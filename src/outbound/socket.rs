@@ -69,10 +69,6 @@ impl PolledSocket {
     pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.inner.peer_addr()
     }
-
-    pub(super) fn into_inner(self) -> TcpStream {
-        self.inner
-    }
 }
 
 impl<S: AsFd + Read> Read for PolledSocket<S> {

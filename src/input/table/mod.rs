@@ -52,6 +52,7 @@ pub use layout::Layout;
 pub use options::{ColumnType, DecimalMark, NO_DELIMITER, Quote, TableOptions, parse_delimiter};
 pub use plan::{Cells, Plan, Row};
 pub use source::Source;
-pub use split::{Dialect, MAX_COLUMNS, MAX_ROW_BYTES, RawRow, split_row};
+pub(crate) use split::split_row;
+pub use split::{Dialect, MAX_COLUMNS, MAX_ROW_BYTES, RawRow};
 #[cfg(feature = "cli")]
 pub use workbook::{ReadSeek, is_workbook};

@@ -122,19 +122,10 @@ impl Client {
     ///
     /// With the classic protocol, a heartbeat that joins the group blocks until the rebalance is over.
     ///
-    /// If the coordinator no longer knows the member, the assignment is empty and the next heartbeat rejoins the group.
+    /// If the coordinator no longer knows the member, the result is [`Beat::Lost`], and the next heartbeat rejoins the group.
     ///
     /// # Errors
     /// [`ClientError`].
-    pub(crate) fn beat(&mut self, member: &mut Member) -> Result<Option<Vec<TopicPartition>>, ClientError> {
-        Ok(match self.heartbeat(member)? {
-            Beat::Unchanged => None,
-            Beat::Assigned(partitions) => Some(partitions),
-            Beat::Joining | Beat::Lost => Some(Vec::new()),
-        })
-    }
-
-    /// Sends a heartbeat like [`beat`](Self::beat), but tells a revocation from the loss of the membership.
     pub(crate) fn heartbeat(&mut self, member: &mut Member) -> Result<Beat, ClientError> {
         use error_code::{GROUP_ID_NOT_FOUND, INCONSISTENT_GROUP_PROTOCOL, UNSUPPORTED_VERSION};
         if member.classic.is_none() {
