@@ -24,6 +24,8 @@ mod golden;
 mod producers;
 #[path = "compat/queues.rs"]
 mod queues;
+#[path = "compat/migration.rs"]
+mod migration;
 #[path = "compat/wal.rs"]
 mod wal;
 

@@ -331,7 +331,7 @@ impl BrokerBuilder {
     /// let builder = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0);
     /// let broker = builder.create_topics_on_demand(TopicConfig::default()).max_topics(1).open()?;
     /// broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
-    /// assert_eq!(broker.topic("orders").open()?.config().partitions, 1);
+    /// assert_eq!(broker.topic("orders").open()?.config()?.partitions, 1);
     ///
     /// let second = broker.consumer("billing", Start::Earliest).topics(["ordres"]).build();
     /// assert_eq!(second.unwrap_err().kind(), "too_many_topics");

@@ -229,7 +229,7 @@ impl Broker {
     /// let large = vec![0; 100_000];
     /// producer.produce(Record::new(&large))?; // exceeds the quota, so later sends are throttled
     /// let refused = producer.produce(Record::new(&large)).unwrap_err();
-    /// assert!(matches!(*refused, Error::Throttled { .. }));
+    /// assert!(matches!(refused, Error::Throttled { .. }));
     /// # Ok(())
     /// # }
     /// ```
@@ -493,7 +493,7 @@ impl Broker {
     }
 
     /// Overrides some settings of `group`.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "listener"))]
     pub(crate) fn set_group_config(&self, group: &str, settings: &[(&str, &str)]) {
         use crate::common::config::resource::ResourceConfig;
         let find = |name: &str| GroupConfig::setting(name).expect("a group setting");

@@ -27,7 +27,7 @@ use crate::common::types::PartitionId;
 /// - **A node is slow.** Only sends to the shards that it leads are delayed. Shut it down if it stays slow.
 /// - **Two nodes cannot reach each other.** They send their requests through a third node, and raise an alert.
 /// - **A node reaches the others, but they cannot reach it.** After about 8 s, other nodes take over its partitions,
-///   queues and pipelines. Its group consumers get [`Error::Timeout`]. Check the firewall and the advertised address.
+///   queues and pipelines. Its group consumers get [`Error::Timeout`](crate::Error::Timeout). Check the firewall and the advertised address.
 /// - **A node runs out of file descriptors or address space.** It waits and retries as with a full disk, and reports
 ///   `is_short_of_space`. Close other files or raise the limit. No restart is needed.
 /// - **A write or fsync fails.** The node stops participating, and others take over, including its consumers'
@@ -35,7 +35,7 @@ use crate::common::types::PartitionId;
 /// - **A clock is wrong by more than 30 s.** The node raises an alert, and the cluster is `degraded`. Records, tombstones and
 ///   offsets expire only by the clocks of a majority. The node's producers and queues use that time too. Records from
 ///   another process carry their sender's time.
-/// - **The directory `cluster/` is missing.** Opening fails with [`Error::NotADataDirectory`]. Start the node with an
+/// - **The directory `cluster/` is missing.** Opening fails with [`Error::NotADataDirectory`](crate::Error::NotADataDirectory). Start the node with an
 ///   empty directory and the same name.
 ///
 /// # Full disks
@@ -44,7 +44,7 @@ use crate::common::types::PartitionId;
 /// over its leadership, its Kafka clients and, after 5 s, its queues and pipelines. It takes back those that no other
 /// node has taken 5 s later, and offers them again each minute; a worker reopens its queue by itself. Its group
 /// consumers keep their partitions, and get no new records. Sends through it succeed, except that idempotent producers
-/// get [`Error::Timeout`] and can safely resend.
+/// get [`Error::Timeout`](crate::Error::Timeout) and can safely resend.
 ///
 /// Deleting a topic, deleting records, retention and a change to a shorter retention all free a full node, even if
 /// every node is full. The cluster then resumes by itself.

@@ -1,5 +1,5 @@
-//! Record types: [`Record`] for producers and [`RecordView`] for consumers. A rejected record is returned in a
-//! [`SendError`] on submission, or in a `DeliveryError` if the send fails later.
+//! Record types: [`Record`] for producers and [`RecordView`] for consumers. A `DeliveryError` returns a record whose send
+//! has failed after it was accepted.
 
 use std::fmt;
 

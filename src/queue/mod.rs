@@ -173,7 +173,7 @@ pub(crate) const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// `ack_with` needs `Write` on the topics that it appends to. Creating the dead-letter topic needs `Create`, and raising its
 /// size limit for a large job needs `AlterConfigs`. If either is denied after `build`, failed jobs stay in the queue, which
-/// raises [`Alert::QueueProblem`].
+/// raises [`Alert::QueueProblem`](crate::Alert::QueueProblem).
 ///
 /// # In a cluster
 ///
@@ -211,7 +211,7 @@ pub(crate) const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// | The client closes its broker | The jobs that it holds are released, and their deliveries do not count |
 /// | The client dies, or the connection of its heartbeats breaks | Its jobs are delivered again as after a crash: within about a second, or after 15 s of silence. If it was the queue's last worker in a cluster, the next one opens the queue as after a takeover |
 /// | A job keeps crashing its worker | After a second crash, the interrupted jobs run one by one, and that `Broker::connect` gets no other job of the queue, for at most one visibility timeout. Other queues and processes do not wait, so a job that crashes the broker also interrupts theirs |
-/// | The broker restarts, or the queue moves to another node | The handle raises [`Alert::QueueProblem`], opens a new session, and keeps its jobs as [on a node](#in-a-cluster). A standalone broker reserves none if its own process opens the queue before any remote worker has connected. Settling a job that another worker has got, other than with an ack, fails with [`Error::DeliveryExpired`] |
+/// | The broker restarts, or the queue moves to another node | The handle raises [`Alert::QueueProblem`](crate::Alert::QueueProblem), opens a new session, and keeps its jobs as [on a node](#in-a-cluster). A standalone broker reserves none if its own process opens the queue before any remote worker has connected. Settling a job that another worker has got, other than with an ack, fails with [`Error::DeliveryExpired`] |
 /// | The broker does not respond | The handle raises that alert. Calls fail with [`Error::Timeout`] after the request timeout, even a `take` with a shorter one. An ack that has timed out may have taken effect. A worker keeps trying |
 /// | An application opens the queue on another node | The queue moves there, unless the application on any node already uses it |
 ///

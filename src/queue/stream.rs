@@ -31,7 +31,7 @@ use crate::queue::idle_taker::Wake;
 ///
 /// let mailers = broker.queue("mailers").topic("orders").build_async().await?;
 /// mailers.stream().take(2).try_for_each_concurrent(8, |job| job.ack_async()).await?;
-/// assert_eq!(mailers.metrics().acked, 2);
+/// assert_eq!(mailers.metrics()?.acked, 2);
 /// # Ok(())
 /// # }
 /// ```

@@ -211,7 +211,7 @@ fn owner_without_a_quorum_does_not_call_its_queue_empty() -> Result<()> {
     drop(nodes);
     std::thread::sleep(Duration::from_secs(2)); // longer than the lease
     assert_eq!(queue.take(Duration::ZERO).map(drop).map_err(|error| error.kind()), Err("timeout"));
-    assert!(queue.metrics().expect("known").unfinished() > 0);
+    assert_eq!(queue.metrics().map_err(|error| error.kind()), Err("timeout"));
     Ok(())
 }
 

@@ -396,7 +396,9 @@ fn power_cut_during_repair_leaves_old_or_new_segment() {
     let mut are_repaired = Vec::new();
     for image in images {
         three.disks[2] = image;
-        three.open(2, with_short_timeout);
+        three.open(2, |cluster| cluster.request_timeout(Duration::from_millis(50)));
+        // This recovers the partition, and then fails for lack of a quorum.
+        drop(three.orders(2).offsets(0));
         three.close(2);
         let before = three.stored(2, 0).len() as u64;
         assert!([HIT, RECORDS].contains(&before), "{before} records are left");

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use headwater::fs::Simulated;
+use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
 use headwater::{Broker, Offset, OwnedRecord, Record, Start, Timestamp, TopicName, TopicPartition};
 use tempfile::TempDir;
@@ -122,6 +122,19 @@ impl Directory {
             create(&this.path().join(path.strip_prefix(dir).expect("within")), &disk.read_file(&path).expect("a file"));
         }
         this
+    }
+
+    /// Returns a simulated disk that durably has a copy of this directory at `dir`.
+    pub(crate) fn to_simulated(&self, dir: &Path) -> Simulated {
+        let disk = Simulated::new(0);
+        for (path, bytes) in files(&self.path()) {
+            let path = dir.join(path.strip_prefix(self.path()).expect("within"));
+            disk.create_dir(path.parent().expect("within a directory")).expect("created");
+            let file = disk.create(&path).expect("created");
+            file.write_at(&bytes, 0).and_then(|()| file.sync_data()).expect("written");
+            path.ancestors().skip(1).try_for_each(|parent| disk.sync_dir(parent)).expect("fsynced");
+        }
+        disk
     }
 
     /// Returns a copy of the golden directory, with the version 2 offsets topic that release 0.2 wrote to it.

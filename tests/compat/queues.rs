@@ -11,7 +11,7 @@ use headwater::{Backoff, Broker, JobAction, JobOptions, JobState, Queue, Record,
 use crate::golden::{Directory, NOW};
 
 const HOUR: Duration = Duration::from_secs(3600);
-const IDS: [&str; 7] = ["acked", "dead", "retried", "running", "ready", "urgent", "tomorrow"];
+pub(crate) const IDS: [&str; 7] = ["acked", "dead", "retried", "running", "ready", "urgent", "tomorrow"];
 
 fn open(dir: &Path, clock: &Clock) -> headwater::Result<(Broker, Topic, Queue)> {
     let broker = Broker::builder().data_dir(dir).clock(clock.clone()).open()?;

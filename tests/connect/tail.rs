@@ -671,13 +671,14 @@ fn csv_rows_keep_their_types_after_a_restart() {
     logs.caught_up(&logs.start_with_dead_letters(source()));
     let rows = [
         r#"{"id":2,"zip":"80202","price":5.25,"note":"two\r\nlines"}"#,
+        r#"{"id":"x","zip":"1","price":1,"note":"b"}"#,
         r#"{"id":5,"zip":"10001","price":7,"note":null}"#,
         r#"{"n":1,"ok":true}"#,
         r#"{"n":2,"ok":false}"#,
     ];
     assert_eq!(logs.lines()[1..], rows);
     let dead: Vec<_> = records(&logs.broker, "dead").into_iter().map(|record| record.value.unwrap().to_vec()).collect();
-    assert_eq!(dead, [&b"x;1;1;b"[..], b"3;1", b"4;1;1;\xeb"]);
+    assert_eq!(dead, [&b"3;1"[..], b"4;1;1;\xeb"]);
 }
 
 #[test]

@@ -502,7 +502,7 @@ fn async_take_and_ack_wake_on_time() {
     let queue = broker.queue("q").topic("orders").build().expect("a queue");
     let sender = thread::spawn({
         let orders = orders.clone();
-        move || unsynced_producer(&orders).produce(Record::new(b"v0")).map(drop).map_err(Error::from)
+        move || unsynced_producer(&orders).produce(Record::new(b"v0")).map(drop)
     });
     block_on(async {
         let job = queue.take_async().await.expect("a take");

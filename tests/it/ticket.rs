@@ -282,6 +282,6 @@ fn send_errors_convert_to_crate_error() {
     fs.cut_power();
     fs.fail(Fault::forever(FaultKind::Eio));
     let mut producer = topic.producer().expect("a producer");
-    assert!(headwater::Error::from(producer.produce(Record::new("v3")).expect_err("no power")).is_partition_failed());
+    assert!(producer.produce(Record::new("v3")).expect_err("no power").is_partition_failed());
     assert!(send(&topic).expect_err("the partition failed").is_partition_failed());
 }

@@ -542,7 +542,7 @@ fn failed_delete_leaves_topic_intact_or_deleted() {
             let refusal = broker.delete_topic("t").expect_err("injected I/O error");
             assert!(matches!(refusal, Error::Io { .. }), "{refusal}");
             fs.heal();
-            let sent = topic.producer().and_then(|mut producer| Ok(producer.produce(Record::new("v1"))?));
+            let sent = topic.producer().and_then(|mut producer| producer.produce(Record::new("v1")));
             let found =
                 |fs: &headwater::fs::Simulated| open_on(fs).topic("t").open().map(|topic| (topic.id(), values(&topic)));
             for fs in [fs.crash(0), fs.crash(1), fs.kill()] {

@@ -13,7 +13,7 @@ use headwater::{
 
 use crate::process::{PATIENCE, until_idle};
 use crate::table::Expect::{Fails, MayFail, Works};
-use crate::table::{Level, Value, check, row};
+use crate::table::{Value, check, row};
 use crate::workload::{Mode, Site, node, node_address, send_and_read};
 
 fn client(address: impl ToString) -> ClusterClientBuilder {

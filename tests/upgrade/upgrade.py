@@ -1,4 +1,6 @@
-"""Writes with a release and reads with this tree, alone and in a rolling upgrade.
+"""Writes with a release and reads with this tree, alone and in a cluster.
+
+A cluster of the previous release is upgraded node by node, and an older one with a full stop.
 
 upgrade.py VERSION DIRECTORY_OF_ITS_PROGRAMS CURRENT_PROGRAM
 """
@@ -12,13 +14,13 @@ import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
     AcknowledgeType,
     Consumer,
     KafkaError,
-    KafkaException,
     Producer,
     ShareConsumer,
     TopicPartition,
@@ -32,6 +34,7 @@ NUMBER = tuple(map(int, VERSION.split(".")))
 DEFAULT_REPLICAS = 3 if NUMBER >= (0, 1, 2) else 5
 # The first release has no share groups, and lacks some topic settings.
 IS_FIRST = VERSION == "0.1.0"
+IS_PREVIOUS = VERSION == (Path(__file__).parent / "releases").read_text().split()[-2]
 TOPICS = {
     "plain": {"segment.bytes": "65536"},
     "compacted": {"cleanup.policy": "compact", "segment.bytes": "65536"},
@@ -77,8 +80,6 @@ class Workload:
         self.settings = {"bootstrap.servers": ",".join(addresses), "log_level": 0}
         self.expected = {topic: [] for topic in TOPICS}
         self.committed = 0
-        # While a cluster has a node of the first release, it stores no members, so a new coordinator does not know them.
-        self.forgets_members = False
         admin = AdminClient(self.settings)
         # Up to 0.1.4, a node that has just started can name no controller, and librdkafka then does not ask again.
         until("a controller", lambda: admin.list_topics(timeout=PATIENCE).controller_id >= 0)
@@ -110,13 +111,8 @@ class Workload:
         member.subscribe(["plain"])
         record = member.poll(PATIENCE)
         assert record.offset() == self.committed, f"the group resumed at {record.offset()}, not {self.committed}"
-        try:
-            member.commit(record, asynchronous=False)
-            self.committed += 1
-        except KafkaException as refusal:
-            # The next member then has to get the same record.
-            if not (self.forgets_members and refusal.args[0].code() == KafkaError.UNKNOWN_MEMBER_ID):
-                raise
+        member.commit(record, asynchronous=False)
+        self.committed += 1
         member.close()
 
     def check(self):
@@ -293,7 +289,7 @@ def nodes_of(address):
 
 def check_versions(address, upgraded):
     current = subprocess.run([CURRENT, "--version"], capture_output=True, text=True, check=True).stdout.split()[1]
-    expected = {f"n{at}": current if at < upgraded else VERSION for at in range(3)}
+    expected = {f"n{at}": current if at in upgraded else VERSION for at in range(3)}
     until(f"the versions {expected}", lambda: {it["name"]: it["version"] for it in nodes_of(address)} == expected)
 
 
@@ -302,61 +298,35 @@ def is_in_sync(address, count=3):
     return len(nodes) == count and all(node["state"] == "up" and node["in_sync"] == node["replicas"] for node in nodes)
 
 
-def check_new_setting(address, is_upgraded):
-    # A node of the first release would reject this setting while the new ones apply it.
-    command = ["topics", "create", "limited", "--set", "max.compaction.lag.ms=60000", "--broker", address]
-    created = subprocess.run([CURRENT, *command], capture_output=True, text=True, check=False)
-    assert created.returncode == 0 if is_upgraded else "upgrade all nodes" in created.stderr, created
+def run(*command):
+    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=2 * PATIENCE)
 
 
-def check_steering(address, is_supported):
-    # A node before 0.1.3 could not read the state that steering writes. Unlike a pause, this disturbs no consumer.
-    def is_as_expected():
-        command = [CURRENT, "queues", "resume", "sharers", "--broker", address]
-        resumed = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert is_supported or resumed.returncode != 0, resumed
-        return resumed.returncode == 0 if is_supported else "upgrade every node" in resumed.stderr
-
-    until("steering to work" if is_supported else "steering to be refused", is_as_expected)
+def check_steering(program, address):
+    # Unlike a pause, this disturbs no consumer.
+    until("steering", lambda: run(program, "queues", "resume", "sharers", "--broker", address).returncode == 0)
 
 
-def check_released_backup(settings, seed, root, nodes):
-    """Checks that the release's tool fails on queues that it would copy wrongly, and that only it raises an alert."""
+def check_refused_node(address):
+    """Checks that an upgraded node names the release of the node n2, and says what to do."""
 
-    def backup(program, name):
-        command = [program, "backup", "--cluster", seed, "--cluster-insecure", f"{root}/{name}"]
-        return subprocess.run(command, capture_output=True, text=True, check=False)
+    def is_named():
+        health = run(CURRENT, "cluster", "health", "--broker", address)
+        said = health.stdout + health.stderr
+        return f"node n2 runs Headwater {'0.1.1' if IS_FIRST else VERSION}" in said and "upgrade that node" in said
 
-    printed = []
-    for node in nodes:
-        threading.Thread(target=printed.extend, args=[node.stdout], daemon=True).start()
+    until("the refusal of the old node", is_named)
 
-    def has_alert():
-        return any("upgrade the tool" in line for line in printed)
 
-    done = backup(CURRENT, "by-current")
-    assert done.returncode == 0, done
-    verify(f"{root}/by-current")
-    assert not has_alert()
-    done = backup(RELEASED, "by-release")
-    # The share group has stored the outcomes of its jobs, which 0.1.4 is the first to know.
-    if NUMBER >= (0, 1, 4):
-        assert done.returncode == 0, done
-        verify(f"{root}/by-release")
-        return
-    assert done.returncode != 0 and "newer release" in done.stderr, done
-    until("the alert about the tool", has_alert)
-    if NUMBER >= (0, 1, 3):
-        return
-    with share_consumer(settings, "spread", "plain") as consumer:
-
-        def is_refused():
-            consumer.poll(0.5)
-            return "0.1.3 or later" in backup(RELEASED, f"refused-{time.monotonic()}").stderr
-
-        until("the backup to be refused", is_refused)
-    done = backup(CURRENT, "current")
-    assert done.returncode == 0, done
+def check_released_backup(seed, root):
+    """Checks that only the tool of the previous release can still copy the upgraded cluster."""
+    for program, name in ((CURRENT, "by-current"), (RELEASED, "by-release")):
+        done = run(program, "backup", "--cluster", seed, "--cluster-insecure", f"{root}/{name}")
+        if program == CURRENT or IS_PREVIOUS:
+            assert done.returncode == 0, done
+            verify(f"{root}/{name}")
+        else:
+            assert done.returncode != 0 and "upgrade the tool" in done.stderr, done
 
 
 def is_placed(address, replicas):
@@ -385,25 +355,38 @@ def upgrade_cluster():
         workload = Workload(clients)
         workload.write()
         sharers = None if IS_FIRST else ShareGroup(workload.settings)
-        with sharers.in_use() if sharers else contextlib.nullcontext(lambda: None) as catch_up:
-            catch_up()
-            for at in range(3):
-                stop(nodes[at])
-                nodes[at] = start(CURRENT, at)
-                settle()
-                workload.forgets_members = IS_FIRST and at < 2
-                workload.write()
-                workload.check()
+        if IS_PREVIOUS:
+            with sharers.in_use() as catch_up:
                 catch_up()
-                settle()
-                check_versions(clients[at], upgraded=at + 1)
-                if IS_FIRST:
-                    check_new_setting(clients[at], is_upgraded=at == 2)
-                else:
-                    check_steering(clients[at], is_supported=at == 2 or NUMBER >= (0, 1, 3))
-        if NUMBER >= (0, 1, 2):
+                for at in range(3):
+                    stop(nodes[at])
+                    nodes[at] = start(CURRENT, at)
+                    settle()
+                    workload.write()
+                    workload.check()
+                    catch_up()
+                    settle()
+                    check_versions(clients[at], upgraded=range(at + 1))
+                    for program in (CURRENT, RELEASED):
+                        for address in clients:
+                            check_steering(program, address)
+        else:
+            if sharers:
+                sharers.leave_half_worked()
+            for node in nodes:
+                stop(node)
+            # One node is left on the release at first.
+            nodes = [start(CURRENT, 0), start(CURRENT, 1), start(RELEASED, 2)]
+            check_refused_node(clients[0])
+            nodes[2].kill()
+            nodes[2].wait()
+            nodes[2] = start(CURRENT, 2)
+            settle()
+            check_versions(clients[0], upgraded=range(3))
+            workload.check()
             workload.write()
-            check_released_backup(workload.settings, peers[0], root, nodes)
+        if NUMBER >= (0, 1, 2):
+            check_released_backup(peers[0], root)
         if sharers:
             sharers.check_job_options(clients[0])
         # The upgraded cluster splits its shards for new nodes, and keeps its release's replication factor.
@@ -424,5 +407,5 @@ print(f"{VERSION}: a directory that was closed opens whole")
 upgrade_directory(kills=True)
 print(f"{VERSION}: a directory whose broker was killed opens whole")
 upgrade_cluster()
-print(f"{VERSION}: a cluster is upgraded node by node, and grows")
+print(f"{VERSION}: a cluster is upgraded {'node by node' if IS_PREVIOUS else 'with a full stop'}, and grows")
 print("3 passed, 0 failed")

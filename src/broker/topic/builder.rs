@@ -25,7 +25,7 @@ use crate::common::types::TopicName;
 /// # fn main() -> headwater::Result<()> {
 /// let broker = Broker::in_memory()?;
 /// let orders = broker.topic("orders").partitions(4).create()?;
-/// assert_eq!(broker.topic("orders").partitions(9).open_or_create()?.config().partitions, 4);
+/// assert_eq!(broker.topic("orders").partitions(9).open_or_create()?.config()?.partitions, 4);
 /// assert_eq!(broker.topic("ordres").open().unwrap_err().kind(), "unknown_topic");
 /// assert_eq!(broker.topic("or/ders").create().unwrap_err().kind(), "invalid_name");
 /// # Ok(())

@@ -65,7 +65,6 @@ pub struct RecordMetadata {
 /// let too_large = vec![0; 4096];
 /// let refused = producer.produce(Record::new(&too_large)).unwrap_err();
 /// assert_eq!(refused.kind(), "record_too_large");
-/// assert_eq!(refused.into_inner().value_bytes(), Some(&too_large[..])); // the record comes back
 /// # Ok(())
 /// # }
 /// ```

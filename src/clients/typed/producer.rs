@@ -138,7 +138,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     }
 
     /// Sets whether the producer decodes every value before it sends it, or none. A value that cannot be read back fails with
-    /// [`Error::Codec`].
+    /// [`Error::Codec`](crate::Error::Codec).
     ///
     /// By default, the producer runs [`Codec::check`], which `Json` and `Postcard` implement. A release build checks
     /// the first value, and each that is sent alone and waits for an fsync. A debug build checks all of them.
@@ -151,7 +151,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     /// Encodes and sends one value, and blocks until it is as durable as the producer's acks require.
     ///
     /// # Errors
-    /// Returns [`Error::Codec`] if the value cannot be encoded, and the errors of [`Producer::produce`].
+    /// Returns [`Error::Codec`](crate::Error::Codec) if the value cannot be encoded, and the errors of [`Producer::produce`].
     pub fn send<'a>(&mut self, record: impl Into<TypedRecord<'a, T>>) -> Result<RecordMetadata>
     where
         T: 'a,
@@ -170,7 +170,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     }
 
     /// Encodes a value, adds it to the current batch and returns a [`SendFuture`] without waiting for the
-    /// acknowledgement; see [`Producer::send_nowait`].
+    /// acknowledgement; see [`Producer::produce_nowait`].
     ///
     /// # Errors
     /// Returns the errors of [`send`](Self::send) if the record is rejected immediately. The future reports later
@@ -207,7 +207,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     /// ```
     ///
     /// # Errors
-    /// [`SendBatchError`] lists the values that were appended and gives the error for the rest. After [`Error::Codec`],
+    /// [`SendBatchError`] lists the values that were appended and gives the error for the rest. After [`Error::Codec`](crate::Error::Codec),
     /// none was appended.
     pub fn send_batch<'a, R: Into<TypedRecord<'a, T>>>(
         &mut self,
@@ -369,7 +369,7 @@ impl AtomicBatch {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Codec`] if the value cannot be encoded, and the causes that [`push`](Self::push) lists.
+    /// [`Error::Codec`](crate::Error::Codec) if the value cannot be encoded, and the causes that [`produce`](Self::produce) lists.
     pub fn produce_typed<'a, T: 'a, C: Codec<T>>(
         &mut self,
         producer: &mut TypedProducer<T, C>,

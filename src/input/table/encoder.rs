@@ -11,7 +11,7 @@ use crate::input::error::InputError;
 
 /// An encoder of rows as JSON objects that needs no pass over the whole file.
 ///
-/// A column with a declared type has that type. So has one with a [guessed](Self::guess) type, but a cell that does not fit
+/// A column with a declared type has that type. So has one with a guessed type, but a cell that does not fit
 /// the guess stays text. In the others each cell has its own: a number if it has no leading zero and cannot be a code, a
 /// boolean, or else text. The decimal mark is the point unless the options set it.
 #[derive(Clone, Debug)]

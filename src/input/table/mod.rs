@@ -2,7 +2,7 @@
 //!
 //! A table is read twice, in constant memory. [`Plan::scan`] detects the [`Layout`] from the first rows, validates
 //! every row, and gives each column one type. [`Plan::read`] then yields the rows. A file that is still growing has no
-//! first pass: its reader combines [`Layout::detect`], [`split_row`] and [`RowEncoder`].
+//! first pass: its reader combines `Layout::detect`, `split_row` and [`RowEncoder`].
 //!
 //! Whatever is left out or reinterpreted is listed in [`Plan::notes`]. An ambiguity that the file does not resolve is
 //! an error that names the option to pass.

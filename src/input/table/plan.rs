@@ -125,7 +125,7 @@ impl Plan {
     ///
     /// Fails if the source fails, if a row is malformed or over a limit, if the header, the decimal mark or a row of
     /// totals is ambiguous, or if `options` do not fit the table.
-    pub(crate) fn scan(source: &Source<'_>, options: &TableOptions) -> Result<Self, InputError> {
+    pub fn scan(source: &Source<'_>, options: &TableOptions) -> Result<Self, InputError> {
         Self::scan_with(source, options, &mut |_| {})
     }
 

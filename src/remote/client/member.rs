@@ -22,7 +22,7 @@ const REBALANCE_MS: i32 = 60_000;
 /// The member epoch that tells the coordinator that the member is leaving.
 const LEAVES: i32 = -1;
 
-/// The state of one consumer group member. The caller must send a [heartbeat](Client::beat) at every
+/// The state of one consumer group member. The caller must send a heartbeat at every
 /// [interval](Self::interval).
 #[derive(Clone, Debug)]
 pub struct Member {

@@ -229,6 +229,7 @@ fn file_that_cannot_be_read_goes_to_the_dead_letters_once_it_is_rotated() {
     logs.rename("app.log", "app.log.1");
     logs.append("app.log", "id,street\n2,b\n");
     crate::support::until("the dead letter", || logs.broker.topic("logs.dead").open().is_ok());
+    crate::support::until("the restart", || pipeline.status().state != headwater::connect::PipelineState::Failed);
     assert_eq!(logs.caught_up(&pipeline), [r#"{"id":2,"street":"b"}"#]);
     assert_eq!(records(&logs.broker, "logs.dead")[0].value.as_deref(), Some(&content[..]));
 }

@@ -64,7 +64,7 @@ fn status_names_the_file_that_is_behind() {
     let logs = Logs::new();
     logs.append("a.csv", "id,total\n1,2\n");
     logs.append("b.csv", "id,total\n1,2\n");
-    let pipeline = logs.start_with_stop(logs.source("*.csv").format(TailFormat::Csv));
+    let pipeline = logs.start_with_stop(logs.source("*.csv").format(TailFormat::Csv).column_type("total", "number"));
     logs.caught_up(&pipeline);
     logs.append("a.csv", "2,abc\n3,4\n");
     until("the lag", || pipeline.status().lag_bytes == Some(10));
@@ -80,8 +80,7 @@ fn later_phone_number_does_not_lose_its_plus() {
     let pipeline = logs.start_with_dead_letters(logs.source("a.csv").format(TailFormat::Csv));
     logs.caught_up(&pipeline);
     logs.append("a.csv", "b,+4930123\n");
-    assert_eq!(logs.caught_up(&pipeline).len(), 1);
-    assert_eq!(values(&logs.broker, "dead"), ["b,+4930123"]);
+    assert_eq!(logs.caught_up(&pipeline)[1..], [r#"{"name":"b","phone":"+4930123"}"#]);
 }
 
 #[test]

@@ -372,7 +372,7 @@ mod tests {
         machine.create_dir(Path::new("/data")).and_then(|()| machine.sync_dir(Path::new("/"))).expect("made");
         let ids = ids(&machine);
         let checksums = |fs: &Simulated| {
-            String::from_utf8_lossy(&fs.read(Path::new("/data/producers")).expect("read")).matches("crc32 ").count()
+            String::from_utf8_lossy(&fs.read(Path::new("/data/producers")).expect("read")).matches("crc32").count()
         };
         for number in 0..400 {
             ids.open(ORDERS, &(number % 300).to_string()).expect("opened");

@@ -113,7 +113,7 @@ impl SendOutcome {
 /// assert_eq!(orders.offsets(0)?, 0..3);
 ///
 /// let refused = loader.produce(3, Record::new("late")).unwrap_err(); // fenced by the newer instance
-/// assert!(matches!(*refused, Error::ProducerFenced { epoch: 0, current: 1, .. }));
+/// assert!(matches!(refused, Error::ProducerFenced { epoch: 0, current: 1, .. }));
 /// # Ok(())
 /// # }
 /// ```

@@ -1,6 +1,6 @@
 //! Drives the engine on the caller's thread, for an idempotent or transactional producer that delivers at least once.
 //!
-//! The producer works only within [`Producer::produce`], with the caller's client. It can thus outlive a client, and send its
+//! The producer works only within [`Producer::send`], with the caller's client. It can thus outlive a client, and send its
 //! unacknowledged batches again after an outage of any length without duplicating them.
 
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ use crate::wire::protocol::error_code;
 /// `socket.request.max.bytes` closes the connection without an error code if a request exceeds 100 MiB.
 pub(crate) const BATCH_BYTES_MAX: usize = 98 << 20;
 
-/// The point at which [`Producer::produce`] returns.
+/// The point at which [`Producer::send`] returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Until {
     /// Every batch is at least in flight.
