@@ -285,10 +285,13 @@ impl Broker {
     /// underscores.
     ///
     /// # Errors
-    /// [`Error::Timeout`] if a remote broker does not respond.
+    /// [`Error::Closed`], or [`Error::Timeout`] if a remote broker does not respond, or a node has had no quorum since its start.
     pub fn topics(&self) -> Result<Vec<TopicName>> {
-        self.registry.context().knowledge.wait_for(ShardKey::METADATA, Freshness::Stale)?;
-        self.registry.refresh(None).map(|()| self.known_topics())
+        let context = self.registry.context();
+        context.check_open()?;
+        context.knowledge.wait_for(ShardKey::METADATA, Freshness::Stale)?;
+        let refreshed = self.registry.refresh(None);
+        context.check_open().and(refreshed).map(|()| self.known_topics())
     }
 
     /// Returns the names of [`topics`](Self::topics) that this broker has seen so far, without asking another.

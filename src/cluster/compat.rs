@@ -35,6 +35,15 @@ pub(crate) fn outdated_node(name: &str, level: u32) -> String {
     )
 }
 
+/// Says what to do about the node `name` of the previous release, which wants to join a cluster that has no such member.
+pub(crate) fn joining_too_late(name: &str) -> String {
+    format!(
+        "node {name} runs Headwater {PREVIOUS_RELEASE}, and cannot join, because the cluster has been upgraded and may have data that \
+         it cannot read; start it with release {}",
+        env!("CARGO_PKG_VERSION")
+    )
+}
+
 /// What a node knows about the members' feature levels. It asks them once per second.
 #[derive(Debug)]
 pub(crate) struct FeatureLevels {
@@ -91,7 +100,7 @@ fn needs_upgrade(setting: &'static str, value: String) -> Error {
 }
 
 impl TopicConfig {
-    fn needs_level_7(&self) -> bool {
+    pub(crate) fn needs_level_7(&self) -> bool {
         !self.inherited.is_empty()
             || SETTINGS[LEVEL_6_COUNT..].iter().any(|setting| setting.override_in(self).is_some())
     }

@@ -126,7 +126,7 @@ impl MajorityClock {
 }
 
 /// Returns the time to assume until the first check, if the clock shows `own` and the last metadata entry has the time
-/// `last_entry`. Only a clock that was reset is replaced, because an earlier release has accepted entries from the future.
+/// `last_entry`. Only a clock that was reset is replaced, because the log can have entries from the future.
 pub(crate) fn time_at_start(own: Timestamp, last_entry: Timestamp) -> Timestamp {
     const YEAR_MS: i64 = 365 * 86_400_000;
     if own.0 < last_entry.0.saturating_sub(YEAR_MS) { last_entry } else { own }

@@ -68,7 +68,7 @@ pub struct MemberSnapshot {
     pub is_leaving: bool,
     /// True if the node responds but cannot store records: it has failed, or lacks disk space or file descriptors.
     pub is_stalled: bool,
-    /// The release that the node ran when it last responded, such as `0.1.2`. `None` if it has not responded yet.
+    /// The release that the node ran when it last responded, such as `0.2.0`. `None` if it has not responded yet.
     pub version: Option<String>,
 }
 

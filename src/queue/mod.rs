@@ -515,8 +515,8 @@ impl Queue {
     /// A remote handle asks its broker, and a node the queue's owner, which blocks.
     ///
     /// # Errors
-    /// On a remote broker, [`Error::Timeout`] if it does not respond, [`Error::Unsupported`] if it is not Headwater, or
-    /// [`Error::Closed`]. On a node, [`Error::Timeout`] if no quorum confirms that the queue is empty.
+    /// [`Error::Closed`], or [`Error::TopicDeleted`] if all of the queue's topics are deleted. On a remote broker,
+    /// [`Error::Timeout`] if it does not respond, or [`Error::Unsupported`] if it is not Headwater. On a node, [`Error::Timeout`] if no quorum confirms that the queue is empty.
     pub fn metrics(&self) -> Result<QueueMetrics> {
         self.state().metrics()
     }

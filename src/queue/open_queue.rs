@@ -782,8 +782,11 @@ impl Gauge {
         let read = SortedSet::from_iter(
             partitions.iter().filter(|(_, partition)| partition.jobs.lock().has_had_consumer).map(|(it, _)| it.0),
         );
-        let counted =
-            || partitions.values().filter(|partition| read.is_empty() || read.contains(&partition.topic().id()));
+        let is_counted = |topic: &Topic| {
+            (read.is_empty() || read.contains(&topic.id()))
+                && !matches!(topic.check_open(), Err(Error::TopicDeleted { .. }))
+        };
+        let counted = || partitions.values().filter(|partition| is_counted(partition.topic()));
         let ends = || {
             counted().map(|partition| partition.log().visible_end(Visibility::APPENDED)).fold(0, u64::saturating_add)
         };

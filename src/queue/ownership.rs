@@ -75,6 +75,8 @@ impl Shared {
         let _ = self.follow_topics();
         loop {
             let partitions = self.partitions();
+            // The figures would be stale if the broker has closed, or if all topics are deleted.
+            partitions.iter().map(|partition| partition.topic().check_open()).reduce(Result::or).transpose()?;
             let mut confirmed = Ok(());
             let metrics =
                 self.queue.gauge().read_with(&mut || confirmed = self.learn_log_ends(&partitions, if_leaderless));

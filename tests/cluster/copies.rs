@@ -211,7 +211,9 @@ fn owner_without_a_quorum_does_not_call_its_queue_empty() -> Result<()> {
     drop(nodes);
     std::thread::sleep(Duration::from_secs(2)); // longer than the lease
     assert_eq!(queue.take(Duration::ZERO).map(drop).map_err(|error| error.kind()), Err("timeout"));
-    assert_eq!(queue.metrics().map_err(|error| error.kind()), Err("timeout"));
+    // The outcome depends on whether the node has given the queue up yet.
+    let unfinished = queue.metrics().map(|metrics| metrics.unfinished());
+    assert!(matches!(unfinished, Ok(1..) | Err(headwater::Error::Timeout { .. })), "{unfinished:?}");
     Ok(())
 }
 

@@ -396,14 +396,13 @@ fn power_cut_during_repair_leaves_old_or_new_segment() {
     let mut are_repaired = Vec::new();
     for image in images {
         three.disks[2] = image;
-        three.open(2, |cluster| cluster.request_timeout(Duration::from_millis(50)));
-        // This recovers the partition, and then fails for lack of a quorum.
-        drop(three.orders(2).offsets(0));
+        three.open(2, with_short_timeout);
         three.close(2);
-        let before = three.stored(2, 0).len() as u64;
-        assert!([HIT, RECORDS].contains(&before), "{before} records are left");
+        assert!(three.stored(2, 0).starts_with(&Vec::from_iter((0..HIT).map(value))));
         assert!(three.stored(2, HIT + 1) == Vec::from_iter((HIT + 1..RECORDS).map(value)));
-        are_repaired.push(before == RECORDS);
+        let from_hit = three.stored(2, HIT);
+        assert!(from_hit.is_empty() || from_hit == Vec::from_iter((HIT..RECORDS).map(value)));
+        are_repaired.push(!from_hit.is_empty());
     }
     assert_eq!((are_repaired.first(), are_repaired.last()), (Some(&false), Some(&true)));
 }

@@ -176,7 +176,7 @@ fn recovery_reports_how_previous_session_ended() {
 }
 
 #[test]
-fn closed_broker_rejects_calls_and_returns_the_record() {
+fn closed_broker_rejects_calls() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
@@ -335,4 +335,23 @@ fn close_does_not_repeat_an_error_that_a_flush_or_a_future_has_returned() {
     drop(producer);
     outlives_its_producer.wait().expect_err("full");
     close(broker);
+}
+
+#[test]
+fn queries_return_no_stale_values_after_a_deletion_or_a_close() -> headwater::Result<()> {
+    let broker = Broker::in_memory()?;
+    for name in ["mails", "faxes"] {
+        broker.topic(name).create()?.producer()?.produce(Record::new("job"))?;
+    }
+    let both = broker.queue("both").topic("mails").topic("faxes").build()?;
+    let (only_faxes, mails) = (broker.queue("faxers").topic("faxes").build()?, broker.topic("mails").open()?);
+    assert_eq!(both.metrics()?.unfinished(), 2);
+    broker.delete_topic("faxes")?;
+    assert_eq!(both.metrics()?.unfinished(), 1);
+    assert_eq!(only_faxes.metrics().expect_err("deleted").kind(), "topic_deleted");
+
+    close(broker.clone());
+    let errors = [broker.topics().err(), mails.config().err(), both.metrics().err()];
+    assert_eq!(errors.map(|error| error.map(|error| error.kind())), [Some("closed"); 3]);
+    Ok(())
 }

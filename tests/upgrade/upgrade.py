@@ -318,6 +318,17 @@ def check_refused_node(address):
     until("the refusal of the old node", is_named)
 
 
+def check_late_joiner(seed, root):
+    """Checks that a node of the previous release cannot join any more. It would lack the topics that it cannot read."""
+    listener, peer = free_addresses(2)
+    options = ["--node", "late", "--cluster", peer, "--seeds", seed, "--cluster-insecure"]
+    command = ["timeout", str(PATIENCE), RELEASED, "serve", "--dir", f"{root}/late", "--listen", listener, *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        is_refused = any("node late runs Headwater" in line and "cannot join" in line for line in process.stdout)
+        process.terminate()
+    assert is_refused, "the node was not refused"
+
+
 def check_released_backup(seed, root):
     """Checks that only the tool of the previous release can still copy the upgraded cluster."""
     for program, name in ((CURRENT, "by-current"), (RELEASED, "by-release")):
@@ -370,6 +381,7 @@ def upgrade_cluster():
                     for program in (CURRENT, RELEASED):
                         for address in clients:
                             check_steering(program, address)
+            check_late_joiner(peers[0], root)
         else:
             if sharers:
                 sharers.leave_half_worked()
@@ -378,8 +390,10 @@ def upgrade_cluster():
             # One node is left on the release at first.
             nodes = [start(CURRENT, 0), start(CURRENT, 1), start(RELEASED, 2)]
             check_refused_node(clients[0])
+            # The node asks whether it was removed once it has been without a quorum for a few seconds.
+            time.sleep(15)
             nodes[2].kill()
-            nodes[2].wait()
+            assert "remove its data directory" not in nodes[2].stdout.read(), "the old node believes that it was removed"
             nodes[2] = start(CURRENT, 2)
             settle()
             check_versions(clients[0], upgraded=range(3))

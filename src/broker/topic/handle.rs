@@ -185,7 +185,8 @@ impl Topic {
     /// - [`Error::Denied`] on a remote broker without the permission `DescribeConfigs`.
     /// - [`Error::Timeout`], [`Error::TopicDeleted`] or [`Error::Closed`].
     pub fn config(&self) -> Result<Arc<TopicConfig>> {
-        self.context().knowledge.wait_for(ShardKey::METADATA, Freshness::Unknown)?;
+        self.check_open()?;
+        self.context().knowledge.wait_for(ShardKey::METADATA, Freshness::Stale)?;
         let remote = self.context().role().remote();
         // The check comes first, so that a permission that is just being granted has applied to the refresh too.
         let known = remote.map_or(Ok(()), |remote| remote.check_settings_known(self.name()));

@@ -12,7 +12,7 @@ use crate::broker::group::remote::member_messages::{CoordinatorError, JoinKind};
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::metadata::Entry;
-use crate::cluster::compat::{FEATURE_LEVEL, PEER_LEVEL_MIN, outdated_node};
+use crate::cluster::compat::{FEATURE_LEVEL, PEER_LEVEL_MIN, joining_too_late, outdated_node};
 use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::protocol::compat;
@@ -63,9 +63,14 @@ impl Node {
             return refuse(UNKNOWN_REQUEST);
         };
         compat::decode_request(&mut request);
-        // The check of an outdated member is answered, so that it shows this node's release.
-        if let Some(reason) = self.peer_table.outdated(from).filter(|_| !matches!(request, Request::Applied { .. })) {
-            return refuse(&reason);
+        if let Some(reason) = self.peer_table.outdated(from) {
+            match request {
+                // The check is answered, so that the member shows this node's release.
+                Request::Applied { .. } => {}
+                Request::CommitMetadata(_) | Request::JoinWithLevel { .. } => return refuse(&reason),
+                // The member would misread a refusal where it expects another type, as a "yes" to `HasLeft`.
+                _ => return Vec::new(),
+            }
         }
         if matches!(request, Request::JoinWithLevel { .. }) && self.is_recovering() {
             return Vec::new(); // RECOVERY-1
@@ -119,6 +124,9 @@ impl Node {
             Request::JoinWithLayout => refuse(&outdated_node("that is joining", 3)),
             Request::JoinWithLevel { name, level, .. } if level < PEER_LEVEL_MIN => {
                 refuse(&outdated_node(&name, level))
+            }
+            Request::JoinWithLevel { name, level, .. } if !self.can_admit_level(level) => {
+                refuse(&joining_too_late(&name))
             }
             Request::JoinWithLevel { name, address, attempt, .. } => {
                 encode(&self.admit_node(name, address, attempt).await)
@@ -250,6 +258,15 @@ impl Node {
         let logs = partitions.iter().map(|partition| partition.log()).filter(|log| log.end() > 0);
         let offsets = logs.map(|log| (raw(log.partition_key()), log.start()..log.end()));
         Some(ShardInfo { leader: shard_info.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..shard_info })
+    }
+
+    /// Returns whether a new node of this feature level can apply the cluster's entries. It would silently skip a topic whose
+    /// settings it cannot read, and such entries are written as soon as no member has its level.
+    fn can_admit_level(&self, level: u32) -> bool {
+        let has_newer_topic =
+            || self.registry().context().meta.topics().into_iter().any(|(_, it)| it.config.needs_level_7());
+        level >= FEATURE_LEVEL
+            || self.proposals().levels.lowest().is_some_and(|lowest| lowest <= level) && !has_newer_topic()
     }
 
     fn prepare_topic(&self, item: &Item) -> Result<()> {

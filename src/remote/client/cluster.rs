@@ -125,7 +125,7 @@ impl Client {
     }
 
     /// Returns the [`health`](Self::health) from the bootstrap node, which checks the members again before it reports a
-    /// healthy cluster. Also returns whether it has done so; a node of an earlier release does not.
+    /// healthy cluster. Also returns whether it has done so.
     ///
     /// # Errors
     /// As [`health`](Self::health).
