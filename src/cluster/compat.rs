@@ -35,10 +35,10 @@ pub(crate) fn outdated_node(name: &str, level: u32) -> String {
     )
 }
 
-/// Says what to do about the node `name` of the previous release, which wants to join a cluster that has no such member.
+/// Says what to do about the node `name` of the previous release, which wants to join through an upgraded node.
 pub(crate) fn joining_too_late(name: &str) -> String {
     format!(
-        "node {name} runs Headwater {PREVIOUS_RELEASE}, and cannot join, because the cluster has been upgraded and may have data that \
+        "node {name} runs Headwater {PREVIOUS_RELEASE}, and cannot join, because the cluster is being upgraded or has been, and may have data that \
          it cannot read; start it with release {}",
         env!("CARGO_PKG_VERSION")
     )
@@ -100,7 +100,7 @@ fn needs_upgrade(setting: &'static str, value: String) -> Error {
 }
 
 impl TopicConfig {
-    pub(crate) fn needs_level_7(&self) -> bool {
+    fn needs_level_7(&self) -> bool {
         !self.inherited.is_empty()
             || SETTINGS[LEVEL_6_COUNT..].iter().any(|setting| setting.override_in(self).is_some())
     }

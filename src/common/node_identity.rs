@@ -10,7 +10,8 @@ use crate::common::shard_layout::Layout;
 use crate::common::sorted::SortedSet;
 
 const FIRST_LINE: &str = "headwater cluster "; // F-27: followed by the version
-const VERSION: u32 = 4; // F-18
+/// Version 5 has the lines of version 4. It keeps the previous release from starting a node whose peers count on this one (F-27).
+const VERSION: u32 = 5; // F-18
 
 /// The persistent identity of a node, as stored in `cluster/identity`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -128,7 +129,7 @@ mod tests {
         let identity = Identity { layout: Layout::new(4).with_slots(6), ..identity };
         let text = print(&identity);
         assert!(
-            text.starts_with("headwater cluster 4\n")
+            text.starts_with("headwater cluster 5\n")
                 && text.contains("shards 7\nstart 41\nbuckets 3\ninitial 4\nalone")
         );
         assert_eq!(parse(&text), Some(identity));

@@ -7,7 +7,7 @@ use crate::monitoring::metric_families::{FAMILIES, Kind, MetricFamily};
 
 impl MetricsSnapshot {
     /// Formats the snapshot in the Prometheus text format, for an application that has its own HTTP server. With the
-    /// feature `network`, `Broker::serve_metrics` serves this text. [`MetricsSnapshot`] lists the metrics.
+    /// feature `listener`, `Broker::serve_metrics` serves this text. [`MetricsSnapshot`] lists the metrics.
     ///
     /// ```
     /// # let broker = headwater::Broker::in_memory()?;

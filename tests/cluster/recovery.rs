@@ -161,7 +161,7 @@ fn each_shard_comes_from_its_best_survivor() {
         assert!(refusal.contains("empty data directory"), "{refusal}");
         let identity = machines.disks[*at].read_file("/data/cluster/identity").expect("it exists");
         let identity = String::from_utf8(identity).expect("text");
-        assert!(identity.starts_with("headwater cluster 4\n") && identity.contains("\nretired\n"), "{identity}"); // F-58
+        assert!(identity.starts_with("headwater cluster 5\n") && identity.contains("\nretired\n"), "{identity}"); // F-58
     }
     drop(restarted);
     machines.disks[1] = Simulated::memory();

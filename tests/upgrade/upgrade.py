@@ -354,9 +354,11 @@ def upgrade_cluster():
         listeners, peers = addresses[:5], addresses[5:]
         clients = listeners[:3]
 
+        def options_of(at):
+            return ["--node", f"n{at}", "--cluster", peers[at], "--seeds", ",".join(peers[:3]), "--cluster-insecure"]
+
         def start(program, at):
-            options = ["--node", f"n{at}", "--cluster", peers[at], "--seeds", ",".join(peers[:3]), "--cluster-insecure"]
-            return serve(stack, program, f"{root}/{at}", listeners[at], *options)
+            return serve(stack, program, f"{root}/{at}", listeners[at], *options_of(at))
 
         def settle():
             until("all nodes to be in sync", lambda: all(map(is_in_sync, clients)))
@@ -371,6 +373,10 @@ def upgrade_cluster():
                 catch_up()
                 for at in range(3):
                     stop(nodes[at])
+                    stop(start(CURRENT, at))
+                    # The others may already count on the new release.
+                    went_back = run(RELEASED, "serve", "--dir", f"{root}/{at}", "--listen", listeners[at], *options_of(at))
+                    assert went_back.returncode != 0 and "version 5" in went_back.stderr, went_back
                     nodes[at] = start(CURRENT, at)
                     settle()
                     workload.write()

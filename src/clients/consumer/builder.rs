@@ -232,7 +232,7 @@ impl ConsumerBuilder {
     ///   transaction after its `transaction.timeout.ms`, also after a restart and without a listener.
     /// - A `ReadCommitted` consumer reads ahead to a transaction's marker, so it reads transactional batches twice. If
     ///   the log is corrupt between a batch and its marker, the batch is also reported as corrupt.
-    /// - A build without the feature `network` cannot end an open transaction, so a `ReadCommitted` poll fails there
+    /// - A build without the feature `listener` cannot end an open transaction, so a `ReadCommitted` poll fails there
     ///   with [`Error::Unsupported`].
     /// - In such a build, `Start::Latest` is the high watermark even if a transaction is open.
     ///

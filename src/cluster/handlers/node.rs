@@ -65,8 +65,8 @@ impl Node {
         compat::decode_request(&mut request);
         if let Some(reason) = self.peer_table.outdated(from) {
             match request {
-                // The check is answered, so that the member shows this node's release.
-                Request::Applied { .. } => {}
+                // A check shows this node's release to the member. A probe has its address, which an upgrade may change.
+                Request::Applied { .. } | Request::Probe(_) => {}
                 Request::CommitMetadata(_) | Request::JoinWithLevel { .. } => return refuse(&reason),
                 // The member would misread a refusal where it expects another type, as a "yes" to `HasLeft`.
                 _ => return Vec::new(),
@@ -125,9 +125,8 @@ impl Node {
             Request::JoinWithLevel { name, level, .. } if level < PEER_LEVEL_MIN => {
                 refuse(&outdated_node(&name, level))
             }
-            Request::JoinWithLevel { name, level, .. } if !self.can_admit_level(level) => {
-                refuse(&joining_too_late(&name))
-            }
+            // It would silently skip the topics whose settings it cannot read, which the members may be writing already.
+            Request::JoinWithLevel { name, level, .. } if level < FEATURE_LEVEL => refuse(&joining_too_late(&name)),
             Request::JoinWithLevel { name, address, attempt, .. } => {
                 encode(&self.admit_node(name, address, attempt).await)
             }
@@ -258,15 +257,6 @@ impl Node {
         let logs = partitions.iter().map(|partition| partition.log()).filter(|log| log.end() > 0);
         let offsets = logs.map(|log| (raw(log.partition_key()), log.start()..log.end()));
         Some(ShardInfo { leader: shard_info.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..shard_info })
-    }
-
-    /// Returns whether a new node of this feature level can apply the cluster's entries. It would silently skip a topic whose
-    /// settings it cannot read, and such entries are written as soon as no member has its level.
-    fn can_admit_level(&self, level: u32) -> bool {
-        let has_newer_topic =
-            || self.registry().context().meta.topics().into_iter().any(|(_, it)| it.config.needs_level_7());
-        level >= FEATURE_LEVEL
-            || self.proposals().levels.lowest().is_some_and(|lowest| lowest <= level) && !has_newer_topic()
     }
 
     fn prepare_topic(&self, item: &Item) -> Result<()> {

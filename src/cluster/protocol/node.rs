@@ -149,7 +149,7 @@ pub(crate) enum Request {
     /// Runs an operation of a share consumer on the node that has its queue open. Response:
     /// `Result<QueueResponse, Fault>`.
     Queue(QueueRequest),
-    /// Reserved. It is refused.
+    /// It is refused. The previous release sends it only to describe a queue, just after its start.
     QueueAdmin,
     /// Asks for the deletions that a node with a full disk can carry out early. `after` is an index in the metadata Raft
     /// log by which the sender's topics had been created. Response: `Result<Deletions, Fault>`.

@@ -19,7 +19,7 @@ const SCAN_BYTES: usize = 256 << 10;
 
 /// The transaction markers of an open log, as far as one reader needs them.
 pub(crate) struct LogMarkers {
-    /// The transaction coordinator. `None` in a build without the feature `network`, and after the broker was dropped.
+    /// The transaction coordinator. `None` in a build without the feature `listener`, and after the broker was dropped.
     /// It is weak, because the coordinator holds the broker, which owns the readers of share groups.
     coordinator: Option<Weak<dyn TransactionCoordinator>>,
     /// The offset at which the reader started or to which it last did a seek. A transaction that is open at this offset
@@ -62,7 +62,7 @@ impl LogMarkers {
         if self.coordinator.as_ref().is_none_or(|it| it.strong_count() == 0) && !log.is_replica() {
             let remedy = match cfg!(feature = "listener") {
                 true => "keep the `Broker` until the consumer is built",
-                false => "enable the feature `network`, or run `headwater serve` on the directory until it times out",
+                false => "enable the feature `listener`, or run `headwater serve` on the directory until it times out",
             };
             let partition = log.partition();
             let offset = scan.outcomes.stable_end();

@@ -2,7 +2,7 @@
 //!
 //! Readers take the outcome of a transaction from its marker in the log, not from the transaction coordinator. That
 //! works wherever a log can be read: on any node, in a broker that is only connected to a cluster, and in a build without
-//! the feature `network`. It relies on one invariant: while a batch of a transaction is in the log, so is its marker.
+//! the feature `listener`. It relies on one invariant: while a batch of a transaction is in the log, so is its marker.
 
 pub(crate) mod scan;
 pub(crate) mod filter;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::net::security::scram::ScramHash;
 
 /// The SASL settings of a listener. Clients log in with the names and passwords in
-/// [`Broker::users`](crate::Broker::users). Needs the feature `network`.
+/// [`Broker::users`](crate::Broker::users). Needs the feature `listener`.
 ///
 /// An unauthenticated client can send only ApiVersions and SASL requests, of at most 64 KiB each, and must authenticate
 /// within the listener's [frame timeout](crate::ListenerBuilder::frame_timeout). A wrong password and an unknown user
