@@ -171,9 +171,9 @@ impl Processor {
             }
             if number == 2 && !jobs.is_empty() && !self.has_hung.swap(true, Ordering::Relaxed) {
                 thread::sleep(VISIBILITY * 2);
-                // Other workers have taken these jobs meanwhile, so their payments are rejected.
-                let refusals = jobs.into_iter().filter_map(|job| pay(job, &mut producer).err());
-                println!("  {} late payments of the hung worker were rejected", refusals.count());
+                // Other workers have taken these jobs meanwhile, so their outcomes are rejected.
+                let refusals = jobs.into_iter().filter_map(|job| self.process(job, &mut producer).err());
+                println!("  {} late outcomes of the hung worker were rejected", refusals.count());
                 continue;
             }
             for job in jobs {
