@@ -282,7 +282,7 @@ impl Broker {
     }
 
     /// Returns the sorted names of the topics that the caller may describe. Names of internal topics start with two
-    /// underscores.
+    /// underscores. A node that has lost its quorum lists the topics that it has.
     ///
     /// # Errors
     /// [`Error::Closed`], or [`Error::Timeout`] if a remote broker does not respond, or a node has had no quorum since its start.

@@ -24,6 +24,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 type Job = Box<dyn FnOnce() + Send>;
 
+/// The future of [`Threads::unblock`]. Its type hides the work, or the compiler would prove that to be `Send` again for each
+/// future around it, which takes seconds.
+pub(crate) type Unblocked<R> = Pin<Box<dyn Future<Output = R> + Send + Sync>>;
+
 /// A handle that knows whether background threads may be used. A deterministic simulation forbids them, so that a seed
 /// always gives the same run. Blocking work then runs on the caller's thread, and no task yields because of real time.
 #[derive(Clone, Copy, Debug)]
@@ -64,19 +68,27 @@ impl Threads {
 
     /// Runs `work` like [`spawn`](Self::spawn) and waits for its result. The work starts at the first poll, and
     /// continues if the future is dropped.
-    pub(crate) async fn unblock<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> R {
-        let task = self.spawn(work);
-        self.cooperate(task).await
+    pub(crate) fn unblock<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> Unblocked<R> {
+        // The lock only makes the future `Sync`.
+        let work = Mutex::new(Box::new(work) as Box<dyn FnOnce() -> R + Send>);
+        self.unblock_boxed(work)
+    }
+
+    fn unblock_boxed<R: Send + 'static>(self, work: Mutex<Box<dyn FnOnce() -> R + Send>>) -> Unblocked<R> {
+        Box::pin(async move {
+            let task = self.spawn(work.into_inner());
+            self.cooperate(task).await
+        })
     }
 
     /// Calls `work` with a clone of `handle`, like [`unblock`](Self::unblock).
-    pub(crate) async fn unblock_with<H: Clone + Send + 'static, R: Send + 'static>(
+    pub(crate) fn unblock_with<H: Clone + Send + 'static, R: Send + 'static>(
         self,
         handle: &H,
         work: impl FnOnce(&H) -> R + Send + 'static,
-    ) -> R {
+    ) -> Unblocked<R> {
         let handle = handle.clone();
-        self.unblock(move || work(&handle)).await
+        self.unblock(move || work(&handle))
     }
 
     /// Runs the part of a `Drop` that waits for another host, and that must end by itself.

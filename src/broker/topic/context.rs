@@ -95,7 +95,7 @@ pub(crate) struct BrokerContext {
     /// The uptime at which a worker of another process first asked for a queue.
     #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) first_remote_worker: OnceLock<Duration>,
-    /// The transaction coordinator. It is set while the broker opens, and only if the `network` feature is enabled.
+    /// The transaction coordinator. It is set while the broker opens, and only if the `listener` feature is enabled.
     pub(crate) transaction_coordinator: OnceLock<Weak<dyn TransactionCoordinator>>,
     /// Background thread that closes the broker, because the final disk I/O can take arbitrarily long.
     pub(crate) closer: Worker<Box<dyn FnOnce() + Send>>,
@@ -223,7 +223,7 @@ impl BrokerContext {
         Ok(!self.role().is_standalone() || is_node_dir(&*self.fs, &self.dir)?)
     }
 
-    /// Returns the transaction coordinator, or `None` if the `network` feature is disabled or the coordinator has been
+    /// Returns the transaction coordinator, or `None` if the `listener` feature is disabled or the coordinator has been
     /// dropped.
     pub(crate) fn transaction_coordinator(&self) -> Option<Arc<dyn TransactionCoordinator>> {
         self.transaction_coordinator.get()?.upgrade()

@@ -171,7 +171,7 @@ impl Topic {
     }
 
     /// Returns the topic's current configuration, including changes made with [`alter`](Self::alter).
-    /// A remote handle asks its broker.
+    /// A remote handle asks its broker. A node that has lost its quorum returns the configuration that it has.
     ///
     /// ```
     /// # fn main() -> headwater::Result<()> {

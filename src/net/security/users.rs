@@ -29,7 +29,7 @@ pub(crate) const SALT_LEN: usize = 16;
 
 impl Broker {
     /// Returns a handle to manage the users that can log in to this broker's listeners: see [`Sasl`](crate::Sasl).
-    /// Needs the feature `client` or `network`.
+    /// Needs the feature `client`.
     pub fn users(&self) -> Users {
         Users { broker: self.clone(), remote: self.role().service() }
     }

@@ -77,7 +77,7 @@ pub enum Mismatch {
     /// The peer closed a new plaintext connection without a byte. A listener with TLS would have sent an alert.
     #[error(
         "closed the connection without a response; it may be at its connection limit (max.connections), restarting, \
-         cut off from its cluster, or not a Kafka listener"
+         cut off from its cluster, or not a Kafka listener, such as a cluster port"
     )]
     NoResponse,
     /// The peer closed the connection during the TLS handshake, without an alert.
