@@ -75,7 +75,7 @@ fn write(flights: &Topic, departures: &[Flight]) -> headwater::Result<()> {
     let count = departures.len() as u64;
     println!("  wrote and fsynced {} records {}", grouped(count), rate(count, start));
 
-    for partition in 0..flights.config()?.partitions {
+    for partition in 0..flights.partition_count() {
         let offsets = flights.offsets(partition)?;
         println!("    partition {partition} {:>8}", grouped(offsets.end - offsets.start));
     }
@@ -229,7 +229,7 @@ impl Options {
 }
 
 fn records(topic: &Topic) -> headwater::Result<u64> {
-    (0..topic.config()?.partitions).map(|partition| topic.offsets(partition).map(|all| all.end - all.start)).sum()
+    (0..topic.partition_count()).map(|partition| topic.offsets(partition).map(|all| all.end - all.start)).sum()
 }
 
 const CARRIERS: [(&str, &str); 15] = [

@@ -432,9 +432,11 @@ impl Topic {
         }
     }
 
-    /// Returns the current number of partitions.
+    /// Returns the number of partitions that this handle knows. It never blocks, and needs no permission. A remote handle learns
+    /// of added partitions a moment later.
+    #[doc(alias = "partitionsFor")]
     #[inline]
-    pub(crate) fn partition_count(&self) -> PartitionId {
+    pub fn partition_count(&self) -> PartitionId {
         self.inner.partitions.count()
     }
 

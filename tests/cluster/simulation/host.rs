@@ -241,13 +241,13 @@ impl Host {
                 (Err(_), _) | (_, 0) => _ = create_topic(&broker, SCRATCH, config(3)).await,
                 (Ok(topic), 1) => _ = delete_topic(&broker, &topic).await,
                 (Ok(topic), 2) => {
-                    let grown = config(topic.config().expect("known").partitions + 1);
+                    let grown = config(topic.partition_count() + 1);
                     let _ = alter_topic(&broker, &topic, grown).await;
                 }
                 (Ok(topic), 3) => _ = delete_records_before(&broker, &topic, 0, random.below(4)).await,
                 (Ok(topic), _) => {
                     let Ok(mut producer) = topic.producer_builder().linger(Duration::ZERO).build() else { continue };
-                    (0..topic.config().expect("known").partitions)
+                    (0..topic.partition_count())
                         .for_each(|at| _ = producer.produce_nowait(Record::new("x").partition(at)));
                 }
             }
@@ -258,7 +258,7 @@ impl Host {
     /// Returns the ID and the partition count of the scratch topic on this host, if it exists.
     pub(crate) fn scratch(&self) -> Option<(TopicId, u32)> {
         let topic = self.broker.borrow().as_ref()?.topic(SCRATCH).open().ok()?;
-        Some((topic.id(), topic.config().expect("known").partitions))
+        Some((topic.id(), topic.partition_count()))
     }
 
     pub(crate) fn cluster(&self) -> Option<ClusterHandle> {

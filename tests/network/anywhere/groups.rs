@@ -39,7 +39,7 @@ pub(super) fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Resu
 
 /// Sends each number to the partition that its remainder selects.
 pub(super) fn send(topic: &Topic, numbers: std::ops::Range<u8>) -> Result<()> {
-    let (mut producer, partitions) = (topic.producer()?, topic.config().expect("known").partitions);
+    let (mut producer, partitions) = (topic.producer()?, topic.partition_count());
     for number in numbers {
         producer.produce(Record::new(&[number]).partition(u32::from(number) % partitions))?;
     }

@@ -40,6 +40,7 @@ fn acls_deny_every_operation_with_its_name() -> Result<()> {
     let topic = remote.topic("t").open()?;
     assert_eq!(remote.topics()?, [topic.name().clone()]);
     assert_eq!(topic.config().expect_err("it needs DescribeConfigs").kind(), "denied");
+    assert_eq!(topic.partition_count(), 1);
     let (mut producer, mut atomic) = (topic.producer()?, AtomicBatch::new());
     atomic.produce(&mut producer, Record::new("v"))?;
     let denied = |error: Option<Error>| match error {

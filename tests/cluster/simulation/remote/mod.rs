@@ -275,7 +275,7 @@ impl Run {
 /// Reads a whole topic into `log`.
 fn read(broker: &Broker, name: &str, log: &mut BTreeMap<Position, Value>) -> Result<(), Error> {
     let topic = broker.topic(name).open()?;
-    let ends = (0..topic.config().expect("known").partitions).map(|at| Ok((at, topic.offsets(at)?.end)));
+    let ends = (0..topic.partition_count()).map(|at| Ok((at, topic.offsets(at)?.end)));
     let ends = ends.collect::<Result<Vec<_>, Error>>()?;
     let (mut reader, since) = (topic.consumer(Start::Earliest).build()?, Instant::now());
     while ends.iter().any(|(partition, end)| *end > 0 && !log.contains_key(&(*partition, end - 1))) {
