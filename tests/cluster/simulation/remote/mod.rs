@@ -245,7 +245,7 @@ impl Run {
             audit.is_some()
         });
         let (queue, broker) = audit.expect("the wait has ended");
-        self.until("the queue to be empty", || queue.metrics().expect("known").unfinished() == 0);
+        self.until("the queue to be empty", || queue.metrics().is_ok_and(|metrics| metrics.unfinished() == 0));
         self.clients.iter().for_each(|client| client.end());
         self.until("the clients to end", || self.threads.iter().all(JoinHandle::is_finished));
         self.threads.drain(..).for_each(|thread| thread.join().expect("no client panics"));
@@ -355,7 +355,7 @@ fn isolated_node_delivers_no_job_that_was_acked_on_another() {
     run.until("a send", || {
         isolated.topic(ORDERS).open().and_then(|it| it.producer()?.produce(Record::new("job"))).is_ok()
     });
-    run.until("the job", || local.metrics().expect("known").ready > 0);
+    run.until("the job", || local.metrics().is_ok_and(|metrics| metrics.ready > 0));
 
     let cut = [1, 2].map(Party::Node).into_iter().flat_map(|it| [(Party::Node(0), it), (it, Party::Node(0))]);
     run.network.change(|links| links.held.extend(cut));
@@ -366,7 +366,8 @@ fn isolated_node_delivers_no_job_that_was_acked_on_another() {
         job.ack().map(|()| Some(at))
     };
     // After an ack that has failed but taken effect, no job is left, and there is nothing to check.
-    let is_empty = || open_queue(other).is_ok_and(|queue| queue.metrics().expect("known").unfinished() == 0);
+    let is_empty =
+        || open_queue(other).and_then(|queue| queue.metrics()).is_ok_and(|metrics| metrics.unfinished() == 0);
     let mut has_failed = false;
     run.until("an ack on another node", || {
         acked = finish()
