@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{Fault, Replica, Request};
-use crate::cluster::raft::{NodeId, ShardId, Vote};
+use crate::cluster::raft::{NO_NODE, NodeId, ShardId, Vote};
 use crate::cluster::rpc::Lane;
 
 /// The largest lag, in Raft log entries, at which a replica may become a voter or the leader.
@@ -79,7 +79,9 @@ impl Node {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
         let is_here = self.until(shard, |metrics| (metrics.last_log_index >= last).then(|| metrics.clone()));
         let metrics = timeout(RELEASE_TIMEOUT, is_here).await.map_err(|_| Fault::NotReady)?;
-        let vote = Vote::new(metrics.current_term + 1, metrics.id);
+        // The vote must not name this node. If that has won an election meanwhile, it would hear of the vote from its followers,
+        // and openraft would neither step down nor campaign.
+        let vote = Vote::new(metrics.current_term + 1, NO_NODE);
         let voters: Vec<NodeId> = metrics.membership_config.membership().voter_ids().collect();
         // TRANSFER-2. Once one voter has released the lease, the transfer cannot be cancelled.
         let mut letting_go = JoinSet::new();

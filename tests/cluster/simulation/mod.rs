@@ -39,7 +39,7 @@ use crate::report::Row;
 use crate::size::{setting, sized};
 
 /// Regression seeds, each of which once found a bug. They also run at the quick size.
-const REGRESSION_SEEDS: [u64; 3] = [241, 538, 843];
+const REGRESSION_SEEDS: [u64; 4] = [241, 538, 843, 2_000_035];
 const TEST: &str = "simulation::simulated_faults_lose_and_duplicate_no_record";
 /// Prefix of the lines in which a child process reports a count, followed by the number and its label.
 const TALLY: &str = "tally ";
