@@ -5,7 +5,7 @@
 
 #![expect(clippy::disallowed_types, reason = "these sockets go to other systems, which tests run for real")]
 #![cfg_attr(
-    not(all(feature = "postgres", feature = "http", feature = "kafka", feature = "tls")),
+    not(all(feature = "cli", feature = "tls")),
     allow(dead_code, unused_imports, unreachable_pub, reason = "each feature uses another part")
 )]
 

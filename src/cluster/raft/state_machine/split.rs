@@ -6,7 +6,8 @@
 //! - SPLIT-2: on one node, only one shard at a time writes a partition. A child is idle there until the node has a snapshot
 //!   of the parent from after the split, so the parent never replays an earlier entry.
 //! - SPLIT-3: the parent rejects later items for those partitions. The child inherits the deduplication tables, so a
-//!   retry that reaches the child after its first attempt reached the parent is not applied again.
+//!   retry that reaches the child after its first attempt reached the parent is not applied again. A node repeats a request on
+//!   the parent until that answers, so only the stored entries of applications on a cluster port have such retries.
 //! - SPLIT-4: the parent's snapshots keep the child's initial state, and its voters stay, until a majority of the child's
 //!   voters has that state. A replica that skips the entry by installing a snapshot thus still gets the records.
 
@@ -125,18 +126,15 @@ impl ShardState {
         let forced = self.forced.get().filter(|forced| Some(state.entry) < *forced.log_id());
         let leader = forced.and_then(|forced| *forced.log_id()).unwrap_or(state.entry).leader_id;
         let first = Some(LogId::new(CommittedLeaderId::new(leader.term + TERM_GAP, NO_NODE), 1));
-        let mut initial = ShardSnapshot {
+        let initial = ShardSnapshot {
             applied: first,
             membership: Membership::new(first, forced.unwrap_or(&state.membership).membership().clone()),
             now: self.places.clock.now().0,
             after: state.after.max(self.catalog.horizon().unwrap_or(0)), // PLACE-3
+            last_commands: state.last_commands.clone(),                  // SPLIT-3
+            client_commands: state.client_commands.clone(),
             ..ShardSnapshot::default()
         };
-        if !seeded_bug!("cluster_split_forgets_commands") {
-            // SPLIT-3
-            (initial.last_commands, initial.client_commands) =
-                (state.last_commands.clone(), state.client_commands.clone());
-        }
         let (layout, before) = (self.count.layout.with_shards(shards), state.shards);
         for child in layout.children_of(self.shard).filter(|child| *child >= before) {
             let its = points.extract_if(.., |at, _| layout.lineage(ShardKey::of("", *at)).any(|shard| shard == child));
