@@ -157,8 +157,9 @@ mod tests {
         let (done, seen) = channel::unbounded();
         let worker = Worker::new("headwater-test", move |job: u32| done.send(job).expect("the receiver should exist"));
         assert!(worker.queue.jobs.lock().is_none(), "the thread started before the first job");
-        worker.submit_at(Deadline::after(Duration::from_millis(20)), 2).expect("the thread should start");
+        worker.submit_at(Deadline::after(Duration::from_secs(3600)), 3).expect("the thread should start");
         worker.submit(1).expect("the thread should start");
+        worker.submit_at(Deadline::after(Duration::from_millis(20)), 2).expect("the thread should start");
         let wait = Duration::from_secs(10);
         assert_eq!((seen.recv_timeout(wait), seen.recv_timeout(wait)), (Ok(1), Ok(2)));
         drop(worker);

@@ -71,7 +71,12 @@ fn long_poll_ends_when_another_request_needs_its_memory() {
     };
     let [mut idle, mut other] = [(); 2].map(|()| Client::connect(port.addr()));
     idle.send(FETCH, 4, 1, &fetch(Duration::from_secs(300)));
-    wait_until("the long poll", || port.metrics().requests == 1);
-    other.send(FETCH, 4, 2, &fetch(Duration::ZERO));
-    assert_eq!((other.receive().0, idle.receive().0), (2, 1));
+    let long_poll = std::thread::spawn(move || idle.receive().0);
+    // The first requests can be served before the long poll has taken the memory.
+    wait_until("the end of the long poll", || {
+        other.send(FETCH, 4, 2, &fetch(Duration::ZERO));
+        assert_eq!(other.receive().0, 2);
+        long_poll.is_finished()
+    });
+    assert_eq!(long_poll.join().unwrap(), 1);
 }
