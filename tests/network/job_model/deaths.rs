@@ -72,10 +72,11 @@ fn run(seed: u64) -> Result<()> {
         pay(&broker, job)?;
     }
     for id in &ids {
-        let end = (queue.job(id.as_str(), JobAction::LookUp)?.and_then(|job| job.outcome), copies("payments", id)?);
+        let job = queue.job(id.as_str(), JobAction::LookUp)?;
+        let (end, letters) = ((job.as_ref().and_then(|job| job.outcome), copies("payments", id)?), copies("dead", id)?);
         ensure!(
             matches!(end, (Some(JobOutcome::Succeeded), 1) | (Some(JobOutcome::Cancelled), 0)),
-            "job {id}: {end:?}"
+            "job {id}: {end:?}, with {letters} letters: {job:?}"
         );
     }
     ensure!(broker.topic("claims").open()?.offsets(0)?.end == JOBS as u64, "a job was sent again");
