@@ -86,7 +86,10 @@ impl Control<'_> {
 
     pub(super) fn sync(&self) -> Result<()> {
         let changelog = self.queue.table.changelog();
-        changelog.sync_to(changelog.end())
+        let end = changelog.end();
+        changelog.sync_to(end)?;
+        self.partitions.iter().for_each(|partition| partition.note_synced(end));
+        Ok(())
     }
 
     /// Returns one partition of each topic.

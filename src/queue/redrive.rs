@@ -101,6 +101,7 @@ impl Control<'_> {
             self.queue.changed.notify_all();
             let (count, end) = purged?;
             self.queue.table.changelog().sync_to(end)?;
+            partition.note_synced(end);
             partition.commit(&self.queue.membership, CommitPolicy::Now);
             jobs += count;
         }

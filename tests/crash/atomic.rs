@@ -283,6 +283,36 @@ fn plain_ack_does_not_commit_the_group_past_an_atomic_ack_that_is_not_durable() 
 }
 
 #[test]
+fn plain_ack_does_not_commit_the_group_past_a_cancel_that_is_not_durable() {
+    let fs = Simulated::new(1).without_write_back();
+    let broker = Application::start(&fs, queue).broker;
+    ["order 1", "order 2"].iter().for_each(|order| send(&broker, "orders", order).unwrap());
+    let workers = broker.queue("billing").topic("orders").ack_durability(Acks::Appended).build().unwrap();
+    let [_first, second] = [(); 2].map(|()| workers.take(Duration::ZERO).unwrap().unwrap());
+    // Another worker acks just before the fsync of the cancel. The power cut then spares one partition's changes.
+    let (second, images) = (Mutex::new(Some(second)), Arc::new(Mutex::new(Vec::new())));
+    let their_images = Arc::clone(&images);
+    fs.on_operation(move |fs, operation| {
+        let Some(second) = (operation.kind == OpKind::SyncData).then(|| lock(&second).take()).flatten() else { return };
+        second.ack().unwrap();
+        let unsynced = fs.unsynced();
+        for dir in BTreeSet::from_iter(fs.files().iter().filter_map(|file| file.parent()?.to_str())) {
+            lock(&their_images).push(fs.crash_keeping(|at| format!("{:?}", unsynced[at]).contains(dir)));
+        }
+    });
+    let first = || headwater::JobKey::Position { topic: None, partition: 0, offset: 0 };
+    assert!(workers.job(first(), headwater::JobAction::Cancel).unwrap().unwrap().was_changed);
+    fs.on_operation(|_, _| {});
+    assert!(!lock(&images).is_empty());
+    for image in lock(&images).iter() {
+        let workers = open(image).unwrap().queue("billing").topic("orders").build().unwrap();
+        let job = workers.job(first(), headwater::JobAction::LookUp).unwrap().unwrap();
+        let is_cancelled = job.outcome == Some(headwater::JobOutcome::Cancelled);
+        assert!(is_cancelled || job.state == headwater::JobState::Ready, "{job:?}");
+    }
+}
+
+#[test]
 fn output_that_was_deleted_or_compacted_does_not_return() {
     for way in ["deletion", "retention", "compaction"] {
         let fs = Simulated::new(1).without_write_back();

@@ -17,7 +17,7 @@ pub(in crate::queue) struct Progress {
     committed: Option<Offset>,
     /// The uptime of the last attempt to commit.
     attempted_at: Option<Duration>,
-    /// The jobs whose [atomic acks](crate::queue::atomic) or deaths may not be durable yet.
+    /// The jobs whose [atomic acks](crate::queue::atomic), deaths or cancels may not be durable yet.
     unsynced_ends: Vec<Unsynced>,
     /// The first job of each read whose job IDs may not be durable yet. Jobs before the commit are not read again, so a power cut
     /// must not keep a commit after these jobs and lose their IDs.
@@ -46,7 +46,7 @@ impl Progress {
         self.committed = offset.or(self.committed);
     }
 
-    /// Keeps the commit before `job`, whose ack or death is durable once the state topic is up to `end`.
+    /// Keeps the commit before `job`, whose ack, death or cancel is durable once the state topic is up to `end`.
     pub(in crate::queue) fn hold_for_end(&mut self, job: Offset, end: Offset) {
         self.unsynced_ends.push((job, end));
     }

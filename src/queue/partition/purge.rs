@@ -124,6 +124,7 @@ impl QueuePartition {
                 let claimed = records.iter().filter(|record| record.offset() < scanned);
                 let freed = claimed.filter_map(|record| self.id_of(record)).map(StateUpdate::Unclaimed);
                 synced = self.table.append(self.row, &Vec::from_iter(done.chain(freed)))?;
+                jobs.progress.hold_for_end(ready[0], synced);
                 ready.iter().for_each(|offset| jobs.state.mark_done(*offset));
                 count += ready.len() as u64;
             }

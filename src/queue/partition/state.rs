@@ -488,6 +488,12 @@ impl QueuePartition {
                 .table
                 .update_rows(|_| updates.into_iter().map(|it| (self.row, it)).chain(others.to_vec()).collect())?,
         };
+        // Jobs before the commit count as finished. A power cut must not keep that commit and lose the reason.
+        if let (Some(JobOutcome::Cancelled), Some(first)) = (outcome, offsets.iter().min())
+            && !seeded_bug!("queue_commits_before_cancel")
+        {
+            jobs.progress.hold_for_end(*first, end);
+        }
         jobs.remove_finished(offsets, &scheduled);
         Ok(end)
     }
