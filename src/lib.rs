@@ -49,13 +49,13 @@
 //!
 //! | Feature | Adds | Main dependencies |
 //! |---|---|---|
-//! | `broker` | [`Broker`], with topics, consumer groups, followers and monitoring | `rustix` |
-//! | `queues` | Job queues and durable channels. Enables `broker` | `futures-util` |
+//! | `broker` | [`Broker`], with topics, producers, consumer groups and backups. Alerts go to the `log` crate | `rustix` |
+//! | `queues` | Job queues and durable channels, and also followers and monitoring: `Broker::snapshot`, `alerts` and `readiness_problems`. Enables `broker` | `futures-util` |
 //! | `pipelines` | The module `connect`, for sources and sinks of your own. Enables `broker` | |
 //! | `stream` | `futures_core::Stream` for consumers and queues, durable and in memory | `futures-core` |
 //! | `compression` | Reading batches that Kafka clients compressed with gzip, snappy, lz4 or zstd | `flate2`, `snap`, `lz4_flex`, `ruzstd` |
 //! | `json`, `postcard` | `codec::Json` and `codec::Postcard`, for [typed topics](TypedTopic) | `serde`, and `serde_json` or `postcard` |
-//! | `metrics` | `Broker::record_metrics`, which reports to the application's `metrics` recorder | `metrics` |
+//! | `metrics` | `Broker::record_metrics`, which reports to the application's `metrics` recorder. Enables `queues` | `metrics` |
 //! | `tracing` | Diagnostic events and spans | `tracing` |
 //! | `client` | `Broker::connect`, to a listener or Apache Kafka. Enables `queues` and `compression` | Hashes for SCRAM |
 //! | `listener` | The Kafka listener (`Broker::listen`) and Prometheus metrics (`Broker::serve_metrics`). Enables `client` | `tokio` |
@@ -106,7 +106,7 @@ pub(crate) mod queue;
 #[cfg(feature = "broker")]
 pub(crate) mod admin;
 pub mod channel;
-#[cfg(feature = "broker")]
+#[cfg(feature = "queues")]
 pub(crate) mod monitoring;
 #[cfg(any(feature = "client", feature = "postgres", feature = "http"))]
 pub(crate) mod outbound;
@@ -224,7 +224,7 @@ pub mod queues {
 }
 
 /// Readers of a data directory in other processes. Start with [`Follower::open`] and [the guide](docs::followers).
-#[cfg(feature = "broker")]
+#[cfg(feature = "queues")]
 pub mod followers {
     pub use crate::clients::follower::batch::{FollowerBatch, FollowerRecords};
     pub use crate::clients::follower::bookmark::Bookmark;
@@ -265,9 +265,9 @@ pub mod health {
     pub use crate::broker::topic::maintenance::HousekeepingReport;
     pub use crate::common::error::Corruption;
     pub use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
-    #[cfg(not(feature = "queues"))]
-    pub use crate::common::queue_metrics::QueueMetrics;
+    #[cfg(feature = "queues")]
     pub use crate::monitoring::cluster::{ClusterHealth, ClusterSnapshot, MemberSnapshot, ShardSnapshot};
+    #[cfg(feature = "queues")]
     pub use crate::monitoring::{
         DiskSnapshot, GroupPartition, GroupSnapshot, ListenerSnapshot, MemoryTopicSnapshot, MetricsSnapshot,
         NotReadyReason, PartitionSnapshot, QueueSnapshot, TopicSnapshot,
@@ -291,12 +291,12 @@ pub mod clusters {
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub use self::clusters::*;
-#[cfg(feature = "queues")]
-#[doc(hidden)]
-pub use self::queues::*;
 #[cfg(feature = "broker")]
 #[doc(hidden)]
-pub use self::{consumers::*, followers::*, health::*, producers::*, security::*, typed::*};
+pub use self::{consumers::*, health::*, producers::*, security::*, typed::*};
+#[cfg(feature = "queues")]
+#[doc(hidden)]
+pub use self::{followers::*, queues::*};
 #[cfg(feature = "broker")]
 #[doc(hidden)]
 pub use common::config::{

@@ -2,16 +2,20 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+#[cfg(feature = "queues")]
 use std::time::Duration;
 
 use crate::admin::job_log::{JobLog, PartitionLog};
 use crate::admin::position::Position;
 use crate::admin::queue_groups::{PartitionLag, StoredQueue};
+#[cfg(feature = "queues")]
 use crate::broker::Broker;
 use crate::broker::partition::Partition;
+#[cfg(feature = "queues")]
 use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::types::Offset;
+#[cfg(feature = "queues")]
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 
 /// A group's position in a partition that is open in this broker. It never waits for another node.
@@ -28,6 +32,7 @@ impl<'a> OpenPosition<'a> {
     }
 
     /// Returns the committed offset, or else the first unread one.
+    #[cfg(feature = "queues")]
     pub(crate) fn offset(&self) -> Offset {
         self.position.offset(self.partition.log().start())
     }
@@ -52,6 +57,7 @@ impl<'a> OpenPosition<'a> {
 
     /// Returns the age of the oldest record that the group has not committed, or of a queue's oldest job that is due.
     /// Ignores read errors, which consumers receive.
+    #[cfg(feature = "queues")]
     pub(crate) fn oldest_unread_age(&self, broker: &Broker) -> Option<Duration> {
         let (log, clock) = (self.partition.log(), &broker.registry().context().clock);
         let since = match &self.jobs {

@@ -670,6 +670,7 @@ impl GroupHandle {
         if let GroupAdminResponse::OffsetsDeleted(offsets) = found { Ok(offsets) } else { Err(unexpected_response()) }
     }
 
+    #[cfg(feature = "queues")]
     pub(crate) fn broker(&self) -> &Broker {
         &self.broker
     }

@@ -10,8 +10,7 @@ use crate::broker::group::offsets::Offsets;
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::partition::Partition;
 use crate::common::error::Result;
-use crate::common::queue_metrics::QueueMetrics;
-use crate::common::types::{Offset, Timestamp, TopicIdPartition};
+use crate::common::types::{Offset, TopicIdPartition};
 
 pub(crate) enum StoredQueue {}
 
@@ -27,35 +26,10 @@ impl PartitionLag {
     pub(crate) fn lag_at(&self, _: Position) -> Result<(u64, Range<Offset>)> {
         match *self {}
     }
-
-    pub(crate) fn due_since(&self, _: &Broker, _: Timestamp) -> Option<Timestamp> {
-        match *self {}
-    }
 }
 
 pub(crate) fn stored(_: &Broker, _: &str, _: &Offsets) -> Result<Option<StoredQueue>> {
     Ok(None)
-}
-
-#[derive(Default)]
-pub(crate) struct QueueCommits;
-
-impl QueueCommits {
-    pub(crate) fn new(_: &Offsets) -> Self {
-        Self
-    }
-
-    pub(crate) fn take(&mut self, _: &Broker, _: &str) -> Result<Option<StoredQueue>> {
-        Ok(None)
-    }
-}
-
-pub(crate) fn open_queues(_: &Broker) -> Vec<(String, QueueMetrics)> {
-    Vec::new()
-}
-
-pub(crate) fn count_workers(_: &Broker, _: &str) -> usize {
-    0
 }
 
 pub(crate) fn delete_state(

@@ -72,6 +72,7 @@ impl Position {
     }
 
     /// Returns the first offset that counts as unread in a log that starts at `log_start`.
+    #[cfg(feature = "queues")]
     pub(crate) fn first_unread(self, log_start: Offset) -> Offset {
         if self.is_beyond_end() { log_start } else { self.offset(log_start).max(log_start) }
     }
@@ -84,6 +85,7 @@ impl Position {
         }
     }
 
+    #[cfg(feature = "queues")]
     pub(crate) fn is_beyond_end(self) -> bool {
         matches!(self, Self::BeyondEnd(_))
     }

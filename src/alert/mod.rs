@@ -11,8 +11,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(feature = "queues")]
 use crate::common::config::OnFull;
-use crate::common::error::{Corruption, Result};
+use crate::common::error::Corruption;
+#[cfg(feature = "queues")]
+use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicPartition};
 use crate::memory;
@@ -647,6 +650,7 @@ impl LagThreshold {
 
 /// The number of unread alerts that a subscriber can hold before it loses the oldest one. Retained alerts, which are
 /// replayed when it subscribes, get additional capacity.
+#[cfg(feature = "queues")]
 const CAPACITY: usize = 256;
 /// The maximum number of alerts that are retained for replay to later subscribers.
 const RETAINED_MAX: usize = 4096;
@@ -681,6 +685,7 @@ impl Alerts {
     ///
     /// # Errors
     /// Fails if the subscriber's buffer cannot be allocated.
+    #[cfg(feature = "queues")]
     pub(crate) fn subscribe(&self) -> Result<memory::Consumer<Alert>> {
         let mut listeners = self.listeners.lock();
         listeners.topics.retain(|topic| !topic.metrics().groups.is_empty());
@@ -741,11 +746,13 @@ impl Alerts {
     }
 
     /// Returns the number of group members that were evicted.
+    #[cfg(feature = "queues")]
     pub(crate) fn evicted(&self) -> u64 {
         self.evicted.value()
     }
 
     /// Returns how many records groups and queues have skipped.
+    #[cfg(feature = "queues")]
     pub(crate) fn skipped(&self) -> u64 {
         self.skipped.value()
     }

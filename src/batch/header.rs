@@ -112,6 +112,7 @@ pub(crate) struct BatchHeader {
 impl BatchHeader {
     /// Returns whether the batch is one of the [`deletion_fillers`].
     #[inline]
+    #[cfg(feature = "queues")]
     pub(crate) fn is_deletion_filler(&self) -> bool {
         self.records_count == 0 && self.producer_id == -1 && self.base_timestamp == DELETED_TIMESTAMP
     }

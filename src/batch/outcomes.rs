@@ -148,6 +148,7 @@ impl Outcomes {
     }
 
     /// Returns whether any batch is waiting for its marker.
+    #[cfg(feature = "queues")]
     pub(crate) fn has_open(&self) -> bool {
         !self.open.is_empty()
     }

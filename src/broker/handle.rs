@@ -95,6 +95,7 @@ pub struct Broker {
     pub(super) closing: Arc<OnceLock<Arc<Closing>>>,
     /// The broker's Kafka listeners, including some that have closed. A thread that holds this lock must not take
     /// another.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(super) ports: Arc<Mutex<Vec<OpenListener>>>,
     /// Background services. They stop when the application drops its last `Broker` handle. The services' own handles
     /// (see [`detached`](Self::detached)) do not keep them running.
@@ -516,11 +517,13 @@ impl Broker {
         &self.groups
     }
 
+    #[cfg(feature = "queues")]
     pub(crate) fn memory_directory(&self) -> &memory::MemoryRegistry {
         &self.memory
     }
 
     /// Returns the registered listeners that have not been dropped. Some may already be closed.
+    #[cfg(feature = "queues")]
     pub(crate) fn ports(&self) -> Vec<(SocketAddr, Arc<dyn ListenerStats>)> {
         let ports = self.ports.lock();
         ports.iter().filter_map(|(address, port)| Some((*address, port.upgrade()?))).collect()
@@ -580,6 +583,7 @@ impl Broker {
 
     /// Returns a `Broker` handle with full access, for use by a background service. Unlike a clone, it does not keep
     /// the broker's background services running.
+    #[cfg(any(feature = "queues", feature = "pipelines"))]
     pub(crate) fn detached(&self) -> Self {
         Self { services: Arc::default(), caller: Caller::default(), ..self.clone() }
     }

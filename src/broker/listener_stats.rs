@@ -8,8 +8,10 @@ use crate::common::metrics::ListenerMetrics;
 /// Source of a Kafka listener's metrics and client list.
 pub(crate) trait ListenerStats: Send + Sync {
     /// Returns the listener's metrics, or `None` if the listener is closed.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     fn read(&self) -> Option<ListenerMetrics>;
     /// Returns the connected clients, in no particular order.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     fn clients(&self) -> Vec<ClientSnapshot>;
 }
 

@@ -5,4 +5,5 @@ pub(crate) mod producer;
 pub(crate) mod reader;
 pub(crate) mod consumer;
 pub(crate) mod typed;
+#[cfg(feature = "queues")]
 pub(crate) mod follower;

@@ -11,13 +11,13 @@ pub(crate) mod error;
 pub(crate) mod release;
 #[cfg(feature = "broker")]
 pub(crate) mod shard_layout;
-#[cfg(feature = "broker")]
+#[cfg(feature = "queues")]
 pub(crate) mod node_identity;
 #[cfg(feature = "broker")]
 pub(crate) mod record;
 #[cfg(feature = "broker")]
 pub(crate) mod metrics;
-#[cfg(feature = "broker")]
+#[cfg(feature = "queues")]
 pub(crate) mod queue_metrics;
 #[cfg(feature = "broker")]
 pub(crate) mod byte_reader;

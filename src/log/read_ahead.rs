@@ -89,6 +89,7 @@ enum Backlog {
     /// Committed bytes, which the thread also verifies.
     Committed(Weak<Verification>),
     /// Bytes after this frame that may reach past the end of the log. The reader verifies its own copies of them.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     Unsynced(FrameLocation),
 }
 
@@ -116,6 +117,7 @@ impl ReadAhead {
 
     /// Works like [`advance`](Self::advance) for a reader with a backlog above the committed position of a
     /// [followed](Map::followed) map. Only the frames tell where that backlog ends.
+    #[cfg(feature = "queues")]
     pub(crate) fn advance_unsynced(&mut self, map: &Arc<Map>, frame: FrameLocation) -> Option<ReadAheadJob> {
         self.held_from = frame.position;
         let step = self.move_to(map, frame.position)?;

@@ -98,6 +98,7 @@ impl MemoryRegistry {
     }
 
     /// Returns the metrics of each open topic and queue.
+    #[cfg(feature = "queues")]
     pub(crate) fn metrics(&self) -> Vec<(TopicName, Metrics)> {
         let state = self.state.lock();
         let open = state.topics.iter().filter(|(_, listed)| !listed.is_closed());
@@ -120,6 +121,7 @@ impl MemoryRegistry {
 trait AnyChannel: Any + Send + Sync {
     fn close(&self);
     fn is_closed(&self) -> bool;
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     fn metrics(&self) -> Metrics;
     fn as_any(&self) -> &dyn Any;
 }

@@ -12,7 +12,7 @@ pub(crate) fn realtime_coarse() -> (i64, i64) {
 }
 
 /// Returns the seconds and nanoseconds of the clock that the deadlines of futexes refer to.
-#[cfg(feature = "broker")]
+#[cfg(feature = "queues")]
 pub(crate) fn monotonic() -> (i64, i64) {
     read(libc::CLOCK_MONOTONIC)
 }

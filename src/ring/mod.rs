@@ -39,8 +39,10 @@ pub(crate) use backoff::SharedBackoff;
 pub(crate) use combiner::{Combiner, Writer};
 #[cfg(feature = "broker")]
 pub(crate) use notify::Notify;
+#[cfg(any(feature = "queues", feature = "pipelines"))]
+pub(crate) use notify::pause_between_polls;
 #[cfg(feature = "broker")]
-pub(crate) use notify::{Waiting, arm_all, pause_between_polls, wait_any, wait_any_with, wake_each};
+pub(crate) use notify::{Waiting, arm_all, wait_any, wait_any_with, wake_each};
 pub(crate) use notify::{park, thread_waker};
 #[cfg(feature = "broker")]
 pub(crate) use ready::ReadySet;

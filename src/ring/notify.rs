@@ -384,7 +384,7 @@ fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() ->
 /// Blocks for `interval`, between two looks at a state whose changes nobody announces, such as that of another process.
 ///
 /// If the state belongs to this process, wait on a [`Notify`] instead.
-#[cfg(feature = "broker")]
+#[cfg(any(feature = "queues", feature = "pipelines"))]
 pub(crate) fn pause_between_polls(interval: Duration) {
     let deadline = Deadline::after(interval);
     while let Some(left) = deadline.left() {

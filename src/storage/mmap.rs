@@ -113,11 +113,13 @@ impl Map {
     }
 
     /// Creates a map over `region`, which is a file that another process may be appending to. Nothing is committed yet.
+    #[cfg(feature = "queues")]
     pub(crate) fn followed(region: CheckedRegion) -> Self {
         Self { has_writer: AtomicBool::new(true), ..Self::new(region, 0) }
     }
 
     /// Advances the committed position of a [followed](Self::followed) map to `end`. The bytes below it must be fsynced.
+    #[cfg(feature = "queues")]
     pub(crate) fn commit_synced(&self, end: u64) {
         // Release: pairs with the Acquire in `committed`.
         self.committed.fetch_max(end.min(self.len), Ordering::Release);
@@ -139,6 +141,7 @@ impl Map {
 
     /// Replaces the content of `copy` with a byte range of a [followed](Self::followed) map, like [`load`](Self::load).
     #[inline]
+    #[cfg(feature = "queues")]
     pub(crate) fn copy_to(&self, range: Range<u64>, copy: &mut Vec<usize>) {
         copy.clear();
         if self.is_backed_by_file() {
@@ -225,6 +228,7 @@ impl Map {
 
     /// Turns off the kernel's readahead for this map. At the end of a log it would fill the page cache with zeros, in
     /// large folios that make the writer's fsyncs slower. This is a hint, so errors are ignored.
+    #[cfg(feature = "queues")]
     pub(crate) fn stop_readahead(&self) {
         #[cfg(target_os = "linux")]
         if let Region::Mapped(map) = &self.region {

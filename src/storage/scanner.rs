@@ -69,6 +69,7 @@ impl<'a> FrameScanner<'a> {
 
     /// Searches backwards for the head of the batch frame that ends at byte `end`, and returns its position. Gives up
     /// after 2 MiB. The frame is not validated.
+    #[cfg(feature = "queues")]
     pub(crate) fn frame_before(&mut self, end: u64) -> io::Result<Option<u64>> {
         for distance in [PAGE, 64 << 10, 2 << 20] {
             let start = end.saturating_sub(distance).max(FIRST_FRAME);

@@ -115,6 +115,7 @@ pub(crate) enum Found<'a> {
 /// The reason why a [walk](PartitionView::walk) has ended.
 pub(crate) enum WalkEnd {
     /// The visitor has declined the batch in this byte range.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     Declined(Range<u64>),
     /// The segment has ended. The log may continue in another.
     Sealed,

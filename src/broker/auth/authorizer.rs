@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use crate::broker::auth::acl_index::AclIndex;
 use crate::broker::auth::principal::Principal;
+#[cfg(feature = "queues")]
+use crate::broker::auth::resource::PatternType;
 use crate::broker::auth::resource::ResourceKind;
-use crate::broker::auth::resource::{Operation, PatternType, Resource, ResourcePattern};
+use crate::broker::auth::resource::{Operation, Resource, ResourcePattern};
 use crate::common::sorted::SortedSet;
 use crate::platform::sync::plain::RwLock;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -137,6 +139,7 @@ impl AccessControl {
 
     /// Returns whether the principal may perform `operation` on every resource of `kind`, including those that no longer exist. A
     /// custom authorizer is asked about the name `*`.
+    #[cfg(feature = "queues")]
     pub(crate) fn allows_every(
         &self,
         principal: &Principal,

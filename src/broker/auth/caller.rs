@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use crate::broker::auth::authorizer::{AccessControl, Action};
 use crate::broker::auth::principal::Principal;
+#[cfg(feature = "queues")]
 use crate::broker::auth::resource::ResourceKind;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
@@ -89,6 +90,7 @@ impl Caller {
     ///
     /// # Errors
     /// [`Error::Denied`].
+    #[cfg(feature = "queues")]
     pub(crate) fn check_describe_all(&self) -> Result<()> {
         let Some(somebody) = self.identity.as_deref() else { return Ok(()) };
         let may = |kind| somebody.guard.allows_every(&somebody.principal, somebody.host, Operation::Describe, kind);

@@ -36,6 +36,7 @@ use crate::ring::Notify;
 
 /// A read-only snapshot of a consumer group that has members.
 pub(crate) struct GroupView {
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) group: GroupDescription,
     /// The offset at which the group started consuming each partition that had no committed offset.
     pub(crate) start_offsets: SortedMap<TopicIdPartition, Offset>,

@@ -36,7 +36,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::alert::Alert;
-use crate::broker::group::active::{ActiveGroup, GroupView, LocalMember};
+#[cfg(feature = "queues")]
+use crate::broker::group::active::GroupView;
+use crate::broker::group::active::{ActiveGroup, LocalMember};
 use crate::broker::group::exclusive::{ExclusiveGroup, GroupReservation};
 use crate::broker::group::member::JoinSpec;
 use crate::broker::group::membership::Membership;
@@ -243,6 +245,7 @@ impl GroupCoordinator {
     }
 
     /// Returns the committed offsets if they are already loaded.
+    #[cfg(feature = "queues")]
     pub(crate) fn offsets_if_open(&self) -> Option<Arc<Offsets>> {
         self.loaded_state.lock().as_ref().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
@@ -272,6 +275,7 @@ impl GroupCoordinator {
     }
 
     /// Loads the offsets from before a restart for the metrics, unless that would wait for a quorum. Group members get any error.
+    #[cfg(feature = "queues")]
     pub(crate) fn load_for_metrics(&self) {
         if self.registry.context().knowledge.lease().is_some() {
             let _ = self.offsets_if_any();
@@ -510,6 +514,7 @@ impl GroupCoordinator {
     ///
     /// The coordinator's lock is held for the whole call. Otherwise this call's temporary `Arc` could keep a group
     /// alive after its last member left, and a new member would join that stale group.
+    #[cfg(feature = "queues")]
     pub(crate) fn group_views(&self) -> SortedMap<String, GroupView> {
         let state = self.state.lock();
         let live = state.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?.view())));

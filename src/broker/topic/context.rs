@@ -109,6 +109,7 @@ pub(crate) struct BrokerContext {
     /// The data directory lock, or `None` after closing has released it. The mutex protects only this field.
     pub(crate) lock: Mutex<Option<Arc<dyn crate::platform::fs::File>>>,
     /// The ID of the lock's file.
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     pub(crate) lock_id: Option<(u64, u64)>,
 }
 

@@ -64,6 +64,7 @@ pub(crate) trait KnowledgeSource: Send + Sync + fmt::Debug {
     fn wait_applied(&self, shard: ShardKey, index: u64, deadline: Deadline);
 
     /// See [`Knowledge::lease`].
+    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
     fn lease(&self) -> Option<u64>;
 
     /// See [`Knowledge::catch_up`].
@@ -126,6 +127,7 @@ impl Knowledge {
 
     /// Returns a number if the metadata shard's quorum has confirmed this node so recently that no election can have taken place
     /// without it. The number changes after each lapse, during which other nodes may have taken over from this one.
+    #[cfg(feature = "queues")]
     pub(crate) fn lease(&self) -> Option<u64> {
         self.source.get().map_or(Some(0), |source| source.lease())
     }

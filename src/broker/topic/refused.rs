@@ -3,7 +3,9 @@
 use crate::broker::topic::metadata::MetadataStore;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{TopicId, TopicIdPartition, TopicPartition};
+#[cfg(feature = "queues")]
+use crate::common::types::TopicPartition;
+use crate::common::types::{TopicId, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 
 /// The partitions that stay closed until an operator acts, each with the message of its error.
@@ -35,6 +37,7 @@ impl RefusedPartitions {
     }
 
     /// Returns the refused partitions of the topics that `topics` lists, each with its error message.
+    #[cfg(feature = "queues")]
     pub(crate) fn list(&self, topics: &MetadataStore) -> Vec<(TopicPartition, String)> {
         let refused = self.0.lock().clone();
         let name = |((id, partition), error)| Some((TopicPartition { topic: topics.name_of(id)?, partition }, error));

@@ -181,6 +181,7 @@ impl Registry {
     }
 
     /// Returns the topics that are being opened, which can be slow after a crash.
+    #[cfg(feature = "queues")]
     pub(crate) fn opening(&self) -> Vec<TopicName> {
         let topics = self.topics.lock();
         topics.claimed.iter().filter(|(_, it)| **it == Activity::Opening).map(|(name, _)| name.clone()).collect()

@@ -58,6 +58,7 @@ impl<S: MarkerSource> RunBuffer<S> {
     ///
     /// # Errors
     /// The errors of [`PartitionReader::read_batch`]. The records before the error stay in the buffer.
+    #[cfg(feature = "queues")]
     pub(crate) fn fill(&mut self, reader: &mut PartitionReader<S>, from: usize, visible: Offset) -> Result<()> {
         self.fill_step(reader, from, visible, self.limits).map(drop)
     }

@@ -321,6 +321,7 @@ impl Permit {
     }
 
     /// Returns whether another broker has taken over the directory.
+    #[cfg(feature = "queues")]
     pub(crate) fn is_lost(&self) -> bool {
         // Relaxed: see `Lease::is_within_term`.
         self.check().is_err() && self.lease.as_ref().is_some_and(|lease| lease.is_lost.load(Ordering::Relaxed))

@@ -60,6 +60,7 @@ impl Channels {
     }
 
     /// Adds the channel of `topic`.
+    #[cfg(feature = "queues")]
     pub(crate) fn add(&mut self, topic: &str) {
         self.0 |= 1 << channel_of(topic);
     }

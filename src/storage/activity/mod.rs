@@ -7,6 +7,7 @@
 pub(crate) mod words;
 pub(crate) mod layout;
 pub(crate) mod writer;
+#[cfg(feature = "queues")]
 pub(crate) mod reader;
 #[cfg(all(test, target_os = "linux", not(miri)))]
 mod tests;

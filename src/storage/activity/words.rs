@@ -5,7 +5,10 @@
 
 use std::num::NonZeroU32;
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicU32, Ordering, fence};
+use std::sync::atomic::AtomicU32;
+#[cfg(feature = "queues")]
+use std::sync::atomic::{Ordering, fence};
+#[cfg(feature = "queues")]
 use std::time::Duration;
 
 use crate::platform::fs::checked::{CheckedRegion, Origin};
@@ -18,6 +21,7 @@ pub(super) const HAS_FUTEX: bool = cfg!(all(target_os = "linux", not(miri)));
 /// The reason why a sleep on a futex ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has futexes"))]
+#[cfg_attr(not(feature = "queues"), allow(dead_code))]
 pub(crate) enum SleepEnd {
     /// Another thread or process woke the sleeper.
     Woken,
@@ -60,6 +64,7 @@ impl Words {
 
     /// Loads a word. The caller then sees what was written before the word was stored.
     #[inline]
+    #[cfg(feature = "queues")]
     pub(super) fn load(&self, at: usize) -> u32 {
         // Relaxed: Rust allows no other atomic access to read-only memory.
         let value = self.word(at).load(Ordering::Relaxed);
@@ -113,6 +118,7 @@ impl Words {
     }
 
     /// Blocks until a wake with one of `bits`, for at most `timeout`, unless the word differs from `expected`.
+    #[cfg(feature = "queues")]
     pub(super) fn sleep(&self, at: usize, expected: u32, bits: NonZeroU32, timeout: Duration) -> SleepEnd {
         use rustix::io::Errno;
         use rustix::thread::futex::{Flags, Timespec, wait_bitset};

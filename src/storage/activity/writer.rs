@@ -43,6 +43,7 @@ const QUIET_NS: u64 = 100_000;
 const MISSES_MAX: u64 = 16;
 /// The time after a wake has found a sleeper before which its channel cannot be muted, in nanoseconds. The first
 /// two wakes that find no sleeper may come at once, and only the others are [`WAKE_GAP_NS`] apart.
+#[cfg(feature = "queues")]
 pub(crate) const UNMUTED_NS: u64 = (MISSES_MAX - 2) * WAKE_GAP_NS;
 /// How long all channels expect sleepers after a wake on any of them has found one, in nanoseconds.
 const SLEEPER_MEMORY_NS: u64 = 1_000_000_000;

@@ -75,6 +75,7 @@ impl WalView {
     }
 
     /// Returns the offset after the last record that the shared log has of each partition.
+    #[cfg(feature = "queues")]
     pub(crate) fn end_offsets(&self) -> SortedMap<(TopicId, PartitionId), Offset> {
         let end = |entries: &[Entry]| entries.iter().map(|entry| entry.target.end_offset).max().unwrap_or(0);
         self.entries.iter().map(|(partition, entries)| (*partition, end(entries))).collect()
