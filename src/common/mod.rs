@@ -11,7 +11,7 @@ pub(crate) mod error;
 pub(crate) mod release;
 #[cfg(feature = "broker")]
 pub(crate) mod shard_layout;
-#[cfg(feature = "queues")]
+#[cfg(any(feature = "queues", feature = "http"))]
 pub(crate) mod node_identity;
 #[cfg(feature = "broker")]
 pub(crate) mod record;

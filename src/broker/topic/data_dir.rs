@@ -11,7 +11,7 @@ use crate::broker::partition::producer_state::ids::{self, NEXT_ID_MARKER, PRODUC
 use crate::broker::topic::context::{CLUSTER, IDENTITY, parse_partition_dir};
 use crate::broker::topic::metadata::{META, MetadataStore, proves_meta_existed};
 use crate::common::error::{Error, Result};
-#[cfg(feature = "queues")]
+#[cfg(any(feature = "queues", feature = "http"))]
 use crate::common::node_identity::Identity;
 use crate::common::sorted::CompactSort;
 use crate::platform::fs::Fs;
@@ -273,7 +273,7 @@ fn check_producers(fs: &dyn Fs, dir: &Path, names: &[String]) -> Result<()> {
 }
 
 /// Reads a cluster node's identity from a data directory that need not be open. Returns `None` if the file does not exist.
-#[cfg(feature = "queues")]
+#[cfg(any(feature = "queues", feature = "http"))]
 pub(crate) fn read_identity(fs: &dyn Fs, dir: &Path) -> Result<Option<Identity>> {
     let path = dir.join(CLUSTER).join(IDENTITY);
     match fs.read(&path) {
