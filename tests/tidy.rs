@@ -26,8 +26,9 @@ use rust::{has_word, inline_modules, is_word, references, resolve, tokens};
 use tree::{Declared, Finding, Source, Tree, finding};
 
 /// Path prefixes of the files that may use `unsafe`.
-const UNSAFE_PATHS: [&str; 10] = [
+const UNSAFE_PATHS: [&str; 11] = [
     "benches/counts/meter.rs",
+    "benches/defaults/buffer_remote.rs",
     "benches/defaults/channel.rs",
     "benches/defaults/neighbour.rs",
     "src/ring/",

@@ -188,7 +188,8 @@ impl BrokerBuilder {
     }
 
     /// Sets how many bytes must stay free on the file system. An append that would leave less fails with
-    /// [`Error::StorageFull`]. Default: 64 MiB, or a sixteenth of the file system's size if that is less.
+    /// [`Error::StorageFull`]. Default: 64 MiB, or a sixteenth of the file system's size if that is less. Acks and offset commits
+    /// may use this space, because they free records.
     ///
     /// A send that finds no space first deletes what retention and the disk budget allow, and is rejected only if that
     /// is not enough. So sends keep succeeding if the `retention.bytes` of all partitions, plus two segments each, fit
@@ -607,6 +608,11 @@ impl BrokerBuilder {
             services: Arc::default(),
             backup_fs,
         };
+        if let Some(redo) = &redo {
+            // The acks must not meet the outputs, which can get the offsets of lost records.
+            broker.store_left_acks()?;
+            redo.finish_interrupted();
+        }
         broker.start_recovering_services(is_node);
         if let Some(redo) = redo {
             broker.service(|| RedoService(redo));

@@ -37,6 +37,10 @@ pub(crate) trait BrokerService: Any + Send + Sync {
 pub(crate) trait UpperServices {
     /// Starts the services that finish what the last process has left open. Called before any housekeeping.
     fn start_recovering_services(&self, is_node: bool);
+    /// Stores the acks that a killed process has left outside the topics. Called on a standalone broker before any append.
+    fn store_left_acks(&self) -> crate::common::error::Result<()>;
+    /// Stores the acks that are outside the topics now, so that a backup has them.
+    fn store_pending_acks(&self);
     /// Registers the erasers, which run after that of the broker layer.
     fn add_upper_erasers(&self, is_node: bool);
 }

@@ -451,6 +451,7 @@ impl Broker {
             Target::resolve(&*self.backup_fs, target.as_ref())?.check_outside(&*context.fs, &context.dir)?;
             return back_up_cluster(&self.backup_fs, target.as_ref());
         }
+        crate::broker::extensions::UpperServices::store_pending_acks(self);
         let backup = Backup {
             from: &context.fs,
             to: &self.backup_fs,

@@ -21,6 +21,8 @@ use crate::ring::stop::StopHandle;
 impl Broker {
     /// Returns a builder for the durable [channel](crate::channel) `name`, which is the topic and the queue of that name.
     pub fn channel<T>(&self, name: &str, codec: impl Codec<T> + 'static) -> ChannelBuilder<T> {
+        let mut queue = self.queue(name).topic(name);
+        queue.is_channel = true;
         ChannelBuilder {
             broker: self.clone(),
             name: name.into(),
@@ -29,7 +31,7 @@ impl Broker {
             max_bytes: None,
             unsynced_acks_max: None,
             stop: StopHandle::new(),
-            queue: self.queue(name).topic(name),
+            queue,
         }
     }
 }
@@ -52,6 +54,9 @@ pub struct ChannelBuilder<T> {
 
 impl<T> ChannelBuilder<T> {
     /// Sets how durable a value or an ack must be before its call returns. Default: [`Acks::Synced`].
+    ///
+    /// With [`Acks::Appended`], no send, receive or ack waits for an fsync. Values and acks survive a killed process. A power cut can
+    /// lose the latest values and repeat some, but never makes the channel skip one that is sent afterwards.
     pub fn acks(mut self, acks: Acks) -> Self {
         self.acks = acks;
         self.queue = self.queue.ack_durability(acks);
@@ -63,7 +68,7 @@ impl<T> ChannelBuilder<T> {
     ///
     /// A crash then loses no value, but can repeat up to `max_repeats` that the receivers of this builder had acked. An ack waits
     /// while more would be at risk, and so 0 changes nothing. On a remote broker, an ack can fail with the error of an earlier
-    /// one, and the values of both then come again.
+    /// one, and the values of both then come again. With [`Acks::Appended`], this only spares an ack the round trip to such a broker.
     ///
     /// ```
     /// # let broker = headwater::Broker::in_memory()?;
@@ -80,7 +85,7 @@ impl<T> ChannelBuilder<T> {
     /// Makes the channel full once its backlog takes this many bytes, at least 2 MiB. By default, it is never full.
     ///
     /// The backlog reaches from the oldest value without an ack to the newest, with about 100 bytes of headers for each. The
-    /// last value can exceed the limit. Acked values count while another consumer group has yet to read them, because retention
+    /// last value, or a segment's worth of a batch, can exceed the limit. Acked values count while another consumer group has yet to read them, because retention
     /// keeps them for it; [`Alert::QueueProblem`](crate::Alert::QueueProblem) names a group that fills the channel so.
     ///
     /// Only the senders from this builder wait, and only a standalone broker in this process
@@ -101,6 +106,7 @@ impl<T> ChannelBuilder<T> {
     /// Changes the settings of the channel's queue, such as its backoff or its dead-letter topic.
     pub fn queue(mut self, set: impl FnOnce(QueueBuilder) -> QueueBuilder) -> Self {
         self.queue = set(self.queue);
+        self.queue.is_channel = true;
         self
     }
 
@@ -189,9 +195,13 @@ impl<T> ChannelBuilder<T> {
 
     fn sender(&self, topic: &Topic) -> Result<Sender<T>> {
         let producer = topic.producer_builder().acks(self.acks).build()?;
+        if self.acks == Acks::Appended && self.broker.role().is_standalone() {
+            // The first send would fsync this mark. It also reports a failure.
+            let _ = topic.partition(0).map(|partition| partition.log().flush().mark_open(partition.log()));
+        }
         let limit = match self.max_bytes {
             Some(bytes) => {
-                self.queue.clone().build()?.local().map(|queue| SizeLimit { bytes, queue, stop: self.stop.clone() })
+                self.queue.clone().build()?.local().map(|queue| SizeLimit::new(bytes, queue, self.stop.clone()))
             }
             None => None,
         };
@@ -206,7 +216,6 @@ impl<T> ChannelBuilder<T> {
         let mut queue = self.queue.clone();
         let max_in_flight = queue.max_in_flight;
         queue.max_in_flight.get_or_insert(IN_FLIGHT_MAX);
-        queue.is_channel = true;
         queue.unsynced_acks_max = self.unsynced_acks_max;
         let source = Source::new(queue.build()?, topic, self.stop.clone(), max_in_flight, self.broker.clone());
         let receiver = DurableReceiver::new(Arc::new(source), Arc::clone(&self.codec));

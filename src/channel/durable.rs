@@ -1,14 +1,22 @@
 //! The two halves of a durable channel: the codec, and the transport of the encoded values.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::channel::error::{RecvError, SendError};
 use crate::channel::received::Received;
-use crate::channel::transport::{ByteSender, Deliveries, DeliverySource, Sent, Taken, Waiter, rejected};
-use crate::common::codec::{Codec, decode_failed, encode_checked, encode_failed};
+use crate::channel::transport::{
+    BoxFuture, ByteSender, Claim, Decoder, ReceiverId, Request, Sent, Stored, ValueSource, Waiter, rejected,
+};
+use crate::common::codec::{Codec, CodecError, decode_failed, encode_checked, encode_failed};
 use crate::common::error::Error;
-use crate::platform::sync::plain::Mutex;
+use crate::common::types::{Offset, PartitionId, TopicName};
+use crate::platform::cooperative::within_budget;
+use crate::platform::time::Deadline;
+
+/// The room with which the encoding of a value starts, so that a small one needs one allocation.
+const ENCODED_BYTES: usize = 256;
 
 pub(super) struct DurableSender<T> {
     pub(super) bytes: Box<dyn ByteSender>,
@@ -16,85 +24,129 @@ pub(super) struct DurableSender<T> {
 }
 
 impl<T> DurableSender<T> {
-    pub(super) fn encode(&self, value: &T) -> Sent<Vec<u8>> {
-        self.bytes.check_open().map_err(rejected)?;
-        let mut bytes = Vec::new();
+    #[inline]
+    pub(super) fn encode<'v>(&self, value: &'v T) -> Sent<Cow<'v, [u8]>> {
+        if let Some(bytes) = self.codec.borrow_encoded(value) {
+            return Ok(Cow::Borrowed(bytes));
+        }
+        let mut bytes = Vec::with_capacity(ENCODED_BYTES);
+        self.encode_into(value, &mut bytes).map(|()| Cow::Owned(bytes))
+    }
+
+    fn encode_into(&self, value: &T, bytes: &mut Vec<u8>) -> Sent {
         // Unlike the readers of a topic, the receivers have the same type and codec.
-        let encoded = encode_checked(&*self.codec, value, &mut bytes, |bytes| self.codec.decode(bytes).map(drop));
-        encoded.map_err(|error| rejected(encode_failed::<T>(self.bytes.topic(), &error)))?;
-        Ok(bytes)
+        let encoded = encode_checked(&*self.codec, value, bytes, |bytes| self.codec.decode(bytes).map(drop));
+        encoded.map_err(|error| rejected(encode_failed::<T>(self.bytes.topic(), &error)))
+    }
+
+    /// Appends the encoding of `value` to `bytes`, unless it is too large. After an error, `bytes` may have a part of it.
+    fn append_encoded(&self, value: &T, bytes: &mut Vec<u8>) -> Sent {
+        let start = bytes.len();
+        match self.codec.borrow_encoded(value) {
+            Some(encoded) => self.bytes.check_size(encoded).map(|()| bytes.extend_from_slice(encoded)),
+            None => self.encode_into(value, bytes).and_then(|()| self.bytes.check_size(&bytes[start..])),
+        }
     }
 
     #[inline(never)]
     pub(super) fn send(&self, value: &T, timeout: Duration) -> Sent {
-        self.send_encoded(&[self.encode(value)?], timeout).map(drop)
+        self.bytes.send(&self.encode(value)?, timeout)
     }
 
-    fn send_encoded(&self, values: &[Vec<u8>], timeout: Duration) -> Sent<usize> {
-        let _room = self.bytes.admit(values, timeout)?;
-        self.bytes.store(values)
+    pub(super) async fn send_encoded_async(&self, value: &[u8]) -> Sent {
+        match within_budget(|| self.bytes.send_without_waiting(value)) {
+            Some(sent) => sent,
+            // The box keeps this future small for a memory channel.
+            None => Box::pin(async { self.send_part_async(&[value]).await.1 }).await,
+        }
     }
 
-    pub(super) async fn send_encoded_async(&self, values: &[Vec<u8>]) -> Sent<usize> {
-        let _room = self.bytes.admit_async(values).await?;
-        self.bytes.store_async(values).await
+    fn send_part(&self, values: &[&[u8]]) -> Stored {
+        match self.bytes.admit(values, Duration::MAX) {
+            Ok(_room) => self.bytes.store(values),
+            Err(error) => (0, Err(error)),
+        }
+    }
+
+    async fn send_part_async(&self, values: &[&[u8]]) -> Stored {
+        match self.bytes.admit_async(values).await {
+            Ok(_room) => self.bytes.store_async(values).await,
+            Err(error) => (0, Err(error)),
+        }
     }
 
     pub(super) fn send_batch(&self, values: &mut Vec<T>) -> Sent {
         let mut batch = Batch::new(self, values);
-        while let Some(part) = batch.next_part() {
-            let sent = self.send_encoded(part, Duration::MAX);
-            batch.note(sent)?;
+        while let Some(part) = batch.encoded.next_part() {
+            let stored = self.send_part(&part);
+            batch.note(stored)?;
         }
-        batch.finish()
+        batch.encoding
     }
 
     pub(super) async fn send_batch_async(&self, values: &mut Vec<T>) -> Sent {
         let mut batch = Batch::new(self, values);
-        while let Some(part) = batch.next_part() {
-            let sent = self.send_encoded_async(part).await;
-            batch.note(sent)?;
+        while let Some(part) = batch.encoded.next_part() {
+            let stored = self.send_part_async(&part).await;
+            batch.note(stored)?;
         }
-        batch.finish()
+        batch.encoding
     }
 }
 
-/// The progress of a batch. It is sent whole, unless that is rejected. Then it is sent in halves, up to the value at fault.
+/// The progress of a batch. It is sent whole, or in parts under a size limit. After a rejection, it is sent in halves, up to the value at fault.
 struct Batch<'a, T> {
     /// The values that are not known to be stored.
     values: &'a mut Vec<T>,
-    /// The bytes of those before the first that cannot be encoded.
-    encoded: Vec<Vec<u8>>,
+    encoded: Encoded,
+    /// The error of the first value that cannot be encoded or is too large.
     encoding: Sent,
+}
+
+/// The bytes of the values of a batch, up to the first that cannot be sent.
+struct Encoded {
+    bytes: Vec<u8>,
+    /// The start of each value that is not known to be stored, and the end of the last.
+    bounds: Vec<usize>,
+    /// The most values and bytes in a part.
     part_len: usize,
+    part_bytes: usize,
+}
+
+impl Encoded {
+    fn next_part(&mut self) -> Option<Vec<&[u8]>> {
+        self.part_len = self.part_len.min(self.bounds.len() - 1);
+        let fitting = self.bounds[1..].partition_point(|end| end - self.bounds[0] <= self.part_bytes);
+        let len = self.part_len.min(fitting.max(1));
+        let values = self.bounds[..=len].array_windows().map(|[start, end]| &self.bytes[*start..*end]);
+        (len > 0).then(|| values.collect())
+    }
 }
 
 impl<'a, T> Batch<'a, T> {
     fn new(sender: &DurableSender<T>, values: &'a mut Vec<T>) -> Self {
-        let mut encoded = Vec::with_capacity(values.len());
-        let encoding = values.iter().try_for_each(|value| sender.encode(value).map(|bytes| encoded.push(bytes)));
-        Self { values, part_len: encoded.len(), encoded, encoding }
+        let mut bytes = Vec::new();
+        let mut bounds = Vec::with_capacity(values.len() + 1);
+        bounds.push(0);
+        let append = |value| sender.append_encoded(value, &mut bytes).map(|()| bounds.push(bytes.len()));
+        let encoding = values.iter().try_for_each(append);
+        Self {
+            encoded: Encoded { bytes, bounds, part_len: values.len(), part_bytes: sender.bytes.admitted_bytes_max() },
+            values,
+            encoding,
+        }
     }
 
-    fn next_part(&mut self) -> Option<&[Vec<u8>]> {
-        self.part_len = self.part_len.min(self.encoded.len());
-        (self.part_len > 0).then(|| &self.encoded[..self.part_len])
-    }
-
-    fn note(&mut self, sent: Sent<usize>) -> Sent {
+    fn note(&mut self, (stored, sent): Stored) -> Sent {
+        self.encoded.bounds.drain(..stored);
+        self.values.drain(..stored);
         match sent {
-            Ok(stored) => {
-                self.encoded.drain(..stored);
-                self.values.drain(..stored);
-            }
-            Err(SendError::Rejected(..)) if self.part_len > 1 => self.part_len /= 2,
-            Err(error) => return Err(error),
+            // The next attempt starts with the part that was rejected.
+            Err(SendError::Rejected(..)) if stored > 0 => {}
+            Err(SendError::Rejected(..)) if self.encoded.part_len > 1 => self.encoded.part_len /= 2,
+            sent => sent?,
         }
         Ok(())
-    }
-
-    fn finish(self) -> Sent {
-        self.encoding
     }
 }
 
@@ -104,64 +156,131 @@ impl<T> Clone for DurableSender<T> {
     }
 }
 
+/// One receiver. Its clones have their own, with the same source.
 pub(super) struct DurableReceiver<T> {
-    pub(super) source: Arc<dyn DeliverySource>,
+    pub(super) source: Arc<dyn ValueSource>,
     codec: Arc<dyn Codec<T>>,
-    /// The error for a value that a batch has left out. The next receive returns it.
-    left_out: Mutex<Option<Error>>,
+    id: ReceiverId,
+}
+
+/// The result of a receive: one value, or a batch.
+pub(super) trait Output<T>: Default {
+    type Value;
+
+    fn reserve(&mut self, count: usize);
+    fn push(&mut self, value: T);
+    fn finish(self) -> Self::Value;
+}
+
+impl<T> Output<T> for Option<T> {
+    type Value = T;
+
+    fn reserve(&mut self, _: usize) {}
+
+    fn push(&mut self, value: T) {
+        *self = Some(value);
+    }
+
+    fn finish(self) -> T {
+        self.expect("a claim has a value")
+    }
+}
+
+impl<T> Output<T> for Vec<T> {
+    type Value = Self;
+
+    fn reserve(&mut self, count: usize) {
+        Self::reserve(self, count);
+    }
+
+    fn push(&mut self, value: T) {
+        Self::push(self, value);
+    }
+
+    fn finish(self) -> Self {
+        self
+    }
+}
+
+struct Decoding<'a, T, O> {
+    codec: &'a dyn Codec<T>,
+    output: O,
+}
+
+impl<T, O: Output<T>> Decoder for Decoding<'_, T, O> {
+    fn reserve(&mut self, count: usize) {
+        self.output.reserve(count);
+    }
+
+    fn decode(&mut self, bytes: &[u8]) -> Result<(), CodecError> {
+        self.codec.decode(bytes).map(|value| self.output.push(value))
+    }
+
+    fn error(&self, topic: &TopicName, partition: PartitionId, offset: Offset, cause: &CodecError) -> Error {
+        decode_failed::<T>(topic, partition, offset, cause)
+    }
 }
 
 impl<T> DurableReceiver<T> {
-    #[cfg_attr(not(feature = "queues"), allow(dead_code))]
-    pub(super) fn new(source: Arc<dyn DeliverySource>, codec: Arc<dyn Codec<T>>) -> Self {
-        Self { source, codec, left_out: Mutex::new(None) }
+    pub(super) fn new(source: Arc<dyn ValueSource>, codec: Arc<dyn Codec<T>>) -> Self {
+        Self { id: source.join(), source, codec }
+    }
+
+    /// Returns another receiver of the same values.
+    pub(super) fn duplicate(&self) -> Self {
+        Self::new(Arc::clone(&self.source), Arc::clone(&self.codec))
+    }
+
+    /// Returns up to `max` values without waiting. See [`Request`] for `is_filled`.
+    #[inline]
+    pub(super) fn take<O: Output<T>>(&self, max: usize, is_filled: bool) -> Option<Received<O::Value>> {
+        let mut decoding = Decoding { codec: &*self.codec, output: O::default() };
+        let claim: Claim = self.source.take(Request { receiver: self.id, max, is_filled }, &mut decoding)?;
+        Some(Received::from_queue(decoding.output.finish(), claim))
     }
 
     #[inline(never)]
-    pub(super) fn recv(&self, timeout: Duration) -> Result<Option<Received<T>>, RecvError> {
-        self.report_left_out()?;
-        self.source.take(1, timeout).map(|taken| self.decode_one(taken)).transpose()
+    pub(super) fn recv<O: Output<T>>(
+        &self,
+        max: usize,
+        timeout: Duration,
+    ) -> Result<Option<Received<O::Value>>, RecvError> {
+        if let Some(received) = self.take::<O>(max, false) {
+            return Ok(Some(received));
+        }
+        let deadline = Deadline::after(timeout);
+        while let Some(filled) = self.source.fill(self.request(max), deadline) {
+            filled?;
+            if let Some(received) = self.take::<O>(max, true) {
+                return Ok(Some(received));
+            }
+        }
+        Ok(None)
     }
 
-    pub(super) fn recv_batch(&self, max: usize, timeout: Duration) -> Result<Option<Received<Vec<T>>>, RecvError> {
-        self.report_left_out()?;
-        self.source.take(max, timeout).map(|taken| self.decode_batch(taken)).transpose()
-    }
-
-    pub(super) async fn recv_batch_async(&self, max: usize) -> Result<Received<Vec<T>>, RecvError> {
-        self.report_left_out()?;
-        self.decode_batch(Arc::clone(&self.source).take_async(max, Waiter::Call).await)
-    }
-
-    pub(super) fn report_left_out(&self) -> Result<(), RecvError> {
-        self.left_out.lock().take().map_or(Ok(()), |error| Err(RecvError::Failed(Box::new(error))))
-    }
-
-    pub(super) fn decode_one(&self, taken: Taken) -> Result<Received<T>, RecvError> {
-        let mut deliveries = taken?;
-        let mut decoded = None;
-        match self.decode(&mut *deliveries, |value| decoded = Some(value)) {
-            Some(error) => Err(RecvError::Failed(Box::new(error))),
-            None => Ok(Received::from_queue(decoded.expect("a take returns a delivery"), deliveries)),
+    pub(super) async fn recv_async<O: Output<T>>(&self, max: usize) -> Result<Received<O::Value>, RecvError> {
+        if let Some(received) = within_budget(|| self.take::<O>(max, false)) {
+            return Ok(received);
+        }
+        loop {
+            self.fill_async(max, Waiter::Call).await?;
+            if let Some(received) = self.take::<O>(max, true) {
+                return Ok(received);
+            }
         }
     }
 
-    fn decode_batch(&self, taken: Taken) -> Result<Received<Vec<T>>, RecvError> {
-        let mut deliveries = taken?;
-        let mut values = Vec::with_capacity(deliveries.len());
-        match self.decode(&mut *deliveries, |value| values.push(value)) {
-            Some(error) if values.is_empty() => return Err(RecvError::Failed(Box::new(error))),
-            Some(error) => _ = self.left_out.lock().get_or_insert(error),
-            None => {}
-        }
-        Ok(Received::from_queue(values, deliveries))
+    pub(super) fn fill_async(&self, max: usize, waiter: Waiter) -> BoxFuture<'static, Result<(), RecvError>> {
+        Arc::clone(&self.source).fill_async(self.request(max), waiter)
     }
 
-    /// Passes the values that can be decoded to `keep`, and returns the first error.
-    fn decode(&self, deliveries: &mut dyn Deliveries, mut keep: impl FnMut(T)) -> Option<Error> {
-        deliveries.decode(&mut |it| {
-            let decoded = self.codec.decode(it.bytes);
-            decoded.map(&mut keep).map_err(|cause| decode_failed::<T>(it.topic, it.partition, it.offset, &cause))
-        })
+    fn request(&self, max: usize) -> Request {
+        Request { receiver: self.id, max, is_filled: false }
+    }
+}
+
+impl<T> Drop for DurableReceiver<T> {
+    fn drop(&mut self) {
+        self.source.leave(self.id);
     }
 }

@@ -70,7 +70,8 @@ pub enum RecvError {
     /// [stopped](super::ChannelBuilder::until), or its broker closed.
     #[error("the channel is closed")]
     Closed,
-    /// A durable channel cannot deliver or decode the next value. The value stays in the channel, and later calls can succeed.
+    /// A durable channel cannot deliver the next value, which stays in the channel. Or it cannot decode that value, which is then
+    /// kept as a dead one. Later calls can succeed.
     #[error(transparent)]
     Failed(Box<Error>),
 }

@@ -20,6 +20,7 @@
 //! ```
 
 mod error;
+#[cfg_attr(not(feature = "queues"), allow(dead_code))]
 mod transport;
 mod received;
 #[cfg(feature = "queues")]
@@ -27,7 +28,12 @@ mod size_limit;
 #[cfg(feature = "queues")]
 mod sink;
 #[cfg(feature = "queues")]
+mod read_ahead;
+#[cfg(feature = "queues")]
+mod buffer;
+#[cfg(feature = "queues")]
 mod source;
+#[cfg_attr(not(feature = "queues"), allow(dead_code))]
 mod durable;
 mod permit;
 mod sender;

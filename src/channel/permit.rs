@@ -28,8 +28,8 @@ impl<T> Permit<'_, T> {
         match self.0 {
             Flavor::Memory(reservation) => reservation.put(value).map_err(SendError::Closed),
             Flavor::Durable(sender, _room) => {
-                let sent = sender.encode(&value).and_then(|bytes| sender.bytes.store(&[bytes]));
-                sent.map(drop).map_err(|error| error.map(|()| value))
+                let sent = sender.encode(&value).and_then(|bytes| sender.bytes.store(&[&bytes]).1);
+                sent.map_err(|error| error.map(|()| value))
             }
         }
     }
@@ -43,9 +43,11 @@ impl<T> Permit<'_, T> {
         match self.0 {
             Flavor::Memory(reservation) => reservation.put(value).map_err(SendError::Closed),
             Flavor::Durable(sender, _room) => {
-                let encoded = sender.encode(&value);
-                let sent = async { sender.bytes.store_async(&[encoded?]).await };
-                sent.await.map(drop).map_err(|error| error.map(|()| value))
+                let sent = match sender.encode(&value) {
+                    Ok(encoded) => sender.bytes.store_async(&[&encoded]).await.1,
+                    Err(error) => Err(error),
+                };
+                sent.map_err(|error| error.map(|()| value))
             }
         }
     }

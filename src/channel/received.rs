@@ -2,13 +2,13 @@
 
 use std::ops::{Deref, DerefMut};
 
-use crate::channel::transport::Deliveries;
+use crate::channel::transport::Claim;
 use crate::common::error::Result;
 
 /// A value from a [`Receiver`](super::Receiver), or the `Vec` of a batch. It dereferences to that.
 ///
 /// Call [`ack`](Self::ack) when the value has been processed. If this is dropped first, a durable channel delivers the value
-/// again, and a memory channel does not.
+/// again after its backoff, and gives that receiver no other meanwhile. A memory channel does not.
 #[derive(Debug)]
 #[must_use = "a durable channel delivers the value again unless it is acked"]
 // In a `Result`, the error then overlaps the receipt and not the value, which the compiler would copy in unaligned pieces.
@@ -25,8 +25,8 @@ impl<T> Received<T> {
         Self { value, receipt: Receipt(None) }
     }
 
-    pub(super) fn from_queue(value: T, deliveries: Box<dyn Deliveries>) -> Self {
-        Self { value, receipt: Receipt(Some(deliveries)) }
+    pub(super) fn from_queue(value: T, claim: Claim) -> Self {
+        Self { value, receipt: Receipt(Some(claim)) }
     }
 
     /// Removes the value from the channel for good, and returns it. A durable channel blocks until the ack is as durable as
@@ -36,8 +36,8 @@ impl<T> Received<T> {
     /// Those of [`Delivery::ack`](crate::Delivery::ack). A memory channel has none.
     #[inline(always)]
     pub fn ack(self) -> Result<T> {
-        if let Some(deliveries) = self.receipt.0 {
-            deliveries.ack()?;
+        if let Some(claim) = self.receipt.0 {
+            claim.ack()?;
         }
         Ok(self.value)
     }
@@ -73,7 +73,7 @@ impl<T> DerefMut for Received<T> {
 /// The right to ack a value or a batch, from [`Received::into_parts`].
 #[derive(Debug)]
 #[must_use = "a durable channel delivers the value again unless it is acked"]
-pub struct Receipt(Option<Box<dyn Deliveries>>);
+pub struct Receipt(Option<Claim>);
 
 impl Receipt {
     /// Splits the receipt of a batch, to ack a part of it. This one keeps the first `at` values, and the result has the rest.
@@ -88,7 +88,7 @@ impl Receipt {
     /// # anyhow::Ok(())
     /// ```
     pub fn split_off(&mut self, at: usize) -> Self {
-        Self(self.0.as_mut().map(|deliveries| deliveries.split_off(at)))
+        Self(self.0.as_mut().map(|claim| claim.split_off(at)))
     }
 
     /// Acks the value like [`Received::ack`].
@@ -97,7 +97,7 @@ impl Receipt {
     /// As that method.
     #[inline]
     pub fn ack(self) -> Result<()> {
-        self.0.map_or(Ok(()), Deliveries::ack)
+        self.0.map_or(Ok(()), Claim::ack)
     }
 
     /// Acks the value like [`Received::ack_async`].
@@ -106,7 +106,7 @@ impl Receipt {
     /// As that method.
     pub async fn ack_async(self) -> Result<()> {
         match self.0 {
-            Some(deliveries) => deliveries.ack_async().await,
+            Some(claim) => claim.ack_async().await,
             None => Ok(()),
         }
     }

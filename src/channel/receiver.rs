@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use crate::channel::durable::DurableReceiver;
 use crate::channel::error::RecvError;
 use crate::channel::received::Received;
-use crate::channel::transport::Waiter;
 use crate::common::error::{Error, Result};
 use crate::platform::cooperative::within_budget;
 use crate::platform::time::Deadline;
@@ -43,7 +42,8 @@ impl<T> Receiver<T> {
     ///
     /// # Errors
     /// [`RecvError::Closed`] at the end of the channel. A durable channel also has the errors of
-    /// [`Queue::take`](crate::Queue::take), and [`Error::Codec`] for a value that it cannot decode.
+    /// [`Queue::take`](crate::Queue::take), and [`Error::Codec`] for a value that it cannot decode. That value is then dead, and can
+    /// be [redriven](crate::Queue::redrive).
     #[inline(always)]
     pub fn recv(&self) -> Result<Received<T>, RecvError> {
         match self.next_in_ring() {
@@ -85,7 +85,7 @@ impl<T> Receiver<T> {
     fn recv_slowly(&self, timeout: Duration) -> Result<Option<Received<T>>, RecvError> {
         match &self.flavor {
             Flavor::Memory(reader) => reader.take(timeout).map(from_ring).transpose(),
-            Flavor::Durable(receiver) => receiver.recv(timeout),
+            Flavor::Durable(receiver) => receiver.recv::<Option<T>>(1, timeout),
         }
     }
 
@@ -115,10 +115,7 @@ impl<T> Receiver<T> {
     async fn recv_slowly_async(&self) -> Result<Received<T>, RecvError> {
         match &self.flavor {
             Flavor::Memory(reader) => from_ring(reader.taking().await),
-            Flavor::Durable(receiver) => {
-                receiver.report_left_out()?;
-                receiver.decode_one(Arc::clone(&receiver.source).take_async(1, Waiter::Call).await)
-            }
+            Flavor::Durable(receiver) => receiver.recv_async::<Option<T>>(1).await,
         }
     }
 
@@ -129,7 +126,7 @@ impl<T> Receiver<T> {
     /// acking a part.
     ///
     /// # Errors
-    /// As [`recv`](Self::recv). A batch leaves out a value that cannot be decoded, and the next call for a batch has its error.
+    /// As [`recv`](Self::recv). A batch ends before a value that cannot be decoded, and the next call has its error.
     pub fn recv_batch(&self, max: usize) -> Result<Received<Vec<T>>, RecvError> {
         Ok(self.recv_batch_timeout(max, Duration::MAX)?.expect("a wait without a deadline cannot time out"))
     }
@@ -145,7 +142,7 @@ impl<T> Receiver<T> {
                 let batch = reader.take(timeout).map(|taken| taken.map(|first| reader.take_more(first, max)));
                 batch.map(from_ring).transpose()
             }
-            Flavor::Durable(receiver) => receiver.recv_batch(max, timeout),
+            Flavor::Durable(receiver) => receiver.recv::<Vec<T>>(max, timeout),
         }
     }
 
@@ -157,7 +154,7 @@ impl<T> Receiver<T> {
         match &self.flavor {
             _ if max == 0 => Ok(Received::from_memory(Vec::new())),
             Flavor::Memory(reader) => from_ring(reader.taking().await.map(|first| reader.take_more(first, max))),
-            Flavor::Durable(receiver) => receiver.recv_batch_async(max).await,
+            Flavor::Durable(receiver) => receiver.recv_async::<Vec<T>>(max).await,
         }
     }
 
@@ -181,9 +178,12 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Returns an iterator that blocks for each value. It has a clone of this receiver.
+    /// Returns an iterator that blocks for each value. It counts as this receiver, and keeps it open.
     pub fn iter(&self) -> Iter<T> {
-        self.clone().into_iter()
+        match &self.flavor {
+            Flavor::Memory(_) => self.clone().into_iter(),
+            Flavor::Durable(receiver) => Self::new(Flavor::Durable(Arc::clone(receiver))).into_iter(),
+        }
     }
 
     /// Returns the number of values that fill a memory channel, or `None` for an unbounded or a durable one.
@@ -235,7 +235,7 @@ impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
         Self::new(match &self.flavor {
             Flavor::Memory(reader) => Flavor::Memory(reader.clone()),
-            Flavor::Durable(receiver) => Flavor::Durable(Arc::clone(receiver)),
+            Flavor::Durable(receiver) => Flavor::Durable(Arc::new(receiver.duplicate())),
         })
     }
 }
@@ -285,25 +285,25 @@ impl<T> IntoIterator for &Receiver<T> {
 #[cfg(feature = "stream")]
 mod stream {
     use std::pin::Pin;
-    use std::sync::Arc;
     use std::task::{Context, Poll, ready};
 
-    use super::{Flavor, Received, Receiver, RecvError, Waiter, from_ring, item};
-    use crate::channel::transport::{BoxFuture, Taken};
+    use super::{Flavor, Received, Receiver, RecvError, from_ring, item};
+    use crate::channel::transport::{BoxFuture, Waiter};
+    use crate::platform::cooperative::within_budget;
     use crate::ring::mpmc::StreamWait;
 
     /// What a receiver keeps between two polls.
     pub(super) struct State {
         ring_wait: StreamWait,
-        /// The pending take of a durable channel.
-        take: Option<BoxFuture<'static, Taken>>,
+        /// The pending wait of a durable channel.
+        fill: Option<BoxFuture<'static, Result<(), RecvError>>>,
         has_ended: bool,
     }
 
     impl State {
         #[inline]
         pub(super) fn new() -> Self {
-            Self { ring_wait: StreamWait::new(), take: None, has_ended: false }
+            Self { ring_wait: StreamWait::new(), fill: None, has_ended: false }
         }
     }
 
@@ -325,14 +325,20 @@ mod stream {
                 _ if stream.has_ended => Err(RecvError::Closed),
                 Flavor::Memory(reader) => from_ring(ready!(stream.ring_wait.poll(reader, cx))),
                 Flavor::Durable(receiver) => {
-                    if let Err(error) = receiver.report_left_out() {
-                        return Poll::Ready(Some(Err(error)));
+                    let take = |is_filled| receiver.take::<Option<T>>(1, is_filled);
+                    let mut taken = if stream.fill.is_none() { within_budget(|| take(false)) } else { None };
+                    loop {
+                        if let Some(received) = taken {
+                            break Ok(received);
+                        }
+                        let fill = stream.fill.get_or_insert_with(|| receiver.fill_async(1, Waiter::Stream));
+                        let filled = ready!(fill.as_mut().poll(cx));
+                        stream.fill = None;
+                        if let Err(error) = filled {
+                            break Err(error);
+                        }
+                        taken = take(true);
                     }
-                    let take = &mut stream.take;
-                    let start = || Arc::clone(&receiver.source).take_async(1, Waiter::Stream);
-                    let taken = ready!(take.get_or_insert_with(start).as_mut().poll(cx));
-                    *take = None;
-                    receiver.decode_one(taken)
                 }
             };
             Poll::Ready(item(received, &mut stream.has_ended))

@@ -8,7 +8,6 @@ use std::time::Duration;
 use crate::channel::durable::DurableSender;
 use crate::channel::error::SendError;
 use crate::channel::permit::{self, Permit};
-use crate::channel::transport::rejected;
 use crate::common::error::Error;
 use crate::platform::cooperative::within_budget;
 use crate::ring::capacity::PushError;
@@ -98,10 +97,11 @@ impl<T> Sender<T> {
                 sent.map_err(|Closed| SendError::Closed(value.expect("a failed send keeps its value")))
             }
             Flavor::Durable(sender) => {
-                let encoded = sender.encode(&value);
-                // The box keeps this future small for a memory channel.
-                let sent = Box::pin(async { sender.send_encoded_async(&[encoded?]).await }).await;
-                sent.map(drop).map_err(|error| error.map(|()| value))
+                let sent = match sender.encode(&value) {
+                    Ok(encoded) => sender.send_encoded_async(&encoded).await,
+                    Err(error) => Err(error),
+                };
+                sent.map_err(|error| error.map(|()| value))
             }
         }
     }
@@ -166,10 +166,7 @@ impl<T> Sender<T> {
     pub fn reserve(&self) -> Result<Permit<'_, T>, SendError<()>> {
         Ok(Permit(match &self.0 {
             Flavor::Memory(writer) => permit::Flavor::Memory(writer.reserve().map_err(|Closed| SendError::Closed(()))?),
-            Flavor::Durable(sender) => {
-                sender.bytes.check_open().map_err(rejected)?;
-                permit::Flavor::Durable(sender, sender.bytes.admit(&[], Duration::MAX)?)
-            }
+            Flavor::Durable(sender) => permit::Flavor::Durable(sender, sender.bytes.admit(&[], Duration::MAX)?),
         }))
     }
 
@@ -195,10 +192,7 @@ impl<T> Sender<T> {
             Flavor::Memory(writer) => {
                 permit::Flavor::Memory(writer.reserve_async().await.map_err(|Closed| SendError::Closed(()))?)
             }
-            Flavor::Durable(sender) => {
-                sender.bytes.check_open().map_err(rejected)?;
-                permit::Flavor::Durable(sender, sender.bytes.admit_async(&[]).await?)
-            }
+            Flavor::Durable(sender) => permit::Flavor::Durable(sender, sender.bytes.admit_async(&[]).await?),
         }))
     }
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::channel::error::SendError;
 use crate::channel::size_limit::{SizeLimit, stored_size};
-use crate::channel::transport::{BoxFuture, ByteSender, Room, Sent, rejected};
-use crate::clients::producer::{Producer, SendBatchError};
+use crate::channel::transport::{BoxFuture, ByteSender, Room, Sent, Stored, rejected};
+use crate::clients::producer::{Producer, RecordMetadata, SendBatchError};
+use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::TopicName;
@@ -21,19 +22,25 @@ pub(super) struct Sink {
     /// The producers that no send is using. The last one is used next, because it keeps a later send from overtaking one that
     /// was cancelled.
     idle: Mutex<Vec<Producer>>,
+    /// The one producer of all single sends, if those wait for no fsync and no other host.
+    appending: Option<Mutex<Producer>>,
 }
 
 impl Sink {
     pub(super) fn new(broker: Broker, limit: Option<SizeLimit>, template: Producer) -> Self {
-        Self { broker, limit, template, idle: Mutex::default() }
+        let only_appends = template.acks() == Acks::Appended && broker.role().is_standalone();
+        let appending = only_appends.then(|| Mutex::new(template.clone()));
+        Self { broker, limit, template, idle: Mutex::default(), appending }
     }
 
     fn lease(&self) -> Lease<'_> {
         Lease { sink: self, producer: self.idle.lock().pop() }
     }
 
-    /// Rejects a send to a partition that has failed. A failure during the send would leave its outcome open.
+    /// Rejects a send to a partition that has closed or failed. A failure during the send would leave its outcome open.
+    #[inline]
     fn check_writable(&self) -> Sent {
+        self.check_open().map_err(rejected)?;
         let partition = self.template.topic().partition(0).map_err(rejected)?;
         match partition.log().failure().filter(|_| self.broker.role().is_standalone()) {
             Some(failure) => Err(rejected(failure.error(partition.name()))),
@@ -54,54 +61,91 @@ impl Sink {
         if is_refused { rejected(error) } else { SendError::Unconfirmed((), Box::new(error)) }
     }
 
-    /// Returns the number of leading values that are stored, if the others were refused for lack of space.
-    fn batch_failed(&self, SendBatchError { sent, error }: SendBatchError) -> Sent<usize> {
-        let stored = sent.iter().flatten().count();
-        match stored {
-            0 => Err(self.failed(*error)),
-            // A failed wait for the fsync would have taken the place of this error.
-            _ if is_refused_for_space(&error) && sent[..stored].iter().all(Option::is_some) => Ok(stored),
-            _ => Err(SendError::Unconfirmed((), error)),
+    /// Converts the result of a batch of `count` values.
+    fn stored(&self, count: usize, sent: Result<Vec<RecordMetadata>, SendBatchError>) -> Stored {
+        let Err(SendBatchError { sent, error }) = sent else { return (count, Ok(())) };
+        let appended = sent.iter().take_while(|place| place.is_some()).count();
+        match self.failed(*error) {
+            // A failed wait for the fsync would have taken the place of a refusal.
+            SendError::Rejected(_, error) if sent[appended..].iter().any(Option::is_some) => {
+                (appended, Err(SendError::Unconfirmed((), error)))
+            }
+            // Only a standalone broker has offsets for values that are not durable yet.
+            error @ SendError::Unconfirmed(..) if self.broker.role().is_standalone() && self.appending.is_none() => {
+                (0, Err(error))
+            }
+            error => (appended, Err(error)),
         }
+    }
+
+    #[inline]
+    fn store_one(&self, value: &[u8]) -> Sent {
+        let sent = match &self.appending {
+            Some(producer) => producer.lock().produce(record(value)),
+            None => self.lease().producer().produce(record(value)),
+        };
+        sent.map(drop).map_err(|error| self.failed(error))
     }
 }
 
 // The async methods are `inline`, so that only a program with a durable channel compiles their futures.
 impl ByteSender for Sink {
-    fn admit(&self, values: &[Vec<u8>], timeout: Duration) -> Sent<Room<'_>> {
+    fn send(&self, value: &[u8], timeout: Duration) -> Sent {
+        let Some(limit) = &self.limit else { return self.check_writable().and_then(|()| self.store_one(value)) };
+        self.check_open().map_err(rejected)?;
+        self.check_size(value)?;
+        let _room = limit.admit(stored_size(&[value]), timeout)?;
+        self.check_writable().and_then(|()| self.store_one(value))
+    }
+
+    fn send_without_waiting(&self, value: &[u8]) -> Option<Sent> {
+        let producer = self.appending.as_ref()?;
+        let _room =
+            self.limit.as_ref().map(|limit| limit.admit(stored_size(&[value]), Duration::ZERO)).transpose().ok()?;
+        self.check_writable().ok()?;
+        let sent = producer.try_lock()?.produce_without_waiting(0, Record::new(value))?;
+        Some(sent.map_err(|error| self.failed(error)))
+    }
+
+    fn check_size(&self, value: &[u8]) -> Sent {
+        self.template.check_size(0, &record(value)).map_err(rejected)
+    }
+
+    fn admitted_bytes_max(&self) -> usize {
+        self.limit.as_ref().map_or(usize::MAX, SizeLimit::admitted_bytes_max)
+    }
+
+    fn admit(&self, values: &[&[u8]], timeout: Duration) -> Sent<Room<'_>> {
+        self.check_open().map_err(rejected)?;
         let Some(limit) = &self.limit else { return Ok(None) };
         Ok(Some(Box::new(limit.admit(stored_size(values), timeout)?)))
     }
 
     #[inline]
-    fn admit_async<'a>(&'a self, values: &[Vec<u8>]) -> BoxFuture<'a, Sent<Room<'a>>> {
+    fn admit_async<'a>(&'a self, values: &[&[u8]]) -> BoxFuture<'a, Sent<Room<'a>>> {
         let bytes = stored_size(values);
+        let checked = self.check_open().map_err(rejected).and(values.first().map_or(Ok(()), |it| self.check_size(it)));
         Box::pin(async move {
+            checked?;
             let Some(limit) = &self.limit else { return Ok(None) };
             Ok(Some(Box::new(limit.admit_async(bytes).await?) as _))
         })
     }
 
-    fn store(&self, values: &[Vec<u8>]) -> Sent<usize> {
-        self.check_writable()?;
-        let mut lease = self.lease();
-        if let [value] = values {
-            return lease.producer().produce(record(value)).map(|_| 1).map_err(|error| self.failed(error));
+    fn store(&self, values: &[&[u8]]) -> Stored {
+        match self.check_writable() {
+            Ok(()) => self.stored(values.len(), self.lease().producer().send_batch(&records(values))),
+            Err(error) => (0, Err(error)),
         }
-        let sent = lease.producer().send_batch(&records(values));
-        sent.map_or_else(|error| self.batch_failed(error), |sent| Ok(sent.len()))
     }
 
     #[inline]
-    fn store_async<'a>(&'a self, values: &'a [Vec<u8>]) -> BoxFuture<'a, Sent<usize>> {
+    fn store_async<'a>(&'a self, values: &'a [&'a [u8]]) -> BoxFuture<'a, Stored> {
         Box::pin(async move {
-            self.check_writable()?;
-            let mut lease = self.lease();
-            if let [value] = values {
-                return lease.producer().send_async(record(value)).await.map(|_| 1).map_err(|error| self.failed(error));
+            match self.check_writable() {
+                Ok(()) => self.stored(values.len(), self.lease().producer().send_batch_async(&records(values)).await),
+                Err(error) => (0, Err(error)),
             }
-            let sent = lease.producer().send_batch_async(&records(values)).await;
-            sent.map_or_else(|error| self.batch_failed(error), |sent| Ok(sent.len()))
         })
     }
 
@@ -145,7 +189,7 @@ fn record(bytes: &[u8]) -> Record<'_> {
     Record::new(bytes).partition(0)
 }
 
-fn records(values: &[Vec<u8>]) -> Vec<Record<'_>> {
+fn records<'v>(values: &[&'v [u8]]) -> Vec<Record<'v>> {
     values.iter().map(|value| record(value)).collect()
 }
 

@@ -1,4 +1,4 @@
-//! The size limit of a durable channel, at which its senders wait in partition.
+//! The size limit of a durable channel, at which its senders wait in line.
 //!
 //! Senders measure what retention has to keep, for the queue or for another group, so the limit has no state that a restart
 //! or another producer could outdate. A send is admitted while the backlog is below the limit, whatever its own size. A large
@@ -14,6 +14,7 @@ use crate::channel::transport::rejected;
 use crate::common::config::{PAGE, Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::Error;
 use crate::common::types::Offset;
+use crate::log::Log;
 use crate::platform::time::Deadline;
 use crate::queue::backlog::{Backlog, GroupProgress, Measurement, Usage};
 use crate::queue::partition::state::QueuePartition;
@@ -23,9 +24,11 @@ use crate::ring::{Line, Notify, Turn, Waiting, thread_waker};
 
 /// The interval at which the waiting senders look for rare changes, such as a purge or a deleted topic.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest such interval, while another group is reading the values that fill the channel.
-const GROUP_RECHECK_MIN: Duration = Duration::from_millis(2);
-/// The time without a commit after which such a group counts as stopped. Kafka's clients commit every 5 s by default.
+/// The shortest such interval, while an fsync is running or another group is reading the values that fill the channel.
+const RECHECK_MIN: Duration = Duration::from_millis(2);
+/// The number of segments that may wait for a background fsync before the senders do.
+const UNSYNCED_SEGMENTS_MAX: u64 = 4;
+/// The time without a commit after which another group counts as stopped. Kafka's clients commit every 5 s by default.
 const STALL: Duration = Duration::from_secs(10);
 /// The lowest size limit. It is also the lowest segment size, which has room for a value of the default maximum size.
 pub(super) const MAX_BYTES_MIN: u64 = 2 << 20;
@@ -50,9 +53,9 @@ pub(super) fn check_topic(config: &TopicConfig, limit: u64) -> Result<(), Error>
 
 #[derive(Clone)]
 pub(super) struct SizeLimit {
-    pub(super) bytes: u64,
-    pub(super) queue: Arc<Shared>,
-    pub(super) stop: StopHandle,
+    bytes: u64,
+    queue: Arc<Shared>,
+    stop: StopHandle,
 }
 
 /// The admission of one send, whose bytes count against the limit until this is dropped.
@@ -71,6 +74,16 @@ struct Laggard {
 type Admitted<'a> = Result<Admission<'a>, SendError<()>>;
 
 impl SizeLimit {
+    pub(super) fn new(bytes: u64, queue: Arc<Shared>, stop: StopHandle) -> Self {
+        queue.queue.backlog.has_limit.get_or_init(|| ());
+        Self { bytes, queue, stop }
+    }
+
+    /// Returns the size of the parts in which a batch is admitted, and so by which it can exceed the limit.
+    pub(super) fn admitted_bytes_max(&self) -> usize {
+        segment_bytes(self.bytes) as usize
+    }
+
     /// Admits a send of `bytes`, and blocks for up to `timeout` while the channel is full.
     pub(super) fn admit(&self, bytes: u64, timeout: Duration) -> Admitted<'_> {
         let deadline = Deadline::after(timeout);
@@ -119,17 +132,23 @@ impl SizeLimit {
         let left_to_others = if turn.must_give_way() { bytes } else { 0 };
         let segments = self.segments_appended(&usage);
         let has_room = self.is_backlog_below(self.bytes.saturating_sub(usage.sending + left_to_others), &mut usage);
-        if matches!(has_room, Ok(true)) {
+        let must_check_disk = usage.is_disk_behind || self.segments_appended(&usage) != segments;
+        let is_disk_behind = must_check_disk && self.is_disk_behind();
+        usage.is_disk_behind = is_disk_behind;
+        if matches!(has_room, Ok(true)) && !is_disk_behind {
             usage.sending += bytes;
         }
-        let has_filled_segment = self.segments_appended(&usage) != segments;
         drop(usage);
         // Otherwise the acked values of a whole housekeeping interval would stay on disk.
-        if has_filled_segment {
+        if must_check_disk {
             self.roll_large_segments();
             self.queue.hurry_retention();
         }
         match has_room {
+            Ok(true) if is_disk_behind => {
+                self.queue.queue.context.wake_timer.after(RECHECK_MIN, self.backlog());
+                None
+            }
             Ok(true) => Some(Ok(Admission { backlog: self.backlog(), bytes })),
             Ok(false) => {
                 self.queue.hurry_copies();
@@ -139,6 +158,13 @@ impl SizeLimit {
             }
             Err(error) => Some(Err(rejected(error))),
         }
+    }
+
+    /// Returns whether too many values wait for their background fsync. Retention keeps those even if they are acked.
+    fn is_disk_behind(&self) -> bool {
+        let max = UNSYNCED_SEGMENTS_MAX * segment_bytes(self.bytes);
+        let is_behind = |log: &Log| log.failure().is_none() && log.stored_bytes_from(log.durable_end()) > max;
+        self.queue.partitions().iter().any(|partition| is_behind(partition.source().log()))
     }
 
     fn segments_appended(&self, usage: &Usage) -> Option<u64> {
@@ -196,7 +222,7 @@ impl SizeLimit {
                  bytes of acked values stay on disk; let that group catch up, or delete it"
             ));
         }
-        Some((stalled_for / 4).clamp(GROUP_RECHECK_MIN, RECHECK_INTERVAL))
+        Some((stalled_for / 4).clamp(RECHECK_MIN, RECHECK_INTERVAL))
     }
 
     /// Seals the segments that were started under a higher limit, or without one.
@@ -215,8 +241,8 @@ impl SizeLimit {
 const RECORD_OVERHEAD: usize = 128;
 
 /// Returns an upper bound on the bytes that `values` take in the log. A permit, which has no value yet, counts as an empty one.
-pub(super) fn stored_size(values: &[Vec<u8>]) -> u64 {
-    (values.iter().map(Vec::len).sum::<usize>() + values.len().max(1) * RECORD_OVERHEAD) as u64
+pub(super) fn stored_size(values: &[&[u8]]) -> u64 {
+    (values.iter().map(|value| value.len()).sum::<usize>() + values.len().max(1) * RECORD_OVERHEAD) as u64
 }
 
 impl Drop for Admission<'_> {

@@ -1,4 +1,4 @@
-//! The queue from which the receivers of a durable channel take their values.
+//! Fills the [buffer](super::buffer) of a durable channel from its queue, and lets the receivers wait for that.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -9,32 +9,64 @@ use futures_util::future::{Either, select};
 use crate::alert::Alert;
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
+use crate::channel::buffer::{Buffer, Step};
 use crate::channel::error::RecvError;
-use crate::channel::transport::{BoxFuture, Deliveries, DeliverySource, Encoded, Taken, Waiter};
+use crate::channel::read_ahead::{LOCAL_MAX, REMOTE_MAX, ReadAhead, UNREAD_TIME_MAX};
+use crate::channel::transport::{BoxFuture, Claim, Decoder, ReceiverId, Request, ValueSource, Waiter};
 use crate::common::error::{Error, Result};
-use crate::platform::sync::{AtomicUsize, Ordering};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
+use crate::platform::timer::Timed;
 use crate::queue::builder::IN_FLIGHT_MAX;
 use crate::queue::delivery::WHILE_HELD;
 use crate::queue::idle_taker::Wake;
 use crate::queue::partition::state::IN_FLIGHT_DEFAULT;
+use crate::queue::shared::Want;
 use crate::queue::{Delivery, Queue};
 use crate::ring::stop::StopHandle;
+use crate::ring::{Notify, wait_any};
 
 pub(super) struct Source {
-    queue: Queue,
+    buffer: Arc<Buffer>,
+    expiry: Arc<Expiry>,
+    alarm: Arc<Alarm>,
     topic: Topic,
     /// The user's handle, which can be shared with other channels.
     stop: StopHandle,
     closed: StopHandle,
-    /// The number of values that the receivers have yet to ack or drop.
-    held: Arc<AtomicUsize>,
     /// The user's own `max_in_flight`, at which receivers wait.
     max_in_flight: Option<usize>,
     /// Set once an alert has said that they do.
     has_reported_limit: OnceLock<()>,
     /// Keeps the broker's housekeeping running, which deletes the acked values.
-    broker: Broker,
+    _broker: Broker,
+}
+
+/// The timer target that returns unread values. It holds its lock while it works, and loses the buffer when the last receiver is
+/// dropped, so it cannot keep the broker's directory locked.
+struct Expiry {
+    buffer: Mutex<Option<Arc<Buffer>>>,
+    /// Whether the timer is set. It keeps a busy channel away from the timer's lock.
+    is_set: AtomicBool,
+}
+
+impl Timed for Expiry {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        // Relaxed: the buffer's lock, taken next, orders this before the check of a later lease.
+        self.is_set.store(false, Ordering::Relaxed);
+        self.buffer.lock().as_ref()?.return_stale()
+    }
+}
+
+/// The timer target that wakes the receivers in their backoffs. It also fires when the broker closes.
+struct Alarm(Notify);
+
+impl Timed for Alarm {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        self.0.notify_all();
+        None
+    }
 }
 
 impl Source {
@@ -45,81 +77,200 @@ impl Source {
         max_in_flight: Option<usize>,
         broker: Broker,
     ) -> Self {
-        let (closed, held, has_reported_limit) = Default::default();
-        Self { queue, topic, stop, closed, held, max_in_flight, has_reported_limit, broker }
+        let context = broker.registry().context();
+        let most = match broker.role().is_standalone() {
+            // Nothing would return the values that stay unread.
+            _ if context.clock.is_manual() || !context.threads().are_allowed() => 0,
+            true => LOCAL_MAX,
+            false => REMOTE_MAX,
+        };
+        // Other processes need their share of the limit.
+        let most = most.min(max_in_flight.map_or(usize::MAX, |max| max / 4));
+        let read_ahead = ReadAhead::new(most, queue.settings().dead_letter.is_none());
+        let buffer = Buffer::new(queue, read_ahead);
+        Self {
+            expiry: Arc::new(Expiry { buffer: Mutex::new(Some(Arc::clone(&buffer))), is_set: AtomicBool::new(false) }),
+            alarm: Arc::new(Alarm(Notify::new())),
+            buffer,
+            topic,
+            stop,
+            closed: StopHandle::new(),
+            max_in_flight,
+            has_reported_limit: OnceLock::new(),
+            _broker: broker,
+        }
+    }
+
+    /// Returns what a receiver has to do for `request`, unless the channel has ended.
+    fn next_step(&self, request: Request) -> Result<Step, RecvError> {
+        if self.is_stopped() {
+            self.buffer.end();
+            return Err(RecvError::Closed);
+        }
+        let step = self.buffer.next_step(request);
+        match step {
+            Step::Lease { .. } => self.check_held()?,
+            Step::BackOff { .. } => self.topic.check_open().map_err(take_failed)?,
+            Step::Nothing | Step::Bury(_) => {}
+        }
+        Ok(step)
     }
 
     /// Makes sure that a channel whose receivers hold all the values that they may does not look empty.
     fn check_held(&self) -> Result<(), RecvError> {
-        let held = self.held.load(Ordering::Relaxed); // Relaxed: the count orders no other memory.
+        let held = self.buffer.held();
         match self.max_in_flight {
-            _ if self.is_stopped() => {}
             None if held >= IN_FLIGHT_MAX => {
                 let limit = format!("the receivers of {} hold that many values; ack or drop some", self.topic.name());
                 let error = Error::InvalidConfig { setting: "max_in_flight", value: IN_FLIGHT_MAX.to_string(), limit };
                 return Err(RecvError::Failed(Box::new(error)));
             }
             // The queue reports a high limit itself.
-            Some(max) if held >= max && max >= IN_FLIGHT_DEFAULT && self.queue.local().is_some() => {}
+            Some(max) if held >= max && max >= IN_FLIGHT_DEFAULT && self.buffer.queue.local().is_some() => {}
             Some(max) if held >= max && self.has_reported_limit.set(()).is_ok() => {
                 let problem =
                     format!("its receivers hold {max} values, which is its `max_in_flight`, and wait for an ack");
-                let alert = Alert::QueueProblem { queue: self.queue.name().into(), problem };
-                self.broker.registry().context().alerts.raise(alert);
+                let alert = Alert::QueueProblem { queue: self.buffer.queue.name().into(), problem };
+                self.buffer.context().alerts.raise(alert);
             }
             _ => {}
         }
         Ok(())
     }
 
+    #[inline]
     fn is_stopped(&self) -> bool {
         self.stop.is_stopped() || self.closed.is_stopped()
     }
 
-    fn hand_out(&self, jobs: Vec<Delivery>) -> Box<dyn Deliveries> {
-        let hold = Hold::new(&self.held, jobs.iter().map(Delivery::count).sum());
-        Box::new(Jobs { queue: (hold.count > 1).then(|| self.queue.clone()), jobs, hold })
+    fn add(&self, deliveries: Vec<Delivery>, request: Request) {
+        if self.buffer.add(deliveries, request) {
+            self.watch_unread();
+        }
+    }
+
+    /// Makes sure that the unread values return to the queue unless they are received soon.
+    fn watch_unread(&self) {
+        // Relaxed: see `Expiry::fire`.
+        if !self.expiry.is_set.swap(true, Ordering::Relaxed) {
+            self.buffer.context().wake_timer.after(UNREAD_TIME_MAX, &self.expiry);
+        }
+    }
+
+    /// Returns a value once a backoff until the uptime `due` has to be checked again. Until then, it keeps the alarm set.
+    fn poll_backoff(&self, due: Duration, signal: &StopHandle) -> Option<()> {
+        let context = self.buffer.context();
+        let has_ended = context.clock.uptime() >= due || signal.is_stopped() || self.is_closed();
+        if !has_ended {
+            context.wake_timer.at(due, &self.alarm);
+        }
+        has_ended.then_some(())
+    }
+
+    /// Waits until the channel is stopped or `signal` is used.
+    async fn until_stopped_or(&self, signal: &StopHandle) {
+        let is_used = || (self.is_stopped() || signal.is_stopped()).then_some(());
+        let stopped = pin!(self.stop.notifier().until(is_used));
+        let closed = pin!(self.closed.notifier().until(is_used));
+        select(select(stopped, closed), pin!(signal.notifier().until(is_used))).await;
+    }
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        self.expiry.buffer.lock().take();
+        self.buffer.clear();
     }
 }
 
 // The async methods are `inline`, so that only a program with a durable channel compiles their futures.
-impl DeliverySource for Source {
-    fn take(&self, max: usize, timeout: Duration) -> Option<Taken> {
-        if let Err(error) = self.check_held() {
-            return Some(Err(error));
+impl ValueSource for Source {
+    fn join(&self) -> ReceiverId {
+        self.buffer.join()
+    }
+
+    fn leave(&self, receiver: ReceiverId) {
+        self.buffer.leave(receiver);
+    }
+
+    fn take(&self, request: Request, decoder: &mut dyn Decoder) -> Option<Claim> {
+        if self.is_stopped() {
+            return None;
         }
-        match self.queue.take_until(max, WHILE_HELD, Deadline::after(timeout), &[&self.stop, &self.closed]) {
-            Ok(jobs) if jobs.is_empty() => self.is_stopped().then_some(Err(RecvError::Closed)),
-            Ok(jobs) => Some(Ok(self.hand_out(jobs))),
-            Err(error) => Some(Err(take_failed(error))),
+        self.buffer.take(request, decoder, &|| self.watch_unread())
+    }
+
+    fn fill(&self, request: Request, deadline: Deadline) -> Option<Result<(), RecvError>> {
+        loop {
+            match self.next_step(request) {
+                Err(error) => return Some(Err(error)),
+                Ok(Step::Nothing) => return Some(Ok(())),
+                Ok(Step::Bury(undecodable)) => return Some(Err(bury(*undecodable))),
+                Ok(Step::BackOff { due, signal }) => {
+                    deadline.left()?;
+                    // A thread does not rely on the timer, which a simulated disk can stop.
+                    let left = Deadline::after(due.saturating_sub(self.buffer.context().clock.uptime()));
+                    let notifiers = [self.stop.notifier(), self.closed.notifier(), signal.notifier(), &self.alarm.0];
+                    wait_any(&notifiers, deadline.earlier(left), || self.poll_backoff(due, &signal));
+                }
+                Ok(Step::Lease { ahead, refilled }) => {
+                    match self.buffer.queue.take_until(
+                        want(request, ahead),
+                        deadline,
+                        &[&self.stop, &self.closed, &refilled],
+                    ) {
+                        Err(error) => return Some(Err(take_failed(error))),
+                        Ok(deliveries) if !deliveries.is_empty() => {
+                            self.add(deliveries, request);
+                            return Some(Ok(()));
+                        }
+                        Ok(_) if refilled.is_stopped() || self.is_stopped() => {}
+                        Ok(_) => return None,
+                    }
+                }
+            }
         }
     }
 
     #[inline]
-    fn take_async(self: Arc<Self>, max: usize, waiter: Waiter) -> BoxFuture<'static, Taken> {
+    fn fill_async(self: Arc<Self>, request: Request, waiter: Waiter) -> BoxFuture<'static, Result<(), RecvError>> {
         let wake = match waiter {
             Waiter::Call => Wake::InTurn,
             #[cfg(feature = "stream")]
             Waiter::Stream => Wake::Always,
         };
         Box::pin(async move {
-            self.check_held()?;
-            let is_stopped = || self.is_stopped().then_some(());
-            let stopped = pin!(self.stop.notifier().until(is_stopped));
-            let closed = pin!(self.closed.notifier().until(is_stopped));
-            match select(select(stopped, closed), pin!(self.queue.take_locked_async(max, WHILE_HELD, wake))).await {
-                Either::Left(_) => Err(RecvError::Closed),
-                Either::Right((taken, _)) => Ok(self.hand_out(taken.map_err(take_failed)?)),
+            let threads = self.buffer.context().threads();
+            threads.cooperate(std::future::ready(())).await;
+            loop {
+                match self.next_step(request)? {
+                    Step::Nothing => return Ok(()),
+                    Step::Bury(undecodable) => {
+                        return Err(threads.if_task_has_waker().await.unblock(move || bury(*undecodable)).await);
+                    }
+                    Step::BackOff { due, signal } => {
+                        let ended = pin!(self.alarm.0.until(|| self.poll_backoff(due, &signal)));
+                        select(pin!(self.until_stopped_or(&signal)), ended).await;
+                    }
+                    Step::Lease { ahead, refilled } => {
+                        let take = pin!(self.buffer.queue.take_wanted_async(want(request, ahead), wake));
+                        if let Either::Right((taken, _)) = select(pin!(self.until_stopped_or(&refilled)), take).await {
+                            self.add(taken.map_err(take_failed)?, request);
+                            return Ok(());
+                        }
+                    }
+                }
             }
         })
     }
 
     fn lag(&self) -> Result<u64> {
-        Ok(self.queue.metrics()?.unfinished())
+        Ok(self.buffer.queue.metrics()?.unfinished())
     }
 
     fn close(&self) {
         self.closed.stop();
+        self.buffer.end();
     }
 
     fn is_closed(&self) -> bool {
@@ -127,119 +278,16 @@ impl DeliverySource for Source {
     }
 }
 
+fn want(request: Request, ahead: usize) -> Want {
+    Want { max: request.max, lock: WHILE_HELD, ahead: Some(ahead) }
+}
+
+/// Makes an undecodable value a dead one, and returns its error. Blocks.
+fn bury((delivery, error): (Delivery, Error)) -> RecvError {
+    delivery.bury_undecodable();
+    RecvError::Failed(Box::new(error))
+}
+
 fn take_failed(error: Error) -> RecvError {
     if error.is_closed() { RecvError::Closed } else { RecvError::Failed(Box::new(error)) }
-}
-
-/// Counts some values as held until it is dropped.
-#[derive(Debug)]
-struct Hold {
-    held: Arc<AtomicUsize>,
-    count: usize,
-}
-
-impl Hold {
-    fn new(held: &Arc<AtomicUsize>, count: usize) -> Self {
-        held.fetch_add(count, Ordering::Relaxed); // Relaxed: the count orders no other memory.
-        Self { held: Arc::clone(held), count }
-    }
-
-    fn split_off(&mut self, at: usize) -> Self {
-        let count = self.count.saturating_sub(at);
-        self.count -= count;
-        Self { held: Arc::clone(&self.held), count }
-    }
-}
-
-impl Drop for Hold {
-    fn drop(&mut self) {
-        self.held.fetch_sub(self.count, Ordering::Relaxed); // Relaxed: the count orders no other memory.
-    }
-}
-
-#[derive(Debug)]
-struct Jobs {
-    /// Each is a run of values, or a single one.
-    jobs: Vec<Delivery>,
-    hold: Hold,
-    /// The queue that acks several jobs at once. A single job does not need it.
-    queue: Option<Queue>,
-}
-
-impl Jobs {
-    /// Removes and returns the deliveries of the values from index `at` on.
-    fn split_jobs(&mut self, at: usize) -> Vec<Delivery> {
-        let mut later = Vec::new();
-        let mut end = self.hold.count;
-        while end > at
-            && let Some(last) = self.jobs.last_mut()
-        {
-            let start = end - last.count();
-            later.extend(if start >= at { self.jobs.pop() } else { Some(last.split_off(at - start)) });
-            end = start;
-        }
-        later.reverse();
-        later
-    }
-
-    /// Drops the values at the indexes of `failures`, which are sorted. The queue delivers them again after its backoff.
-    fn drop_failed(&mut self, failures: &[(usize, Error)]) {
-        let mut kept = Vec::new();
-        let mut kept_holds = Vec::new();
-        for (at, error) in failures.iter().rev() {
-            kept.push(self.split_jobs(at + 1));
-            kept_holds.push(self.hold.split_off(at + 1));
-            self.split_jobs(*at).into_iter().for_each(|job| drop(job.with_error(error)));
-            drop(self.hold.split_off(*at));
-        }
-        self.jobs.extend(kept.into_iter().rev().flatten());
-        self.hold.count += kept_holds.iter_mut().map(|hold| std::mem::take(&mut hold.count)).sum::<usize>();
-    }
-}
-
-impl Deliveries for Jobs {
-    fn len(&self) -> usize {
-        self.hold.count
-    }
-
-    fn decode(&mut self, decode: &mut dyn FnMut(Encoded<'_>) -> Result<()>) -> Option<Error> {
-        let mut failures = Vec::new();
-        let mut at = 0;
-        for job in &mut self.jobs {
-            job.report_if_at_risk();
-            job.read_records(|place, record| {
-                let (topic, partition) = (&place.topic, place.partition);
-                if let Err(error) = decode(Encoded { bytes: record.value(), topic, partition, offset: record.offset() })
-                {
-                    failures.push((at, error));
-                }
-                at += 1;
-            });
-        }
-        if !failures.is_empty() {
-            self.drop_failed(&failures);
-        }
-        failures.into_iter().next().map(|(_, error)| error)
-    }
-
-    fn split_off(&mut self, at: usize) -> Box<dyn Deliveries> {
-        Box::new(Self { jobs: self.split_jobs(at), hold: self.hold.split_off(at), queue: self.queue.clone() })
-    }
-
-    fn ack(mut self: Box<Self>) -> Result<()> {
-        match self.queue {
-            Some(queue) => queue.ack_all(self.jobs),
-            None => self.jobs.pop().map_or(Ok(()), Delivery::ack),
-        }
-    }
-
-    #[inline]
-    fn ack_async(self: Box<Self>) -> BoxFuture<'static, Result<()>> {
-        let Self { mut jobs, queue, .. } = *self;
-        match (queue, jobs.len()) {
-            (_, 0) => Box::pin(async { Ok(()) }),
-            (Some(queue), _) => Box::pin(async move { queue.ack_all_async(jobs).await }),
-            (None, _) => Box::pin(jobs.remove(0).ack_async()),
-        }
-    }
 }

@@ -2,13 +2,16 @@
 //! memory channels links no broker.
 
 use std::fmt::Debug;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::channel::error::{RecvError, SendError};
+use crate::common::codec::CodecError;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicName};
+use crate::platform::time::Deadline;
 
 /// A future in a box. It is `Sync`, because the channel's own futures have to be.
 pub(super) type BoxFuture<'a, R> = Pin<Box<dyn Future<Output = R> + Send + Sync + 'a>>;
@@ -16,18 +19,28 @@ pub(super) type BoxFuture<'a, R> = Pin<Box<dyn Future<Output = R> + Send + Sync 
 /// The outcome of a send. The caller adds the value to an error.
 pub(super) type Sent<R = ()> = Result<R, SendError<()>>;
 
+/// The number of leading values that are known to be stored, and the outcome for the others.
+pub(super) type Stored = (usize, Sent);
+
 /// Room under a size limit, which stays taken until this is dropped. It is `None` if the channel has no limit.
 pub(super) type Room<'a> = Option<Box<dyn Send + Sync + 'a>>;
 
 /// The sender of a channel's encoded values.
 pub(super) trait ByteSender: Send + Sync {
+    /// Does [`admit`](Self::admit) and [`store`](Self::store) for one value.
+    fn send(&self, value: &[u8], timeout: Duration) -> Sent;
+    /// Does [`send`](Self::send) on an executor's thread, or returns `None` if that may have to wait.
+    fn send_without_waiting(&self, value: &[u8]) -> Option<Sent>;
+    /// Rejects a value that is too large.
+    fn check_size(&self, value: &[u8]) -> Sent;
+    /// Returns the most bytes for which one call may take room, unless it has only one value.
+    fn admitted_bytes_max(&self) -> usize;
     /// Takes room for `values`, and blocks for up to `timeout` while the channel is full.
-    fn admit(&self, values: &[Vec<u8>], timeout: Duration) -> Sent<Room<'_>>;
-    fn admit_async<'a>(&'a self, values: &[Vec<u8>]) -> BoxFuture<'a, Sent<Room<'a>>>;
-    /// Stores `values` with one fsync, and returns their number. If space runs out, those are only the first ones, but at least one.
-    /// After an error, some can be stored only if that is [`SendError::Unconfirmed`].
-    fn store(&self, values: &[Vec<u8>]) -> Sent<usize>;
-    fn store_async<'a>(&'a self, values: &'a [Vec<u8>]) -> BoxFuture<'a, Sent<usize>>;
+    fn admit(&self, values: &[&[u8]], timeout: Duration) -> Sent<Room<'_>>;
+    fn admit_async<'a>(&'a self, values: &[&[u8]]) -> BoxFuture<'a, Sent<Room<'a>>>;
+    /// Stores `values` with one fsync. Further ones than the result says can be stored only after [`SendError::Unconfirmed`].
+    fn store(&self, values: &[&[u8]]) -> Stored;
+    fn store_async<'a>(&'a self, values: &'a [&'a [u8]]) -> BoxFuture<'a, Stored>;
     fn topic(&self) -> &TopicName;
     fn lag(&self) -> Result<u64>;
     fn check_open(&self) -> Result<()>;
@@ -45,35 +58,95 @@ pub(super) enum Waiter {
     Stream,
 }
 
-pub(super) type Taken = Result<Box<dyn Deliveries>, RecvError>;
+/// Tells a receiver from its clones.
+pub(super) type ReceiverId = u32;
 
-/// The queue from which a channel's receivers take their values.
-pub(super) trait DeliverySource: Send + Sync {
-    /// Takes from 1 to `max` deliveries, and blocks for up to `timeout` while there is none.
-    fn take(&self, max: usize, timeout: Duration) -> Option<Taken>;
-    fn take_async(self: Arc<Self>, max: usize, waiter: Waiter) -> BoxFuture<'static, Taken>;
+/// One call of a receiver.
+#[derive(Clone, Copy)]
+pub(super) struct Request {
+    pub(super) receiver: ReceiverId,
+    pub(super) max: usize,
+    /// Whether the call has just [filled](ValueSource::fill) the source, so that fewer than `max` values are all that there are.
+    pub(super) is_filled: bool,
+}
+
+/// The values that a receiver and its clones have leased from their queue.
+pub(super) trait ValueSource: Send + Sync {
+    /// Adds a receiver.
+    fn join(&self) -> ReceiverId;
+    /// Removes a receiver. The values that it has dropped are ready again at once.
+    fn leave(&self, receiver: ReceiverId);
+    /// Passes the next values to `decoder` without waiting, up to the first that fails. Returns `None` if the caller has to
+    /// [`fill`](Self::fill) the source first.
+    fn take(&self, request: Request, decoder: &mut dyn Decoder) -> Option<Claim>;
+    /// Blocks until a [`take`](Self::take) may find values. Returns `None` at `deadline`.
+    fn fill(&self, request: Request, deadline: Deadline) -> Option<Result<(), RecvError>>;
+    fn fill_async(self: Arc<Self>, request: Request, waiter: Waiter) -> BoxFuture<'static, Result<(), RecvError>>;
     fn lag(&self) -> Result<u64>;
     fn close(&self);
     fn is_closed(&self) -> bool;
 }
 
-/// An encoded value, and where it is stored.
-pub(super) struct Encoded<'a> {
-    pub(super) bytes: &'a [u8],
-    pub(super) topic: &'a TopicName,
-    pub(super) partition: PartitionId,
-    pub(super) offset: Offset,
+/// Decodes the values of one call, and keeps them.
+pub(super) trait Decoder {
+    /// Announces `count` values.
+    fn reserve(&mut self, count: usize);
+    fn decode(&mut self, bytes: &[u8]) -> Result<(), CodecError>;
+    /// Returns the error for the value at `offset`.
+    fn error(&self, topic: &TopicName, partition: PartitionId, offset: Offset, cause: &CodecError) -> Error;
 }
 
-/// Deliveries that are acked together. Those that are dropped come again.
-pub(super) trait Deliveries: Debug + Send + Sync {
-    fn len(&self) -> usize;
-    /// Passes each value to `decode`, and drops those for which it fails. Returns the first of its errors.
-    fn decode(&mut self, decode: &mut dyn FnMut(Encoded<'_>) -> Result<()>) -> Option<Error>;
-    /// Removes and returns the deliveries from index `at` on.
-    fn split_off(&mut self, at: usize) -> Box<dyn Deliveries>;
-    fn ack(self: Box<Self>) -> Result<()>;
-    fn ack_async(self: Box<Self>) -> BoxFuture<'static, Result<()>>;
+/// Values that receivers hold. Each method gets the indexes of some of them, and each index is passed to one call at most.
+pub(super) trait HeldValues: Debug + Send + Sync {
+    /// Acks the values if that takes no wait and cannot fail. Otherwise returns `false`, and the call does not count.
+    fn try_ack(&self, values: Range<u32>) -> bool;
+    fn ack(&self, values: Range<u32>, receiver: ReceiverId) -> Result<()>;
+    fn ack_async(self: Arc<Self>, values: Range<u32>, receiver: ReceiverId) -> BoxFuture<'static, Result<()>>;
+    /// Makes the values come again.
+    fn fail(&self, values: Range<u32>, receiver: ReceiverId);
+}
+
+/// The right to ack some values. They come again if it is dropped.
+#[derive(Debug)]
+pub(super) struct Claim {
+    pub(super) held: Arc<dyn HeldValues>,
+    pub(super) values: Range<u32>,
+    pub(super) receiver: ReceiverId,
+}
+
+impl Claim {
+    /// Removes and returns the values from index `at` on.
+    pub(super) fn split_off(&mut self, at: usize) -> Self {
+        let middle = self.values.start + at.min(self.values.len()) as u32;
+        let values = middle..std::mem::replace(&mut self.values.end, middle);
+        Self { held: Arc::clone(&self.held), values, receiver: self.receiver }
+    }
+
+    #[inline(never)]
+    pub(super) fn ack(mut self) -> Result<()> {
+        self.take_unless_acked().map_or(Ok(()), |values| self.held.ack(values, self.receiver))
+    }
+
+    pub(super) async fn ack_async(mut self) -> Result<()> {
+        match self.take_unless_acked() {
+            Some(values) => Arc::clone(&self.held).ack_async(values, self.receiver).await,
+            None => Ok(()),
+        }
+    }
+
+    #[inline]
+    fn take_unless_acked(&mut self) -> Option<Range<u32>> {
+        Some(std::mem::take(&mut self.values)).filter(|values| !values.is_empty() && !self.held.try_ack(values.clone()))
+    }
+}
+
+impl Drop for Claim {
+    #[inline]
+    fn drop(&mut self) {
+        if !self.values.is_empty() {
+            self.held.fail(self.values.clone(), self.receiver);
+        }
+    }
 }
 
 /// Converts an error that has occurred before the value was appended.

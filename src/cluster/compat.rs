@@ -47,16 +47,23 @@ pub(crate) fn joining_too_late(name: &str) -> String {
 /// What a node knows about the members' feature levels. It asks them once per second.
 #[derive(Debug)]
 pub(crate) struct FeatureLevels {
-    /// The lowest level of any member, or `None` while one has never reported. The lock guards only this field.
-    lowest: Mutex<Option<u32>>,
+    /// The lock guards only this field.
+    reports: Mutex<Reports>,
     reported: Notify,
     /// The end of the wait for the first reports.
     due: OnceLock<Deadline>,
 }
 
+#[derive(Clone, Copy, Debug, Default)]
+struct Reports {
+    /// The lowest level that any member has reported.
+    lowest: Option<u32>,
+    are_complete: bool,
+}
+
 impl FeatureLevels {
     pub(crate) fn new() -> Self {
-        Self { lowest: Mutex::new(None), reported: Notify::new(), due: OnceLock::new() }
+        Self { reports: Mutex::default(), reported: Notify::new(), due: OnceLock::new() }
     }
 
     /// Records that the node has just started, and that it will ask the members for their feature levels.
@@ -64,14 +71,22 @@ impl FeatureLevels {
         self.due.get_or_init(|| Deadline::after(FEATURE_LEVELS_WAIT));
     }
 
-    pub(crate) fn set_lowest(&self, level: Option<u32>) {
-        *self.lowest.lock() = level;
+    /// Records the lowest level that any member has reported, and whether all members have.
+    pub(crate) fn set_lowest(&self, lowest: Option<u32>, are_complete: bool) {
+        *self.reports.lock() = Reports { lowest, are_complete };
         self.reported.notify_all();
     }
 
     /// Returns the lowest level of any member, or `None` while one has never reported.
     pub(crate) fn lowest(&self) -> Option<u32> {
-        *self.lowest.lock()
+        let reports = *self.reports.lock();
+        reports.lowest.filter(|_| reports.are_complete)
+    }
+
+    /// Returns whether a member has reported an earlier release, or none has been asked yet. A member that has been down since this
+    /// node started does not count, so this suits only messages whose sender tries again.
+    pub(crate) fn has_outdated_member(&self) -> bool {
+        self.reports.lock().lowest < Some(FEATURE_LEVEL)
     }
 
     /// Returns whether every member is known to run this release or a later one.
@@ -134,14 +149,14 @@ mod tests {
     #[test]
     fn nodes_of_level_6_get_neither_notes_nor_settings_of_level_7() {
         let levels = FeatureLevels::new();
-        levels.set_lowest(Some(6));
+        levels.set_lowest(Some(6), true);
         let plain = with(&[("retention.ms", "5")]);
         let (inheriting, newer) = (plain.clone().into_defaults(), with(&[("remote.copy.lag.ms", "5")]));
         assert_eq!(levels.for_members(None, &inheriting).expect("storable").stored(), plain.stored());
         assert!(
             levels.for_members(None, &newer).expect_err("0.1.5 lacks it").to_string().contains("upgrade all nodes")
         );
-        levels.set_lowest(Some(7));
+        levels.set_lowest(Some(7), true);
         for wanted in [inheriting, newer] {
             assert_eq!(levels.for_members(None, &wanted).expect("storable").stored(), wanted.stored());
         }

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::batch::HEADER_LEN;
-use crate::broker::group::store::MEMBERS_TOPIC;
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::{ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication};
@@ -35,7 +34,7 @@ use crate::cluster::rpc::Lane;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::sorted::SortedSet;
-use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
+use crate::common::types::{MEMBERS_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -706,6 +705,10 @@ impl NodeHooks for Proposals {
 
     fn replica_counts(&self, shard: ShardKey) -> ReplicaCounts {
         *self.queue_of(shard).replica_counts.lock()
+    }
+
+    fn has_outdated_member(&self) -> bool {
+        self.levels.has_outdated_member()
     }
 
     fn is_disk_full(&self) -> bool {

@@ -74,7 +74,8 @@ impl QueueLinks {
 impl QueueConnector for QueueLinks {
     fn open(self: Arc<Self>, builder: QueueBuilder, settings: Settings) -> Result<Arc<dyn QueueElsewhere>> {
         let name = builder.name.clone();
-        Route::open(&name, settings.clone(), Arc::new(NodeSearch { links: self, builder, settings }))
+        let handle = builder.broker.registry().context().fs.random();
+        Route::open(&name, settings.clone(), Arc::new(NodeSearch { links: self, builder, settings, handle }))
     }
 }
 
@@ -85,6 +86,8 @@ struct NodeSearch {
     /// Its broker is detached, because a queue does not keep its node running.
     builder: QueueBuilder,
     settings: Settings,
+    /// A random number that the handle's sessions share.
+    handle: u64,
 }
 
 impl OwnerSearch for NodeSearch {
@@ -150,6 +153,7 @@ impl NodeSearch {
         let transport = Transport {
             channel: Box::new(move |limit| channel(node.clone(), Arc::clone(&hosts), principal.clone(), limit)),
             client: self.links.client,
+            handle: self.handle,
             request_timeout: self.request_timeout(),
             attempt_timeout: self.request_timeout(),
         };

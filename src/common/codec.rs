@@ -66,6 +66,12 @@ pub trait Codec<T>: Send + Sync {
     fn check(&self, _encoded: &[u8]) -> Result<(), CodecError> {
         Ok(())
     }
+
+    /// Returns the encoding of `value` if the value already has it, and [`decode`](Self::decode) is sure to accept it.
+    #[doc(hidden)]
+    fn borrow_encoded<'v>(&self, _value: &'v T) -> Option<&'v [u8]> {
+        None
+    }
 }
 
 impl<T, C: Codec<T> + ?Sized> Codec<T> for Arc<C> {
@@ -79,6 +85,10 @@ impl<T, C: Codec<T> + ?Sized> Codec<T> for Arc<C> {
 
     fn check(&self, encoded: &[u8]) -> Result<(), CodecError> {
         (**self).check(encoded)
+    }
+
+    fn borrow_encoded<'v>(&self, value: &'v T) -> Option<&'v [u8]> {
+        (**self).borrow_encoded(value)
     }
 }
 
@@ -126,6 +136,10 @@ impl Codec<Vec<u8>> for Bytes {
     fn decode(&self, bytes: &[u8]) -> Result<Vec<u8>, CodecError> {
         Ok(bytes.to_vec())
     }
+
+    fn borrow_encoded<'v>(&self, value: &'v Vec<u8>) -> Option<&'v [u8]> {
+        Some(value)
+    }
 }
 
 /// A codec for UTF-8 strings. Decoding invalid UTF-8 fails with the index of the first invalid byte.
@@ -140,6 +154,10 @@ impl Codec<String> for Utf8 {
 
     fn decode(&self, bytes: &[u8]) -> Result<String, CodecError> {
         std::str::from_utf8(bytes).map(str::to_owned).map_err(CodecError::new)
+    }
+
+    fn borrow_encoded<'v>(&self, value: &'v String) -> Option<&'v [u8]> {
+        Some(value.as_bytes())
     }
 }
 

@@ -421,9 +421,9 @@ pub enum Error {
         producer_id: i64,
     },
     /// The visibility timeout of a job from a work queue expired before the worker acknowledged the job, so the job has
-    /// been or will be redelivered.
+    /// been or will be redelivered. A job that was cancelled meanwhile has this error too, and is not.
     #[error(
-        "the delivery of offset {offset} of {partition} in queue {queue:?} has expired, with its visibility timeout or its session with the broker; the call had no effect and the job will be redelivered: if it was too slow, extend the delivery in time, or choose a longer visibility timeout"
+        "the delivery of offset {offset} of {partition} in queue {queue:?} has ended, so the call had no effect: the job was cancelled, or it will be redelivered because its visibility timeout or its session with the broker has expired; if it was too slow, extend the delivery in time, or choose a longer visibility timeout"
     )]
     DeliveryExpired {
         /// The queue.

@@ -81,6 +81,12 @@ impl TopicName {
 /// The start of the name of a pipeline's group. Its offsets never expire, so a stopped sink keeps its hold on retention.
 #[cfg(feature = "broker")]
 pub(crate) const PIPELINE_GROUP_PREFIX: &str = "__pipeline.";
+/// Name of the internal topic that stores committed offsets.
+#[cfg(feature = "broker")]
+pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+/// Name of the internal topic that stores group members. Older releases replicate it but never read it.
+#[cfg(feature = "broker")]
+pub(crate) const MEMBERS_TOPIC: &str = "__group_members";
 /// The internal topic of the redo log of atomic batches. The first batch that needs it creates it.
 #[cfg(feature = "broker")]
 pub(crate) const REDO_TOPIC: &str = "__headwater_atomic";

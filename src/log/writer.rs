@@ -32,6 +32,8 @@ use crate::storage::segment::{FIRST_FRAME, Span};
 /// The number of appended bytes that triggers a background fsync, regardless of the acks setting. This bounds the stall
 /// of a later fsync, keeps the log below the kernel's dirty page limit, and shortens the recovery scan.
 const FLUSH_BYTES: u64 = 32 << 20;
+/// The least such size under a disk budget.
+const FLUSH_BYTES_MIN: u64 = 1 << 20;
 
 /// The batch size below which the concurrent senders of one partition use the shared log. That saves each of them a system
 /// call, but writes the batch twice.
@@ -581,6 +583,13 @@ impl LogWriter {
         }
     }
 
+    /// Returns the size of the appends after which a background fsync starts. Consumed records can be deleted only once they are
+    /// durable, so those must not fill a small budget.
+    fn flush_bytes(&self) -> u64 {
+        let budget = self.log.spec.budget.limit().filter(|_| self.log.settings().config().retention.until_consumed);
+        budget.map_or(FLUSH_BYTES, |budget| FLUSH_BYTES.min(budget / 16))
+    }
+
     /// Requests or schedules a background fsync, so that records that no producer waits for also reach the disk in
     /// time.
     #[inline(always)]
@@ -588,7 +597,7 @@ impl LogWriter {
         self.bytes_unflushed += bytes;
         self.records_unflushed += u64::from(records);
         let has_many = self.log.spec.settings.flush_messages().is_some_and(|limit| self.records_unflushed >= limit);
-        if has_many || self.bytes_unflushed >= FLUSH_BYTES {
+        if has_many || self.bytes_unflushed >= FLUSH_BYTES_MIN && self.bytes_unflushed >= self.flush_bytes() {
             self.bytes_unflushed = 0;
             self.records_unflushed = 0;
             self.log.request_flush();

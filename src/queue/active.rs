@@ -1,4 +1,5 @@
-//! The partitions that a take has to visit. The others are quiet: they have no unfinished job and no unread record.
+//! The partitions that a take has to visit. The others are quiet: they have no job, or only a backlog of jobs without options. A take
+//! wakes as many of those with a backlog as it needs, in turn.
 //!
 //! Every append marks its partition and wakes a taker for each record, so a taker waits in one partition however many partitions there are.
 //!
@@ -19,6 +20,9 @@ use crate::queue::partition::state::QueuePartition;
 use crate::queue::partition::watched::Idle;
 use crate::ring::{Notify, ReadySet, Waiting};
 
+/// The number of active partitions that cost less to visit than to make quiet and wake again.
+const FEW: usize = 4;
+
 /// Partitions of a queue. Those of a topic are next to each other, in their order.
 pub(crate) type Lines = Arc<[Arc<QueuePartition>]>;
 
@@ -37,6 +41,10 @@ struct State {
     watches: Vec<Watch>,
     /// Indexes into `all`.
     active: BTreeSet<usize>,
+    /// The quiet partitions that have a backlog.
+    backlogged: BTreeSet<usize>,
+    /// The index from which the next take looks for its first partition.
+    next_turn: usize,
     /// The partitions of `active`, unless that has changed since they were listed.
     listed: Option<Lines>,
     /// A buffer for the marks.
@@ -47,9 +55,11 @@ struct State {
 struct Watch {
     marker: Arc<AppendMarker>,
     appends: Waiting<Arc<Notify>>,
-    /// The silent markers, while the partition is quiet.
-    silent: Option<[Waiting<Arc<Notify>>; 2]>,
+    silent: Option<Silent>,
 }
+
+/// The silent markers of a quiet partition.
+type Silent = [Waiting<Arc<Notify>>; 2];
 
 impl Watch {
     fn arm(&mut self, partition: &Partition) {
@@ -108,40 +118,76 @@ impl WorkerPartitions {
 
     /// Returns the active partitions, including those that have changed since the last call.
     pub(super) fn active(&self) -> Lines {
-        let State { all, watches, active, listed, marked } = &mut *self.state.lock();
+        self.active_and_backlog().0
+    }
+
+    /// Returns the [active](Self::active) partitions, and whether a quiet one has jobs at the same moment.
+    pub(super) fn active_and_backlog(&self) -> (Lines, bool) {
+        let State { all, watches, active, backlogged, listed, marked, .. } = &mut *self.state.lock();
         self.ready.take(marked);
         for at in marked.drain(..) {
             // The mark may belong to a list that was replaced.
             let Some(watch) = watches.get_mut(at) else { continue };
             watch.arm(all[at].source());
             if watch.silent.take().is_some() {
+                backlogged.remove(&at);
                 active.insert(at);
                 *listed = None;
             }
         }
-        Arc::clone(listed.get_or_insert_with(|| active.iter().map(|at| Arc::clone(&all[*at])).collect()))
+        let listed = listed.get_or_insert_with(|| active.iter().map(|at| Arc::clone(&all[*at])).collect());
+        (Arc::clone(listed), !backlogged.is_empty())
     }
 
-    /// Makes the partitions quiet that are local and have nothing to do.
-    pub(super) fn rest_idle(&self) {
-        let State { all, watches, active, listed, .. } = &mut *self.state.lock();
+    /// Returns the index of the partition with which a take begins.
+    pub(super) fn next_turn(&self) -> usize {
+        let State { active, backlogged, next_turn, .. } = &mut *self.state.lock();
+        let first_in = |indexes: &BTreeSet<usize>| indexes.range(*next_turn..).next().copied();
+        // The first partition is always active.
+        let turn = first_in(active).into_iter().chain(first_in(backlogged)).min().unwrap_or(0);
+        *next_turn = turn + 1;
+        turn
+    }
+
+    /// Wakes the next `count` partitions with a backlog from `turn` on. Returns the active partitions from there on, and whether quiet
+    /// ones still have jobs.
+    pub(super) fn wake_from(&self, turn: usize, count: usize) -> (Vec<Arc<QueuePartition>>, bool) {
+        let State { all, watches, active, backlogged, listed, .. } = &mut *self.state.lock();
+        for _ in 0..count {
+            let Some(&at) = backlogged.range(turn..).next().or(backlogged.first()) else { break };
+            backlogged.remove(&at);
+            active.insert(at);
+            watches[at].silent = None;
+            *listed = None;
+        }
+        let rotated = active.range(turn..).chain(active.range(..turn)).map(|at| Arc::clone(&all[*at]));
+        (rotated.collect(), !backlogged.is_empty())
+    }
+
+    /// Makes the partitions quiet that are local and can be left alone. One with a backlog stays active unless the caller `has_taken`
+    /// jobs, because only its own state tells why it has none to deliver.
+    pub(super) fn rest_idle(&self, has_taken: bool) {
+        let State { all, watches, active, backlogged, listed, .. } = &mut *self.state.lock();
+        let may_have_backlog = has_taken && active.len() > FEW;
         active.retain(|&at| {
-            let Some(silent) = self.watch_if_idle(at, &all[at]) else { return true };
+            let Some((silent, has_backlog)) = self.watch_if_idle(at, &all[at], may_have_backlog) else { return true };
             watches[at].silent = Some(silent);
+            backlogged.extend(has_backlog.then_some(at));
             *listed = None;
             false
         });
     }
 
-    fn watch_if_idle(&self, at: usize, partition: &QueuePartition) -> Option<[Waiting<Arc<Notify>>; 2]> {
+    fn watch_if_idle(&self, at: usize, partition: &QueuePartition, may_have_backlog: bool) -> Option<(Silent, bool)> {
         let log = partition.log();
         if partition.name().partition == 0 || log.remote().is_some() {
             return None;
         }
         let mut jobs = partition.jobs.try_lock()?;
-        let end = jobs.idle_position().filter(|position| *position == log.end())?;
+        let idle =
+            jobs.idle_position().filter(|idle| idle.end == log.end() && (may_have_backlog || !idle.has_backlog))?;
         let marker = self.ready.silent_marker(at);
-        Some([log.watch_end(end, &marker)?, jobs.watch(&marker)])
+        Some(([log.watch_end(idle.end, &marker)?, jobs.watch(&marker)], idle.has_backlog))
     }
 
     /// Returns the notifier for appends to any partition. A waiter must call [`active`](Self::active) after it has registered.

@@ -69,7 +69,7 @@ impl Delivery {
         let (shared, partition) = match &self.origin {
             Origin::Local { shared, partition } => (shared, partition),
             Origin::Elsewhere(held) => {
-                let acked = held.settle(Settlement::AckWith(batches));
+                let acked = held.settle(self.offset(), Settlement::AckWith(batches));
                 self.is_settled = !held.is_held();
                 return acked;
             }

@@ -1,6 +1,6 @@
 //! The size of the records that a queue still needs, for senders that keep it below a limit.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::platform::sync::plain::Mutex;
@@ -13,6 +13,8 @@ pub(crate) struct Backlog {
     pub(crate) usage: Mutex<Usage>,
     /// Wakes the waiting senders when jobs are acked or copied.
     pub(crate) shrunk: Notify,
+    /// Set once a sender has a limit. Until then, an ack spares the fence of a notification.
+    pub(crate) has_limit: OnceLock<()>,
 }
 
 #[derive(Default)]
@@ -21,6 +23,8 @@ pub(crate) struct Usage {
     pub(crate) sending: u64,
     pub(crate) measured: Option<Measurement>,
     pub(crate) other_groups: Option<GroupProgress>,
+    /// Whether the senders wait for a background fsync.
+    pub(crate) is_disk_behind: bool,
 }
 
 /// How far the other groups had read when the senders last waited for them.
@@ -55,7 +59,15 @@ impl Measurement {
 
 impl Backlog {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { usage: Mutex::default(), shrunk: Notify::new() })
+        Arc::new(Self { usage: Mutex::default(), shrunk: Notify::new(), has_limit: OnceLock::new() })
+    }
+
+    /// Wakes a waiting sender for each of `count` acked jobs.
+    #[inline]
+    pub(super) fn note_acks(&self, count: u64) {
+        if self.has_limit.get().is_some() {
+            self.shrunk.notify(count);
+        }
     }
 }
 

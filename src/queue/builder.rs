@@ -223,6 +223,16 @@ impl QueueRegistry {
         entry.table.upgrade().filter(|table| !table.changelog().is_lost())
     }
 
+    /// Stores the pending acks of all open queues. Blocks.
+    pub(crate) fn flush_pending_acks(&self) {
+        self.open_queues().flat_map(|queue| queue.partitions()).for_each(|partition| partition.flush_pending_acks());
+    }
+
+    /// Makes the store of an open queue show the acks that its channels have yet to write.
+    pub(crate) fn show_pending_acks(&self, name: &str) {
+        self.entry(name).into_iter().for_each(|entry| entry.gauge.show_pending_acks());
+    }
+
     /// Returns the stores of all queues that are open in this broker.
     pub(super) fn open_tables(&self) -> Vec<Arc<Table>> {
         let names = Vec::from_iter(self.queues.lock().keys().cloned());
@@ -495,11 +505,7 @@ impl QueueBuilder {
             dead_letter,
             visibility_timeout: self.visibility_timeout,
             backoff: self.backoff.unwrap_or(default_backoff),
-            // Acks in the background have to become durable too.
-            ack_acks: match self.ack_acks {
-                Acks::Appended if self.unsynced_acks_max.is_some() => Acks::Synced,
-                acks => acks,
-            },
+            ack_acks: self.ack_acks,
             max_in_flight: self.max_in_flight,
             is_channel: self.is_channel,
             unsynced_acks_max: self.unsynced_acks_max,
@@ -540,12 +546,13 @@ impl QueueBuilder {
         let queue = directory.find_or_open_locked(&mut opened, &self.broker, &self.name)?;
         let dead = settings.dead_letter.clone().map(|name| queue.dead_letters(name, &sources, self.caller().clone()));
         dead.iter().try_for_each(|dead| queue.check_dead_letters(dead, &sources))?;
-        let Settings { max_in_flight, max_deliveries, .. } = *settings;
+        let Settings { max_in_flight, max_deliveries, is_channel, .. } = *settings;
         let wish = Wish {
             topics: settings.topics.clone(),
             max_in_flight,
             max_deliveries,
             dead_letters: dead,
+            is_channel,
             takers: 0.into(),
         };
         let rules = self.share_group_rules()?.unwrap_or_else(|| wish.rules());

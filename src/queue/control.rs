@@ -76,6 +76,7 @@ impl Control<'_> {
         }
         if job.as_ref().is_some_and(|job| job.was_changed) {
             self.queue.counters.cancelled.add(u64::from(action == JobAction::Cancel));
+            self.queue.counters.revocations.add(u64::from(action != JobAction::Cancel));
             self.queue.changed.notify_all();
             if !seeded_bug!("queue_steers_without_sync") {
                 self.sync()?;

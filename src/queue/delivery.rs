@@ -17,6 +17,7 @@ use crate::common::error::Result;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::platform::blocking::Threads;
+use crate::queue::partition::lease::Return;
 use crate::queue::partition::state::{QueuePartition, Taken, frees_id};
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::{Job, Shared};
@@ -78,7 +79,7 @@ pub(super) enum Origin {
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
 
-/// The jobs of one take that a queue [elsewhere](crate::queue::elsewhere) has delivered together: a single job, or a run that may be split into several
+/// The jobs of one take that a queue [elsewhere](crate::queue::elsewhere) has delivered together: a single job, or a lease that may be split into several
 /// deliveries.
 pub(crate) trait HeldElsewhere: Any + Send + Sync {
     fn context(&self) -> &Arc<BrokerContext>;
@@ -96,8 +97,11 @@ pub(crate) trait HeldElsewhere: Any + Send + Sync {
     /// Async form of [`ack_all`](Self::ack_all).
     fn ack_all_async(&self, jobs: Vec<Delivery>) -> BoxFuture<'static, Result<()>>;
 
-    /// Applies any settlement but `Ack` and `Drop` to a single job. Blocks.
-    fn settle(&self, settlement: Settlement) -> Result<()>;
+    /// Applies any settlement but `Ack`, `Drop` and `BackOff` to the job at `offset`. Blocks.
+    fn settle(&self, offset: Offset, settlement: Settlement) -> Result<()>;
+
+    /// Applies [`Settlement::BackOff`] to leased jobs without blocking.
+    fn back_off(&self, offsets: Range<Offset>, delay: Duration);
 
     /// Returns whether a single job can still be settled after an error.
     fn is_held(&self) -> bool;
@@ -176,24 +180,24 @@ impl Delivery {
         }
     }
 
-    /// Returns the number of jobs. Only a channel gets a delivery of several.
-    pub(crate) fn count(&self) -> usize {
-        self.taken.count
+    /// Returns a delivery of the jobs at `offsets`, without their records. The caller must not settle them through this one too.
+    pub(crate) fn part(&self, offsets: Range<Offset>) -> Self {
+        let taken = Taken {
+            record: JobRecord::absent(offsets.start),
+            count: (offsets.end - offsets.start) as usize,
+            run: None,
+            cancellation: self.taken.cancellation.clone(),
+            ..self.taken
+        };
+        Self { origin: self.origin.clone(), taken, error: None, is_settled: false, is_traced: self.is_traced }
     }
 
-    /// Passes each job's record to `read`. A run can be read only once, and then keeps no segment mapped.
-    pub(crate) fn read_records(&mut self, mut read: impl FnMut(&TopicPartition, &JobRecord)) {
-        let run = self.taken.run.take();
-        let records = run.as_deref().unwrap_or(std::slice::from_ref(&self.taken.record));
-        records.iter().for_each(|record| read(self.topic_partition(), record));
-    }
-
-    /// Removes and returns the jobs from index `at` on, which must be inside a run that has been read.
-    pub(crate) fn split_off(&mut self, at: usize) -> Self {
-        let record = JobRecord::absent(self.offset() + at as u64);
-        let later = Taken { record, count: self.count() - at, run: None, cancellation: None, ..self.taken };
-        self.taken.count = at;
-        Self { is_traced: self.is_traced, origin: self.origin.clone(), taken: later, error: None, is_settled: false }
+    /// Removes and returns the jobs from `offset` on, which must be inside a lease.
+    #[cfg(feature = "client")]
+    pub(crate) fn split_off(&mut self, offset: Offset) -> Self {
+        let later = self.part(offset..self.offsets().end);
+        self.taken.count -= later.taken.count;
+        later
     }
 
     /// Returns the error's text for a broker in another process.
@@ -341,9 +345,11 @@ impl Delivery {
                 shared.retry(partition, self.taken.id(), delay, reason, self.error.as_deref())
             }
             Origin::Elsewhere(held) if reason == Reason::Undecodable && self.taken.is_last => {
-                held.settle(Settlement::Reject { is_undecodable: true, error: self.error_to_send() })
+                held.settle(self.offset(), Settlement::Reject { is_undecodable: true, error: self.error_to_send() })
             }
-            Origin::Elsewhere(held) => held.settle(Settlement::Retry { delay, error: self.error_to_send() }),
+            Origin::Elsewhere(held) => {
+                held.settle(self.offset(), Settlement::Retry { delay, error: self.error_to_send() })
+            }
         }?;
         self.is_settled = true;
         self.trace_failure(if self.taken.is_last { "dead" } else { "retried" });
@@ -389,10 +395,23 @@ impl Delivery {
     pub(crate) fn release_after(mut self, delay: Option<Duration>) -> Result<()> {
         match &self.origin {
             Origin::Local { shared, partition } => shared.release(partition, self.taken.id(), delay),
-            Origin::Elsewhere(held) => held.settle(delay.map_or(Settlement::ReleaseInPlace, Settlement::Release)),
+            Origin::Elsewhere(held) => {
+                held.settle(self.offset(), delay.map_or(Settlement::ReleaseInPlace, Settlement::Release))
+            }
         }?;
         self.is_settled = true;
         Ok(())
+    }
+
+    /// Counts the delivery of leased jobs as failed, and makes them ready again after `delay`, or as soon as this is dropped.
+    pub(crate) fn back_off(&self, delay: Duration) {
+        self.trace_failure("dropped");
+        match &self.origin {
+            Origin::Local { shared, partition } => {
+                shared.take_back_lease(partition, self.taken.id(), Return::Failed(delay))
+            }
+            Origin::Elsewhere(held) => held.back_off(self.offsets(), delay),
+        }
     }
 
     /// Raises an alert if the broker may give this job up without a trace. Kafka's lowest delivery limit is 2.
@@ -441,10 +460,10 @@ impl Delivery {
                 shared.reject(partition, self.taken.id(), reason, self.error.as_deref())
             }
             Origin::Elsewhere(held) if reason == Reason::Undecodable => {
-                held.settle(Settlement::RejectUndecodable { error: self.error_to_send() })
+                held.settle(self.offset(), Settlement::RejectUndecodable { error: self.error_to_send() })
             }
             Origin::Elsewhere(held) => {
-                held.settle(Settlement::Reject { is_undecodable: false, error: self.error_to_send() })
+                held.settle(self.offset(), Settlement::Reject { is_undecodable: false, error: self.error_to_send() })
             }
         }?;
         self.is_settled = true;
@@ -504,7 +523,7 @@ impl Delivery {
     pub fn extend(&mut self, by: Duration) -> Result<()> {
         match &self.origin {
             Origin::Local { shared, partition } => shared.extend(partition, self.taken.id(), by),
-            Origin::Elsewhere(held) => held.settle(Settlement::Extend(by)),
+            Origin::Elsewhere(held) => held.settle(self.offset(), Settlement::Extend(by)),
         }
     }
 
@@ -514,7 +533,8 @@ impl Delivery {
     /// Returns the same errors as that method.
     pub async fn extend_async(&mut self, by: Duration) -> Result<()> {
         let Some(held) = self.elsewhere().cloned() else { return self.extend(by) };
-        self.threads().unblock(move || held.settle(Settlement::Extend(by))).await
+        let offset = self.offset();
+        self.threads().unblock(move || held.settle(offset, Settlement::Extend(by))).await
     }
 
     /// Calls the method that `settlement` stands for, on a local delivery. Returns the delivery if it goes on.
@@ -540,6 +560,10 @@ impl Delivery {
                 return (acked, (!self.is_settled).then_some(self));
             }
             Settlement::Extend(by) => return (self.extend(by), Some(self)),
+            Settlement::BackOff(delay) => {
+                self.back_off(delay);
+                return (Ok(()), Some(self));
+            }
         };
         (ended, None)
     }
@@ -561,7 +585,7 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        if !self.is_settled && !self.is_cancelled() {
+        if !self.is_settled && !self.taken.is_lease && !self.is_cancelled() {
             self.trace_failure("dropped");
         }
         match &self.origin {

@@ -16,7 +16,7 @@ use crate::queue::idle_taker::Wake;
 use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::ownership::IfLeaderless;
-use crate::queue::shared::{Settings, Shared};
+use crate::queue::shared::{Settings, Shared, Want};
 use crate::ring::stop::StopHandle;
 
 /// Opens the queues of a broker. It must not hold a `Broker`, because the broker holds it.
@@ -81,19 +81,12 @@ pub(crate) trait QueueElsewhere: AnyQueue {
     fn take_until(
         &self,
         handle: &Queue,
-        max: usize,
-        lock: Duration,
+        want: Want,
         deadline: Deadline,
         stops: &[&StopHandle],
     ) -> Result<Vec<Delivery>>;
 
-    fn take_async<'a>(
-        &'a self,
-        handle: &'a Queue,
-        max: usize,
-        lock: Duration,
-        wake: Wake,
-    ) -> BoxFuture<'a, Result<Vec<Delivery>>>;
+    fn take_async<'a>(&'a self, handle: &'a Queue, want: Want, wake: Wake) -> BoxFuture<'a, Result<Vec<Delivery>>>;
 
     /// Does [`Queue::job`], [`Queue::peek`] or [`Queue::set_paused`].
     fn steer(&self, handle: &Queue, steering: Steering) -> Result<Vec<JobInfo>>;

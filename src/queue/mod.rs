@@ -11,7 +11,7 @@
 //!   (in-process handles) and `wishes` (combines their settings).
 //! - `access` has the permissions and the quota of every operation.
 //! - `elsewhere` is the interface to a queue in another process. In a cluster, its `ownership` moves, and workers `resume`.
-//! - Public types: `job_options`, `job_info`, `delivery`, `builder`, `worker`.
+//! - Public types: `job_options`, `job_info`, `delivery`, `builder`, `worker`. A channel holds each `lease` as a whole.
 
 pub(crate) mod store;
 pub(crate) mod job_options;
@@ -38,10 +38,12 @@ pub(crate) mod ownership;
 pub(crate) mod idle_taker;
 pub(crate) mod settlement;
 pub(crate) mod delivery;
+pub(crate) mod lease;
 #[cfg(feature = "client")]
 pub(crate) mod resume;
 mod atomic;
 pub(crate) mod builder;
+mod recover_acks;
 mod housekeeping;
 pub(crate) mod elsewhere;
 pub(crate) mod ack_all;
@@ -85,7 +87,7 @@ use crate::platform::time::Deadline;
 use crate::queue::access::Access;
 use crate::queue::elsewhere::{AnyQueue, NodeConnector, QueueConnector, QueueElsewhere};
 use crate::queue::idle_taker::{IdleTaker, Wake};
-use crate::queue::shared::{Settings, Shared, Taker, to_be_synced};
+use crate::queue::shared::{Settings, Shared, Taker, Want, to_be_synced};
 use crate::ring::stop::StopHandle;
 use crate::ring::{Waiting, wait_any};
 
@@ -335,7 +337,7 @@ impl Queue {
         }
     }
 
-    fn settings(&self) -> &Settings {
+    pub(crate) fn settings(&self) -> &Settings {
         match &self.backend {
             Backend::Local(shared) => &shared.settings,
             Backend::Elsewhere(queue) => queue.settings(),
@@ -380,20 +382,14 @@ impl Queue {
     /// # Errors
     /// As [`take`](Self::take).
     pub fn take_batch(&self, max: usize, timeout: Duration) -> Result<Vec<Delivery>> {
-        self.take_until(max, self.settings().visibility_timeout, Deadline::after(timeout), &[])
+        self.take_until(Want::jobs(max, self.settings().visibility_timeout), Deadline::after(timeout), &[])
     }
 
-    /// Takes up to `max` jobs for the time `lock`. Blocks until there is one, `deadline` passes, or one of `stops` is used.
-    pub(crate) fn take_until(
-        &self,
-        max: usize,
-        lock: Duration,
-        deadline: Deadline,
-        stops: &[&StopHandle],
-    ) -> Result<Vec<Delivery>> {
+    /// Takes the jobs for `want`. Blocks until there is one, `deadline` passes, or one of `stops` is used.
+    pub(crate) fn take_until(&self, want: Want, deadline: Deadline, stops: &[&StopHandle]) -> Result<Vec<Delivery>> {
         let shared = match &self.backend {
             Backend::Local(shared) => shared,
-            Backend::Elsewhere(queue) => return queue.take_until(self, max, lock, deadline, stops),
+            Backend::Elsewhere(queue) => return queue.take_until(self, want, deadline, stops),
         };
         let is_stopped = || stops.iter().any(|stop| stop.is_stopped());
         self.taker.note_take(shared);
@@ -401,8 +397,8 @@ impl Queue {
         while !is_stopped() {
             self.permit.check()?;
             let throttle = self.throttle_time(Access::Work)?;
-            let jobs = if throttle.is_zero() { shared.take_now(max, lock)? } else { Vec::new() };
-            if !jobs.is_empty() || max == 0 || deadline.left().is_none() {
+            let jobs = if throttle.is_zero() { shared.take_now(want)? } else { Vec::new() };
+            if !jobs.is_empty() || want.max == 0 || deadline.left().is_none() {
                 return Ok(self.hand_out(shared, jobs));
             }
             if !throttle.is_zero() {
@@ -439,14 +435,14 @@ impl Queue {
     /// # Errors
     /// As [`take`](Self::take).
     pub async fn take_batch_async(&self, max: usize) -> Result<Vec<Delivery>> {
-        self.take_locked_async(max, self.settings().visibility_timeout, Wake::InTurn).await
+        self.take_wanted_async(Want::jobs(max, self.settings().visibility_timeout), Wake::InTurn).await
     }
 
-    /// Takes up to `max` jobs for the time `lock`, and waits for at least one.
-    pub(crate) async fn take_locked_async(&self, max: usize, lock: Duration, wake: Wake) -> Result<Vec<Delivery>> {
+    /// Takes the jobs for `want`, and waits for at least one.
+    pub(crate) async fn take_wanted_async(&self, want: Want, wake: Wake) -> Result<Vec<Delivery>> {
         let shared = match &self.backend {
             Backend::Local(shared) => shared,
-            Backend::Elsewhere(queue) => return queue.take_async(self, max, lock, wake).await,
+            Backend::Elsewhere(queue) => return queue.take_async(self, want, wake).await,
         };
         self.taker.note_take(shared);
         let mut idle = IdleTaker::new(shared, wake);
@@ -459,8 +455,8 @@ impl Queue {
                 continue;
             }
             shared.threads().cooperate(Self::until_durable(shared)).await?;
-            let jobs = shared.take_now_async(max, lock).await?;
-            if !jobs.is_empty() || max == 0 {
+            let jobs = shared.take_now_async(want).await?;
+            if !jobs.is_empty() || want.max == 0 {
                 charge_fetch();
                 return Ok(self.hand_out(shared, jobs));
             }
@@ -504,7 +500,7 @@ impl Queue {
     /// Waits asynchronously until the records that the queue will deliver next are on disk, so that taking a job
     /// afterwards does not block on an fsync.
     async fn until_durable(shared: &Shared) -> Result<()> {
-        until_all_durable(&to_be_synced(&shared.partitions.active())).await
+        until_all_durable(&to_be_synced(&shared.partitions.active(), shared.visibility())).await
     }
 
     /// Returns the queue's current metrics. Takes time proportional to the number of jobs in its windows, and to the

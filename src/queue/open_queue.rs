@@ -374,7 +374,8 @@ impl OpenQueue {
 
     /// Returns whether the handles want other rules for `topic` than those that are stored.
     pub(super) fn has_outdated_rules(&self, topic: &Topic) -> bool {
-        settings_of(&self.combined_rules(topic)) != self.table.worker_settings(self.membership.group(), topic.id())
+        self.settings_of(topic, &self.combined_rules(topic))
+            != self.table.worker_settings(self.membership.group(), topic.id())
     }
 
     /// Applies the rules that the handles want for `topic`, and blocks until they are durable.
@@ -398,6 +399,10 @@ impl OpenQueue {
         let _no_new_partition = self.opening.lock();
         let end = self.table.set_paused(self.membership.group(), is_paused)?;
         self.partitions().iter().for_each(|partition| partition.jobs.lock().is_paused = is_paused);
+        if is_paused {
+            self.partitions().iter().for_each(|partition| partition.recall_leases());
+            self.counters.revocations.add(1);
+        }
         self.changed.notify_all();
         self.table.changelog().sync_to(end)
     }
@@ -430,7 +435,7 @@ impl OpenQueue {
 
     /// Stores `rules` for `topic` without an fsync, if they are those of workers. Returns whether they have changed.
     fn store_rules(&self, topic: &Topic, rules: &Rules) -> Result<bool> {
-        let Some(settings) = settings_of(rules) else { return Ok(false) };
+        let Some(settings) = self.settings_of(topic, rules) else { return Ok(false) };
         self.table.store_worker_settings(self.membership.group(), topic.id(), &settings)
     }
 
@@ -440,7 +445,19 @@ impl OpenQueue {
         // The workers' identity is not stored, so their dead-letter topic is created or changed only if anyone may do that.
         let anyone = Caller::from_anywhere(Principal::anonymous(), Arc::clone(&self.context.guard));
         let open = |(max, name)| (max, self.dead_letters(name, std::slice::from_ref(topic), anyone));
-        Some(Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters: settings.dead_letter.map(open) })
+        let WorkerSettings { max_in_flight, dead_letter, is_channel } = settings;
+        Some(Rules::Workers { max_in_flight, dead_letters: dead_letter.map(open), is_channel })
+    }
+
+    /// Returns the stored form of `rules` for `topic`, if they are those of workers.
+    fn settings_of(&self, topic: &Topic, rules: &Rules) -> Option<WorkerSettings> {
+        let Rules::Workers { max_in_flight, dead_letters, is_channel } = rules else { return None };
+        let dead_letter = dead_letters.as_ref().map(|(max, topic)| (*max, topic.name().clone()));
+        // The previous release cannot read the flag, so it is set only once no such node is left.
+        let is_stored =
+            || self.table.worker_settings(self.membership.group(), topic.id()).is_some_and(|it| it.is_channel);
+        let is_channel = *is_channel && (!self.context.role().has_outdated_member() || is_stored());
+        Some(WorkerSettings { max_in_flight: *max_in_flight, dead_letter, is_channel })
     }
 
     /// Returns access to the dead-letter topic `name` for the jobs of `sources`, with the permissions of `caller`.
@@ -713,19 +730,13 @@ impl OpenQueue {
     }
 }
 
-/// Returns the stored form of `rules`, if they are those of workers.
-fn settings_of(rules: &Rules) -> Option<WorkerSettings> {
-    let Rules::Workers { max_in_flight, dead_letters } = rules else { return None };
-    let dead_letter = dead_letters.as_ref().map(|(max, topic)| (*max, topic.name().clone()));
-    Some(WorkerSettings { max_in_flight: *max_in_flight, dead_letter })
-}
-
 impl Drop for OpenQueue {
     /// Commits each partition's progress as a consumer group offset, so that lag metrics are current. The queue's acks
     /// are stored separately, so recovery does not depend on this commit.
     fn drop(&mut self) {
         runtime_thread::blocking(|| {
             for partition in self.partitions() {
+                partition.close_pending_acks();
                 let (mut jobs, now) = partition.lock_and_tick();
                 partition.park_reserved(&mut jobs, now);
                 jobs.is_closed = true;
@@ -757,6 +768,12 @@ impl Gauge {
     /// Returns `false` once the queue has closed and released its group.
     pub(crate) fn is_open(&self) -> bool {
         self.partitions.strong_count() > 0
+    }
+
+    /// Applies the pending acks of all partitions.
+    pub(crate) fn show_pending_acks(&self) {
+        let partitions = self.partitions.upgrade().map(|open| Vec::from_iter(open.lock().values().cloned()));
+        partitions.iter().flatten().for_each(|partition| partition.show_pending_acks());
     }
 
     /// Returns the metrics, or `None` if the queue has closed. May read the log for the oldest record's timestamp.
@@ -796,6 +813,7 @@ impl Gauge {
             // Until their options are applied, waiting jobs and duplicates would count as ready.
             partition.scan_without_waiting();
             let (count, unread) = partition.count_jobs();
+            metrics.acked += partition.acked_in_place.value();
             metrics.duplicates += partition.duplicates.value();
             metrics.ready += count.ready + unread;
             metrics.in_flight += count.taken;

@@ -98,6 +98,7 @@ impl Control<'_> {
         let mut jobs = 0;
         for partition in self.partitions {
             let purged = partition.purge(state, caught_up.end_of(partition)?);
+            self.queue.counters.revocations.add(1);
             self.queue.changed.notify_all();
             let (count, end) = purged?;
             self.queue.table.changelog().sync_to(end)?;

@@ -2,8 +2,10 @@
 //!
 //! - RESUME-1: for [`TAKEOVER_GRACE`](crate::queue::partition::state::TAKEOVER_GRACE), a broker that opens a queue neither delivers
 //!   nor fails the jobs that were running. Their workers ask to hold them again meanwhile.
+//!   A channel's values are delivered again at once, because later ones would overtake them.
 //! - RESUME-2: a job is held again only if nobody has got it since. An ack counts until the job has died or was cancelled.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::queue::delivery::Delivery;
 use crate::queue::partition::commit::CommitPolicy;
-use crate::queue::partition::state::QueuePartition;
+use crate::queue::partition::state::{QueuePartition, Taken};
 use crate::queue::shared::{Job, Shared};
 use crate::queue::suspects::Isolation;
 use crate::ring::stop::StopHandle;
@@ -29,8 +31,45 @@ pub(crate) struct JobRef {
     pub(crate) partition: PartitionId,
     pub(crate) offset: Offset,
     /// The [checksum](crate::queue::store::job_record::JobRecord::checksum) of the record. A broker that was restored from a
-    /// backup can have another one at that offset. The runs that a node takes from itself have none.
+    /// backup can have another one at that offset.
     pub(crate) checksum: Option<u32>,
+}
+
+/// Names the jobs of a delivery: a single one, or a part of a lease.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
+pub(crate) struct JobsRef {
+    /// The single job, or the last of the whole lease. A log loses records only from its end, so if it still has that record, the
+    /// earlier ones are the same too.
+    pub(crate) last: JobRef,
+    /// The first offset of the part, and the one after it.
+    pub(crate) part: Option<(Offset, Offset)>,
+}
+
+impl JobsRef {
+    pub(crate) fn offsets(&self) -> Range<Offset> {
+        self.part.map_or(self.last.offset..self.last.offset.saturating_add(1), |(start, end)| start..end)
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.offsets().count()
+    }
+
+    /// Returns those of the jobs that are at `offsets`.
+    pub(crate) fn at(self, offsets: &Range<Offset>) -> Self {
+        Self { part: self.part.map(|_| (offsets.start, offsets.end)), ..self }
+    }
+
+    pub(crate) fn hold(self, delivery: u32, lock: Duration) -> Resumption {
+        match self.part {
+            Some(_) => Resumption::HoldLease { jobs: self, delivery },
+            None => Resumption::Hold { job: self.last, delivery, lock },
+        }
+    }
+
+    pub(crate) fn ack(self) -> Resumption {
+        if self.part.is_some() { Resumption::AckLease(self) } else { Resumption::Ack(self.last) }
+    }
 }
 
 /// A worker's request about a job. It is encoded with postcard, so variants may only be added at the end.
@@ -44,12 +83,23 @@ pub(crate) enum Resumption {
         lock: Duration,
     },
     Ack(JobRef),
+    HoldLease {
+        jobs: JobsRef,
+        delivery: u32,
+    },
+    AckLease(JobsRef),
 }
 
 impl Resumption {
-    pub(crate) fn job(&self) -> &JobRef {
-        let (Self::Hold { job, .. } | Self::Ack(job)) = self;
-        job
+    pub(crate) fn jobs(&self) -> JobsRef {
+        match *self {
+            Self::Hold { job, .. } | Self::Ack(job) => JobsRef { last: job, part: None },
+            Self::HoldLease { jobs, .. } | Self::AckLease(jobs) => jobs,
+        }
+    }
+
+    fn is_ack(&self) -> bool {
+        matches!(self, Self::Ack(_) | Self::AckLease(_))
     }
 }
 
@@ -101,20 +151,20 @@ impl Shared {
         // The acks come first, so that an error leaves no job held.
         let mut results = Vec::from_iter(requests.iter().map(|_| Resumed::Gone));
         for (result, (request, _)) in results.iter_mut().zip(requests) {
-            if let Resumption::Ack(job) = request
-                && let Some(partition) = find(job)?
-                && self.ack_moved(partition, job)?
+            if request.is_ack()
+                && let Some(partition) = find(&request.jobs().last)?
+                && self.ack_moved(partition, request.jobs())?
             {
                 *result = Resumed::Acked;
             }
         }
-        if requests.iter().any(|(request, _)| matches!(request, Resumption::Ack(_))) {
+        if requests.iter().any(|(request, _)| request.is_ack()) {
             self.wait_for(self.queue.table.changelog().end())?;
         }
         for (result, (request, signal)) in results.iter_mut().zip(requests) {
-            if let Resumption::Hold { job, delivery, lock } = request
-                && let Ok(Some(partition)) = find(job)
-                && let Ok(Some(taken)) = partition.hold_again(job.offset, job.checksum, *delivery, *lock, signal)
+            if !request.is_ack()
+                && let Ok(Some(partition)) = find(&request.jobs().last)
+                && let Ok(Some(taken)) = hold_again(partition, request, signal)
             {
                 isolation.adopt(partition, &taken);
                 *result = Resumed::Held(Delivery::new(self, Job { partition: Arc::clone(partition), taken }));
@@ -133,15 +183,39 @@ impl Shared {
             && job.topic_id.is_none_or(|id| id == partition.topic().id())
     }
 
-    /// Acks `job` without an fsync, whoever holds it now. Returns `false` if it has died or was cancelled.
-    fn ack_moved(&self, partition: &QueuePartition, job: &JobRef) -> Result<bool> {
-        if partition.ack_moved(job.offset, job.checksum)? {
-            self.queue.counters.acked.add(1);
+    /// Acks `jobs` without an fsync, whoever holds them now. Returns `false` if one has died or was cancelled.
+    fn ack_moved(&self, partition: &QueuePartition, jobs: JobsRef) -> Result<bool> {
+        let acked = match jobs.part {
+            None => usize::from(partition.ack_moved(jobs.last.offset, jobs.last.checksum)?),
+            Some(_) if is_same_lease(partition, jobs)? => partition.ack_moved_lease(jobs.offsets())?,
+            Some(_) => return Ok(false),
+        };
+        if acked > 0 {
+            self.queue.counters.acked.add(acked as u64);
             self.queue.counters.revocations.add(1);
-            self.queue.backlog.shrunk.notify(1);
+            self.queue.backlog.note_acks(acked as u64);
             partition.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
             self.schedule_commit(partition);
         }
-        Ok(partition.may_have_succeeded(job.offset))
+        Ok(partition.has_succeeded(&jobs.offsets()))
+    }
+}
+
+/// Returns whether `jobs` are a valid part of a lease, and `partition` has the records that it had.
+fn is_same_lease(partition: &QueuePartition, jobs: JobsRef) -> Result<bool> {
+    let offsets = jobs.offsets();
+    let is_valid = !offsets.is_empty() && offsets.end - 1 <= jobs.last.offset;
+    Ok(is_valid && partition.has_record(jobs.last.offset, jobs.last.checksum)?)
+}
+
+fn hold_again(partition: &QueuePartition, request: &Resumption, signal: &StopHandle) -> Result<Option<Taken>> {
+    match *request {
+        Resumption::Hold { job, delivery, lock } => {
+            partition.hold_again(job.offset, job.checksum, delivery, lock, signal)
+        }
+        Resumption::HoldLease { jobs, delivery } if is_same_lease(partition, jobs)? => {
+            partition.lease_again(jobs.offsets(), delivery, signal)
+        }
+        _ => Ok(None),
     }
 }

@@ -37,6 +37,8 @@ pub(crate) enum Settlement {
     RejectUndecodable {
         error: Option<String>,
     },
+    /// The failure of leased jobs, which are ready again after this time. Ending their delivery makes them ready at once.
+    BackOff(Duration),
 }
 
 impl Settlement {

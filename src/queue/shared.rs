@@ -9,7 +9,7 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::TopicObserver;
-use crate::common::config::{Acks, OpenMode, Start, TopicConfig};
+use crate::common::config::{Acks, OpenMode, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicId;
 use crate::common::types::{Offset, TopicName};
@@ -19,7 +19,7 @@ use crate::log::until_durable::until_marked_open;
 use crate::platform::blocking::Threads;
 use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicU64, AtomicUsize, Ordering};
+use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Clock;
 use crate::platform::timer::{Timed, Timer};
 use crate::platform::watchdog::Watchdog;
@@ -31,6 +31,7 @@ use crate::queue::open_queue::{Counters, OpenQueue};
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
+use crate::queue::partition::lease::{Return, Returned};
 use crate::queue::partition::settle::Acked;
 use crate::queue::partition::state::{Blocking, DeliveryId, QueuePartition, Rules, Taken};
 use crate::queue::partition::state_machine::RetryOutcome;
@@ -64,7 +65,7 @@ pub(crate) struct Settings {
     pub(crate) backoff: Backoff,
     pub(crate) ack_acks: Acks,
     pub(crate) max_in_flight: Option<usize>,
-    /// Whether the handle is a [channel's](Recipient::Channel).
+    /// Whether the handle is a channel's.
     pub(crate) is_channel: bool,
     /// The number of jobs whose acks may still have to become durable when their calls have returned.
     pub(crate) unsynced_acks_max: Option<usize>,
@@ -75,6 +76,28 @@ impl Settings {
     #[cfg(feature = "client")]
     pub(crate) fn delivery_limit(&self) -> Option<u32> {
         self.dead_letter.as_ref().map(|_| self.max_deliveries.unwrap_or(DELIVERIES_DEFAULT))
+    }
+}
+
+/// What one take asks for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Want {
+    pub(crate) max: usize,
+    /// The time for which the jobs are held.
+    pub(crate) lock: Duration,
+    /// Set by a channel, which gets [leases](crate::queue::partition::lease) where the broker has them: the number of further jobs
+    /// that those may have.
+    pub(crate) ahead: Option<usize>,
+}
+
+impl Want {
+    pub(crate) fn jobs(max: usize, lock: Duration) -> Self {
+        Self { max, lock, ahead: None }
+    }
+
+    /// Returns the budget for these jobs, if they may have `bytes`.
+    pub(crate) fn budget(&self, bytes: usize) -> Budget {
+        Budget::of_worker(self.max.saturating_add(self.ahead.unwrap_or(0)), bytes)
     }
 }
 
@@ -91,8 +114,6 @@ pub(crate) struct Shared {
     checked_wishes: AtomicU64,
     /// The partitions that the workers read. Share consumers may have opened more.
     pub(super) partitions: WorkerPartitions,
-    /// Round-robin counter that selects the partition to read first.
-    next_partition: AtomicUsize,
     /// The turn of suspects in this process.
     pub(crate) isolation: Arc<Isolation>,
     /// The background timer that writes dead letters and moves waiting jobs while no worker calls `take`. Its thread is
@@ -108,7 +129,7 @@ pub(crate) struct Shared {
     pub(super) handles: Arc<()>,
     /// Set once a take has prepared the queue's state topic for appends.
     is_prepared: Arc<OnceLock<()>>,
-    unsynced_acks: Option<UnsyncedAcks>,
+    pub(super) unsynced_acks: Option<UnsyncedAcks>,
 }
 
 /// Gives the defaults of one handle or session a say in the queue's rules, from its first take until it is dropped.
@@ -204,6 +225,7 @@ impl Timed for Cleanup {
 impl Cleanup {
     fn release(&self, partition: &QueuePartition) {
         let signals = partition.jobs.lock().abandon();
+        partition.close_pending_acks();
         partition.release_records();
         signals.iter().for_each(|signal| signal.stop());
         self.counters.revocations.add(1);
@@ -213,6 +235,10 @@ impl Cleanup {
 impl Drop for Shared {
     fn drop(&mut self) {
         runtime_thread::blocking(|| {
+            // The timer ends here, and the queue may stay open for other handles.
+            if self.settings.is_channel {
+                self.partitions().iter().for_each(|partition| partition.flush_pending_acks());
+            }
             *self.cleanup.partitions.lock() = Lines::default();
             self.timer.stop();
             self.background.0.lock().take();
@@ -253,7 +279,6 @@ impl Shared {
         let changed = Arc::clone(&queue.changed);
         Ok(Self {
             partitions: WorkerPartitions::new(queue_partitions),
-            next_partition: AtomicUsize::new(0),
             isolation,
             timer,
             cleanup,
@@ -263,7 +288,11 @@ impl Shared {
             watchdog: Watchdog::new(&queue.context.wake_timer, move || changed.notify_all()),
             handles: Arc::default(),
             is_prepared: Arc::default(),
-            unsynced_acks: settings.unsynced_acks_max.map(UnsyncedAcks::new),
+            // In this process, an ack with `Appended` waits for nothing anyway.
+            unsynced_acks: settings
+                .unsynced_acks_max
+                .filter(|_| settings.ack_acks != Acks::Appended)
+                .map(UnsyncedAcks::new),
             settings,
             queue,
             caller,
@@ -386,16 +415,16 @@ impl Shared {
         self.clock().is_manual() || !self.threads().are_allowed()
     }
 
-    /// Delivers up to `max` jobs that are ready now, each for the time `lock`. An error from reading one partition, or
+    /// Delivers the jobs for `want` that are ready now. An error from reading one partition, or
     /// from writing a dead letter, is returned only if no job can be delivered.
-    pub(crate) fn take_now(&self, max: usize, lock: Duration) -> Result<Vec<Job>> {
-        self.take_in_turn(&self.isolation, Budget::of_worker(max, TAKE_BYTES_MAX), lock)
+    pub(crate) fn take_now(&self, want: Want) -> Result<Vec<Job>> {
+        self.take_in_turn(&self.isolation, want, TAKE_BYTES_MAX)
     }
 
-    /// Delivers jobs like [`take_now`](Self::take_now), to the remote client that has the turn `client`.
+    /// Delivers jobs like [`take_now`](Self::take_now), of up to `bytes`, to the remote client that has the turn `client`.
     #[cfg_attr(not(feature = "listener"), allow(dead_code))]
-    pub(crate) fn take_for(&self, client: &Isolation, budget: Budget, lock: Duration) -> Result<Vec<Job>> {
-        let jobs = self.take_in_turn(client, budget, lock)?;
+    pub(crate) fn take_for(&self, client: &Isolation, want: Want, bytes: usize) -> Result<Vec<Job>> {
+        let jobs = self.take_in_turn(client, want, bytes)?;
         if !jobs.is_empty() {
             jobs.iter().for_each(|job| client.adopt(&job.partition, &job.taken));
             // A suspect in this process may have begun to wait for these jobs.
@@ -404,9 +433,9 @@ impl Shared {
         Ok(jobs)
     }
 
-    fn take_in_turn(&self, isolation: &Isolation, budget: Budget, lock: Duration) -> Result<Vec<Job>> {
+    fn take_in_turn(&self, isolation: &Isolation, want: Want, bytes: usize) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
-        let jobs = self.deliver(isolation, budget, lock, self.prepare(), Blocking::Allowed);
+        let jobs = self.deliver(isolation, want, bytes, self.prepare(), Blocking::Allowed);
         if jobs.as_ref().is_ok_and(|jobs| !jobs.is_empty()) {
             self.is_prepared.get_or_init(|| ());
         }
@@ -415,7 +444,7 @@ impl Shared {
 
     /// Delivers jobs like [`take_now`](Self::take_now), but leaves the steps that wait for an fsync to the blocking pool.
     /// It takes the jobs after its last await, so it is cancel-safe.
-    pub(crate) async fn take_now_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<Job>> {
+    pub(crate) async fn take_now_async(self: &Arc<Self>, want: Want) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
         until_marked_open(self.queue.table.changelog().log(), &self.is_prepared).await;
         let mut partitions = self.partitions.active();
@@ -440,25 +469,34 @@ impl Shared {
             self.queue.table.changelog().until_synced(end).await?;
             partitions.iter().for_each(|partition| partition.note_synced(end));
         }
-        self.deliver(&self.isolation, Budget::of_worker(max, TAKE_BYTES_MAX), lock, problem, Blocking::Forbidden)
+        self.deliver(&self.isolation, want, TAKE_BYTES_MAX, problem, Blocking::Forbidden)
     }
 
-    /// Delivers the ready jobs that fit into `budget`. If there are none, returns `problem` or else the first error.
+    /// Returns the records that the handles may get. A channel whose acks need no fsync does not wait for that of a value either.
+    pub(super) fn visibility(&self) -> Visibility {
+        let Settings { is_channel, ack_acks, .. } = self.settings;
+        let needs_no_fsync = is_channel && ack_acks == Acks::Appended && self.queue.context.role().is_standalone();
+        if needs_no_fsync { Visibility::Committed } else { Visibility::Durable }
+    }
+
+    /// Delivers the ready jobs for `want` that fit into `bytes`. If there are none, returns `problem` or else the first error.
     fn deliver(
         &self,
         isolation: &Isolation,
-        budget: Budget,
-        lock: Duration,
+        want: Want,
+        bytes: usize,
         mut problem: Option<Error>,
         blocking: Blocking,
     ) -> Result<Vec<Job>> {
         let partitions = self.partitions.active();
+        let (budget, lock) = (want.budget(bytes), want.lock);
+        let for_channel = |ahead| Recipient::Channel { ahead, visibility: self.visibility() };
+        let recipient = want.ahead.map_or(isolation.recipient(), for_channel);
         let mut jobs = Vec::new();
         // Reading can turn up suspects, so they get a second look if there is no other job.
         for is_first in [true, false].into_iter().filter(|_| budget.records > 0) {
-            match isolation.take(&partitions, self.clock(), self.settings.visibility_timeout, lock)? {
+            match isolation.take(&partitions, self.clock(), self.settings.visibility_timeout, lock, recipient)? {
                 Turn::Others if is_first => {
-                    let recipient = if self.settings.is_channel { Recipient::Channel } else { isolation.recipient() };
                     jobs = self.take_in_order(&partitions, budget, lock, &mut problem, blocking, recipient)
                 }
                 Turn::Others | Turn::Wait => break,
@@ -472,12 +510,12 @@ impl Shared {
                 break;
             }
         }
-        if jobs.is_empty() {
-            if blocking == Blocking::Allowed {
-                // Also write the dead letters that became due during this call.
-                problem = problem.or(write_due_dead_letters(&self.queue, &partitions).err());
-            }
-            // The window may have passed records without delivering any.
+        if jobs.is_empty() && blocking == Blocking::Allowed {
+            // Also write the dead letters that became due during this call.
+            problem = problem.or(write_due_dead_letters(&self.queue, &partitions).err());
+        }
+        if jobs.is_empty() || want.ahead.is_some() {
+            // The window may have passed records without delivering any, or have applied pending acks.
             partitions
                 .iter()
                 .for_each(|partition| partition.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress));
@@ -493,7 +531,7 @@ impl Shared {
             self.set_timer_at(at);
         }
         if partitions.len() > 1 {
-            self.partitions.rest_idle();
+            self.partitions.rest_idle(!jobs.is_empty());
         }
         self.queue.counters.delivered.add(jobs.iter().map(|job| job.taken.count as u64).sum());
         match problem {
@@ -512,18 +550,14 @@ impl Shared {
         blocking: Blocking,
         recipient: Recipient,
     ) -> Vec<Job> {
-        // Relaxed: the counter only affects fairness.
-        let turn = self.next_partition.fetch_add(1, Ordering::Relaxed) % partitions.len();
-        let rotated = Vec::from_iter(partitions[turn..].iter().chain(&partitions[..turn]));
         let mut jobs = Vec::with_capacity(1);
         let mut may_share_sync = partitions.len() > 1 && blocking == Blocking::Allowed;
-        by_priority(&rotated, |at, floor| {
-            let partition = rotated[at];
-            if may_share_sync && floor <= 0 && partition.to_be_synced().is_some() {
+        let mut visit = |partition: &Arc<QueuePartition>, floor: i8| {
+            if may_share_sync && floor <= 0 && partition.to_be_synced(recipient.visibility()).is_some() {
                 // This call has to wait for an fsync, so it makes that one serve all partitions. `take` reports a
                 // partition that has failed.
                 may_share_sync = false;
-                sync_all(&to_be_synced(partitions));
+                sync_all(&to_be_synced(partitions, recipient.visibility()));
             }
             match partition.take(&mut budget, floor, lock, blocking, recipient) {
                 Ok(taken) => {
@@ -532,8 +566,22 @@ impl Shared {
                 Err(error) => drop(problem.get_or_insert(error)),
             }
             !budget.is_spent()
-        });
-        jobs
+        };
+        let (turn, mut count) = (self.partitions.next_turn(), 1);
+        loop {
+            let (rotated, has_backlog) = self.partitions.wake_from(turn, count);
+            // The jobs of quiet partitions have the priority 0.
+            let least = if has_backlog { 0 } else { i8::MIN };
+            let mut wants_more = true;
+            by_priority(&rotated, |at, floor| {
+                wants_more = visit(&rotated[at], floor.max(least));
+                wants_more
+            });
+            if !wants_more || !has_backlog {
+                return jobs;
+            }
+            count *= 4;
+        }
     }
 
     /// Schedules a copy of the waiting jobs that keep finished ones in the backlog, because a sender needs that room.
@@ -547,6 +595,10 @@ impl Shared {
     pub(crate) fn hurry_retention(&self) {
         for partition in self.partitions().iter() {
             partition.commit(&self.queue.membership, CommitPolicy::Now);
+            // The commit does not pass records that are not durable.
+            if partition.log().durable_end() < partition.log().end() {
+                partition.log().request_flush();
+            }
             self.queue.context.maintenance.budget().note_rolled(partition.log().partition_key());
         }
     }
@@ -561,7 +613,7 @@ impl Shared {
         next_timer(&self.queue, &self.partitions.active()).into_iter().for_each(|at| self.set_timer_at(at));
     }
 
-    fn set_timer_at(&self, at: Duration) {
+    pub(super) fn set_timer_at(&self, at: Duration) {
         // With a manual clock, or if no thread can be started, the next `take` does the work.
         if !self.clock().is_manual() {
             self.timer.at(at, &self.background);
@@ -575,12 +627,12 @@ impl Shared {
 
     /// Returns [`has_work`](Self::has_work) for the process that has the turn `isolation`.
     pub(crate) fn has_work_for(&self, isolation: &Isolation) -> bool {
-        let partitions = self.partitions.active();
+        let (partitions, has_backlog) = self.partitions.active_and_backlog();
         if self.queue.context.check_open().is_err() || self.has_changed_topics() || !self.outdated_rules().is_empty() {
             return true;
         }
         match isolation.turn(&partitions, self.clock(), self.settings.visibility_timeout) {
-            Turn::Others => partitions.iter().any(|partition| partition.has_work()),
+            Turn::Others => has_backlog || partitions.iter().any(|partition| partition.has_work()),
             Turn::Wait => false,
             Turn::Suspect(_) => true,
         }
@@ -657,19 +709,43 @@ impl Shared {
         partition: &QueuePartition,
         answers: &[DeliveryId],
     ) -> Result<(Offset, Vec<DeliveryId>)> {
-        let Acked { end, finished, expired, has_made_room, wants_commit } = partition.ack(answers)?;
+        let Acked { end, finished, expired, has_made_room, wants_commit } =
+            partition.ack(answers, self.settings.ack_acks)?;
         self.queue.counters.acked.add(finished as u64);
         if wants_commit {
             partition.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
         }
         self.schedule_commit(partition);
+        if self.settings.is_channel {
+            partition.pending_acks_due().into_iter().for_each(|at| self.set_timer_at(at));
+        }
         if has_made_room {
             self.queue.changed.notify_all();
         }
         let count = answers.iter().map(|answer| answer.count).sum();
-        self.queue.backlog.shrunk.notify(count as u64);
-        let changelog = self.queue.table.changelog();
-        Ok((self.unsynced_acks.as_ref().map_or(end, |acks| acks.add(changelog, end, count)), expired))
+        self.queue.backlog.note_acks(count as u64);
+        let Some(unsynced) = &self.unsynced_acks else { return Ok((end, expired)) };
+        let store_pending = || {
+            let partitions = self.partitions();
+            partitions.iter().try_for_each(|partition| partition.store_pending_acks())?;
+            Ok(self.queue.table.changelog().end())
+        };
+        Ok((unsynced.add(self.queue.table.changelog(), end, count, store_pending)?, expired))
+    }
+
+    /// Takes back the jobs of a lease in their places.
+    pub(super) fn take_back_lease(&self, partition: &QueuePartition, lease: DeliveryId, reason: Return) {
+        let Returned { failed, dead, signal } = partition.take_back_lease(lease, reason);
+        self.queue.counters.failed.add(failed as u64);
+        dead.iter().for_each(|offset| self.queue.store_death(partition, *offset));
+        if let Some(signal) = signal {
+            signal.stop();
+            self.queue.counters.revocations.add(1);
+        }
+        if lease.is_last || !dead.is_empty() {
+            self.set_timer();
+        }
+        self.announce_return(partition);
     }
 
     /// Blocks until the acks written to the queue's internal state topic before offset `end` are as durable as
@@ -743,6 +819,10 @@ impl Shared {
         answered: DeliveryId,
         delay: Option<Duration>,
     ) -> Result<()> {
+        if answered.is_lease {
+            self.take_back_lease(partition, answered, Return::Unused);
+            return Ok(());
+        }
         let is_held = partition.release(answered, delay)?;
         self.announce_return(partition);
         if is_held { Ok(()) } else { Err(partition.expired(answered.offset)) }
@@ -757,19 +837,16 @@ impl Shared {
     /// Schedules the retry of a job whose `Delivery` was dropped without an ack, retry or reject. The delivery count was
     /// stored when the job was taken.
     pub(crate) fn drop_job(&self, partition: &QueuePartition, answered: DeliveryId, error: Option<&str>) {
+        if answered.is_lease {
+            return self.take_back_lease(partition, answered, Return::Failed(Duration::ZERO));
+        }
         // Apply the backoff, so that a job that makes workers panic does not keep them busy.
-        let delay = self.backoff(answered.delivery);
-        let retry = |job: &DeliveryId| {
-            let rested = partition.schedule_retry(*job, delay, Reason::Dropped, error);
-            if matches!(rested, Ok(Some(RetryOutcome::Exhausted))) {
-                self.queue.store_death(partition, job.offset);
-            }
-            debug_assert!(rested.is_ok(), "a dropped job stays in memory if it cannot be parked: {rested:?}");
-            matches!(rested, Ok(Some(_)))
-        };
-        let is_parked = answered.count > 1 && partition.park_dropped_run(answered, delay, error);
-        let failed = if is_parked { answered.count } else { answered.jobs().filter(retry).count() };
-        self.queue.counters.failed.add(failed as u64);
+        let retried = partition.schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped, error);
+        if matches!(retried, Ok(Some(RetryOutcome::Exhausted))) {
+            self.queue.store_death(partition, answered.offset);
+        }
+        debug_assert!(retried.is_ok(), "a dropped job stays in memory if it cannot be parked: {retried:?}");
+        self.queue.counters.failed.add(u64::from(matches!(retried, Ok(Some(_)))));
         if answered.is_last {
             self.set_timer();
         }
@@ -779,6 +856,9 @@ impl Shared {
     /// Ends a delivery whose worker, in another process, has died.
     #[cfg(feature = "listener")]
     pub(crate) fn interrupt(&self, partition: &QueuePartition, answered: DeliveryId) {
+        if answered.is_lease {
+            return self.take_back_lease(partition, answered, Return::Interrupted);
+        }
         partition.interrupt(answered);
         if answered.is_last {
             self.set_timer();
@@ -802,7 +882,8 @@ impl Shared {
         reason: Reason,
         error: Option<&str>,
     ) -> Result<()> {
-        if self.wish.dead_letters.is_none() {
+        // A channel without a dead-letter topic keeps the value as a dead job.
+        if self.wish.dead_letters.is_none() && !answered.is_lease {
             let limit =
                 "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
@@ -877,8 +958,8 @@ impl Shared {
 }
 
 /// Returns the logs that must be fsynced before their next jobs can be delivered, each with its end offset.
-pub(crate) fn to_be_synced(partitions: &Lines) -> Vec<(&Arc<Log>, Offset)> {
-    partitions.iter().filter_map(|partition| partition.to_be_synced()).collect()
+pub(crate) fn to_be_synced(partitions: &Lines, visibility: Visibility) -> Vec<(&Arc<Log>, Offset)> {
+    partitions.iter().filter_map(|partition| partition.to_be_synced(visibility)).collect()
 }
 
 /// Writes failed jobs to the dead-letter topic, at most `DEAD_LETTERS_PER_PASS` per partition. Continues after a

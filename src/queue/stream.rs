@@ -11,6 +11,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::queue::Queue;
 use crate::queue::delivery::Delivery;
 use crate::queue::idle_taker::Wake;
+use crate::queue::shared::Want;
 
 /// A [`Stream`] of a queue's jobs, created by [`Queue::stream`]. Requires the `stream` feature.
 ///
@@ -54,7 +55,7 @@ impl Queue {
     /// Converts this handle into a [`stream`](Self::stream). Requires the `stream` feature.
     pub fn into_stream(self) -> QueueStream {
         let take = async move {
-            let taken = self.take_locked_async(1, self.settings().visibility_timeout, Wake::Always).await;
+            let taken = self.take_wanted_async(Want::jobs(1, self.settings().visibility_timeout), Wake::Always).await;
             (self, taken.map(|mut jobs| jobs.remove(0)))
         };
         QueueStream { next_take: Some(Mutex::new(Box::pin(take))) }

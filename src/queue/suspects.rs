@@ -156,7 +156,7 @@ impl Isolation {
         }
     }
 
-    /// Delivers a suspect for the time `lock` if it is its turn.
+    /// Delivers a suspect to `recipient` for the time `lock` if it is its turn.
     ///
     /// # Errors
     /// Any error from storing the delivery count.
@@ -166,6 +166,7 @@ impl Isolation {
         clock: &Clock,
         patience: Duration,
         lock: Duration,
+        recipient: Recipient,
     ) -> Result<Turn<(Arc<QueuePartition>, Taken)>> {
         if !self.is_needed(partitions) {
             return Ok(Turn::Others);
@@ -176,7 +177,7 @@ impl Isolation {
             Turn::Wait => Turn::Wait,
             // A share consumer may have taken the job.
             Turn::Suspect(Candidate { partition, offset, alone_until }) => {
-                partition.take_suspect(offset, lock)?.map_or(Turn::Others, |taken| {
+                partition.take_suspect(offset, lock, recipient)?.map_or(Turn::Others, |taken| {
                     state.running.push(RunningSuspect {
                         partition: Arc::downgrade(&partition),
                         id: taken.id(),
@@ -241,7 +242,7 @@ impl QueuePartition {
         let state = &jobs.state;
         let first = *jobs.state.suspects().first().filter(|_| !jobs.is_paused)?;
         let is_last =
-            |offset| state.job(offset).is_some_and(|(_, deliveries)| deliveries + 1 >= state.deliveries_max());
+            |offset| state.deliveries(offset).is_some_and(|deliveries| deliveries + 1 >= state.deliveries_max());
         let other = state.suspects().iter().copied().find(|offset| !is_last(*offset));
         drop(jobs);
         self.topic().check_open().ok().map(|()| (other.unwrap_or(first), other.is_none()))

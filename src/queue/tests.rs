@@ -6,8 +6,11 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use crate::batch::BatchBuilder;
+use crate::common::record::Record;
 use crate::common::types::{Offset, Timestamp};
-use crate::queue::partition::state_machine::{Arrival, RetryOutcome, State};
+use crate::queue::partition::records::Records;
+use crate::queue::partition::state_machine::{RetryOutcome, State};
 use crate::queue::store::failure::Reason;
 use crate::queue::store::parked::RetryDelay;
 use crate::queue::store::state_record::{Attempts, PersistedState, StateUpdate};
@@ -79,7 +82,7 @@ struct Job {
 
 /// The state machine and its reference model, with the persisted state and all past deliveries.
 struct Harness {
-    state: State<Offset>,
+    state: State,
     jobs: Vec<Job>,
     saved: PersistedState,
     done: Vec<Offset>,
@@ -202,9 +205,10 @@ impl Harness {
         }
         let unread = Vec::from_iter(self.log.iter().copied().filter(|offset| *offset >= self.state.next()).take(count));
         let wall = Timestamp(self.wall);
-        let arrival = |&offset: &Offset| Arrival { offset, sent: wall, has_options: offset % 11 == 0 };
-        self.state.advance_to(unread[0]);
-        self.state.admit(unread.clone(), arrival, self.time(), wall, |_| ());
+        for offsets in unread.chunk_by(|one, next| one + 1 == *next) {
+            self.state.advance_to(offsets[0]);
+            self.state.admit(&records_at(offsets, wall), &[], self.time(), wall);
+        }
         unread.into_iter().for_each(|offset| self.admit_to_model(offset));
     }
 
@@ -235,7 +239,7 @@ impl Harness {
         for part in offsets.chunks(if in_runs { max } else { 1 }) {
             for run in Vec::from_iter(self.state.runs(part)) {
                 let lock = self.time()..self.until(VISIBILITY);
-                assert!(self.state.take(run.clone(), lock, None).iter().copied().eq(run));
+                assert!(self.state.take(run.clone(), lock, None).iter().map(|job| job.offset()).eq(run));
             }
         }
         for (offset, deliveries) in taken {
@@ -256,7 +260,7 @@ impl Harness {
 
     fn end_run(&mut self, run: Range<Offset>) {
         self.note(StateUpdate::Done(run.clone()));
-        assert!(self.state.finish_run(run.clone()).iter().copied().eq(run.clone()));
+        assert!(self.state.finish_run(run.clone()).iter().map(|job| job.offset()).eq(run.clone()));
         self.jobs.retain(|job| !run.contains(&job.offset));
         self.done.extend(run);
     }
@@ -300,7 +304,8 @@ impl Harness {
         assert_eq!(self.state.first_unfinished(), prefix);
         assert_eq!(self.state.len(), self.jobs.len());
         for job in &self.jobs {
-            assert_eq!(self.state.job(job.offset), Some((&job.offset, job.deliveries)));
+            let found = self.state.job(job.offset).map(|(record, deliveries)| (record.offset(), deliveries));
+            assert_eq!(found, Some((job.offset, job.deliveries)));
         }
         let count = self.state.count();
         let waits = |is_so: fn(&Wait) -> bool| self.jobs.iter().filter(|job| is_so(&job.wait)).count() as u64;
@@ -330,6 +335,15 @@ impl Harness {
         assert_eq!(self.state.len(), 0);
         assert!(self.log.last().is_none_or(|last| self.state.first_unfinished() == last + 1), "{:?}", self.state);
     }
+}
+
+/// Returns empty records at consecutive `offsets`.
+fn records_at(offsets: &[Offset], sent: Timestamp) -> Records {
+    let mut builder = BatchBuilder::new();
+    offsets.iter().for_each(|_| _ = builder.push(&Record::new(""), sent).expect("it fits"));
+    let mut bytes = builder.take();
+    crate::batch::patch(&mut bytes, offsets[0], 0);
+    Records::of_batch(bytes).expect("a valid batch")
 }
 
 fn case_count() -> u32 {

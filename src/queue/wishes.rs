@@ -21,6 +21,7 @@ pub(crate) struct Wish {
     pub(super) max_in_flight: Option<usize>,
     pub(super) max_deliveries: Option<u32>,
     pub(super) dead_letters: Option<Arc<DeadLetters>>,
+    pub(super) is_channel: bool,
     /// The number of those handles that have tried to take a job.
     pub(super) takers: AtomicUsize,
 }
@@ -36,6 +37,7 @@ impl Wish {
         Rules::Workers {
             max_in_flight: self.max_in_flight.unwrap_or(IN_FLIGHT_DEFAULT),
             dead_letters: self.dead_letters.clone().map(|topic| (limit, topic)),
+            is_channel: self.is_channel,
         }
     }
 }
@@ -69,10 +71,13 @@ impl Wishes {
 
     /// Returns the rules for `topic`. Those in which no handle has a say stay as they are `stored`. No job dies sooner, and no more
     /// run at once, than any handle wants. The newest dead-letter topic applies. A handle without one has no say in the delivery limit.
+    /// Job options are ignored only while no worker takes jobs.
     pub(super) fn combine(&self, topic: &TopicName, stored: Option<Rules>) -> Rules {
-        let (in_flight, dead_letters) = match stored {
-            Some(Rules::Workers { max_in_flight, dead_letters }) => (max_in_flight, dead_letters),
-            _ => (IN_FLIGHT_DEFAULT, None),
+        let (in_flight, dead_letters, was_channel) = match stored {
+            Some(Rules::Workers { max_in_flight, dead_letters, is_channel }) => {
+                (max_in_flight, dead_letters, is_channel)
+            }
+            _ => (IN_FLIGHT_DEFAULT, None, false),
         };
         let (limit, letters) = dead_letters.unzip();
         let open = self.open.lock();
@@ -83,7 +88,9 @@ impl Wishes {
         let limit = limits.max().or(limit).unwrap_or(DELIVERIES_DEFAULT);
         let newest = wishes().rev().find_map(|wish| wish.dead_letters.as_ref());
         let letters = newest.or(letters.as_ref().filter(|_| !wishes().any(|wish| wish.takes())));
+        let has_worker = wishes().any(|wish| !wish.is_channel && wish.takes());
         Rules::Workers {
+            is_channel: !has_worker && (was_channel || wishes().any(|wish| wish.is_channel)),
             max_in_flight: in_flights.min().unwrap_or(in_flight),
             dead_letters: letters.map(|topic| (limit, Arc::clone(topic))),
         }

@@ -46,7 +46,14 @@ impl StopHandle {
         &self.0.notify
     }
 
+    /// Returns whether there is a clone of this handle.
+    #[cfg(feature = "client")]
+    pub(crate) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
     /// Returns `true` if [`stop`](Self::stop) has been called on this handle or a clone.
+    #[inline]
     pub fn is_stopped(&self) -> bool {
         // Acquire: pairs with the Release in `stop`.
         self.0.is_stopped.load(Ordering::Acquire)

@@ -3,8 +3,8 @@
 //! A store into a mapped file faults whenever the page has been written back since the last one. If the disk has failed
 //! or the file system has become read-only, the kernel answers with SIGBUS, which would end a program that only sends. No
 //! check in advance can rule that out. On Linux for x86-64 and ARM64, each store is therefore a leaf function in assembly, and a
-//! signal handler makes that function return. A frame is then written with `pwrite`, which reports the error. A word is
-//! only a hint for followers, and is left as it was.
+//! signal handler makes that function return. A frame is then written with `pwrite`, which reports the error. So is the
+//! word of an ack. Other words are only hints for followers, and are left as they were.
 //!
 //! The handler is installed before the first store into a file. It keeps the flags and the mask of the one that was installed
 //! before, and passes every other SIGBUS on to that. If the application replaces it later, this protection is lost. Other
@@ -27,6 +27,19 @@ pub(super) use guarded::{has_handler, increment_word, install_handler, is_guarde
 pub(crate) use plain::check_signal_mask;
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri))))]
 pub(super) use plain::{has_handler, increment_word, install_handler, is_guarded, store_frame, store_word};
+
+#[cfg(all(
+    feature = "queues",
+    target_os = "linux",
+    any(target_arch = "x86_64", target_arch = "aarch64"),
+    not(miri)
+))]
+pub(super) use guarded::try_store_word;
+#[cfg(all(
+    feature = "queues",
+    not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))
+))]
+pub(super) use plain::try_store_word;
 
 #[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
 mod guarded {
@@ -80,7 +93,17 @@ mod guarded {
     /// Stores `value` in `word`, with at least release ordering. An unguarded thread only changes the word.
     #[inline]
     pub(in crate::storage) fn store_word(word: &AtomicU32, value: u32) {
-        if is_guarded() { store_word_directly(word, value) } else { change_in_kernel(word) }
+        if is_guarded() { _ = store_word_directly(word, value) } else { change_in_kernel(word) }
+    }
+
+    /// Stores `value` in `word`. Returns `false`, and has changed nothing, if the page is inaccessible or the thread is unguarded.
+    #[inline]
+    #[cfg(feature = "queues")]
+    pub(in crate::storage) fn try_store_word(word: &AtomicU32, value: u32) -> bool {
+        if IS_ALLOWED.get().is_none() {
+            check_signal_mask(None);
+        }
+        is_guarded() && store_word_directly(word, value)
     }
 
     /// Increases `word` atomically, with at least release ordering.
@@ -162,13 +185,31 @@ mod guarded {
         );
     }
 
-    /// Stores `value` in `word`, with at least release ordering.
+    /// Stores `value` in `word`, with at least release ordering. Returns `false` if the page is inaccessible.
     #[unsafe(naked)]
-    extern "C" fn store_word_directly(word: &AtomicU32, value: u32) {
+    extern "C" fn store_word_directly(word: &AtomicU32, value: u32) -> bool {
         #[cfg(target_arch = "x86_64")]
-        std::arch::naked_asm!("2:", "mov [rdi], esi", "ret", ".org 2b + {at}, 0xcc", "ret", at = const FAILED_AT);
+        std::arch::naked_asm!(
+            "2:",
+            "mov [rdi], esi",
+            "mov eax, 1",
+            "ret",
+            ".org 2b + {at}, 0xcc",
+            "xor eax, eax",
+            "ret",
+            at = const FAILED_AT,
+        );
         #[cfg(target_arch = "aarch64")]
-        std::arch::naked_asm!("2:", "stlr w1, [x0]", "ret", ".org 2b + {at}", "ret", at = const FAILED_AT);
+        std::arch::naked_asm!(
+            "2:",
+            "stlr w1, [x0]",
+            "mov w0, #1",
+            "ret",
+            ".org 2b + {at}",
+            "mov w0, #0",
+            "ret",
+            at = const FAILED_AT,
+        );
     }
 
     /// Adds 1 to `word` atomically, with at least release ordering.
@@ -287,6 +328,12 @@ mod plain {
     pub(in crate::storage) fn store_word(word: &AtomicU32, value: u32) {
         // Release: pairs with the Acquire in `Words::load`.
         word.store(value, Ordering::Release);
+    }
+
+    /// Returns `false`, because nothing would catch a fault.
+    #[cfg(feature = "queues")]
+    pub(in crate::storage) fn try_store_word(_word: &AtomicU32, _value: u32) -> bool {
+        false
     }
 
     pub(in crate::storage) fn increment_word(word: &AtomicU32) {

@@ -1,28 +1,42 @@
 //! The deliveries of a remote handle, and their acks. A call waits for the broker's answers, unless the handle's acks may be in
 //! the background.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::TopicPartition;
+use crate::common::types::{Offset, TopicPartition};
 use crate::platform::time::Deadline;
-use crate::queue::resume::JobRef;
+use crate::queue::resume::JobsRef;
 use crate::queue::settlement::Settlement;
 use crate::worker_session::call::{Answer, Call, DeliveryKey, Pending};
 use crate::worker_session::handle::RemoteQueue;
 
-/// A job that the session of a remote handle holds. Dropping it counts as a failure of the job.
+/// A job, or a part of a lease, that the session of a remote handle holds. Dropping it counts as a failure.
 pub(super) struct RemoteDelivery {
     queue: Arc<RemoteQueue>,
     key: DeliveryKey,
-    job: JobRef,
+    jobs: JobsRef,
     is_settled: bool,
 }
 
 impl RemoteDelivery {
-    pub(super) fn new(queue: &Arc<RemoteQueue>, key: DeliveryKey, job: JobRef) -> Self {
-        Self { queue: Arc::clone(queue), key, job, is_settled: false }
+    pub(super) fn new(queue: &Arc<RemoteQueue>, key: DeliveryKey, jobs: JobsRef) -> Self {
+        Self { queue: Arc::clone(queue), key: DeliveryKey { part: jobs.part, ..key }, jobs, is_settled: false }
+    }
+
+    pub(super) fn offsets(&self) -> Range<Offset> {
+        self.jobs.offsets()
+    }
+
+    /// Removes and returns the jobs from `offset` on, which must be inside a lease.
+    pub(super) fn split_off(&mut self, offset: Offset) -> Self {
+        let Range { start, end } = self.offsets();
+        let later = Self::new(&self.queue, self.key, self.jobs.at(&(offset..end)));
+        self.jobs = self.jobs.at(&(start..offset));
+        self.key.part = self.jobs.part;
+        later
     }
 
     /// Returns a copy that can extend this delivery, and whose drop does not end it.
@@ -52,26 +66,32 @@ impl RemoteDelivery {
     /// Applies `settlement` without waiting for the answer.
     pub(super) fn end(mut self, settlement: Settlement) {
         self.is_settled = true;
-        self.queue.start(Call::Settle(self.key, settlement));
+        self.submit(settlement);
+    }
+
+    fn submit(&self, settlement: Settlement) {
+        let call = Call::Settle(self.key, settlement);
+        if self.key.part.is_some() { self.queue.return_leased(call) } else { drop(self.queue.start(call)) }
     }
 
     /// Converts the broker's answer to a settlement of this delivery.
     fn outcome(&self, answer: Result<Answer>) -> Result<()> {
-        if matches!(answer?, Answer::Expired) { Err(expired(&self.queue, &self.job)) } else { Ok(()) }
+        if matches!(answer?, Answer::Expired) { Err(expired(&self.queue, &self.jobs)) } else { Ok(()) }
     }
 }
 
 impl Drop for RemoteDelivery {
     fn drop(&mut self) {
         if !self.is_settled {
-            self.queue.start(Call::Settle(self.key, Settlement::Drop { error: None }));
+            self.submit(Settlement::Drop { error: None });
         }
     }
 }
 
-fn expired(queue: &RemoteQueue, job: &JobRef) -> Error {
+fn expired(queue: &RemoteQueue, jobs: &JobsRef) -> Error {
+    let job = jobs.last;
     let partition = TopicPartition { topic: queue.settings.topics[job.topic].clone(), partition: job.partition };
-    Error::DeliveryExpired { queue: queue.name.clone(), partition, offset: job.offset }
+    Error::DeliveryExpired { queue: queue.name.clone(), partition, offset: jobs.offsets().start }
 }
 
 /// What a call that acks has to do next.
@@ -116,24 +136,29 @@ impl RemoteQueue {
     /// # Errors
     /// The error of an earlier ack in the background. The new ones are not submitted then.
     fn start_acks(&self, jobs: &mut [RemoteDelivery], may_defer: bool) -> Result<Step> {
-        let max = self.settings.unsynced_acks_max.filter(|max| jobs.len() <= *max && may_defer);
+        let count: usize = jobs.iter().map(|delivery| delivery.jobs.count()).sum();
+        let max = self.settings.unsynced_acks_max.filter(|max| count <= *max && may_defer);
         let Some(max) = max else { return Ok(Step::Await(self.submit_acks(jobs))) };
 
         let mut unsynced = self.unsynced_acks.lock();
         // An ack that has expired needs no report, because its job was cancelled. Those of a lost link go to the next owner.
         let mut result = Ok(());
-        while let Some((answered, _)) = unsynced.pop_front_if(|(ack, _)| ack.is_complete() && !self.link.is_lost()) {
+        while let Some((answered, jobs)) =
+            unsynced.acks.pop_front_if(|(ack, _)| ack.is_complete() && !self.link.is_lost())
+        {
+            unsynced.jobs -= jobs.count();
             result = result.and(answered.error().map_or(Ok(()), Err));
         }
         result?;
         if self.link.is_lost() {
             return Ok(Step::Await(self.submit_acks(jobs)));
         }
-        if unsynced.len() + jobs.len() > max {
-            return Ok(Step::MakeRoom(Arc::clone(&unsynced[0].0)));
+        if unsynced.jobs + count > max {
+            return Ok(Step::MakeRoom(Arc::clone(&unsynced.acks[0].0)));
         }
         let answers = self.submit_acks(jobs);
-        unsynced.extend(answers.into_iter().zip(jobs.iter().map(|delivery| delivery.job)));
+        unsynced.acks.extend(answers.into_iter().zip(jobs.iter().map(|delivery| delivery.jobs)));
+        unsynced.jobs += count;
         Ok(Step::Await(Vec::new()))
     }
 
@@ -148,7 +173,7 @@ impl RemoteQueue {
     }
 
     /// Returns the jobs whose acks are in the background, and have not been confirmed.
-    pub(super) fn unconfirmed_acks(&self) -> Vec<JobRef> {
-        self.unsynced_acks.lock().iter().filter(|(answer, _)| !answer.is_done()).map(|(_, job)| *job).collect()
+    pub(super) fn unconfirmed_acks(&self) -> Vec<JobsRef> {
+        self.unsynced_acks.lock().acks.iter().filter(|(answer, _)| !answer.is_done()).map(|(_, job)| *job).collect()
     }
 }

@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use crate::common::error::{Error, Result};
 use crate::common::queue_metrics::QueueMetrics;
-use crate::common::types::TopicPartition;
+use crate::common::types::{Offset, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
+use crate::queue::partition::records::Records;
 use crate::queue::resume::{Resumed, Resumption};
 use crate::queue::settlement::Settlement;
+use crate::queue::shared::Want;
 use crate::queue::store::job_record::JobRecord;
 use crate::ring::Notify;
 use crate::ring::stop::StopHandle;
@@ -73,14 +75,18 @@ pub(crate) struct DeliveryKey {
     /// The session with the broker. Its deliveries end with it.
     pub(crate) session: u128,
     pub(crate) number: u64,
+    /// For a lease, the first offset of the part that is meant, and the one after it.
+    pub(crate) part: Option<(Offset, Offset)>,
 }
 
-/// A job that a link has taken.
+/// A job or a lease that a link has taken.
 #[derive(Debug)]
 pub(crate) struct RemoteJob {
     pub(crate) key: DeliveryKey,
     pub(crate) partition: TopicPartition,
+    /// The job's record, or the last one of the lease.
     pub(crate) record: JobRecord,
+    pub(crate) run: Option<Records>,
     pub(crate) delivery: u32,
     /// Used when the broker reports that the job is cancelled.
     pub(crate) cancellation: Option<StopHandle>,
@@ -88,8 +94,8 @@ pub(crate) struct RemoteJob {
 
 #[derive(Debug)]
 pub(crate) enum Call {
-    /// Takes up to `max` jobs that are ready now, for the time `lock`. Answer: `Jobs`.
-    Take { max: usize, lock: Duration },
+    /// Takes jobs that are ready now. Answer: `Jobs`.
+    Take(Want),
     /// Waits until a take may find a job or an error. Answer: `Done`.
     Watch,
     /// Answer: `Done` or `Expired`.

@@ -1,18 +1,20 @@
 //! A handle to the present owner of a queue: a local one on the owner itself, and otherwise a link to another process.
 
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::topic::knowledge::Freshness;
 use crate::common::error::{Error, Result};
 use crate::common::queue_metrics::QueueMetrics;
+use crate::common::types::Offset;
 use crate::queue::Queue;
 use crate::queue::access::Access;
 use crate::queue::control::Redrive;
 use crate::queue::delivery::Delivery;
 use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
-use crate::queue::resume::{JobRef, Resumed, Resumption};
+use crate::queue::resume::{JobsRef, Resumed, Resumption};
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::Shared;
 use crate::ring::stop::StopHandle;
@@ -67,10 +69,21 @@ impl DirectDelivery {
         self.end(Settlement::ReleaseInPlace);
     }
 
-    /// Removes and returns the jobs from index `at` on.
-    pub(super) fn split_off(&mut self, at: usize) -> Self {
-        let Self::Local(run) = self else { unreachable!("a remote delivery has one job") };
-        Self::Local(run.split_off(at))
+    pub(super) fn offsets(&self) -> Range<Offset> {
+        match self {
+            Self::Local(jobs) => jobs.offsets(),
+            Self::Remote(jobs) => jobs.offsets(),
+        }
+    }
+
+    /// Removes and returns the jobs of `delivery` from `offset` on.
+    pub(super) fn split_off(delivery: &mut Option<Self>, offset: Offset) -> Option<Self> {
+        match delivery.as_mut()? {
+            jobs if offset >= jobs.offsets().end => None,
+            jobs if offset <= jobs.offsets().start => delivery.take(),
+            Self::Local(jobs) => Some(Self::Local(jobs.split_off(offset))),
+            Self::Remote(jobs) => Some(Self::Remote(jobs.split_off(offset))),
+        }
     }
 }
 
@@ -183,7 +196,7 @@ impl Direct {
         }
     }
 
-    pub(super) fn unconfirmed_acks(&self) -> Vec<JobRef> {
+    pub(super) fn unconfirmed_acks(&self) -> Vec<JobsRef> {
         self.remote().map(|remote| remote.unconfirmed_acks()).unwrap_or_default()
     }
 
@@ -204,7 +217,7 @@ impl Direct {
                 return Err(Error::Unsupported { what: "the broker has not said which jobs it has resumed".into() });
             };
             for (result, (request, _)) in results.into_iter().zip(requests) {
-                all.push(result.map(|key| DirectDelivery::Remote(RemoteDelivery::new(remote, key, *request.job()))));
+                all.push(result.map(|key| DirectDelivery::Remote(RemoteDelivery::new(remote, key, request.jobs()))));
             }
         }
         Ok(all)

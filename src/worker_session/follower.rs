@@ -18,7 +18,7 @@ use crate::platform::timer::{Timed, Timer};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::partition::state::TAKEOVER_GRACE;
 use crate::queue::pause;
-use crate::queue::resume::{Resumed, Resumption};
+use crate::queue::resume::Resumed;
 use crate::ring::stop::StopHandle;
 use crate::ring::{Notify, wait_any};
 use crate::wire::native::queue::SESSION_TIMEOUT;
@@ -393,7 +393,7 @@ impl Following {
         let held = self.held();
         let holds =
             held.iter().flat_map(|jobs| jobs.resumptions().into_iter().map(move |request| (request, Some(jobs))));
-        let jobs = Vec::from_iter(acks.into_iter().map(|job| (Resumption::Ack(job), None)).chain(holds));
+        let jobs = Vec::from_iter(acks.into_iter().map(|jobs| (jobs.ack(), None)).chain(holds));
         if jobs.is_empty() {
             return Ok(());
         }
@@ -408,14 +408,15 @@ impl Following {
         for (request, jobs) in jobs {
             match (results.next(), jobs) {
                 (Some(Resumed::Acked), _) => {}
-                (Some(Resumed::Held(job)), Some(jobs)) => _ = jobs.move_to(direct, request.job().offset, Some(job)),
+                (Some(Resumed::Held(job)), Some(jobs)) => _ = jobs.move_to(direct, request.jobs().offsets(), Some(job)),
                 (_, Some(jobs)) => {
                     // The answer to a settlement on its way is for its caller to report.
                     let was_held = jobs.has_delivery();
-                    lost += usize::from(jobs.move_to(direct, request.job().offset, None) && was_held);
+                    let count = jobs.move_to(direct, request.jobs().offsets(), None);
+                    lost += if was_held { count } else { 0 };
                     jobs.signal.stop();
                 }
-                (_, None) => lost += 1,
+                (_, None) => lost += request.jobs().count(),
             }
         }
         if lost > 0 {

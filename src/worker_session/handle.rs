@@ -20,8 +20,8 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
 use crate::queue::builder::QueueBuilder;
-use crate::queue::resume::JobRef;
-use crate::queue::shared::Settings;
+use crate::queue::resume::JobsRef;
+use crate::queue::shared::{Settings, Want};
 use crate::ring::stop::StopHandle;
 use crate::ring::wait_any;
 use crate::worker_session::call::{Answer, Call, Pending, QueueLink, RemoteJob};
@@ -40,20 +40,28 @@ pub(crate) struct RemoteQueue {
     watch: Mutex<Weak<Pending>>,
     /// The takes for each duration of the lock. Lock order: before the link's state and a `Pending`.
     takes: Mutex<SortedMap<Duration, Takes>>,
-    /// The acks in the background that may have no answer yet, oldest first. Lock order: as `takes`.
-    pub(super) unsynced_acks: Mutex<VecDeque<(Arc<Pending>, JobRef)>>,
+    /// Lock order: as `takes`.
+    pub(super) unsynced_acks: Mutex<UnsyncedAcks>,
     timer: Timer,
     /// Keeps the broker connected.
     caller: Caller,
 }
 
+/// The acks in the background that may have no answer yet.
+#[derive(Default)]
+pub(super) struct UnsyncedAcks {
+    /// Oldest first.
+    pub(super) acks: VecDeque<(Arc<Pending>, JobsRef)>,
+    /// The number of their jobs.
+    pub(super) jobs: usize,
+}
+
 /// A call that waits for the answer to a take. Dropping it abandons the take.
 struct Taking<'a> {
     queue: &'a Arc<RemoteQueue>,
-    lock: Duration,
-    max: usize,
+    want: Want,
     pending: Arc<Pending>,
-    /// Whether an earlier caller has started the take, so that its lack of jobs says nothing about the present.
+    /// Whether the take's lack of jobs says nothing about the present, for example because an earlier caller has started it.
     is_adopted: bool,
 }
 
@@ -63,7 +71,7 @@ impl Taking<'_> {
         if !self.pending.is_complete() {
             return None;
         }
-        let jobs = self.queue.takes.lock().entry(self.lock).or_default().pop(self.max);
+        let jobs = self.queue.pop(self.queue.takes.lock().entry(self.want.lock).or_default(), self.want.max);
         Some(match self.pending.take()? {
             _ if !jobs.is_empty() => Ok(Some(jobs)),
             _ if self.is_adopted => Ok(None),
@@ -77,7 +85,7 @@ impl Taking<'_> {
 impl Drop for Taking<'_> {
     fn drop(&mut self) {
         let mut takes = self.queue.takes.lock();
-        let takes = takes.entry(self.lock).or_default();
+        let takes = takes.entry(self.want.lock).or_default();
         takes.leave(&self.pending);
         self.queue.release_later(takes);
     }
@@ -139,16 +147,36 @@ impl RemoteQueue {
     }
 
     /// Returns jobs that have already arrived, or else a take to wait for.
-    fn start_take(self: &Arc<Self>, max: usize, lock: Duration) -> ControlFlow<Vec<RemoteJob>, Taking<'_>> {
+    fn start_take(self: &Arc<Self>, want: Want) -> ControlFlow<Vec<RemoteJob>, Taking<'_>> {
         let mut takes = self.takes.lock();
-        let takes = takes.entry(lock).or_default();
-        let jobs = takes.pop(max);
+        let takes = takes.entry(want.lock).or_default();
+        let jobs = self.pop(takes, want.max);
         if !jobs.is_empty() {
             self.release_later(takes);
             return ControlFlow::Break(jobs);
         }
-        let (pending, is_adopted) = takes.join(|| self.start(Call::Take { max, lock }));
-        ControlFlow::Continue(Taking { queue: self, lock, max, pending, is_adopted })
+        let (pending, is_adopted) = takes.join(want, |want| self.start(Call::Take(want)));
+        ControlFlow::Continue(Taking { queue: self, want, pending, is_adopted })
+    }
+
+    /// Does [`Takes::pop`], and gives back the jobs that would overtake others.
+    fn pop(&self, takes: &mut Takes, max: usize) -> Vec<RemoteJob> {
+        let jobs = takes.pop(max);
+        let overtaking = takes.remove_overtaking();
+        if !overtaking.is_empty() {
+            self.link.give_back(overtaking);
+        }
+        jobs
+    }
+
+    /// Submits a `call` that returns leased jobs to the queue. No take that was submitted before it gives any job to its caller.
+    pub(super) fn return_leased(&self, call: Call) {
+        let mut all = self.takes.lock();
+        self.start(call);
+        for takes in all.values_mut() {
+            takes.note_return();
+            self.pop(takes, 0);
+        }
     }
 
     fn release_later(self: &Arc<Self>, takes: &Takes) {
@@ -170,12 +198,11 @@ impl RemoteQueue {
         watch
     }
 
-    /// Takes up to `max` jobs for the time `lock`. Blocks until there is one, `deadline` passes, or one of `stops` is
+    /// Takes the jobs for `want`. Blocks until there is one, `deadline` passes, or one of `stops` is
     /// used. It waits for the broker's answer even after the deadline, so an outage cannot look like an empty queue.
     pub(super) fn take_until(
         self: &Arc<Self>,
-        max: usize,
-        lock: Duration,
+        want: Want,
         deadline: Deadline,
         stops: &[&StopHandle],
     ) -> Result<Vec<RemoteJob>> {
@@ -185,8 +212,8 @@ impl RemoteQueue {
             wait_any(&notifiers, deadline, || (pending.is_complete() || is_stopped()).then_some(())).is_some()
         };
         self.context.check_open()?;
-        while max > 0 && !is_stopped() {
-            let taking = match self.start_take(max, lock) {
+        while want.max > 0 && !is_stopped() {
+            let taking = match self.start_take(want) {
                 ControlFlow::Break(jobs) => return Ok(jobs),
                 ControlFlow::Continue(taking) => taking,
             };
@@ -201,14 +228,14 @@ impl RemoteQueue {
         Ok(Vec::new())
     }
 
-    /// Takes up to `max` jobs for the time `lock`, and waits for at least one. Cancel-safe.
-    pub(super) async fn take_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<RemoteJob>> {
+    /// Takes the jobs for `want`, and waits for at least one. Cancel-safe.
+    pub(super) async fn take_async(self: &Arc<Self>, want: Want) -> Result<Vec<RemoteJob>> {
         self.context.check_open()?;
-        if max == 0 {
+        if want.max == 0 {
             return Ok(Vec::new());
         }
         loop {
-            let taking = match self.start_take(max, lock) {
+            let taking = match self.start_take(want) {
                 ControlFlow::Break(jobs) => return Ok(jobs),
                 ControlFlow::Continue(taking) => taking,
             };

@@ -87,7 +87,8 @@ fn beat(session: &Session, channel: &mut Channel) -> Result<bool, Failure> {
     let sent = LeaseAge::default();
     let mut reply = channel(&request)?;
     if let WorkerReply::Cancelled { has_work, numbers } = reply {
-        let signal = |number| session.state.lock().cancellations.remove(&DeliveryKey { session: id, number });
+        let signal =
+            |number| session.state.lock().cancellations.remove(&DeliveryKey { session: id, number, part: None });
         numbers.into_iter().filter_map(signal).for_each(|signal| signal.stop());
         reply = WorkerReply::Alive { has_work };
     }

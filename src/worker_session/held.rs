@@ -6,13 +6,14 @@ use std::sync::Arc;
 use crate::common::types::Offset;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::queue::resume::{JobRef, Resumption};
+use crate::queue::resume::{JobsRef, Resumption};
+use crate::queue::store::ranges::Ranges;
 use crate::ring::stop::StopHandle;
 use crate::worker_session::direct::{Direct, DirectDelivery};
 
-/// One job, or one run of jobs, from its take until the application has settled or dropped all of it.
+/// One job, or one lease, from its take until the application has settled or dropped all of it.
 pub(super) struct HeldJobs {
-    first: JobRef,
+    all: JobsRef,
     delivery: u32,
     /// Tells the application that the job is cancelled or lost.
     pub(super) signal: StopHandle,
@@ -45,7 +46,7 @@ impl State {
     fn split_at(&mut self, offset: Offset) -> usize {
         let index = self.parts.partition_point(|part| part.offsets.end <= offset);
         let Some(part) = self.parts.get_mut(index).filter(|part| part.offsets.start < offset) else { return index };
-        let delivery = part.delivery.as_mut().map(|run| run.split_off((offset - part.offsets.start) as usize));
+        let delivery = DirectDelivery::split_off(&mut part.delivery, offset);
         let later = Part { offsets: offset..part.offsets.end, direct: Arc::clone(&part.direct), delivery };
         part.offsets.end = offset;
         self.parts.insert(index + 1, later);
@@ -54,16 +55,12 @@ impl State {
 }
 
 impl HeldJobs {
-    pub(super) fn new(first: JobRef, delivery: u32, signal: StopHandle, lock_ends: Deadline, all: Part) -> Self {
-        Self { first, delivery, signal, state: Mutex::new(State { parts: vec![all], lock_ends, has_moved: false }) }
+    pub(super) fn new(all: JobsRef, delivery: u32, signal: StopHandle, lock_ends: Deadline, part: Part) -> Self {
+        Self { all, delivery, signal, state: Mutex::new(State { parts: vec![part], lock_ends, has_moved: false }) }
     }
 
-    pub(super) fn first_offset(&self) -> Offset {
-        self.first.offset
-    }
-
-    pub(super) fn job_at(&self, offset: Offset) -> JobRef {
-        JobRef { offset, ..self.first }
+    pub(super) fn jobs_at(&self, offsets: &Range<Offset>) -> JobsRef {
+        self.all.at(offsets)
     }
 
     pub(super) fn set_lock_end(&self, lock_ends: Deadline) {
@@ -105,9 +102,10 @@ impl HeldJobs {
         state.parts[indexes].iter_mut().map(borrow).collect()
     }
 
-    /// Returns a [borrowed](Self::borrow) delivery of a single job. It is dropped if the job has moved on meanwhile.
-    pub(super) fn put_back(&self, direct: &Arc<Direct>, mut delivery: Option<DirectDelivery>) {
-        if let Some(part) = self.state.lock().parts.first_mut().filter(|part| Arc::ptr_eq(&part.direct, direct)) {
+    /// Returns a [borrowed](Self::borrow) delivery of the job at `offset`. It is dropped if the job has moved on meanwhile.
+    pub(super) fn put_back(&self, offset: Offset, direct: &Arc<Direct>, mut delivery: Option<DirectDelivery>) {
+        let is_meant = |part: &&mut Part| part.offsets.start == offset && Arc::ptr_eq(&part.direct, direct);
+        if let Some(part) = self.state.lock().parts.iter_mut().find(is_meant) {
             std::mem::swap(&mut part.delivery, &mut delivery);
         }
     }
@@ -123,19 +121,31 @@ impl HeldJobs {
     pub(super) fn resumptions(&self) -> Vec<Resumption> {
         let state = self.state.lock();
         let Some(lock) = state.lock_ends.left() else { return Vec::new() };
-        let offsets = state.parts.iter().flat_map(|part| part.offsets.clone());
-        offsets.map(|offset| Resumption::Hold { job: self.job_at(offset), delivery: self.delivery, lock }).collect()
+        let offsets = Ranges::from_iter(state.parts.iter().map(|part| part.offsets.clone()));
+        offsets.iter().map(|offsets| self.jobs_at(&offsets).hold(self.delivery, lock)).collect()
     }
 
-    /// Notes the answer of the new handle `direct` about the job at `offset`. Returns whether the application still has the job.
-    pub(super) fn move_to(&self, direct: &Arc<Direct>, offset: Offset, delivery: Option<DirectDelivery>) -> bool {
-        let mut other = Part { offsets: offset..offset + 1, direct: Arc::clone(direct), delivery };
+    /// Notes the answer of the new handle `direct` about the jobs at `offsets`. Returns how many of them the application still has.
+    pub(super) fn move_to(
+        &self,
+        direct: &Arc<Direct>,
+        offsets: Range<Offset>,
+        mut delivery: Option<DirectDelivery>,
+    ) -> usize {
         let mut state = self.state.lock();
         state.has_moved = true;
-        let indexes = state.isolate(&other.offsets);
-        let is_held = state.parts[indexes].first_mut().map(|part| std::mem::swap(part, &mut other)).is_some();
+        let indexes = state.isolate(&offsets);
+        let (mut replaced, mut unwanted) = (Vec::new(), Vec::new());
+        for part in state.parts[indexes].iter_mut().rev() {
+            unwanted.extend(DirectDelivery::split_off(&mut delivery, part.offsets.end));
+            let delivery = DirectDelivery::split_off(&mut delivery, part.offsets.start);
+            let moved = Part { offsets: part.offsets.clone(), direct: Arc::clone(direct), delivery };
+            replaced.push(std::mem::replace(part, moved));
+        }
         drop(state);
-        other.delivery.into_iter().for_each(DirectDelivery::give_back);
-        is_held
+        let count = replaced.iter().map(|part| part.offsets.clone().count()).sum();
+        let replaced = replaced.into_iter().filter_map(|part| part.delivery);
+        replaced.chain(unwanted).chain(delivery).for_each(DirectDelivery::give_back);
+        count
     }
 }

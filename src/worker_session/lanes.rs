@@ -4,8 +4,8 @@ use crate::common::error::{Error, Result};
 use crate::common::queue_metrics::QueueMetrics;
 use crate::common::types::TopicPartition;
 use crate::platform::time::Deadline;
+use crate::queue::partition::records::Records;
 use crate::queue::resume::Resumed;
-use crate::queue::store::job_record::JobRecord;
 use crate::ring::stop::StopHandle;
 use crate::wire::native::queue::{CALLS_MAX, DeliveredJob, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply};
 use crate::worker_session::call::{Answer, Call, DeliveryKey, RemoteJob};
@@ -136,8 +136,14 @@ impl Lane<'_> {
     fn exchange(&mut self, calls: &[Submitted], deadline: Deadline) -> Result<Outcome> {
         let session = self.session;
         let encode = |it: &Submitted| match &it.call {
-            Call::Take { max, lock } => WorkerCall::Take { max: *max as u64, lock: *lock },
-            Call::Settle(key, settlement) => WorkerCall::Settle(key.number, settlement.clone()),
+            Call::Take(want) => match want.ahead {
+                Some(ahead) => WorkerCall::Lease { max: want.max as u64, ahead: ahead as u64 },
+                None => WorkerCall::Take { max: want.max as u64, lock: want.lock },
+            },
+            Call::Settle(key, settlement) => match key.part {
+                Some((start, end)) => WorkerCall::SettleLeased(key.number, start..end, settlement.clone()),
+                None => WorkerCall::Settle(key.number, settlement.clone()),
+            },
             Call::Redrive(max) => WorkerCall::Redrive(*max),
             Call::Metrics => WorkerCall::Metrics,
             Call::CatchUp => WorkerCall::CatchUp,
@@ -177,29 +183,45 @@ impl Lane<'_> {
 
     /// Returns the key of the delivery with this `number`, and makes a cancellation of its job use `signal`.
     fn hold(&self, number: u64, signal: &StopHandle) -> DeliveryKey {
-        let key = DeliveryKey { session: self.session.id, number };
-        self.session.state.lock().cancellations.insert(key, signal.clone());
+        let key = DeliveryKey { session: self.session.id, number, part: None };
+        let mut state = self.session.state.lock();
+        // A lease is settled in parts, and none of them is known to be the last.
+        if state.cancellations.len() >= state.prune_at {
+            state.cancellations.retain(|_, signal| signal.is_shared());
+            state.prune_at = 2 * state.cancellations.len() + 16;
+        }
+        state.cancellations.insert(key, signal.clone());
         key
     }
 
     /// Converts the answer to `call`, or returns `None` if the call has to be sent again.
     fn convert(&self, call: &Call, answer: WorkerAnswer) -> Option<Result<Answer>> {
+        let are_leases = matches!(answer, WorkerAnswer::Leases(_));
         let job = |DeliveredJob { number, topic, partition, delivery, batch }| {
             let partition = TopicPartition { topic: self.session.topics.get(topic)?.clone(), partition };
-            let record = JobRecord::of_single_batch(Vec::from(batch))?;
+            let records = Records::of_batch(Vec::from(batch))?;
+            let record = records.get(records.len() - 1);
             let signal = StopHandle::new();
-            let key = self.hold(number, &signal);
-            Some(RemoteJob { key, partition, record, delivery, cancellation: Some(signal) })
+            let part = are_leases.then(|| (records.offset(0), record.offset() + 1));
+            let key = DeliveryKey { part, ..self.hold(number, &signal) };
+            Some(RemoteJob {
+                key,
+                partition,
+                record,
+                run: are_leases.then_some(records),
+                delivery,
+                cancellation: Some(signal),
+            })
         };
         Some(match answer {
             WorkerAnswer::Done => Ok(Answer::Done),
             WorkerAnswer::Expired => Ok(Answer::Expired),
             // The answer may have waited in a socket while this process was paused, and others have run the jobs.
-            WorkerAnswer::Jobs(jobs) if !jobs.is_empty() && !self.is_current() => {
+            _ if !answer.delivered().is_empty() && !self.is_current() => {
                 self.session.give_up("its session has timed out");
                 return None;
             }
-            WorkerAnswer::Jobs(jobs) => {
+            WorkerAnswer::Jobs(jobs) | WorkerAnswer::Leases(jobs) => {
                 jobs.into_iter().map(job).collect::<Option<_>>().map(Answer::Jobs).ok_or_else(|| {
                     self.session.give_up("the broker has sent a job that cannot be decoded");
                     unreadable("a job that cannot be decoded")

@@ -38,7 +38,11 @@ impl SessionLink {
         settings: &Settings,
     ) -> Result<Self, Failure> {
         let (mut channel, sent) = (heartbeats::channel_for_heartbeats(&transport), LeaseAge::default());
-        let operation = WorkerOperation::Open { client: transport.client, is_node: context.knowledge.is_of_node() };
+        let operation = WorkerOperation::Open {
+            client: transport.client,
+            is_node: context.knowledge.is_of_node(),
+            channel: settings.is_channel.then_some(transport.handle),
+        };
         let request = WorkerRequest { queue: queue.into(), settings: WorkerSettings::new(settings), operation };
         let WorkerReply::Opened(id) = channel(&request)? else {
             return Err(Failure::Passing { cause: "the broker is closing".into(), may_have_arrived: true });

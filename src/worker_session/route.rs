@@ -19,9 +19,11 @@ use crate::queue::elsewhere::{AnyQueue, QueueElsewhere};
 use crate::queue::idle_taker::Wake;
 use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
+use crate::queue::partition::records::Records;
 use crate::queue::partition::state::Taken;
-use crate::queue::resume::JobRef;
-use crate::queue::shared::{Settings, Shared};
+use crate::queue::resume::{JobRef, JobsRef};
+use crate::queue::shared::{Settings, Shared, Want};
+use crate::queue::store::job_record::JobRecord;
 use crate::queue::{Queue, THROTTLE_CHECK, pause};
 use crate::ring::stop::StopHandle;
 use crate::wire::native::queue::HEARTBEAT_INTERVAL;
@@ -108,7 +110,7 @@ impl Route {
                         self.context(),
                         handle.broker.caller(),
                         &job.partition.topic,
-                        job.record.size(),
+                        job.run.as_ref().map_or(job.record.size(), Records::size),
                     );
                 }
                 jobs.into_iter().map(|job| self.of_remote(direct, &remote, job, lock_ends)).collect()
@@ -129,8 +131,8 @@ impl Route {
     fn of_local(&self, direct: &Arc<Direct>, job: Delivery, lock_ends: Deadline) -> (RoutedJobs, Taken) {
         let mut job = job.untraced();
         let (taken, partition) = (job.lend(), job.topic_partition().clone());
-        let first = self.job_ref(&partition, job.topic_id(), &taken);
-        (self.origin(direct, DirectDelivery::Local(job), first, partition, &taken, lock_ends), taken)
+        let jobs = self.jobs_ref(&partition, job.topic_id(), &taken);
+        (self.origin(direct, DirectDelivery::Local(job), jobs, partition, &taken, lock_ends), taken)
     }
 
     fn of_remote(
@@ -140,33 +142,39 @@ impl Route {
         job: RemoteJob,
         lock_ends: Deadline,
     ) -> (RoutedJobs, Taken) {
-        let RemoteJob { key, partition, mut record, delivery, cancellation } = job;
-        record.detach();
+        let RemoteJob { key, partition, mut record, run, delivery, cancellation } = job;
+        match &run {
+            Some(run) => record = JobRecord::absent(run.offset(0)),
+            None => record.detach(),
+        }
+        let (count, is_lease) = (run.as_ref().map_or(1, Records::len), run.is_some());
         let is_last = self.settings.delivery_limit().is_some_and(|max| delivery >= max);
-        let taken = Taken { record, count: 1, run: None, delivery, since: Duration::ZERO, is_last, cancellation };
+        let taken = Taken { record, count, run, delivery, since: Duration::ZERO, is_last, is_lease, cancellation };
         // A client may remember a topic that has been replaced since.
         let topic = self.context().meta.find(&partition.topic).filter(|_| self.context().knowledge.is_of_node());
-        let first = self.job_ref(&partition, topic.map(|entry| entry.id), &taken);
-        let job = DirectDelivery::Remote(RemoteDelivery::new(remote, key, first));
-        (self.origin(direct, job, first, partition, &taken, lock_ends), taken)
+        let jobs = self.jobs_ref(&partition, topic.map(|entry| entry.id), &taken);
+        let job = DirectDelivery::Remote(RemoteDelivery::new(remote, key, jobs));
+        (self.origin(direct, job, jobs, partition, &taken, lock_ends), taken)
     }
 
-    fn job_ref(&self, partition: &TopicPartition, topic_id: Option<TopicId>, taken: &Taken) -> JobRef {
+    fn jobs_ref(&self, partition: &TopicPartition, topic_id: Option<TopicId>, taken: &Taken) -> JobsRef {
         let topic = self.settings.topics.iter().position(|topic| *topic == partition.topic);
-        JobRef {
+        let record = taken.run.as_ref().map_or_else(|| taken.record.clone(), |run| run.get(run.len() - 1));
+        let last = JobRef {
             topic: topic.expect("a handle gets only the jobs of its topics"),
             topic_id,
             partition: partition.partition,
-            offset: taken.record.offset(),
-            checksum: taken.run.is_none().then(|| taken.record.checksum()),
-        }
+            offset: record.offset(),
+            checksum: Some(record.checksum()),
+        };
+        JobsRef { last, part: taken.is_lease.then(|| (taken.record.offset(), record.offset() + 1)) }
     }
 
     fn origin(
         &self,
         direct: &Arc<Direct>,
         job: DirectDelivery,
-        first: JobRef,
+        jobs: JobsRef,
         partition: TopicPartition,
         taken: &Taken,
         lock_ends: Deadline,
@@ -174,7 +182,7 @@ impl Route {
         let all = Part { offsets: taken.id().offsets(), direct: Arc::clone(direct), delivery: Some(job) };
         let signal = taken.cancellation.clone().unwrap_or_default();
         RoutedJobs {
-            jobs: Arc::new(HeldJobs::new(first, taken.delivery, signal, lock_ends, all)),
+            jobs: Arc::new(HeldJobs::new(jobs, taken.delivery, signal, lock_ends, all)),
             follower: Arc::clone(&self.follower),
             partition,
             was_told: Arc::default(),
@@ -204,31 +212,24 @@ impl Route {
 }
 
 /// Takes jobs from `direct` like [`Queue::take_until`]. A local take returns early, so that the caller can check for a loss.
-fn take(
-    handle: &Queue,
-    direct: &Direct,
-    max: usize,
-    lock: Duration,
-    deadline: Deadline,
-    stops: &[&StopHandle],
-) -> Result<Jobs> {
+fn take(handle: &Queue, direct: &Direct, want: Want, deadline: Deadline, stops: &[&StopHandle]) -> Result<Jobs> {
     let remote = match direct {
         Direct::Local { queue, .. } => {
-            return queue.take_until(max, lock, deadline.earlier(Deadline::after(LOSS_CHECK)), stops).map(Jobs::Local);
+            return queue.take_until(want, deadline.earlier(Deadline::after(LOSS_CHECK)), stops).map(Jobs::Local);
         }
         Direct::Remote(remote) => Arc::clone(remote),
     };
     handle.permit.check()?;
     let throttle = handle.throttle_time(Access::Work)?;
     if throttle.is_zero() {
-        return remote.take_until(max, lock, deadline, stops).map(|jobs| Jobs::Remote(remote, jobs));
+        return remote.take_until(want, deadline, stops).map(|jobs| Jobs::Remote(remote, jobs));
     }
     pause(throttle.min(THROTTLE_CHECK).min(deadline.left().unwrap_or_default()), stops);
     Ok(Jobs::Remote(remote, Vec::new()))
 }
 
-/// Takes jobs from `direct` like [`Queue::take_locked_async`]. Returns none if that handle is lost.
-async fn take_async(handle: &Queue, direct: &Direct, max: usize, lock: Duration, wake: Wake) -> Result<Jobs> {
+/// Takes jobs from `direct` like [`Queue::take_wanted_async`]. Returns none if that handle is lost.
+async fn take_async(handle: &Queue, direct: &Direct, want: Want, wake: Wake) -> Result<Jobs> {
     match direct {
         Direct::Local { queue, shared } => {
             let lost = async {
@@ -236,7 +237,7 @@ async fn take_async(handle: &Queue, direct: &Direct, max: usize, lock: Duration,
                     shared.pause(LOSS_CHECK).await;
                 }
             };
-            match select(pin!(queue.take_locked_async(max, lock, wake)), pin!(lost)).await {
+            match select(pin!(queue.take_wanted_async(want, wake)), pin!(lost)).await {
                 Either::Left((jobs, _)) => jobs.map(Jobs::Local),
                 Either::Right(_) => Ok(Jobs::Local(Vec::new())),
             }
@@ -244,7 +245,7 @@ async fn take_async(handle: &Queue, direct: &Direct, max: usize, lock: Duration,
         Direct::Remote(remote) => loop {
             handle.permit.check()?;
             match handle.throttle_time(Access::Work)? {
-                Duration::ZERO => return Ok(Jobs::Remote(Arc::clone(remote), remote.take_async(max, lock).await?)),
+                Duration::ZERO => return Ok(Jobs::Remote(Arc::clone(remote), remote.take_async(want).await?)),
                 throttle => remote.pause(throttle.min(THROTTLE_CHECK)).await,
             }
         },
@@ -286,8 +287,7 @@ impl QueueElsewhere for Route {
     fn take_until(
         &self,
         handle: &Queue,
-        max: usize,
-        lock: Duration,
+        want: Want,
         deadline: Deadline,
         stops: &[&StopHandle],
     ) -> Result<Vec<Delivery>> {
@@ -295,8 +295,8 @@ impl QueueElsewhere for Route {
         while !stops.iter().any(|stop| stop.is_stopped()) {
             let patience = self.patience(limit, deadline);
             let Some(direct) = self.follower.direct(patience, stops)? else { break };
-            match self.hand_out(handle, &direct, take(handle, &direct, max, lock, deadline, stops), lock)? {
-                Some(jobs) if !jobs.is_empty() || max == 0 => return Ok(jobs),
+            match self.hand_out(handle, &direct, take(handle, &direct, want, deadline, stops), want.lock)? {
+                Some(jobs) if !jobs.is_empty() || want.max == 0 => return Ok(jobs),
                 Some(_) if deadline.left().is_some() => continue,
                 Some(_) if self.is_surely_empty(&direct, &mut has_asked)? => break,
                 Some(_) if has_asked => continue,
@@ -310,19 +310,13 @@ impl QueueElsewhere for Route {
         Ok(Vec::new())
     }
 
-    fn take_async<'a>(
-        &'a self,
-        handle: &'a Queue,
-        max: usize,
-        lock: Duration,
-        wake: Wake,
-    ) -> BoxFuture<'a, Result<Vec<Delivery>>> {
+    fn take_async<'a>(&'a self, handle: &'a Queue, want: Want, wake: Wake) -> BoxFuture<'a, Result<Vec<Delivery>>> {
         Box::pin(async move {
             let limit = self.follower.deadline();
             loop {
                 let direct = self.follower.direct_async(self.patience(limit, Deadline::never())).await?;
-                let taken = take_async(handle, &direct, max, lock, wake).await;
-                if let Some(jobs) = self.hand_out(handle, &direct, taken, lock)? {
+                let taken = take_async(handle, &direct, want, wake).await;
+                if let Some(jobs) = self.hand_out(handle, &direct, taken, want.lock)? {
                     return Ok(jobs);
                 }
             }

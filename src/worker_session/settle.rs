@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use crate::broker::topic::context::BrokerContext;
 use crate::common::error::{Error, Result};
@@ -10,7 +11,7 @@ use crate::common::types::{Offset, TopicPartition};
 use crate::platform::blocking::Threads;
 use crate::platform::time::Deadline;
 use crate::queue::delivery::{BoxFuture, Delivery, HeldElsewhere};
-use crate::queue::resume::{Resumed, Resumption};
+use crate::queue::resume::Resumed;
 use crate::queue::settlement::Settlement;
 use crate::ring::stop::StopHandle;
 use crate::worker_session::direct::{Direct, DirectDelivery};
@@ -97,12 +98,11 @@ impl Acks {
     /// Acks the jobs that the direct handle does not hold on the queue's present owner. Blocks.
     fn follow(&self, deadline: Deadline) -> Result<()> {
         let Some((first, _)) = self.unheld.first() else { return Ok(()) };
-        let jobs = || self.unheld.iter().flat_map(|(origin, offsets)| offsets.clone().map(move |at| (origin, at)));
-        let ack = |(origin, at): (&Arc<RoutedJobs>, _)| (Resumption::Ack(origin.jobs.job_at(at)), StopHandle::new());
-        let requests = Vec::from_iter(jobs().map(ack));
+        let acks = self.unheld.iter().map(|(origin, offsets)| origin.jobs.jobs_at(offsets).ack());
+        let requests = Vec::from_iter(acks.map(|ack| (ack, StopHandle::new())));
         let results = first.follower.call(deadline, true, |direct| direct.resume(&requests))?;
-        let gone = jobs().zip(results).find(|(_, result)| !matches!(result, Resumed::Acked));
-        gone.map_or(Ok(()), |((origin, offset), _)| Err(origin.expired(offset)))
+        let gone = self.unheld.iter().zip(results).find(|(_, result)| !matches!(result, Resumed::Acked));
+        gone.map_or(Ok(()), |((origin, offsets), _)| Err(origin.expired(offsets.start)))
     }
 }
 
@@ -148,8 +148,8 @@ impl HeldElsewhere for RoutedJobs {
         })
     }
 
-    fn settle(&self, settlement: Settlement) -> Result<()> {
-        let (offset, deadline) = (self.jobs.first_offset(), self.follower.deadline());
+    fn settle(&self, offset: Offset, settlement: Settlement) -> Result<()> {
+        let deadline = self.follower.deadline();
         if matches!(settlement, Settlement::AckWith(_)) && self.is_abandoned() {
             return Err(self.expired(offset));
         }
@@ -160,7 +160,7 @@ impl HeldElsewhere for RoutedJobs {
         let get = if is_extension { HeldJobs::stand_ins } else { HeldJobs::borrow };
         let put_back = |direct: &Arc<Direct>, delivery| {
             if !is_extension {
-                self.jobs.put_back(direct, delivery);
+                self.jobs.put_back(offset, direct, delivery);
             }
         };
         while let Some(Part { direct, delivery, .. }) = get(&self.jobs, &(offset..offset + 1)).pop() {
@@ -189,6 +189,11 @@ impl HeldElsewhere for RoutedJobs {
             self.follower.direct(deadline, &[])?;
         }
         Err(in_doubt.unwrap_or_else(|| self.expired(offset)))
+    }
+
+    fn back_off(&self, offsets: Range<Offset>, delay: Duration) {
+        let deliveries = self.jobs.stand_ins(&offsets).into_iter().filter_map(|part| part.delivery);
+        deliveries.for_each(|delivery| delivery.end(Settlement::BackOff(delay)));
     }
 
     fn is_held(&self) -> bool {

@@ -87,6 +87,8 @@ pub(super) struct State {
     pub(super) backlogs: [Backlog; 3],
     /// The signals of the deliveries that have not been settled, which are used when their jobs are cancelled.
     pub(super) cancellations: SortedMap<DeliveryKey, StopHandle>,
+    /// The number of those signals at which the ones of settled leases are removed.
+    pub(super) prune_at: usize,
     pub(super) watches: Vec<Arc<Pending>>,
     pub(super) workers: Vec<Weak<WorkerStatus>>,
     /// Whether a worker was added since the last heartbeat.

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use crate::queue::shared::Want;
 use crate::worker_session::call::{Pending, RemoteJob};
 
 #[derive(Default)]
@@ -15,18 +16,34 @@ pub(super) struct Takes {
     arrived: VecDeque<RemoteJob>,
     /// The answered takes whose callers have yet to run, each with the number of jobs that it has brought.
     claims: Vec<(Arc<Pending>, usize)>,
+    /// The jobs that would overtake [returned](Self::note_return) ones, and have to be given back before the next take.
+    overtaking: Vec<RemoteJob>,
 }
 
 struct Started {
     pending: Arc<Pending>,
     is_abandoned: bool,
+    /// Whether jobs were returned after the take had been submitted.
+    is_outdated: bool,
 }
 
 impl Takes {
-    /// Removes up to `max` jobs that have arrived.
+    /// Removes up to `max` jobs that have arrived, or all leases.
     pub(super) fn pop(&mut self, max: usize) -> Vec<RemoteJob> {
         self.collect();
+        let max = if self.arrived.front().is_some_and(|job| job.run.is_some()) { usize::MAX } else { max };
         self.arrived.drain(..max.min(self.arrived.len())).collect()
+    }
+
+    /// Notes that leased jobs have returned to the queue, so that no take so far may overtake them.
+    pub(super) fn note_return(&mut self) {
+        self.started.iter_mut().for_each(|take| take.is_outdated = true);
+        self.overtaking.extend(self.arrived.drain(..));
+    }
+
+    /// Removes the jobs that would overtake returned ones.
+    pub(super) fn remove_overtaking(&mut self) -> Vec<RemoteJob> {
+        std::mem::take(&mut self.overtaking)
     }
 
     fn collect(&mut self) {
@@ -34,6 +51,10 @@ impl Takes {
         let Some(last) = self.started.iter().rposition(|take| take.pending.is_complete()) else { return };
         for take in self.started.extract_if(..=last, |take| take.pending.is_complete()) {
             let jobs = take.pending.take_jobs();
+            if take.is_outdated {
+                self.overtaking.extend(jobs);
+                continue;
+            }
             if !take.is_abandoned {
                 self.claims.push((take.pending, jobs.len()));
             }
@@ -41,15 +62,18 @@ impl Takes {
         }
     }
 
-    /// Adds a caller. Returns an abandoned take and `true`, or else the result of `start` and `false`.
-    pub(super) fn join(&mut self, start: impl FnOnce() -> Arc<Pending>) -> (Arc<Pending>, bool) {
+    /// Adds a caller. Returns an abandoned take or the result of `start`, and whether a lack of jobs in it says nothing.
+    ///
+    /// A take would overtake the jobs of an outdated one, which have yet to be given back. The new take then asks for none.
+    pub(super) fn join(&mut self, want: Want, start: impl FnOnce(Want) -> Arc<Pending>) -> (Arc<Pending>, bool) {
         if let Some(take) = self.started.iter_mut().find(|take| take.is_abandoned) {
             take.is_abandoned = false;
             return (Arc::clone(&take.pending), true);
         }
-        let pending = start();
-        self.started.push(Started { pending: Arc::clone(&pending), is_abandoned: false });
-        (pending, false)
+        let only_waits = self.started.iter().any(|take| take.is_outdated);
+        let pending = start(if only_waits { Want { max: 0, ahead: Some(0), ..want } } else { want });
+        self.started.push(Started { pending: Arc::clone(&pending), is_abandoned: false, is_outdated: false });
+        (pending, only_waits)
     }
 
     /// Removes a caller that has [joined](Self::join).
@@ -73,6 +97,7 @@ impl Takes {
     pub(super) fn remove_surplus(&mut self) -> Vec<RemoteJob> {
         self.collect();
         let kept = self.claimed().min(self.arrived.len());
-        if self.started.is_empty() { self.arrived.split_off(kept).into() } else { Vec::new() }
+        let surplus = if self.started.is_empty() { self.arrived.split_off(kept) } else { VecDeque::new() };
+        self.overtaking.drain(..).chain(surplus).collect()
     }
 }

@@ -36,6 +36,8 @@ pub(crate) struct Transport {
     pub(crate) channel: Box<dyn Fn(Duration) -> Channel + Send + Sync>,
     /// A random number by which the broker knows the sessions that a crash would end together.
     pub(crate) client: u64,
+    /// A random number that the sessions of one handle share.
+    pub(crate) handle: u64,
     /// The time after which a call fails, and that after which its request is sent again.
     pub(crate) request_timeout: Duration,
     pub(crate) attempt_timeout: Duration,

@@ -109,3 +109,19 @@ fn jobs_that_an_earlier_release_has_cancelled_stay_finished_without_an_outcome()
     assert_eq!(ran, ["dead", "running", "tomorrow", "urgent"]);
     Ok(())
 }
+
+/// Release 0.1.5 has sent the numbers 0 to 19 to a channel with a backoff of an hour. Of the first twelve, it has acked the multiples of
+/// three, dropped the next ones, and held the others. The dropped ones were copied to the job store. The process then exited.
+#[test]
+fn channel_of_an_earlier_release_delivers_exactly_its_unacked_values_in_order() -> anyhow::Result<()> {
+    let directory = Directory::restore("channel-v4");
+    let broker = Broker::builder().data_dir(directory.path()).clock(Clock::manual(NOW)).open()?;
+    let receiver = broker.channel("numbers", headwater::codec::Utf8).open_receiver()?;
+    let mut values = Vec::new();
+    while let Some(value) = receiver.try_recv()? {
+        values.push(value.ack()?.parse::<u32>()?);
+    }
+    assert_eq!(values, Vec::from_iter((0..20).filter(|number| number % 3 != 0 || *number >= 12)));
+    assert_eq!(receiver.lag()?, 0);
+    Ok(())
+}

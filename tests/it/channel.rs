@@ -12,7 +12,7 @@ use headwater::{Acks, Backoff, Broker, Record, Retention, Start, StopHandle};
 
 use crate::memory_support::{SHORT_TIMEOUT, spawn_asleep};
 use crate::support::{
-    TEST_TIMEOUT, block_on, close, directory, join_thread, open_dir, open_on, simulated_fs, wait_until,
+    TEST_TIMEOUT, block_on, close, directory, drain_channel, join_thread, open_dir, open_on, simulated_fs, wait_until,
 };
 use crate::waiting::Waiter;
 
@@ -23,10 +23,6 @@ const LARGE_VALUES: usize = (LIMIT as usize).div_ceil(LARGE);
 
 fn both_kinds() -> Result<[(Sender<String>, Receiver<String>); 2]> {
     Ok([channel::bounded(3), Broker::in_memory()?.channel("c", Utf8).open()?])
-}
-
-fn drain<T>(receiver: &Receiver<T>) -> Result<Vec<T>> {
-    std::iter::from_fn(|| receiver.try_recv().transpose()).map(|value| Ok(value?.ack()?)).collect()
 }
 
 /// Sends large values until the channel is full, and returns their number.
@@ -45,7 +41,7 @@ fn every_form_keeps_the_order() -> Result<()> {
         assert_eq!(sender.lag()?, 2);
         block_on(sender.send_async("4".into()))?;
         assert_eq!(receiver.iter().next().expect("a value")?.ack()?, "2");
-        assert_eq!(drain(&receiver)?, ["3", "4"]);
+        assert_eq!(drain_channel(&receiver)?, ["3", "4"]);
         assert!(receiver.recv_timeout(SHORT_TIMEOUT)?.is_none());
     }
     Ok(())
@@ -120,20 +116,7 @@ fn values_without_an_ack_survive_a_power_cut() -> Result<()> {
     ["acked", "held", "waiting"].into_iter().try_for_each(|value| sender.send(value.into()))?;
     receiver.recv()?.ack()?;
     let _held = receiver.recv()?;
-    assert_eq!(drain(&open_on(&fs.crash(1)).channel("c", Utf8).open_receiver()?)?, ["held", "waiting"]);
-    Ok(())
-}
-
-#[test]
-fn unreadable_and_dropped_values_stay_and_block_no_other() -> Result<()> {
-    let broker = Broker::in_memory()?;
-    let (sender, receiver) = broker.channel("c", Utf8).queue(|it| it.backoff(Backoff::fixed(TEST_TIMEOUT))).open()?;
-    broker.topic("c").open()?.producer()?.produce(Record::new(b"\xff"))?;
-    ["dropped", "good"].into_iter().try_for_each(|value| sender.send(value.into()))?;
-    assert!(matches!(receiver.recv(), Err(RecvError::Failed(error)) if error.kind() == "codec"));
-    drop(receiver.recv()?);
-    assert_eq!((drain(&receiver)?, receiver.lag()?), (vec!["good".to_owned()], 2));
-    assert!(matches!(sender.send("x".repeat(2 << 20)), Err(SendError::Rejected(..))));
+    assert_eq!(drain_channel(&open_on(&fs.crash(1)).channel("c", Utf8).open_receiver()?)?, ["held", "waiting"]);
     Ok(())
 }
 
@@ -147,7 +130,7 @@ fn values_wait_for_the_first_receiver_although_a_group_has_read_them() -> Result
     audit.poll(TEST_TIMEOUT)?.expect("the value").commit()?;
     assert_eq!(broker.group("c").offsets()?.len(), 1, "retention should know the queue");
     broker.housekeep()?;
-    assert_eq!(drain(&broker.channel("c", Bytes).open_receiver()?)?, [[1]]);
+    assert_eq!(drain_channel(&broker.channel("c", Bytes).open_receiver()?)?, [[1]]);
     Ok(())
 }
 
@@ -209,31 +192,14 @@ fn records_of_another_producer_count_against_the_limit() -> Result<()> {
 }
 
 #[test]
-fn values_that_wait_for_a_retry_count_against_the_limit() -> Result<()> {
-    let broker = Broker::in_memory()?;
+fn size_reaches_from_the_oldest_unacked_value_to_the_end() -> Result<()> {
     let backoff = Backoff::fixed(Duration::from_secs(3600));
-    let (sender, receiver) = broker.channel("c", Bytes).max_bytes(LIMIT).queue(|it| it.backoff(backoff)).open()?;
-    receiver.iter().take(fill(&sender)).for_each(drop);
-    wait_until("the queue has moved the values", || {
-        broker.group("c").offsets().expect("a group")[0].offset == LARGE_VALUES as u64
-    });
-    assert_eq!((fill(&sender), receiver.lag()?), (0, LARGE_VALUES as u64));
-    Ok(())
-}
-
-#[test]
-fn value_that_keeps_failing_does_not_fill_the_channel() -> Result<()> {
-    let backoff = Backoff::fixed(Duration::from_secs(50));
     let channel = Broker::in_memory()?.channel("c", Bytes).max_bytes(LIMIT);
     let (sender, receiver) = channel.queue(|it| it.backoff(backoff)).open()?;
-    for number in 0..8 {
-        sender.send_timeout(vec![number; 8 * LARGE], TEST_TIMEOUT)?;
-        let value = receiver.recv()?;
-        if value[0] > 0 {
-            value.ack()?;
-        }
-    }
-    assert_eq!(receiver.lag()?, 1);
+    fill(&sender);
+    drop(receiver.recv()?);
+    assert_eq!(drain_channel(&receiver.clone())?.len(), LARGE_VALUES - 1);
+    assert_eq!((fill(&sender), receiver.lag()?), (0, 1));
     Ok(())
 }
 

@@ -91,10 +91,11 @@ fn part_of_a_batch_without_an_ack_survives_a_power_cut() -> Result<()> {
 fn failed_durable_batch_shows_what_was_stored() -> Result<()> {
     let fs = simulated_fs();
     let (sender, receiver) = open_on(&fs).channel("c", Bytes).open()?;
-    let mut values = vec![vec![0], vec![1], vec![2], vec![3; 2 << 20], vec![4]];
+    // The values before the oversized one exceed a stored batch.
+    let mut values = vec![vec![0; 600_000], vec![1; 600_000], vec![2], vec![3; 2 << 20], vec![4]];
     assert!(matches!(sender.send_batch(&mut values), Err(SendError::Rejected(..))));
     assert_eq!(Vec::from_iter(values.iter().map(|value| value[0])), [3, 4]);
-    assert_eq!(receiver.recv_batch(9)?.ack()?, [[0], [1], [2]]);
+    assert_eq!(Vec::from_iter(receiver.recv_batch(9)?.ack()?.iter().map(|value| value[0])), [0, 1, 2]);
     fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
     let mut values = vec![vec![5], vec![6]];
     assert!(matches!(sender.send_batch(&mut values), Err(SendError::Unconfirmed(..))));
@@ -104,13 +105,13 @@ fn failed_durable_batch_shows_what_was_stored() -> Result<()> {
 }
 
 #[test]
-fn value_that_a_batch_cannot_decode_is_reported_and_stays() -> Result<()> {
+fn batch_ends_before_a_value_that_cannot_be_decoded() -> Result<()> {
     let broker = Broker::in_memory()?;
     let (_, receiver) = broker.channel("c", Utf8).queue(|it| it.backoff(Backoff::fixed(TEST_TIMEOUT))).open()?;
     broker.topic("c").open()?.producer()?.send_batch(&[Record::new("a"), Record::new(b"\xff"), Record::new("b")])?;
-    assert_eq!(receiver.recv_batch(9)?.ack()?, texts("a b"));
+    assert_eq!(receiver.recv_batch(9)?.ack()?, texts("a"));
     assert!(matches!(receiver.recv_batch(9), Err(RecvError::Failed(error)) if error.kind() == "codec"));
-    assert_eq!((receiver.recv_batch_timeout(9, Duration::ZERO)?.is_none(), receiver.lag()?), (true, 1));
+    assert_eq!((receiver.recv_batch(9)?.ack()?, receiver.lag()?), (texts("b"), 0));
     Ok(())
 }
 
@@ -141,6 +142,18 @@ fn permits_count_against_the_capacity_until_they_are_dropped() -> Result<()> {
     assert!(matches!(second.send(4), Err(SendError::Closed(4))) && sender.reserve().is_err());
     assert_eq!(receiver.recv_batch(9)?.ack()?, [1, 3]);
     Ok(())
+}
+
+#[test]
+fn large_batch_waits_for_the_size_limit() -> Result<()> {
+    let (sender, receiver) = Broker::in_memory()?.channel("c", Bytes).max_bytes(2 << 20).open()?;
+    let sending = std::thread::spawn(move || sender.send_batch(&mut vec![vec![0; 100_000]; 200]));
+    for _ in 0..200 {
+        let value = receiver.recv()?;
+        assert!(receiver.lag()? <= 2 * 21);
+        value.ack()?;
+    }
+    Ok(join_thread("the sender", sending)?)
 }
 
 #[test]

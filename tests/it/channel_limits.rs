@@ -7,7 +7,7 @@ use headwater::channel::{Receiver, RecvError, SendError};
 use headwater::codec::{Bytes, Utf8};
 use headwater::fs::simulated::OpKind;
 use headwater::time::Clock;
-use headwater::{Acks, Alert, Backoff, Broker, JobAction, JobKey, Record, Start, Timestamp};
+use headwater::{Acks, Alert, Backoff, Broker, JobAction, JobKey, Start, Timestamp};
 
 use crate::support::{
     Gate, TEST_TIMEOUT, directory, join_thread, numbered, open_dir, open_on, segments, simulated_fs, small_topic,
@@ -73,36 +73,18 @@ fn alert_names_the_lower_limit_of_a_job_queue_with_the_same_name() -> Result<()>
 }
 
 #[test]
-fn alert_names_the_state_limit_once_dropped_values_keep_new_ones_waiting() -> Result<()> {
-    let broker = crate::support::builder_on(&simulated_fs()).queue_state_limit(10).open()?;
-    let mut alerts = broker.alerts()?;
-    let (sender, receiver) = broker.channel("c", Utf8).queue(|it| it.backoff(Backoff::fixed(TEST_TIMEOUT))).open()?;
-    sender.send_batch(&mut numbered(0..10))?;
-    drop(receiver.recv_batch(10)?);
-    sender.send("new".into())?;
-    assert!(receiver.try_recv()?.is_none());
-    let problems = problems(alerts.try_iter().flatten());
-    assert!(problems.iter().any(|problem| problem.contains("new ones wait")), "{problems:?}");
-    Ok(())
-}
-
-#[test]
-fn values_of_one_batch_can_be_undecodable_cancelled_dropped_and_acked() -> Result<()> {
+fn values_of_one_batch_can_be_cancelled_dropped_and_acked() -> Result<()> {
     let broker = Broker::in_memory()?;
-    let (_, receiver) = broker.channel("c", Utf8).queue(|it| it.backoff(Backoff::fixed(TEST_TIMEOUT))).open()?;
-    let values: [&[u8]; _] = [b"\xff", b"a", b"\xff", b"\xff", b"b", b"c", b"d", b"e", b"f", b"\xff"];
-    broker.topic("c").open()?.producer()?.send_batch(&values.map(Record::new))?;
-    let (values, mut receipt) = receiver.recv_batch(99)?.into_parts();
-    assert_eq!(values, ["a", "b", "c", "d", "e", "f"]);
-    assert!(matches!(receiver.try_recv(), Err(RecvError::Failed(error)) if error.kind() == "codec"));
-
+    let (sender, receiver) = broker.channel("c", Utf8).queue(|it| it.backoff(Backoff::fixed(TEST_TIMEOUT))).open()?;
+    sender.send_batch(&mut numbered(0..6))?;
+    let (_, mut receipt) = receiver.recv_batch(99)?.into_parts();
     let queue = broker.queue("c").topic("c").build()?;
     drop(receipt.split_off(5));
-    queue.job(JobKey::Position { topic: None, partition: 0, offset: 6 }, JobAction::Cancel)?;
-    let error = receipt.ack().expect_err("d is cancelled");
-    assert!(matches!(error, headwater::Error::DeliveryExpired { offset: 6, .. }), "{error}");
+    queue.job(JobKey::Position { topic: None, partition: 0, offset: 3 }, JobAction::Cancel)?;
+    let error = receipt.ack().expect_err("one is cancelled");
+    assert!(matches!(error, headwater::Error::DeliveryExpired { offset: 3, .. }), "{error}");
     let metrics = queue.metrics().expect("known");
-    assert_eq!((metrics.acked, metrics.delayed, metrics.in_flight, metrics.ready), (4, 5, 0, 0));
+    assert_eq!((metrics.acked, metrics.delayed, metrics.in_flight, metrics.ready), (4, 1, 0, 0));
     Ok(())
 }
 

@@ -75,6 +75,11 @@ pub(crate) fn lingering_producer(topic: &Topic, acks: Acks) -> Producer {
     topic.producer_builder().acks(acks).linger(FOREVER).build().expect("a producer")
 }
 
+/// Receives and acks the values that are ready.
+pub(crate) fn drain_channel<T>(receiver: &headwater::channel::Receiver<T>) -> anyhow::Result<Vec<T>> {
+    std::iter::from_fn(|| receiver.try_recv().transpose()).map(|value| Ok(value?.ack()?)).collect()
+}
+
 pub(crate) fn partition_of(topic: &str, partition: u32) -> TopicPartition {
     TopicPartition { topic: TopicName::new(topic).expect("a good name"), partition }
 }

@@ -239,7 +239,7 @@ fn memory_settings() {
             let durable = Broker::in_memory()?.channel("c", headwater::codec::Bytes).max_bytes(1 << 30).open()?;
             for (sender, receiver) in [channel::bounded(2), durable] {
                 (0..2).try_for_each(|value| sender.send_timeout(vec![value], v))?;
-                ensure!(receiver.recv_timeout(v)?.is_some());
+                ensure!(receiver.recv_timeout(v)?.is_some_and(|value| value.ack().is_ok()));
                 ensure!(channel::Select::new().on(receiver.recv_async(), |value| value.is_ok()).wait_timeout(v) == Some(true));
             }
             Ok(())

@@ -19,6 +19,7 @@ use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::commit::BY_QUEUE;
 use crate::queue::store::failure::Failure;
 use crate::queue::store::parked::ParkedJob;
+use crate::queue::store::ranges::Ranges;
 use crate::queue::store::state_record::{Attempts, Key, PersistedState, StateUpdate};
 use crate::queue::store::worker_settings::worker_settings;
 
@@ -40,6 +41,8 @@ pub(crate) struct StoredQueue {
     pub(crate) state: StateHandle,
     /// The topics that workers have opened, each with its dead-letter topic.
     pub(crate) worker_topics: SortedMap<TopicId, Option<TopicName>>,
+    /// Those of them whose records are the values of a channel, and so have no options.
+    channel_topics: SortedSet<TopicId>,
     /// Whether the share group of this name reads with `read_committed`, as workers always do.
     is_share_read_committed: bool,
     duplicates: Mutex<Duplicates>,
@@ -48,12 +51,13 @@ pub(crate) struct StoredQueue {
 impl StoredQueue {
     /// `commits` must have been read before `state`, because a commit passes a job once the state has parked it.
     pub(crate) fn new(name: &str, commits: Commits, state: StateHandle, is_share_read_committed: bool) -> Self {
-        let worker_topics = state.read(|state| {
-            let settings = worker_settings(state, name);
-            settings.map(|(topic, settings)| (topic, settings.dead_letter.map(|(_, name)| name))).collect()
-        });
+        let settings = state.read(|state| Vec::from_iter(worker_settings(state, name)));
+        let channel_topics =
+            settings.iter().filter(|(_, settings)| settings.is_channel).map(|(topic, _)| *topic).collect();
+        let worker_topics =
+            settings.into_iter().map(|(topic, settings)| (topic, settings.dead_letter.map(|(_, name)| name))).collect();
         let duplicates = Mutex::new(Duplicates::new());
-        Self { name: name.into(), commits, state, worker_topics, is_share_read_committed, duplicates }
+        Self { name: name.into(), commits, state, worker_topics, channel_topics, is_share_read_committed, duplicates }
     }
 
     /// Finds the state that belongs to the group `name`, whose committed offsets are `commits`.
@@ -152,6 +156,7 @@ impl StoredQueue {
             Some((row.saved.clone(), row.scanned, row.parked.len() as u64 - ended, in_log))
         });
         let (mut saved, scanned, parked, parked_in_ranges) = stored.unwrap_or_default();
+        let scanned = if self.channel_topics.contains(&place.0) { Offset::MAX } else { scanned };
         saved.add(&StateUpdate::Base(base));
         let (mut ranges, mut tried, mut from) = (Vec::new(), Vec::new(), saved.base().max(log.start));
         for update in saved.to_updates() {
@@ -200,7 +205,7 @@ pub(crate) struct Backlog {
     ranges: Vec<Range<Offset>>,
     /// The jobs that have been delivered and are not parked, by offset.
     pub(crate) tried: Vec<(Offset, JobFacts)>,
-    /// The offset before which every job with a due time or a priority has been parked.
+    /// The offset before which every job with a due time or a priority has been parked. A channel has the maximum.
     pub(crate) scanned: Offset,
     /// Whether the queue has a dead-letter topic. A dead job is then unfinished until its letter is written.
     gets_letters: bool,
@@ -317,10 +322,20 @@ impl Backlog {
         unparked
     }
 
+    /// Returns those of `jobs` that are neither finished nor parked.
+    pub(crate) fn unparked_among(&self, jobs: &Ranges) -> Vec<Range<Offset>> {
+        let mut others = Ranges::from_iter(std::iter::once(0..Offset::MAX));
+        jobs.iter().for_each(|jobs| others.remove_all(jobs));
+        let mut unparked = Ranges::from_iter(self.unparked(jobs.first().unwrap_or(Offset::MAX)));
+        others.iter().for_each(|others| unparked.remove_all(others));
+        unparked.iter().collect()
+    }
+
     /// Describes the job of a record that is not parked.
     pub(crate) fn facts(&self, record: &RecordView<'_>) -> JobFacts {
         self.saved.attempts(record.offset()).map(JobFacts::from).unwrap_or_else(|| {
-            let JobHeaders { due, priority, .. } = JobHeaders::parse(record).unwrap_or_default();
+            let options = (self.scanned < Offset::MAX).then(|| JobHeaders::parse(record).ok());
+            let JobHeaders { due, priority, .. } = options.flatten().unwrap_or_default();
             JobFacts { priority, due, ..JobFacts::default() }
         })
     }

@@ -2,7 +2,7 @@
 
 use crate::admin::job_log::{JobLog, PartitionLog};
 use crate::admin::queues::backlog::StoredQueue;
-use crate::admin::queues::messages::{JOBS_OUTDATED, JobStatus, QueueReply, WorkerDescription};
+use crate::admin::queues::messages::{JOBS_OUTDATED, QueueReply, WorkerDescription};
 use crate::admin::queues::state::state_shard;
 use crate::admin::queues::view::{Activity, JobSource, QueueTopics, QueueView, partitions_of};
 use crate::broker::Broker;
@@ -128,10 +128,12 @@ pub(super) fn activity(broker: &Broker, name: &str, share_members: &SortedMap<Ho
     let mut held: SortedMap<Option<Holder>, u64> = SortedMap::new();
     for partition in queue.partitions() {
         let jobs = activity.jobs.entry(partition.log().partition_key()).or_default();
-        jobs.extend(partition.backing_off().into_iter().map(|offset| (offset, JobStatus::Waiting)));
-        for (offset, holder) in partition.running_jobs() {
-            jobs.insert(offset, JobStatus::Running);
-            *held.entry(holder).or_default() += 1;
+        jobs.deliveries = partition.leased_deliveries();
+        jobs.waiting.extend(partition.backing_off());
+        for (offsets, holder) in partition.running_jobs() {
+            *held.entry(holder).or_default() += offsets.end - offsets.start;
+            jobs.waiting.remove_all(offsets.clone());
+            jobs.running.insert(offsets);
         }
     }
     let mut add = |name: &str, kind: &str, concurrency, running| {

@@ -38,7 +38,9 @@ impl StateHandle {
     /// # Errors
     /// Any error from reading the changelog.
     pub(crate) fn of(broker: &Broker, queue: &str) -> Result<Self> {
-        if let Some(table) = broker.extension(QueueRegistry::default).open_table(queue) {
+        let queues = broker.extension(QueueRegistry::default);
+        if let Some(table) = queues.open_table(queue) {
+            queues.show_pending_acks(queue);
             return Ok(Self::Table(table));
         }
         if !Table::exists(broker.registry(), queue) {

@@ -21,6 +21,7 @@ use crate::queue::store::dead_jobs::{DeadJob, topic_tag};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_store::{assemble, is_whole};
 use crate::queue::store::parked::ParkedJob;
+use crate::queue::store::ranges::Ranges;
 use crate::queue::store::state_record::Key;
 
 /// How much of a queue's topics, and how much of its dead-letter topics, one command reads.
@@ -112,9 +113,30 @@ pub(super) fn describe_without_state(name: &str, topics: &QueueTopics, cause: &E
 /// What only an open queue knows. A closed queue has the default.
 #[derive(Default)]
 pub(super) struct Activity {
-    /// The jobs that are running, or are waiting for a reason that is not stored.
-    pub(super) jobs: SortedMap<TopicIdPartition, SortedMap<Offset, JobStatus>>,
+    pub(super) jobs: SortedMap<TopicIdPartition, LiveJobs>,
     pub(super) workers: Vec<WorkerDescription>,
+}
+
+/// The jobs of one partition that are running, and those that are waiting for a reason that is not stored.
+#[derive(Clone, Default)]
+pub(super) struct LiveJobs {
+    pub(super) running: Ranges,
+    pub(super) waiting: Ranges,
+    /// The numbers of deliveries of a channel's values.
+    pub(super) deliveries: Vec<(Range<Offset>, u32)>,
+}
+
+impl LiveJobs {
+    /// Returns the `stored` facts of the job at `offset`, with its latest delivery.
+    fn facts(&self, offset: Offset, stored: JobFacts) -> JobFacts {
+        let live = self.deliveries.iter().find(|(offsets, _)| offsets.contains(&offset));
+        JobFacts { deliveries: live.map_or(stored.deliveries, |(_, deliveries)| *deliveries), ..stored }
+    }
+
+    fn status(&self, offset: Offset) -> Option<JobStatus> {
+        let waiting = || self.waiting.contains(offset).then_some(JobStatus::Waiting);
+        self.running.contains(offset).then_some(JobStatus::Running).or_else(waiting)
+    }
 }
 
 /// One queue, as an operator sees it.
@@ -223,22 +245,26 @@ impl<'a> QueueView<'a> {
         let log = self.source.log(name, self.queue.is_read_committed(place.0))?;
         let backlog = self.queue.backlog(place, &*log);
         let lag = backlog.lag(&*log)?;
-        let (mut running, mut waiting, mut dead) = (0, 0, 0);
-        let mut add = |status: Option<JobStatus>| {
+        let live = self.live_jobs(place);
+        let (mut running, mut waiting, mut dead) = (live.running.len(), live.waiting.len(), 0);
+        let mut add = |offset: Offset, status: Option<JobStatus>| {
+            if live.status(offset).is_some() {
+                return;
+            }
             running += u64::from(matches!(status, None | Some(JobStatus::Running)));
             waiting += u64::from(status == Some(JobStatus::Waiting));
             dead += u64::from(status == Some(JobStatus::Dead));
         };
         let mut ended = 0;
         backlog.for_each_parked(0, |job, failure| match backlog.is_unfinished(failure) {
-            true => add(self.status(place, job.offset, JobFacts::of_parked(job, failure))),
+            true => add(job.offset, self.status(place, job.offset, JobFacts::of_parked(job, failure))),
             false => ended += 1,
         });
-        backlog.tried.iter().for_each(|(offset, facts)| add(self.status(place, *offset, *facts)));
+        backlog.tried.iter().for_each(|(offset, facts)| add(*offset, self.status(place, *offset, *facts)));
         // Only the headers of the records that the queue has not looked at can make further jobs wait.
-        self.scan(&*log, &backlog, &backlog.unparked(backlog.scanned), &mut |_, facts, status| {
+        self.scan(&*log, &backlog, &backlog.unparked(backlog.scanned), &mut |record, facts, status| {
             if facts.deliveries == 0 {
-                add(status);
+                add(record.offset(), status);
             }
             ControlFlow::Continue(())
         })?;
@@ -250,11 +276,15 @@ impl<'a> QueueView<'a> {
         Ok((JobCounts { lag: Some(lag), ready: Some(ready), running, waiting: Some(waiting) }, dead + ended))
     }
 
+    fn live_jobs(&self, place: TopicIdPartition) -> LiveJobs {
+        self.activity.as_ref().and_then(|activity| activity.jobs.get(&place).cloned()).unwrap_or_default()
+    }
+
     /// Returns a job's state, or `None` if it is unknown whether a worker holds it.
     fn status(&self, place: TopicIdPartition, offset: Offset, facts: JobFacts) -> Option<JobStatus> {
-        let live = self.activity.as_ref().and_then(|activity| activity.jobs.get(&place)?.get(&offset));
+        let live = self.activity.as_ref().and_then(|activity| activity.jobs.get(&place)?.status(offset));
         match live {
-            Some(status) => Some(*status),
+            Some(status) => Some(status),
             None if facts.is_dead => Some(JobStatus::Dead),
             None if facts.due.is_some_and(|due| due > self.now) => Some(JobStatus::Waiting),
             None => (self.activity.is_some() || !facts.may_be_running).then_some(JobStatus::Ready),
@@ -419,12 +449,21 @@ impl<'a> QueueView<'a> {
             JobStatus::Running | JobStatus::Dead => Offset::MAX,
         };
         let tried = backlog.tried.iter().filter(|(at, facts)| *at < from && is_wanted(self.status(place, *at, *facts)));
-        let mut ranges = single_ranges(tried.map(|(offset, _)| *offset), &*log);
-        ranges.extend(backlog.unparked(from));
+        let mut offsets = Ranges::from_iter(single_ranges(tried.map(|(offset, _)| *offset), &*log));
+        offsets.extend(backlog.unparked(from));
+        let live = self.live_jobs(place);
+        for (status, jobs) in [(JobStatus::Running, &live.running), (JobStatus::Waiting, &live.waiting)] {
+            match status == wanted {
+                true => offsets.extend(backlog.unparked_among(jobs)),
+                false => jobs.iter().for_each(|jobs| offsets.remove_all(jobs)),
+            }
+        }
+        let ranges = Vec::from_iter(offsets.iter());
         // The waiting job that is due first may be anywhere.
         let mut left = if wanted == JobStatus::Waiting { usize::MAX } else { sample.max };
         self.scan(&*log, &backlog, &ranges, &mut |record, facts, status| {
-            if is_wanted(status) && sample.offer(name, record, facts, status, (None, None)) {
+            if is_wanted(status) && sample.offer(name, record, live.facts(record.offset(), facts), status, (None, None))
+            {
                 left = left.saturating_sub(1);
             }
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -20,9 +20,8 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 
 impl RedoLog {
-    /// Opens the redo log of a standalone broker, and finishes the batches that were interrupted. If that fails, as on a
-    /// full disk, the broker still opens and tries again later. It also opens if the redo log is corrupt, but then stays
-    /// stalled.
+    /// Opens the redo log of a standalone broker, and holds the partitions of the batches that were interrupted. It also
+    /// opens if the redo log is corrupt, but then stays stalled.
     ///
     /// # Errors
     /// Any other error from reading the redo log.
@@ -39,7 +38,7 @@ impl RedoLog {
         this.holds().owner.get_or_init(|| Arc::<Self>::downgrade(&this));
         if registry.context().meta.find(&TopicName::new(REDO_TOPIC)?).is_some() {
             match this.replay() {
-                Ok(()) => _ = this.finish_or_retry(None),
+                Ok(()) => {}
                 Err(error) if error.is_corrupt() => {
                     let alert = Alert::AtomicBatchStalled { reason: error.to_string() };
                     this.corruption.get_or_init(|| error);
@@ -49,6 +48,13 @@ impl RedoLog {
             }
         }
         Ok(this)
+    }
+
+    /// Finishes the batches that were interrupted. If that fails, as on a full disk, housekeeping tries again.
+    pub(crate) fn finish_interrupted(self: &Arc<Self>) {
+        if self.corruption.get().is_none() {
+            let _ = self.finish_or_retry(None);
+        }
     }
 
     /// Finishes the committed batches, unless another thread has finished the batch `own` meanwhile. After a failure,

@@ -42,7 +42,7 @@ use crate::broker::group::active::{ActiveGroup, LocalMember};
 use crate::broker::group::exclusive::{ExclusiveGroup, GroupReservation};
 use crate::broker::group::member::JoinSpec;
 use crate::broker::group::membership::Membership;
-use crate::broker::group::offsets::{OFFSETS_TOPIC, Offsets};
+use crate::broker::group::offsets::Offsets;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::{GroupTransport, RemoteMember};
 use crate::broker::group::remote::member_messages::JoinKind;
@@ -56,7 +56,7 @@ use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, PIPELINE_GROUP_PREFIX, TopicIdPartition, check_group_name};
+use crate::common::types::{OFFSETS_TOPIC, Offset, PIPELINE_GROUP_PREFIX, TopicIdPartition, check_group_name};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timer;
 

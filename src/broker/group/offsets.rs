@@ -31,15 +31,13 @@ use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
+use crate::common::types::{LeaderEpoch, OFFSETS_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
 
 use crate::platform::sync::yield_now;
 use crate::platform::time::Clock;
 
 pub(crate) use crate::broker::group::offset_record::Committed;
 
-/// Name of the internal topic that stores committed offsets.
-pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// Kafka's `offset.metadata.max.bytes`. Despite its name, it limits a commit's metadata in UTF-16 code units.
 pub(crate) const METADATA_BYTES_MAX: usize = 4096;
 /// The rank of a pending offset that a later commit or a deletion has superseded.

@@ -71,6 +71,9 @@ pub(crate) trait NodeHooks: Replication {
     /// Returns whether this node's disk was full at the last check. Its replicas then fall behind until space is freed.
     fn is_disk_full(&self) -> bool;
 
+    /// Returns whether a member runs the previous release, or this node has yet to ask.
+    fn has_outdated_member(&self) -> bool;
+
     /// Returns whether this node can reach a quorum. Without one, its proposals cannot be committed.
     fn has_majority(&self) -> bool;
 
@@ -259,6 +262,12 @@ impl Role {
     /// Returns whether this is a node with a [full disk](NodeHooks::is_disk_full).
     pub(crate) fn is_full_node(&self) -> bool {
         self.node().is_some_and(NodeHooks::is_disk_full)
+    }
+
+    /// Returns whether this is a node with an [outdated member](NodeHooks::has_outdated_member).
+    #[cfg(feature = "queues")]
+    pub(crate) fn has_outdated_member(&self) -> bool {
+        self.node().is_some_and(NodeHooks::has_outdated_member)
     }
 
     /// Returns whether this is a node that [is stalled](NodeHooks::is_stalled).

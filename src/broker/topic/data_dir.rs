@@ -70,13 +70,16 @@ pub(crate) fn is_broker_name(name: &str) -> bool {
     [LOCK, META, TOPICS, BACKUP_UNFINISHED].contains(&name) || proves_meta_existed(name)
 }
 
+/// The start of the names of the files with a channel's latest acks (F-86).
+pub(crate) const ACKS_PREFIX: &str = "acks-";
+
 /// Returns whether `name` is that of an entry of a data directory that a broker or `headwater serve` creates, and that has
 /// content.
 pub(crate) fn is_own_name(name: &str) -> bool {
     // A file that is being replaced has a temporary name.
     let name = name.strip_suffix(".new").unwrap_or(name);
     [LOCK, META, PRODUCERS, ACTIVITY, TOPICS, CLUSTER, "quarantine"].contains(&name)
-        || ["wal-", "pipeline-"].iter().any(|prefix| name.starts_with(prefix))
+        || ["wal-", "pipeline-", ACKS_PREFIX].iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Lists a directory, or returns `None` if it does not exist.

@@ -7,7 +7,9 @@ use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
 use crate::common::config::OnCorruption;
 use crate::common::error::{Error, Result};
-use crate::common::types::{JOB_STORE_TOPIC, PartitionId, TopicId, TopicName, TopicPartition};
+use crate::common::types::{
+    JOB_STORE_TOPIC, MEMBERS_TOPIC, OFFSETS_TOPIC, PartitionId, QUEUE_TOPIC, TopicId, TopicName, TopicPartition,
+};
 use crate::log::LogSpec;
 use crate::log::config::Settings;
 use crate::log::isolation::TRANSACTION_TOPIC;
@@ -231,6 +233,8 @@ impl Partitions {
             min_free: match self.name.as_str() {
                 // Copies must leave room for the acks.
                 name if name.starts_with(JOB_STORE_TOPIC) && role.is_standalone() => context.min_free / 4 * 3,
+                // Another program may have taken most of the reserve.
+                OFFSETS_TOPIC | MEMBERS_TOPIC | QUEUE_TOPIC if role.is_standalone() => 0,
                 _ if self.name.is_internal() => context.min_free / 2,
                 _ => context.min_free,
             },

@@ -547,6 +547,13 @@ impl Producer {
         self.collecting.acks
     }
 
+    /// Fails if `record` is too large for the partition `id`.
+    #[cfg(feature = "queues")]
+    pub(crate) fn check_size(&self, id: PartitionId, record: &Record<'_>) -> Result<()> {
+        let partition = self.topic.partition(id)?;
+        check_record_size(partition, batch_bytes_max(partition), encoded_len(record))
+    }
+
     /// Returns the topic that this producer writes to.
     pub fn topic(&self) -> &Topic {
         &self.topic

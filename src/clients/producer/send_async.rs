@@ -124,6 +124,16 @@ impl Producer {
         self.flush_async().await
     }
 
+    /// Does [`produce`](Self::produce) on an executor's thread, for a producer with [`Acks::Appended`] on a standalone broker. Returns
+    /// `None` if that may block.
+    #[cfg(feature = "queues")]
+    pub(crate) fn produce_without_waiting(&mut self, partition: PartitionId, record: Record<'_>) -> Option<Result<()>> {
+        let is_prepared = self.unprepared(&[Route { partition, at: 0 }]).is_empty();
+        let threads = self.collecting.threads;
+        (is_prepared && !self.meter.limiter().is_on())
+            .then(|| threads.on_executor(|| self.try_send(&record.partition(partition)).map(drop)))
+    }
+
     async fn try_send_async(&mut self, records: &[Record<'_>], sent: &mut [Option<RecordMetadata>]) -> Result<()> {
         finish(&mut self.in_flight).await;
         let routes = self.route(records)?;

@@ -19,7 +19,6 @@ use std::sync::Arc;
 use crate::batch::BatchView;
 use crate::broker::Broker;
 use crate::broker::atomic::redo_log::REDO_TOPIC;
-use crate::broker::group::store::MEMBERS_TOPIC;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::broker::topic::leader_epoch::EPOCH_MARKER;
@@ -36,7 +35,9 @@ use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::common::types::{
+    LeaderEpoch, MEMBERS_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition,
+};
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::log::writer::EncodedBatch;
 use crate::queue::layout as queue_layout;

@@ -17,7 +17,8 @@ const START_AT_LATEST: MemberOp = MemberOp::Begin((TopicId(0), 0), 0);
 
 /// Returns `request` in a form that every member reads.
 pub(crate) fn encode_request<'r>(request: &'r Request, levels: &FeatureLevels) -> Cow<'r, Request> {
-    if levels.are_current() {
+    // A queue's requests keep their form while a member is down, or its channels would lose their order during an outage.
+    if levels.are_current() || matches!(request, Request::Queue(_)) && !levels.has_outdated_member() {
         return Cow::Borrowed(request);
     }
     let mut request = request.clone();

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::header::BatchHeader;
-use crate::broker::group::offsets::OFFSETS_TOPIC;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::ControlCommand;
 use crate::cluster::raft::placement::{Endpoint, Placement, Roster};
@@ -17,7 +16,9 @@ use crate::cluster::raft::{Entry, NodeId, ShardId, shared_bytes};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedSet;
-use crate::common::types::{InvalidName, Offset, QUEUE_TOPIC, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::common::types::{
+    InvalidName, OFFSETS_TOPIC, Offset, QUEUE_TOPIC, TopicId, TopicIdPartition, TopicName, TopicPartition,
+};
 
 /// The payload of one Raft entry: a list of operations, such as appends, that are applied in order and succeed or fail
 /// independently.

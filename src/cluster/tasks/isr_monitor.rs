@@ -76,7 +76,7 @@ impl IsrMonitor<'_> {
         levels.extend(responses.iter().map(|(id, response)| (*id, response.level)));
         levels.retain(|id, _| members.contains_key(id));
         let have_all_reported = levels.len() == members.len();
-        node.proposals().levels.set_lowest(levels.values().copied().min().filter(|_| have_all_reported));
+        node.proposals().levels.set_lowest(levels.values().copied().min(), have_all_reported);
         for (shard, mark) in node.shard_ids().zip(marks) {
             set_in_sync(node, shard, mark.check_in_sync(&applied_in(&responses, shard), node.leader_of(shard)));
         }

@@ -305,8 +305,10 @@ fn acquire(
             Err(error) => results.push(((topic, partition), Err(Refusal::in_partition(&error)))),
         }
     }
-    let unsynced: Vec<_> =
-        queue_partitions.iter().filter_map(|(_, queue_partition)| queue_partition.to_be_synced()).collect();
+    let unsynced: Vec<_> = queue_partitions
+        .iter()
+        .filter_map(|(_, queue_partition)| queue_partition.to_be_synced(Visibility::Durable))
+        .collect();
     if unsynced.len() > 1 {
         // One fsync can serve all partitions. `acquire` reports a partition that has failed.
         sync_all(&unsynced);
@@ -318,7 +320,7 @@ fn acquire(
     }
     queue.maintain(&queue_partitions, false);
     let mut acquired: Vec<Result<Vec<Taken>>> = queue_partitions.iter().map(|_| Ok(Vec::new())).collect();
-    by_priority(&Vec::from_iter(&queue_partitions), |at, floor| {
+    by_priority(&queue_partitions, |at, floor| {
         if budget.is_spent() {
             return false;
         }

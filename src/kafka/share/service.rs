@@ -130,6 +130,10 @@ impl ShareService {
             beating.inspect(|id| drop(self.workers.lock().remove(id)));
             return WorkerReply::Unavailable("the node's tasks are not running".into());
         }
+        if let Some(WorkerOperation::Open { channel: Some(_), .. }) = opening {
+            // A receiver that is started again must not overtake the values of its dead predecessor.
+            session.blocking(|| self.end_disconnected_workers()).await;
+        }
         let request = wrap(request);
         let (mut response, mut is_forwarded) = (self.host.serve(broker, session, &request).await, false);
         if matches!(response, QueueResponse::NotOpen)

@@ -12,6 +12,7 @@ use crate::kafka::share::task::TaskContext;
 use crate::kafka::share::worker_session::{Client, Ending, WorkerSession};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
+use crate::ring::pause_between_polls;
 use crate::wire::native::previous;
 use crate::wire::native::queue::{CallError, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
 
@@ -39,7 +40,7 @@ impl WorkerHost {
 
     /// Returns whether `queue` has a session of the application on another node.
     pub(super) fn serves_node(&self, queue: &str) -> bool {
-        self.sessions.lock().values().any(|session| session.is_of_node && session.shared.name() == queue)
+        self.sessions.lock().values().any(|session| session.client.is_node && session.shared.name() == queue)
     }
 
     /// Runs a request that `principal` may make. An `Open` opens the queue on this node.
@@ -52,8 +53,8 @@ impl WorkerHost {
     ) -> WorkerReply {
         let id = match &request.operation {
             WorkerOperation::PreviousOpen { .. } => return WorkerReply::Failed(previous::too_old("the client").into()),
-            WorkerOperation::Open { client, is_node } => {
-                let client = &Client { number: *client, is_node: *is_node };
+            WorkerOperation::Open { client, is_node, channel } => {
+                let client = &Client { number: *client, is_node: *is_node, channel: *channel };
                 let broker = broker.for_caller(task.identity(broker, principal));
                 return task.block_on_work(|| self.open(&broker, principal, *client, request)).await;
             }
@@ -132,7 +133,10 @@ impl WorkerHost {
         // This makes the queue reserve the jobs that were running when the broker stopped (RESUME-1).
         let context = broker.registry().context();
         context.first_remote_worker.get_or_init(|| context.clock.uptime());
-        let shared = request.settings.builder(broker, &request.queue).find_or_open()?;
+        let mut builder = request.settings.builder(broker, &request.queue);
+        builder.is_channel = client.channel.is_some();
+        let shared = builder.find_or_open()?;
+        self.end_predecessors(principal, client);
         let session =
             Arc::new(WorkerSession::new(shared, principal, broker.caller().clone(), client, request.settings.clone()));
         let fs = &broker.registry().context().fs;
@@ -140,6 +144,21 @@ impl WorkerHost {
         let replaced = self.sessions.lock().insert(id, session);
         drop(replaced);
         Ok(id)
+    }
+
+    /// Ends the sessions that the channel of `client` has given up, and blocks until their values are ready again.
+    fn end_predecessors(&self, principal: &str, client: Client) {
+        let is_earlier = |session: &WorkerSession| {
+            client.channel.is_some() && session.client == client && session.principal == principal
+        };
+        let earlier = Vec::from_iter(self.sessions.lock().extract_if(.., |_, session| is_earlier(session)));
+        let deadline = Deadline::after(END_WAIT);
+        for (_, session) in earlier {
+            session.end(Ending::ByClient);
+            while Arc::strong_count(&session) > 1 && deadline.left().is_some() {
+                pause_between_polls(END_POLL);
+            }
+        }
     }
 
     /// Ends a session, and returns whether it was on this node.

@@ -1,15 +1,19 @@
 //! One [worker session](crate::wire::native::queue), on the node that has its queue open.
 //!
-//! The session holds an ordinary [`Delivery`] for each job of its client, so a remote call does what a local one does.
+//! The session holds an ordinary [`Delivery`] for each job of its client, and a [`Lease`] for each run of a channel, so a
+//! remote call does what a local one does.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
+use crate::batch::BatchBuilder;
 use crate::broker::auth::caller::Caller;
 use crate::broker::topic::knowledge::{FRESHNESS_CHECK, Freshness};
 use crate::common::error::{Error, Result};
 use crate::common::queue_metrics::QueueMetrics;
+use crate::common::record::Record;
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::kafka::share::task::TaskContext;
@@ -19,15 +23,17 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::ack_all::append_acks;
 use crate::queue::control::Redrive;
-use crate::queue::delivery::Delivery;
+use crate::queue::delivery::{Delivery, WHILE_HELD};
+use crate::queue::lease::Lease;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::ownership::IfLeaderless;
+use crate::queue::partition::records::Records;
 use crate::queue::partition::state::takeover_grace;
-use crate::queue::partition::take::Budget;
 use crate::queue::resume::Resumption;
 use crate::queue::settlement::Settlement;
-use crate::queue::shared::{Shared, Taker};
-use crate::queue::store::job_store::encode_copy;
+use crate::queue::shared::{Shared, Taker, Want};
+use crate::queue::store::job_store::{encode_copy, take_at};
+use crate::queue::store::ranges::Ranges;
 use crate::queue::suspects::Isolation;
 use crate::ring::stop::StopHandle;
 use crate::ring::{Waiting, arm_all};
@@ -40,6 +46,8 @@ use crate::wire::native::queue::{
 const REPLY_BYTES_MAX: usize = 4 << 20;
 /// The most deliveries that a session holds, including those that have timed out.
 const HELD_MAX: usize = 2_000_000;
+/// The most values that one take leases. Their offsets and lengths then take a small part of the reply.
+const LEASED_MAX: usize = 1 << 16;
 /// The most bytes of a worker's name that are kept.
 const NAME_BYTES_MAX: usize = 256;
 
@@ -48,7 +56,7 @@ pub(super) struct WorkerSession {
     pub(super) principal: String,
     pub(super) settings: WorkerSettings,
     caller: Caller,
-    pub(super) is_of_node: bool,
+    pub(super) client: Client,
     taker: Taker,
     /// The turn of suspects in the client's process.
     isolation: Arc<Isolation>,
@@ -60,6 +68,8 @@ pub(super) struct WorkerSession {
 struct State {
     /// The deliveries by number.
     held: SortedMap<u64, Delivery>,
+    /// The leases by number, each with the offsets that the client has yet to settle.
+    leases: SortedMap<u64, (Lease, Ranges)>,
     /// Keeps a node that stops waiting, while there are any.
     busy: Option<Arc<()>>,
     next_number: u64,
@@ -98,7 +108,13 @@ impl State {
         if job.is_cancelled() {
             self.cancelled.1 = u64::MAX;
         }
-        self.held.insert(number, job);
+        if job.is_lease() {
+            let (lease, _) = job.into_lease();
+            let unsettled = Ranges::from_iter([lease.offsets()]);
+            self.leases.insert(number, (lease, unsettled));
+        } else {
+            self.held.insert(number, job);
+        }
     }
 }
 
@@ -136,7 +152,9 @@ impl Drop for WorkerSession {
             let context = &self.shared.queue.context;
             let is_at_fault = context.check_open().is_err() || context.role().is_cut_off();
             let ending = if is_at_fault { Ending::ByBroker } else { state.ending };
-            for job in std::mem::take(&mut state.held).into_values() {
+            let leased =
+                state.leases.values().flat_map(|(lease, unsettled)| unsettled.iter().map(|part| lease.part(part)));
+            for job in std::mem::take(&mut state.held).into_values().chain(leased) {
                 match (ending, takeover_grace(context)) {
                     (Ending::Interrupted, _) => job.interrupt(),
                     // The client can come back for the job through another node (RESUME-1).
@@ -158,6 +176,7 @@ impl WorkerSession {
     ) -> Self {
         let state = State {
             held: SortedMap::new(),
+            leases: SortedMap::new(),
             busy: None,
             next_number: 0,
             job_bytes: 1,
@@ -173,7 +192,7 @@ impl WorkerSession {
             principal: principal.into(),
             settings,
             caller,
-            is_of_node: client.is_node,
+            client,
             taker: Taker::default(),
             isolation,
             state: Mutex::new(state),
@@ -228,11 +247,13 @@ impl WorkerSession {
         let counters = &self.shared.queue.counters;
         let count = counters.cancelled.value() + counters.revocations.value();
         let mut state = self.state.lock();
-        let State { held, cancelled: (numbers, seen), .. } = &mut *state;
+        let State { held, leases, cancelled: (numbers, seen), .. } = &mut *state;
         if std::mem::replace(seen, count) != count {
             *numbers = held.iter().filter(|(_, job)| job.is_cancelled()).map(|(number, _)| *number).collect();
+            numbers
+                .extend(leases.iter().filter(|(_, (lease, _))| lease.signal().is_stopped()).map(|(number, _)| *number));
         }
-        numbers.retain(|number| held.contains_key(number));
+        numbers.retain(|number| held.contains_key(number) || leases.contains_key(number));
         numbers.iter().copied().take(CALLS_MAX).collect()
     }
 
@@ -291,15 +312,19 @@ impl WorkerSession {
         {
             acks.into_iter().for_each(|index| answers[index] = failure(error.clone()));
         }
-        if answers.iter().any(|answer| matches!(answer, WorkerAnswer::Jobs(jobs) if !jobs.is_empty())) {
-            self.confirm_deliveries(task).await;
+        if let Some(answer) = answers.iter().find(|answer| !answer.delivered().is_empty()) {
+            self.confirm_deliveries(task, matches!(answer, WorkerAnswer::Leases(_))).await;
         }
         if self.shared.queue.is_lost() {
             // The jobs may have been finished elsewhere, and the errors are those of this node, not of the queue.
             let is_kept = |answer: &WorkerAnswer| {
                 !matches!(
                     answer,
-                    WorkerAnswer::Jobs(_) | WorkerAnswer::Failed(_) | WorkerAnswer::Expired | WorkerAnswer::Resumed(_)
+                    WorkerAnswer::Jobs(_)
+                        | WorkerAnswer::Leases(_)
+                        | WorkerAnswer::Failed(_)
+                        | WorkerAnswer::Expired
+                        | WorkerAnswer::Resumed(_)
                 )
             };
             if !answers.iter().all(is_kept) {
@@ -323,7 +348,7 @@ impl WorkerSession {
         }
         let applied = self.apply(calls);
         let mut state = self.state.lock();
-        state.busy = (!state.held.is_empty()).then(|| Arc::clone(&self.shared.queue.busy_sessions));
+        state.busy = (state.held.len() + state.leases.len() > 0).then(|| Arc::clone(&self.shared.queue.busy_sessions));
         let lane = &mut state.lanes[lane];
         if lane.sequence == sequence {
             lane.applied = Some(applied.clone());
@@ -334,14 +359,17 @@ impl WorkerSession {
     /// Waits in a cluster until a quorum has confirmed that this node has the queue open, or the queue is lost.
     ///
     /// A node that is cut off does not know that another has taken over its queue, and may take jobs that were acked
-    /// there. Its delivery counts are then never committed (CHANGELOG-4). If they wait for the acks, the leader is asked
-    /// instead, which costs no fsync.
-    async fn confirm_deliveries(&self, task: &impl TaskContext) {
+    /// there. Its delivery counts are then never committed (CHANGELOG-4). If they wait for the acks, or `are_leases` and have none,
+    /// the leader is asked instead, which costs no fsync.
+    async fn confirm_deliveries(&self, task: &impl TaskContext, are_leases: bool) {
         let queue = &self.shared.queue;
         let changelog = queue.table.changelog();
         let is_confirmed = queue.context.role().is_standalone()
-            || changelog.has_deferred() && task.block_on_work(|| changelog.is_confirmed_by_leader()).await;
-        if !is_confirmed {
+            || (are_leases || changelog.has_deferred())
+                && task.block_on_work(|| changelog.is_confirmed_by_leader()).await;
+        if !is_confirmed && are_leases {
+            task.block_on_work(|| changelog.confirm().unwrap_or_else(|error| changelog.give_up(error))).await;
+        } else if !is_confirmed {
             changelog.flush_deferred();
             // After an error, the queue is lost.
             let _ = changelog.until_synced(changelog.end()).await;
@@ -353,12 +381,35 @@ impl WorkerSession {
         let (mut postponed, mut postponed_end) = (Vec::new(), 0);
         for call in calls {
             let answer = match call {
-                WorkerCall::Take { .. } if bytes >= REPLY_BYTES_MAX => Ok(WorkerAnswer::Postponed),
+                _ if call.is_take() && bytes >= REPLY_BYTES_MAX => Ok(WorkerAnswer::Postponed),
                 // SeqCst: pairs with the store in `QueueRegistry::drain`.
-                WorkerCall::Take { .. } if self.shared.queue.is_draining.load(Ordering::SeqCst) => {
+                _ if call.is_take() && self.shared.queue.is_draining.load(Ordering::SeqCst) => {
                     Ok(WorkerAnswer::Postponed)
                 }
-                WorkerCall::Take { max, lock } => self.take(*max, *lock, &mut bytes),
+                WorkerCall::Take { max, lock } => self.take(Want::jobs(count(*max), *lock), &mut bytes),
+                WorkerCall::Lease { max, ahead } => {
+                    let has_leases = !self.shared.queue.context.role().has_outdated_member();
+                    self.take(
+                        Want { max: count(*max), lock: WHILE_HELD, ahead: has_leases.then(|| count(*ahead)) },
+                        &mut bytes,
+                    )
+                }
+                WorkerCall::SettleLeased(number, offsets, settlement) => {
+                    match (self.leased(*number, offsets, settlement), settlement) {
+                        (None, _) => Ok(WorkerAnswer::Expired),
+                        (Some(jobs), Settlement::Ack) => {
+                            acked.push(jobs);
+                            acks.push(answers.len());
+                            Ok(WorkerAnswer::Done)
+                        }
+                        (Some(jobs), settlement) => {
+                            let (result, unsettled) = jobs.settle(settlement.clone());
+                            // The lease still has these jobs.
+                            drop(unsettled.map(Delivery::into_lease));
+                            result.map(|()| WorkerAnswer::Done)
+                        }
+                    }
+                }
                 WorkerCall::Settle(number, settlement) => match (self.remove(*number), settlement) {
                     (None, _) => Ok(WorkerAnswer::Expired),
                     (Some(job), Settlement::Ack) => {
@@ -389,7 +440,7 @@ impl WorkerSession {
         let end = append_acks(&self.shared, &mut acked, |index, error| answers[acks[index]] = failure(error));
         drop(acked);
         acks.retain(|index| matches!(answers[*index], WorkerAnswer::Done));
-        if calls.iter().any(|call| matches!(call, WorkerCall::Settle(..))) {
+        if calls.iter().any(|call| matches!(call, WorkerCall::Settle(..) | WorkerCall::SettleLeased(..))) {
             self.isolation.note_delivery_end();
         }
         acks.extend(postponed);
@@ -404,11 +455,32 @@ impl WorkerSession {
         self.state.lock().held.remove(&number)
     }
 
+    /// Returns the delivery of the leased jobs at `offsets`, unless some are settled or `settlement` does not apply to a lease. Unless
+    /// that is a backoff, the session no longer has them.
+    fn leased(&self, number: u64, offsets: &Range<Offset>, settlement: &Settlement) -> Option<Delivery> {
+        let applies = match settlement {
+            Settlement::Ack | Settlement::Drop { .. } | Settlement::ReleaseInPlace | Settlement::BackOff(_) => true,
+            Settlement::RejectUndecodable { .. } => offsets.start.checked_add(1) == Some(offsets.end),
+            _ => false,
+        };
+        let mut state = self.state.lock();
+        let (lease, unsettled) = state.leases.get_mut(&number).filter(|_| applies && !offsets.is_empty())?;
+        unsettled.end_of(offsets.start).filter(|end| *end >= offsets.end)?;
+        let jobs = lease.part(offsets.clone());
+        if !matches!(settlement, Settlement::BackOff(_)) {
+            unsettled.remove_all(offsets.clone());
+        }
+        let ended = (unsettled.len() == 0).then(|| state.leases.remove(&number));
+        drop(state);
+        drop(ended);
+        Some(jobs)
+    }
+
     /// Takes the ready jobs that fit into the reply, and adds their size to `bytes`.
-    fn take(&self, max: u64, lock: Duration, bytes: &mut usize) -> Result<WorkerAnswer> {
+    fn take(&self, mut want: Want, bytes: &mut usize) -> Result<WorkerAnswer> {
         let (held, job_bytes) = {
             let state = self.state.lock();
-            (state.held.len(), state.job_bytes)
+            (state.held.len() + state.leases.len(), state.job_bytes)
         };
         if held >= HELD_MAX {
             let limit = format!("a remote handle can hold {HELD_MAX} jobs; finish or drop some");
@@ -416,13 +488,18 @@ impl WorkerSession {
         }
         self.taker.note_take(&self.shared);
         let fitting = ((REPLY_BYTES_MAX - *bytes) / job_bytes).clamp(1, HELD_MAX - held);
-        let budget =
-            Budget::of_worker(usize::try_from(max).unwrap_or(usize::MAX).min(fitting), REPLY_BYTES_MAX - *bytes);
+        want.max = want.max.min(if want.ahead.is_some() { LEASED_MAX } else { fitting });
+        want.ahead = want.ahead.map(|ahead| ahead.min(LEASED_MAX - want.max));
+        // A lease is sent whole, so it leaves room for the offsets and lengths of its values.
+        let room = if want.ahead.is_some() { (REPLY_BYTES_MAX - *bytes) / 4 * 3 } else { REPLY_BYTES_MAX - *bytes };
         let was_behind = self.is_catching_up();
-        let taken = self.shared.take_for(&self.isolation, budget, lock)?;
+        let taken = self.shared.take_for(&self.isolation, want, room.max(1))?;
         let (mut jobs, mut problem, was_empty) = (Vec::new(), None, taken.is_empty());
-        for job in taken.into_iter().map(|job| Delivery::new(&self.shared, job)) {
-            let copy = (*bytes < REPLY_BYTES_MAX).then(|| encode_copy(&job.record())).transpose();
+        for mut job in taken {
+            let run = job.taken.run.take();
+            let job = Delivery::new(&self.shared, job);
+            let encode = || run.as_ref().map_or_else(|| encode_copy(&job.record()), encode_run);
+            let copy = (*bytes < REPLY_BYTES_MAX).then(encode).transpose();
             let batch = match copy {
                 Ok(Some(batch)) if *bytes == 0 || *bytes + batch.len() <= REPLY_BYTES_MAX => batch,
                 Ok(batch) => {
@@ -445,13 +522,14 @@ impl WorkerSession {
             let number = state.add(job);
             jobs.push(DeliveredJob { number, topic, partition, delivery, batch: batch.into() });
         }
-        if !was_empty && lock < HEARTBEAT_INTERVAL {
+        if !was_empty && want.lock < HEARTBEAT_INTERVAL {
             // The heartbeats that wait do not know of this timeout.
             self.shared.queue.changed.notify_all();
         }
         match problem {
             Some(error) if jobs.is_empty() => Err(error),
             _ if jobs.is_empty() && (!was_empty || was_behind || self.is_catching_up()) => Ok(WorkerAnswer::Postponed),
+            _ if want.ahead.is_some() => Ok(WorkerAnswer::Leases(jobs)),
             _ => Ok(WorkerAnswer::Jobs(jobs)),
         }
     }
@@ -471,11 +549,28 @@ impl WorkerSession {
 }
 
 /// The process that has opened a session.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Client {
     /// A random number that its sessions share.
     pub(super) number: u64,
     pub(super) is_node: bool,
+    /// Set for a channel: a random number that the sessions of its receiver share.
+    pub(super) channel: Option<u64>,
+}
+
+fn count(number: u64) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}
+
+/// Encodes the records of a lease as one batch. A channel needs no headers.
+fn encode_run(records: &Records) -> Result<Vec<u8>> {
+    let mut builder = BatchBuilder::with_buffer(Vec::with_capacity(records.size() + 16 * records.len() + 128));
+    let (buffer, locations) = records.located();
+    for record in locations.iter().map(|location| location.view(buffer)) {
+        let copy = Record { key: record.key, value: record.value, ..Record::new("") };
+        builder.push(&copy, record.timestamp()).map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
+    }
+    Ok(take_at(builder, records.offset(0)))
 }
 
 fn failure(error: Error) -> WorkerAnswer {

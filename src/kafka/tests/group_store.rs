@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::group::membership_record::{ClassicGroup, Clients};
 use crate::broker::group::offsets::Commit;
-use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore};
+use crate::broker::group::store::MembershipStore;
 use crate::broker::state_store::changelog::Changelog;
-use crate::common::types::Timestamp;
+use crate::common::types::{MEMBERS_TOPIC, Timestamp};
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
 

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use crate::common::config::Visibility;
 use crate::common::config::group::GroupConfig;
 use crate::common::error::Result;
 use crate::common::types::Offset;
@@ -102,7 +103,7 @@ impl QueuePartition {
                 let mut has_enough_bytes = || !is_inside_batch && jobs.has_read(budget.bytes, &mut enough_at);
                 jobs.room() == 0 || jobs.state.has_ready(wanted) || has_enough_bytes()
             };
-            if has_enough || !self.read_more(wanted, Blocking::Allowed, Reach::OneBatch)? {
+            if has_enough || !self.read_more(wanted, Blocking::Allowed, Reach::OneBatch, Visibility::Durable)? {
                 return Ok(());
             }
         }
@@ -135,7 +136,7 @@ impl QueuePartition {
                 let is_resent = |offset| {
                     verdict == Verdict::Reject && jobs.parking.lacks_letter_topic && jobs.parking.is_failed(offset)
                 };
-                parked.find(|offset| jobs.state.job(*offset).is_none() && !is_resent(*offset))
+                parked.find(|offset| !jobs.state.contains(*offset) && !is_resent(*offset))
             });
             if let Some(offset) = waiting {
                 return Ok(Acknowledged::NotHeld(offset));
@@ -169,7 +170,7 @@ impl QueuePartition {
         let mut random = None;
         let backoff = if jobs.state.deliveries_max() < u32::MAX { Backoff::default() } else { Backoff::BRIEF };
         for (offset, verdict) in verdicts {
-            let deliveries = jobs.state.job(offset).map_or(0, |(_, deliveries)| deliveries);
+            let deliveries = jobs.state.deliveries(offset).unwrap_or(0);
             match verdict {
                 Verdict::Accept => {}
                 Verdict::Reject => jobs.state.mark_failed(offset, Reason::Rejected),
@@ -196,7 +197,7 @@ impl QueuePartition {
         }
         let jobs = self.jobs.lock();
         let held = jobs.state.acquired().filter(|(_, theirs)| *theirs == holder);
-        held.filter_map(|(offset, _)| jobs.state.job(offset)).any(|(record, _)| frees_id(record))
+        held.filter_map(|(offset, _)| jobs.state.job(offset)).any(|(record, _)| frees_id(&record))
     }
 
     /// Releases all jobs that `holder` has. Jobs may fail here, so call `OpenQueue::remove_failed` afterwards.

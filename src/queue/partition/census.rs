@@ -1,5 +1,7 @@
 //! Counts the jobs of one partition, and finds the oldest.
 
+use std::ops::Range;
+
 use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
@@ -44,24 +46,32 @@ impl QueuePartition {
     /// earlier jobs count too.
     pub(crate) fn backlog_bytes(&self, kept: Offset) -> Result<u64> {
         self.topic().check_open()?;
-        let first = self.jobs.lock().first_needed().min(kept);
+        let first = self.lock_and_tick().0.first_needed().min(kept);
         Ok(self.log().stored_bytes_from(first) + self.read_row(|row| row.chunks) * CHUNK_BYTES as u64)
     }
 
     /// Returns the offsets of the jobs that are held, each with the share group member that holds it.
-    pub(crate) fn running_jobs(&self) -> Vec<(Offset, Option<Holder>)> {
-        self.lock_and_tick().0.state.taken().collect()
+    pub(crate) fn running_jobs(&self) -> Vec<(Range<Offset>, Option<Holder>)> {
+        self.lock_and_tick().0.state.taken().map(|run| (run.offsets(), run.holder)).collect()
+    }
+
+    /// Returns the leased jobs with their numbers of deliveries, which are not always stored.
+    pub(crate) fn leased_deliveries(&self) -> Vec<(Range<Offset>, u32)> {
+        let jobs = self.jobs.lock();
+        let leased = jobs.state.runs_at(0..Offset::MAX).filter(|(_, run)| run.is_lease && run.deliveries > 0);
+        leased.map(|(offsets, run)| (offsets, run.deliveries)).collect()
     }
 
     /// Returns the offsets of the jobs that wait although their stored state does not say so: those that a worker has
     /// dropped, for example.
-    pub(crate) fn backing_off(&self) -> Vec<Offset> {
+    pub(crate) fn backing_off(&self) -> Vec<Range<Offset>> {
         let (jobs, _) = self.lock_and_tick();
         let now = self.clock.now();
-        let mut offsets = Vec::from_iter(jobs.state.delayed().map(|(offset, _)| offset));
+        let mut offsets = Vec::from_iter(jobs.state.delayed().map(|(run, _)| run.offsets()));
         self.read_row(|row| {
             let is_stored = |offset: &Offset| row.parked.get(*offset).is_some_and(|job| job.is_waiting(now));
-            offsets.extend(jobs.parking.schedule.retries().filter(|offset| !is_stored(offset)));
+            let unstored = jobs.parking.schedule.retries().filter(|offset| !is_stored(offset));
+            offsets.extend(unstored.map(|offset| offset..offset + 1));
         });
         offsets
     }
@@ -96,7 +106,7 @@ impl QueuePartition {
                 (next, Vec::from_iter(first.into_iter().chain(others)))
             };
             let (next, parked) = self.read_row(look);
-            (jobs.state.oldest().map(|record| record.timestamp()), next, parked)
+            (jobs.state.oldest(), next, parked)
         };
         let log = self.log();
         let mut times = Vec::from_iter(in_window);

@@ -38,6 +38,8 @@ impl QueuePartition {
         if eagerness == CommitPolicy::Now {
             // If this fails, the commit stays before those jobs, and maintenance reports it.
             let _ = self.sync_ids();
+            // If this fails, the acks stay pending, and maintenance tries again.
+            let _ = self.store_pending_acks();
         }
         let to_be_committed = || self.to_be_committed(&mut self.jobs.lock(), eagerness);
         if to_be_committed().is_none() {
@@ -71,19 +73,21 @@ impl QueuePartition {
     }
 
     /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], because job IDs may hold back its commit,
-    /// it has postponed one, or jobs are due to be copied.
+    /// it has postponed one, acks are pending, or jobs are due to be copied.
     pub(crate) fn next_maintenance(&self) -> Option<Duration> {
         let jobs = self.jobs.lock();
         let ids_sync = jobs.progress.next_ids_sync();
         let copy = jobs.next_copy();
         drop(jobs);
-        [ids_sync, copy, self.next_idle_commit()].into_iter().flatten().min()
+        [ids_sync, copy, self.pending_acks_due(), self.next_idle_commit()].into_iter().flatten().min()
     }
 
     /// Returns the offset to commit, if `eagerness` calls for a commit now.
     pub(in crate::queue) fn to_be_committed(&self, jobs: &mut Jobs, eagerness: CommitPolicy) -> Option<Offset> {
         self.forget_synced_ids(jobs);
-        jobs.due_commit(eagerness, || self.idle_commit_at(jobs).is_none_or(|at| at <= self.clock.uptime()))
+        jobs.due_commit(self.committable(jobs), eagerness, || {
+            self.idle_commit_at(jobs).is_none_or(|at| at <= self.clock.uptime())
+        })
     }
 
     /// Returns the uptime before which a pause in the work calls for no commit, if there is such a limit.
@@ -96,7 +100,15 @@ impl QueuePartition {
     /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if it has postponed a commit.
     pub(crate) fn next_idle_commit(&self) -> Option<Duration> {
         let jobs = self.source().is_replicated().then(|| self.jobs.lock())?;
-        self.idle_commit_at(&jobs).filter(|_| jobs.due_commit(CommitPolicy::AfterEnoughProgress, || true).is_some())
+        let due = || jobs.due_commit(self.committable(&jobs), CommitPolicy::AfterEnoughProgress, || true);
+        self.idle_commit_at(&jobs).filter(|_| due().is_some())
+    }
+
+    /// Returns the first offset that is still needed, or that a power cut could give to a new record.
+    fn committable(&self, jobs: &Jobs) -> Offset {
+        let log = self.log();
+        let may_be_lost = !log.is_replica() && log.remote().is_none() && !seeded_bug!("queue_commits_unsynced_acks");
+        jobs.first_needed().min(if may_be_lost { log.durable_end() } else { Offset::MAX })
     }
 
     /// Notes the job IDs and acks that some other fsync has made durable.
@@ -107,7 +119,7 @@ impl QueuePartition {
     /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.
     pub(crate) fn first_commit(&self) -> Option<Commit> {
         let jobs = self.jobs.lock();
-        let offset = jobs.progress.committed().is_none().then(|| jobs.first_needed())?;
+        let offset = jobs.progress.committed().is_none().then(|| self.committable(&jobs))?;
         Some(Commit { topic: self.topic().id(), partition: self.name().partition, offset })
     }
 }
@@ -119,10 +131,14 @@ impl Jobs {
         self.progress.first_held().into_iter().chain(uncopied).fold(self.state.first_unfinished(), Offset::min)
     }
 
-    /// Returns the first offset that is still needed if the queue should now commit it for its consumer group, or
-    /// `None` if the policy `eagerness` calls for no commit yet.
-    fn due_commit(&self, eagerness: CommitPolicy, may_commit_idle: impl FnOnce() -> bool) -> Option<Offset> {
-        let prefix = self.first_needed();
+    /// Returns `prefix` if the queue should now commit it for its consumer group, or `None` if the policy `eagerness` calls for
+    /// no commit yet.
+    fn due_commit(
+        &self,
+        prefix: Offset,
+        eagerness: CommitPolicy,
+        may_commit_idle: impl FnOnce() -> bool,
+    ) -> Option<Offset> {
         // Always make the first commit: it creates the group, which retention may have to wait for.
         let Some(committed) = self.progress.committed() else { return Some(prefix) };
         let behind = prefix.saturating_sub(committed);

@@ -86,7 +86,7 @@ impl QueuePartition {
         let error = jobs.state.error(offset).map(Into::into).or_else(stored);
         Some(Death {
             topic: Arc::clone(jobs.rules.dead_letters()?),
-            letter: DeadLetter { from: self.name(), record: record.clone(), deliveries, reason, error },
+            letter: DeadLetter { from: self.name(), record, deliveries, reason, error },
             phase: jobs.state.phase_of(offset)?,
         })
     }
@@ -132,7 +132,7 @@ impl QueuePartition {
     /// Returns whether one of the window's jobs at `offsets` has an ID.
     pub(crate) fn may_free_id(&self, offsets: &[Offset]) -> bool {
         let jobs = self.jobs.lock();
-        offsets.iter().any(|offset| jobs.state.job(*offset).is_some_and(|(record, _)| self.claim_of(record).is_some()))
+        offsets.iter().any(|offset| jobs.state.job(*offset).is_some_and(|(record, _)| self.claim_of(&record).is_some()))
     }
 
     /// Does step 1 without an fsync for the jobs at `offsets` that have failed for good. After an error, writing their letters
@@ -190,6 +190,7 @@ impl QueuePartition {
         else {
             return Ok(());
         };
+        self.sync_records(offset + 1)?;
         let was_dead = self.read_row(|row| row.has_verdict(offset));
         self.table.update(self.row, |state| {
             let row = state.at(self.row);

@@ -13,9 +13,9 @@ use crate::common::types::{Offset, Timestamp, TopicName};
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::dead_letter::removing;
 use crate::queue::partition::letter_mark::LetterMark;
-use crate::queue::partition::reader::{Reach, Read, Reader, wait_for_arrival};
+use crate::queue::partition::reader::{Reach, Read, Reader, wait_for_arrival, wants_sync};
+use crate::queue::partition::records::Records;
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
-use crate::queue::partition::state_machine::Arrival;
 use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::{Claim, JobIds};
@@ -27,6 +27,8 @@ use crate::queue::store::stored_state::StoredState;
 /// Maximum number of records in one read. Their updates fit into one record of the changelog, which a crash keeps or
 /// loses as a whole. That also holds if all are refused.
 const READ_MAX: usize = 256;
+/// The same for a channel, whose records cause no updates.
+const CHANNEL_READ_MAX: usize = 1024;
 /// The number of offsets that a call which must not block reads at most.
 pub(in crate::queue) const READ_WITHOUT_BLOCKING: u64 = 4096;
 /// The number of bytes after which a scan pauses to let jobs be delivered. The next take continues it.
@@ -45,7 +47,13 @@ pub(super) const LOAD_RETRY: Duration = Duration::from_secs(1);
 impl QueuePartition {
     /// Reads more records from the log, unless another worker has made `wanted` jobs ready in the meantime. Returns
     /// whether the caller should check for ready jobs again.
-    pub(in crate::queue) fn read_more(&self, wanted: usize, blocking: Blocking, reach: Reach) -> Result<bool> {
+    pub(in crate::queue) fn read_more(
+        &self,
+        wanted: usize,
+        blocking: Blocking,
+        reach: Reach,
+        visibility: Visibility,
+    ) -> Result<bool> {
         let mut reader = self.reader.lock();
         let room = {
             let jobs = self.jobs.lock();
@@ -53,9 +61,9 @@ impl QueuePartition {
             if jobs.state.has_ready(wanted) || jobs.room() == 0 {
                 return Ok(true);
             }
-            jobs.room()
+            jobs.room().min(if jobs.rules.is_channel() { CHANNEL_READ_MAX } else { READ_MAX })
         };
-        if reader.wants_sync() {
+        if wants_sync(self.log(), reader.position(), visibility) {
             if blocking == Blocking::Forbidden {
                 return Ok(false);
             }
@@ -63,7 +71,7 @@ impl QueuePartition {
             log.sync_to(log.end())?;
         }
         let before = reader.position();
-        let read = reader.read_with(room.min(READ_MAX), reach);
+        let read = reader.read_run(room, reach, visibility);
         for (offsets, reason) in reader.take_skipped() {
             let mut jobs = self.jobs.lock();
             // A parked job reports the loss of its record itself, and has none if it was copied.
@@ -73,13 +81,14 @@ impl QueuePartition {
             drop(jobs);
             self.report_skip(offsets, count, reason);
         }
-        let Read { records, position } = read?;
+        let (records, position) = (read?, reader.position());
+        let with_headers = Vec::from_iter(records.iter().flat_map(Records::with_headers));
         let mut jobs = self.jobs.lock();
         // Options are stored for good, so those of a transaction must wait for its outcome, also for a share group that
         // reads uncommitted records.
         if !reader.is_read_committed()
-            && records.first().is_some_and(JobRecord::is_transactional)
-            && records.iter().any(|record| has_options(record).unwrap_or(true))
+            && records.as_ref().is_some_and(Records::are_transactional)
+            && with_headers.iter().any(|record| has_options(record).unwrap_or(true))
         {
             reader.set_read_committed(self.topic().context(), true);
             reader.seek(jobs.state.next());
@@ -87,16 +96,41 @@ impl QueuePartition {
         }
         // At the limit, the jobs that are ready make room.
         let may_refuse = jobs.parking.schedule.ready_len() == 0 && jobs.parking.failed().len() < REFUSED_MAX;
-        let applied = self.apply_options(&mut jobs, &records, position, may_refuse);
+        let applied = self.apply_options(&mut jobs, &with_headers, position, may_refuse);
         if !matches!(applied, Ok(true)) {
             reader.seek(jobs.state.next());
             return applied;
         }
-        self.admit(&mut jobs, records);
+        if let Some(records) = &records {
+            self.admit(&mut jobs, records, &with_headers);
+        }
         jobs.state.advance_to(position);
         drop((jobs, reader));
-        self.report_size();
+        if !with_headers.is_empty() {
+            self.report_size();
+        }
         Ok(position > before)
+    }
+
+    /// Reads the next records before `end` into the window, and waits for another node if necessary. Returns `false` if there are
+    /// none, or the window is full.
+    ///
+    /// # Errors
+    /// Any error from reading the log.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
+    pub(super) fn read_before(&self, end: Offset, reach: Reach) -> Result<bool> {
+        let jobs = self.jobs.lock();
+        let next = jobs.state.next();
+        if next >= end || jobs.room() == 0 {
+            return Ok(false);
+        }
+        drop(jobs);
+        // Takes need the reader too, so this holds its lock only to check it.
+        let mut first_position = None;
+        let has_arrived = || self.reader.lock().poll_arrival(end, &mut first_position);
+        Ok(self.read_more(usize::MAX, Blocking::Allowed, reach, Visibility::Durable)?
+            || wait_for_arrival(self.source(), has_arrived)?
+            || self.jobs.lock().state.next() > next)
     }
 
     /// Raises an alert if the queue's state for the topic is close to its limit.
@@ -114,26 +148,18 @@ impl QueuePartition {
     }
 
     /// Adds the records that are not parked to the window, and fails those with invalid options.
-    fn admit(&self, jobs: &mut Jobs, mut records: Vec<JobRecord>) {
-        self.read_row(|row| {
-            if row.parked.len() > 0 {
-                records.retain(|record| row.parked.get(record.offset()).is_none());
-            }
+    fn admit(&self, jobs: &mut Jobs, records: &Records, with_headers: &[JobRecord]) {
+        let last = records.offset(records.len() - 1);
+        let parked = self.read_row(|row| {
+            let parked = row.parked.iter_from(records.offset(0)).map(|job| job.offset);
+            Vec::from_iter(parked.take_while(|offset| *offset <= last))
         });
-        let mut invalid_jobs = Vec::new();
-        let describe = |record: &JobRecord| {
-            let has_options = has_options(record).unwrap_or_else(|invalid| {
-                invalid_jobs.push((record.offset(), invalid));
-                true
-            });
-            Arrival { offset: record.offset(), sent: record.timestamp(), has_options }
-        };
         let now = self.clock.uptime();
         let timers = jobs.state.timer_count();
-        jobs.state.admit(records, describe, now, self.clock.now(), |ready| jobs.read_bytes += ready.size() as u64);
-        for (offset, invalid) in invalid_jobs {
-            if jobs.state.is_in_order(offset) {
-                jobs.fail_invalid(offset, &invalid);
+        jobs.read_bytes += jobs.state.admit(records, &parked, now, self.clock.now()) as u64;
+        for record in with_headers {
+            if jobs.state.is_in_order(record.offset()) {
+                jobs.fail_if_invalid(record);
             }
         }
         // Some jobs were waiting for a retry when the queue was last open.
@@ -141,18 +167,23 @@ impl QueuePartition {
         self.park_stragglers(jobs, now);
     }
 
-    /// Returns the number of durable records whose options have not been applied.
+    /// Returns the number of durable records whose options have not been applied. A channel has none.
     pub(crate) fn unscanned(&self) -> u64 {
-        self.log().durable_end().saturating_sub(self.jobs.lock().scanned)
+        let jobs = self.jobs.lock();
+        if jobs.rules.is_channel() { 0 } else { self.log().durable_end().saturating_sub(jobs.scanned) }
     }
 
     /// Applies the options of the durable records beyond the window. It pauses after an error, which the window's
     /// reader reports when it gets there.
     pub(crate) fn scan(&self, blocking: Blocking) {
-        let end = self.log().durable_end();
-        if self.jobs.lock().scanned >= end {
-            return;
+        if self.unscanned() > 0 {
+            self.move_scanner(blocking);
         }
+    }
+
+    /// Does a [`scan`](Self::scan) even for a channel, which then knows the records that are hidden by a transaction.
+    fn move_scanner(&self, blocking: Blocking) {
+        let end = self.log().durable_end();
         let (scanner, most) = match blocking {
             Blocking::Allowed => (Some(self.scanner.lock()), u64::MAX),
             Blocking::Forbidden => (self.scanner.try_lock(), READ_WITHOUT_BLOCKING),
@@ -216,10 +247,12 @@ impl QueuePartition {
         let log = self.log();
         let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
         log.sync_to(end)?;
+        // After a failure, only the outcomes of those values are unknown.
+        let _ = self.store_pending_acks();
         self.scanner.lock().1 = Duration::ZERO;
         loop {
             let before = self.jobs.lock().scanned;
-            self.scan(Blocking::Allowed);
+            self.move_scanner(Blocking::Allowed);
             let is_stuck = before < end && self.jobs.lock().scanned == before;
             if before >= end || (is_stuck && !self.wait_for_scanner(end)?) {
                 return Ok(end);
@@ -277,8 +310,13 @@ impl QueuePartition {
         })
     }
 
-    /// Ends the dead jobs that a redrive has sent again as some of `records`, unless the redrive has done so itself.
-    fn end_dead_jobs<'r>(&self, jobs: &mut Jobs, records: impl Iterator<Item = &'r JobRecord>) -> Result<()> {
+    /// Ends the dead jobs that a redrive has sent again as some of the `records` before `end`, unless it has done so itself.
+    fn end_dead_jobs<'r>(
+        &self,
+        jobs: &mut Jobs,
+        records: impl Iterator<Item = &'r JobRecord>,
+        end: Offset,
+    ) -> Result<()> {
         let mut letters = Vec::new();
         for LetterMark { place, position_hash } in records.filter_map(|record| LetterMark::of(&record.view())) {
             let key = Key { queue: self.queue.clone(), topic: place.topic, partition: place.partition };
@@ -288,6 +326,7 @@ impl QueuePartition {
             }
         }
         if !letters.is_empty() {
+            self.sync_records(end)?;
             let end = self.table.update_rows(|state| removing(state, &letters))?;
             // As for an ID, the committed offset must not pass these records until that is durable.
             jobs.progress.hold_for_ids(jobs.scanned, end, self.clock.uptime());
@@ -314,15 +353,26 @@ impl QueuePartition {
         }
         let new = records[records.partition_point(|record| record.offset() < jobs.scanned)..].iter();
         let new = new.filter(|record| record.may_have_headers());
-        self.end_dead_jobs(jobs, new.clone())?;
+        self.end_dead_jobs(jobs, new.clone(), position)?;
         let options = new.filter_map(|record| Some((record, JobHeaders::parse(&record.view()).ok()?)));
+        // A channel only skips the records that are meant for another queue.
+        let is_channel = jobs.rules.is_channel();
+        let options = options.map(|(record, options)| match options.queue {
+            _ if !is_channel => (record, options),
+            queue => {
+                let queue = queue.filter(|queue| *queue != self.queue.as_bytes());
+                (record, JobHeaders { queue, ..JobHeaders::default() })
+            }
+        });
         let options = options
             .filter(|(record, options)| *options != JobHeaders::default() && !jobs.state.is_done(record.offset()));
         let options = Vec::from_iter(options);
-        let is_checkpoint = position / SCAN_CHECKPOINT > jobs.scanned / SCAN_CHECKPOINT
+        let is_checkpoint = !is_channel
+            && position / SCAN_CHECKPOINT > jobs.scanned / SCAN_CHECKPOINT
             && position > jobs.state.next() + SCAN_CHECKPOINT;
         let wall = self.clock.now();
         if !options.is_empty() || is_checkpoint {
+            self.sync_records(position)?;
             let as_duplicate = self.ending(JobOutcome::Duplicate);
             let can_refuse = may_refuse && jobs.rules.dead_letters().is_some();
             let (end, updates) = self.table.update(self.row, |state| {
@@ -442,6 +492,6 @@ fn has_options(record: &JobRecord) -> Result<bool, String> {
 }
 
 /// Returns the offset of the first record that a read has returned, or the maximum if it has none.
-fn first_offset(read: &Result<Read>) -> Offset {
-    read.as_ref().ok().and_then(|read| read.records.first()).map_or(Offset::MAX, JobRecord::offset)
+fn first_offset(read: &Result<Option<Records>>) -> Offset {
+    if let Ok(Some(records)) = read { records.offset(0) } else { Offset::MAX }
 }

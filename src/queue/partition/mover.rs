@@ -145,9 +145,7 @@ impl QueuePartition {
             let record = match loaded {
                 Loaded::Record(record) => Ok(record),
                 Loaded::Pending => break,
-                Loaded::Gone(reason) => {
-                    self.jobs.lock().state.job(offset).map(|(record, _)| record.clone()).ok_or(reason)
-                }
+                Loaded::Gone(reason) => self.jobs.lock().state.job(offset).map(|(record, _)| record).ok_or(reason),
             };
             match record {
                 Ok(record) => round.push(self.row, offset, encode_copy(&record.view())?),

@@ -56,8 +56,9 @@ pub(in crate::queue) struct Parking {
 
 impl Parking {
     /// Creates the state for the jobs that were parked when the queue was last open.
-    pub(in crate::queue) fn restore(row: &Row, clock: &Clock, keeps_order: bool) -> Self {
+    pub(in crate::queue) fn restore(row: &Row, clock: &Clock, keeps_order: bool, is_channel: bool) -> Self {
         let mut parking = Self { keeps_order, schedule: Schedule::begin_restore(), ..Self::default() };
+        parking.schedule.is_by_offset = is_channel;
         let (now, wall) = (clock.uptime(), clock.now());
         for job in row.parked.iter() {
             if job.copy().is_none() {
@@ -65,6 +66,8 @@ impl Parking {
             }
             match row.failures.get(job.offset).and_then(|failure| failure.verdict) {
                 Some(_) => parking.add_failed(job.offset, false),
+                // A new receiver starts with the oldest value at once.
+                None if is_channel && !job.wait.follows_wall_clock() => parking.add(&job, false, Duration::ZERO, now),
                 None => parking.add(&job, false, job.left(wall), now),
             }
         }

@@ -9,8 +9,8 @@ use crate::common::types::Offset;
 use crate::queue::job_info::JobState;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::loader::Loader;
-use crate::queue::partition::reader::{Reach, Read, Reader, wait_for_arrival};
-use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
+use crate::queue::partition::reader::{Reach, Read, Reader};
+use crate::queue::partition::state::{Jobs, QueuePartition};
 use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
@@ -37,18 +37,22 @@ impl QueuePartition {
             // Workers may have taken some of the jobs meanwhile, and read others into the window.
             let current = jobs.in_state(state, end);
             offsets.retain(|offset| current.binary_search(offset).is_ok());
+            // A receiver that waits for a purged value can go on.
+            let backing_off = jobs.state.delayed().filter(|_| state == JobState::Waiting);
+            let signals = Vec::from_iter(backing_off.filter_map(|(run, _)| run.lease_signal()));
             for offsets in offsets.chunks(JOBS_PER_APPEND) {
                 let freed = offsets.iter().filter_map(|offset| ids.get(offset).cloned());
                 let freed = Vec::from_iter(freed.map(|update| (self.row, update)));
                 synced = self.finish_with(&mut jobs, offsets, Some(JobOutcome::Cancelled), &freed)?;
                 count += offsets.len() as u64;
             }
-            if current.len() > offsets.len() {
-                continue;
-            }
             let next = jobs.state.next();
             let is_full = jobs.room() == 0;
             drop(jobs);
+            signals.iter().for_each(|signal| signal.stop());
+            if current.len() > offsets.len() {
+                continue;
+            }
             // At the limit of the queue's state, more jobs can be read once others are gone.
             if scanned < end && self.catch_up().map(|_| self.jobs.lock().scanned)? > scanned {
                 continue;
@@ -60,11 +64,8 @@ impl QueuePartition {
                 let (unread, unread_synced) = self.purge_unread(next..end)?;
                 return Ok((count + unread, synced.max(unread_synced)));
             }
-            // Takes need the reader too, so this holds its lock only to check it.
-            let mut first_position = None;
-            let has_arrived = || self.reader.lock().poll_arrival(end, &mut first_position);
-            if !self.read_more(usize::MAX, Blocking::Allowed, Reach::OneBatch)?
-                && !wait_for_arrival(self.source(), has_arrived)?
+            if !self.read_before(end, Reach::OneBatch)?
+                && self.jobs.lock().room() > 0
                 && self.jobs.lock().state.next() == next
             {
                 return Ok((count, synced));
@@ -140,7 +141,9 @@ impl Jobs {
         let schedule = &self.parking.schedule;
         let mut offsets = match state {
             JobState::Ready => Vec::from_iter(window.ready().map(|job| job.rank.offset).chain(schedule.ready())),
-            JobState::Waiting => Vec::from_iter(window.delayed().map(|(offset, _)| offset).chain(schedule.waiting())),
+            JobState::Waiting => {
+                Vec::from_iter(window.delayed().flat_map(|(run, _)| run.offsets()).chain(schedule.waiting()))
+            }
             JobState::Dead => self.dead(),
             JobState::Running | JobState::Finished | JobState::Cancelled => Vec::new(),
         };

@@ -1,4 +1,4 @@
-//! Reads a partition's durable records in order, as jobs that borrow from the log's segments.
+//! Reads a partition's records in order, as jobs that borrow from the log's segments.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,11 +8,13 @@ use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::reader::REMOTE_TIMEOUT;
 use crate::clients::reader::{Limits, PartitionReader};
+use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::isolation::log_markers::LogMarkers;
-use crate::log::{Cursor, Log};
+use crate::log::{Cursor, Fetched, Log};
 use crate::platform::time::Deadline;
+use crate::queue::partition::records::Records;
 use crate::queue::store::job_record::{JobRecord, is_transactional};
 
 /// A read position in a partition's log.
@@ -149,6 +151,28 @@ impl Reader {
 
     /// Passes up to `max` durable records like [`read`](Self::read), and returns those within `reach`.
     pub(crate) fn read_with(&mut self, max: usize, reach: Reach) -> Result<Read> {
+        let located = self.locate(max, reach, Visibility::Durable)?;
+        let has_wanted = reach != Reach::Headers || self.found.iter().any(RecordLocation::may_have_headers);
+        let records = match located.filter(|_| has_wanted).map(|batch| self.take_found(batch)) {
+            Some(records) if reach == Reach::Headers => records.with_headers().collect(),
+            Some(records) => records.iter().collect(),
+            None => Vec::new(),
+        };
+        Ok(Read { records, position: self.position() })
+    }
+
+    /// Reads like [`read_with`](Self::read_with), but all records that `visibility` allows, and without a handle for each.
+    pub(crate) fn read_run(&mut self, max: usize, reach: Reach, visibility: Visibility) -> Result<Option<Records>> {
+        let located = self.locate(max, reach, visibility)?;
+        Ok(located.filter(|_| !self.found.is_empty()).map(|batch| self.take_found(batch)))
+    }
+
+    fn take_found(&self, (fetched, in_first_batch): (Fetched, usize)) -> Records {
+        Records::new(fetched, self.found.clone(), in_first_batch)
+    }
+
+    /// Puts the locations of up to `max` records into `found`. Returns their first batch, and the number of records from that.
+    fn locate(&mut self, max: usize, reach: Reach, visibility: Visibility) -> Result<Option<(Fetched, usize)>> {
         let log = self.partition.log();
         let is_new_batch = !self.is_inside_batch();
         let position = self.position();
@@ -158,7 +182,7 @@ impl Reader {
             self.reader.seek(start);
         }
         self.found.clear();
-        let end = log.durable_end();
+        let end = log.visible_end(visibility);
         let fetched = self.reader.read_batch(end, Limits { records: max, bytes: usize::MAX }, &mut self.found);
         let in_first_batch = self.found.len();
         if let Ok(Some(first)) = &fetched
@@ -175,34 +199,21 @@ impl Reader {
         self.skipped
             .extend(corrupt.iter().map(|damage| (damage.from..damage.to, "the log is corrupt at these offsets")));
         let stored_bytes = self.reader.take_bytes_read();
-        let records = match fetched {
+        match fetched {
             // Retention deleted the records during the fetch.
-            Err(Error::OffsetOutOfRange { .. }) if self.position() < log.start() => return self.read_with(max, reach),
+            Err(Error::OffsetOutOfRange { .. }) if self.position() < log.start() => self.locate(max, reach, visibility),
             // Retention deleted them on another node. The next call starts at the new log start.
-            Err(Error::OffsetOutOfRange { first, .. }) if self.position() < first => Vec::new(),
-            Err(error) => return Err(error),
-            Ok(None) => Vec::new(),
+            Err(Error::OffsetOutOfRange { first, .. }) if self.position() < first => Ok(None),
+            Err(error) => Err(error),
+            Ok(None) => Ok(None),
             Ok(Some(fetched)) => {
                 self.partition.count_read(if self.is_counted { stored_bytes } else { 0 });
                 if is_new_batch {
                     self.bytes_read = self.bytes_read.wrapping_add(fetched.len());
                 }
-                let fetched = Arc::new(fetched);
-                let is_wanted = |location: &&RecordLocation| reach != Reach::Headers || location.may_have_headers();
-                let (first, following) = self.found.split_at(in_first_batch);
-                let mut records = Vec::with_capacity(if reach == Reach::Headers { 0 } else { self.found.len() });
-                records.extend(first.iter().filter(is_wanted).map(|it| JobRecord::new(&fetched, *it)));
-                records.extend(following.iter().filter(is_wanted).map(|it| JobRecord::following(&fetched, *it)));
-                records
+                Ok(Some((fetched, in_first_batch)))
             }
-        };
-        Ok(Read { records, position: self.position() })
-    }
-
-    /// Returns whether the log must be fsynced before this reader can continue: it has read all durable records, and
-    /// more have been appended.
-    pub(crate) fn wants_sync(&self) -> bool {
-        wants_sync(self.partition.log(), self.position())
+        }
     }
 }
 
@@ -218,8 +229,9 @@ pub(super) fn wait_for_arrival<R>(partition: &Partition, ready: impl FnMut() -> 
     ready.ok_or(Error::Timeout { what: "reading jobs from another node", after, way_out })
 }
 
-/// Returns whether the record at offset `position` is appended but not yet fsynced. Returns `false` if the log has
-/// failed, because an fsync is then impossible.
-pub(crate) fn wants_sync(log: &Log, position: Offset) -> bool {
-    position >= log.durable_end() && position < log.end() && log.failure().is_none()
+/// Returns whether the record at offset `position` is appended, but needs an fsync before `visibility` allows it. Returns `false`
+/// if the log has failed, because an fsync is then impossible.
+pub(crate) fn wants_sync(log: &Log, position: Offset, visibility: Visibility) -> bool {
+    // An append between the two loads must not look like a hidden record.
+    position < log.end() && position >= log.visible_end(visibility) && log.failure().is_none()
 }

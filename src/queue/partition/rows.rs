@@ -63,13 +63,10 @@ impl QueuePartition {
                 let handled = loaded.and_then(|loaded| {
                     match loaded {
                         Loaded::Record(record) => {
-                            let invalid = JobHeaders::parse(&record.view()).err();
                             loaded_bytes += record.size();
-                            jobs.state.load(&job, rank, record);
+                            jobs.state.load(&job, rank, record.clone());
                             // A redrive has brought back a job that would run too early without its options.
-                            if let Some(invalid) = invalid {
-                                jobs.fail_invalid(job.offset, &invalid);
-                            }
+                            jobs.fail_if_invalid(&record);
                         }
                         Loaded::Pending => {
                             is_pending = true;
@@ -197,7 +194,7 @@ impl QueuePartition {
     pub(in crate::queue) fn give_up(&self, offsets: &[Offset], reason: Option<&'static str>) -> Result<()> {
         let mut jobs = self.jobs.lock();
         let (gone, lost) = self.read_row(|row| {
-            let gone = offsets.iter().filter(|offset| jobs.state.job(**offset).is_none());
+            let gone = offsets.iter().filter(|offset| !jobs.state.contains(**offset));
             let gone =
                 Vec::from_iter(gone.filter_map(|offset| row.parked.get(*offset).filter(|job| job.copy().is_none())));
             let lost = gone.iter().filter(|job| !job.has_lost_its_ack(jobs.progress.committed())).count();
@@ -213,10 +210,14 @@ impl QueuePartition {
 }
 
 impl Jobs {
-    /// Fails the window's job at `offset`, which has an invalid option.
-    pub(super) fn fail_invalid(&mut self, offset: Offset, invalid: &str) {
-        self.state.mark_failed(offset, Reason::InvalidHeader);
-        self.state.set_error(offset, Some(invalid));
+    /// Fails the window's job of `record` if it has an invalid option, unless it is the value of a channel.
+    pub(super) fn fail_if_invalid(&mut self, record: &JobRecord) {
+        if let Err(invalid) = JobHeaders::parse(&record.view())
+            && !self.rules.is_channel()
+        {
+            self.state.mark_failed(record.offset(), Reason::InvalidHeader);
+            self.state.set_error(record.offset(), Some(&invalid));
+        }
     }
 
     /// Removes the jobs from the schedule that are among the next `wanted` to be delivered. Each comes with what the window's jobs

@@ -1,7 +1,7 @@
 //! The entries of a partition's window, and their index by phase.
 //!
-//! An entry is a *run*: consecutive jobs in the same state. Plain jobs are read, taken and acked as whole runs. Anything else that
-//! happens to a job first splits it off, so a longer run is always ready for its first delivery, or in it.
+//! An entry is a *run*: consecutive jobs in the same state. Plain jobs are read as whole runs, and a channel leases, returns and
+//! acks them so. Anything else that happens to a job first splits it off, so a longer run is ready, leased, or in a lease's backoff.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -52,15 +52,15 @@ pub(super) enum Phase {
 /// Consecutive jobs that have been read from the log, and are not yet acked or dead-lettered. A run is known by its last offset,
 /// which stays the same while jobs are taken from its front.
 #[derive(Debug)]
-pub(super) struct Run<R> {
+pub(super) struct Run {
     /// Never empty.
-    pub(super) records: Records<R>,
+    pub(super) records: Records,
     /// The rank of the last job. The others differ only in their offsets.
     pub(super) rank: Rank,
     pub(super) deliveries: u32,
     pub(super) phase: Phase,
-    /// Whether the jobs have no options, and have not been delivered.
-    pub(super) is_plain: bool,
+    /// Whether the latest delivery was a channel's [lease](super::lease).
+    pub(super) is_lease: bool,
     /// The share group member that got the latest delivery, or `None` for an in-process worker.
     pub(super) holder: Option<Holder>,
     /// The process of the worker that got the latest delivery.
@@ -76,15 +76,15 @@ pub(super) struct Run<R> {
     pub(super) error: Option<Box<str>>,
 }
 
-impl<R> Run<R> {
+impl Run {
     /// Creates a run that ends with the job at `rank`.
-    pub(super) fn new(records: Records<R>, rank: Rank, deliveries: u32, phase: Phase, is_interrupted: bool) -> Self {
+    pub(super) fn new(records: Records, rank: Rank, deliveries: u32, phase: Phase, is_interrupted: bool) -> Self {
         Self {
             records,
             rank,
             deliveries,
             phase,
-            is_plain: false,
+            is_lease: false,
             holder: None,
             process: Process::BROKER,
             since: Duration::ZERO,
@@ -102,6 +102,11 @@ impl<R> Run<R> {
     pub(super) fn offsets(&self) -> Range<Offset> {
         let end = self.last() + 1;
         end - self.records.len() as u64..end
+    }
+
+    /// Returns the signal of the channel that has leased the run.
+    pub(super) fn lease_signal(&self) -> Option<StopHandle> {
+        self.cancellation.clone().filter(|_| self.is_lease)
     }
 
     /// Removes and returns the jobs before `offset`, which must be inside the run.
@@ -132,14 +137,15 @@ pub(super) struct PhaseIndex {
 }
 
 impl PhaseIndex {
-    pub(super) fn enter<R>(&mut self, run: &Run<R>, deliveries_max: u32) {
+    /// A channel has no suspects, because later values would overtake them. Its shrinking batches find a value that crashes the process.
+    pub(super) fn enter(&mut self, run: &Run, deliveries_max: u32, is_channel: bool) {
         match run.phase {
             Phase::Ready => {
                 self.ready.insert(run.rank);
                 self.ready_jobs += run.records.len();
                 // One crash alone makes no suspects, unless it leaves only one delivery.
                 let tolerated = deliveries_max.saturating_sub(1).min(2);
-                if run.is_interrupted && run.deliveries >= tolerated && deliveries_max < u32::MAX {
+                if run.is_interrupted && run.deliveries >= tolerated && deliveries_max < u32::MAX && !is_channel {
                     self.suspects.insert(run.last());
                 }
             }
@@ -153,7 +159,7 @@ impl PhaseIndex {
         }
     }
 
-    pub(super) fn leave<R>(&mut self, run: &Run<R>) {
+    pub(super) fn leave(&mut self, run: &Run) {
         match run.phase {
             Phase::Ready => {
                 self.ready.remove(&run.rank);
@@ -171,7 +177,7 @@ impl PhaseIndex {
     }
 
     /// Splits `run`, which stays in the index. The part before `offset` is returned, and is not in the index.
-    pub(super) fn split_before<R>(&mut self, run: &mut Run<R>, offset: Offset) -> Run<R> {
+    pub(super) fn split_before(&mut self, run: &mut Run, offset: Offset) -> Run {
         let front = run.split_before(offset);
         if run.phase == Phase::Ready {
             self.ready_jobs -= front.records.len();

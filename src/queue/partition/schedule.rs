@@ -141,6 +141,8 @@ pub(crate) struct Schedule {
     loading: VecDeque<Offset>,
     /// The jobs that are not in their sets yet, while a stored schedule is restored.
     restored: Option<Restored>,
+    /// Whether a job that becomes ready ranks by its offset and not by its due time, as the values of a channel do.
+    pub(super) is_by_offset: bool,
 }
 
 #[derive(Debug, Default)]
@@ -174,19 +176,24 @@ impl Schedule {
 
     /// Adds a job, which must not be in the schedule.
     pub(crate) fn add(&mut self, rank: Rank, due: Due) {
+        let ready_rank = self.when_ready(rank);
         let restored = self.restored.as_mut();
         match due {
-            Due::Now => add_to(&mut self.ready, restored.map(|it| &mut it.ready), rank),
+            Due::Now => add_to(&mut self.ready, restored.map(|it| &mut it.ready), ready_rank),
             Due::Uptime(due) => {
                 let due_ms = saturate(due.as_nanos().div_ceil(1_000_000));
                 let timer = Timer { time: due_ms, offset: rank.offset };
                 add_to(&mut self.by_uptime, restored.map(|it| &mut it.by_uptime), timer);
-                self.retries.insert(Retry { rank, due_ms });
+                self.retries.insert(Retry { rank: ready_rank, due_ms });
             }
             Due::WallClock => {
                 add_to(&mut self.by_wall_clock, restored.map(|it| &mut it.by_wall_clock), Timer::by_wall_clock(rank))
             }
         }
+    }
+
+    fn when_ready(&self, rank: Rank) -> Rank {
+        if self.is_by_offset { rank.foremost() } else { rank }
     }
 
     /// Removes the job that was added with `rank` or its [foremost](Rank::foremost) form, if it is in the schedule.
@@ -226,7 +233,7 @@ impl Schedule {
         let wall = self.by_wall_clock.first().map(|_| wall());
         while let Some(timer) = self.by_wall_clock.first().filter(|timer| Some(timer.rank().due()) <= wall) {
             self.by_wall_clock.remove(timer);
-            self.ready.insert(timer.rank());
+            self.ready.insert(self.when_ready(timer.rank()));
         }
     }
 

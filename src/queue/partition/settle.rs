@@ -3,10 +3,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::queue::partition::commit::CommitPolicy;
-use crate::queue::partition::run::Phase;
+use crate::queue::partition::run::{Phase, Run};
 use crate::queue::partition::state::{DeliveryId, Jobs, LONG_RUN, LONG_RUN_BYTES, QueuePartition, takeover_grace};
 use crate::queue::partition::state_machine::RetryOutcome;
 use crate::queue::store::endings::{Ending, JobOutcome};
@@ -33,7 +34,7 @@ pub(crate) struct Acked {
 /// The size that a finished job takes on disk, besides its key, value and headers.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
-/// The most running jobs that are parked while the partition's lock is held. A channel can hold a million.
+/// The most running jobs that are parked while the partition's lock is held.
 const LONG_RUNS_AT_ONCE: usize = 8192;
 
 /// How a job leaves the window to be parked.
@@ -62,35 +63,41 @@ impl<'a> Wait<'a> {
 
 impl QueuePartition {
     /// Marks the jobs delivered as `answers` as finished, and appends the acks to the queue's internal state topic
-    /// without an fsync.
+    /// without an fsync. With `acks` of `Appended`, those of records that are not durable become [pending](super::pending_acks).
     ///
     /// # Errors
-    /// Any error from the append. No job is acked then.
-    pub(crate) fn ack(&self, answers: &[DeliveryId]) -> Result<Acked> {
+    /// Any error from an append. Some leases may have been acked then.
+    pub(crate) fn ack(&self, answers: &[DeliveryId], acks: Acks) -> Result<Acked> {
         let (mut jobs, now) = self.lock_and_tick();
         self.check_not_abandoned(&jobs)?;
         let was_full = jobs.room() == 0;
-        let mut offsets = Vec::with_capacity(answers.iter().map(|answer| answer.count).sum());
+        let mut leased = Vec::new();
+        let mut offsets = Vec::new();
         let mut expired = Vec::new();
         for answer in answers {
-            if jobs.holds_all(*answer, now) {
-                offsets.extend(answer.offsets());
+            if answer.is_lease && jobs.holds_in_order(*answer) {
+                leased.push(answer.offsets());
                 continue;
             }
             for job in answer.jobs() {
-                if self.accepts_ack(&mut jobs, &job, now) { offsets.push(job.offset) } else { expired.push(job) }
+                if jobs.holds(job, now) || self.accepts_ack(&mut jobs, &job, now) {
+                    offsets.push(job.offset);
+                } else if !job.is_lease || !self.has_succeeded(&job.offsets()) {
+                    expired.push(job);
+                }
             }
         }
+        let (leases_end, in_leases) = self.finish_leased(&mut jobs, &leased, acks)?;
         // Two deliveries of one job can both be late.
         offsets.sort_unstable();
         offsets.dedup();
-        let mut end = self.finish(&mut jobs, &offsets, Some(JobOutcome::Succeeded))?;
+        let mut end = self.finish(&mut jobs, &offsets, Some(JobOutcome::Succeeded))?.max(leases_end);
         if expired.extract_if(.., |answer| jobs.overruled.remove_for_worker(answer.offset)).count() > 0 {
             end = self.table.changelog().end();
         }
         Ok(Acked {
             end,
-            finished: offsets.len(),
+            finished: offsets.len() + in_leases,
             expired,
             has_made_room: was_full && jobs.deliverable() > 0,
             wants_commit: self.to_be_committed(&mut jobs, CommitPolicy::AfterEnoughProgress).is_some(),
@@ -145,17 +152,6 @@ impl QueuePartition {
         Ok(Some(jobs.state.schedule_retry(offset, now.saturating_add(delay), reason)))
     }
 
-    /// Parks a dropped run with one update and one `delay`, which keeps its order. Returns `false` if its jobs need
-    /// [`schedule_retry`](Self::schedule_retry) instead.
-    pub(crate) fn park_dropped_run(&self, run: DeliveryId, delay: Duration, error: Option<&str>) -> bool {
-        let (mut jobs, now) = self.lock_and_tick();
-        let failure = error.map(|_| (None, error));
-        let wait = |offset| Wait { is_stored: false, failure, ..Wait::new(offset, Some(delay)) };
-        jobs.holds_all(run, now)
-            && !jobs.state.is_used_up(run.offset)
-            && self.park(&mut jobs, &Vec::from_iter(run.offsets().map(wait)), now).is_ok()
-    }
-
     /// Takes a delivery back without counting it, and schedules the next one after `delay`. Without a delay, the job keeps its
     /// place among the due jobs. Returns `false` if the
     /// delivery has timed out.
@@ -185,10 +181,13 @@ impl QueuePartition {
     /// Takes back all running deliveries without counting them, because the broker is closing or the queue moves. Returns their
     /// signals. The jobs of other processes wait for those to come back (RESUME-1).
     pub(crate) fn release_taken(&self) -> Vec<StopHandle> {
+        self.close_pending_acks();
         let (mut jobs, now) = self.lock_and_tick();
         let signals = jobs.abandon();
         self.park_reserved(&mut jobs, now);
-        let taken = jobs.state.taken().map(|(offset, _)| offset).filter(|offset| !jobs.state.is_reserved(*offset));
+        let leased = Vec::from_iter(jobs.state.taken().filter(|run| run.is_lease).map(Run::offsets));
+        self.give_back_leased(&mut jobs, leased, now);
+        let taken = jobs.state.taken().map(Run::last).filter(|offset| !jobs.state.is_reserved(*offset));
         let (remote, own): (Vec<_>, Vec<_>) = taken.partition(|offset| jobs.state.is_with_remote_worker(*offset));
         for (offsets, delay) in [(own, None), (remote, takeover_grace(self.topic().context()))] {
             // If this cannot be stored, the deliveries count, as after a crash.
@@ -202,7 +201,7 @@ impl QueuePartition {
     /// Stores the end of the reservation of interrupted jobs, because the queue closes. The next open would otherwise start it
     /// again, and programs that run only briefly would never get these jobs.
     pub(in crate::queue) fn park_reserved(&self, jobs: &mut Jobs, now: Duration) {
-        let reserved = jobs.state.taken().map(|(offset, _)| offset).filter(|offset| jobs.state.is_reserved(*offset));
+        let reserved = jobs.state.taken().map(Run::last).filter(|offset| jobs.state.is_reserved(*offset));
         let waits = Vec::from_iter(reserved.map(|offset| Wait::new(offset, Some(jobs.state.reservation_left(now)))));
         if !waits.is_empty() {
             // If this cannot be stored, the queue is lost.
@@ -210,7 +209,13 @@ impl QueuePartition {
         }
     }
 
-    fn give_back(&self, jobs: &mut Jobs, offsets: &[Offset], delay: Option<Duration>, now: Duration) -> Result<()> {
+    pub(super) fn give_back(
+        &self,
+        jobs: &mut Jobs,
+        offsets: &[Offset],
+        delay: Option<Duration>,
+        now: Duration,
+    ) -> Result<()> {
         let waits = offsets.iter().map(|&offset| Wait { is_counted: false, ..Wait::new(offset, delay) });
         self.park(jobs, &Vec::from_iter(waits), now)
     }
@@ -222,8 +227,8 @@ impl QueuePartition {
             let may_be_aborted = |offset| {
                 !jobs.rules.is_read_committed() && jobs.state.job(offset).is_some_and(|(job, _)| job.is_transactional())
             };
-            let delayed = jobs.state.delayed().filter(|(offset, _)| !may_be_aborted(*offset));
-            let waits = delayed.map(|(offset, due)| Wait::new(offset, Some(due.saturating_sub(now))));
+            let delayed = jobs.state.delayed().filter(|(run, _)| !run.is_lease && !may_be_aborted(run.last()));
+            let waits = delayed.map(|(run, due)| Wait::new(run.last(), Some(due.saturating_sub(now))));
             let waits = Vec::from_iter(waits);
             jobs.parking.has_stragglers = self.park(jobs, &waits, now).is_err();
         }
@@ -231,6 +236,7 @@ impl QueuePartition {
 
     /// Moves jobs out of the window, after storing their entries.
     pub(super) fn park(&self, jobs: &mut Jobs, waits: &[Wait<'_>], now: Duration) -> Result<()> {
+        self.sync_records(waits.iter().map(|wait| wait.offset + 1).max().unwrap_or(0))?;
         let wall = self.clock.now();
         let mut rows = Vec::new();
         self.table.update(self.row, |state| {
@@ -318,13 +324,14 @@ impl Jobs {
     /// Notes that the running deliveries have ended with the broker, the topic, or this node's hold on the queue. Returns their signals.
     pub(in crate::queue) fn abandon(&mut self) -> Vec<StopHandle> {
         self.is_abandoned = true;
-        self.state.taken().filter_map(|(offset, _)| self.state.cancellation(offset)).collect()
+        let backing_off = self.state.delayed().filter_map(|(run, _)| run.lease_signal());
+        self.state.taken().filter_map(|run| run.cancellation.clone()).chain(backing_off).collect()
     }
 
     /// Returns the entry that parks the window's job at `offset` in its present place. `stored` is its entry so far.
     pub(super) fn entry_of(&self, offset: Offset, stored: Option<ParkedJob>) -> ParkedJob {
-        let ((_, deliveries), rank) =
-            self.state.job(offset).zip(self.state.rank(offset)).expect("the job is in the window");
+        let (deliveries, rank) =
+            self.state.deliveries(offset).zip(self.state.rank(offset)).expect("the job is in the window");
         let mut job = stored.unwrap_or(ParkedJob::new(offset, 0, RetryDelay::new(rank.due(), Duration::ZERO)));
         job.wait = RetryDelay::new(job.wait.not_before, Duration::ZERO);
         job.deliveries = deliveries;
@@ -355,6 +362,15 @@ impl Jobs {
         }
     }
 
+    /// Removes the finished jobs at `offsets` from memory, as far as they were read in the order of the log. Returns their number.
+    pub(super) fn forget_in_order(&mut self, offsets: Range<Offset>) -> usize {
+        let runs = self.state.runs_at(offsets).map(|(offsets, _)| offsets);
+        let runs = Vec::from_iter(runs.filter(|offsets| self.state.is_in_order(offsets.start)));
+        let count = runs.iter().map(|offsets| offsets.end - offsets.start).sum::<u64>();
+        runs.into_iter().for_each(|offsets| self.forget(offsets));
+        count as usize
+    }
+
     /// Removes a finished job that is not in the schedule, or jobs of one run, from memory.
     pub(in crate::queue) fn forget(&mut self, run: Range<Offset>) {
         let is_in_order = self.state.is_in_order(run.start);
@@ -362,7 +378,7 @@ impl Jobs {
             self.parking.release_record(run.start);
             self.state.mark_done(run.start);
         }
-        if is_in_order || self.state.job(run.start).is_some() {
+        if is_in_order || self.state.contains(run.start) {
             let records = self.state.finish_run(run);
             self.state.count_finished(records.size() + records.len() * RECORD_OVERHEAD_BYTES);
         }

@@ -99,8 +99,13 @@ impl QueuePartition {
         }
         let mut row = ParkedJob::new(offset, job.priority.unwrap_or(0), RetryDelay::until(due));
         row.deliveries = deliveries;
+        // A receiver that waits for this value has to look again.
+        let signal = jobs.state.runs_at(offset..offset + 1).find_map(|(_, run)| run.lease_signal());
         self.repark(&mut jobs, vec![row], updates, &[], now)?;
-        Ok(self.describe_job(&jobs, &record, now).map(|job| JobInfo { was_changed: true, ..job }))
+        let job = self.describe_job(&jobs, &record, now).map(|job| JobInfo { was_changed: true, ..job });
+        drop((jobs, loader));
+        signal.inspect(|signal| signal.stop());
+        Ok(job)
     }
 
     /// Finishes the job at `offset` as a success, without an fsync, unless it has ended or died. Returns whether it did.
@@ -168,6 +173,7 @@ impl QueuePartition {
             delivery,
             since: now,
             is_last,
+            is_lease: false,
             cancellation: Some(signal.clone()),
         }))
     }
@@ -179,19 +185,11 @@ impl QueuePartition {
             .filter(|record| checksum.is_none_or(|checksum| checksum == record.checksum())))
     }
 
-    /// Returns whether the job at `offset` is finished, and is not known to have died or to have been cancelled.
-    #[cfg_attr(not(feature = "client"), allow(dead_code))]
-    pub(crate) fn may_have_succeeded(&self, offset: Offset) -> bool {
-        self.read_row(|row| {
-            !row.is_unfinished(offset) && row.endings.outcome(offset).is_none_or(|it| it == JobOutcome::Succeeded)
-        })
-    }
-
     /// Reads the record of the job at `offset`, unless the job is known to be finished.
     fn read_job(&self, loader: &mut Loader, offset: Offset) -> Result<Option<JobRecord>> {
         let jobs = self.jobs.lock();
         if let Some((record, _)) = jobs.state.job(offset) {
-            return Ok(Some(record.clone()));
+            return Ok(Some(record));
         }
         let is_parked = self.read_row(|row| row.parked.get(offset).is_some());
         let is_unread = offset >= jobs.state.next() && !jobs.state.is_done(offset);
@@ -251,12 +249,12 @@ impl QueuePartition {
             }
             (None, None) if offset < jobs.state.next() || jobs.state.is_done(offset) => return None,
             (None, None) => {
-                let scheduled = || JobHeaders::parse(&record.view()).ok()?.due;
+                let scheduled = || JobHeaders::parse(&record.view()).ok()?.due.filter(|_| !jobs.rules.is_channel());
                 let retry = tried.and_then(|tried| tried.retry_delay).map(|delay| delay.not_before);
                 waiting(retry.or_else(scheduled).filter(|due| *due > wall))
             }
         };
-        let in_window = jobs.state.job(offset).map(|(_, deliveries)| deliveries);
+        let in_window = jobs.state.deliveries(offset);
         let deliveries = in_window.or(row.map(|row| row.deliveries)).or(tried.map(|tried| tried.deliveries));
         let name = self.name();
         Some(JobInfo {

@@ -1,8 +1,8 @@
 //! One partition of a queue: its log reader, its jobs and its row in the state store.
 //!
-//! Lock order, outermost first: `reader`, `scanner`, `loader` or `committing`, then `jobs`, then the state store. No
-//! fsync runs under the `jobs` lock: state changes go to the page cache, and callers that need durability sync
-//! afterwards without a lock.
+//! Lock order, outermost first: `reader`, `scanner`, `loader` or `committing`, then `jobs`, then `pending_acks`, then
+//! the state store. State changes go to the page cache, and callers that need durability sync afterwards without a lock. The
+//! only fsync under the `jobs` lock is the rare one of [`sync_records`](QueuePartition::sync_records).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,11 +24,12 @@ use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::overruled::Overruled;
 use crate::queue::partition::parking::Parking;
+use crate::queue::partition::pending_acks::PendingAcks;
 use crate::queue::partition::progress::Progress;
 use crate::queue::partition::reader::{DELETED, Reader};
 use crate::queue::partition::records::Records;
 use crate::queue::partition::state_machine::State;
-use crate::queue::partition::watched::{Guard, Idle, Watched};
+use crate::queue::partition::watched::{Guard, Idle, IdlePosition, Watched};
 use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
@@ -67,6 +68,9 @@ pub(crate) struct QueuePartition {
     /// The reader for the records of parked jobs.
     pub(in crate::queue) loader: Mutex<Loader>,
     pub(in crate::queue) jobs: Watched<Jobs>,
+    pub(super) pending_acks: PendingAcks,
+    /// The number of jobs that pending acks have finished.
+    pub(in crate::queue) acked_in_place: Counter,
     skipped: Counter,
     pub(in crate::queue) duplicates: Counter,
 }
@@ -80,6 +84,8 @@ pub(crate) enum Rules {
         max_in_flight: usize,
         /// The delivery limit, and the topic for the jobs that reach it.
         dead_letters: Option<(u32, Arc<DeadLetters>)>,
+        /// Whether the jobs are the values of a channel, which are delivered by offset, whatever their options.
+        is_channel: bool,
     },
     /// The settings of a share group whose topic no in-process worker has opened.
     #[cfg_attr(not(feature = "listener"), allow(dead_code))]
@@ -89,6 +95,10 @@ pub(crate) enum Rules {
 impl Rules {
     pub(super) fn is_read_committed(&self) -> bool {
         !matches!(self, Self::Share { is_read_committed: false, .. })
+    }
+
+    pub(in crate::queue) fn is_channel(&self) -> bool {
+        matches!(self, Self::Workers { is_channel: true, .. })
     }
 
     fn max_in_flight(&self) -> usize {
@@ -102,7 +112,7 @@ impl Rules {
 }
 
 pub(in crate::queue) struct Jobs {
-    pub(in crate::queue) state: State<JobRecord>,
+    pub(in crate::queue) state: State,
     pub(in crate::queue) rules: Rules,
     pub(in crate::queue) progress: Progress,
     pub(in crate::queue) parking: Parking,
@@ -154,14 +164,14 @@ pub(crate) struct QueuePartitionSpec {
     pub(in crate::queue) death_alerts: Arc<DeathAlerts>,
 }
 
-/// A job that was delivered to a worker, or a run of jobs that was delivered to a channel.
+/// A job that was delivered to a worker, or a run of jobs that a channel has [leased](super::lease).
 pub(crate) struct Taken {
-    /// The job's record. A run has only its first offset here.
+    /// The job's record. A lease has only its first offset here.
     pub(crate) record: JobRecord,
     /// The number of jobs.
     pub(crate) count: usize,
-    /// The records of a run, until its receiver has read them.
-    pub(crate) run: Option<Records<JobRecord>>,
+    /// The records of a lease, until its receiver has read them.
+    pub(crate) run: Option<Records>,
     /// The job's delivery count, including this delivery. The count also distinguishes this delivery from other
     /// deliveries of the same job.
     pub(crate) delivery: u32,
@@ -169,14 +179,15 @@ pub(crate) struct Taken {
     pub(crate) since: Duration,
     /// Whether the job becomes a dead letter if this delivery fails, by the limit at the time of the delivery.
     pub(crate) is_last: bool,
-    /// Used when the job is cancelled. Share consumers and runs have none.
+    pub(crate) is_lease: bool,
+    /// Used when the job is cancelled, or anything else happens to a job of a lease. Share consumers have none.
     pub(crate) cancellation: Option<StopHandle>,
 }
 
 impl Taken {
     pub(crate) fn id(&self) -> DeliveryId {
-        let Self { count, delivery, since, is_last, .. } = *self;
-        DeliveryId { offset: self.record.offset(), count, delivery, since, is_last }
+        let Self { count, delivery, since, is_last, is_lease, .. } = *self;
+        DeliveryId { offset: self.record.offset(), count, delivery, since, is_last, is_lease }
     }
 
     /// Returns the size of the records.
@@ -189,12 +200,13 @@ impl Taken {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct DeliveryId {
     pub(crate) offset: Offset,
-    /// The number of jobs. Only an ack and a drop take more than one.
+    /// The number of jobs. Only a lease has more than one.
     pub(crate) count: usize,
     pub(crate) delivery: u32,
     /// The broker's uptime at the delivery.
     pub(crate) since: Duration,
     pub(crate) is_last: bool,
+    pub(crate) is_lease: bool,
 }
 
 impl DeliveryId {
@@ -284,7 +296,7 @@ impl QueuePartition {
         reader.set_read_committed(topic.context(), rules.is_read_committed());
         let clock = topic.context().clock.clone();
         let (parking, scanned, is_paused) = table.read(|stored| {
-            let parking = Parking::restore(stored.at(row), &clock, rules.max_in_flight() == 1);
+            let parking = Parking::restore(stored.at(row), &clock, rules.max_in_flight() == 1, rules.is_channel());
             (parking, stored.at(row).scanned.max(state.next()), stored.is_paused(&queue))
         });
         let opened = Self {
@@ -312,6 +324,8 @@ impl QueuePartition {
                 state_limit: topic.context().queue_state_limit,
             }),
             committing: Mutex::new(()),
+            pending_acks: PendingAcks::default(),
+            acked_in_place: Counter::new(),
             skipped: Counter::new(),
             duplicates: Counter::new(),
             _rows: table.pin(&queue),
@@ -357,17 +371,29 @@ impl QueuePartition {
         }
         if rules.is_read_committed()
             && !jobs.rules.is_read_committed()
-            && (reader.is_inside_transactional_batch() || jobs.state.records().any(JobRecord::is_transactional))
+            && (reader.is_inside_transactional_batch() || jobs.state.has_transactional())
         {
             self.forget_jobs(&mut reader, &mut jobs);
         }
         reader.set_read_committed(self.topic.context(), rules.is_read_committed());
+        if jobs.rules.is_channel() && !rules.is_channel() {
+            // The window and the scanner have passed records without applying their options.
+            self.apply_pending_acks(&mut jobs);
+            if jobs.state.ready_len() == jobs.state.len() {
+                self.forget_jobs(&mut reader, &mut jobs);
+                reader.set_read_committed(self.topic.context(), rules.is_read_committed());
+            }
+            jobs.scanned = self.read_row(|row| row.scanned).max(jobs.state.next());
+        }
         jobs.rules = rules.clone();
         self.apply_rules(&mut jobs);
     }
 
     /// Applies the partition's settings to the jobs that are in memory.
     fn apply_rules(&self, jobs: &mut Jobs) {
+        let is_channel = jobs.rules.is_channel();
+        jobs.parking.schedule.is_by_offset = is_channel;
+        jobs.state.set_channel(is_channel);
         jobs.parking.lacks_letter_topic = jobs.rules.dead_letters().is_none();
         if jobs.parking.lacks_letter_topic {
             self.set_dead_aside(jobs);
@@ -376,7 +402,7 @@ impl QueuePartition {
             Rules::Workers { dead_letters, .. } => {
                 let limit = dead_letters.as_ref().map(|(max, _)| *max);
                 jobs.state.set_worker_limit(limit);
-                self.table.note_limit(self.row, limit, |offset| jobs.state.job(offset).is_some());
+                self.table.note_limit(self.row, limit, |offset| jobs.state.contains(offset));
             }
             Rules::Share { delivery_limit, .. } => {
                 jobs.state.set_share_limit(*delivery_limit);
@@ -449,12 +475,25 @@ impl QueuePartition {
         self.jobs.lock().room() == 0
     }
 
-    /// Locks `jobs` and applies the visibility timeouts and retry delays that have ended. Returns the lock guard and
-    /// the broker's current uptime.
+    /// Locks `jobs`, and applies the pending acks and the visibility timeouts and retry delays that have ended. Returns the lock
+    /// guard and the broker's current uptime.
     pub(in crate::queue) fn lock_and_tick(&self) -> (Guard<'_, Jobs>, Duration) {
         let mut jobs = self.jobs.lock();
+        self.apply_pending_acks(&mut jobs);
         let now = jobs.tick(&self.clock);
         (jobs, now)
+    }
+
+    /// Blocks until the records before `end` are durable. Call this before anything about their jobs is stored, because a power
+    /// cut gives the offsets of lost records to new ones. Only a channel with [`Acks::Appended`](crate::Acks::Appended) reads such records.
+    ///
+    /// # Errors
+    /// Any error from the fsync.
+    pub(super) fn sync_records(&self, end: Offset) -> Result<()> {
+        if end <= self.log().durable_end() || seeded_bug!("queue_stores_before_its_records") {
+            return Ok(());
+        }
+        self.log().sync_to(end.min(self.log().end()))
     }
 
     /// Removes the jobs at `offsets`, which are in the window or parked, after storing that they are finished. A job
@@ -479,6 +518,7 @@ impl QueuePartition {
         outcome: Option<JobOutcome>,
         others: &[(RowId, StateUpdate)],
     ) -> Result<Offset> {
+        self.sync_records(offsets.iter().max().map_or(0, |last| last + 1))?;
         let scheduled = self.scheduled(jobs, offsets);
         let updates = jobs.finishing(offsets, outcome.map(|outcome| self.ending(outcome)));
         let end = match (offsets, others) {
@@ -505,7 +545,7 @@ impl QueuePartition {
 
     /// Returns the entries of the parked jobs among `offsets` that are not in the window.
     pub(in crate::queue) fn scheduled(&self, jobs: &Jobs, offsets: &[Offset]) -> Vec<ParkedJob> {
-        let outside = jobs.state.runs(offsets).map(|run| run.start).filter(|offset| jobs.state.job(*offset).is_none());
+        let outside = jobs.state.runs(offsets).map(|run| run.start).filter(|offset| !jobs.state.contains(*offset));
         outside.filter_map(|offset| self.read_row(|row| row.parked.get(offset))).collect()
     }
 
@@ -546,9 +586,9 @@ impl Jobs {
     /// so that only the first has to add up those jobs.
     pub(super) fn has_read(&self, bytes: usize, enough_at: &mut Option<u64>) -> bool {
         let is_counted = |offset| self.state.is_in_order(offset) && !self.state.suspects().contains(&offset);
-        let ready = self.state.ready().filter(|job| is_counted(job.rank.offset));
+        let ready = self.state.ready_runs().filter(|run| is_counted(run.last()));
         let missing =
-            || (bytes as u64).saturating_add(1).saturating_sub(ready.map(|job| job.record.size() as u64).sum());
+            || (bytes as u64).saturating_add(1).saturating_sub(ready.map(|run| run.records.size() as u64).sum());
         self.read_bytes >= *enough_at.get_or_insert_with(|| self.read_bytes.saturating_add(missing()))
             && self.state.has_ready(1)
     }
@@ -591,19 +631,21 @@ impl Jobs {
     pub(in crate::queue) fn holds(&self, id: DeliveryId, now: Duration) -> bool {
         self.state.is_held(id.offset, id.delivery, now) && self.state.since(id.offset) == Some(id.since)
     }
-
-    /// Returns whether the delivery `id` [holds](Self::holds) all its jobs, and they are still one run.
-    pub(super) fn holds_all(&self, id: DeliveryId, now: Duration) -> bool {
-        self.holds(id, now) && self.state.is_one_run(&id.offsets())
-    }
 }
 
 impl Idle for Jobs {
-    fn idle_position(&self) -> Option<Offset> {
+    fn idle_position(&self) -> Option<IdlePosition> {
         let next = self.state.next();
-        let is_empty = self.state.len() == 0 && self.parking.is_empty();
-        let is_stored = self.progress.committed() >= Some(next) && self.progress.first_held().is_none();
-        (is_empty && is_stored && self.scanned >= next).then_some(next)
+        if !self.parking.is_empty() || self.progress.first_held().is_some() || self.scanned < next {
+            return None;
+        }
+        if self.state.len() == 0 && self.scanned == next {
+            return (self.progress.committed() >= Some(next)).then_some(IdlePosition { end: next, has_backlog: false });
+        }
+        let are_ready = self.state.ready_len() == self.state.len() && self.state.suspects().is_empty();
+        let are_plain = self.state.next_tick().is_none() && self.state.loaded_in(0..Offset::MAX).next().is_none();
+        let only_wait = are_ready && are_plain && !self.is_abandoned && !self.rules.is_channel();
+        only_wait.then_some(IdlePosition { end: self.scanned, has_backlog: true })
     }
 }
 

@@ -11,7 +11,7 @@
 //!                                                                  └── due ────┘
 //! ```
 //! These jobs are the *window*. A job that has to wait leaves it to be parked, and is loaded again when it is due. It waits
-//! here only if it cannot be parked: after a failed write.
+//! here only if it cannot be parked, after a failed write, or if it is the value of a channel.
 //!
 //! - QUEUE-1: an offset below `next` that is not in `jobs` is finished, parked or has no record.
 //! - QUEUE-2: a job's phase determines whether it is in `ready`, `timers` or `failed`. It is in at most one of them.
@@ -22,7 +22,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::types::{Offset, Timestamp};
@@ -30,14 +29,17 @@ use crate::queue::partition::records::Records;
 use crate::queue::partition::run::{Holder, Phase, PhaseIndex, Process, Run};
 use crate::queue::partition::schedule::Rank;
 use crate::queue::store::failure::Reason;
+use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::{Attempts, PersistedState, StateUpdate};
 use crate::ring::stop::StopHandle;
 
-/// The unfinished jobs of one partition. `R` is a handle to a job's record.
+/// The unfinished jobs of one partition.
 #[derive(Debug)]
-pub(crate) struct State<R> {
+pub(crate) struct State {
     deliveries_max: u32,
+    /// Whether the jobs are a channel's values. They rank by offset alone, and wait for no worker of an earlier owner.
+    is_channel: bool,
     /// The uptime until which interrupted deliveries are [reserved](Self::is_reserved), unless that has passed.
     reserved_until: Option<Duration>,
     /// Whether a job that has reached the delivery limit when it is read from the log gets one more delivery.
@@ -54,9 +56,9 @@ pub(crate) struct State<R> {
     /// is read from the log, so they matter only for offsets from `next` on.
     saved: PersistedState,
     /// The [runs](super::run) of the jobs that were read in the order of the log, by their last offsets.
-    jobs: BTreeMap<Offset, Run<R>>,
+    jobs: BTreeMap<Offset, Run>,
     /// The parked jobs that are loaded for delivery. They keep their entries in the queue's state.
-    loaded: BTreeMap<Offset, Run<R>>,
+    loaded: BTreeMap<Offset, Run>,
     /// The number of jobs in both maps.
     len: usize,
     phase_index: PhaseIndex,
@@ -65,20 +67,24 @@ pub(crate) struct State<R> {
     letter_attempts: u64,
 }
 
-/// The facts about a record that has been read from the log.
-pub(crate) struct Arrival {
-    pub(crate) offset: Offset,
-    pub(crate) sent: Timestamp,
-    /// Whether the record has job options, valid or not.
-    pub(crate) has_options: bool,
-}
-
 /// A job that can be delivered.
-pub(crate) struct ReadyJob<'a, R> {
+pub(crate) struct ReadyJob<'a> {
     pub(crate) rank: Rank,
     /// The delivery count that its next delivery will have.
     pub(crate) delivery: u32,
-    pub(crate) record: &'a R,
+    /// The records of the job's run, and the job's index among them.
+    records: &'a Records,
+    index: usize,
+}
+
+impl ReadyJob<'_> {
+    pub(crate) fn record(&self) -> JobRecord {
+        self.records.get(self.index)
+    }
+
+    pub(crate) fn size(&self) -> usize {
+        self.records.size_of(self.index)
+    }
 }
 
 /// The outcome of retrying a job: it is either redelivered or dead-lettered.
@@ -101,12 +107,13 @@ pub(crate) struct Count {
     pub(crate) expired: u64,
 }
 
-impl<R> State<R> {
+impl State {
     /// Creates the job state of one queue partition from its stored acks and delivery counts. A job is dead-lettered
     /// after `deliveries_max` deliveries.
     pub(crate) fn new(saved: PersistedState, deliveries_max: u32) -> Self {
         Self {
             deliveries_max,
+            is_channel: false,
             reserved_until: None,
             is_lenient: false,
             delivered_end: 0,
@@ -162,60 +169,65 @@ impl<R> State<R> {
         self.len
     }
 
-    /// Adds records from the log as jobs, except those that were finished before the queue was opened. `now` (broker uptime) and
-    /// `wall` (wall-clock time) are used to resume a stored retry delay. `on_ready` gets the records of the jobs that are ready.
+    /// Adds `records` from the log as jobs, except those at the sorted offsets `parked`, and those that were finished before the
+    /// queue was opened. `now` (broker uptime) and `wall` (wall-clock time) are used to resume a stored retry delay. Returns the
+    /// size of the jobs that are ready.
     ///
     /// A job is due since it was sent, but not before the jobs with lower offsets, whatever its producer's clock says.
-    pub(crate) fn admit(
-        &mut self,
-        records: Vec<R>,
-        mut describe: impl FnMut(&R) -> Arrival,
-        now: Duration,
-        wall: Timestamp,
-        mut on_ready: impl FnMut(&Records<R>),
-    ) {
-        let read = Arc::<[R]>::from(records);
-        let mut open: Option<Run<R>> = None;
-        let has_history = !self.saved.is_fresh_from(self.next);
-        for (at, record) in read.iter().enumerate() {
-            let Arrival { offset, sent, has_options } = describe(record);
-            assert!(offset >= self.next, "offset {offset} was admitted out of order; the next offset is {}", self.next);
-            self.next = offset + 1;
-            if has_history && self.saved.is_done(offset) {
+    pub(crate) fn admit(&mut self, records: &Records, parked: &[Offset], now: Duration, wall: Timestamp) -> usize {
+        let (_, locations) = records.located();
+        let Some((first, last)) = locations.first().zip(locations.last()) else { return 0 };
+        assert!(
+            first.offset >= self.next,
+            "offset {} was admitted out of order; the next is {}",
+            first.offset,
+            self.next
+        );
+        let has_history = !parked.is_empty() || !self.saved.is_fresh_from(self.next);
+        self.next = last.offset + 1;
+        let mut ready_bytes = 0;
+        let mut start = 0;
+        while let Some(first) = locations.get(start) {
+            let is_absent =
+                |offset| has_history && (self.saved.is_done(offset) || parked.binary_search(&offset).is_ok());
+            let attempts = |offset| has_history.then(|| self.saved.attempts(offset)).flatten();
+            if is_absent(first.offset) {
+                start += 1;
                 continue;
             }
-            self.next_due = self.next_due.max(sent.min(wall));
-            let rank = Rank::new(0, self.next_due, offset);
-            let attempts = if has_history { self.saved.attempts(offset) } else { None };
-            let is_plain = !has_options && attempts.is_none();
-            match open.as_mut().filter(|run| is_plain && run.is_plain && run.rank.with_offset(run.last() + 1) == rank) {
-                Some(run) => {
-                    run.records.grow();
-                    run.rank = rank;
-                }
-                None => {
-                    let run = Run { is_plain, ..resumed(Records::new(&read, at..at + 1), rank, attempts, now, wall) };
-                    if let Some(closed) = open.replace(run) {
-                        self.add_in_order(closed, &mut on_ready);
-                    }
-                }
+            let due_of = |sent: Timestamp| if self.is_channel { Timestamp(i64::MIN) } else { sent.min(wall) };
+            let due = self.next_due.max(due_of(first.timestamp));
+            let stored = attempts(first.offset);
+            let later = locations[start + 1..].iter().zip(first.offset + 1..).take_while(|(next, offset)| {
+                next.offset == *offset
+                    && due_of(next.timestamp) <= due
+                    && !is_absent(*offset)
+                    && attempts(*offset).is_none()
+            });
+            let count = match stored {
+                Some(_) => 1,
+                None if self.is_channel && !has_history && start == 0 && records.are_consecutive() => records.len(),
+                None => 1 + later.count(),
+            };
+            self.next_due = due;
+            let rank = Rank::new(0, due, first.offset + count as u64 - 1);
+            let run = self.index(resumed(records.slice(start..start + count), rank, stored, now, wall));
+            if run.phase == Phase::Ready {
+                ready_bytes += run.records.size();
             }
+            self.jobs.insert(run.last(), run);
+            start += count;
         }
-        if let Some(run) = open {
-            self.add_in_order(run, &mut on_ready);
-        }
+        ready_bytes
     }
 
-    fn add_in_order(&mut self, run: Run<R>, on_ready: impl FnOnce(&Records<R>)) {
-        let run = self.index(run);
-        if run.phase == Phase::Ready {
-            on_ready(&run.records);
-        }
-        self.jobs.insert(run.last(), run);
+    /// Sets whether the jobs that are read from now on are a channel's values.
+    pub(crate) fn set_channel(&mut self, is_channel: bool) {
+        self.is_channel = is_channel;
     }
 
     /// Adds a parked job that is due, with its record.
-    pub(crate) fn load(&mut self, parked: &ParkedJob, rank: Rank, record: R) {
+    pub(crate) fn load(&mut self, parked: &ParkedJob, rank: Rank, record: JobRecord) {
         let job =
             self.index(Run::new(Records::one(record), rank, parked.deliveries, Phase::Ready, parked.is_delivered));
         self.loaded.insert(parked.offset, job);
@@ -226,14 +238,14 @@ impl<R> State<R> {
         &mut self,
         parked: &ParkedJob,
         rank: Rank,
-        record: R,
+        record: JobRecord,
         lock: Range<Duration>,
         signal: StopHandle,
     ) {
         let mut job = Run::new(Records::one(record), rank, parked.deliveries, Phase::Taken { until: lock.end }, false);
         job.since = lock.start;
         job.cancellation = Some(signal);
-        self.phase_index.enter(&job, self.deliveries_max);
+        self.phase_index.enter(&job, self.deliveries_max, self.is_channel);
         self.len += 1;
         self.loaded.insert(parked.offset, job);
     }
@@ -251,6 +263,24 @@ impl<R> State<R> {
     /// Returns whether the job at `offset` counts as running only because the worker of an earlier owner may come back for it.
     pub(crate) fn is_reserved(&self, offset: Offset) -> bool {
         self.get(offset).is_some_and(|job| job.is_interrupted && matches!(job.phase, Phase::Taken { .. }))
+    }
+
+    /// Returns whether the window has a job at `offset`.
+    pub(crate) fn contains(&self, offset: Offset) -> bool {
+        self.get(offset).is_some()
+    }
+
+    /// Returns the delivery count of the job at `offset`.
+    pub(crate) fn deliveries(&self, offset: Offset) -> Option<u32> {
+        self.get(offset).map(|run| run.deliveries)
+    }
+
+    /// Returns the runs that have jobs at `offsets`, each with its offsets among those. Those of loaded jobs come last.
+    pub(super) fn runs_at(&self, offsets: Range<Offset>) -> impl Iterator<Item = (Range<Offset>, &Run)> {
+        let Range { start, end } = offsets;
+        let in_order = self.jobs.range(start..).take_while(move |(_, run)| run.offsets().start < end);
+        let runs = in_order.chain(self.loaded.range(start..end.max(start))).map(|(_, run)| run);
+        runs.map(move |run| (run.offsets().start.max(start)..run.offsets().end.min(end), run))
     }
 
     /// Returns whether the latest delivery of the job at `offset` went to another process.
@@ -274,27 +304,30 @@ impl<R> State<R> {
     /// Returns the first jobs in the order of the log, as far as they are running and `bytes` of others have finished
     /// meanwhile. Each comes with the uptime at its delivery.
     pub(crate) fn overtaken(&self, bytes: u64) -> impl Iterator<Item = (Offset, Duration)> {
-        let is_overtaken = move |run: &&Run<R>| {
-            matches!(run.phase, Phase::Taken { .. }) && self.finished_bytes - run.finished_before >= bytes
+        let is_overtaken = move |run: &&Run| {
+            let is_running = matches!(run.phase, Phase::Taken { .. }) && !run.is_lease;
+            is_running && self.finished_bytes - run.finished_before >= bytes
         };
         self.jobs.values().take_while(is_overtaken).flat_map(|run| run.offsets().map(|offset| (offset, run.since)))
     }
 
     /// Notes that the job at `offset` has been parked while it stays in the window, and returns its record.
-    pub(crate) fn turn_into_loaded(&mut self, offset: Offset) -> &mut Records<R> {
+    pub(crate) fn turn_into_loaded(&mut self, offset: Offset) -> &mut Records {
         let job = self.remove(offset..offset + 1);
-        self.phase_index.enter(&job, self.deliveries_max);
+        self.phase_index.enter(&job, self.deliveries_max, self.is_channel);
         &mut self.loaded.entry(offset).or_insert(job).records
     }
 
     /// Enters a new run into the phase index, as failed if its stored count has reached the delivery limit.
-    fn index(&mut self, mut run: Run<R>) -> Run<R> {
-        if let Some(until) = self.reserved_until.filter(|_| run.is_interrupted && !self.is_lenient) {
+    fn index(&mut self, mut run: Run) -> Run {
+        // Later values would overtake one that is reserved, so a channel reserves only those that it would not deliver anyway.
+        let may_wait = !self.is_lenient && (!self.is_channel || run.deliveries >= self.deliveries_max);
+        if let Some(until) = self.reserved_until.filter(|_| run.is_interrupted && may_wait) {
             run.phase = Phase::Taken { until };
         } else if run.deliveries >= self.deliveries_max && !self.is_lenient {
             run.phase = run.used_up();
         }
-        self.phase_index.enter(&run, self.deliveries_max);
+        self.phase_index.enter(&run, self.deliveries_max, self.is_channel);
         self.len += run.records.len();
         run
     }
@@ -320,16 +353,6 @@ impl<R> State<R> {
             offsets = &offsets[(run.end - run.start) as usize..];
             Some(run)
         })
-    }
-
-    /// Returns whether the jobs at `offsets` are all in one run.
-    pub(crate) fn is_one_run(&self, offsets: &Range<Offset>) -> bool {
-        self.get(offsets.start).is_some_and(|run| offsets.end - 1 <= run.last())
-    }
-
-    /// Returns whether the job at `offset` has no options, and has not been delivered.
-    pub(crate) fn is_plain(&self, offset: Offset) -> bool {
-        self.in_order(offset).is_some_and(|run| run.is_plain)
     }
 
     /// Advances the next offset to read from the log to `offset`. The log must have no unread records before `offset`.
@@ -359,7 +382,7 @@ impl<R> State<R> {
                 Phase::Failed { reason, .. } => Phase::Failed { reason, due: None },
                 Phase::Delayed { .. } | Phase::Ready | Phase::DeadLettering { .. } => Phase::Ready,
             };
-            self.enter(offset, phase);
+            self.enter_all(self.run(offset).offsets(), phase);
         }
     }
 
@@ -378,12 +401,17 @@ impl<R> State<R> {
     }
 
     /// Returns the ready jobs in the order of delivery.
-    pub(crate) fn ready(&self) -> impl Iterator<Item = ReadyJob<'_, R>> {
-        self.phase_index.ready.iter().map(|rank| self.run(rank.offset)).flat_map(|run| {
-            let delivery = run.deliveries.saturating_add(1);
-            let job = move |(offset, record)| ReadyJob { rank: run.rank.with_offset(offset), delivery, record };
-            run.offsets().zip(run.records.iter()).map(job)
+    pub(crate) fn ready(&self) -> impl Iterator<Item = ReadyJob<'_>> {
+        self.ready_runs().flat_map(|run| {
+            let (records, delivery) = (&run.records, run.deliveries.saturating_add(1));
+            let job = move |(index, offset)| ReadyJob { rank: run.rank.with_offset(offset), delivery, records, index };
+            run.offsets().enumerate().map(job)
         })
+    }
+
+    /// Returns the runs of the ready jobs in the order of delivery.
+    pub(super) fn ready_runs(&self) -> impl Iterator<Item = &Run> {
+        self.phase_index.ready.iter().map(|rank| self.run(rank.offset))
     }
 
     /// Returns the ready jobs that may have crashed the process.
@@ -411,8 +439,19 @@ impl<R> State<R> {
         offsets: Range<Offset>,
         lock: Range<Duration>,
         cancellation: Option<StopHandle>,
-    ) -> &mut Records<R> {
-        debug_assert_eq!(self.phase(offsets.start), Phase::Ready, "offsets {offsets:?} must be ready to be taken");
+    ) -> &mut Records {
+        &mut self.take_run(offsets, lock, cancellation).records
+    }
+
+    /// Does [`take`](Self::take), also for a [reserved](Self::is_reserved) job, and returns the run.
+    pub(super) fn take_run(
+        &mut self,
+        offsets: Range<Offset>,
+        lock: Range<Duration>,
+        cancellation: Option<StopHandle>,
+    ) -> &mut Run {
+        let is_free = self.phase(offsets.start) == Phase::Ready || self.is_reserved(offsets.start);
+        debug_assert!(is_free, "offsets {offsets:?} must be ready to be taken");
         self.delivered_end = self.delivered_end.max(offsets.end);
         let finished_bytes = self.finished_bytes;
         let run = self.enter_all(offsets, Phase::Taken { until: lock.end });
@@ -424,8 +463,8 @@ impl<R> State<R> {
         run.is_interrupted = false;
         run.error = None;
         run.deliveries = run.deliveries.saturating_add(1);
-        run.is_plain = false;
-        &mut run.records
+        run.is_lease = false;
+        run
     }
 
     /// Returns the uptime at the latest delivery of the job at `offset`.
@@ -486,7 +525,7 @@ impl<R> State<R> {
     }
 
     /// Removes finished jobs of one run, and returns their records.
-    pub(crate) fn finish_run(&mut self, offsets: Range<Offset>) -> Records<R> {
+    pub(crate) fn finish_run(&mut self, offsets: Range<Offset>) -> Records {
         let records = self.remove(offsets).records;
         self.len -= records.len();
         records
@@ -537,13 +576,13 @@ impl<R> State<R> {
     }
 
     /// Returns a job's record and delivery count.
-    pub(crate) fn job(&self, offset: Offset) -> Option<(&R, u32)> {
-        self.get(offset).map(|run| (&run.records[(offset - run.offsets().start) as usize], run.deliveries))
+    pub(crate) fn job(&self, offset: Offset) -> Option<(JobRecord, u32)> {
+        self.get(offset).map(|run| (run.records.get((offset - run.offsets().start) as usize), run.deliveries))
     }
 
-    /// Returns the record of the oldest unfinished job that is not parked.
-    pub(crate) fn oldest(&self) -> Option<&R> {
-        self.jobs.values().next()?.records.first()
+    /// Returns the timestamp of the oldest unfinished job that is not parked.
+    pub(crate) fn oldest(&self) -> Option<Timestamp> {
+        self.jobs.values().next().map(|run| run.records.timestamp(0))
     }
 
     /// Returns the number of runs that are held, or wait for a retry or another attempt at their dead letter.
@@ -551,28 +590,27 @@ impl<R> State<R> {
         self.phase_index.timers.len()
     }
 
-    /// Returns the jobs that wait for a retry, each with the time at which it is due.
-    pub(crate) fn delayed(&self) -> impl Iterator<Item = (Offset, Duration)> {
-        let timers = self.phase_index.timers.iter().map(|(due, offset)| (*offset, *due));
-        timers.filter(|(offset, _)| matches!(self.phase(*offset), Phase::Delayed { .. }))
+    /// Returns the runs that wait for a retry, each with the time at which it is due.
+    pub(super) fn delayed(&self) -> impl Iterator<Item = (&Run, Duration)> {
+        let timers = self.phase_index.timers.iter().map(|(due, last)| (self.run(*last), *due));
+        timers.filter(|(run, _)| matches!(run.phase, Phase::Delayed { .. }))
     }
 
-    /// Returns the jobs that workers or share group members hold, each with the member.
-    pub(crate) fn taken(&self) -> impl Iterator<Item = (Offset, Option<Holder>)> {
+    /// Returns the runs that workers, channels or share group members hold.
+    pub(super) fn taken(&self) -> impl Iterator<Item = &Run> {
         let runs = self.phase_index.timers.iter().map(|(_, last)| self.run(*last));
-        let held = runs.filter(|run| matches!(run.phase, Phase::Taken { .. }));
-        held.flat_map(|run| run.offsets().map(|offset| (offset, run.holder)))
+        runs.filter(|run| matches!(run.phase, Phase::Taken { .. }))
     }
 
     /// Returns whether a worker of `process` holds a job.
     pub(crate) fn runs_in(&self, process: Process) -> bool {
-        self.taken()
-            .any(|(offset, member)| member.is_none() && self.get(offset).is_some_and(|job| job.process == process))
+        self.taken().any(|run| run.holder.is_none() && run.process == process)
     }
 
-    /// Records the process of the worker that has taken the job at `offset`.
+    /// Records the process of the worker that has taken the run of the job at `offset`.
     pub(crate) fn set_process(&mut self, offset: Offset, process: Process) {
-        self.get_mut(offset).process = process;
+        let run = self.run(offset);
+        self.enter_all(run.offsets(), run.phase).process = process;
     }
 
     /// Counts the jobs that are ready, held by a worker, delayed or failed. Takes time linear in the number of runs.
@@ -607,7 +645,10 @@ impl<R> State<R> {
             _ => None,
         });
         for (offsets, phase) in changed.collect::<Vec<_>>() {
-            self.enter_all(offsets, phase);
+            match phase {
+                Phase::Ready => _ = self.enter_all(offsets, phase),
+                _ => offsets.for_each(|offset| _ = self.enter(offset, phase)),
+            }
         }
     }
 
@@ -633,9 +674,9 @@ impl<R> State<R> {
         self.delivered_end
     }
 
-    /// Returns the records of all unfinished jobs.
-    pub(crate) fn records(&self) -> impl Iterator<Item = &R> {
-        self.jobs.values().flat_map(|run| run.records.iter())
+    /// Returns whether a job that was read in the order of the log belongs to a transaction.
+    pub(crate) fn has_transactional(&self) -> bool {
+        self.jobs.values().any(|run| run.records.are_transactional())
     }
 
     /// Returns the offsets of the failed jobs that are due for the dead-letter topic, oldest first.
@@ -645,7 +686,7 @@ impl<R> State<R> {
 
     /// Returns the offsets of all jobs in the window that have failed for good. Takes time linear in the number of jobs.
     pub(crate) fn dead(&self) -> impl Iterator<Item = Offset> {
-        let is_dead = |job: &Run<R>| matches!(job.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
+        let is_dead = |job: &Run| matches!(job.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
         self.jobs.iter().chain(&self.loaded).filter(move |(_, job)| is_dead(job)).map(|(offset, _)| *offset)
     }
 
@@ -663,8 +704,7 @@ impl<R> State<R> {
     /// since. Call [`tick`](Self::tick) first.
     #[cfg(feature = "listener")]
     pub(crate) fn late_holder(&self, offset: Offset) -> Option<Holder> {
-        let is_late =
-            |job: &&Run<R>| matches!(job.phase, Phase::Ready | Phase::Failed { reason: Reason::TimedOut, .. });
+        let is_late = |job: &&Run| matches!(job.phase, Phase::Ready | Phase::Failed { reason: Reason::TimedOut, .. });
         self.get(offset).filter(is_late)?.holder
     }
 
@@ -676,7 +716,7 @@ impl<R> State<R> {
     /// Returns the jobs that share group members hold.
     #[cfg(feature = "listener")]
     pub(crate) fn acquired(&self) -> impl Iterator<Item = (Offset, Holder)> {
-        self.taken().filter_map(|(offset, holder)| Some((offset, holder?)))
+        self.taken().filter_map(|run| Some((run.last(), run.holder?)))
     }
 
     /// Makes a job ready again without a delay, or fails it if it has reached the delivery limit.
@@ -697,7 +737,7 @@ impl<R> State<R> {
         self.get(offset).is_some_and(|job| job.deliveries >= self.deliveries_max)
     }
 
-    fn in_order(&self, offset: Offset) -> Option<&Run<R>> {
+    fn in_order(&self, offset: Offset) -> Option<&Run> {
         // Most calls are about the oldest jobs.
         let first = self.jobs.first_key_value().filter(|(last, _)| offset <= **last);
         let (_, run) = first.or_else(|| self.jobs.range(offset..).next())?;
@@ -705,16 +745,16 @@ impl<R> State<R> {
     }
 
     /// Returns the run that has the job at `offset`.
-    fn get(&self, offset: Offset) -> Option<&Run<R>> {
+    fn get(&self, offset: Offset) -> Option<&Run> {
         self.in_order(offset).or_else(|| self.loaded.get(&offset))
     }
 
-    fn run(&self, offset: Offset) -> &Run<R> {
+    fn run(&self, offset: Offset) -> &Run {
         self.get(offset).unwrap_or_else(|| no_job(offset))
     }
 
     /// Returns the job at `offset` as a run of its own.
-    fn get_mut(&mut self, offset: Offset) -> &mut Run<R> {
+    fn get_mut(&mut self, offset: Offset) -> &mut Run {
         let run = self.run(offset);
         if run.records.len() > 1 {
             return self.enter(offset, run.phase);
@@ -728,27 +768,27 @@ impl<R> State<R> {
 
     /// Sets the phase (ready, taken, delayed and so on) of the job at `offset`, and updates `phase_index` to match
     /// (invariant QUEUE-2).
-    fn enter(&mut self, offset: Offset, phase: Phase) -> &mut Run<R> {
+    fn enter(&mut self, offset: Offset, phase: Phase) -> &mut Run {
         self.enter_all(offset..offset + 1, phase)
     }
 
     /// Does [`enter`](Self::enter) for jobs of one run.
-    fn enter_all(&mut self, offsets: Range<Offset>, phase: Phase) -> &mut Run<R> {
+    pub(super) fn enter_all(&mut self, offsets: Range<Offset>, phase: Phase) -> &mut Run {
         if self.run(offsets.start).offsets() != offsets {
             let run = Run { phase, ..self.remove(offsets) };
-            self.phase_index.enter(&run, self.deliveries_max);
+            self.phase_index.enter(&run, self.deliveries_max, self.is_channel);
             return self.jobs.entry(run.last()).or_insert(run);
         }
         let last = offsets.end - 1;
         let run = self.jobs.get_mut(&last).or_else(|| self.loaded.get_mut(&last)).unwrap_or_else(|| no_job(last));
         self.phase_index.leave(run);
         run.phase = phase;
-        self.phase_index.enter(run, self.deliveries_max);
+        self.phase_index.enter(run, self.deliveries_max, self.is_channel);
         run
     }
 
     /// Takes jobs of one run out of the maps and the index. The rest of that run stays.
-    fn remove(&mut self, offsets: Range<Offset>) -> Run<R> {
+    fn remove(&mut self, offsets: Range<Offset>) -> Run {
         let Self { jobs, loaded, phase_index, .. } = self;
         let last = offsets.end - 1;
         let mut run = match jobs.range_mut(last..).next().filter(|(_, run)| run.offsets().start <= last) {
@@ -762,7 +802,7 @@ impl<R> State<R> {
         assert!(run.offsets().start <= offsets.start, "offsets {offsets:?} reach beyond their run {:?}", run.offsets());
         if run.offsets().start < offsets.start {
             let front = run.split_before(offsets.start);
-            phase_index.enter(&front, self.deliveries_max);
+            phase_index.enter(&front, self.deliveries_max, self.is_channel);
             jobs.insert(front.last(), front);
         }
         run
@@ -770,7 +810,7 @@ impl<R> State<R> {
 }
 
 /// Returns a job with the delivery count and the retry delay that were stored for it.
-fn resumed<R>(records: Records<R>, rank: Rank, stored: Option<Attempts>, now: Duration, wall: Timestamp) -> Run<R> {
+fn resumed(records: Records, rank: Rank, stored: Option<Attempts>, now: Duration, wall: Timestamp) -> Run {
     let Attempts { deliveries, retry_delay } = stored.unwrap_or(Attempts { deliveries: 0, retry_delay: None });
     let left = retry_delay.map_or(Duration::ZERO, |delay| delay.left(wall));
     let phase = if left.is_zero() { Phase::Ready } else { Phase::Delayed { due: now.saturating_add(left) } };
@@ -782,7 +822,7 @@ fn no_job<T>(offset: Offset) -> T {
 }
 
 #[cfg(test)]
-impl<R> State<R> {
+impl State {
     /// Asserts that every job's offset is below the next offset to read (invariant QUEUE-1), and that `phase_index`
     /// lists every job under its current phase and nowhere else (invariant QUEUE-2).
     pub(crate) fn check(&self) {
@@ -798,7 +838,8 @@ impl<R> State<R> {
             };
             assert_eq!(places, expected, "offset {offset} is {:?}", job.phase);
             assert_eq!(*offset, job.last());
-            assert!(job.records.len() == 1 || matches!(job.phase, Phase::Ready | Phase::Taken { .. }), "run {offset}");
+            let is_dead = matches!(job.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
+            assert!(job.records.len() == 1 || !is_dead, "run {offset}");
             assert!(*offset < self.next, "offset {offset} is a job beyond {}", self.next);
         }
         let known = ready.len() + timers.len() + doomed.len();

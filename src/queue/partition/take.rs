@@ -15,9 +15,7 @@ use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::reader::{DELETED, Reach, wants_sync};
 use crate::queue::partition::run::Holder;
 use crate::queue::partition::state::{Blocking, IN_FLIGHT_DEFAULT, Jobs, QueuePartition, Rules, Taken};
-use crate::queue::partition::state_machine::ReadyJob;
 use crate::queue::partition::watched::Guard;
-use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
 
 /// The interval at which a waiting worker checks whether its node is still cut off.
@@ -28,12 +26,23 @@ const CUT_OFF_CHECK: Duration = Duration::from_millis(50);
 pub(crate) enum Recipient {
     /// A worker in this process, or any worker if the job is a suspect.
     Worker,
-    /// A channel's receiver in this process. It gets plain jobs in runs, and cannot ask for their delivery counts.
-    Channel,
+    /// A channel, which gets [leases](super::lease).
+    Channel {
+        /// The number of jobs in the take's budget that no receiver has asked for yet.
+        ahead: usize,
+        visibility: Visibility,
+    },
     /// A worker in another process.
     RemoteWorker,
     #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     ShareConsumer(Holder),
+}
+
+impl Recipient {
+    /// Returns the records that may be delivered. Only a channel can accept those that a power cut may take back.
+    pub(in crate::queue) fn visibility(self) -> Visibility {
+        if let Self::Channel { visibility, .. } = self { visibility } else { Visibility::Durable }
+    }
 }
 
 /// What one take or fetch may still deliver.
@@ -63,14 +72,14 @@ impl Budget {
 ///
 /// `visit` gets a partition's index and the lowest priority that it may deliver now, and returns whether to go on. A
 /// partition is visited again for its lower priorities.
-pub(crate) fn by_priority(partitions: &[&Arc<QueuePartition>], mut visit: impl FnMut(usize, i8) -> bool) {
+pub(crate) fn by_priority(partitions: &[Arc<QueuePartition>], mut visit: impl FnMut(usize, i8) -> bool) {
     if let [_] = partitions {
         visit(0, i8::MIN);
         return;
     }
     // Unread records have priority 0, and every partition gets a turn to report its errors.
     let turn =
-        |(at, partition): (usize, &&Arc<QueuePartition>)| (partition.top_priority().unwrap_or(0).max(0), Reverse(at));
+        |(at, partition): (usize, &Arc<QueuePartition>)| (partition.top_priority().unwrap_or(0).max(0), Reverse(at));
     let mut turns = BinaryHeap::from_iter(partitions.iter().enumerate().map(turn));
     while let Some((_, Reverse(at))) = turns.pop() {
         let floor = turns.peek().map_or(i8::MIN, |(priority, _)| *priority);
@@ -116,7 +125,8 @@ impl QueuePartition {
                 && !self.log().awaits_repair(jobs.state.next())
         };
         let has_job = || self.may_deliver(jobs) && (can_deliver || (jobs.room() > 0 && can_read()));
-        is_gone || is_due || jobs.state.failed().next().is_some() || has_job()
+        let has_made_room = || (jobs.room() == 0 || jobs.deliverable() == 0) && self.has_or_awaits_pending_ack();
+        is_gone || is_due || jobs.state.failed().next().is_some() || has_job() || has_made_room()
     }
 
     /// Returns the broker uptime at which the next visibility timeout or wait of a job in this partition ends.
@@ -132,7 +142,7 @@ impl QueuePartition {
         !self.table.changelog().is_confirmed(&self.topic().context().knowledge)
     }
 
-    fn may_deliver(&self, jobs: &Jobs) -> bool {
+    pub(super) fn may_deliver(&self, jobs: &Jobs) -> bool {
         !jobs.is_paused && !jobs.is_abandoned && !self.is_cut_off()
     }
 
@@ -145,14 +155,14 @@ impl QueuePartition {
 
     /// Returns the partition's log and the offset up to which it must be fsynced before the next jobs can be delivered,
     /// or `None` if no fsync is needed. An async caller awaits that fsync first, so that taking a job does not block.
-    pub(crate) fn to_be_synced(&self) -> Option<(&Arc<Log>, Offset)> {
+    pub(crate) fn to_be_synced(&self, visibility: Visibility) -> Option<(&Arc<Log>, Offset)> {
         let log = self.log();
-        if log.durable_end() >= log.end() {
+        if log.end() <= log.visible_end(visibility) {
             return None;
         }
         let jobs = self.jobs.lock();
         let is_waited_for = !jobs.state.has_ready(1) && jobs.room() > 0;
-        (is_waited_for && wants_sync(log, jobs.state.next())).then(|| (log, log.end()))
+        (is_waited_for && wants_sync(log, jobs.state.next(), visibility)).then(|| (log, log.end()))
     }
 
     fn unread(&self, jobs: &Jobs) -> u64 {
@@ -171,7 +181,7 @@ impl QueuePartition {
 
     /// Delivers ready jobs of at least the priority `floor` to an in-process worker for the time `lock`, and subtracts
     /// them from `budget`. Suspects are left out. Reads more from the partition's log if too few jobs are ready, and
-    /// fsyncs it first if needed, so that a power failure cannot remove a delivered record.
+    /// fsyncs it first if the [recipient](Recipient::visibility) needs that.
     ///
     /// # Errors
     /// Any error from reading or fsyncing the log, or from storing the delivery counts. No job is delivered then.
@@ -188,6 +198,8 @@ impl QueuePartition {
         let mut floor = floor;
         let mut start = None;
         let mut enough_at = None;
+        let visibility = recipient.visibility();
+        let visible_end = self.log().visible_end(visibility);
         let locked = loop {
             let (jobs, now) = self.lock_and_tick();
             let Some(mut jobs) = self.skip_deleted(jobs)? else { continue };
@@ -195,7 +207,10 @@ impl QueuePartition {
             if !self.may_deliver(&jobs) {
                 return Ok(Vec::new());
             }
-            if jobs.state.has_ready(budget.records) || jobs.room() == 0 || jobs.has_read(budget.bytes, &mut enough_at) {
+            // Following a sender record by record would slow it down, and split the lease into many.
+            let has_caught_up = matches!(recipient, Recipient::Channel { .. }) && jobs.state.next() >= visible_end;
+            let wanted = if has_caught_up { 1 } else { budget.records };
+            if jobs.state.has_ready(wanted) || jobs.room() == 0 || jobs.has_read(budget.bytes, &mut enough_at) {
                 // Without a parked job to load, the usual take needs no second lock.
                 break (jobs.parking.schedule.ready_len() == 0).then_some((jobs, now));
             }
@@ -208,7 +223,7 @@ impl QueuePartition {
             drop(jobs);
             // The jobs that are already loaded are delivered before an error is reported.
             if !self
-                .read_more(budget.records, blocking, Reach::Following)
+                .read_more(budget.records, blocking, Reach::Following, visibility)
                 .unwrap_or_else(|error| problem.replace(error).is_some())
             {
                 break None;
@@ -218,6 +233,11 @@ impl QueuePartition {
             problem = problem.take().or(self.load_parked(budget.records, budget.bytes, floor).err());
             self.lock_and_tick()
         });
+        if let Recipient::Channel { ahead, .. } = recipient {
+            let taken = self.lease(&mut jobs, budget, floor, ahead, now, problem)?;
+            self.report_if_blocked(jobs, &taken);
+            return Ok(taken);
+        }
         let mut left = *budget;
         let chosen = select(&jobs, &mut left, floor, recipient);
         if self.must_sync_ids(&mut jobs, &chosen) {
@@ -244,7 +264,7 @@ impl QueuePartition {
         let is_share_group = matches!(jobs.rules, Rules::Share { .. });
         let in_order = jobs.state.ready().filter(|job| jobs.state.is_in_order(job.rank.offset));
         let deleted = in_order.take_while(|job| job.rank.offset < start);
-        let deleted = deleted.filter(|job| is_share_group || job.record.is_read_ahead());
+        let deleted = deleted.filter(|job| is_share_group || job.record().is_read_ahead());
         let deleted = Vec::from_iter(deleted.map(|job| job.rank.offset));
         let Some(&first) = deleted.first() else { return Ok(Some(jobs)) };
         self.finish(&mut jobs, &deleted, None)?;
@@ -264,6 +284,7 @@ impl QueuePartition {
         }
         if let [job] = taken
             && keeps_order
+            && !job.is_lease
             && job.delivery >= 4
             && job.delivery.is_power_of_two()
         {
@@ -298,7 +319,7 @@ impl QueuePartition {
     pub(super) fn must_sync_ids(&self, jobs: &mut Jobs, chosen: &[(Offset, u32)]) -> bool {
         self.forget_synced_ids(jobs);
         let Some(first) = jobs.progress.first_unsynced_id() else { return false };
-        let has_id = |offset| jobs.state.job(offset).is_some_and(|(record, _)| self.claim_of(record).is_some());
+        let has_id = |offset| jobs.state.job(offset).is_some_and(|(record, _)| self.claim_of(&record).is_some());
         chosen.iter().any(|(offset, _)| *offset >= first && has_id(*offset))
             && !seeded_bug!("queue_runs_job_before_its_id_is_synced")
     }
@@ -307,11 +328,14 @@ impl QueuePartition {
     ///
     /// # Errors
     /// Any error from storing the delivery count.
-    pub(crate) fn take_suspect(&self, offset: Offset, lock: Duration) -> Result<Option<Taken>> {
+    pub(crate) fn take_suspect(&self, offset: Offset, lock: Duration, recipient: Recipient) -> Result<Option<Taken>> {
         self.topic().check_open()?;
         let (mut jobs, now) = self.lock_and_tick();
-        let suspect = jobs.state.job(offset).filter(|_| jobs.state.suspects().contains(&offset));
-        let chosen = Vec::from_iter(suspect.map(|(_, deliveries)| (offset, deliveries + 1)));
+        let suspect = jobs.state.deliveries(offset).filter(|_| jobs.state.suspects().contains(&offset));
+        let chosen = Vec::from_iter(suspect.map(|deliveries| (offset, deliveries + 1)));
+        if let Recipient::Channel { .. } = recipient {
+            return Ok(self.lease_runs(&mut jobs, Vec::from_iter(suspect.map(|_| offset..offset + 1)), 1, now)?.pop());
+        }
         Ok(self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), Recipient::Worker, None)?.pop())
     }
 
@@ -329,37 +353,31 @@ impl QueuePartition {
         if chosen.is_empty() || !self.may_deliver(jobs) {
             return problem.map_or(Ok(Vec::new()), Err);
         }
-        let parts = divide(jobs, &chosen, recipient);
-        // Without a delivery limit, nothing depends on the first count of a channel's value.
-        if jobs.state.deliveries_max() < u32::MAX || !parts.iter().all(|part| part.is_run) {
-            self.store_counts(jobs, &chosen, recipient)?;
-        }
+        self.sync_records(chosen.iter().map(|(offset, _)| offset + 1).max().unwrap_or(0))?;
+        self.store_counts(jobs, &chosen, recipient)?;
         let holder = if let Recipient::ShareConsumer(holder) = recipient { Some(holder) } else { None };
         let deliveries_max = jobs.state.deliveries_max();
-        let taken = parts.into_iter().map(|Part { offsets, delivery, is_run }| {
-            let (first, last) = (offsets.start, offsets.end - 1);
-            let is_worker = holder.is_none() && !is_run;
-            // A worker whose delivery has timed out may still run, and must learn of a cancellation too.
-            let cancellation = is_worker.then(|| jobs.state.cancellation(first).unwrap_or_default());
-            let records = jobs.state.take(offsets, lock.clone(), cancellation.clone());
-            // A worker may keep its job for hours. A share consumer is sent the stored batch, and a channel decodes it at once.
-            if is_worker {
+        let taken = chosen.into_iter().map(|(offset, delivery)| {
+            // A worker whose delivery has timed out may still run, and must learn of a cancellation too. The signal of a lease is
+            // about other jobs as well.
+            let earlier = jobs.state.runs_at(offset..offset + 1).find(|(_, run)| !run.is_lease);
+            let earlier = earlier.and_then(|(_, run)| run.cancellation.clone());
+            let cancellation = holder.is_none().then(|| earlier.unwrap_or_default());
+            let records = jobs.state.take(offset..offset + 1, lock.clone(), cancellation.clone());
+            // A worker may keep its job for hours. A share consumer is sent the stored batch.
+            if holder.is_none() {
                 records.detach();
             }
-            let (record, run) = match is_run {
-                true => (JobRecord::absent(first), Some(records.clone())),
-                false => (records[0].clone(), None),
-            };
-            let is_last = delivery >= deliveries_max;
-            let taken = Taken { record, count: records.len(), run, delivery, since: lock.start, is_last, cancellation };
-            holder.into_iter().for_each(|holder| jobs.state.set_holder(first, holder));
-            jobs.parking.count_delivery(last, taken.size());
-            taken
+            let record = records.get(0);
+            holder.into_iter().for_each(|holder| jobs.state.set_holder(offset, holder));
+            jobs.parking.count_delivery(offset, record.size());
+            let (since, is_last) = (lock.start, delivery >= deliveries_max);
+            Taken { record, count: 1, run: None, delivery, since, is_last, is_lease: false, cancellation }
         });
         Ok(taken.collect())
     }
 
-    fn store_counts(&self, jobs: &Jobs, chosen: &[(Offset, u32)], recipient: Recipient) -> Result<()> {
+    pub(super) fn store_counts(&self, jobs: &Jobs, chosen: &[(Offset, u32)], recipient: Recipient) -> Result<()> {
         let tried = |offset, deliveries| StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None });
         // A job cannot crash this process from another one, so its first count need not be stored before it runs.
         let may_wait = matches!(recipient, Recipient::RemoteWorker | Recipient::ShareConsumer(_))
@@ -380,26 +398,6 @@ impl QueuePartition {
         }
         Ok(())
     }
-}
-
-/// The jobs of one [`Taken`].
-struct Part {
-    offsets: Range<Offset>,
-    delivery: u32,
-    is_run: bool,
-}
-
-/// Divides the `chosen` jobs into the runs and the single jobs that `recipient` gets.
-fn divide(jobs: &Jobs, mut chosen: &[(Offset, u32)], recipient: Recipient) -> Vec<Part> {
-    let mut parts = Vec::with_capacity(1);
-    while let [(first, delivery), ..] = *chosen {
-        let is_run = recipient == Recipient::Channel && jobs.state.is_plain(first);
-        let run = is_run.then(|| jobs.state.first_run(chosen.iter().map(|(offset, _)| *offset)));
-        let offsets = run.flatten().unwrap_or(first..first + 1);
-        chosen = &chosen[(offsets.end - first) as usize..];
-        parts.push(Part { offsets, delivery, is_run });
-    }
-    parts
 }
 
 /// Chooses the first ready jobs that fit into `budget` and have at least the priority `floor`. Workers get no suspects.
@@ -424,10 +422,11 @@ pub(in crate::queue) fn select(
     let mut count_max = None;
     let mut batch = None;
     let ready = state.ready().take_while(|job| job.rank.priority() >= floor);
-    for ReadyJob { rank, delivery, record } in ready.filter(|job| is_eligible(job.rank.offset)).take(jobs.deliverable())
-    {
+    for job in ready.filter(|job| is_eligible(job.rank.offset)).take(jobs.deliverable()) {
+        let (rank, delivery) = (job.rank, job.delivery);
         // Only a share consumer gets whole batches.
-        let its_batch = gets_batches.then(|| record.batch_offsets().start);
+        let record = gets_batches.then(|| job.record());
+        let its_batch = record.as_ref().map(|record| record.batch_offsets().start);
         let is_new_batch = !gets_batches || batch != its_batch;
         // Only as many parked jobs were loaded as the budget asked for, and the rest of a batch must not overtake the others.
         let is_outranked = || jobs.parking.schedule.first_ready().is_some_and(|first| first < rank);
@@ -455,8 +454,7 @@ pub(in crate::queue) fn select(
             count_max = Some(usual.checked_shr(delivery - shrink_after).unwrap_or(0).max(1));
         }
         if is_new_batch {
-            let bytes =
-                gets_batches.then(|| record.stored_batch()).flatten().map_or(record.size(), |(_, range)| range.len());
+            let bytes = record.and_then(|record| record.stored_batch()).map_or(job.size(), |(_, range)| range.len());
             if bytes > budget.bytes && !budget.is_untouched {
                 // Smaller jobs of other partitions must not overtake this one.
                 budget.records = if gets_batches { budget.records } else { 0 };

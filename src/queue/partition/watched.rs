@@ -8,10 +8,18 @@ use crate::common::types::Offset;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::ring::{Notify, Waiting};
 
-/// A state that can have nothing to do until its log grows.
+/// A state that can be left alone until its log grows.
 pub(in crate::queue) trait Idle {
-    /// Returns the offset of the next record if only that can give the state work.
-    fn idle_position(&self) -> Option<Offset>;
+    /// Returns `None` unless the state can be left alone.
+    fn idle_position(&self) -> Option<IdlePosition>;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::queue) struct IdlePosition {
+    /// The offset of the first record that the state knows nothing about.
+    pub(in crate::queue) end: Offset,
+    /// Whether there are jobs. They have no options, and only wait for their turns.
+    pub(in crate::queue) has_backlog: bool,
 }
 
 pub(in crate::queue) struct Watched<T>(Mutex<Inner<T>>);
@@ -19,7 +27,7 @@ pub(in crate::queue) struct Watched<T>(Mutex<Inner<T>>);
 struct Inner<T> {
     state: T,
     /// The idle position that the watchers have seen, and their notifier.
-    watchers: Option<(Option<Offset>, Arc<Notify>)>,
+    watchers: Option<(Option<IdlePosition>, Arc<Notify>)>,
 }
 
 pub(in crate::queue) struct Guard<'a, T: Idle>(MutexGuard<'a, Inner<T>>);

@@ -78,7 +78,7 @@ impl Endings {
     }
 
     /// Returns the runs that end after `offset`.
-    pub(super) fn iter_from(&self, offset: Offset) -> impl Iterator<Item = (Range<Offset>, Ending)> {
+    pub(crate) fn iter_from(&self, offset: Offset) -> impl Iterator<Item = (Range<Offset>, Ending)> {
         let first = self.0.range(..=offset).next_back().filter(|(_, (end, _))| offset < *end);
         let runs = self.0.range(first.map_or(offset, |(start, _)| *start)..);
         runs.map(|(start, (end, ending))| (*start..*end, *ending))

@@ -48,11 +48,8 @@ impl JobRecord {
 
     /// Creates a handle to the first record of the uncompressed batch in `bytes`, or returns `None` if that is invalid.
     pub(crate) fn of_single_batch(bytes: Vec<u8>) -> Option<Self> {
-        let batch = BatchView::parse(&bytes).ok()?;
-        let mut found = Vec::new();
-        batch.locate(batch.start(), Wanted { from: 0, max: 1, shift: 0 }, &mut found, |_| ()).ok()?;
-        let offsets = batch.header().base_offset..batch.header().end_offset();
-        Some(Self { buffer: Buffer::Batch(Arc::new(Fetched::in_memory(bytes, offsets))), location: found.pop()? })
+        let (fetched, mut found) = locate_batch(bytes, 1)?;
+        Some(Self { buffer: Buffer::Batch(Arc::new(fetched)), location: found.pop()? })
     }
 
     /// Copies the record out of its batch, so that it keeps no other record on disk or in memory.
@@ -92,12 +89,13 @@ impl JobRecord {
     }
 
     #[inline]
-    pub(crate) fn value(&self) -> &[u8] {
-        self.location.value(self.bytes())
+    pub(in crate::queue) fn location(&self) -> &RecordLocation {
+        &self.location
     }
 
+    /// Returns the buffer to which the [`location`](Self::location) refers.
     #[inline(always)]
-    fn bytes(&self) -> &[u8] {
+    pub(in crate::queue) fn bytes(&self) -> &[u8] {
         match &self.buffer {
             Buffer::Batch(fetched) | Buffer::Following(fetched) => fetched.buffer(),
             Buffer::Own { bytes, .. } => bytes,
@@ -154,6 +152,15 @@ impl JobRecord {
             Buffer::Following(_) | Buffer::Absent => false,
         }
     }
+}
+
+/// Locates up to `max` records of the uncompressed batch in `bytes`, or returns `None` if that is invalid.
+pub(in crate::queue) fn locate_batch(bytes: Vec<u8>, max: usize) -> Option<(Fetched, Vec<RecordLocation>)> {
+    let batch = BatchView::parse(&bytes).ok()?;
+    let mut found = Vec::new();
+    batch.locate(batch.start(), Wanted { from: 0, max, shift: 0 }, &mut found, |_| ()).ok()?;
+    let offsets = batch.header().base_offset..batch.header().end_offset();
+    Some((Fetched::in_memory(bytes, offsets), found))
 }
 
 pub(in crate::queue) fn is_transactional(fetched: &Fetched) -> bool {

@@ -75,7 +75,7 @@ pub(crate) fn encode_at(record: &Record<'_>, offset: Offset, timestamp: Timestam
 }
 
 /// Returns the batch of `builder` with the base offset `offset`.
-fn take_at(mut builder: BatchBuilder, offset: Offset) -> Vec<u8> {
+pub(crate) fn take_at(mut builder: BatchBuilder, offset: Offset) -> Vec<u8> {
     let mut bytes = builder.take();
     // The base offset is the first field of a batch, and the checksum does not cover it.
     bytes[..8].copy_from_slice(&offset.to_be_bytes());

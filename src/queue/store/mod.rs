@@ -9,6 +9,7 @@ pub(crate) mod job_ids;
 pub(crate) mod parked;
 pub(crate) mod failure;
 pub(crate) mod state_record;
+pub(crate) mod ack_file;
 pub(crate) mod stored_state;
 mod untracked;
 mod used_up;

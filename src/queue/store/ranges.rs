@@ -34,12 +34,18 @@ impl Ranges {
     }
 
     pub(crate) fn remove(&mut self, offset: Offset) {
-        let Some((&start, &end)) = self.by_start.range(..=offset).next_back().filter(|(_, end)| **end > offset) else {
-            return;
-        };
-        self.by_start.remove(&start);
-        self.len -= 1;
-        self.by_start.extend([(start, offset), (offset + 1, end)].into_iter().filter(|(start, end)| start < end));
+        self.remove_all(offset..offset.saturating_add(1));
+    }
+
+    pub(crate) fn remove_all(&mut self, range: Range<Offset>) {
+        while let Some((&start, &end)) = self.by_start.range(..range.end).next_back()
+            && end.min(range.end) > start.max(range.start)
+        {
+            self.by_start.remove(&start);
+            self.len -= end.min(range.end) - start.max(range.start);
+            self.by_start
+                .extend([(start, range.start), (range.end, end)].into_iter().filter(|(start, end)| start < end));
+        }
     }
 
     pub(crate) fn first(&self) -> Option<Offset> {
@@ -76,5 +82,19 @@ impl Ranges {
 
     pub(crate) fn len(&self) -> u64 {
         self.len
+    }
+}
+
+impl Extend<Range<Offset>> for Ranges {
+    fn extend<I: IntoIterator<Item = Range<Offset>>>(&mut self, ranges: I) {
+        ranges.into_iter().for_each(|range| self.insert(range));
+    }
+}
+
+impl FromIterator<Range<Offset>> for Ranges {
+    fn from_iter<I: IntoIterator<Item = Range<Offset>>>(ranges: I) -> Self {
+        let mut set = Self::default();
+        set.extend(ranges);
+        set
     }
 }

@@ -146,8 +146,9 @@ impl Row {
     fn copy(&self, kind: Kind, from: u64, updates: &mut Vec<StateUpdate>) -> Option<(Kind, u64)> {
         match kind {
             Kind::Acks => {
-                updates.extend(self.saved.to_updates());
-                updates.extend((self.scanned > self.saved.base()).then_some(StateUpdate::Scanned(self.scanned)));
+                let saved = if seeded_bug!("queue_copies_unsynced_acks") { &self.saved } else { self.appended() };
+                updates.extend(saved.to_updates());
+                updates.extend((self.scanned > saved.base()).then_some(StateUpdate::Scanned(self.scanned)));
                 updates.extend(self.is_paused.then_some(StateUpdate::Paused(true)));
                 Some((Kind::Parked, 0))
             }

@@ -178,6 +178,11 @@ impl PersistedState {
         self.attempts.get(&offset).copied()
     }
 
+    /// Returns the jobs at `offsets` that have a delivery count, each with that count.
+    pub(crate) fn deliveries_in(&self, offsets: Range<Offset>) -> impl Iterator<Item = (Offset, u32)> {
+        self.attempts.range(offsets).map(|(offset, attempts)| (*offset, attempts.deliveries))
+    }
+
     /// Returns the number of jobs that finished out of order, that is, whose offset is after the first unfinished one.
     pub(crate) fn done_beyond(&self) -> u64 {
         self.done.len()

@@ -3,7 +3,7 @@
 //! Each row holds the state of one queue in one partition. An update is appended and applied to its row under one lock,
 //! as the changelog requires. Only the changelog's append lock is taken under that lock.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::slice::from_ref;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -471,6 +471,12 @@ impl Table {
             let _ = self.changelog().append_within(UPDATE_DELAY, changes(&rows.state, row, from_ref(&base)).collect());
         }
         rows.state.update(row, &base);
+    }
+
+    /// See [`StoredState::note_acks`].
+    pub(in crate::queue) fn note_acks(&self, row: RowId, acked: &[Range<Offset>]) {
+        let state = &mut self.store.table.lock().state;
+        acked.iter().for_each(|acked| state.note_acks(row, acked.clone()));
     }
 
     /// See [`StoredState::note_limit`].

@@ -100,6 +100,8 @@ pub(crate) struct Row {
     pub(crate) key: Key,
     pub(in crate::queue) encoded_key: Vec<u8>,
     pub(crate) saved: PersistedState,
+    /// What the changelog has of `saved`, while that includes [acks that are not in it](StoredState::note_acks).
+    appended: Option<Box<PersistedState>>,
     pub(crate) parked: ParkedJobs,
     /// The number of records in the job store that these jobs refer to.
     pub(crate) chunks: u64,
@@ -125,6 +127,11 @@ pub(crate) struct Row {
 pub(crate) struct RowId(usize);
 
 impl Row {
+    /// Returns the acks and delivery counts that may be written to the changelog.
+    pub(super) fn appended(&self) -> &PersistedState {
+        self.appended.as_deref().unwrap_or(&self.saved)
+    }
+
     pub(crate) fn is_unfinished(&self, offset: Offset) -> bool {
         !self.saved.is_done(offset) || self.parked.get(offset).is_some()
     }
@@ -224,6 +231,10 @@ impl StoredState {
         let chunks_before = row.chunks;
         let claim = if self.is_replaying { JobIds::insert_replayed } else { JobIds::insert };
         row.saved.add(update);
+        row.appended.take_if(|appended| {
+            appended.add(update);
+            **appended == row.saved
+        });
         match *update {
             StateUpdate::Parked(job) => {
                 row.chunks += chunks_of(Some(job));
@@ -291,6 +302,13 @@ impl StoredState {
         self.entries += topic.entries();
     }
 
+    /// Shows `acked` jobs as finished before the changelog may have that, because their records are not durable yet.
+    pub(in crate::queue) fn note_acks(&mut self, id: RowId, acked: Range<Offset>) {
+        let row = &mut self.rows[id.0];
+        row.appended.get_or_insert_with(|| Box::new(row.saved.clone()));
+        row.saved.add(&StateUpdate::Done(acked));
+    }
+
     /// Returns the ID of the row for `key`, and creates an empty row if needed.
     pub(in crate::queue) fn row_id(&mut self, key: &Key) -> RowId {
         if let Some(id) = self.by_key.get(key) {
@@ -302,6 +320,7 @@ impl StoredState {
             key: key.clone(),
             encoded_key: encode_key(key),
             saved: PersistedState::default(),
+            appended: None,
             parked: ParkedJobs::default(),
             chunks: 0,
             scanned: 0,

@@ -3,7 +3,8 @@
 //! ```text
 //! key    partition  0xffffffff
 //!        queue      the queue's name, `/`, and the name of its dead-letter topic if it has one
-//! base   bits 0-31  max_in_flight         bits 32-63  max_deliveries, or 0         A base of 0 withdraws the row.
+//! base   bits 0-30  max_in_flight     bit 31  set for a channel     bits 32-63  max_deliveries, or 0
+//!        A base of 0 withdraws the row.
 //! ```
 
 use crate::common::error::Result;
@@ -12,12 +13,15 @@ use crate::queue::store::state_record::{Key, SETTINGS_PARTITION, StateUpdate};
 use crate::queue::store::state_store::Table;
 use crate::queue::store::stored_state::{Row, StoredState};
 
+const IS_CHANNEL: u64 = 1 << 31; // F-21
+
 /// The settings of in-process workers that also apply to share consumers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct WorkerSettings {
     pub(crate) max_in_flight: usize,
     /// The delivery limit, and the topic for the jobs that reach it.
     pub(crate) dead_letter: Option<(u32, TopicName)>,
+    pub(crate) is_channel: bool,
 }
 
 /// Returns the stored settings of the workers of `queue`, each with its topic.
@@ -39,7 +43,8 @@ fn decode(row: &Row) -> Option<WorkerSettings> {
     let (_, dead_letter) = row.key.queue.rsplit_once('/')?;
     let base = row.saved.base();
     Some(WorkerSettings {
-        max_in_flight: usize::try_from(base & u64::from(u32::MAX)).ok()?,
+        max_in_flight: usize::try_from(base & (IS_CHANNEL - 1)).ok()?,
+        is_channel: base & IS_CHANNEL != 0,
         dead_letter: u32::try_from(base >> 32).ok().zip(TopicName::new(dead_letter).ok()),
     })
 }
@@ -62,7 +67,8 @@ impl Table {
     pub(crate) fn store_worker_settings(&self, queue: &str, topic: TopicId, settings: &WorkerSettings) -> Result<bool> {
         let (deliveries, dead) = settings.dead_letter.as_ref().map_or((0, ""), |(max, name)| (*max, name.as_str()));
         let row = self.row(&Key { queue: format!("{queue}/{dead}"), topic, partition: SETTINGS_PARTITION });
-        let base = (u64::from(deliveries) << 32) | settings.max_in_flight as u64;
+        let flags = if settings.is_channel { IS_CHANNEL } else { 0 };
+        let base = (u64::from(deliveries) << 32) | flags | settings.max_in_flight as u64;
         // The new row comes first, so that a crash cannot leave the topic without settings.
         let mut changes = if self.saved(row).base() == base { Vec::new() } else { vec![(row, base)] };
         self.read(|state| {
@@ -100,13 +106,17 @@ mod tests {
         let topic = TopicId(7);
         let base =
             |queue: &str| table.saved(table.row(&Key { queue: queue.into(), topic, partition: u32::MAX })).base();
-        let limited = WorkerSettings { max_in_flight: 3, dead_letter: Some((5, TopicName::new("dead").unwrap())) };
+        let limited = WorkerSettings {
+            max_in_flight: 3,
+            dead_letter: Some((5, TopicName::new("dead").unwrap())),
+            is_channel: false,
+        };
         assert!(table.store_worker_settings("q", topic, &limited).unwrap());
         assert!(!table.store_worker_settings("q", topic, &limited).unwrap());
         assert_eq!((base("q/dead"), table.worker_settings("q", topic)), (0x5_0000_0003, Some(limited)));
-        let unlimited = WorkerSettings { max_in_flight: 4, dead_letter: None };
+        let unlimited = WorkerSettings { max_in_flight: 4, dead_letter: None, is_channel: true };
         assert!(table.store_worker_settings("q", topic, &unlimited).unwrap());
-        assert_eq!((base("q/dead"), base("q/"), table.worker_settings("q", topic)), (0, 4, Some(unlimited)));
+        assert_eq!((base("q/dead"), base("q/"), table.worker_settings("q", topic)), (0, 0x8000_0004, Some(unlimited)));
         table.forget_worker_settings("q").unwrap();
         assert_eq!(table.worker_settings("q", topic), None);
     }
@@ -116,7 +126,7 @@ mod tests {
         let broker = Broker::in_memory().unwrap();
         let table = Table::open(broker.registry(), "mail").unwrap();
         let topic = TopicId(7);
-        let settings = |max_in_flight| WorkerSettings { max_in_flight, dead_letter: None };
+        let settings = |max_in_flight| WorkerSettings { max_in_flight, dead_letter: None, is_channel: false };
         table.store_worker_settings("mail/eu", topic, &settings(1)).unwrap();
         assert_eq!(table.worker_settings("mail", topic), None);
         table.store_worker_settings("mail", topic, &settings(2)).unwrap();

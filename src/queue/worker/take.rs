@@ -7,6 +7,7 @@ use crate::platform::time::Deadline;
 use crate::queue::Queue;
 use crate::queue::delivery::{Delivery, WHILE_HELD};
 use crate::queue::idle_taker::Wake;
+use crate::queue::shared::Want;
 use crate::queue::worker::outcome::PAUSE;
 use crate::queue::worker::run::{Run, Running};
 
@@ -26,7 +27,8 @@ pub(super) fn take(run: &Run, free_slots: usize) -> Option<Vec<(Delivery, Runnin
         false => Deadline::never(),
     };
     let size = take_size(&run.queue, free_slots);
-    let jobs = begin(run, run.queue.take_until(size, WHILE_HELD, deadline, &[&run.stop, &run.ended]), is_last);
+    let jobs =
+        begin(run, run.queue.take_until(Want::jobs(size, WHILE_HELD), deadline, &[&run.stop, &run.ended]), is_last);
     if jobs.is_none() {
         run.pause();
     }
@@ -40,11 +42,11 @@ pub(super) async fn take_async(run: &Run, free_slots: usize, is_last: bool) -> V
     let size = take_size(&run.queue, free_slots);
     let taken = if is_last {
         let take = move |queue: &Queue| {
-            queue.take_until(size, WHILE_HELD, Deadline::after(Duration::ZERO), &[]).map(Unstarted)
+            queue.take_until(Want::jobs(size, WHILE_HELD), Deadline::after(Duration::ZERO), &[]).map(Unstarted)
         };
         threads.unblock_with(&run.queue, take).await.map(|mut jobs| std::mem::take(&mut jobs.0))
     } else {
-        run.queue.take_locked_async(size, WHILE_HELD, Wake::InTurn).await
+        run.queue.take_wanted_async(Want::jobs(size, WHILE_HELD), Wake::InTurn).await
     };
     let jobs = begin(run, taken, is_last);
     if jobs.is_none() && !run.ended.is_stopped() {

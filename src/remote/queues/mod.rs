@@ -54,6 +54,7 @@ impl QueueConnector for RemoteQueues {
         check_group_name(&name)?;
         let has_sessions = self.connector.is_headwater();
         let search = ClientSearch {
+            handle: builder.broker.registry().context().fs.random(),
             queues: self,
             builder,
             settings: settings.clone(),
@@ -69,6 +70,8 @@ struct ClientSearch {
     queues: Arc<RemoteQueues>,
     builder: QueueBuilder,
     settings: Settings,
+    /// A random number that the handle's sessions share.
+    handle: u64,
     has_sessions: bool,
     refusals: Mutex<Refusals>,
 }
@@ -92,7 +95,7 @@ impl ClientSearch {
                 ShareLink::open(connector, self.context(), name, &self.settings).map_err(Miss::Refused)?,
             ));
         }
-        let opened = session::open(connector, self.context(), *client, name, &self.settings);
+        let opened = session::open(connector, self.context(), (*client, self.handle), name, &self.settings);
         let mut refusals = self.refusals.lock();
         let cause = match (opened, *refusals) {
             (Ok(link), _) => {

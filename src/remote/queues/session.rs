@@ -18,11 +18,11 @@ use crate::wire::protocol::error_code;
 use crate::worker_session::link::SessionLink;
 use crate::worker_session::transport::{CLOSED, Channel, Failure, Transport};
 
-/// Makes one attempt to open a session. Blocks.
+/// Makes one attempt to open a session, with the numbers of its [`Transport`]. Blocks.
 pub(super) fn open(
     connector: &Connector,
     context: &Arc<BrokerContext>,
-    client: u64,
+    (client, handle): (u64, u64),
     queue: &str,
     settings: &Settings,
 ) -> Result<SessionLink, Failure> {
@@ -32,7 +32,7 @@ pub(super) fn open(
         let mut connection = Connection { connector: for_channels.clone(), client: None, timeout };
         Box::new(move |request| connection.send(request))
     });
-    let transport = Transport { channel, client, request_timeout, attempt_timeout };
+    let transport = Transport { channel, client, handle, request_timeout, attempt_timeout };
     let (for_steering, own, name) = (connector.clone(), Arc::clone(context), queue.to_owned());
     let steer = Box::new(move |steering| own.check_open().and_then(|()| steer(&for_steering, &name, steering)));
     SessionLink::open(transport, steer, context, queue, settings)

@@ -22,7 +22,7 @@ use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::partition::state::IN_FLIGHT_DEFAULT;
 use crate::queue::settlement::Settlement;
-use crate::queue::shared::Settings;
+use crate::queue::shared::{Settings, Want};
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
 use crate::remote::client::share::{Acknowledge, AcquiredRecord, RecordLock, ShareMember};
@@ -271,7 +271,7 @@ impl Consumer {
         let mut late_acks = 0;
         for (call, pending) in calls {
             match call {
-                Call::Take { max, .. } => {
+                Call::Take(Want { max, .. }) => {
                     self.takes.push_back((max, Deadline::after(self.connector.request_timeout()), pending));
                 }
                 Call::Watch => self.watches.push(pending),
@@ -313,7 +313,7 @@ impl Consumer {
             Settlement::Reject { .. } | Settlement::RejectUndecodable { .. } => Acknowledge::Reject,
             Settlement::Extend(by) if *by <= self.member.lock_duration => Acknowledge::Renew,
             Settlement::Extend(_) => return Err(unsupported("`extend` by more than the group's lock duration")),
-            Settlement::Retry { .. } => return Err(unsupported("`retry_after`")),
+            Settlement::Retry { .. } | Settlement::BackOff(_) => return Err(unsupported("`retry_after`")),
             Settlement::Release(_) | Settlement::ReleaseInPlace => return Err(unsupported("`release`")),
             Settlement::AckWith(_) => return Err(unsupported("`ack_with`")),
         };
@@ -393,9 +393,10 @@ impl Consumer {
         self.next_number += 1;
         self.held.insert(self.next_number, (lock, expires));
         RemoteJob {
-            key: DeliveryKey { session: 0, number: self.next_number },
+            key: DeliveryKey { session: 0, number: self.next_number, part: None },
             partition,
             record,
+            run: None,
             delivery,
             cancellation: None,
         }

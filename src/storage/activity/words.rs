@@ -87,6 +87,25 @@ impl Words {
     }
 }
 
+/// A writable map of a small file whose words only this process changes.
+#[cfg(feature = "queues")]
+pub(crate) struct MappedWords(Words);
+
+#[cfg(feature = "queues")]
+impl MappedWords {
+    /// Maps the first `len` bytes of `file`, which have been written. Returns `None` unless a failed store can be survived.
+    pub(crate) fn of(fs: &dyn crate::platform::fs::Fs, file: &dyn File, len: usize) -> Option<Self> {
+        let may_store = fs.has_unified_cache() && file.guarded_write_unit().is_some() && guarded_store::has_handler();
+        may_store.then(|| Words::map(file, len)).flatten().filter(Words::is_writable).map(Self)
+    }
+
+    /// Stores a word, and returns whether that has worked. If not, a write to the file reports the cause.
+    #[inline]
+    pub(crate) fn try_store(&self, at: usize, value: u32) -> bool {
+        guarded_store::try_store_word(self.0.word(at), value.to_le())
+    }
+}
+
 /// One writable word of a map. Every append stores one, so its address is computed and checked only once.
 #[derive(Debug)]
 pub(super) struct SharedWord {

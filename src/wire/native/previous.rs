@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::admin::queues::messages::QueueReply;
 use crate::common::error::{Error, Result};
 use crate::common::release::PREVIOUS_RELEASE;
+use crate::queue::delivery::WHILE_HELD;
 use crate::queue::job_info::{JobInfo, JobState};
 use crate::queue::settlement::Settlement;
 use crate::queue::store::endings::JobOutcome;
@@ -25,9 +26,14 @@ const UNDECODABLE: &str = "headwater.undecodable: ";
 
 /// Converts a request to version 0.
 pub(crate) fn encode_request(request: &mut WorkerRequest) {
-    if let WorkerOperation::Open { client, is_node } = request.operation {
+    if let WorkerOperation::Open { client, is_node, .. } = request.operation {
         let client = CLIENT_MARK | (client >> 33) | if is_node { NODE_MARK } else { 0 };
         request.operation = WorkerOperation::PreviousOpen { client };
+    }
+    for call in calls(request) {
+        if let WorkerCall::Lease { max, .. } = *call {
+            *call = WorkerCall::Take { max, lock: WHILE_HELD };
+        }
     }
     for settlement in settlements(request) {
         match settlement {
@@ -47,7 +53,7 @@ pub(crate) fn decode_request(request: &mut WorkerRequest) {
     if let WorkerOperation::PreviousOpen { client } = request.operation
         && client >> 32 << 32 == CLIENT_MARK
     {
-        request.operation = WorkerOperation::Open { client, is_node: client & NODE_MARK == NODE_MARK };
+        request.operation = WorkerOperation::Open { client, is_node: client & NODE_MARK == NODE_MARK, channel: None };
     }
     for settlement in settlements(request) {
         match settlement {
@@ -62,10 +68,12 @@ pub(crate) fn decode_request(request: &mut WorkerRequest) {
     }
 }
 
+fn calls(request: &mut WorkerRequest) -> &mut [WorkerCall] {
+    if let WorkerOperation::Calls { calls, .. } = &mut request.operation { calls } else { &mut [] }
+}
+
 fn settlements(request: &mut WorkerRequest) -> impl Iterator<Item = &mut Settlement> {
-    let calls =
-        if let WorkerOperation::Calls { calls, .. } = &mut request.operation { &mut calls[..] } else { &mut [] };
-    calls
+    calls(request)
         .iter_mut()
         .filter_map(|call| if let WorkerCall::Settle(_, settlement) = call { Some(settlement) } else { None })
 }
@@ -147,7 +155,10 @@ mod tests {
         let rejected = settle(Settlement::RejectUndecodable { error: Some("x".into()) });
         assert_eq!(rejected, [&[1, 7, 4, 0, 1, 24][..], b"headwater.undecodable: x"].concat());
         for (is_node, number) in [(false, 0x4857_0003_7fff_ffff_u64), (true, 0x4857_0003_ffff_ffff)] {
-            assert_eq!(in_version_0(WorkerOperation::Open { client: u64::MAX, is_node }), encode(&(0_u8, number)));
+            assert_eq!(
+                in_version_0(WorkerOperation::Open { client: u64::MAX, is_node, channel: None }),
+                encode(&(0_u8, number))
+            );
         }
     }
 

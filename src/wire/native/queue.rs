@@ -6,6 +6,7 @@
 //!
 //! The messages are encoded with postcard, so variants may only be added at the end.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use crate::broker::Broker;
 use crate::common::config::Acks;
 use crate::common::error::Error;
 use crate::common::queue_metrics::QueueMetrics;
-use crate::common::types::PartitionId;
+use crate::common::types::{Offset, PartitionId};
 use crate::queue::backoff::Backoff;
 use crate::queue::builder::QueueBuilder;
 use crate::queue::partition::state::IN_FLIGHT_DEFAULT;
@@ -83,6 +84,8 @@ pub(crate) enum WorkerOperation {
         client: u64,
         /// Whether the handle is on a node of the cluster.
         is_node: bool,
+        /// Set by a channel: a random number that the sessions of its receiver share. The earlier ones end before this one starts.
+        channel: Option<u64>,
     },
 }
 
@@ -126,6 +129,14 @@ pub(crate) enum WorkerCall {
     AckMoved,
     /// Holds or acks the jobs that an earlier session has delivered.
     Resume(#[serde(deserialize_with = "resumptions")] Vec<Resumption>),
+    /// Takes up to `max` jobs and `ahead` further ones as [leases](crate::queue::partition::lease). While a node of the previous
+    /// release is left, it takes only up to `max` single jobs.
+    Lease {
+        max: u64,
+        ahead: u64,
+    },
+    /// Settles the jobs at these offsets of the lease with this number.
+    SettleLeased(u64, Range<Offset>, Settlement),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -148,6 +159,21 @@ pub(crate) enum WorkerAnswer {
     },
     /// The result for each job of a `Resume`, with the number of its new delivery.
     Resumed(Vec<Resumed<u64>>),
+    Leases(Vec<DeliveredJob>),
+}
+
+#[cfg(feature = "listener")]
+impl WorkerCall {
+    pub(crate) fn is_take(&self) -> bool {
+        matches!(self, Self::Take { .. } | Self::Lease { .. })
+    }
+}
+
+impl WorkerAnswer {
+    /// Returns the jobs or leases that a take has delivered.
+    pub(crate) fn delivered(&self) -> &[DeliveredJob] {
+        if let Self::Jobs(jobs) | Self::Leases(jobs) = self { jobs } else { &[] }
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -158,7 +184,7 @@ pub(crate) struct DeliveredJob {
     pub(crate) topic: usize,
     pub(crate) partition: PartitionId,
     pub(crate) delivery: u32,
-    /// A record batch with only the job's record.
+    /// A record batch with only the job's record, or with those of a lease.
     pub(crate) batch: Bytes,
 }
 
@@ -278,7 +304,8 @@ fn resumptions<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Resumption>, D:
 
 fn calls<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<WorkerCall>, D::Error> {
     bounded::list(from, CALLS_MAX + bounded::BATCHES_MAX, |call| match call {
-        WorkerCall::Settle(_, Settlement::AckWith(batches)) => 1 + batches.len(),
+        WorkerCall::Settle(_, Settlement::AckWith(batches))
+        | WorkerCall::SettleLeased(.., Settlement::AckWith(batches)) => 1 + batches.len(),
         WorkerCall::Resume(jobs) => 1 + jobs.len(),
         _ => 1,
     })

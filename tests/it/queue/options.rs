@@ -96,6 +96,31 @@ fn priorities_overtake_a_backlog_in_every_partition() {
 }
 
 #[test]
+fn many_partitions_with_a_backlog_take_turns_and_obey_priorities() {
+    let broker = open_on(&simulated_fs());
+    let mut producer = broker.topic("orders").partitions(40).create().expect("a topic").producer().expect("a producer");
+    let mut send = |value: &str, partition, priority, count| {
+        let options = JobOptions::new().priority(priority);
+        producer.send_batch(&vec![Record::new(value).partition(partition).job(&options); count]).expect("sent");
+    };
+    send("low", 0, -1, 1);
+    (1..40).for_each(|partition| send("plain", partition, 0, 5));
+    let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
+    let mut served = [0; 40];
+    for _ in 0..80 {
+        let job = take(&queue);
+        served[job.partition() as usize] += 1;
+        job.ack().expect("an ack");
+    }
+    assert!(served[0] == 0 && served[1..].iter().all(|count| (1..=4).contains(count)), "{served:?}");
+    send("urgent", 33, 5, 1);
+    let batch = queue.take_batch(100, Duration::ZERO).expect("a take");
+    assert_eq!((batch.len(), value(&batch[0])), (100, "urgent".into()));
+    queue.ack_all(batch).expect("acked");
+    assert_eq!(run_all(&queue), [vec!["plain"; 39 * 5 - 80 - 99], vec!["low"]].concat());
+}
+
+#[test]
 fn retried_job_keeps_its_priority_across_a_restart() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);

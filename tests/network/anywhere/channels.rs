@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use headwater::Operation::{Create, Write};
 use headwater::channel::{RecvError, Select, SendError};
 use headwater::codec::Utf8;
-use headwater::{Resource, StopHandle};
+use headwater::{Backoff, JobAction, JobKey, Record, Resource, StopHandle};
 
 use super::Site;
 use super::queue_access::{allow, kind, user};
@@ -16,6 +16,7 @@ anywhere! {
     separate_halves_pass_values_in_order,
     dropped_value_is_delivered_again,
     batch_is_acked_in_part_and_ends_at_a_rejected_value,
+    dropped_value_waits_and_an_undecodable_one_dies,
     cancelled_receive_keeps_the_order,
     cancelled_batch_keeps_the_order_for_smaller_receives,
     size_limit_is_refused_unless_it_is_enforced,
@@ -65,6 +66,23 @@ fn dropped_value_is_delivered_again(site: &Site) -> Result<()> {
     for _ in 0..2 {
         assert_eq!(*receiver.recv_timeout(TEST_TIMEOUT)?.context("no value has arrived")?, "twice");
     }
+    Ok(())
+}
+
+fn dropped_value_waits_and_an_undecodable_one_dies(site: &Site) -> Result<()> {
+    let channel = site.broker.channel("c", Utf8).queue(|it| it.backoff(Backoff::fixed(100 * TEST_TIMEOUT)));
+    let (sender, receiver) = channel.open()?;
+    // Kafka does not report the lag, so its test ends here.
+    receiver.lag()?;
+    site.broker.topic("c").open()?.producer()?.produce(Record::new(b"\xff"))?;
+    sender.send_batch(&mut vec!["dropped".into(), "last".into()])?;
+    assert!(matches!(receiver.recv_timeout(TEST_TIMEOUT), Err(RecvError::Failed(error)) if error.kind() == "codec"));
+    assert_eq!(*receiver.recv_timeout(TEST_TIMEOUT)?.context("no value has arrived")?, "dropped");
+    let queue = site.broker.queue("c").topic("c").build()?;
+    wait_until("the backoff", || queue.metrics().is_ok_and(|metrics| metrics.delayed == 1));
+    assert!(receiver.try_recv()?.is_none());
+    queue.job(JobKey::Position { topic: None, partition: 0, offset: 1 }, JobAction::Cancel)?;
+    assert_eq!(receiver.recv_timeout(TEST_TIMEOUT)?.context("the backoff has not ended")?.ack()?, "last");
     Ok(())
 }
 

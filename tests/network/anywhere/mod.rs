@@ -61,7 +61,7 @@ mod mock;
 mod other_broker;
 mod positions;
 mod producers;
-mod proxy;
+pub(crate) mod proxy;
 mod queue_access;
 mod queue_failures;
 mod queues;

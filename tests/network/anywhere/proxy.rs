@@ -12,7 +12,7 @@ use crate::ports::addresses;
 use crate::support::TEST_TIMEOUT;
 
 /// A proxy in front of a listener, through which a test breaks connections and watches requests.
-pub(super) struct Proxy {
+pub(crate) struct Proxy {
     pub(super) address: SocketAddr,
     state: Arc<Mutex<ProxyState>>,
 }
@@ -57,7 +57,7 @@ fn write_frame(mut stream: &TcpStream, frame: &[u8]) -> std::io::Result<()> {
 }
 
 impl Proxy {
-    pub(super) fn start(target: SocketAddr) -> Result<Self> {
+    pub(crate) fn start(target: SocketAddr) -> Result<Self> {
         let (listener, state) =
             (TcpListener::bind(addresses(1).remove(0))?, Arc::new(Mutex::new(ProxyState::default())));
         let proxy = Self { address: listener.local_addr()?, state: Arc::clone(&state) };
@@ -68,7 +68,10 @@ impl Proxy {
                     locked.clients.push(client);
                     continue;
                 }
-                let Some(server) = TcpStream::connect(target).ok().filter(|_| !locked.is_down) else { return };
+                if locked.is_down {
+                    return;
+                }
+                let Ok(server) = TcpStream::connect(target) else { continue };
                 [&client, &server].iter().for_each(|stream| drop(stream.set_nodelay(true)));
                 let copy = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
                 locked.clients.push(copy(&client));
@@ -139,7 +142,7 @@ impl Proxy {
         }
     }
 
-    pub(super) fn connect(&self) -> headwater::Result<Broker> {
+    pub(crate) fn connect(&self) -> headwater::Result<Broker> {
         Broker::connect([self.address.to_string()]).insecure().request_timeout(TEST_TIMEOUT).open()
     }
 
@@ -170,7 +173,7 @@ impl Proxy {
     }
 
     /// Closes all connections, and accepts no more.
-    pub(super) fn cut(&self) {
+    pub(crate) fn cut(&self) {
         self.set(|state| {
             state.is_down = true;
             state.clients.iter().for_each(|client| drop(client.shutdown(Shutdown::Both)));

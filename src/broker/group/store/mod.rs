@@ -15,12 +15,10 @@ use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedSet;
-use crate::common::types::Offset;
+use crate::common::types::{MEMBERS_TOPIC, Offset};
 use crate::platform::sync::plain::MutexGuard;
 use crate::platform::sync::{AtomicBool, Ordering};
 
-/// Name of the internal topic that stores group members. Older releases replicate it but never read it.
-pub(crate) const MEMBERS_TOPIC: &str = "__group_members";
 const VERSION: u16 = 1; // F-35
 /// The maximum number of bytes of a group's membership update in one record. Larger updates are split across records.
 const PART_BYTES: usize = 32 << 10;

@@ -85,15 +85,15 @@ fn authorize(
     calls: &mut [WorkerCall],
 ) {
     let has_quota = |topic| take_meter(session, topic).map_or(Ok(()), |mut meter| meter.throttle_time().map(drop));
-    let has_take = calls.iter().any(|call| matches!(call, WorkerCall::Take { .. }));
+    let has_take = calls.iter().any(WorkerCall::is_take);
     let may_fetch = may_take.clone().and_then(|()| topics.iter().filter(|_| has_take).try_for_each(has_quota));
     for call in calls {
         let allowed = match call {
-            WorkerCall::Take { .. } => may_fetch.clone(),
+            WorkerCall::Take { .. } | WorkerCall::Lease { .. } => may_fetch.clone(),
             WorkerCall::Metrics | WorkerCall::Resume(_) => may_take.clone(),
             WorkerCall::Redrive(_) => may_take.clone().and_then(|()| may_redrive()),
             WorkerCall::Settle(_, Settlement::AckWith(batches)) => admit_output(session, batches),
-            WorkerCall::Settle(..) | WorkerCall::Refused(_) => Ok(()),
+            WorkerCall::Settle(..) | WorkerCall::SettleLeased(..) | WorkerCall::Refused(_) => Ok(()),
             WorkerCall::CatchUp | WorkerCall::AckMoved => {
                 Err(Error::Unsupported { what: "only a node of the cluster may make this call".into() })
             }
@@ -106,9 +106,8 @@ fn authorize(
 
 fn charge_fetches(session: &RequestContext, topics: &[TopicName], answers: &[WorkerAnswer]) {
     let mut bytes = vec![0; topics.len()];
-    for answer in answers {
-        let WorkerAnswer::Jobs(jobs) = answer else { continue };
-        jobs.iter().for_each(|job| bytes.get_mut(job.topic).into_iter().for_each(|sum| *sum += job.batch.len()));
+    for job in answers.iter().flat_map(WorkerAnswer::delivered) {
+        bytes.get_mut(job.topic).into_iter().for_each(|sum| *sum += job.batch.len());
     }
     for (topic, bytes) in topics.iter().zip(bytes).filter(|(_, bytes)| *bytes > 0) {
         take_meter(session, topic).into_iter().for_each(|mut meter| session.charge(&mut meter, bytes));
