@@ -37,6 +37,9 @@ fn main() -> Result {
         "poll-singles" => poll(&topic, 1),
         "poll-commit" => poll_and_commit(&broker, &topic),
         "queue-ack" => take_and_ack(&broker, &topic),
+        "queue-spread" => take_from_many_partitions(&broker),
+        "buffer-backlog" => pass_unsynced(&broker, 1000),
+        "buffer-live" => pass_unsynced(&broker, 1),
         "buffer-ack" => receive_and_ack(&broker, &topic, 1),
         "buffer-batch" => receive_and_ack(&broker, &topic, 1000),
         "memory-topic" => memory_topic(&broker),
@@ -138,6 +141,35 @@ fn take_and_ack(broker: &Broker, topic: &Topic) -> Result {
         let job = queue.take(Duration::ZERO).expect("take failed").expect("the queue is empty");
         job.ack().expect("ack failed");
     });
+    Ok(())
+}
+
+fn take_from_many_partitions(broker: &Broker) -> Result {
+    const PARTITIONS: u32 = 64;
+    let mut producer = broker.topic("spread").partitions(PARTITIONS).create()?.producer()?;
+    producer
+        .send_batch(&Vec::from_iter((0..40 * PARTITIONS).map(|at| Record::new(VALUE).partition(at % PARTITIONS))))?;
+    let queue = broker.queue("workers").topic("spread").ack_durability(Acks::Appended).build()?;
+    repeat(10, PARTITIONS.into(), || {
+        queue.take(Duration::ZERO).expect("take failed").expect("the queue is empty").ack().expect("ack failed");
+    });
+    Ok(())
+}
+
+/// Sends `backlog` values through a channel without fsyncs, and then receives and acks each. An operation is one value.
+fn pass_unsynced(broker: &Broker, backlog: u64) -> Result {
+    const VALUES: u64 = 20_000;
+    let (sender, receiver) = broker.channel(TOPIC, headwater::codec::Bytes).acks(Acks::Appended).open()?;
+    let run = || {
+        for _ in 0..VALUES / backlog {
+            (0..backlog).for_each(|_| sender.send(VALUE.to_vec()).expect("send failed"));
+            (0..backlog).for_each(|_| drop(receiver.recv().expect("receive failed").ack().expect("ack failed")));
+        }
+        settle();
+        VALUES
+    };
+    run();
+    measure(run);
     Ok(())
 }
 

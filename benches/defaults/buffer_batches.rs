@@ -4,22 +4,22 @@ use std::hint::black_box;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use headwater::channel::{Receiver, Sender};
 use headwater::codec::Bytes;
 use headwater::{Acks, Batch, Broker, Record, Start, Topic};
 
 use crate::log::scratch_dir;
-use crate::rounds::{Options, per_second, remove};
+use crate::rounds::{Options, per_second};
 use crate::{Rounds, VALUE_BYTES, close, scaled};
 
 /// The values in a batch that is sent.
-const SENT: u64 = 100;
+pub(crate) const SENT: u64 = 100;
 /// The most values in a batch that is received. A consumer's poll has up to 4 MiB, or about 28,000 of them.
 const RECEIVED: usize = 10_000;
 
 /// Runs `work` on a new broker, and returns its rate in thousands.
-fn on_disk(work: impl FnOnce(&Broker) -> Result<f64>) -> f64 {
+pub(crate) fn on_disk(work: impl FnOnce(&Broker) -> Result<f64>) -> f64 {
     let dir = scratch_dir();
     let broker = Broker::open(dir.path()).expect("cannot open the broker");
     let rate = work(&broker).expect("the benchmark has failed");
@@ -27,7 +27,7 @@ fn on_disk(work: impl FnOnce(&Broker) -> Result<f64>) -> f64 {
     rate / 1e3
 }
 
-fn timed(values: u64, work: impl FnOnce() -> Result<()>) -> Result<f64> {
+pub(crate) fn timed(values: u64, work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let start = Instant::now();
     work().map(|()| per_second(values, start.elapsed()))
 }
@@ -70,7 +70,7 @@ fn receive_batches(receiver: &Receiver<Vec<u8>>, values: u64) -> Result<()> {
     Ok(())
 }
 
-fn receive_each(receiver: &Receiver<Vec<u8>>, values: u64) -> Result<()> {
+pub(crate) fn receive_each(receiver: &Receiver<Vec<u8>>, values: u64) -> Result<()> {
     for _ in 0..values {
         black_box(receiver.recv()?.ack()?);
     }
@@ -99,51 +99,10 @@ fn consumer(broker: &Broker, values: u64, read: Read) -> Result<impl FnOnce() ->
 }
 
 /// Creates the channel's topic, with a backlog of `values` that is on disk.
-fn fill(broker: &Broker, values: u64) -> Result<()> {
+pub(crate) fn fill(broker: &Broker, values: u64) -> Result<()> {
     let topic = broker.topic("values").create()?;
     produce_batches(&topic, Acks::Appended, values - SENT)?;
     produce_batches(&topic, Acks::Synced, SENT)
-}
-
-/// Neither side fsyncs a send or an ack. Headwater fsyncs a value before it delivers it, and yaque never does.
-pub(crate) fn one_by_one(options: &Options) -> Rounds {
-    let values = scaled(options, 1e6);
-    let ours = |broker: &Broker| {
-        let (sender, receiver) = broker.channel("values", Bytes).acks(Acks::Appended).open()?;
-        let send = || (0..values).try_for_each(|_| Ok(sender.send(vec![1; VALUE_BYTES])?));
-        side_by_side(values, send, || receive_each(&receiver, values))
-    };
-    let yaque = || {
-        let dir = scratch_dir();
-        let (mut sender, mut receiver) = yaque::channel(dir.path()).expect("cannot open yaque");
-        let send = || {
-            (0..values)
-                .try_for_each(|_| sender.try_send([1; VALUE_BYTES]).map_err(|_| anyhow::anyhow!("yaque is full")))
-        };
-        let receive = async {
-            for _ in 0..values {
-                black_box(receiver.recv().await?.try_into_inner()?);
-            }
-            Ok(())
-        };
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("cannot start a runtime");
-        let rate = side_by_side(values, send, || runtime.block_on(receive)).expect("yaque has failed");
-        drop((sender, receiver));
-        remove(dir);
-        rate / 1e3
-    };
-    options.interleave(|| on_disk(ours), yaque)
-}
-
-pub(crate) fn background(options: &Options) -> Rounds {
-    let drain = |max_repeats, values| {
-        on_disk(|broker| {
-            fill(broker, values)?;
-            let receiver = broker.channel("values", Bytes).background_acks(max_repeats).open_receiver()?;
-            timed(values, || receive_each(&receiver, values))
-        })
-    };
-    options.interleave(|| drain(1000, SENT * scaled(options, 5e3)), || drain(0, SENT * scaled(options, 1e2)))
 }
 
 /// The consumer borrows each value, and reads none of its bytes.
@@ -193,4 +152,43 @@ pub(crate) fn remote(options: &Options) -> Rounds {
         side_by_side(values, || produce_batches(&topic, Acks::Synced, values), consumer(&remote, values, borrow)?)
     };
     options.interleave(|| on_disk(ours), || on_disk(direct))
+}
+
+/// The jobs have the default settings, and each batch is acked with one fsync.
+pub(crate) fn jobs(options: &Options, is_remote: bool) -> Rounds {
+    let values = SENT * scaled(options, 1e4);
+    let beside = |work: &dyn Fn(&Broker) -> Result<f64>| {
+        on_disk(|broker| {
+            fill(broker, values)?;
+            let remote = is_remote.then(|| crate::tasks::connect(broker));
+            work(remote.as_ref().map_or(broker, |(_listener, remote)| remote))
+        })
+    };
+    let ours = |broker: &Broker| {
+        let (queue, mut left) = (broker.queue("workers").topic("values").build()?, values);
+        timed(values, || {
+            while left > 0 {
+                let jobs = queue.take_batch(1000, Duration::from_secs(1))?;
+                left -= jobs.len() as u64;
+                queue.ack_all(jobs)?;
+            }
+            Ok(())
+        })
+    };
+    options.interleave(|| beside(&ours), || beside(&|broker| timed(values, consumer(broker, values, borrow)?)))
+}
+
+/// Each job is taken and acked alone, without an fsync. The baseline has the same jobs in one partition.
+pub(crate) fn partitions(options: &Options) -> Rounds {
+    let values = 256 * scaled(options, 4e2);
+    let drain = |partitions: u32| {
+        on_disk(|broker| {
+            let mut producer = broker.topic("values").partitions(partitions).create()?.producer()?;
+            let records = (0..values).map(|at| Record::new(&[1; VALUE_BYTES]).partition(at as u32 % partitions));
+            producer.send_batch(&Vec::from_iter(records))?;
+            let queue = broker.queue("workers").topic("values").ack_durability(Acks::Appended).build()?;
+            timed(values, || (0..values).try_for_each(|_| Ok(queue.take(Duration::MAX)?.context("no job")?.ack()?)))
+        })
+    };
+    options.interleave(|| drain(256), || drain(1))
 }

@@ -36,7 +36,7 @@ const BATCH: usize = 10;
 /// at the slow rate, and the loop of one caller.
 type Way = (&'static str, usize, f64, f64, fn(Arc<Run>) -> Pin<Box<dyn Future<Output = Result<()>> + Send>>);
 
-const WAYS: [Way; 16] = [
+const WAYS: &[Way] = &[
     ("Send", 1, 0.0, 1.5e3, |run| Box::pin(send(run, Acks::Synced))),
     ("Send, 16 callers", 16, 0.0, 1.5e3, |run| Box::pin(send(run, Acks::Synced))),
     ("Send, `Acks::Appended`", 1, 0.0, 22e3, |run| Box::pin(send(run, Acks::Appended))),
@@ -51,6 +51,8 @@ const WAYS: [Way; 16] = [
     ("Ack with an output", 1, 2e5, 1.5e3, |run| Box::pin(ack(run, true))),
     ("Ack of 10", 1, 1e6, 1.5e3, |run| Box::pin(ack_all(run))),
     ("Worker, 16 slots", 1, 2e6, 1.5e3, |run| Box::pin(work(run))),
+    #[cfg(feature = "channel")]
+    ("Channel, `Acks::Appended`, sent and acked", 1, 0.0, 22e3, |run| Box::pin(pass(run))),
     ("Commit", 1, 2e5, 1.5e3, |run| Box::pin(commit(run, false))),
     ("Commit with an output", 1, 2e5, 1.5e3, |run| Box::pin(commit(run, true))),
 ];
@@ -110,7 +112,7 @@ fn sleep_until(due: Instant) {
 pub(crate) fn print(options: &Options) {
     println!("\n| Disk bytes per record byte | 100/s, blocking | async | Full speed, blocking | async |");
     println!("|---|--:|--:|--:|--:|");
-    for way in WAYS {
+    for &way in WAYS {
         let [[slow, fast], [slow_async, fast_async]] = [false, true].map(|is_async| measure(options, way, is_async));
         println!("| {} | {slow:.1} | {slow_async:.1} | {fast:.1} | {fast_async:.1} |", way.0);
     }
@@ -281,6 +283,21 @@ async fn work(run: Arc<Run>) -> Result<()> {
             run.count(1);
             JobResult::Ok(())
         })?;
+    }
+    Ok(())
+}
+
+#[cfg(feature = "channel")]
+async fn pass(run: Arc<Run>) -> Result<()> {
+    let (sender, receiver) = run.broker.channel("log", Bytes).acks(Acks::Appended).open()?;
+    while run.turn(1).await {
+        if run.is_async {
+            sender.send_async(run.value.clone()).await?;
+            receiver.recv_async().await?.ack_async().await?;
+        } else {
+            sender.send(run.value.clone())?;
+            receiver.recv()?.ack()?;
+        }
     }
     Ok(())
 }

@@ -15,6 +15,8 @@ use std::time::Duration;
 use headwater::Broker;
 use tempfile::TempDir;
 
+#[cfg(feature = "unbounded")]
+use crate::buffer_lines::Shape;
 #[cfg(feature = "channel")]
 use crate::channel::CAPACITY;
 use crate::neighbour::Stream;
@@ -25,6 +27,10 @@ mod append;
 mod buffer;
 #[cfg(feature = "unbounded")]
 mod buffer_batches;
+#[cfg(feature = "unbounded")]
+mod buffer_lines;
+#[cfg(feature = "unbounded")]
+mod buffer_remote;
 mod bytes;
 #[cfg(feature = "channel")]
 #[cfg_attr(not(feature = "unbounded"), allow(unused_imports))]
@@ -62,6 +68,10 @@ type Row = (&'static str, &'static str, &'static str, &'static str, fn(&Options)
 const MAPPED: &str = "a mapped file with CRC-32C";
 const DISK: &str = "the disk's fastest synced write";
 const LEAST: &str = "the least code";
+#[cfg(feature = "unbounded")]
+const MPMC: &str = "disk-mpmc";
+#[cfg(feature = "unbounded")]
+const COMMITS: &str = "a consumer that commits";
 const CHANNELS: &str = "the fastest of four channels";
 
 const ROWS: &[Row] = &[
@@ -127,17 +137,37 @@ const ROWS: &[Row] = &[
     #[cfg(feature = "channel")]
     ("buffer", "Durable channel, 4 to 4", "a producer and a queue", "k/s", buffer::durable),
     #[cfg(feature = "unbounded")]
-    ("buffer-singles", "Durable channel, `Acks::Appended`, 1 to 1", "yaque", "k/s", buffer_batches::one_by_one),
+    ("buffer-live", "Durable channel, 1 thread to 1", MPMC, "k/s", |it| buffer_lines::threads(it, Shape::Live, 1, 1)),
     #[cfg(feature = "unbounded")]
-    (
-        "buffer-background",
-        "Durable channel, single acks in the background",
-        "fsynced acks",
-        "k/s",
-        buffer_batches::background,
-    ),
+    ("buffer-paced", "The same, at most 512 under way", MPMC, "k/s", |it| {
+        buffer_lines::threads(it, Shape::Paced, 1, 1)
+    }),
     #[cfg(feature = "unbounded")]
-    ("buffer-drain", "Durable channel, a backlog in batches", "a consumer that commits", "k/s", buffer_batches::drain),
+    ("buffer-backlog", "The same, all sent first", MPMC, "k/s", |it| buffer_lines::threads(it, Shape::Backlog, 1, 1)),
+    #[cfg(feature = "unbounded")]
+    ("buffer-each", "Only draining that backlog", MPMC, "k/s", |it| buffer_lines::threads(it, Shape::Drain, 1, 1)),
+    #[cfg(feature = "unbounded")]
+    ("buffer-background", "Draining with fsyncs in the background", MPMC, "k/s", buffer_lines::background),
+    #[cfg(feature = "unbounded")]
+    ("buffer-senders", "Durable channel, 4 threads to 1", MPMC, "k/s", |it| {
+        buffer_lines::threads(it, Shape::Live, 4, 1)
+    }),
+    #[cfg(feature = "unbounded")]
+    ("buffer-clones", "Durable channel, 1 thread to 4", MPMC, "k/s", |it| buffer_lines::threads(it, Shape::Live, 1, 4)),
+    #[cfg(feature = "unbounded")]
+    ("buffer-serde", "Durable channel, 1 thread to 1, postcard", MPMC, "k/s", buffer_lines::serde),
+    #[cfg(feature = "unbounded")]
+    ("buffer-tasks", "Durable channel, 1 task to 1", MPMC, "k/s", buffer_lines::tasks),
+    #[cfg(feature = "unbounded")]
+    ("buffer-link", "Remote channel, single values, 30 ms", "one per round trip", "k/s", buffer_remote::slow_link),
+    #[cfg(feature = "unbounded")]
+    ("jobs-batches", "A backlog of jobs in batches of 1,000", COMMITS, "k/s", |it| buffer_batches::jobs(it, false)),
+    #[cfg(feature = "unbounded")]
+    ("jobs-remote", "The same from a remote broker", COMMITS, "k/s", |it| buffer_batches::jobs(it, true)),
+    #[cfg(feature = "unbounded")]
+    ("jobs-partitions", "Single jobs from 256 partitions", "one partition", "k/s", buffer_batches::partitions),
+    #[cfg(feature = "unbounded")]
+    ("buffer-drain", "Durable channel, a backlog in batches", COMMITS, "k/s", buffer_batches::drain),
     #[cfg(feature = "unbounded")]
     ("buffer-owned", "The same backlog", "a consumer that copies each value", "k/s", buffer_batches::drain_owned),
     #[cfg(feature = "unbounded")]
@@ -156,7 +186,7 @@ fn main() {
     if std::env::args().any(|word| word == "--list") {
         return println!("{}", names.join("\n"));
     }
-    let options = Options::parse(&[&names[..], &["bytes", "idle"]].concat(), &["--scale"]);
+    let options = Options::parse(&[&names[..], &["bytes", "held", "idle"]].concat(), &["--scale"]);
     println!("| Row | Work | Headwater | Against | Baseline | Ratio |\n|---|---|--:|---|--:|--:|");
     for (name, work, against, unit, measure) in ROWS.iter().filter(|row| options.wants(row.0)) {
         let rounds = measure(&options);
@@ -170,6 +200,10 @@ fn main() {
     }
     if options.wants("bytes") {
         bytes::print(&options);
+    }
+    #[cfg(feature = "unbounded")]
+    if options.wants("held") {
+        buffer_remote::print_held(&options);
     }
     if options.wants("idle") {
         idle::print_from_child();
