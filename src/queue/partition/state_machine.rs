@@ -382,7 +382,7 @@ impl State {
                 Phase::Failed { reason, .. } => Phase::Failed { reason, due: None },
                 Phase::Delayed { .. } | Phase::Ready | Phase::DeadLettering { .. } => Phase::Ready,
             };
-            self.enter_all(self.run(offset).offsets(), phase);
+            self.enter_each_if_failed(self.run(offset).offsets(), phase);
         }
     }
 
@@ -645,10 +645,7 @@ impl State {
             _ => None,
         });
         for (offsets, phase) in changed.collect::<Vec<_>>() {
-            match phase {
-                Phase::Ready => _ = self.enter_all(offsets, phase),
-                _ => offsets.for_each(|offset| _ = self.enter(offset, phase)),
-            }
+            self.enter_each_if_failed(offsets, phase);
         }
     }
 
@@ -785,6 +782,14 @@ impl State {
         run.phase = phase;
         self.phase_index.enter(run, self.deliveries_max, self.is_channel);
         run
+    }
+
+    /// Does [`enter_all`](Self::enter_all), but splits failed jobs, because each gets a dead letter of its own.
+    fn enter_each_if_failed(&mut self, offsets: Range<Offset>, phase: Phase) {
+        match phase {
+            Phase::Failed { .. } => offsets.for_each(|offset| _ = self.enter(offset, phase)),
+            _ => _ = self.enter_all(offsets, phase),
+        }
     }
 
     /// Takes jobs of one run out of the maps and the index. The rest of that run stays.
