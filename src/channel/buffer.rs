@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::alert::Alert;
 use crate::broker::topic::context::BrokerContext;
 use crate::channel::read_ahead::{ReadAhead, Totals, UNREAD_TIME_MAX};
-use crate::channel::transport::{BoxFuture, Claim, Decoder, HeldValues, ReceiverId, Request};
+use crate::channel::transport::{BoxFuture, Claim, DecodeFailed, Decoder, HeldValues, ReceiverId, Request, SmallValue};
 use crate::common::codec::CodecError;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
@@ -27,8 +27,6 @@ use crate::ring::stop::StopHandle;
 
 /// The first failed delivery of a value that raises an alert. Each doubling raises another.
 const ALERT_FROM: u32 = 4;
-/// The size up to which a copy of a single value costs less than another handle to its records.
-const COPIED_BYTES_MAX: usize = 256;
 
 pub(super) struct Buffer {
     pub(super) queue: Queue,
@@ -144,14 +142,15 @@ impl State {
         parts
     }
 
-    /// Removes the first value if it fits into `copy`. Returns its lease, its offset and its length.
+    /// Removes the first value if it fits into `copy`, and returns its lease.
     #[inline]
-    fn pop_into(&mut self, copy: &mut [u8]) -> Option<(Arc<Held>, Offset, usize)> {
+    fn pop_into(&mut self, copy: &mut SmallValue) -> Option<Arc<Held>> {
         let front = self.unread.front_mut().filter(|front| !front.is_recalled())?;
         let (buffer, [location, rest @ ..]) = front.records.located() else { return None };
-        let (offset, value) = (location.offset, location.value(buffer));
-        copy.get_mut(..value.len())?.copy_from_slice(value);
-        let len = value.len();
+        let value = location.value(buffer);
+        copy.bytes.get_mut(..value.len())?.copy_from_slice(value);
+        copy.len = value.len();
+        copy.index = (location.offset - front.held.first.offsets.start) as u32;
         let held = if rest.is_empty() {
             self.unread.pop_front()?.held
         } else {
@@ -159,13 +158,20 @@ impl State {
             Arc::clone(&front.held)
         };
         self.count_handed_out(1);
-        Some((held, offset, len))
+        Some(held)
     }
 
     #[inline]
     fn count_handed_out(&mut self, count: usize) {
         self.unread_len -= count;
         self.handed_out = self.handed_out.wrapping_add(count);
+    }
+
+    /// Returns whether `receiver` has to take a [step](Buffer::next_step) before it gets values.
+    #[inline]
+    fn holds_up(&self, receiver: ReceiverId) -> bool {
+        let must_wait = !self.backoffs.is_empty() && self.backoffs.contains_key(&receiver); // ORDER-3
+        must_wait || !self.undecodable.is_empty()
     }
 
     /// Returns whether the unread values are what the queue would give a call for `max`.
@@ -242,45 +248,23 @@ impl Buffer {
         state.handed_out.wrapping_sub(state.dropped).wrapping_sub(self.acked.load(Ordering::Relaxed))
     }
 
+    /// Does [`ValueSource::take_small`](crate::channel::transport::ValueSource::take_small).
+    #[inline]
+    pub(super) fn take_small(&self, receiver: ReceiverId, copy: &mut SmallValue) -> Option<Arc<dyn HeldValues>> {
+        let mut state = self.state.lock();
+        if state.holds_up(receiver) { None } else { Some(state.pop_into(copy)?) }
+    }
+
     /// Does [`ValueSource::take`](crate::channel::transport::ValueSource::take). Calls `on_put_back` if values have become
     /// unread again.
-    #[inline]
     pub(super) fn take(&self, request: Request, decoder: &mut dyn Decoder, on_put_back: &dyn Fn()) -> Option<Claim> {
         let Request { receiver, max, is_filled } = request;
         let mut state = self.state.lock();
-        let must_wait = !state.backoffs.is_empty() && state.backoffs.contains_key(&receiver); // ORDER-3
-        if must_wait || !state.undecodable.is_empty() || !is_filled && !state.has_enough(max) {
+        if state.holds_up(receiver) || !is_filled && !state.has_enough(max) {
             return None;
         }
-        let mut copy = [0; COPIED_BYTES_MAX];
-        if max == 1
-            && let Some((held, offset, len)) = state.pop_into(&mut copy)
-        {
-            drop(state);
-            let start = (offset - held.first.offsets.start) as u32;
-            // If the codec panics, the value counts as dropped.
-            let mut decoding = Decoding { held: &held, values: start..start + 1, receiver };
-            let decoded = decoder.decode(&copy[..len]);
-            let values = std::mem::take(&mut decoding.values);
-            drop(decoding);
-            let Err(cause) = decoded else { return Some(Claim { held, values, receiver }) };
-            self.note_undecodable(&held.first.lease, offset, decoder, &cause);
-            return None;
-        }
-        let parts = state.pop_all(max);
+        let mut parts = state.pop_all(max);
         drop(state);
-        self.decode_batch(parts, receiver, decoder, on_put_back)
-    }
-
-    /// Decodes the values of `parts`, up to the first that fails.
-    #[inline(never)]
-    fn decode_batch(
-        &self,
-        mut parts: Vec<Unread>,
-        receiver: ReceiverId,
-        decoder: &mut dyn Decoder,
-        on_put_back: &dyn Fn(),
-    ) -> Option<Claim> {
         let count: usize = parts.iter().map(|part| part.records.len()).sum();
         let (held, start) = Held::of(&parts)?;
         // If the codec panics, the values count as dropped.
@@ -294,7 +278,7 @@ impl Buffer {
             // A later value gets its error from the next call.
             if claim.values.is_empty() {
                 let offset = rest[0].records.split_front(1).offset(0);
-                self.note_undecodable(rest[0].lease(), offset, decoder, &cause);
+                self.note_undecodable(rest[0].lease(), offset, decoder.error(), &cause);
             }
             self.put_back(rest);
             on_put_back();
@@ -302,10 +286,10 @@ impl Buffer {
         (!claim.values.is_empty()).then_some(claim)
     }
 
-    /// Keeps the error for the value at `offset` of `lease`, which has been handed to `decoder`.
+    /// Keeps the error for the value at `offset` of `lease`, which has been handed to a codec.
     #[cold]
-    fn note_undecodable(&self, lease: &Lease, offset: Offset, decoder: &dyn Decoder, cause: &CodecError) {
-        let error = decoder.error(&lease.partition().topic, lease.partition().partition, offset, cause);
+    fn note_undecodable(&self, lease: &Lease, offset: Offset, error: DecodeFailed, cause: &CodecError) {
+        let error = error(&lease.partition().topic, lease.partition().partition, offset, cause);
         let delivery = lease.part(offset..offset + 1).with_error(&error);
         let mut state = self.state.lock();
         state.handed_out = state.handed_out.wrapping_sub(1);
@@ -438,22 +422,6 @@ fn decode(records: &Records, decoder: &mut dyn Decoder) -> Option<(usize, CodecE
     locations.iter().enumerate().find_map(|(at, location)| Some((at, decoder.decode(location.value(buffer)).err()?)))
 }
 
-/// Values whose codec is running.
-struct Decoding<'a> {
-    held: &'a Held,
-    values: Range<u32>,
-    receiver: ReceiverId,
-}
-
-impl Drop for Decoding<'_> {
-    #[inline]
-    fn drop(&mut self) {
-        if !self.values.is_empty() {
-            self.held.fail(self.values.clone(), self.receiver);
-        }
-    }
-}
-
 impl Held {
     /// Returns what holds the values of `parts`, and the index of the first of them in it.
     fn of(parts: &[Unread]) -> Option<(Arc<Self>, u32)> {
@@ -553,6 +521,11 @@ impl HeldValues for Held {
         if let Some((lease, offsets)) = self.spans(values).next().filter(|(lease, _)| is_first && lease.keeps_order()) {
             buffer.report_if_stuck(lease, offsets.start);
         }
+    }
+
+    fn note_undecodable(&self, index: u32, error: DecodeFailed, cause: &CodecError) {
+        let Span { lease, offsets } = &self.first;
+        self.buffer.note_undecodable(lease, offsets.start + u64::from(index), error, cause);
     }
 }
 

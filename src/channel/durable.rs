@@ -7,11 +7,9 @@ use std::time::Duration;
 use crate::channel::error::{RecvError, SendError};
 use crate::channel::received::Received;
 use crate::channel::transport::{
-    BoxFuture, ByteSender, Claim, Decoder, ReceiverId, Request, Sent, Stored, ValueSource, Waiter, rejected,
+    BoxFuture, ByteSender, Claim, DecodeFailed, Decoder, ReceiverId, Request, Sent, SmallValue, Stored, ValueSource, Waiter, rejected,
 };
 use crate::common::codec::{Codec, CodecError, decode_failed, encode_checked, encode_failed};
-use crate::common::error::Error;
-use crate::common::types::{Offset, PartitionId, TopicName};
 use crate::platform::cooperative::within_budget;
 use crate::platform::time::Deadline;
 
@@ -167,6 +165,7 @@ pub(super) struct DurableReceiver<T> {
 pub(super) trait Output<T>: Default {
     type Value;
 
+    fn one(value: T) -> Self::Value;
     fn reserve(&mut self, count: usize);
     fn push(&mut self, value: T);
     fn finish(self) -> Self::Value;
@@ -174,6 +173,10 @@ pub(super) trait Output<T>: Default {
 
 impl<T> Output<T> for Option<T> {
     type Value = T;
+
+    fn one(value: T) -> T {
+        value
+    }
 
     fn reserve(&mut self, _: usize) {}
 
@@ -188,6 +191,10 @@ impl<T> Output<T> for Option<T> {
 
 impl<T> Output<T> for Vec<T> {
     type Value = Self;
+
+    fn one(value: T) -> Self {
+        vec![value]
+    }
 
     fn reserve(&mut self, count: usize) {
         Self::reserve(self, count);
@@ -216,8 +223,8 @@ impl<T, O: Output<T>> Decoder for Decoding<'_, T, O> {
         self.codec.decode(bytes).map(|value| self.output.push(value))
     }
 
-    fn error(&self, topic: &TopicName, partition: PartitionId, offset: Offset, cause: &CodecError) -> Error {
-        decode_failed::<T>(topic, partition, offset, cause)
+    fn error(&self) -> DecodeFailed {
+        decode_failed::<T>
     }
 }
 
@@ -232,10 +239,28 @@ impl<T> DurableReceiver<T> {
     }
 
     /// Returns up to `max` values without waiting. See [`Request`] for `is_filled`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn take<O: Output<T>>(&self, max: usize, is_filled: bool) -> Option<Received<O::Value>> {
+        let mut copy = SmallValue { bytes: [0; _], len: 0, index: 0 };
+        let Some(held) = (max == 1).then(|| self.source.take_small(self.id, &mut copy)).flatten() else {
+            return self.take_in_place::<O>(Request { receiver: self.id, max, is_filled });
+        };
+        // If the codec panics, the value counts as dropped.
+        let claim = Claim { held, values: copy.index..copy.index + 1, receiver: self.id };
+        match self.codec.decode(&copy.bytes[..copy.len]) {
+            Ok(value) => Some(Received::from_queue(O::one(value), claim)),
+            Err(cause) => {
+                claim.note_undecodable(decode_failed::<T>, &cause);
+                None
+            }
+        }
+    }
+
+    /// Decodes values from the records that hold them.
+    #[inline(never)]
+    fn take_in_place<O: Output<T>>(&self, request: Request) -> Option<Received<O::Value>> {
         let mut decoding = Decoding { codec: &*self.codec, output: O::default() };
-        let claim: Claim = self.source.take(Request { receiver: self.id, max, is_filled }, &mut decoding)?;
+        let claim = self.source.take(request, &mut decoding)?;
         Some(Received::from_queue(decoding.output.finish(), claim))
     }
 
@@ -245,9 +270,18 @@ impl<T> DurableReceiver<T> {
         max: usize,
         timeout: Duration,
     ) -> Result<Option<Received<O::Value>>, RecvError> {
-        if let Some(received) = self.take::<O>(max, false) {
-            return Ok(Some(received));
+        match self.take::<O>(max, false) {
+            Some(received) => Ok(Some(received)),
+            None => self.fill_and_take::<O>(max, timeout),
         }
+    }
+
+    #[cold]
+    fn fill_and_take<O: Output<T>>(
+        &self,
+        max: usize,
+        timeout: Duration,
+    ) -> Result<Option<Received<O::Value>>, RecvError> {
         let deadline = Deadline::after(timeout);
         while let Some(filled) = self.source.fill(self.request(max), deadline) {
             filled?;

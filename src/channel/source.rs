@@ -12,7 +12,7 @@ use crate::broker::topic::handle::Topic;
 use crate::channel::buffer::{Buffer, Step};
 use crate::channel::error::RecvError;
 use crate::channel::read_ahead::{LOCAL_MAX, REMOTE_MAX, ReadAhead, UNREAD_TIME_MAX};
-use crate::channel::transport::{BoxFuture, Claim, Decoder, ReceiverId, Request, ValueSource, Waiter};
+use crate::channel::transport::{BoxFuture, Claim, Decoder, HeldValues, ReceiverId, Request, SmallValue, ValueSource, Waiter};
 use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -191,6 +191,10 @@ impl ValueSource for Source {
 
     fn leave(&self, receiver: ReceiverId) {
         self.buffer.leave(receiver);
+    }
+
+    fn take_small(&self, receiver: ReceiverId, copy: &mut SmallValue) -> Option<Arc<dyn HeldValues>> {
+        if self.is_stopped() { None } else { self.buffer.take_small(receiver, copy) }
     }
 
     fn take(&self, request: Request, decoder: &mut dyn Decoder) -> Option<Claim> {

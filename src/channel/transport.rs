@@ -76,6 +76,9 @@ pub(super) trait ValueSource: Send + Sync {
     fn join(&self) -> ReceiverId;
     /// Removes a receiver. The values that it has dropped are ready again at once.
     fn leave(&self, receiver: ReceiverId);
+    /// Copies the next value without waiting, and returns what holds it. Returns `None` if the caller has to try
+    /// [`take`](Self::take). The result fits into registers, which a [`Claim`] does not.
+    fn take_small(&self, receiver: ReceiverId, copy: &mut SmallValue) -> Option<Arc<dyn HeldValues>>;
     /// Passes the next values to `decoder` without waiting, up to the first that fails. Returns `None` if the caller has to
     /// [`fill`](Self::fill) the source first.
     fn take(&self, request: Request, decoder: &mut dyn Decoder) -> Option<Claim>;
@@ -87,13 +90,23 @@ pub(super) trait ValueSource: Send + Sync {
     fn is_closed(&self) -> bool;
 }
 
+/// A value that is so small that a copy costs less than another handle to its records.
+pub(super) struct SmallValue {
+    pub(super) bytes: [u8; 256],
+    pub(super) len: usize,
+    /// The index of the value in what holds it.
+    pub(super) index: u32,
+}
+
+/// Returns the error for a value that cannot be decoded, given its place.
+pub(super) type DecodeFailed = fn(&TopicName, PartitionId, Offset, &CodecError) -> Error;
+
 /// Decodes the values of one call, and keeps them.
 pub(super) trait Decoder {
     /// Announces `count` values.
     fn reserve(&mut self, count: usize);
     fn decode(&mut self, bytes: &[u8]) -> Result<(), CodecError>;
-    /// Returns the error for the value at `offset`.
-    fn error(&self, topic: &TopicName, partition: PartitionId, offset: Offset, cause: &CodecError) -> Error;
+    fn error(&self) -> DecodeFailed;
 }
 
 /// Values that receivers hold. Each method gets the indexes of some of them, and each index is passed to one call at most.
@@ -104,6 +117,8 @@ pub(super) trait HeldValues: Debug + Send + Sync {
     fn ack_async(self: Arc<Self>, values: Range<u32>, receiver: ReceiverId) -> BoxFuture<'static, Result<()>>;
     /// Makes the values come again.
     fn fail(&self, values: Range<u32>, receiver: ReceiverId);
+    /// Makes the next receive report that a [`SmallValue`] cannot be decoded.
+    fn note_undecodable(&self, index: u32, error: DecodeFailed, cause: &CodecError);
 }
 
 /// The right to ack some values. They come again if it is dropped.
@@ -120,6 +135,11 @@ impl Claim {
         let middle = self.values.start + at.min(self.values.len()) as u32;
         let values = middle..std::mem::replace(&mut self.values.end, middle);
         Self { held: Arc::clone(&self.held), values, receiver: self.receiver }
+    }
+
+    #[cold]
+    pub(super) fn note_undecodable(mut self, error: DecodeFailed, cause: &CodecError) {
+        self.held.note_undecodable(std::mem::take(&mut self.values).start, error, cause);
     }
 
     #[inline(never)]
