@@ -55,13 +55,14 @@ impl QueuePartition {
         visibility: Visibility,
     ) -> Result<bool> {
         let mut reader = self.reader.lock();
-        let room = {
+        let (room, ready) = {
             let jobs = self.jobs.lock();
             // Another worker may have filled the window meanwhile. Reading no records would skip the rest of the batch.
             if jobs.state.has_ready(wanted) || jobs.room() == 0 {
                 return Ok(true);
             }
-            jobs.room().min(if jobs.rules.is_channel() { CHANNEL_READ_MAX } else { READ_MAX })
+            let most = if jobs.rules.is_channel() { CHANNEL_READ_MAX } else { READ_MAX };
+            (jobs.room().min(most), jobs.state.ready_len())
         };
         if wants_sync(self.log(), reader.position(), visibility) {
             if blocking == Blocking::Forbidden {
@@ -71,6 +72,8 @@ impl QueuePartition {
             log.sync_to(log.end())?;
         }
         let before = reader.position();
+        // A take of many jobs reads several times before it uses any.
+        reader.read_ahead(ready < room);
         let read = reader.read_run(room, reach, visibility);
         for (offsets, reason) in reader.take_skipped() {
             let mut jobs = self.jobs.lock();

@@ -134,6 +134,11 @@ impl Reader {
         (*first_position.get_or_insert(self.position()) != self.position() || !self.is_waiting()).then_some(true)
     }
 
+    /// Does [`Cursor::read_ahead`].
+    pub(crate) fn read_ahead(&mut self, has_finished: bool) {
+        self.reader.cursor.read_ahead(has_finished);
+    }
+
     /// Returns the offsets that reads have skipped since the last call, each range with the reason.
     pub(crate) fn take_skipped(&mut self) -> Vec<(Range<Offset>, &'static str)> {
         std::mem::take(&mut self.skipped)
