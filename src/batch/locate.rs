@@ -89,16 +89,21 @@ impl RecordLocation {
         self.key.start.min(self.value.start).min(self.value.end)
     }
 
-    /// Returns the part of `buffer` that holds the record's fields, and the record's location in that part.
+    /// Returns the part of `buffer` that holds the fields of the records from this one to `last`.
     #[cfg(feature = "queues")]
-    pub(crate) fn extract<'a>(&self, buffer: &'a [u8]) -> (Self, &'a [u8]) {
-        let first = self.start();
+    pub(crate) fn bytes_through<'a>(&self, last: &Self, buffer: &'a [u8]) -> &'a [u8] {
+        &buffer[self.start() as usize..last.end as usize]
+    }
+
+    /// Returns the record's location in the [bytes](Self::bytes_through) that start with the record `first`.
+    #[cfg(feature = "queues")]
+    pub(crate) fn relative_to(&self, first: &Self) -> Self {
+        let first = first.start();
         let shift = |Field { start, end }| Field {
             start: if start == NULL { NULL } else { start - first },
             end: end.saturating_sub(first),
         };
-        let location = Self { key: shift(self.key), value: shift(self.value), end: self.end - first, ..*self };
-        (location, &buffer[first as usize..self.end as usize])
+        Self { key: shift(self.key), value: shift(self.value), end: self.end - first, ..*self }
     }
 }
 

@@ -7,7 +7,8 @@ use std::time::Duration;
 use crate::channel::error::{RecvError, SendError};
 use crate::channel::received::Received;
 use crate::channel::transport::{
-    BoxFuture, ByteSender, Claim, DecodeFailed, Decoder, ReceiverId, Request, Sent, SmallValue, Stored, ValueSource, Waiter, rejected,
+    BoxFuture, ByteSender, Claim, DecodeFailed, Decoder, ReceiverId, Request, Sent, SmallValue, Stored, ValueSource,
+    Waiter, rejected,
 };
 use crate::common::codec::{Codec, CodecError, decode_failed, encode_checked, encode_failed};
 use crate::platform::cooperative::within_budget;

@@ -12,7 +12,9 @@ use crate::broker::topic::handle::Topic;
 use crate::channel::buffer::{Buffer, Step};
 use crate::channel::error::RecvError;
 use crate::channel::read_ahead::{LOCAL_MAX, REMOTE_MAX, ReadAhead, UNREAD_TIME_MAX};
-use crate::channel::transport::{BoxFuture, Claim, Decoder, HeldValues, ReceiverId, Request, SmallValue, ValueSource, Waiter};
+use crate::channel::transport::{
+    BoxFuture, Claim, Decoder, HeldValues, ReceiverId, Request, SmallValue, ValueSource, Waiter,
+};
 use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};

@@ -88,7 +88,7 @@ struct Harness {
     done: Vec<Offset>,
     /// The offsets of the records in the log.
     log: Vec<Offset>,
-    deliveries: Vec<(Offset, u32)>,
+    deliveries: Vec<(Offset, u32, Duration)>,
     now: u64,
     wall: i64,
 }
@@ -140,12 +140,12 @@ impl Harness {
 
     /// Returns the offset of a past delivery if it is still valid. Asserts that the state machine agrees.
     fn held(&self, at: usize) -> Option<Offset> {
-        let (offset, number) = *self.deliveries.iter().rev().nth(at)?;
+        let (offset, number, since) = *self.deliveries.iter().rev().nth(at)?;
         let is_held = self.jobs.iter().any(|job| {
             let waits = matches!(job.wait, Wait::Worker(until) if until > self.now);
             job.offset == offset && job.deliveries == number && waits
         });
-        assert_eq!(self.state.is_held(offset, number, self.time()), is_held, "delivery {number} of {offset}");
+        assert_eq!(self.state.is_held(offset, number, since, self.time()), is_held, "delivery {number} of {offset}");
         is_held.then_some(offset)
     }
 
@@ -239,7 +239,7 @@ impl Harness {
         for part in offsets.chunks(if in_runs { max } else { 1 }) {
             for run in Vec::from_iter(self.state.runs(part)) {
                 let lock = self.time()..self.until(VISIBILITY);
-                assert!(self.state.take(run.clone(), lock, None).iter().map(|job| job.offset()).eq(run));
+                assert!(self.state.take_records(run.clone(), lock).iter().map(|job| job.offset()).eq(run));
             }
         }
         for (offset, deliveries) in taken {
@@ -250,7 +250,7 @@ impl Harness {
             job.wait = Wait::Worker(until);
             assert!(deliveries <= DELIVERIES_MAX, "offset {offset} is delivered {deliveries} times");
             assert!(!self.done.contains(&offset), "offset {offset} is delivered when it is done");
-            self.deliveries.push((offset, deliveries));
+            self.deliveries.push((offset, deliveries, self.time()));
         }
     }
 

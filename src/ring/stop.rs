@@ -1,6 +1,6 @@
 //! A stop signal for workers, channels and `for_each_key` runs.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use crate::platform::cooperative::join_pause;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -14,13 +14,17 @@ pub struct StopHandle(Arc<Stopping>);
 #[derive(Debug)]
 struct Stopping {
     is_stopped: AtomicBool,
-    notify: Notify,
+    /// Each job of a queue has a handle, and hardly any is used or awaited.
+    notify: LazyLock<Box<Notify>>,
 }
 
 impl StopHandle {
     /// Creates a handle that has not been stopped.
     pub fn new() -> Self {
-        Self(Arc::new(Stopping { is_stopped: AtomicBool::new(false), notify: Notify::new() }))
+        Self(Arc::new(Stopping {
+            is_stopped: AtomicBool::new(false),
+            notify: LazyLock::new(|| Box::new(Notify::new())),
+        }))
     }
 
     /// Stops every run that uses this handle, including runs that start later. Does not wait for them to end.

@@ -25,9 +25,6 @@ use crate::queue::store::parked::RetryDelay;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
 use crate::ring::stop::StopHandle;
 
-/// A lease ends with its holder, and never times out.
-const UNTIL_RETURNED: Duration = Duration::MAX;
-
 /// The reason why a channel returns leased jobs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Return {
@@ -103,8 +100,7 @@ impl QueuePartition {
         }
         let lease = |offsets: Range<Offset>| {
             let signal = StopHandle::new();
-            let run = jobs.state.take_run(offsets.clone(), now..UNTIL_RETURNED, Some(signal.clone()));
-            run.is_lease = true;
+            let run = jobs.state.lease(offsets.clone(), now, &signal);
             Taken { run: Some(run.records.clone()), ..lease_of(offsets, run.deliveries, now, limit, signal) }
         };
         Ok(runs.into_iter().map(lease).collect())
@@ -265,9 +261,7 @@ impl QueuePartition {
             return Ok(None);
         };
         for offsets in runs {
-            let run = jobs.state.take_run(offsets, now..UNTIL_RETURNED, Some(signal.clone()));
-            run.deliveries = delivery;
-            run.is_lease = true;
+            jobs.state.lease(offsets, now, signal).deliveries = delivery;
         }
         Ok(Some(lease_of(offsets, delivery, now, jobs.state.deliveries_max(), signal.clone())))
     }
@@ -282,7 +276,7 @@ impl QueuePartition {
         self.check_not_abandoned(&jobs)?;
         let is_alive = |run: &Run| !matches!(run.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
         let runs = || jobs.state.runs_at(offsets.clone()).filter(|(_, run)| is_alive(run));
-        let signals = Vec::from_iter(runs().filter_map(|(_, run)| run.cancellation.clone()));
+        let signals = Vec::from_iter(runs().flat_map(|(offsets, run)| run.signals_at(offsets)));
         let mut finished = Vec::from_iter(runs().flat_map(|(offsets, _)| offsets));
         finished.sort_unstable();
         self.finish(&mut jobs, &finished, Some(JobOutcome::Succeeded))?;

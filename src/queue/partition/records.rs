@@ -23,8 +23,8 @@ enum Storage {
 
 #[derive(Debug)]
 struct Read {
-    /// The first batch. Its buffer goes on to the records of the later ones.
-    fetched: Arc<Fetched>,
+    /// A record of the first batch. Its buffer goes on to the records of the later ones.
+    first: JobRecord,
     locations: Vec<RecordLocation>,
     in_first_batch: usize,
     /// The total size of the records up to and including each one. A buffer has less than 2 GiB.
@@ -35,6 +35,11 @@ struct Read {
 impl Records {
     /// Creates the records at `locations` in the buffer of `fetched`. The first `in_first_batch` belong to that batch.
     pub(crate) fn new(fetched: Fetched, locations: Vec<RecordLocation>, in_first_batch: usize) -> Self {
+        let first = JobRecord::new(fetched, locations.first().copied().unwrap_or(RecordLocation::empty(0)));
+        Self::in_buffer_of(first, locations, in_first_batch)
+    }
+
+    fn in_buffer_of(first: JobRecord, locations: Vec<RecordLocation>, in_first_batch: usize) -> Self {
         let mut total = 0;
         let mut may_have_headers = false;
         let add = |location: &RecordLocation| {
@@ -44,7 +49,7 @@ impl Records {
         };
         let sizes = locations.iter().map(add).collect();
         let range = 0..locations.len();
-        let read = Read { fetched: Arc::new(fetched), locations, in_first_batch, sizes, may_have_headers };
+        let read = Read { first, locations, in_first_batch, sizes, may_have_headers };
         Self { storage: Arc::new(Storage::Read(read)), range }
     }
 
@@ -110,7 +115,7 @@ impl Records {
     #[inline]
     pub(crate) fn located(&self) -> (&[u8], &[RecordLocation]) {
         match &*self.storage {
-            Storage::Read(read) => (read.fetched.buffer(), &read.locations[self.range.clone()]),
+            Storage::Read(read) => (read.first.bytes(), &read.locations[self.range.clone()]),
             Storage::One(record) => (record.bytes(), &std::slice::from_ref(record.location())[self.range.clone()]),
         }
     }
@@ -118,10 +123,9 @@ impl Records {
     /// Returns a handle to the record at `index`.
     pub(crate) fn get(&self, index: usize) -> JobRecord {
         match &*self.storage {
-            Storage::Read(read) if self.range.start + index < read.in_first_batch => {
-                JobRecord::new(&read.fetched, *self.location(index))
+            Storage::Read(read) => {
+                read.first.neighbour(*self.location(index), self.range.start + index < read.in_first_batch)
             }
-            Storage::Read(read) => JobRecord::following(&read.fetched, *self.location(index)),
             Storage::One(record) => record.clone(),
         }
     }
@@ -142,12 +146,16 @@ impl Records {
         self.len() > 0 && self.get(0).is_transactional()
     }
 
-    /// Replaces the record of a single job with a [copy](JobRecord::detach) that keeps no other.
+    /// Replaces the records with a copy that keeps no others on disk or in memory.
     pub(crate) fn detach(&mut self) {
-        debug_assert_eq!(self.len(), 1, "only a single job is detached");
-        let mut record = self.get(0);
-        record.detach();
-        *self = Self::one(record);
+        let mut first = self.get(0);
+        if let (_, locations @ [_, .., last]) = self.located() {
+            let locations = Vec::from_iter(locations.iter().map(|location| location.relative_to(first.location())));
+            *self = Self::in_buffer_of(first.copy_through(last), locations, self.len());
+        } else {
+            first.detach();
+            *self = Self::one(first);
+        }
     }
 
     /// Returns the size of the keys, values and headers.

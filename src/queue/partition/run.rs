@@ -1,9 +1,9 @@
 //! The entries of a partition's window, and their index by phase.
 //!
-//! An entry is a *run*: consecutive jobs in the same state. Plain jobs are read as whole runs, and a channel leases, returns and
-//! acks them so. Anything else that happens to a job first splits it off, so a longer run is ready, leased, or in a lease's backoff.
+//! An entry is a *run*: consecutive jobs in the same state. Plain jobs are read, delivered and acked as runs, and a channel also
+//! returns them so. Anything else that happens to a job first splits it off, so a longer run is ready, held, or in a lease's backoff.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -68,8 +68,9 @@ pub(super) struct Run {
     /// The uptime at the latest delivery, and the state's `finished_bytes` at that time.
     pub(super) since: Duration,
     pub(super) finished_before: u64,
-    /// Tells the worker that got the latest delivery that the job is cancelled.
-    pub(super) cancellation: Option<StopHandle>,
+    /// Tell the holder of the latest delivery that a job is cancelled. A worker has one for each job, a lease has one for all, and
+    /// a share consumer has none.
+    pub(super) signals: VecDeque<StopHandle>,
     /// Whether the latest delivery was made before the queue was opened, and has no outcome.
     pub(super) is_interrupted: bool,
     /// The text for the job's dead letter.
@@ -89,7 +90,7 @@ impl Run {
             process: Process::BROKER,
             since: Duration::ZERO,
             finished_before: 0,
-            cancellation: None,
+            signals: VecDeque::new(),
             is_interrupted,
             error: None,
         }
@@ -106,7 +107,13 @@ impl Run {
 
     /// Returns the signal of the channel that has leased the run.
     pub(super) fn lease_signal(&self) -> Option<StopHandle> {
-        self.cancellation.clone().filter(|_| self.is_lease)
+        self.signals.front().filter(|_| self.is_lease).cloned()
+    }
+
+    /// Returns the signals of the run's jobs at `offsets`.
+    pub(super) fn signals_at(&self, offsets: Range<Offset>) -> impl Iterator<Item = StopHandle> {
+        let skipped = if self.is_lease { 0 } else { offsets.start - self.offsets().start };
+        self.signals.iter().skip(skipped as usize).take(offsets.count()).cloned()
     }
 
     /// Removes and returns the jobs before `offset`, which must be inside the run.
@@ -114,7 +121,9 @@ impl Run {
         let count = (offset - self.offsets().start) as usize;
         let records = self.records.split_front(count);
         let rank = self.rank.with_offset(offset - 1);
-        Self { records, rank, cancellation: self.cancellation.clone(), error: self.error.clone(), ..*self }
+        let is_shared = self.is_lease || self.signals.is_empty();
+        let signals = if is_shared { self.signals.clone() } else { self.signals.drain(..count).collect() };
+        Self { records, rank, signals, error: self.error.clone(), ..*self }
     }
 
     /// Returns the phase of a job that is found to have no delivery left: after a crash, or because the limit was lowered.

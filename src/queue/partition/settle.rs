@@ -187,7 +187,7 @@ impl QueuePartition {
         self.park_reserved(&mut jobs, now);
         let leased = Vec::from_iter(jobs.state.taken().filter(|run| run.is_lease).map(Run::offsets));
         self.give_back_leased(&mut jobs, leased, now);
-        let taken = jobs.state.taken().map(Run::last).filter(|offset| !jobs.state.is_reserved(*offset));
+        let taken = jobs.state.taken().flat_map(Run::offsets).filter(|offset| !jobs.state.is_reserved(*offset));
         let (remote, own): (Vec<_>, Vec<_>) = taken.partition(|offset| jobs.state.is_with_remote_worker(*offset));
         for (offsets, delay) in [(own, None), (remote, takeover_grace(self.topic().context()))] {
             // If this cannot be stored, the deliveries count, as after a crash.
@@ -325,7 +325,7 @@ impl Jobs {
     pub(in crate::queue) fn abandon(&mut self) -> Vec<StopHandle> {
         self.is_abandoned = true;
         let backing_off = self.state.delayed().filter_map(|(run, _)| run.lease_signal());
-        self.state.taken().filter_map(|run| run.cancellation.clone()).chain(backing_off).collect()
+        self.state.taken().flat_map(|run| run.signals.iter().cloned()).chain(backing_off).collect()
     }
 
     /// Returns the entry that parks the window's job at `offset` in its present place. `stored` is its entry so far.

@@ -626,10 +626,9 @@ impl Jobs {
         Some(since.saturating_add(LONG_RUN).max(self.parking.copy_at()))
     }
 
-    /// Returns whether the delivery `id` still holds its job at the uptime `now`. A redrive restarts the delivery count, so
-    /// that alone does not tell.
+    /// Returns whether the delivery `id` still holds its job at the uptime `now`.
     pub(in crate::queue) fn holds(&self, id: DeliveryId, now: Duration) -> bool {
-        self.state.is_held(id.offset, id.delivery, now) && self.state.since(id.offset) == Some(id.since)
+        self.state.is_held(id.offset, id.delivery, id.since, now)
     }
 }
 

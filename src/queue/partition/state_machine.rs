@@ -244,7 +244,7 @@ impl State {
     ) {
         let mut job = Run::new(Records::one(record), rank, parked.deliveries, Phase::Taken { until: lock.end }, false);
         job.since = lock.start;
-        job.cancellation = Some(signal);
+        job.signals.push_back(signal);
         self.phase_index.enter(&job, self.deliveries_max, self.is_channel);
         self.len += 1;
         self.loaded.insert(parked.offset, job);
@@ -346,6 +346,17 @@ impl State {
         Some(first..first + 1 + later.count() as u64)
     }
 
+    /// Returns the leading `offsets` of one run whose records have at most `bytes`. That is at least the first.
+    pub(crate) fn first_within(&self, offsets: Range<Offset>, bytes: usize) -> Range<Offset> {
+        if offsets.end - offsets.start == 1 {
+            return offsets;
+        }
+        let run = self.run(offsets.start);
+        let index = |offset| (offset - run.offsets().start) as usize;
+        let count = run.records.slice(index(offsets.start)..index(offsets.end)).count_within(bytes);
+        offsets.start..offsets.start + count.max(1) as u64
+    }
+
     /// Divides `offsets` into [runs](Self::first_run).
     pub(crate) fn runs(&self, mut offsets: &[Offset]) -> impl Iterator<Item = Range<Offset>> {
         std::iter::from_fn(move || {
@@ -376,7 +387,7 @@ impl State {
                     }
                 }
                 Phase::Taken { .. } => {
-                    self.expired += 1;
+                    self.expired += self.run(offset).records.len() as u64;
                     if used_up { Phase::Failed { reason: Reason::TimedOut, due: None } } else { Phase::Ready }
                 }
                 Phase::Failed { reason, .. } => Phase::Failed { reason, due: None },
@@ -433,23 +444,31 @@ impl State {
         self.phase_index.ready_jobs
     }
 
-    /// Marks ready jobs of one run as held by a worker for the uptimes `lock`, and returns their records.
-    pub(crate) fn take(
-        &mut self,
-        offsets: Range<Offset>,
-        lock: Range<Duration>,
-        cancellation: Option<StopHandle>,
-    ) -> &mut Records {
-        &mut self.take_run(offsets, lock, cancellation).records
+    /// Marks ready jobs of one run as held by a worker or a share consumer for the uptimes `lock`, and returns their run.
+    ///
+    /// A worker whose delivery has timed out may still run, and must learn of a cancellation too, so its signal stays.
+    pub(super) fn take(&mut self, offsets: Range<Offset>, lock: Range<Duration>, holder: Option<Holder>) -> &mut Run {
+        let run = self.take_run(offsets, lock);
+        if std::mem::take(&mut run.is_lease) || holder.is_some() {
+            run.signals.clear();
+        }
+        if holder.is_none() {
+            run.signals.resize_with(run.records.len(), StopHandle::new);
+        }
+        run.holder = holder;
+        run
     }
 
-    /// Does [`take`](Self::take), also for a [reserved](Self::is_reserved) job, and returns the run.
-    pub(super) fn take_run(
-        &mut self,
-        offsets: Range<Offset>,
-        lock: Range<Duration>,
-        cancellation: Option<StopHandle>,
-    ) -> &mut Run {
+    /// Marks ready or [reserved](Self::is_reserved) jobs of one run as leased since the uptime `now`, and returns their run. A lease
+    /// ends with its holder, and never times out.
+    pub(super) fn lease(&mut self, offsets: Range<Offset>, now: Duration, signal: &StopHandle) -> &mut Run {
+        let run = self.take_run(offsets, now..Duration::MAX);
+        run.signals = [signal.clone()].into();
+        run.is_lease = true;
+        run
+    }
+
+    fn take_run(&mut self, offsets: Range<Offset>, lock: Range<Duration>) -> &mut Run {
         let is_free = self.phase(offsets.start) == Phase::Ready || self.is_reserved(offsets.start);
         debug_assert!(is_free, "offsets {offsets:?} must be ready to be taken");
         self.delivered_end = self.delivered_end.max(offsets.end);
@@ -457,19 +476,12 @@ impl State {
         let run = self.enter_all(offsets, Phase::Taken { until: lock.end });
         run.since = lock.start;
         run.finished_before = finished_bytes;
-        run.cancellation = cancellation;
         run.holder = None;
         run.process = Process::BROKER;
         run.is_interrupted = false;
         run.error = None;
         run.deliveries = run.deliveries.saturating_add(1);
-        run.is_lease = false;
         run
-    }
-
-    /// Returns the uptime at the latest delivery of the job at `offset`.
-    pub(crate) fn since(&self, offset: Offset) -> Option<Duration> {
-        self.get(offset).map(|job| job.since)
     }
 
     pub(crate) fn rank(&self, offset: Offset) -> Option<Rank> {
@@ -482,14 +494,16 @@ impl State {
 
     /// Returns the signal for the worker that got the latest delivery of the job at `offset`.
     pub(crate) fn cancellation(&self, offset: Offset) -> Option<StopHandle> {
-        self.get(offset)?.cancellation.clone()
+        self.get(offset)?.signals_at(offset..offset + 1).next()
     }
 
-    /// Returns whether a worker still holds the job at `offset`: `delivery` equals the job's current delivery count,
-    /// and its visibility timeout has not ended by `now`.
-    pub(crate) fn is_held(&self, offset: Offset, delivery: u32, now: Duration) -> bool {
-        self.get(offset)
-            .is_some_and(|job| job.deliveries == delivery && matches!(job.phase, Phase::Taken { until } if until > now))
+    /// Returns whether the delivery with the number `delivery` from the uptime `since` still holds the job at `offset` at the uptime
+    /// `now`. A redrive restarts the delivery count, so that alone does not tell.
+    pub(crate) fn is_held(&self, offset: Offset, delivery: u32, since: Duration, now: Duration) -> bool {
+        self.get(offset).is_some_and(|job| {
+            (job.deliveries, job.since) == (delivery, since)
+                && matches!(job.phase, Phase::Taken { until } if until > now)
+        })
     }
 
     /// Returns whether an ack of the delivery with the number `delivery` finishes the job at `offset`, or `None` if the
@@ -610,7 +624,9 @@ impl State {
     /// Records the process of the worker that has taken the run of the job at `offset`.
     pub(crate) fn set_process(&mut self, offset: Offset, process: Process) {
         let run = self.run(offset);
-        self.enter_all(run.offsets(), run.phase).process = process;
+        if run.process != process {
+            self.enter_all(run.offsets(), run.phase).process = process;
+        }
     }
 
     /// Counts the jobs that are ready, held by a worker, delayed or failed. Takes time linear in the number of runs.
@@ -685,11 +701,6 @@ impl State {
     pub(crate) fn dead(&self) -> impl Iterator<Item = Offset> {
         let is_dead = |job: &Run| matches!(job.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
         self.jobs.iter().chain(&self.loaded).filter(move |(_, job)| is_dead(job)).map(|(offset, _)| *offset)
-    }
-
-    /// Records that the job at `offset`, which was just taken, went to a share group member.
-    pub(crate) fn set_holder(&mut self, offset: Offset, holder: Holder) {
-        self.get_mut(offset).holder = Some(holder);
     }
 
     /// Returns the share group member that holds the job at `offset`. Call [`tick`](Self::tick) first.
@@ -828,6 +839,11 @@ fn no_job<T>(offset: Offset) -> T {
 
 #[cfg(test)]
 impl State {
+    /// Does [`take`](Self::take) for a worker, and returns the records.
+    pub(crate) fn take_records(&mut self, offsets: Range<Offset>, lock: Range<Duration>) -> Records {
+        self.take(offsets, lock, None).records.clone()
+    }
+
     /// Asserts that every job's offset is below the next offset to read (invariant QUEUE-1), and that `phase_index`
     /// lists every job under its current phase and nowhere else (invariant QUEUE-2).
     pub(crate) fn check(&self) {
@@ -843,6 +859,7 @@ impl State {
             };
             assert_eq!(places, expected, "offset {offset} is {:?}", job.phase);
             assert_eq!(*offset, job.last());
+            assert!([0, job.records.len()].contains(&job.signals.len()), "the signals of run {offset}");
             let is_dead = matches!(job.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
             assert!(job.records.len() == 1 || !is_dead, "run {offset}");
             assert!(*offset < self.next, "offset {offset} is a job beyond {}", self.next);

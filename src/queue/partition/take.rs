@@ -21,6 +21,10 @@ use crate::queue::store::state_record::{Attempts, StateUpdate};
 /// The interval at which a waiting worker checks whether its node is still cut off.
 const CUT_OFF_CHECK: Duration = Duration::from_millis(50);
 
+/// The most jobs and bytes that a worker gets as one run. They share one copy of their records, which the slowest of them keeps.
+const RUN_LEN_MAX: usize = 64;
+const RUN_BYTES_MAX: usize = 8 << 10;
+
 /// Who gets a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Recipient {
@@ -357,24 +361,25 @@ impl QueuePartition {
         self.store_counts(jobs, &chosen, recipient)?;
         let holder = if let Recipient::ShareConsumer(holder) = recipient { Some(holder) } else { None };
         let deliveries_max = jobs.state.deliveries_max();
-        let taken = chosen.into_iter().map(|(offset, delivery)| {
-            // A worker whose delivery has timed out may still run, and must learn of a cancellation too. The signal of a lease is
-            // about other jobs as well.
-            let earlier = jobs.state.runs_at(offset..offset + 1).find(|(_, run)| !run.is_lease);
-            let earlier = earlier.and_then(|(_, run)| run.cancellation.clone());
-            let cancellation = holder.is_none().then(|| earlier.unwrap_or_default());
-            let records = jobs.state.take(offset..offset + 1, lock.clone(), cancellation.clone());
+        let mut taken = Vec::with_capacity(chosen.len());
+        let run_len_max = if holder.is_some() { 1 } else { RUN_LEN_MAX };
+        while let Some(offsets) = jobs.state.first_run(chosen[taken.len()..].iter().take(run_len_max).map(|job| job.0))
+        {
+            let offsets = jobs.state.first_within(offsets, RUN_BYTES_MAX);
+            let run = jobs.state.take(offsets.clone(), lock.clone(), holder);
             // A worker may keep its job for hours. A share consumer is sent the stored batch.
             if holder.is_none() {
-                records.detach();
+                run.records.detach();
             }
-            let record = records.get(0);
-            holder.into_iter().for_each(|holder| jobs.state.set_holder(offset, holder));
-            jobs.parking.count_delivery(offset, record.size());
-            let (since, is_last) = (lock.start, delivery >= deliveries_max);
-            Taken { record, count: 1, run: None, delivery, since, is_last, is_lease: false, cancellation }
-        });
-        Ok(taken.collect())
+            jobs.parking.count_delivery(offsets.end - 1, run.records.size());
+            let (delivery, since) = (run.deliveries, lock.start);
+            let is_last = delivery >= deliveries_max;
+            taken.extend(run.records.iter().enumerate().map(|(index, record)| {
+                let cancellation = run.signals.get(index).cloned();
+                Taken { record, count: 1, run: None, delivery, since, is_last, is_lease: false, cancellation }
+            }));
+        }
+        Ok(taken)
     }
 
     pub(super) fn store_counts(&self, jobs: &Jobs, chosen: &[(Offset, u32)], recipient: Recipient) -> Result<()> {

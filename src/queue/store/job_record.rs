@@ -24,7 +24,7 @@ enum Buffer {
     Batch(Arc<Fetched>),
     /// An earlier batch, whose buffer goes on to this record. The record is not transactional.
     Following(Arc<Fetched>),
-    /// A copy of only this record.
+    /// A copy of this record, and perhaps of a few that were delivered with it.
     Own { bytes: Arc<[u8]>, is_transactional: bool },
     /// Only the offset is known.
     Absent,
@@ -32,13 +32,17 @@ enum Buffer {
 
 impl JobRecord {
     /// Creates a handle to the record that was located at `location` in the bytes of `fetched`.
-    pub(crate) fn new(fetched: &Arc<Fetched>, location: RecordLocation) -> Self {
-        Self { buffer: Buffer::Batch(Arc::clone(fetched)), location }
+    pub(crate) fn new(fetched: Fetched, location: RecordLocation) -> Self {
+        Self { buffer: Buffer::Batch(Arc::new(fetched)), location }
     }
 
-    /// Creates a handle to a record in a batch that follows `first` in its buffer.
-    pub(crate) fn following(first: &Arc<Fetched>, location: RecordLocation) -> Self {
-        Self { buffer: Buffer::Following(Arc::clone(first)), location }
+    /// Returns a handle to the record at `location` in the same buffer.
+    pub(in crate::queue) fn neighbour(&self, location: RecordLocation, is_in_same_batch: bool) -> Self {
+        let buffer = match &self.buffer {
+            Buffer::Batch(first) if !is_in_same_batch => Buffer::Following(Arc::clone(first)),
+            buffer => buffer.clone(),
+        };
+        Self { buffer, location }
     }
 
     /// Creates a handle that has only an offset, and so keeps nothing on disk or in memory.
@@ -49,16 +53,21 @@ impl JobRecord {
     /// Creates a handle to the first record of the uncompressed batch in `bytes`, or returns `None` if that is invalid.
     pub(crate) fn of_single_batch(bytes: Vec<u8>) -> Option<Self> {
         let (fetched, mut found) = locate_batch(bytes, 1)?;
-        Some(Self { buffer: Buffer::Batch(Arc::new(fetched)), location: found.pop()? })
+        Some(Self::new(fetched, found.pop()?))
     }
 
     /// Copies the record out of its batch, so that it keeps no other record on disk or in memory.
     pub(crate) fn detach(&mut self) {
-        if let Buffer::Batch(fetched) | Buffer::Following(fetched) = &self.buffer {
-            let (location, bytes) = self.location.extract(fetched.buffer());
-            let buffer = Buffer::Own { bytes: bytes.into(), is_transactional: self.is_transactional() };
-            *self = Self { buffer, location };
+        if let Buffer::Batch(_) | Buffer::Following(_) = &self.buffer {
+            *self = self.copy_through(&self.location);
         }
+    }
+
+    /// Returns a handle to this record in a copy of its buffer that ends with the record at `last`.
+    pub(in crate::queue) fn copy_through(&self, last: &RecordLocation) -> Self {
+        let bytes = self.location.bytes_through(last, self.bytes()).into();
+        let buffer = Buffer::Own { bytes, is_transactional: self.is_transactional() };
+        Self { buffer, location: self.location.relative_to(&self.location) }
     }
 
     /// Returns a checksum of the timestamp, the key and the value.

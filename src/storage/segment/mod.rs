@@ -204,6 +204,7 @@ impl Segment {
     }
 
     /// Borrows a byte range of the segment file. The range must lie within the part that has been completely written.
+    #[inline]
     pub(crate) fn bytes(&self, range: Range<u64>) -> &[u8] {
         self.map.slice(range)
     }
