@@ -98,9 +98,9 @@ impl<B: BatchBody> Fetched<B> {
 
     /// Returns the batch's [`bytes`](Self::bytes), followed by those of the batches that [`BatchCursor::following`]
     /// returns.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn buffer(&self) -> &[u8] {
-        self.plain.as_ref().map_or_else(|| self.body.buffer(), |plain| plain.0.as_slice())
+        if let Some(plain) = &self.plain { plain.0.as_slice() } else { self.body.buffer() }
     }
 
     /// Decompresses the batch if it is compressed, so that its records can be read. Later clones of this value share

@@ -70,7 +70,7 @@ impl BatchBody for Body {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn buffer(&self) -> &[u8] {
         match self {
             Self::Mapped(segment, bytes) => segment.bytes(bytes.start..segment.committed()),

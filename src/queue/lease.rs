@@ -114,9 +114,15 @@ impl Shared {
         let may_add = || self.unsynced_acks.as_ref().is_none_or(|acks| acks.allow_pending(count as usize));
         let Some(is_first) = partition.add_pending_ack(offsets, may_add) else { return false };
         if is_first {
-            partition.pending_acks_due().into_iter().for_each(|at| self.set_timer_at(at));
+            self.schedule_pending_acks(partition);
         }
         self.queue.backlog.note_acks(count);
         true
+    }
+
+    /// Sets the background timer that stores the pending acks of `partition`.
+    #[inline(never)]
+    pub(super) fn schedule_pending_acks(&self, partition: &QueuePartition) {
+        partition.pending_acks_due().into_iter().for_each(|at| self.set_timer_at(at));
     }
 }

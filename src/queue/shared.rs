@@ -717,7 +717,7 @@ impl Shared {
         }
         self.schedule_commit(partition);
         if self.settings.is_channel {
-            partition.pending_acks_due().into_iter().for_each(|at| self.set_timer_at(at));
+            self.schedule_pending_acks(partition);
         }
         if has_made_room {
             self.queue.changed.notify_all();

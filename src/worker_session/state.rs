@@ -1,11 +1,10 @@
 //! The state that the threads of one worker session share.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use crate::alert::{Alert, Alerts};
 use crate::common::error::Error;
-use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::time::{Deadline, LeaseAge};
@@ -86,7 +85,7 @@ pub(super) struct State {
     /// The backlog of each [`Kind`].
     pub(super) backlogs: [Backlog; 3],
     /// The signals of the deliveries that have not been settled, which are used when their jobs are cancelled.
-    pub(super) cancellations: SortedMap<DeliveryKey, StopHandle>,
+    pub(super) cancellations: BTreeMap<DeliveryKey, StopHandle>,
     /// The number of those signals at which the ones of settled leases are removed.
     pub(super) prune_at: usize,
     pub(super) watches: Vec<Arc<Pending>>,

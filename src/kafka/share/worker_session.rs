@@ -3,6 +3,7 @@
 //! The session holds an ordinary [`Delivery`] for each job of its client, and a [`Lease`] for each run of a channel, so a
 //! remote call does what a local one does.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Wake, Waker};
@@ -67,7 +68,7 @@ pub(super) struct WorkerSession {
 
 struct State {
     /// The deliveries by number.
-    held: SortedMap<u64, Delivery>,
+    held: BTreeMap<u64, Delivery>,
     /// The leases by number, each with the offsets that the client has yet to settle.
     leases: SortedMap<u64, (Lease, Ranges)>,
     /// Keeps a node that stops waiting, while there are any.
@@ -175,7 +176,7 @@ impl WorkerSession {
         settings: WorkerSettings,
     ) -> Self {
         let state = State {
-            held: SortedMap::new(),
+            held: BTreeMap::new(),
             leases: SortedMap::new(),
             busy: None,
             next_number: 0,

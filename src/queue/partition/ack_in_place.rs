@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::platform::sync::Ordering;
+use crate::platform::sync::plain::MutexGuard;
 use crate::queue::partition::pending_acks::State;
 use crate::queue::partition::state::{Jobs, QueuePartition};
 use crate::queue::store::ack_file::AckFile;
@@ -39,6 +40,12 @@ impl QueuePartition {
             return None;
         }
         self.pending_acks.has_news.store(true, Ordering::Relaxed); // Relaxed: the lock orders the ranges.
+        Some((state.due.is_none() || state.is_awaited) && self.announce_pending_ack(state))
+    }
+
+    /// Wakes the takers that wait for an ack. Returns whether it is the first since the acks were stored.
+    #[cold]
+    fn announce_pending_ack(&self, mut state: MutexGuard<'_, State>) -> bool {
         let is_first = state.due.is_none();
         if is_first {
             state.due = Some(self.clock.uptime().saturating_add(STORE_DELAY));
@@ -47,7 +54,7 @@ impl QueuePartition {
             drop(state);
             self.changed.notify_all();
         }
-        Some(is_first)
+        is_first
     }
 
     /// Returns whether there are acks that the window has not applied. Otherwise makes the next one wake the takers.

@@ -40,6 +40,20 @@ impl State {
     /// Adds `acked`, and returns whether the file has it.
     #[inline]
     pub(super) fn add(&mut self, acked: Range<Offset>) -> bool {
+        // An ack in order only moves the end of the one entry.
+        if let ([range], Some(file)) = (&mut self.ranges[..], &self.file)
+            && range.end == acked.start
+            && range.start < range.end
+            && file.try_move_end(0, acked.end)
+        {
+            range.end = acked.end;
+            return true;
+        }
+        self.add_anywhere(acked)
+    }
+
+    #[inline(never)]
+    fn add_anywhere(&mut self, acked: Range<Offset>) -> bool {
         let (mut before, mut after, mut free) = (None, None, None);
         for (index, range) in self.ranges.iter().enumerate() {
             if range.is_empty() {
@@ -63,7 +77,6 @@ impl State {
     }
 
     /// Changes one entry, and returns whether the file has it.
-    #[inline]
     pub(super) fn set(&mut self, index: usize, range: Range<Offset>) -> bool {
         if index == self.ranges.len() {
             self.ranges.push(0..0);

@@ -112,7 +112,7 @@ impl Records {
     }
 
     /// Returns the buffer of the records, and their locations in it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn located(&self) -> (&[u8], &[RecordLocation]) {
         match &*self.storage {
             Storage::Read(read) => (read.first.bytes(), &read.locations[self.range.clone()]),

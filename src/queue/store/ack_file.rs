@@ -65,8 +65,13 @@ impl AckFile {
         acked.start >= self.base && acked.end - self.base <= u64::from(u32::MAX)
     }
 
-    /// Changes the entry `index` from `old` to `new`, which overlap unless one of them is empty. Returns whether that has worked.
+    /// Changes the end of the entry `index` if that needs no system call. Returns whether it has.
     #[inline]
+    pub(in crate::queue) fn try_move_end(&self, index: usize, end: Offset) -> bool {
+        self.try_store(HEADER_LEN + index * ENTRY_LEN + 4, (end - self.base) as u32)
+    }
+
+    /// Changes the entry `index` from `old` to `new`, which overlap unless one of them is empty. Returns whether that has worked.
     pub(in crate::queue) fn write(&mut self, index: usize, old: &Range<Offset>, new: &Range<Offset>) -> bool {
         let at = HEADER_LEN + index * ENTRY_LEN;
         if new.is_empty() {
@@ -78,9 +83,13 @@ impl AckFile {
             && self.write_word(at + 4, (new.end - self.base) as u32)
     }
 
-    #[inline]
     fn write_word(&mut self, at: usize, value: u32) -> bool {
-        self.words.as_ref().is_some_and(|words| words.try_store(at, value)) || self.write_by_call(at, value).is_ok()
+        self.try_store(at, value) || self.write_by_call(at, value).is_ok()
+    }
+
+    #[inline(always)]
+    fn try_store(&self, at: usize, value: u32) -> bool {
+        matches!(&self.words, Some(words) if words.try_store(at, value))
     }
 
     #[cold]

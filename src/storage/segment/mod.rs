@@ -199,6 +199,7 @@ impl Segment {
     }
 
     /// Returns the byte position up to which the segment may be read.
+    #[inline]
     pub(crate) fn committed(&self) -> u64 {
         self.map.committed()
     }

@@ -83,6 +83,43 @@ fn cancelled_job_never_runs_frees_its_id_and_tells_its_worker() {
 }
 
 #[test]
+fn each_job_of_a_batch_has_its_own_record_and_outcome() -> headwater::Result<()> {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let values = Vec::from_iter((0..200).map(|at| at.to_string().repeat(at)));
+    let records = values.iter().map(|value| Record::new(value).key(&value.as_bytes()[..value.len() / 2]));
+    small_topic(&broker, "orders").producer()?.send_batch(&Vec::from_iter(records))?;
+    let queue = mailers(&broker).visibility_timeout(SECOND).max_deliveries(9).build()?;
+    let cancelled =
+        |jobs: &[Delivery]| Vec::from_iter(jobs.iter().filter(|job| job.is_cancelled()).map(Delivery::offset));
+
+    let late = queue.take_batch(200, Duration::ZERO)?;
+    act(&queue, at(3), JobAction::Cancel);
+    clock.advance(MINUTE);
+    let mut jobs = queue.take_batch(20, Duration::ZERO)?;
+    assert_eq!(queue.metrics()?.expired, 199);
+    jobs.extend(queue.take_batch(200, Duration::ZERO)?);
+    [10, 21, 199].into_iter().for_each(|offset| _ = act(&queue, at(offset), JobAction::Cancel));
+    assert_eq!((cancelled(&late), cancelled(&jobs)), (vec![3, 10, 21, 199], vec![10, 21, 199]));
+    for job in late.iter().chain(&jobs) {
+        let (record, value) = (job.record(), values[job.offset() as usize].as_bytes());
+        assert_eq!((record.key(), record.value()), (Some(&value[..value.len() / 2]), value));
+    }
+
+    queue.ack_all(jobs.extract_if(.., |job| job.offset() % 50 == 5))?;
+    broker.close()?;
+    assert!(jobs.iter().all(Delivery::is_cancelled));
+    drop((late, jobs, queue, broker));
+    let queue = mailers(&open(&fs, &clock)).max_deliveries(9).build()?;
+    let jobs = queue.take_batch(200, Duration::ZERO)?;
+    let unfinished = (0..200).filter(|offset| ![3, 10, 21, 199].contains(offset) && offset % 50 != 5);
+    // The close has taken back the second delivery of each.
+    let deliveries = std::collections::BTreeMap::from_iter(jobs.iter().map(|job| (job.offset(), job.delivery_count())));
+    assert_eq!(deliveries, unfinished.map(|offset| (offset, 2)).collect());
+    Ok(())
+}
+
+#[test]
 fn ambiguous_key_is_refused() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
