@@ -107,9 +107,9 @@ fn each_job_of_a_batch_has_its_own_record_and_outcome() -> headwater::Result<()>
     }
 
     queue.ack_all(jobs.extract_if(.., |job| job.offset() % 50 == 5))?;
-    broker.close()?;
+    close(broker);
     assert!(jobs.iter().all(Delivery::is_cancelled));
-    drop((late, jobs, queue, broker));
+    drop((late, jobs, queue));
     let queue = mailers(&open(&fs, &clock)).max_deliveries(9).build()?;
     let jobs = queue.take_batch(200, Duration::ZERO)?;
     let unfinished = (0..200).filter(|offset| ![3, 10, 21, 199].contains(offset) && offset % 50 != 5);
