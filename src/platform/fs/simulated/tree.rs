@@ -304,9 +304,9 @@ impl Tree {
     /// Returns an independent copy of all directories and files, including their unsynced changes, for use in a copy of
     /// the simulated file system.
     pub(super) fn duplicate(&self) -> Self {
-        let twin =
-            |(id, inode): (&FileId, &Arc<Inode>)| (*id, Arc::new(Inode::new(*id, inode.content.lock().duplicate())));
-        let files = self.files.iter().map(twin).collect();
+        // Copying takes long. A write to a later file must not get into the copy without the earlier writes to other files.
+        let locked = Vec::from_iter(self.files.iter().map(|(id, inode)| (*id, inode.content.lock())));
+        let files = locked.iter().map(|(id, content)| (*id, Arc::new(Inode::new(*id, content.duplicate())))).collect();
         Self { dirs: self.dirs.clone(), files, next_id: self.next_id, names: self.names, platform: self.platform }
     }
 
