@@ -11,5 +11,7 @@ pub(crate) mod http;
 pub(crate) mod listening_socket;
 #[cfg(feature = "listener")]
 pub(crate) mod stream;
+#[cfg(feature = "listener")]
+pub(crate) mod tcp;
 #[cfg(all(test, feature = "listener"))]
 pub(crate) mod test_ports;

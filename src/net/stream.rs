@@ -14,6 +14,7 @@ use crate::broker::auth::principal::Principal;
 use crate::net::security::tls::{ClientAuth, Tls};
 #[cfg(feature = "tls")]
 use crate::net::security::x509_name::subject;
+use crate::net::tcp::Tcp;
 
 /// The TLS settings of a listener.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +51,7 @@ impl Encryption {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             let acceptor = TlsAcceptor::from(tls.server_config(self.client_auth));
-            let stream = acceptor.accept(socket).await?;
+            let stream = acceptor.accept(Tcp(socket)).await?;
             let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let principal = match certificate {
                 Some(certificate) => {
@@ -61,25 +62,25 @@ impl Encryption {
             };
             return Ok((Stream::Tls(Box::new(stream)), principal));
         }
-        Ok((Stream::Plain(socket), Principal::anonymous()))
+        Ok((Stream::Plain(Tcp(socket)), Principal::anonymous()))
     }
 }
 
 /// An accepted connection, in plaintext or over TLS.
 pub(crate) enum Stream<'a> {
-    Plain(&'a mut TcpStream),
+    Plain(Tcp<&'a mut TcpStream>),
     /// A TLS connection. It is boxed so that the large TLS state does not increase the size of plaintext connections.
     #[cfg(feature = "tls")]
-    Tls(Box<TlsStream<&'a mut TcpStream>>),
+    Tls(Box<TlsStream<Tcp<&'a mut TcpStream>>>),
 }
 
 impl Stream<'_> {
     /// Returns the underlying TCP socket.
     pub(crate) fn socket(&self) -> &TcpStream {
         match self {
-            Self::Plain(socket) => socket,
+            Self::Plain(socket) => socket.0,
             #[cfg(feature = "tls")]
-            Self::Tls(stream) => stream.get_ref().0,
+            Self::Tls(stream) => stream.get_ref().0.0,
         }
     }
 
@@ -98,7 +99,7 @@ impl Stream<'_> {
 
     fn inner(self: Pin<&mut Self>) -> Pin<&mut dyn Duplex> {
         match self.get_mut() {
-            Self::Plain(socket) => Pin::new(&mut **socket),
+            Self::Plain(socket) => Pin::new(socket),
             #[cfg(feature = "tls")]
             Self::Tls(stream) => Pin::new(&mut **stream),
         }

@@ -11,6 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::AsFd;
 use rustix::io::{Errno, ioctl_fionbio};
 
+use crate::platform::socket;
 use crate::platform::time::Deadline;
 
 /// The longest timeout of one `poll`. Windows and macOS refuse more than `i32::MAX` milliseconds.
@@ -77,13 +78,13 @@ impl<S: AsFd + Read> Read for PolledSocket<S> {
     }
 }
 
-impl<S: AsFd + Write> Write for PolledSocket<S> {
+impl<S: AsFd> Write for PolledSocket<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.when_ready(PollFlags::OUT, |socket| socket.write(bytes))
+        self.write_vectored(&[IoSlice::new(bytes)])
     }
 
     fn write_vectored(&mut self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.when_ready(PollFlags::OUT, |socket| socket.write_vectored(pieces))
+        self.when_ready(PollFlags::OUT, |socket| socket::send(&socket.as_fd(), pieces))
     }
 
     fn flush(&mut self) -> io::Result<()> {

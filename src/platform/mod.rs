@@ -1,6 +1,8 @@
 //! Interfaces to the operating system and to executors: atomics and locks, the clock, files, threads and tracing.
 
 pub(crate) mod runtime_thread;
+#[cfg(any(feature = "client", feature = "postgres", feature = "http"))]
+pub(crate) mod socket;
 pub(crate) mod sync;
 #[cfg(target_os = "linux")]
 pub(crate) mod system_clock;

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::net::listening_socket::ListeningSocket;
+use crate::net::tcp::Tcp;
 
 /// The separator in an address of the form `name:port@ip:port`, which selects one of the name's IP addresses.
 pub(crate) const RESOLVED_TO: char = '@';
@@ -75,7 +76,7 @@ impl Net for Sockets {
         Box::pin(async move {
             let stream = connect_to_any(address).await?;
             stream.set_nodelay(true)?;
-            Ok(Box::new(stream) as Box<dyn Stream>)
+            Ok(Box::new(Tcp(stream)) as Box<dyn Stream>)
         })
     }
 
@@ -98,7 +99,7 @@ impl Acceptor for TcpAcceptor {
         Box::pin(async {
             let (stream, address) = self.listener.accept().await?;
             stream.set_nodelay(true)?;
-            Ok((Box::new(stream) as Box<dyn Stream>, address))
+            Ok((Box::new(Tcp(stream)) as Box<dyn Stream>, address))
         })
     }
 
