@@ -17,12 +17,6 @@ pub(crate) fn monotonic() -> (i64, i64) {
     read(libc::CLOCK_MONOTONIC)
 }
 
-/// Returns the same with the time for which the machine has been suspended.
-#[cfg(feature = "client")]
-pub(crate) fn boot_time() -> (i64, i64) {
-    read(libc::CLOCK_BOOTTIME)
-}
-
 #[inline]
 #[allow(clippy::useless_conversion, reason = "the fields have 32 bits on some targets")]
 fn read(clock: libc::clockid_t) -> (i64, i64) {

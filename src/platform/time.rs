@@ -282,37 +282,44 @@ impl Deadline {
     }
 }
 
-/// Returns for how long the machine has been suspended, from an arbitrary origin. An [`Instant`] does not count that time, but the
-/// other hosts do, so every lease has to add it.
+/// Returns for how long the machine has been suspended or paused, from an arbitrary origin. An [`Instant`] does not count that time,
+/// but the other hosts do, so every lease has to add it.
+///
+/// Only the wall clock shows the pause of a virtual machine. Setting that clock forward looks the same, which only ends a lease early.
 #[cfg(feature = "client")]
 pub(crate) fn time_suspended() -> Duration {
-    /// Smaller differences are noise from reading two clocks.
-    const STEP_MIN_MS: u64 = 20;
-    static KNOWN_MS: AtomicU64 = AtomicU64::new(0);
+    static JUMPS: Mutex<Option<WallClockJumps>> = Mutex::new(None);
 
-    let measured = u64::try_from(lead_over_instants().as_millis()).unwrap_or(0);
-    // Relaxed (both): the value only grows, and publishes no other memory.
-    let known = KNOWN_MS.load(Ordering::Relaxed);
-    let is_news = measured > known + STEP_MIN_MS;
-    Duration::from_millis(if is_news { KNOWN_MS.fetch_max(measured, Ordering::Relaxed).max(measured) } else { known })
+    let mut jumps = JUMPS.lock();
+    let (before, wall, after) = (Instant::now(), std::time::SystemTime::now(), Instant::now());
+    jumps.get_or_insert(WallClockJumps { instant: before, wall, sum: Duration::ZERO }).note(before..after, wall)
 }
 
-/// Returns by how much a clock that counts suspensions is ahead. That clock is read first, so the result is never too high.
-#[cfg(all(feature = "client", target_os = "linux"))]
-fn lead_over_instants() -> Duration {
-    use crate::platform::system_clock::{boot_time, monotonic};
-
-    let duration = |(seconds, nanoseconds): (i64, i64)| Duration::new(seconds.unsigned_abs(), nanoseconds as u32);
-    duration(boot_time()).saturating_sub(duration(monotonic()))
+/// The sum of the steps by which the wall clock has gone ahead of [`Instant`].
+#[cfg(feature = "client")]
+struct WallClockJumps {
+    /// The two clocks at the last step in either direction.
+    instant: Instant,
+    wall: std::time::SystemTime,
+    sum: Duration,
 }
 
-/// Returns by how much the wall clock has gained. Setting it forward looks like a suspension, which only ends a lease early.
-#[cfg(all(feature = "client", not(target_os = "linux")))]
-fn lead_over_instants() -> Duration {
-    use std::time::SystemTime;
+#[cfg(feature = "client")]
+impl WallClockJumps {
+    /// Notes that the wall clock has shown `wall` at some time in `read`, and returns the sum.
+    fn note(&mut self, read: std::ops::Range<Instant>, wall: std::time::SystemTime) -> Duration {
+        /// Smaller differences are noise from reading two clocks.
+        const STEP_MIN: Duration = Duration::from_millis(20);
 
-    static START: LazyLock<(Instant, SystemTime)> = LazyLock::new(|| (Instant::now(), SystemTime::now()));
-    START.1.elapsed().unwrap_or_default().saturating_sub(START.0.elapsed())
+        let expected = |instant: Instant| self.wall + instant.saturating_duration_since(self.instant);
+        let forward = wall.duration_since(expected(read.end)).unwrap_or_default();
+        let backward = expected(read.start).duration_since(wall).unwrap_or_default();
+        if forward.max(backward) > STEP_MIN {
+            *self =
+                Self { instant: if forward.is_zero() { read.start } else { read.end }, wall, sum: self.sum + forward };
+        }
+        self.sum
+    }
 }
 
 /// The age of a lease, including the [time](time_suspended) for which the machine was suspended. It starts at its creation.
@@ -345,5 +352,24 @@ impl Stopwatch {
 
     pub(crate) fn elapsed_ns(self) -> u64 {
         u64::try_from(self.0.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+}
+
+#[cfg(all(test, feature = "client"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_counts_also_after_the_wall_clock_was_set_back() {
+        let (instant, wall, seconds) = (Instant::now(), std::time::SystemTime::now(), Duration::from_secs);
+        let mut jumps = WallClockJumps { instant, wall, sum: Duration::ZERO };
+        let mut note = |read: std::ops::Range<u64>, shown| {
+            jumps.note(instant + seconds(read.start)..instant + seconds(read.end), wall + seconds(shown)).as_secs()
+        };
+        assert_eq!(note(100..100, 100), 0);
+        assert_eq!(note(110..120, 111), 0, "the thread was preempted between the clocks");
+        assert_eq!(note(130..130, 170), 40);
+        assert_eq!(note(140..140, 10), 40);
+        assert_eq!(note(150..150, 25), 45);
     }
 }
