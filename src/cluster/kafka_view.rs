@@ -1,7 +1,5 @@
 //! The cluster metadata that a node reports to Kafka clients.
 
-use openraft::ServerState;
-
 use crate::broker::partition::replication::NodeHooks;
 use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
@@ -138,13 +136,8 @@ impl ClusterView for Node {
     }
 
     fn leads(&self, shard: u32) -> Option<i32> {
-        // A leader that has lost its quorum still believes that it leads, and its consumers would wait forever.
-        let metrics = self.rafts().get(shard as usize).filter(|_| self.has_quorum(shard))?.metrics();
-        let metrics = metrics.borrow();
-        // A new leader appends an entry of its own term. Once that is applied, so are all earlier committed entries.
-        let has_begun = metrics.last_applied.is_some_and(|applied| applied.leader_id == metrics.vote.leader_id);
-        (metrics.state == ServerState::Leader && has_begun && self.is_complete(shard))
-            .then(|| epoch(metrics.current_term))
+        // A leader that has lost its quorum still believes that it leads. Its consumers would wait forever, and get old end offsets.
+        self.established_term(shard).filter(|_| self.has_leader_lease(shard) && self.is_complete(shard)).map(epoch)
     }
 
     fn avoided(&self) -> Vec<i32> {

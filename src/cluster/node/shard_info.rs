@@ -3,7 +3,7 @@
 use openraft::{BasicNode, RaftMetrics, ServerState};
 use tokio::time::Instant;
 
-use crate::cluster::confirmation::{FollowerContact, LeaseInstant};
+use crate::cluster::confirmation::{LEASE_AGE_MAX, LeaseInstant};
 use crate::cluster::node::{Node, STATUS_TIMEOUT};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Replica, Request, ShardInfo};
 use crate::cluster::raft::{NO_NODE, NodeId, ShardId};
@@ -119,32 +119,46 @@ impl Node {
     /// recently, and a leader must have heard from a majority of the voters. openraft's state is not enough to decide
     /// this, because a learner remembers its last leader forever.
     pub(crate) fn has_quorum(&self, shard: ShardId) -> bool {
-        self.quorum_contact(shard).is_some_and(|at| at.elapsed() < ATTEMPT_TIMEOUT)
+        let silence = if self.leads(shard) {
+            self.last_majority(shard).map(LeaseInstant::elapsed)
+        } else {
+            let leader = self.rafts().get(shard as usize).and_then(|raft| raft.metrics().borrow().current_leader);
+            leader.and_then(|_| *self.shard(shard).led_at.lock()).map(|at| at.elapsed())
+        };
+        silence.is_some_and(|silence| silence < ATTEMPT_TIMEOUT)
     }
 
-    /// Returns the last time at which this node heard from the shard's leader, or as the leader from a majority.
-    fn quorum_contact(&self, shard: ShardId) -> Option<Instant> {
-        if !self.leads(shard) {
-            let leader = self.rafts().get(shard as usize)?.metrics().borrow().current_leader;
-            return leader.and(*self.shard(shard).led_at.lock());
-        }
-        self.last_majority(shard, Instant::now(), |contact| contact.answered_at)
+    /// Returns whether this node leads `shard`, and no other can have been elected (CONFIRM-1).
+    pub(crate) fn has_leader_lease(&self, shard: ShardId) -> bool {
+        self.last_majority(shard).is_some_and(|at| at.elapsed() < LEASE_AGE_MAX)
+    }
+
+    /// Returns the term in which this node leads `shard`, once it has applied an entry of that term. It has then applied all
+    /// earlier committed entries too.
+    pub(crate) fn established_term(&self, shard: ShardId) -> Option<u64> {
+        let metrics = self.rafts().get(shard as usize)?.metrics();
+        let metrics = metrics.borrow();
+        let has_begun = metrics.last_applied.is_some_and(|applied| applied.leader_id == metrics.vote.leader_id);
+        (metrics.state == ServerState::Leader && has_begun).then_some(metrics.current_term)
     }
 
     /// Renews the lease in `shard` if this node leads it.
     pub(crate) fn renew_leader_lease(&self, shard: ShardId) {
-        if let Some(at) = self.last_majority(shard, LeaseInstant::now(), |contact| contact.asked_at) {
+        if let Some(at) = self.last_majority(shard) {
             self.proposals().queue(shard).confirmation.record(at);
         }
     }
 
-    /// Returns the last `time` that a majority has reached, if this node leads `shard`. Its own is `now`.
-    fn last_majority<T: Copy + Ord>(&self, shard: ShardId, now: T, time: fn(&FollowerContact) -> T) -> Option<T> {
+    /// Returns the sending of the newest requests that a majority has answered, if this node leads `shard`. The time of a response
+    /// proves nothing, because it may have waited in a socket during a pause.
+    fn last_majority(&self, shard: ShardId) -> Option<LeaseInstant> {
+        let now = LeaseInstant::now();
         let metrics = self.rafts().get(shard as usize)?.metrics();
         let metrics = Some(metrics.borrow()).filter(|metrics| metrics.state == ServerState::Leader)?;
         // Do not use openraft's own quorum timer, which misses heartbeats while entries are in flight.
         let contacts = self.shard(shard).contacts.lock();
-        let heard_at = |id: &NodeId| if *id == metrics.id { Some(now) } else { contacts.get(id).map(time) };
+        let heard_at =
+            |id: &NodeId| if *id == metrics.id { Some(now) } else { contacts.get(id).map(|contact| contact.asked_at) };
         let quorums = metrics.membership_config.membership().get_joint_config().iter().map(|voters| {
             let times = || voters.iter().filter_map(heard_at);
             times().filter(|at| times().filter(|other| other >= at).count() > voters.len() / 2).max()

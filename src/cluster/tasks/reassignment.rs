@@ -32,6 +32,9 @@ pub(crate) async fn move_replicas(node: &Node) {
             && node.sync_metadata().await
             && let Some(change) = next_change(node, shard)
             && is_safe(node, shard, &change).await
+            // Until then, an earlier leader's change may still win, and its quorums need not overlap with those of this one.
+            // openraft 0.9 does not check that.
+            && node.established_term(shard).is_some()
         {
             // Without a quorum, openraft never completes this call.
             let _ = timeout(ATTEMPT_TIMEOUT, node.rafts()[shard as usize].change_membership(change, true)).await;
