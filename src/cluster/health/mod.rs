@@ -8,6 +8,7 @@
 
 pub(crate) mod warnings;
 mod readiness;
+mod slow_disk;
 pub(crate) mod view;
 mod changes;
 
@@ -22,6 +23,7 @@ use crate::cluster::node::Node;
 use crate::cluster::raft::runtime::blocking;
 use crate::common::error::Error;
 use crate::monitoring::cluster::{ClusterObserver, ClusterSnapshot};
+use crate::net::task::first;
 use crate::platform::sync::plain::Mutex;
 
 /// The interval between two looks at the cluster. The limits in `changes` count these rounds.
@@ -50,6 +52,10 @@ impl HealthMonitor {
 
     /// Raises alerts until the future is dropped. It also runs after the node has failed.
     pub(crate) async fn run(self: Arc<Self>) {
+        first(self.watch_cluster(), slow_disk::watch(&self.node)).await;
+    }
+
+    async fn watch_cluster(&self) {
         let mut sizes = (None, Vec::new());
         loop {
             sleep(ROUND).await;

@@ -8,6 +8,9 @@
 //! - ELECTION-1: a replica campaigns only if a quorum has no leader and has no longer log. It asks first, which changes
 //!   nothing on any node, so it can ask again soon.
 //! - ELECTION-2: a replica campaigns in a term above that of every voter that answered.
+//! - ELECTION-3: a replica waits longer for a leader, and makes the others wait, by a few times its own fsync. A replica does
+//!   nothing else during some fsyncs, so on slow disks a winner would otherwise lose its voters before they hear from it. Where
+//!   a quorum has fast disks, that quorum waits for nobody.
 //!
 //! These rules affect only how soon a leader is elected. Safety rests on the real votes.
 
@@ -34,6 +37,11 @@ use crate::common::sorted::SortedSet;
 const LEADER_TIMEOUT: Duration = LEASE_AGE_MAX;
 /// The shortest time that an election gets to produce a leader before the next one starts.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of fsyncs that those timeouts allow for. Between a vote and the winner's first message there are two, each of which
+/// may have to wait for an earlier one.
+const FSYNCS_ALLOWED: u32 = 4;
+/// The fsync time from which a disk counts as slow. Below it, the timeouts are long enough as they are.
+const SLOW_FSYNC: Duration = Duration::from_millis(250);
 /// The shortest pause after a pre-vote has failed.
 const PRE_VOTE_PAUSE: Duration = Duration::from_millis(50);
 /// The longest random time that is added to these, so that replicas rarely campaign at the same moment.
@@ -109,7 +117,7 @@ impl Node {
                 continue;
             }
             let timeout = if state.vote.committed { LEADER_TIMEOUT } else { ELECTION_TIMEOUT };
-            let left = (timeout + delay).saturating_sub(state.silence());
+            let left = (timeout + self.disk_allowance() + delay).saturating_sub(state.silence());
             if voters.len() > 1 && !left.is_zero() {
                 sleep(left).await;
                 continue;
@@ -129,6 +137,17 @@ impl Node {
                 _ => sleep(PRE_VOTE_PAUSE + delay).await,
             }
         }
+    }
+
+    /// Returns how long an fsync takes on this node, if that is slow.
+    pub(crate) fn slow_fsync(&self) -> Option<Duration> {
+        self.open_shards.get().map(|shards| shards.wal.sync_time()).filter(|time| *time >= SLOW_FSYNC)
+    }
+
+    /// Returns the time that this node adds to the timeouts of elections (ELECTION-3).
+    fn disk_allowance(&self) -> Duration {
+        let slow = self.slow_fsync().filter(|_| !seeded_bug!("cluster_elections_ignore_slow_disks"));
+        slow.unwrap_or_default() * FSYNCS_ALLOWED
     }
 
     /// Returns whether this node may campaign in `shard`. It must not before the bootstrap allows it (NODE-4). Nor may
@@ -172,8 +191,8 @@ impl Node {
     pub(crate) async fn pre_vote(&self, replica: Replica, last: Option<LogId>) -> Result<PreVoteResponse, Fault> {
         let raft = self.replica(replica).ok_or(Fault::NotReady)?;
         let state = VoterState::of(raft).await.map_err(|_| Fault::NotReady)?;
-        let has_lease = state.vote.committed && state.silence() <= LEASE;
-        let has_leader = has_lease || state.is_leader && self.has_quorum(replica.shard);
+        let patience = if state.vote.committed { LEASE } else { Duration::ZERO } + self.disk_allowance();
+        let has_leader = state.silence() < patience || state.is_leader && self.has_quorum(replica.shard);
         let is_granted = !has_leader && last >= self.open_shards().wal.extent(replica.shard).last;
         Ok(PreVoteResponse { is_granted, vote: state.vote })
     }

@@ -539,7 +539,9 @@ impl Node {
         let is_founded = || self.metadata_state().is_some_and(|metadata| metadata.members().last_id > 0);
         let cluster = identity.as_ref().filter(|_| is_founded()).map(|identity| identity.cluster);
         let node = identity.map_or(0, |identity| identity.node);
-        NodeInfo { name, address, expect, cluster, node, can_lead: self.can_lead(), has_voted: self.has_voted() }
+        // A transfer to a slow disk would time out, and cost an election.
+        let can_lead = self.can_lead() && self.slow_fsync().is_none();
+        NodeInfo { name, address, expect, cluster, node, can_lead, has_voted: self.has_voted() }
     }
 
     /// Returns whether this node has cast a vote or learned of an elected leader in any shard.

@@ -19,6 +19,7 @@ use crate::cluster::node::peer_table::PeerTable;
 use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::{BULK_TIMEOUT, Installed, Replica, Request, decode, encode};
 use crate::cluster::protocol::snapshot_chunk::chunks;
+use crate::cluster::raft::runtime::VOTE_TIMEOUT;
 use crate::cluster::raft::state_machine::ShardState;
 use crate::cluster::raft::wal::{Wal, lacks_records, weight};
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
@@ -273,13 +274,10 @@ impl RaftNetwork<Types> for ReplicaConnection {
     async fn vote(
         &mut self,
         request: VoteRequest<NodeId>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RaftRpcError> {
         let request = Request::Vote(self.replica(), request);
-        map_remote_error(
-            self.replica(),
-            self.links.ask(&self.address(), Lane::Control, &request, option.hard_ttl()).await?,
-        )
+        map_remote_error(self.replica(), self.links.ask(&self.address(), Lane::Control, &request, VOTE_TIMEOUT).await?)
     }
 
     async fn full_snapshot(

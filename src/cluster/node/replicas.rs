@@ -10,6 +10,7 @@ use crate::cluster::node::raft_network::NetworkFactory;
 use crate::cluster::node::shard::Shard;
 use crate::cluster::node::{LEASE, Node, OpenShards};
 use crate::cluster::raft::log_store::ShardLog;
+use crate::cluster::raft::runtime::NOMINAL_VOTE_TIMEOUT;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::stager::Stager;
 use crate::cluster::raft::state_machine::{ShardState, StateMachine};
@@ -67,7 +68,7 @@ async fn start(node: &Arc<Node>, identity: &Identity, shard: ShardId) -> Result<
         // `election` has the timer. openraft still uses the minimum as the timeout of a vote request, and the maximum
         // as the lease.
         enable_elect: false,
-        election_timeout_min: LEASE.as_millis() as u64 - 1,
+        election_timeout_min: NOMINAL_VOTE_TIMEOUT.as_millis() as u64,
         election_timeout_max: LEASE.as_millis() as u64,
         // Snapshots are also triggered by log size: see `keep_log_short`.
         snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),

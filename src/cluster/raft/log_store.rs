@@ -8,7 +8,7 @@
 //! - STORE-1: a follower responds only after the entries that it acknowledges are fsynced.
 //! - STORE-2: a leader applies a committed entry, and reports the commit to followers, only after its own fsync.
 //! - STORE-3: votes, memberships and a leader's first entry are fsynced, with everything before them, before openraft
-//!   continues.
+//!   continues. The note that a vote has won promises nothing, so it does not wait for its fsync.
 //! - STORE-4: a leader that restarts must be elected again. It may have lost entries that others have, and must not
 //!   write different ones in the same term.
 
@@ -22,7 +22,6 @@ use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOError};
 
 use crate::cluster::raft::applied_index::AppliedIndex;
-use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::stager::Stager;
 use crate::cluster::raft::wal::{Extent, Wal, lacks_records};
 use crate::cluster::raft::{Entry, LogId, NodeId, ShardId, StorageError, Types, Vote};
@@ -107,7 +106,11 @@ impl RaftLogStorage<Types> for ShardLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let saved = self.wal.space().retry(|| self.wal.save_vote(self.shard, *vote)).await;
+        let is_new = self.wal.vote(self.shard).is_none_or(|saved| saved.leader_id != vote.leader_id);
+        let saved = match self.wal.space().retry(|| self.wal.submit_vote(self.shard, *vote)).await {
+            Ok(end) if is_new => self.wal.until_durable(end).await, // STORE-3
+            submitted => submitted.map(drop),
+        };
         saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)).into())
     }
 
@@ -131,7 +134,7 @@ impl RaftLogStorage<Types> for ShardLog {
             let staged = stager.as_ref().map(|stager| stager.stage(wal, *shard, &entries)).unwrap_or_default();
             match staged.is_empty() && !entries.iter().any(lacks_records) {
                 true if is_normal => wal.submit(*shard, each()),
-                true => blocking(|| wal.append(*shard, each())),
+                true => wal.submit_awaited(*shard, each()),
                 false => wal.submit_staged(*shard, &entries, staged),
             }
         };

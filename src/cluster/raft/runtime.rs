@@ -11,7 +11,13 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use crate::common::error::Result;
 use crate::platform::runtime_thread;
 
-/// An openraft runtime that delegates to tokio, except for the RNG.
+/// The timeout that openraft is given for a vote request. It has to be shorter than the lease, which a voter's fsync need not be,
+/// so [`Runtime`] replaces it with [`VOTE_TIMEOUT`]. No other timeout of openraft has this value.
+pub(crate) const NOMINAL_VOTE_TIMEOUT: Duration = Duration::from_millis(999);
+/// A late vote is harmless, because it names the election that it belongs to.
+pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An openraft runtime that delegates to tokio, except for the RNG and the timeout of a vote request.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runtime;
 
@@ -44,7 +50,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        TokioRuntime::timeout(if duration == NOMINAL_VOTE_TIMEOUT { VOTE_TIMEOUT } else { duration }, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

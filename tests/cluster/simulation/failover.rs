@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use headwater::fs::Simulated;
-use headwater::simulation::{create_topic, load_dice, open, start};
-use headwater::{Broker, ClusterConfig, ClusterStatus, Record, TopicConfig};
+use headwater::simulation::{create_topic, delay_syncs, load_dice, open, start};
+use headwater::{Alert, Broker, ClusterConfig, ClusterStatus, Record, TopicConfig};
 use tokio::time::{Instant, sleep};
 use turmoil::Sim;
 
@@ -23,11 +23,14 @@ const SHARDS: u32 = 2;
 const TOPIC: &str = "orders";
 /// The longest time that a send may wait for a new leader.
 const FAILOVER_MAX: Duration = Duration::from_secs(3);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// A host, with one producer that sends a record to each shard and waits for the acks, again and again.
 struct Host {
     disk: RefCell<Simulated>,
     broker: RefCell<Option<Broker>>,
+    /// What each fsync of the Raft log takes besides its usual time.
+    sync_delay: Cell<Duration>,
     rounds: Cell<u64>,
     longest_round: Cell<Duration>,
 }
@@ -69,6 +72,14 @@ struct Cluster {
 
 impl Cluster {
     fn start(seed: u64, size: usize) -> Self {
+        let mut cluster = Self::with_delays(seed, &vec![Duration::ZERO; size]);
+        cluster.settle();
+        cluster
+    }
+
+    /// Creates a host for each of the delays of an fsync.
+    fn with_delays(seed: u64, delays: &[Duration]) -> Self {
+        let size = delays.len();
         load_dice(seed);
         let mut random = Random::new(seed);
         let mut sim = turmoil::Builder::new()
@@ -83,24 +94,34 @@ impl Cluster {
             .ephemeral_ports(1024..=65535)
             .build();
         let address = |name: &&str| format!("{name}:7400");
-        let host = |name: &&'static str| {
+        let host = |(name, delay): (&&'static str, &Duration)| {
             let (broker, rounds, longest_round) = Default::default();
-            let host = Rc::new(Host { disk: Simulated::new(random.next()).into(), broker, rounds, longest_round });
+            let host = Rc::new(Host {
+                disk: Simulated::new(random.next()).into(),
+                broker,
+                sync_delay: Cell::new(*delay),
+                rounds,
+                longest_round,
+            });
             let config = ClusterConfig::new(*name, address(name)).seeds(NAMES[..size].iter().map(address));
             let config = config.bootstrap_expect(size as u32).shards(SHARDS).log_segment_bytes(64 << 10).insecure();
+            let config = config.request_timeout(WAIT_MAX);
             let theirs = Rc::clone(&host);
             sim.host(*name, move || Rc::clone(&theirs).run(config.clone()));
             host
         };
-        let hosts = NAMES[..size].iter().map(host).collect();
-        let mut cluster = Self { sim, random, hosts };
-        cluster.settle();
-        cluster
+        let hosts = NAMES.iter().zip(delays).map(host).collect();
+        Self { sim, random, hosts }
     }
 
     fn run_for(&mut self, time: Duration) {
         let end = self.sim.elapsed() + time;
         while self.sim.elapsed() < end {
+            // A new node has its Raft log only once it is a member.
+            for host in self.hosts.iter().filter(|host| !host.sync_delay.get().is_zero()) {
+                let cluster = host.broker.borrow().as_ref().map(|broker| broker.cluster().expect("a node"));
+                cluster.iter().for_each(|cluster| delay_syncs(cluster, host.sync_delay.get()));
+            }
             self.sim.step().expect("no host fails");
         }
     }
@@ -108,7 +129,7 @@ impl Cluster {
     fn run_until(&mut self, what: &str, is_so: impl Fn(&[Rc<Host>]) -> bool) {
         let since = self.sim.elapsed();
         while !is_so(&self.hosts) {
-            assert!(self.sim.elapsed() - since < Duration::from_secs(60), "timed out waiting for {what}");
+            assert!(self.sim.elapsed() - since < WAIT_MAX, "timed out waiting for {what}");
             self.run_for(Duration::from_millis(50));
         }
     }
@@ -139,6 +160,12 @@ impl Cluster {
 
     /// Cuts the power of a leader and restarts it after the failover. Returns the longest wait of a send.
     fn fail_over(&mut self) -> Duration {
+        let longest = self.restart_leader();
+        self.settle();
+        longest
+    }
+
+    fn restart_leader(&mut self) -> Duration {
         let shard = self.random.index(SHARDS as usize);
         let (leader, size) = (self.leader(shard), self.hosts.len());
         // One follower lags: it misses the leader's last entries, and times out before the others.
@@ -160,7 +187,6 @@ impl Cluster {
 
         others().for_each(|other| self.sim.repair(NAMES[leader], *other));
         self.sim.bounce(NAMES[leader]);
-        self.settle();
         longest
     }
 }
@@ -205,4 +231,41 @@ fn isolated_follower_starts_no_election() {
     });
     cluster.run_for(Duration::from_secs(3));
     assert_eq!(terms(&cluster.hosts[follower]), before);
+}
+
+#[test]
+#[allow(clippy::print_stdout, reason = "reports the times")]
+fn cluster_forms_and_fails_over_on_slow_disks() {
+    let all = [50, 300, 700, 2000].map(|millis| [(millis, 1), (millis, 3)]).concat();
+    for (millis, slow_hosts) in sized(&[(2000, 3), (2000, 1)][..], &all) {
+        let delays = [0, 1, 2].map(|at| Duration::from_millis(if at < *slow_hosts { *millis } else { 0 }));
+        for seed in 0..sized(1, 5) {
+            let mut cluster = Cluster::with_delays(seed, &delays);
+            cluster.run_until("the first acks", |hosts| hosts.iter().all(|host| host.rounds.get() > 0));
+            let formed = cluster.sim.elapsed();
+            cluster.finish_sends(None);
+            let longest = cluster.restart_leader();
+            cluster.finish_sends(None);
+            println!(
+                "fsyncs of {millis} ms on {slow_hosts} of 3 nodes, seed {seed}: first acks after {formed:?}, failover {longest:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn slow_disk_raises_an_alert_and_gets_its_shards_back_when_it_has_recovered() {
+    let mut cluster = Cluster::start(1, 3);
+    let leader = cluster.leader(0);
+    let host = Rc::clone(&cluster.hosts[leader]);
+    let broker = host.broker.borrow().clone().expect("the host is running");
+    let mut alerts = broker.alerts().expect("the alerts");
+    host.sync_delay.set(Duration::from_secs(2));
+    cluster.run_for(Duration::from_secs(30));
+    let alerts = std::iter::from_fn(|| alerts.try_recv().expect("no alert is missed"));
+    let is_slow_disk =
+        |alert: &Alert| matches!(alert, Alert::ClusterProblem { problem } if problem.contains("an fsync takes 2"));
+    assert_eq!(alerts.filter(is_slow_disk).count(), 1);
+    host.sync_delay.set(Duration::from_nanos(1));
+    cluster.settle();
 }

@@ -11,6 +11,7 @@
 //! `staged` has the entries whose large batches are in the partitions' files.
 
 mod staged;
+mod sync_time;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -31,6 +32,7 @@ use crate::cluster::raft::runtime::{blocking, simulated_sync_time};
 use crate::cluster::raft::shared_bytes::encode_into;
 use crate::cluster::raft::shortage::ShortageRetry;
 use crate::cluster::raft::wal::staged::{SegmentReader, StagedEntries};
+use crate::cluster::raft::wal::sync_time::SyncTime;
 use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
@@ -41,7 +43,7 @@ use crate::log::staging::Location;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Cursor, Log, LogSpec};
 use crate::platform::sync::plain::Mutex;
-use crate::platform::time::Clock;
+use crate::platform::time::{Clock, Stopwatch};
 use crate::platform::worker::Worker;
 use crate::ring::Notify;
 use crate::storage::control_file::Owner;
@@ -113,6 +115,7 @@ pub(crate) struct Wal {
     state: Mutex<State>,
     space: ShortageRetry,
     syncer: Syncer,
+    sync_time: Arc<SyncTime>,
     segments: SegmentReader,
     /// Notified when the fsync of a staged batch has ended.
     staged_synced: Arc<Notify>,
@@ -202,9 +205,17 @@ impl Wal {
         })?;
         let ((shards, ages), batch, clock) = (read(&log)?, BatchBuilder::new(), context.clock.clone());
         let state = Mutex::new(State { writer, batch, encoded: Vec::new(), shards, ages, clock, offers: Vec::new() });
-        let synced = Arc::downgrade(&log);
-        // An error either fails the log, which wakes the waiters, or the flush thread retries until the fsync succeeds.
-        let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end).inspect_err(|_| log.request_flush())));
+        let sync_time = Arc::new(SyncTime::default());
+        let (synced, measured) = (Arc::downgrade(&log), Arc::clone(&sync_time));
+        let sync = move |end| {
+            let Some(log) = synced.upgrade().filter(|log| log.durable_end() < end) else { return };
+            let stopwatch = Stopwatch::start();
+            match log.sync_to(end) {
+                Ok(()) => measured.record(Duration::from_nanos(stopwatch.elapsed_ns())),
+                // An error either fails the log, which wakes the waiters, or the flush thread retries until the fsync succeeds.
+                Err(_) => log.request_flush(),
+            }
+        };
         let syncer = match context.fs.allows_threads() {
             true => Syncer::Thread(Worker::new("headwater-wal", sync)),
             false => Syncer::Tasks { delay: Mutex::default() },
@@ -214,6 +225,7 @@ impl Wal {
             state,
             space: ShortageRetry::default(),
             syncer,
+            sync_time,
             segments: SegmentReader::new(context),
             staged_synced: Arc::new(Notify::new()),
         })
@@ -245,13 +257,26 @@ impl Wal {
         self.sync_in_background(end)
     }
 
+    /// Does [`submit`](Self::submit) for a caller that waits for the fsync at once.
+    pub(crate) fn submit_awaited(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
+        let end = self.state.lock().append(entries.into_iter().map(|entry| (shard, WalRecord::Entry(entry))))?;
+        self.start_sync(end, Duration::default)
+    }
+
     fn sync_in_background(&self, end: Offset) -> Result<()> {
+        self.start_sync(end, simulated_sync_time)
+    }
+
+    /// Starts an fsync of the records before `end`. On a simulated disk, it takes `simulated_time` besides its delay.
+    fn start_sync(&self, end: Offset, simulated_time: fn() -> Duration) -> Result<()> {
         match &self.syncer {
             Syncer::Thread(worker) => worker.submit(end).or_else(|end| self.log.sync_to(end)),
             Syncer::Tasks { delay } => {
-                let (log, time) = (Arc::clone(&self.log), simulated_sync_time() + *delay.lock());
+                let (log, time) = (Arc::clone(&self.log), simulated_time() + *delay.lock());
+                let measured = Arc::clone(&self.sync_time);
                 tokio::spawn(async move {
                     tokio::time::sleep(time).await;
+                    measured.record(time);
                     log.sync_to(end)
                 });
                 Ok(())
@@ -259,7 +284,21 @@ impl Wal {
         }
     }
 
-    /// Adds a delay to the fsync of entries submitted from now on. Has an effect only on a simulated disk.
+    /// Returns how long an fsync usually takes at present.
+    pub(crate) fn sync_time(&self) -> Duration {
+        self.sync_time.usual()
+    }
+
+    /// Starts an fsync that changes nothing, so that [`sync_time`](Self::sync_time) follows the disk of an idle node.
+    pub(crate) fn measure_sync(&self) -> Result<()> {
+        let mut state = self.state.lock();
+        let Some(vote) = state.shards.get(&0).and_then(|shard| shard.vote) else { return Ok(()) };
+        let end = state.append([(0, WalRecord::Vote(vote))])?;
+        drop(state);
+        self.start_sync(end, Duration::default)
+    }
+
+    /// Adds a delay to the fsync of the entries and votes that are submitted from now on. Has an effect only on a simulated disk.
     pub(crate) fn delay_syncs(&self, by: Duration) {
         if let Syncer::Tasks { delay } = &self.syncer {
             *delay.lock() = by;
@@ -276,6 +315,14 @@ impl Wal {
         for fsync in fsyncs.into_iter().filter(|_| !seeded_bug!("cluster_staged_not_synced")) {
             self.staged_synced.until(|| fsync.get().cloned()).await?;
         }
+        self.until_durable(end).await
+    }
+
+    /// Waits until the records before `end`, which have been submitted, are fsynced.
+    ///
+    /// # Errors
+    /// As [`until_synced`](Self::until_synced).
+    pub(crate) async fn until_durable(&self, end: Offset) -> Result<()> {
         let outcome = || if self.log.durable_end() >= end { Some(Ok(())) } else { self.failure().map(Err) };
         self.log.flush().synced().until(outcome).await
     }
@@ -287,11 +334,17 @@ impl Wal {
 
     /// Persists a shard's vote and fsyncs it.
     pub(crate) fn save_vote(&self, shard: ShardId, vote: Vote) -> Result<()> {
+        self.append_and_sync(shard, [WalRecord::Vote(vote)])
+    }
+
+    /// Appends a shard's vote and starts its fsync in the background. Returns the offset after it.
+    pub(crate) fn submit_vote(&self, shard: ShardId, vote: Vote) -> Result<Offset> {
         if seeded_bug!("cluster_vote_not_persisted") {
             self.state.lock().shards.entry(shard).or_default().vote = Some(vote);
-            return Ok(());
+            return Ok(0);
         }
-        self.append_and_sync(shard, [WalRecord::Vote(vote)])
+        let end = self.state.lock().append([(shard, WalRecord::Vote(vote))])?;
+        self.start_sync(end, Duration::default).map(|()| end)
     }
 
     /// Durably truncates a shard's entries from `index` on.
