@@ -563,6 +563,10 @@ impl Service for NodeService {
         &self.0.config().address
     }
 
+    fn tls_has_failed(&self, cause: String) {
+        self.0.peer_table.record_tls_failure(cause);
+    }
+
     fn claimed_by(&self, hello: &Hello) {
         self.0.peer_table.record_claim(hello.cluster);
     }

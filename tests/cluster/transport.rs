@@ -91,3 +91,24 @@ fn tls_cluster_rejects_clients_without_trusted_certificate() {
     let trusted = backup().request_timeout(Duration::from_secs(60)).tls(tls);
     trusted.run(dir.path().join("trusted")).expect("the certificate is trusted");
 }
+
+#[cfg(feature = "tls")]
+#[test]
+fn nodes_name_a_certificate_from_another_ca_or_for_another_host() {
+    for (host, is_trusted) in [("127.0.0.1", false), ("elsewhere.example", true)] {
+        let [good, bad] =
+            ["127.0.0.1", host].map(|host| rcgen::generate_simple_self_signed([host.into()]).expect("created"));
+        let trusted = good.cert.pem() + &if is_trusted { bad.cert.pem() } else { String::new() };
+        let seeds = addresses(2);
+        let nodes = [(0, &good), (1, &bad)].map(|(at, own)| {
+            let tls =
+                headwater::Tls::pem_bytes(own.cert.pem(), own.signing_key.serialize_pem(), &trusted).expect("read");
+            let cluster = ClusterConfig::new(format!("n{at}"), &seeds[at]).seeds(&seeds).tls(tls);
+            Broker::builder().in_memory().cluster(cluster).open().expect("a node")
+        });
+        for node in &nodes {
+            let problems = || node.readiness_problems().expect("known");
+            until("the cause", || problems().iter().any(|problem| problem.to_string().contains("set up TLS")));
+        }
+    }
+}

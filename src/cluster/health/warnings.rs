@@ -13,6 +13,7 @@ pub(crate) fn own(node: &Node) -> Vec<String> {
     let mut warnings = Vec::from_iter(
         node.proposals().clock.warning(name).into_iter().chain(second_cluster(node)).chain(unreachable(node)),
     );
+    warnings.extend(node.outgoing_tls_problems());
     let detours = node.peers().detours();
     let members = node.members();
     warnings.extend(members.keys().filter_map(|id| node.peer_table.outdated(*id)));
@@ -38,12 +39,11 @@ pub(super) fn second_cluster(node: &Node) -> Option<String> {
     ))
 }
 
-/// Describes the firewall or the wrong address that keeps the other members from calling this node, if there is one.
+/// Describes the certificate, the firewall or the wrong address that keeps the other members from calling this node, if there is one.
 pub(super) fn unreachable(node: &Node) -> Option<String> {
     let ClusterConfig { name, address, .. } = node.config();
-    node.peer_table
-        .is_unreachable()
-        .then(|| format!("no other node reaches node {name} at {address}; check the firewall"))
+    let firewall = || format!("no other node reaches node {name} at {address}; check the firewall");
+    node.peer_table.is_unreachable().then(|| node.incoming_tls_problem().unwrap_or_else(firewall))
 }
 
 /// Returns the problems that any member has reported, and the replicas that wait for disk space.

@@ -22,6 +22,7 @@ pub(crate) mod producer_ids;
 pub(crate) mod member_sessions;
 pub(crate) mod unsafe_recovery;
 pub(crate) mod access_cache;
+mod certificates;
 pub(crate) mod liveness;
 pub(crate) mod shard;
 pub(crate) mod start_reserve;

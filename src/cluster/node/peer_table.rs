@@ -19,6 +19,9 @@ const CALLERS_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct PeerTable(Mutex<State>);
 
+/// For how long a caller that was turned away counts.
+const KEPT: Duration = Duration::from_secs(10);
+
 #[derive(Debug, Default)]
 struct State {
     /// The address at which each node last responded under its ID.
@@ -33,6 +36,8 @@ struct State {
     is_duplicate: bool,
     /// The other cluster whose nodes last took this node's address for that of their member, and when.
     claim: Option<(u128, Instant)>,
+    /// Why the TLS handshake with a caller last failed, and when.
+    tls_failure: Option<(String, Instant)>,
     /// Whether too few nodes have responded for several seconds to form a quorum, or a new cluster.
     lacks_peers: bool,
     /// Whether this node reaches other members, and none has called it for several seconds.
@@ -119,8 +124,16 @@ impl PeerTable {
 
     /// Returns the other cluster that keeps calling this node's address, if there is one.
     pub(crate) fn claim(&self) -> Option<u128> {
-        const KEPT: Duration = Duration::from_secs(10);
         self.0.lock().claim.filter(|(_, at)| at.elapsed() < KEPT).map(|(cluster, _)| cluster)
+    }
+
+    pub(crate) fn record_tls_failure(&self, cause: String) {
+        self.0.lock().tls_failure = Some((cause, Instant::now()));
+    }
+
+    /// Returns why the TLS handshake with a caller has failed lately. Anyone can cause that, so it only explains other problems.
+    pub(crate) fn tls_failure(&self) -> Option<String> {
+        self.0.lock().tls_failure.clone().filter(|(_, at)| at.elapsed() < KEPT).map(|(cause, _)| cause)
     }
 
     /// Records whether this node can do nothing until more nodes start.

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
-use crate::cluster::rpc::connection::{CallError, Lane, RpcConnection};
+use crate::cluster::rpc::connection::{CallError, Failure, Lane, RpcConnection};
 use crate::cluster::rpc::handshake::Hello;
 use crate::cluster::rpc::relay::{self, Detour};
-use crate::cluster::rpc::security::PeerSecurity;
+use crate::cluster::rpc::security::{PeerSecurity, tls_failure};
 use crate::cluster::rpc::transport::{Net, RESOLVED_TO};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::platform::sync::plain::Mutex;
@@ -34,6 +35,8 @@ struct State {
     links: [SortedMap<String, Arc<PooledConnection>>; 3],
     /// The detours, by the address of their target.
     detours: SortedMap<String, Detour>,
+    /// The addresses at which TLS has failed, each with the cause and the time.
+    tls_failures: SortedMap<String, (String, Instant)>,
 }
 
 #[derive(Debug)]
@@ -59,7 +62,12 @@ impl Drop for PooledConnection {
 impl RpcClient {
     /// Creates a client with no open connections.
     pub(crate) fn new(net: Arc<dyn Net>, hello: Hello, security: PeerSecurity) -> Self {
-        let state = Mutex::new(State { hello, links: Default::default(), detours: SortedMap::new() });
+        let state = Mutex::new(State {
+            hello,
+            links: Default::default(),
+            detours: SortedMap::new(),
+            tls_failures: SortedMap::new(),
+        });
         Self(Arc::new(Shared { net, security, state }))
     }
 
@@ -139,7 +147,21 @@ impl RpcClient {
         timeout: Duration,
     ) -> Result<Vec<u8>, CallError> {
         let held = self.link(address, lane);
-        held.link.call(request, timeout).await
+        let response = held.link.call(request, timeout).await;
+        if let Err(CallError { source: Failure::Broken(error), .. }) = &response
+            && let Some(cause) = tls_failure(error)
+        {
+            self.0.state.lock().tls_failures.insert(address.into(), (cause, Instant::now()));
+        }
+        response
+    }
+
+    /// Returns the addresses at which TLS has failed lately, each with the cause.
+    pub(crate) fn tls_failures(&self) -> Vec<(String, String)> {
+        const KEPT: Duration = Duration::from_secs(5);
+        let failures = &mut self.0.state.lock().tls_failures;
+        failures.retain(|_, (_, at)| at.elapsed() < KEPT);
+        failures.iter().map(|(address, (cause, _))| (address.clone(), cause.clone())).collect()
     }
 
     /// Works like [`call`](Self::call), and takes this detour.

@@ -66,3 +66,11 @@ impl PeerSecurity {
         }
     }
 }
+
+/// Describes `error` if it is a failure of TLS itself, such as a certificate that either side does not accept.
+pub(super) fn tls_failure(_error: &io::Error) -> Option<String> {
+    #[cfg(feature = "tls")]
+    return _error.get_ref()?.downcast_ref::<tokio_rustls::rustls::Error>().map(ToString::to_string);
+    #[cfg(not(feature = "tls"))]
+    None
+}

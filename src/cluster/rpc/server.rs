@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::rpc::frame::{self, FRAME_BYTES_MAX, Frame, FrameReader, Kind, QueuedFrame};
 use crate::cluster::rpc::handshake::{HandshakeError, Hello, server_handshake};
-use crate::cluster::rpc::security::PeerSecurity;
+use crate::cluster::rpc::security::{PeerSecurity, tls_failure};
 use crate::cluster::rpc::transport::{Acceptor, BoxFuture, Stream};
 use crate::common::sorted::SortedMap;
 use crate::net::task::{Panicked, caught, first};
@@ -51,6 +51,9 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     /// Notes that a client of another cluster was rejected, although it has dialled that very address.
     fn claimed_by(&self, _hello: &Hello) {}
+
+    /// Notes that the TLS handshake with a client has failed.
+    fn tls_has_failed(&self, _cause: String) {}
 }
 
 /// The address and identity of the client that sent a request.
@@ -122,7 +125,8 @@ async fn serve_connection(
     security: &PeerSecurity,
 ) -> io::Result<Infallible> {
     let arriving = async {
-        let mut stream = security.accept(stream).await?;
+        let note = |error: &io::Error| tls_failure(error).into_iter().for_each(|cause| service.tls_has_failed(cause));
+        let mut stream = security.accept(stream).await.inspect_err(note)?;
         let admits = |hello: &Hello, dialled: &[u8]| {
             let verdict = service.admits(hello);
             if matches!(verdict, Err(HandshakeError::OtherCluster { .. })) && dialled == service.address().as_bytes() {

@@ -119,7 +119,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
             };
             rejection = Some(reason);
         }
-        node.set_refusal(rejection);
+        node.set_refusal(rejection.or_else(|| node.tls_problem().filter(|_| is_late)));
         tokio::time::sleep(ROUND).await;
     }
 }

@@ -203,6 +203,9 @@ fn is_at(responses: &Responses, id: NodeId, address: &str) -> bool {
 /// Describes the network problem that keeps this node from rejoining, if there is one. `is_called` says whether another
 /// node has called this one recently.
 fn explain_isolation(node: &Node, responses: &Responses, is_called: bool) -> Option<String> {
+    if let Some(problem) = node.tls_problem().filter(|_| !is_called) {
+        return Some(problem);
+    }
     if responses.values().flatten().any(|(info, _)| info.node != 0) {
         return (!is_called).then(|| {
             format!(
