@@ -68,11 +68,11 @@ impl Partition {
         }
     }
 
-    /// Returns whether the partition has the state of a producer, which it has for a day after the producer's last batch.
-    pub(crate) fn knows_producer(&self, producer_id: i64) -> bool {
+    /// Returns whether the partition is known to have stored a batch of a producer, whose state may have expired since.
+    pub(crate) fn has_seen_producer(&self, producer_id: i64) -> bool {
         self.with_appender(|appender| {
-            let now = appender.producers.clock.now();
-            appender.producers.states.known(producer_id, now).is_some()
+            let producers = &appender.producers;
+            producers.states.entries.contains_key(&producer_id) || producers.expired.contains(&producer_id)
         })
     }
 

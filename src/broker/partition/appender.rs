@@ -1,5 +1,6 @@
 //! The single writer of a partition: checks producer sequences, assigns offsets and appends.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::batch::rewrite::stamp_append_time;
@@ -18,6 +19,9 @@ use crate::platform::counter::Counter;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::Clock;
 use crate::ring::{self, Notify};
+
+/// The most producers of a partition whose IDs are remembered after their state has expired.
+const EXPIRED_KEPT: usize = 1024;
 
 /// The counters and notifiers of a partition, which threads can use without holding the lock that
 /// serializes appends.
@@ -84,6 +88,8 @@ pub(crate) struct Producers {
     has_first: bool,
     /// The base offset of the segment that received the last append.
     segment: Option<Offset>,
+    /// The IDs of the producers whose state has been dropped last, oldest first. This is not stored.
+    pub(crate) expired: VecDeque<i64>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) clock: Clock,
 }
@@ -235,7 +241,7 @@ impl Producers {
             replay(log, from, &mut states, clock.now())?;
         }
         let (is_used, has_first) = (!states.is_empty(), from.is_some());
-        Ok(Self { states, is_used, has_first, segment: None, snapshots, clock })
+        Ok(Self { states, is_used, has_first, segment: None, expired: VecDeque::new(), snapshots, clock })
     }
 
     /// Writes the partition's first producer state snapshot, before the first idempotent batch is appended. Recovery
@@ -258,7 +264,8 @@ impl Producers {
             let is_known = self.segment.is_some();
             self.segment = segment;
             if let Some(base) = segment.filter(|_| is_known) {
-                self.states.expire(self.clock.now());
+                self.expired.extend(self.states.expire(self.clock.now()));
+                self.expired.drain(..self.expired.len().saturating_sub(EXPIRED_KEPT));
                 self.snapshots.take(&self.states, base);
             }
         }

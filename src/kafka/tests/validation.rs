@@ -279,6 +279,20 @@ fn second_batch_does_not_overtake_a_first_that_found_no_topic() {
     assert_eq!([sent(2), sent(0), sent(2)], [UNKNOWN_TOPIC_OR_PARTITION, 0, 0]);
 }
 
+/// Kafka accepts any sequence from a producer whose state has expired. In a cluster, one that is new has to start at 0.
+#[test]
+fn partition_tells_an_expired_producer_from_a_new_one() {
+    let fixture = Fixture::new(&[("segment.ms", "3600000")]);
+    assert_eq!(fixture.send(&idempotent(1, 0, 0)).error_code, 0);
+    let has_seen = |id| fixture.topic.partition(0).expect("a partition").has_seen_producer(id);
+    for sequence in [0, 2] {
+        fixture.clock.advance(Duration::from_secs(25 * 3600));
+        assert!(has_seen(1) && !has_seen(3));
+        assert_eq!(fixture.send(&idempotent(2, 0, sequence)).error_code, 0);
+    }
+    assert!(has_seen(1));
+}
+
 #[test]
 fn connection_remembers_a_bounded_number_of_failures_and_forgets_commits() {
     let (mut order, producer) = (ProduceOrder::default(), ProducerStamp { id: 1, epoch: 0, base_sequence: 0 });

@@ -311,9 +311,9 @@ impl ProducerStates {
     }
 
     /// Removes the state of producers that have been idle for a day. Producers with an application-assigned name never
-    /// expire.
-    pub(crate) fn expire(&mut self, now: Timestamp) {
-        self.entries.retain(|id, entry| !is_expired(*id, entry, now));
+    /// expire. Returns their IDs.
+    pub(crate) fn expire(&mut self, now: Timestamp) -> Vec<i64> {
+        self.entries.extract_if(.., |id, entry| is_expired(*id, entry, now)).map(|(id, _)| id).collect()
     }
 
     /// Evicts expired producers and then, if the limit on unnamed producers is still reached, those idle longest.

@@ -273,14 +273,14 @@ impl<'a> Storing<'a> {
     }
 }
 
-/// Records a gap in `latch` if a producer that `partition` does not know starts after sequence 0. The batch then fails
+/// Records a gap in `latch` if a producer that `partition` has not seen starts after sequence 0. The batch then fails
 /// with a retriable error, and is not proposed.
 ///
 /// The partition would accept the batch, and librdkafka would take that as an acknowledgement of the earlier batch that
-/// it has overtaken. A producer whose state has merely expired gets through once the latch has no retries left.
+/// it has overtaken. A producer that it has forgotten altogether gets through once the latch has no retries left.
 fn check_first_sequence(partition: &Partition, producer: ProducerStamp, latch: &mut FailureLatch) {
     let follows_another = !latch.is_spent();
-    if producer.base_sequence <= 0 || follows_another || partition.knows_producer(producer.id) {
+    if producer.base_sequence <= 0 || follows_another || partition.has_seen_producer(producer.id) {
         return;
     }
     let (partition, found) = (partition.name().clone(), u64::from(producer.base_sequence.unsigned_abs()));
