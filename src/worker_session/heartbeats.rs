@@ -1,13 +1,13 @@
 //! The thread that keeps a worker session alive, and waits for jobs.
 //!
-//! The broker ends a session when this thread's connection closes.
+//! The broker ends a session when this thread's connection closes, unless a heartbeat of a later generation has reached it.
 
 use std::sync::Weak;
 
 use crate::platform::time::{Deadline, LeaseAge};
 use crate::queue::open_queue::WorkerStatus;
 use crate::wire::native::queue::{
-    HEARTBEAT_INTERVAL, RunningWorker, SESSION_TIMEOUT, WORKERS_MAX, WorkerOperation, WorkerReply,
+    Beat, HEARTBEAT_INTERVAL, RunningWorker, SESSION_TIMEOUT, WORKERS_MAX, WorkerOperation, WorkerReply,
 };
 use crate::worker_session::call::{Answer, DeliveryKey};
 use crate::worker_session::state::{Session, Stage, State};
@@ -20,7 +20,7 @@ pub(super) fn channel_for_heartbeats(transport: &Transport) -> Channel {
 
 /// Runs until the session is lost or the link closes. `channel` has opened the session.
 pub(super) fn run(session: &Session, mut channel: Channel) {
-    let mut delay = RETRY_DELAY;
+    let (mut delay, mut generation) = (RETRY_DELAY, 0);
     loop {
         let is_due = |it: &State| {
             it.stage > Stage::Open || it.is_lost || it.is_failing || it.has_new_worker || !it.watches.is_empty()
@@ -39,7 +39,7 @@ pub(super) fn run(session: &Session, mut channel: Channel) {
             drop(session.wait(Deadline::never(), |it| it.stage == Stage::Closed));
             return;
         }
-        let cause = match beat(session, &mut channel) {
+        let cause = match beat(session, &mut channel, generation) {
             Ok(true) => {
                 delay = RETRY_DELAY;
                 session.state.lock().is_failing = false;
@@ -52,6 +52,7 @@ pub(super) fn run(session: &Session, mut channel: Channel) {
             }
             Err(Failure::Passing { cause, .. }) => cause,
         };
+        generation += 1;
         let mut state = session.state.lock();
         let is_news = !std::mem::replace(&mut state.is_failing, true) && state.stage == Stage::Open;
         let has_expired = state.has_expired();
@@ -71,7 +72,7 @@ pub(super) fn run(session: &Session, mut channel: Channel) {
 }
 
 /// Sends one heartbeat, and returns whether the session is alive.
-fn beat(session: &Session, channel: &mut Channel) -> Result<bool, Failure> {
+fn beat(session: &Session, channel: &mut Channel, generation: u64) -> Result<bool, Failure> {
     let id = session.id;
     let describe = |worker: &Weak<WorkerStatus>| {
         let worker = worker.upgrade()?;
@@ -83,7 +84,8 @@ fn beat(session: &Session, channel: &mut Channel) -> Result<bool, Failure> {
     let workers = state.workers.iter().filter_map(describe).take(WORKERS_MAX).collect();
     let (waits, received) = (!state.watches.is_empty() && !state.is_failing, state.received);
     drop(state);
-    let request = session.request(WorkerOperation::Heartbeat { session: id, waits, workers, received });
+    let beat = Beat { waits, workers, received };
+    let request = session.request(WorkerOperation::Heartbeat { session: id, generation, beat });
     let sent = LeaseAge::default();
     let mut reply = channel(&request)?;
     if let WorkerReply::Cancelled { has_work, numbers } = reply {

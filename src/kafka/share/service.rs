@@ -63,7 +63,8 @@ pub(crate) struct ShareService {
 struct WorkerConnection {
     connection: Weak<ConnectionState>,
     listener: Arc<ListenerSettings>,
-    /// The request that ends the session.
+    /// The generation of the connection's heartbeats, and the request that reports its end.
+    generation: u64,
     end: QueueRequest,
     /// The time after which the session has timed out, or has moved to another node's connection.
     expires: Deadline,
@@ -124,8 +125,10 @@ impl ShareService {
         let settings = request.settings.clone();
         let opening = matches!(request.operation, WorkerOperation::Open { .. }).then(|| request.operation.clone());
         let with = |operation| WorkerRequest { queue: group.clone(), settings: settings.clone(), operation };
-        let beating =
-            if let WorkerOperation::Heartbeat { session, .. } = request.operation { Some(session) } else { None };
+        let (beating, generation) = match request.operation {
+            WorkerOperation::Heartbeat { session, generation, .. } => (Some(session), generation),
+            _ => (None, 0),
+        };
         if broker.role().is_stalled() {
             beating.inspect(|id| drop(self.workers.lock().remove(id)));
             return WorkerReply::Unavailable("the node's tasks are not running".into());
@@ -173,11 +176,12 @@ impl ShareService {
             _ => None,
         };
         if let Some(id) = alive {
-            let end = wrap(with(WorkerOperation::End { session: id, is_orderly: false }));
+            let end = wrap(with(WorkerOperation::Disconnected { session: id, generation }));
             let (connection, expires) = (session.connection(), Deadline::after(SESSION_TIMEOUT));
-            self.workers
-                .lock()
-                .insert(id, WorkerConnection { connection, listener: session.listener_settings(), end, expires });
+            self.workers.lock().insert(
+                id,
+                WorkerConnection { connection, listener: session.listener_settings(), generation, end, expires },
+            );
             self.start_timer();
         } else if let Some(id) = beating {
             // The client now closes this connection, and may keep its session through another node.
@@ -195,7 +199,7 @@ impl ShareService {
             // If this node has closed the connection, the jobs are not at fault, and the client can go on through another.
             let is_shut = worker.listener.is_shut.get().is_some();
             let ending = if is_shut { Ending::ByBroker } else { Ending::Interrupted };
-            if is_closed(&worker) && !self.host.workers.end(id, ending) && !is_shut {
+            if is_closed(&worker) && !self.host.workers.disconnect(id, worker.generation, ending) && !is_shut {
                 // If the request is lost, the session times out.
                 drop(self.send(&worker.end));
             }

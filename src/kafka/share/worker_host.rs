@@ -52,7 +52,9 @@ impl WorkerHost {
         request: &WorkerRequest,
     ) -> WorkerReply {
         let id = match &request.operation {
-            WorkerOperation::PreviousOpen { .. } => return WorkerReply::Failed(previous::too_old("the client").into()),
+            WorkerOperation::PreviousOpen { .. } | WorkerOperation::PreviousHeartbeat { .. } => {
+                return WorkerReply::Failed(previous::too_old("the client").into());
+            }
             WorkerOperation::Open { client, is_node, channel } => {
                 let client = &Client { number: *client, is_node: *is_node, channel: *channel };
                 let broker = broker.for_caller(task.identity(broker, principal));
@@ -60,6 +62,7 @@ impl WorkerHost {
             }
             WorkerOperation::Heartbeat { session, .. }
             | WorkerOperation::Calls { session, .. }
+            | WorkerOperation::Disconnected { session, .. }
             | WorkerOperation::End { session, .. } => *session,
         };
         // The request was authorized for its own queue and topics, so it must not reach a session with others.
@@ -73,8 +76,11 @@ impl WorkerHost {
             return WorkerReply::Lost { is_certain: true };
         };
         let reply = match &request.operation {
-            WorkerOperation::Heartbeat { waits, workers, received, .. } => {
-                session.heartbeat(task, *waits, workers, received).await
+            WorkerOperation::Heartbeat { generation, beat, .. } => session.heartbeat(task, *generation, beat).await,
+            WorkerOperation::Disconnected { generation, .. } => {
+                self.disconnect(id, *generation, Ending::Interrupted);
+                task.block_on_work(|| drop(session)).await;
+                return WorkerReply::Ended;
             }
             WorkerOperation::Calls { lane, sequence, calls, .. } => {
                 session.run(task, usize::from(*lane), *sequence, calls).await
@@ -93,7 +99,9 @@ impl WorkerHost {
                 .await;
                 return WorkerReply::Ended;
             }
-            WorkerOperation::Open { .. } | WorkerOperation::PreviousOpen { .. } => unreachable!("handled above"),
+            WorkerOperation::Open { .. }
+            | WorkerOperation::PreviousOpen { .. }
+            | WorkerOperation::PreviousHeartbeat { .. } => unreachable!("handled above"),
         };
         // The errors of a broker that is closing would tell the client that its own broker is closed.
         if broker.registry().context().check_open().is_ok() { reply } else { WorkerReply::Lost { is_certain: false } }
@@ -161,10 +169,19 @@ impl WorkerHost {
         }
     }
 
-    /// Ends a session, and returns whether it was on this node.
-    pub(super) fn end(&self, id: SessionId, ending: Ending) -> bool {
+    /// Ends a session whose heartbeats of `generation` have lost their connection, unless later ones have arrived. Returns whether
+    /// the session was on this node.
+    pub(super) fn disconnect(&self, id: SessionId, generation: u64, ending: Ending) -> bool {
+        let Some(session) = self.sessions.lock().get(&id).cloned() else { return false };
+        if session.generation() <= generation {
+            self.end(id, ending);
+        }
+        true
+    }
+
+    fn end(&self, id: SessionId, ending: Ending) {
         let session = self.sessions.lock().remove(&id);
-        session.inspect(|session| session.end(ending)).is_some()
+        session.inspect(|session| session.end(ending));
     }
 
     /// Ends the sessions of `queue`, or of all queues, and releases their jobs.

@@ -39,7 +39,7 @@ use crate::queue::suspects::Isolation;
 use crate::ring::stop::StopHandle;
 use crate::ring::{Waiting, arm_all};
 use crate::wire::native::queue::{
-    CALLS_MAX, CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT,
+    Beat, CALLS_MAX, CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT,
     WorkerAnswer, WorkerCall, WorkerReply, WorkerSettings,
 };
 
@@ -79,6 +79,8 @@ struct State {
     lanes: [Lane; LANES],
     workers: Vec<Arc<WorkerStatus>>,
     expires: Deadline,
+    /// The highest generation of a heartbeat.
+    generation: u64,
     ending: Ending,
     /// The numbers of the held deliveries whose jobs are cancelled, and the queue's count of cancellations when they were
     /// looked for.
@@ -184,6 +186,7 @@ impl WorkerSession {
             lanes: Default::default(),
             workers: Vec::new(),
             expires: Deadline::after(SESSION_TIMEOUT),
+            generation: 0,
             ending: Ending::Interrupted,
             cancelled: (Vec::new(), 0),
         };
@@ -211,13 +214,12 @@ impl WorkerSession {
         self.ended.stop();
     }
 
-    pub(super) async fn heartbeat(
-        &self,
-        task: &impl TaskContext,
-        waits: bool,
-        workers: &[RunningWorker],
-        received: &[u64; LANES],
-    ) -> WorkerReply {
+    pub(super) fn generation(&self) -> u64 {
+        self.state.lock().generation
+    }
+
+    pub(super) async fn heartbeat(&self, task: &impl TaskContext, generation: u64, beat: &Beat) -> WorkerReply {
+        let Beat { waits, workers, received } = beat;
         let list = |RunningWorker { name, concurrency, running }: &RunningWorker| {
             Arc::new(WorkerStatus::remote(&name[..name.floor_char_boundary(NAME_BYTES_MAX)], *concurrency, *running))
         };
@@ -225,6 +227,7 @@ impl WorkerSession {
         {
             let mut state = self.state.lock();
             state.expires = Deadline::after(SESSION_TIMEOUT);
+            state.generation = state.generation.max(generation);
             self.shared.queue.replace_workers(&state.workers, &workers);
             state.workers = workers;
             let delivered = state.lanes.iter_mut().zip(received).filter(|(lane, seen)| lane.sequence <= **seen);
@@ -234,7 +237,7 @@ impl WorkerSession {
                 return WorkerReply::Unavailable("the node that has the queue open reaches no quorum".into());
             }
         }
-        let has_work = waits && self.until_work(task).await;
+        let has_work = *waits && self.until_work(task).await;
         match self.cancelled_numbers() {
             _ if self.ended.is_stopped() => WorkerReply::Lost { is_certain: true },
             numbers if numbers.is_empty() => WorkerReply::Alive { has_work },

@@ -7,3 +7,4 @@ mod groups;
 mod transactions;
 mod metadata;
 mod share;
+mod worker_sessions;

@@ -26,9 +26,18 @@ const UNDECODABLE: &str = "headwater.undecodable: ";
 
 /// Converts a request to version 0.
 pub(crate) fn encode_request(request: &mut WorkerRequest) {
-    if let WorkerOperation::Open { client, is_node, .. } = request.operation {
-        let client = CLIENT_MARK | (client >> 33) | if is_node { NODE_MARK } else { 0 };
-        request.operation = WorkerOperation::PreviousOpen { client };
+    match request.operation {
+        WorkerOperation::Open { client, is_node, .. } => {
+            let client = CLIENT_MARK | (client >> 33) | if is_node { NODE_MARK } else { 0 };
+            request.operation = WorkerOperation::PreviousOpen { client };
+        }
+        WorkerOperation::Heartbeat { session, ref mut beat, .. } => {
+            request.operation = WorkerOperation::PreviousHeartbeat { session, beat: std::mem::take(beat) };
+        }
+        WorkerOperation::Disconnected { session, .. } => {
+            request.operation = WorkerOperation::End { session, is_orderly: false };
+        }
+        _ => {}
     }
     for call in calls(request) {
         if let WorkerCall::Lease { max, .. } = *call {
@@ -50,10 +59,15 @@ pub(crate) fn encode_request(request: &mut WorkerRequest) {
 /// Converts a request from version 0. The `PreviousOpen` of a client that is too old stays as it is.
 #[cfg(feature = "listener")]
 pub(crate) fn decode_request(request: &mut WorkerRequest) {
-    if let WorkerOperation::PreviousOpen { client } = request.operation
-        && client >> 32 << 32 == CLIENT_MARK
-    {
-        request.operation = WorkerOperation::Open { client, is_node: client & NODE_MARK == NODE_MARK, channel: None };
+    match request.operation {
+        WorkerOperation::PreviousOpen { client } if client >> 32 << 32 == CLIENT_MARK => {
+            let is_node = client & NODE_MARK == NODE_MARK;
+            request.operation = WorkerOperation::Open { client, is_node, channel: None };
+        }
+        WorkerOperation::PreviousHeartbeat { session, ref mut beat } => {
+            request.operation = WorkerOperation::Heartbeat { session, generation: 0, beat: std::mem::take(beat) };
+        }
+        _ => {}
     }
     for settlement in settlements(request) {
         match settlement {
@@ -154,6 +168,9 @@ mod tests {
         assert_eq!(settle(Settlement::ReleaseInPlace), [1, 7, 3, 0, 1]);
         let rejected = settle(Settlement::RejectUndecodable { error: Some("x".into()) });
         assert_eq!(rejected, [&[1, 7, 4, 0, 1, 24][..], b"headwater.undecodable: x"].concat());
+        let beat = crate::wire::native::queue::Beat { waits: true, workers: Vec::new(), received: [1, 2, 3, 4, 5, 6] };
+        let heartbeat = in_version_0(WorkerOperation::Heartbeat { session: 9, generation: 0, beat });
+        assert_eq!(heartbeat, [1, 9, 1, 0, 1, 2, 3, 4, 5, 6]);
         for (is_node, number) in [(false, 0x4857_0003_7fff_ffff_u64), (true, 0x4857_0003_ffff_ffff)] {
             assert_eq!(
                 in_version_0(WorkerOperation::Open { client: u64::MAX, is_node, channel: None }),

@@ -58,16 +58,8 @@ pub(crate) struct WorkerRequest {
 pub(crate) enum WorkerOperation {
     /// The form of `Open` in [version 0](super::previous). A client that is too old for it is refused.
     PreviousOpen { client: u64 },
-    /// Keeps a session alive, and moves it to this connection. Reply: `Alive`.
-    Heartbeat {
-        session: SessionId,
-        /// Whether to delay the reply until a take may find a job.
-        waits: bool,
-        #[serde(deserialize_with = "workers")]
-        workers: Vec<RunningWorker>,
-        /// The last sequence number in each lane whose answers have arrived.
-        received: [u64; LANES],
-    },
+    /// The form of `Heartbeat` in version 0.
+    PreviousHeartbeat { session: SessionId, beat: Beat },
     /// Runs calls in their order, unless the lane has seen this sequence number. Reply: `Answers`.
     Calls {
         session: SessionId,
@@ -87,6 +79,27 @@ pub(crate) enum WorkerOperation {
         /// Set by a channel: a random number that the sessions of its receiver share. The earlier ones end before this one starts.
         channel: Option<u64>,
     },
+    /// Keeps a session alive, and moves it to this connection. Reply: `Alive`.
+    Heartbeat {
+        session: SessionId,
+        /// Grows whenever the client gives up on a connection.
+        generation: u64,
+        beat: Beat,
+    },
+    /// Says that the connection with the heartbeats of this generation has closed. That ends the session, unless it has moved on
+    /// to a later one. Reply: `Ended`.
+    Disconnected { session: SessionId, generation: u64 },
+}
+
+/// The content of a heartbeat.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Beat {
+    /// Whether to delay the reply until a take may find a job.
+    pub(crate) waits: bool,
+    #[serde(deserialize_with = "workers")]
+    pub(crate) workers: Vec<RunningWorker>,
+    /// The last sequence number in each lane whose answers have arrived.
+    pub(crate) received: [u64; LANES],
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -30,7 +30,9 @@ pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) 
     let (meta, mut is_denied) = (&session.registry().context().meta, false);
     let topic_wait = if session.cluster().is_some() { NEW_TOPIC_WAIT } else { Duration::ZERO };
     match &mut request.operation {
-        WorkerOperation::PreviousOpen { .. } => return Err(crate::wire::native::previous::too_old("the client")),
+        WorkerOperation::PreviousOpen { .. } | WorkerOperation::PreviousHeartbeat { .. } => {
+            return Err(crate::wire::native::previous::too_old("the client"));
+        }
         WorkerOperation::Open { .. } => {
             may_take?;
             if let Some(name) = &request.settings.dead_letter {
@@ -45,7 +47,7 @@ pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) 
             }
             session.poll_until(topic_wait, || topics.iter().all(|topic| meta.find(topic).is_some())).await;
         }
-        WorkerOperation::Heartbeat { waits, .. } => is_denied = may_take.is_err() && std::mem::take(waits),
+        WorkerOperation::Heartbeat { beat, .. } => is_denied = may_take.is_err() && std::mem::take(&mut beat.waits),
         WorkerOperation::Calls { calls, .. } if calls.len() > CALLS_MAX => {
             let limit = format!("a request has at most {CALLS_MAX}");
             return Err(Error::InvalidConfig { setting: "calls", value: calls.len().to_string(), limit });
@@ -59,7 +61,7 @@ pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) 
                 session.blocking(|| authorize(session, &topics, &may_take, || may(Access::Redrive), calls)).await;
             }
         }
-        WorkerOperation::End { .. } => {}
+        WorkerOperation::End { .. } | WorkerOperation::Disconnected { .. } => {}
     }
     Ok(match ShareService::of(session.broker()).call_worker(session, request).await {
         // The client's next take gets the error.
