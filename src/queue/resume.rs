@@ -136,6 +136,11 @@ impl Shared {
     ) -> Result<Vec<Resumed<Delivery>>> {
         self.follow_topics()?;
         let partitions = self.partitions();
+        // These jobs keep their IDs, so the duplicates that are read below are dropped.
+        for JobsRef { last: job, .. } in requests.iter().map(|(request, _)| request.jobs()) {
+            let partition = partitions.iter().find(|partition| self.is_in(&job, partition));
+            partition.into_iter().for_each(|partition| partition.table.note_running(partition.row, job.offset));
+        }
         let mut ends = SortedMap::new();
         let mut find = |job: &JobRef| -> Result<Option<&Arc<QueuePartition>>> {
             let Some(partition) = partitions.iter().find(|partition| self.is_in(job, partition)) else {

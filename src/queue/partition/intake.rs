@@ -39,7 +39,7 @@ const SCAN_CHECKPOINT: u64 = 1 << 16;
 const REFUSED_MAX: u64 = 1024;
 /// The most IDs of a partition that are collected beyond the scanner.
 const PENDING_IDS_MAX: usize = 1 << 20;
-/// The delay before records are read again for which the state had no room.
+/// The delay before records are read again whose options could not be applied yet.
 const LIMIT_PAUSE: Duration = Duration::from_millis(200);
 /// The delay before a record is read again after an error.
 pub(super) const LOAD_RETRY: Duration = Duration::from_secs(1);
@@ -338,7 +338,7 @@ impl QueuePartition {
     }
 
     /// Drops the duplicates among `records`, and parks those that wait or have a priority. The records are the next ones
-    /// of the log, and end before `position`. Returns `false` if that has to wait until the state has room.
+    /// of the log, and end before `position`. Returns `false` if that has to wait for room in the state, or for a worker.
     /// If the caller `may_refuse` them, jobs without room are failed instead.
     ///
     /// # Errors
@@ -370,6 +370,10 @@ impl QueuePartition {
         let options = options
             .filter(|(record, options)| *options != JobHeaders::default() && !jobs.state.is_done(record.offset()));
         let options = Vec::from_iter(options);
+        if self.awaits_rival(jobs, &options) {
+            jobs.parking.pause_loading(self.clock.uptime().saturating_add(LIMIT_PAUSE));
+            return Ok(false);
+        }
         let is_checkpoint = !is_channel
             && position / SCAN_CHECKPOINT > jobs.scanned / SCAN_CHECKPOINT
             && position > jobs.state.next() + SCAN_CHECKPOINT;
@@ -418,6 +422,15 @@ impl QueuePartition {
             jobs.scanned_at = wall;
         }
         Ok(true)
+    }
+
+    /// Returns whether one of these jobs is a duplicate only if the worker of a reserved job comes back (RESUME-1).
+    fn awaits_rival(&self, jobs: &Jobs, options: &[(&JobRecord, JobHeaders<'_>)]) -> bool {
+        let mut claims =
+            options.iter().filter_map(|(record, options)| options.claim(self.topic().id(), &record.view()));
+        !options.is_empty()
+            && !jobs.state.reservation_left(self.clock.uptime()).is_zero()
+            && self.table.read(|state| claims.any(|claim| state.has_used_up_rival(self.row, &claim)))
     }
 
     /// Returns the updates that apply the `options` of records before `position`, at the time `now`.

@@ -161,7 +161,6 @@ impl QueuePartition {
         let due = RetryDelay::new(record.timestamp().min(self.clock.now()), Duration::ZERO);
         let row = ParkedJob::new(offset, job.priority.unwrap_or(0), due).delivered(delivery);
         self.repark(&mut jobs, vec![row], Vec::new(), &[], now)?;
-        self.table.note_running(self.row, offset);
         jobs.parking.remove(&row);
         record.detach();
         jobs.state.load_taken(&row, rank_of(&row), record.clone(), now..now.saturating_add(lock), signal.clone());

@@ -395,6 +395,18 @@ impl StoredState {
         ids.is_duplicate(claim, Some(self.at(row).key.partition), claimants(&self.rows, rows))
     }
 
+    /// Returns whether a [used up](super::used_up) job would exclude `claim`, whose job is in `row`, if its worker came back.
+    pub(in crate::queue) fn has_used_up_rival(&self, row: RowId, claim: &Claim) -> bool {
+        let TopicState { ids, rows, .. } = self.topic(row);
+        let is_used_up = |row: &Row, offset| row.used_up.contains(&offset) && row.is_unfinished(offset);
+        let claimant = |partition, offset| match rows.get(&partition) {
+            Some(row) if is_used_up(self.at(*row), offset) => Claimant::Live,
+            _ => Claimant::Dead,
+        };
+        ids.rivals(claim, Some(self.at(row).key.partition), claimant)
+            .any(|(other, claimant)| claimant == Claimant::Live && other.excludes(claim))
+    }
+
     /// Returns whether the ID of `claim`, whose job is in `row`, is in the window of another job at the time `now`.
     pub(in crate::queue) fn is_held_by_other(&self, row: RowId, claim: &Claim, now: Timestamp) -> bool {
         let TopicState { ids, rows, .. } = self.topic(row);

@@ -1,8 +1,8 @@
 //! Finds the jobs that have no delivery left, but have not died yet.
 //!
 //! Such a job dies when a take reaches it. Its last delivery was interrupted, or the delivery limit has been lowered. It cannot
-//! run again, so it must not drop a later job with its ID meanwhile. Its worker may yet come back after a takeover, but a
-//! duplicate that runs beside it is better than a lost job.
+//! run again, so it must not drop a later job with its ID meanwhile. While its worker may yet come back after a takeover,
+//! that later job waits.
 
 use crate::common::types::Offset;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
