@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
@@ -11,12 +12,15 @@ use crate::channel::sender::{self, Sender};
 use crate::channel::sink::Sink;
 use crate::channel::size_limit::{MAX_BYTES_MIN, SizeLimit, check_topic, segment_bytes};
 use crate::channel::source::Source;
-use crate::common::codec::Codec;
+use crate::common::codec::{Bytes, Codec};
 use crate::common::config::{Acks, Retention};
 use crate::common::error::{Error, Result};
-use crate::queue::QueueBuilder;
 use crate::queue::builder::IN_FLIGHT_MAX;
+use crate::queue::{Queue, QueueBuilder};
 use crate::ring::stop::StopHandle;
+
+/// The interval at which an opening checks for a stop. It always gets that long, so a healthy broker is opened after a stop too.
+const STOP_CHECK: Duration = Duration::from_secs(1);
 
 impl Broker {
     /// Returns a builder for the durable [channel](crate::channel) `name`, which is the topic and the queue of that name.
@@ -30,7 +34,7 @@ impl Broker {
             acks: Acks::default(),
             max_bytes: None,
             unsynced_acks_max: None,
-            stop: StopHandle::new(),
+            stop: None,
             queue,
         }
     }
@@ -48,7 +52,7 @@ pub struct ChannelBuilder<T> {
     acks: Acks,
     max_bytes: Option<u64>,
     unsynced_acks_max: Option<usize>,
-    stop: StopHandle,
+    stop: Option<StopHandle>,
     queue: QueueBuilder,
 }
 
@@ -97,9 +101,10 @@ impl<T> ChannelBuilder<T> {
     }
 
     /// Ends the receivers when `stop` is used, and leaves the remaining values on disk. From then on, a send to a full channel
-    /// fails instead of waiting.
+    /// fails instead of waiting. A call that opens a receiver, and still waits for another host, fails with [`Error::Closed`]
+    /// within two seconds.
     pub fn until(mut self, stop: &StopHandle) -> Self {
-        self.stop = stop.clone();
+        self.stop = Some(stop.clone());
         self
     }
 
@@ -117,8 +122,8 @@ impl<T> ChannelBuilder<T> {
     /// - The errors of [`TopicBuilder::open_or_create`](crate::TopicBuilder::open_or_create), [`Topic::producer`] and
     ///   [`QueueBuilder::build`].
     pub fn open(self) -> Result<(Sender<T>, Receiver<T>)> {
-        let topic = self.topic()?;
-        let receiver = self.receiver(topic.clone())?;
+        let (topic, queue) = self.open_queue_unless_stopped()?;
+        let receiver = self.receiver(topic.clone(), queue);
         Ok((self.sender(&topic)?, receiver))
     }
 
@@ -142,7 +147,8 @@ impl<T> ChannelBuilder<T> {
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_receiver(self) -> Result<Receiver<T>> {
-        self.receiver(self.topic()?)
+        let (topic, queue) = self.open_queue_unless_stopped()?;
+        Ok(self.receiver(topic, queue))
     }
 
     /// Checks that a caller that is about to create the topic may also [register the queue](Self::register_queue).
@@ -200,9 +206,12 @@ impl<T> ChannelBuilder<T> {
             let _ = topic.partition(0).map(|partition| partition.log().flush().mark_open(partition.log()));
         }
         let limit = match self.max_bytes {
-            Some(bytes) => {
-                self.queue.clone().build()?.local().map(|queue| SizeLimit::new(bytes, queue, self.stop.clone()))
-            }
+            Some(bytes) => self
+                .queue
+                .clone()
+                .build()?
+                .local()
+                .map(|queue| SizeLimit::new(bytes, queue, self.stop.clone().unwrap_or_default())),
             None => None,
         };
         let sender = DurableSender {
@@ -212,14 +221,40 @@ impl<T> ChannelBuilder<T> {
         Ok(Sender(sender::Flavor::Durable(Box::new(sender))))
     }
 
-    fn receiver(&self, topic: Topic) -> Result<Receiver<T>> {
+    /// Opens the topic, and the queue of a receiver.
+    fn open_queue(&self) -> Result<(Topic, Queue)> {
+        let topic = self.topic()?;
         let mut queue = self.queue.clone();
-        let max_in_flight = queue.max_in_flight;
         queue.max_in_flight.get_or_insert(IN_FLIGHT_MAX);
         queue.unsynced_acks_max = self.unsynced_acks_max;
-        let source = Source::new(queue.build()?, topic, self.stop.clone(), max_in_flight, self.broker.clone());
+        Ok((topic, queue.build()?))
+    }
+
+    /// Does [`open_queue`](Self::open_queue), but leaves that to another thread if it has to wait for another host after a stop.
+    fn open_queue_unless_stopped(&self) -> Result<(Topic, Queue)> {
+        let Some(stop) = self.stop.as_ref().filter(|_| !self.broker.role().is_standalone()) else {
+            return self.open_queue();
+        };
+        let Self { acks, max_bytes, unsynced_acks_max, .. } = *self;
+        let channel = self.broker.channel(&self.name, Bytes);
+        let channel = ChannelBuilder { acks, max_bytes, unsynced_acks_max, queue: self.queue.clone(), ..channel };
+        let opening = self.broker.registry().context().threads().spawn(move || channel.open_queue());
+        loop {
+            let was_stopped = stop.is_stopped();
+            if opening.finishes_within(STOP_CHECK) {
+                return opening.join();
+            }
+            if was_stopped {
+                return Err(Error::Closed { what: "the channel" });
+            }
+        }
+    }
+
+    fn receiver(&self, topic: Topic, queue: Queue) -> Receiver<T> {
+        let stop = self.stop.clone().unwrap_or_default();
+        let source = Source::new(queue, topic, stop, self.queue.max_in_flight, self.broker.clone());
         let receiver = DurableReceiver::new(Arc::new(source), Arc::clone(&self.codec));
-        Ok(Receiver::new(receiver::Flavor::Durable(Arc::new(receiver))))
+        Receiver::new(receiver::Flavor::Durable(Arc::new(receiver)))
     }
 }
 

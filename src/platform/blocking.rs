@@ -230,6 +230,17 @@ impl<R: Send + 'static> BlockingTask<R> {
         task
     }
 
+    /// Blocks for up to `time`, and returns whether the job has finished.
+    #[cfg(feature = "queues")]
+    pub(crate) fn finishes_within(&self, time: Duration) -> bool {
+        let mut state = self.0.state.lock();
+        if state.0.is_none() {
+            assert_may_block();
+            self.0.finished.wait_for(&mut state, time);
+        }
+        state.0.is_some()
+    }
+
     /// Blocks until the job has finished, and returns its result.
     pub(crate) fn join(self) -> R {
         let mut state = self.0.state.lock();

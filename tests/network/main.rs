@@ -70,6 +70,7 @@ mod share_jobs;
 mod siege;
 #[cfg(feature = "tls")]
 mod tls;
+mod takeover;
 mod transactions;
 mod waiting_requests;
 mod wire;

@@ -1,0 +1,105 @@
+//! Remote workers and receivers whose broker goes away.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use headwater::codec::Utf8;
+use headwater::fs::Simulated;
+use headwater::{Broker, JobOptions, Queue, Record, StopHandle};
+
+use crate::anywhere::proxy::Proxy;
+use crate::ports::addresses;
+use crate::support::{TEST_TIMEOUT, join_thread, open_on};
+
+fn connect(address: &str) -> Result<Broker> {
+    Ok(Broker::connect([address]).insecure().request_timeout(10 * TEST_TIMEOUT).open()?)
+}
+
+fn payers(broker: &Broker) -> Result<Queue> {
+    Ok(broker.queue("payers").topic("payments").dead_letter("dead").max_deliveries(1).build()?)
+}
+
+fn pay(broker: &Broker) -> Result<()> {
+    let options = JobOptions::new().id("order-7").unique_until_finished();
+    broker.topic("payments").open_or_create()?.producer()?.produce(Record::new("19.90").job(&options))?;
+    Ok(())
+}
+
+/// Kills a broker during the last delivery of a remote job, and sends that again. Returns the offset that another worker then gets.
+fn duplicate_after_a_kill(comes_back: bool) -> Result<Option<u64>> {
+    let (fs, address) = (Simulated::new(1).with_threads(), addresses(1).remove(0));
+    let broker = open_on(&fs);
+    let listener = broker.listen(address.as_str())?;
+    pay(&broker)?;
+    let link = Proxy::start(listener.addr())?;
+    let first = payers(&link.connect()?)?.take(TEST_TIMEOUT)?.context("no job")?;
+    let broker = open_on(&fs.kill());
+    drop(listener);
+
+    // The first worker does not know this address, so the other one is faster.
+    let other_port = broker.listen("127.0.0.1:0")?;
+    let other = payers(&connect(&other_port.addr().to_string())?)?;
+    pay(&broker)?;
+    assert!(other.take(Duration::from_millis(500))?.is_none(), "the duplicate runs beside the first job");
+    if !comes_back {
+        link.cut();
+        return Ok(other.take(TEST_TIMEOUT)?.map(|job| job.offset()));
+    }
+    let _listener = broker.listen(address.as_str())?;
+    first.ack()?;
+    Ok(other.take(Duration::from_secs(1))?.map(|job| job.offset()))
+}
+
+#[test]
+fn job_keeps_its_id_while_its_worker_comes_back_after_a_kill() -> Result<()> {
+    assert_eq!(duplicate_after_a_kill(true)?, None);
+    Ok(())
+}
+
+#[test]
+fn duplicate_runs_once_the_worker_of_a_last_delivery_has_stayed_away() -> Result<()> {
+    assert_eq!(duplicate_after_a_kill(false)?, Some(1));
+    Ok(())
+}
+
+#[test]
+fn stop_ends_the_opening_of_a_receiver_during_an_outage() -> Result<()> {
+    let broker = Broker::in_memory()?;
+    let listener = broker.listen(addresses(1).remove(0))?;
+    let (client, stop) = (connect(&listener.addr().to_string())?, StopHandle::new());
+    stop.stop();
+    drop(listener);
+    let channel = client.channel::<String>("lines", Utf8).until(&stop);
+    let opening = std::thread::spawn(move || channel.open_receiver().map(drop));
+    assert!(join_thread("the opening", opening).is_err_and(|error| error.is_closed()));
+    Ok(())
+}
+
+#[test]
+#[cfg(all(feature = "cli", target_os = "linux"))]
+fn consumer_that_exits_during_a_fetch_raises_no_sigpipe() -> Result<()> {
+    use std::io::Write;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    let was_raised = std::sync::Arc::new(AtomicBool::new(false));
+    signal_hook::flag::register(signal_hook::consts::SIGPIPE, was_raised.clone())?;
+    let broker = Broker::in_memory()?;
+    let mut producer = broker.topic("orders").create()?.producer()?;
+    (0..200).try_for_each(|_| producer.produce(Record::new(&[7; 100_000][..])).map(drop))?;
+    let listener = broker.listen("127.0.0.1:0")?;
+    // Fetch version 4, for up to 50 MiB from offset 0.
+    let header = [&[0, 1, 0, 4][..], &1_i32.to_be_bytes(), &[0xff; 2]].concat();
+    let limits = [-1_i32, 500, 1, 50 << 20].map(i32::to_be_bytes).concat();
+    let topic =
+        [&[0, 0, 0, 0, 1, 0, 6][..], b"orders", &[0, 0, 0, 1], &[0; 12], &(50_i32 << 20).to_be_bytes()].concat();
+    let request = [header, limits, topic].concat();
+    for _ in 0..20 {
+        let mut consumer = std::net::TcpStream::connect(listener.addr())?;
+        consumer.write_all(&[&(request.len() as u32).to_be_bytes()[..], &request].concat())?;
+        drop(consumer);
+        crate::support::wait_until("the connection to close", || listener.metrics().connections == 0);
+    }
+    drop(listener);
+    assert!(!was_raised.load(Ordering::Relaxed));
+    Ok(())
+}
