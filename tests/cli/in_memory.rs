@@ -153,7 +153,7 @@ fn wrong_setting_is_refused_with_its_cause() {
 fn broker_in_memory_without_users_advises_no_directory() {
     let mut daemon = Daemon::start("--sasl scram");
     let advice = BufReader::new(daemon.child.stderr.as_mut().unwrap()).lines().next().unwrap().unwrap();
-    assert!(advice.contains("--add-user") && !advice.contains("--dir"), "{advice}");
+    assert!(advice.contains("--first-user") && !advice.contains("--dir"), "{advice}");
 }
 
 #[test]

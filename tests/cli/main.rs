@@ -23,3 +23,5 @@ mod queue_cluster;
 mod queues;
 #[cfg(feature = "parquet")]
 mod routes;
+#[cfg(all(feature = "tls", target_os = "linux"))]
+mod secure_cluster;

@@ -70,7 +70,7 @@ JSON output:
 
 pub(crate) const SERVE: &str = "\
 Listeners:
-  Add the first user with `headwater users add NAME --dir DIR` before the broker starts. A super user can add the \
+  Add the first user with --first-user. A super user can add the \
   others while it runs. A non-loopback address requires TLS, and either SASL or --tls-client-ca, unless you pass \
   --allow-insecure. That opens only the Kafka listeners: --observe, --ui and --cluster each have an option of their own. \
   Clients connect to the --advertised host name, so the certificate must contain it. A reloaded \

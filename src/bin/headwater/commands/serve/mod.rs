@@ -209,7 +209,7 @@ fn run(options: &Serve, manager: &ServiceManager, is_json: bool) -> Result<(), F
         broker.close(within)
     } else {
         initial.create(&broker)?;
-        let ports = Ports::open(options, &broker)?;
+        let ports = Ports::open(options, &broker, initial.has_users())?;
         let start = |(dir, definitions)| Pipelines::start(&broker, dir, definitions, is_json);
         let start = || options.dir.as_deref().zip(definitions).map(start).transpose();
         let mut pipelines = manager.extend_during(Duration::MAX, start)?;
@@ -237,19 +237,11 @@ struct Ports {
 
 impl Ports {
     /// Opens all listeners, and prints their addresses only if none has failed.
-    fn open(options: &Serve, broker: &Broker) -> Result<Self, Failure> {
+    fn open(options: &Serve, broker: &Broker, adds_users: bool) -> Result<Self, Failure> {
         let Serve { listeners, observe, ui, .. } = options;
         let kafka = listeners.open(broker, &options.settings)?;
-        if listeners.requires_login() && broker.users().list().is_ok_and(|users| users.is_empty()) {
-            let advice = match options.dir {
-                _ if broker.cluster().is_ok() => {
-                    "start one node with `--listen PLAINTEXT://127.0.0.1:9092 --super-user ANONYMOUS` until you have run \
-                     `headwater users add NAME` on its host"
-                }
-                Some(_) => "stop the broker and run `headwater users add NAME --dir DIR`",
-                None => "start the broker with --add-user NAME:PASSWORD",
-            };
-            print_stderr(format_args!("SASL is required but no users exist; {advice}"));
+        if listeners.requires_login() && !adds_users && broker.users().list().is_ok_and(|users| users.is_empty()) {
+            print_stderr(format_args!("SASL is required but no users exist; start with --first-user NAME:FILE"));
         }
         let monitoring = observe.as_ref().map(|address| listeners.monitoring(broker, address)).transpose()?;
         let page = ui.as_ref().map(|address| listeners.open_web_ui(broker, &kafka, address)).transpose()?;
