@@ -34,7 +34,7 @@ use crate::cluster::rpc::Lane;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::sorted::SortedSet;
-use crate::common::types::{MEMBERS_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::runtime_thread;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -79,9 +79,9 @@ pub(crate) struct Proposals {
     ended: Mutex<Option<Error>>,
     routes: Arc<Router>,
     open: Arc<PendingCount>,
-    /// The same for the topic of the groups' members, and that topic's ID once it is open.
-    open_memberships: Arc<PendingCount>,
-    members_topic: OnceLock<u128>,
+    /// The same for the internal topics, and the IDs of those that have been opened. That lock guards only the IDs.
+    open_internal: Arc<PendingCount>,
+    internal_topics: Mutex<SortedSet<u128>>,
     pub(crate) levels: FeatureLevels,
     pub(crate) clock: MajorityClock,
     pub(crate) extra_checks: ExtraChecks,
@@ -289,8 +289,8 @@ impl Proposals {
             ended: Mutex::new(None),
             routes,
             open: PendingCount::new(),
-            open_memberships: PendingCount::new(),
-            members_topic: OnceLock::new(),
+            open_internal: PendingCount::new(),
+            internal_topics: Mutex::default(),
             levels: FeatureLevels::new(),
             clock: MajorityClock::default(),
             extra_checks: ExtraChecks::new(),
@@ -480,10 +480,10 @@ impl Proposals {
             Item::Append { batch, .. } => batch.len() != HEADER_LEN,
             item => matches!(item, Item::Atomic { .. }),
         };
-        let is_membership =
-            matches!(&item, Item::Append { place: (topic, _), .. } if self.members_topic.get() == Some(topic));
+        let is_internal =
+            matches!(&item, Item::Append { place: (topic, _), .. } if self.internal_topics.lock().contains(topic));
         let pending =
-            has_records.then(|| PendingGuard::new(if is_membership { &self.open_memberships } else { &self.open }));
+            has_records.then(|| PendingGuard::new(if is_internal { &self.open_internal } else { &self.open }));
         let is_awaited = responder.is_some();
         let asked = Proposal { item, key, since: Instant::now(), responder, _pending: pending };
         // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
@@ -516,9 +516,13 @@ impl Proposals {
 
     /// Blocks until every pending proposal with records has a result. Returns `false` if the deadline passes first.
     pub(crate) fn wait_answered(&self, deadline: Deadline) -> bool {
-        // The last node to stop has no quorum for the news that its members have left. Their sessions expire without it.
-        const MEMBERSHIP_WAIT: Duration = Duration::from_secs(2);
-        self.open_memberships.wait(deadline.earlier(Deadline::after(MEMBERSHIP_WAIT)));
+        // The last node to stop has no quorum for the news that its members have left, or that its queues have closed. The next
+        // start then finds what a kill would have left.
+        const QUORUM_CHECK: Duration = Duration::from_secs(2);
+        while !self.open_internal.wait(deadline.earlier(Deadline::after(QUORUM_CHECK)))
+            && deadline.left().is_some()
+            && self.has_majority()
+        {}
         self.open.wait(deadline)
     }
 
@@ -673,8 +677,8 @@ impl Replication for Proposals {
     }
 
     fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica {
-        if partition.topic.as_str() == MEMBERS_TOPIC {
-            self.members_topic.get_or_init(|| place.0.0);
+        if partition.topic.is_internal() {
+            self.internal_topics.lock().insert(place.0.0);
         }
         let key = ShardKey::of(partition.topic.as_str(), place);
         // An ancestor has the partition until this node has applied the split.
@@ -797,7 +801,7 @@ mod tests {
         proposals.open(Layout::plain(1), [(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
         proposals.propose(ShardKey::METADATA, Item::CompleteRemoval { node: 7 });
         proposals.propose(ShardKey::METADATA, Item::Trim { place: (7, 0), before: 1 });
-        proposals.members_topic.set(8).unwrap();
+        proposals.internal_topics.lock().insert(8);
         let batch = vec![0; HEADER_LEN + 8].into();
         proposals.propose(
             ShardKey::METADATA,
