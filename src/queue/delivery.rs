@@ -568,6 +568,18 @@ impl Delivery {
         (ended, None)
     }
 
+    /// Ends the delivery without counting it, and leaves its worker in another process time to come back (RESUME-1).
+    #[cfg(feature = "listener")]
+    pub(crate) fn reserve(mut self) {
+        match &self.origin {
+            Origin::Local { shared, partition } if !self.taken.is_lease => {
+                self.is_settled = partition.reserve(self.taken.id()).is_ok();
+                shared.announce_return(partition);
+            }
+            _ => self.give_back(),
+        }
+    }
+
     /// Ends the delivery like a crash of the process does. It stands for one in another process, which has died.
     #[cfg(feature = "listener")]
     pub(crate) fn interrupt(mut self) {

@@ -829,7 +829,7 @@ impl Shared {
     }
 
     /// Tells the waiting workers and the timer that a job has been given back to `partition`.
-    fn announce_return(&self, partition: &QueuePartition) {
+    pub(super) fn announce_return(&self, partition: &QueuePartition) {
         partition.next_copy().into_iter().for_each(|at| self.set_timer_at(at));
         self.queue.changed.notify_all();
     }

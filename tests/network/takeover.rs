@@ -63,6 +63,26 @@ fn duplicate_runs_once_the_worker_of_a_last_delivery_has_stayed_away() -> Result
 }
 
 #[test]
+fn worker_keeps_its_job_through_an_orderly_stop_of_any_length() -> Result<()> {
+    let (fs, address) = (Simulated::new(1).with_threads(), addresses(1).remove(0));
+    let broker = open_on(&fs);
+    let listener = broker.listen(address.as_str())?;
+    pay(&broker)?;
+    let first = payers(&connect(&address)?)?.take(TEST_TIMEOUT)?.context("no job")?;
+    drop(listener);
+    broker.close(TEST_TIMEOUT)?;
+    // A manual clock would turn the reservation of 10 s off.
+    std::thread::sleep(Duration::from_secs(11));
+
+    let broker = open_on(&fs);
+    let other_port = broker.listen("127.0.0.1:0")?;
+    let other = payers(&connect(&other_port.addr().to_string())?)?;
+    assert!(other.take(Duration::from_millis(500))?.is_none(), "the job runs twice");
+    let _listener = broker.listen(address.as_str())?;
+    Ok(first.ack()?)
+}
+
+#[test]
 fn stop_ends_the_opening_of_a_receiver_during_an_outage() -> Result<()> {
     let broker = Broker::in_memory()?;
     let listener = broker.listen(addresses(1).remove(0))?;

@@ -29,7 +29,6 @@ use crate::queue::lease::Lease;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::ownership::IfLeaderless;
 use crate::queue::partition::records::Records;
-use crate::queue::partition::state::takeover_grace;
 use crate::queue::resume::Resumption;
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::{Shared, Taker, Want};
@@ -158,11 +157,10 @@ impl Drop for WorkerSession {
             let leased =
                 state.leases.values().flat_map(|(lease, unsettled)| unsettled.iter().map(|part| lease.part(part)));
             for job in std::mem::take(&mut state.held).into_values().chain(leased) {
-                match (ending, takeover_grace(context)) {
-                    (Ending::Interrupted, _) => job.interrupt(),
-                    // The client can come back for the job through another node (RESUME-1).
-                    (Ending::ByBroker, Some(grace)) => drop(job.release(grace)),
-                    (Ending::ByBroker | Ending::ByClient, _) => job.give_back(),
+                match ending {
+                    Ending::Interrupted => job.interrupt(),
+                    Ending::ByBroker => job.reserve(),
+                    Ending::ByClient => job.give_back(),
                 }
             }
         });

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::common::types::Offset;
 use crate::platform::time::Clock;
 use crate::queue::partition::schedule::{Due, Rank, Schedule};
+use crate::queue::partition::state::TAKEOVER_GRACE;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::ranges::Ranges;
 use crate::queue::store::stored_state::Row;
@@ -68,6 +69,8 @@ impl Parking {
                 Some(_) => parking.add_failed(job.offset, false),
                 // A new receiver starts with the oldest value at once.
                 None if is_channel && !job.wait.follows_wall_clock() => parking.add(&job, false, Duration::ZERO, now),
+                // Until a remote worker has connected, a standalone broker knows of it only from this wait.
+                None if job.is_delivered => parking.add(&job, false, job.wait.left(wall).min(TAKEOVER_GRACE), now),
                 None => parking.add(&job, false, job.left(wall), now),
             }
         }

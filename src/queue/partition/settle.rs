@@ -47,13 +47,15 @@ pub(super) struct Wait<'a> {
     is_stored: bool,
     /// Whether the latest delivery counts.
     is_counted: bool,
+    /// Whether its worker may come back, so that the next owner reserves the job like one that a crash has interrupted.
+    is_reserved: bool,
     /// The verdict and the error to store in place of the job's last ones.
     failure: Option<(Option<Reason>, Option<&'a str>)>,
 }
 
 impl<'a> Wait<'a> {
     fn new(offset: Offset, delay: Option<Duration>) -> Self {
-        Self { offset, delay, is_stored: true, is_counted: true, failure: None }
+        Self { offset, delay, is_stored: true, is_counted: true, is_reserved: false, failure: None }
     }
 
     pub(super) fn failed(offset: Offset, verdict: Option<Reason>, error: Option<&'a str>) -> Self {
@@ -189,13 +191,31 @@ impl QueuePartition {
         self.give_back_leased(&mut jobs, leased, now);
         let taken = jobs.state.taken().flat_map(Run::offsets).filter(|offset| !jobs.state.is_reserved(*offset));
         let (remote, own): (Vec<_>, Vec<_>) = taken.partition(|offset| jobs.state.is_with_remote_worker(*offset));
-        for (offsets, delay) in [(own, None), (remote, takeover_grace(self.topic().context()))] {
-            // If this cannot be stored, the deliveries count, as after a crash.
-            if !offsets.is_empty() {
-                let _ = self.give_back(&mut jobs, &offsets, delay, now);
-            }
+        // If this cannot be stored, the deliveries count, as after a crash.
+        if !own.is_empty() {
+            let _ = self.give_back(&mut jobs, &own, None, now);
+        }
+        if !remote.is_empty() {
+            let _ = self.reserve_for_workers(&mut jobs, &remote, now);
         }
         signals
+    }
+
+    /// Takes back a delivery whose worker is in another process, because this broker stops serving that.
+    ///
+    /// # Errors
+    /// Any error from appending to the state topic.
+    #[cfg(feature = "listener")]
+    pub(crate) fn reserve(&self, answered: DeliveryId) -> Result<()> {
+        let (mut jobs, now) = self.lock_and_tick();
+        if jobs.holds(answered, now) { self.reserve_for_workers(&mut jobs, &[answered.offset], now) } else { Ok(()) }
+    }
+
+    /// Takes back deliveries without counting them. Their workers get time to come back: from now, and from the next open.
+    fn reserve_for_workers(&self, jobs: &mut Jobs, offsets: &[Offset], now: Duration) -> Result<()> {
+        let grace = takeover_grace(self.topic().context());
+        let wait = |&offset| Wait { is_counted: false, is_reserved: grace.is_some(), ..Wait::new(offset, grace) };
+        self.park(jobs, &Vec::from_iter(offsets.iter().map(wait)), now)
     }
 
     /// Stores the end of the reservation of interrupted jobs, because the queue closes. The next open would otherwise start it
@@ -242,9 +262,10 @@ impl QueuePartition {
         self.table.update(self.row, |state| {
             let stored = state.at(self.row);
             let mut updates = Vec::new();
-            for &Wait { offset, delay, is_stored, is_counted, failure } in waits {
+            for &Wait { offset, delay, is_stored, is_counted, is_reserved, failure } in waits {
                 let mut job = jobs.entry_of(offset, stored.parked.get(offset));
                 job.deliveries -= u32::from(!is_counted);
+                job.is_delivered = is_reserved;
                 if let Some(delay) = delay {
                     job.wait = RetryDelay::new(wall, if is_stored { delay } else { Duration::ZERO });
                 }
