@@ -1,11 +1,12 @@
 //! One partition of a queue.
 //!
-//! `state_machine` is the window, without clock or disk. It is made of the entries of `run`, which share their `records`.
+//! `state_machine` is the window, without clock or disk. It is made of the entries of `run`, which share their `records` and have `signals`.
 //! `schedule` and `parking` have the parked jobs, and `reader` and `loader` read the log. `state` combines them under their
 //! locks. `progress`, `pending_acks` and `overruled` are smaller parts of that state. Each module after it has one kind of operation.
 
 pub(crate) mod schedule;
 pub(crate) mod records;
+mod signals;
 pub(crate) mod run;
 pub(crate) mod state_machine;
 pub(crate) mod parking;

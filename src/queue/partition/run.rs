@@ -3,13 +3,14 @@
 //! An entry is a *run*: consecutive jobs in the same state. Plain jobs are read, delivered and acked as runs, and a channel also
 //! returns them so. Anything else that happens to a job first splits it off, so a longer run is ready, held, or in a lease's backoff.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::common::types::Offset;
 use crate::queue::partition::records::Records;
 use crate::queue::partition::schedule::Rank;
+use crate::queue::partition::signals::Signals;
 use crate::queue::store::failure::Reason;
 use crate::ring::stop::StopHandle;
 
@@ -68,9 +69,7 @@ pub(super) struct Run {
     /// The uptime at the latest delivery, and the state's `finished_bytes` at that time.
     pub(super) since: Duration,
     pub(super) finished_before: u64,
-    /// Tell the holder of the latest delivery that a job is cancelled. A worker has one for each job, a lease has one for all, and
-    /// a share consumer has none.
-    pub(super) signals: VecDeque<StopHandle>,
+    pub(super) signals: Signals,
     /// Whether the latest delivery was made before the queue was opened, and has no outcome.
     pub(super) is_interrupted: bool,
     /// The text for the job's dead letter.
@@ -90,7 +89,7 @@ impl Run {
             process: Process::BROKER,
             since: Duration::ZERO,
             finished_before: 0,
-            signals: VecDeque::new(),
+            signals: Signals::None,
             is_interrupted,
             error: None,
         }
@@ -107,13 +106,13 @@ impl Run {
 
     /// Returns the signal of the channel that has leased the run.
     pub(super) fn lease_signal(&self) -> Option<StopHandle> {
-        self.signals.front().filter(|_| self.is_lease).cloned()
+        self.signals.of(0).filter(|_| self.is_lease).cloned()
     }
 
     /// Returns the signals of the run's jobs at `offsets`.
     pub(super) fn signals_at(&self, offsets: Range<Offset>) -> impl Iterator<Item = StopHandle> {
-        let skipped = if self.is_lease { 0 } else { offsets.start - self.offsets().start };
-        self.signals.iter().skip(skipped as usize).take(offsets.count()).cloned()
+        let index = |offset| (offset - self.offsets().start) as usize;
+        self.signals.of_all(index(offsets.start)..index(offsets.end))
     }
 
     /// Removes and returns the jobs before `offset`, which must be inside the run.
@@ -121,8 +120,7 @@ impl Run {
         let count = (offset - self.offsets().start) as usize;
         let records = self.records.split_front(count);
         let rank = self.rank.with_offset(offset - 1);
-        let is_shared = self.is_lease || self.signals.is_empty();
-        let signals = if is_shared { self.signals.clone() } else { self.signals.drain(..count).collect() };
+        let signals = self.signals.split_front(count);
         Self { records, rank, signals, error: self.error.clone(), ..*self }
     }
 

@@ -346,7 +346,7 @@ impl Jobs {
     pub(in crate::queue) fn abandon(&mut self) -> Vec<StopHandle> {
         self.is_abandoned = true;
         let backing_off = self.state.delayed().filter_map(|(run, _)| run.lease_signal());
-        self.state.taken().flat_map(|run| run.signals.iter().cloned()).chain(backing_off).collect()
+        self.state.taken().flat_map(|run| run.signals_at(run.offsets())).chain(backing_off).collect()
     }
 
     /// Returns the entry that parks the window's job at `offset` in its present place. `stored` is its entry so far.

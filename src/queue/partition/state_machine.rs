@@ -28,6 +28,7 @@ use crate::common::types::{Offset, Timestamp};
 use crate::queue::partition::records::Records;
 use crate::queue::partition::run::{Holder, Phase, PhaseIndex, Process, Run};
 use crate::queue::partition::schedule::Rank;
+use crate::queue::partition::signals::Signals;
 use crate::queue::store::failure::Reason;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::ParkedJob;
@@ -244,7 +245,7 @@ impl State {
     ) {
         let mut job = Run::new(Records::one(record), rank, parked.deliveries, Phase::Taken { until: lock.end }, false);
         job.since = lock.start;
-        job.signals.push_back(signal);
+        job.signals = Signals::One(signal);
         self.phase_index.enter(&job, self.deliveries_max, self.is_channel);
         self.len += 1;
         self.loaded.insert(parked.offset, job);
@@ -449,11 +450,11 @@ impl State {
     /// A worker whose delivery has timed out may still run, and must learn of a cancellation too, so its signal stays.
     pub(super) fn take(&mut self, offsets: Range<Offset>, lock: Range<Duration>, holder: Option<Holder>) -> &mut Run {
         let run = self.take_run(offsets, lock);
-        if std::mem::take(&mut run.is_lease) || holder.is_some() {
-            run.signals.clear();
-        }
-        if holder.is_none() {
-            run.signals.resize_with(run.records.len(), StopHandle::new);
+        let was_leased = std::mem::take(&mut run.is_lease);
+        if holder.is_some() {
+            run.signals = Signals::None;
+        } else if was_leased || matches!(run.signals, Signals::None) {
+            run.signals = Signals::for_each_of(run.records.len());
         }
         run.holder = holder;
         run
@@ -463,7 +464,7 @@ impl State {
     /// ends with its holder, and never times out.
     pub(super) fn lease(&mut self, offsets: Range<Offset>, now: Duration, signal: &StopHandle) -> &mut Run {
         let run = self.take_run(offsets, now..Duration::MAX);
-        run.signals = [signal.clone()].into();
+        run.signals = Signals::One(signal.clone());
         run.is_lease = true;
         run
     }
@@ -859,7 +860,8 @@ impl State {
             };
             assert_eq!(places, expected, "offset {offset} is {:?}", job.phase);
             assert_eq!(*offset, job.last());
-            assert!([0, job.records.len()].contains(&job.signals.len()), "the signals of run {offset}");
+            let signals = job.signals_at(job.offsets()).count();
+            assert!([0, job.records.len()].contains(&signals), "run {offset} has {signals} signals");
             let is_dead = matches!(job.phase, Phase::Failed { .. } | Phase::DeadLettering { .. });
             assert!(job.records.len() == 1 || !is_dead, "run {offset}");
             assert!(*offset < self.next, "offset {offset} is a job beyond {}", self.next);

@@ -375,7 +375,7 @@ impl QueuePartition {
             let (delivery, since) = (run.deliveries, lock.start);
             let is_last = delivery >= deliveries_max;
             taken.extend(run.records.iter().enumerate().map(|(index, record)| {
-                let cancellation = run.signals.get(index).cloned();
+                let cancellation = run.signals.of(index).cloned();
                 Taken { record, count: 1, run: None, delivery, since, is_last, is_lease: false, cancellation }
             }));
         }

@@ -490,6 +490,7 @@ impl Table {
     }
 
     /// See [`StoredState::note_running`].
+    #[cfg(feature = "client")]
     pub(in crate::queue) fn note_running(&self, row: RowId, offset: Offset) {
         self.store.table.lock().state.note_running(row, offset);
     }

@@ -433,6 +433,7 @@ impl StoredState {
     }
 
     /// Notes that the worker of the job at `offset` has come back.
+    #[cfg(feature = "client")]
     pub(in crate::queue) fn note_running(&mut self, id: RowId, offset: Offset) {
         self.rows[id.0].used_up.remove(&offset);
     }
