@@ -88,7 +88,8 @@ impl Node {
             Request::Install { replica, vote, piece, from } => {
                 encode(&self.receive_snapshot_chunk(replica, vote, piece, &from).await)
             }
-            Request::Propose(shard, command) => encode(&self.propose_here(shard, command).await),
+            // The proposer has a timeout of its own.
+            Request::Propose(shard, command) => encode(&self.propose_here(shard, command, BULK_TIMEOUT).await),
             Request::Fetch { place, until, after, .. } if self.was_deleted(place, after) => {
                 encode(&Ok::<_, Fault>([Batch::none_before(until)].as_slice()))
             }

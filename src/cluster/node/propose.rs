@@ -28,6 +28,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 const FULL_PAUSE: Duration = Duration::from_millis(100);
 /// How long records are retried in a shard whose disks are full. The sender's other commands wait behind them.
 const FULL_RETRY_MAX: Duration = Duration::from_secs(3);
+/// The most fsyncs for which a commit waits: on the leader and on a follower, the one under way and its own.
+const FSYNCS_IN_A_COMMIT: u32 = 4;
 
 impl Node {
     /// Proposes `item` to the metadata shard, waits until it is committed and applied, and returns its result.
@@ -66,7 +68,12 @@ impl Node {
                     // A crashed or partitioned leader may never respond, so stop waiting when the leader changes.
                     let is_other = |other: NodeId| (other != leader).then_some(());
                     let overtaken = self.shard_changes().until(|| self.leader_of(shard).and_then(is_other));
-                    let proposing = unless(overtaken, self.propose_to(leader, shard, command.clone()));
+                    // A retry must be committed too. So each attempt waits longer than the last, or none might see its commit.
+                    let slowness = since.elapsed().max(self.slow_fsync().unwrap_or_default() * FSYNCS_IN_A_COMMIT);
+                    let slowness =
+                        if slowness > PAUSE && disk.is_shard_full(shard) { Duration::ZERO } else { slowness };
+                    let patience = attempt_timeout(command.weight()) + slowness;
+                    let proposing = unless(overtaken, self.propose_to(leader, shard, command.clone(), patience));
                     timeout_at(late.max(Instant::now() + ATTEMPT_TIMEOUT), proposing).await.ok().flatten().flatten()
                 }
             };
@@ -117,12 +124,17 @@ impl Node {
         }
     }
 
-    async fn propose_to(&self, leader: NodeId, shard: ShardId, command: Command) -> Option<Proposed> {
+    async fn propose_to(
+        &self,
+        leader: NodeId,
+        shard: ShardId,
+        command: Command,
+        patience: Duration,
+    ) -> Option<Proposed> {
         if self.is(leader) {
-            return Some(self.propose_here(shard, command).await);
+            return Some(self.propose_here(shard, command, patience).await);
         }
-        let timeout = attempt_timeout(command.weight());
-        self.ask(&self.address_of(shard, leader)?, Lane::Bulk, &Request::Propose(shard, command), timeout).await
+        self.ask(&self.address_of(shard, leader)?, Lane::Bulk, &Request::Propose(shard, command), patience).await
     }
 
     /// Tells this node's follower replica of `shard` that the Raft entry `entry` is committed, without waiting for the
@@ -149,14 +161,14 @@ impl Node {
         }
     }
 
-    /// Appends `command` to the shard's Raft log and waits until it is applied. Fails if this node is not the leader.
-    pub(crate) async fn propose_here(&self, shard: ShardId, command: Command) -> Proposed {
+    /// Appends `command` to the shard's Raft log and waits up to `patience` until it is applied. Fails if this node is not the
+    /// leader.
+    pub(crate) async fn propose_here(&self, shard: ShardId, command: Command, patience: Duration) -> Proposed {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
         if self.leads(shard) && !DiskSpace(self).admits(shard, &command.items) {
             sleep(FULL_PAUSE).await;
             return Err(Fault::NotReady);
         }
-        let patience = attempt_timeout(command.weight());
         // The proposer may wait until it has applied its own entry.
         let waiting = (shard == 0).then(|| self.learner_pacer.can_wait(&command).then_some(command.origin.node));
         let written = async {

@@ -114,7 +114,8 @@ impl Splitter {
         // The log only grows, so its length serves as a request number.
         let first = if seeded_bug!("cluster_scale_split_is_overtaken") { 0 } else { RequestId::first_number(*shard) };
         let origin = RequestId { node: NO_NODE, incarnation: 0, number: first + last.index };
-        let _ = node.propose_here(*shard, Command { origin, at: 0, after: 0, items: vec![item] }).await;
+        let _ =
+            node.propose_here(*shard, Command { origin, at: 0, after: 0, items: vec![item] }, ATTEMPT_TIMEOUT).await;
     }
 
     /// Returns whether this node has, or is to get, the records of a descendant that `shard` has not released.
