@@ -10,8 +10,8 @@ pub(crate) mod http;
 #[cfg(feature = "listener")]
 pub(crate) mod listening_socket;
 #[cfg(feature = "listener")]
-pub(crate) mod stream;
-#[cfg(feature = "listener")]
 pub(crate) mod tcp;
+#[cfg(feature = "listener")]
+pub(crate) mod stream;
 #[cfg(all(test, feature = "listener"))]
 pub(crate) mod test_ports;

@@ -1,6 +1,6 @@
 //! Lets a worker go on with the jobs that it got from an earlier owner of the queue, or in an earlier session.
 //!
-//! - RESUME-1: for [`TAKEOVER_GRACE`](crate::queue::partition::state::TAKEOVER_GRACE), a broker that opens a queue neither delivers
+//! - RESUME-1: for [`TAKEOVER_GRACE`](crate::queue::partition::parking::TAKEOVER_GRACE), a broker that opens a queue neither delivers
 //!   nor fails the jobs that were running. Their workers ask to hold them again meanwhile.
 //!   A channel's values are delivered again at once, because later ones would overtake them.
 //! - RESUME-2: a job is held again only if nobody has got it since. An ack counts until the job has died or was cancelled.

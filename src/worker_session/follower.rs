@@ -16,7 +16,7 @@ use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
 use crate::queue::open_queue::WorkerStatus;
-use crate::queue::partition::state::TAKEOVER_GRACE;
+use crate::queue::partition::parking::TAKEOVER_GRACE;
 use crate::queue::pause;
 use crate::queue::resume::Resumed;
 use crate::ring::stop::StopHandle;

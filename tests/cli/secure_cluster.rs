@@ -14,8 +14,8 @@ impl Drop for Node {
 }
 
 fn shell(script: &str, dir: &Path) -> Command {
-    let programs = Path::new(env!("CARGO_BIN_EXE_headwater")).parent().unwrap();
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
+    let programs = Path::new(env!("CARGO_BIN_EXE_headwater")).parent().expect("a directory");
+    let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("PATH is set"));
     let mut shell = Command::new("sh");
     shell.args(["-ec", script]).current_dir(dir).env("PATH", path).env_remove("HEADWATER_BROKER").stdin(Stdio::null());
     shell

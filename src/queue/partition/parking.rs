@@ -5,10 +5,13 @@ use std::time::Duration;
 use crate::common::types::Offset;
 use crate::platform::time::Clock;
 use crate::queue::partition::schedule::{Due, Rank, Schedule};
-use crate::queue::partition::state::TAKEOVER_GRACE;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::ranges::Ranges;
 use crate::queue::store::stored_state::Row;
+
+/// How long the jobs that were running wait for their workers after a queue has moved to another node. A worker needs up to this
+/// long to give up on a node that has fallen silent.
+pub(crate) const TAKEOVER_GRACE: Duration = Duration::from_secs(10);
 
 /// A job with at least this wait is always copied, because retention by age might delete its record.
 const LONG_WAIT: Duration = Duration::from_secs(60);

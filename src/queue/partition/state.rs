@@ -23,7 +23,7 @@ use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::overruled::Overruled;
-use crate::queue::partition::parking::Parking;
+use crate::queue::partition::parking::{Parking, TAKEOVER_GRACE};
 use crate::queue::partition::pending_acks::PendingAcks;
 use crate::queue::partition::progress::Progress;
 use crate::queue::partition::reader::{DELETED, Reader};
@@ -136,10 +136,6 @@ pub(in crate::queue) struct Jobs {
     /// The most parked jobs and job IDs that the queue keeps for the topic.
     pub(super) state_limit: usize,
 }
-
-/// How long the jobs that were running wait for their workers after a queue has moved to another node. A worker needs up to this
-/// long to give up on a node that has fallen silent.
-pub(crate) const TAKEOVER_GRACE: Duration = Duration::from_secs(10);
 
 /// Returns [`TAKEOVER_GRACE`] if workers can outlive this broker: on a node, and once a remote worker has connected. Returns `None`
 /// if the clock is manual, so that the time might never pass.
