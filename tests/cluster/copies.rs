@@ -98,7 +98,9 @@ fn ack_follows_the_queue_unless_its_worker_was_told_to_stop() -> Result<()> {
     first.ack()?;
     queues[1].ack_all([second, third])?;
     assert_eq!(told.ack().map_err(|error| error.kind()), Err("delivery_expired"));
-    assert_eq!((queues[1].metrics()?.unfinished(), take(&queues[1])?.offset()), (1, 3));
+    assert_eq!(queues[1].metrics()?.unfinished(), 1);
+    // The new owner first reserves that job for its worker.
+    assert_eq!(queues[1].take(TIMEOUT)?.map(|job| (job.offset(), job.delivery_count())), Some((3, 1)));
     Ok(())
 }
 
