@@ -292,7 +292,16 @@ fn work_without_fsyncs(broker: &Broker, clock: &Clock, variant: u64) -> Result<i
     let (sender, receiver) = open(broker, Acks::Appended)?;
     let queue = broker.queue("other").topic("other").ack_durability(Acks::Appended).build()?;
     sender.send("durable".into())?;
-    let held = [receiver.recv()?].into_iter().find(|_| variant >= 4);
+    let first = receiver.recv()?;
+    // While the first value is unfinished, the group's offset does not move.
+    let held = match variant / 4 {
+        0 => first.ack().map(|_| None)?,
+        1 => Some(first),
+        _ => {
+            drop(first);
+            None
+        }
+    };
     broker.topic("c").open()?.producer()?.produce(Record::new("durable"))?;
     sender.send_batch(&mut numbered(0..200))?;
     let clone = receiver.clone();
@@ -314,14 +323,18 @@ fn work_without_fsyncs(broker: &Broker, clock: &Clock, variant: u64) -> Result<i
             unsynced_producer(&broker.topic("c").open()?).produce(Record::new(b"\xff"))?;
             assert!(clone.try_recv().is_err());
         }
-        _ => {}
+        _ => {
+            // An idle queue commits its group's offset.
+            ack_each(&clone, 51)?;
+            assert!(clone.try_recv()?.is_none());
+        }
     }
     Ok((held, receiver, clone, queue))
 }
 
 #[test]
 fn no_ack_outlives_its_value_in_a_power_cut() -> Result<()> {
-    for variant in 0..8 {
+    for variant in 0..12 {
         let fs = simulated_fs();
         let (broker, clock) = with_clock(&fs)?;
         broker.topic("other").create()?;

@@ -239,7 +239,7 @@ fn cluster_forms_and_fails_over_on_slow_disks() {
     let all = [50, 300, 700, 2000].map(|millis| [(millis, 1), (millis, 3)]).concat();
     for (millis, slow_hosts) in sized(&[(2000, 3), (2000, 1)][..], &all) {
         let delays = [0, 1, 2].map(|at| Duration::from_millis(if at < *slow_hosts { *millis } else { 0 }));
-        for seed in 0..sized(1, 5) {
+        for seed in 0..sized(2, 5) {
             let mut cluster = Cluster::with_delays(seed, &delays);
             cluster.run_until("the first acks", |hosts| hosts.iter().all(|host| host.rounds.get() > 0));
             let formed = cluster.sim.elapsed();
@@ -249,6 +249,8 @@ fn cluster_forms_and_fails_over_on_slow_disks() {
             println!(
                 "fsyncs of {millis} ms on {slow_hosts} of 3 nodes, seed {seed}: first acks after {formed:?}, failover {longest:?}"
             );
+            let allowed = |fsyncs: u64| FAILOVER_MAX + Duration::from_millis(fsyncs * millis);
+            assert!(formed <= allowed(8) && longest <= allowed(12), "elections were repeated");
         }
     }
 }
