@@ -285,7 +285,7 @@ impl ValueSource for Source {
 }
 
 fn want(request: Request, ahead: usize) -> Want {
-    Want { max: request.max, lock: WHILE_HELD, ahead: Some(ahead) }
+    Want { ahead: Some(ahead), ..Want::jobs(request.max, WHILE_HELD) }
 }
 
 /// Makes an undecodable value a dead one, and returns its error. Blocks.

@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use crate::broker::partition::replication::Releases;
 use crate::common::config::TopicConfig;
 use crate::common::config::topic::Inherited;
 use crate::common::config::topic_settings::{LEVEL_6_COUNT, SETTINGS};
@@ -83,15 +84,17 @@ impl FeatureLevels {
         reports.lowest.filter(|_| reports.are_complete)
     }
 
-    /// Returns whether a member has reported an earlier release, or none has been asked yet. A member that has been down since this
-    /// node started does not count, so this suits only messages whose sender tries again.
-    pub(crate) fn has_outdated_member(&self) -> bool {
-        self.reports.lock().lowest < Some(FEATURE_LEVEL)
+    pub(crate) fn releases(&self) -> Releases {
+        match *self.reports.lock() {
+            Reports { lowest, .. } if lowest < Some(FEATURE_LEVEL) => Releases::Mixed,
+            Reports { are_complete: false, .. } => Releases::PartlyKnown,
+            Reports { are_complete: true, .. } => Releases::Current,
+        }
     }
 
     /// Returns whether every member is known to run this release or a later one.
     pub(crate) fn are_current(&self) -> bool {
-        self.lowest() >= Some(FEATURE_LEVEL)
+        self.releases() == Releases::Current
     }
 
     /// Returns the form of `wanted` that the members can store. `before` holds the topic's settings, if it exists. On a node

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::batch::HEADER_LEN;
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication};
+use crate::broker::partition::replication::{ControlCommand, NodeHooks, Releases, Replica, ReplicaCounts, Replication};
 use crate::broker::topic::knowledge::{self, Freshness};
 use crate::cluster::append_only::AppendOnly;
 use crate::cluster::compat::FeatureLevels;
@@ -711,8 +711,8 @@ impl NodeHooks for Proposals {
         *self.queue_of(shard).replica_counts.lock()
     }
 
-    fn has_outdated_member(&self) -> bool {
-        self.levels.has_outdated_member()
+    fn releases(&self) -> Releases {
+        self.levels.releases()
     }
 
     fn is_disk_full(&self) -> bool {

@@ -580,11 +580,12 @@ impl Delivery {
         }
     }
 
-    /// Ends the delivery like a crash of the process does. It stands for one in another process, which has died.
+    /// Ends the delivery like a crash of the process does. It stands for one in another process, which has lost its session. The
+    /// job is reserved if that process is known to be alive, and so `will_resume` it.
     #[cfg(feature = "listener")]
-    pub(crate) fn interrupt(mut self) {
+    pub(crate) fn interrupt(mut self, will_resume: bool) {
         if let Origin::Local { shared, partition } = &self.origin {
-            shared.interrupt(partition, self.taken.id());
+            shared.interrupt(partition, self.taken.id(), will_resume);
             self.is_settled = true;
         }
     }

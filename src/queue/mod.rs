@@ -185,7 +185,8 @@ pub(crate) const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// A worker keeps its jobs when the queue moves. Its handle asks the next owner for them, and that reserves the jobs that were
 /// running for 10 s. Only then does it deliver those of dead workers again. A job that was taken in the last 200 ms before the owner
-/// crashed can be delivered again at once. An orderly stop first gives the jobs of other processes up to 5 s to finish, and
+/// crashed can be delivered again at once. A delivery that has not reached its worker before the crash does not count, if that
+/// worker comes back in time. An orderly stop first gives the jobs of other processes up to 5 s to finish, and
 /// uses up no delivery.
 ///
 /// A worker that reaches no owner for 15 s is [told to stop](Delivery::is_cancelled). A plain [`ack`](Delivery::ack) or a handler's
@@ -211,7 +212,7 @@ pub(crate) const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// | Event | Effect |
 /// |---|---|
 /// | The client closes its broker | The jobs that it holds are released, and their deliveries do not count |
-/// | The client dies, or the connection of its heartbeats breaks | Its jobs are delivered again as after a crash: within about a second, or after 15 s of silence. If it was the queue's last worker in a cluster, the next one opens the queue as after a takeover |
+/// | The client dies, or the connection of its heartbeats breaks | Its jobs are delivered again as after a crash: within about a second, or after 15 s of silence. A job on its last delivery is reserved for another 10 s before it dies, in case the client comes back. If it was the queue's last worker in a cluster, the next one opens the queue as after a takeover |
 /// | A job keeps crashing its worker | After a second crash, the interrupted jobs run one by one, and that `Broker::connect` gets no other job of the queue, for at most one visibility timeout. Other queues and processes do not wait, so a job that crashes the broker also interrupts theirs |
 /// | The broker restarts, or the queue moves to another node | The handle raises [`Alert::QueueProblem`](crate::Alert::QueueProblem), opens a new session, and keeps its jobs as [on a node](#in-a-cluster). A standalone broker reserves none if its own process opens the queue before any remote worker has connected. Settling a job that another worker has got, other than with an ack, fails with [`Error::DeliveryExpired`] |
 /// | The broker does not respond | The handle raises that alert. Calls fail with [`Error::Timeout`] after the request timeout, even a `take` with a shorter one. An ack that has timed out may have taken effect. A worker keeps trying |

@@ -14,6 +14,7 @@ use crate::broker::auth::principal::Principal;
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::exclusive::ExclusiveGroup;
 use crate::broker::group::offsets::Commit;
+use crate::broker::partition::replication::Releases;
 use crate::broker::state_store::changelog::REPAIR_WAIT;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
@@ -456,7 +457,7 @@ impl OpenQueue {
         // The previous release cannot read the flag, so it is set only once no such node is left.
         let is_stored =
             || self.table.worker_settings(self.membership.group(), topic.id()).is_some_and(|it| it.is_channel);
-        let is_channel = *is_channel && (!self.context.role().has_outdated_member() || is_stored());
+        let is_channel = *is_channel && (self.context.role().releases() != Releases::Mixed || is_stored());
         Some(WorkerSettings { max_in_flight: *max_in_flight, dead_letter, is_channel })
     }
 

@@ -4,6 +4,7 @@
 //!   nor fails the jobs that were running. Their workers ask to hold them again meanwhile.
 //!   A channel's values are delivered again at once, because later ones would overtake them.
 //! - RESUME-2: a job is held again only if nobody has got it since. An ack counts until the job has died or was cancelled.
+//! - RESUME-3: a delivery that its worker has never seen does not count, once that worker has named the take that it has missed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,10 +14,11 @@ use crate::common::config::Start;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId};
-use crate::queue::delivery::Delivery;
+use crate::queue::delivery::{Delivery, WHILE_HELD};
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::state::{QueuePartition, Taken};
 use crate::queue::shared::{Job, Shared};
+use crate::queue::store::offers::{Offer, TakeId};
 use crate::queue::suspects::Isolation;
 use crate::ring::stop::StopHandle;
 
@@ -179,6 +181,28 @@ impl Shared {
         self.queue.changed.notify_all();
         self.set_timer();
         Ok(results)
+    }
+
+    /// Takes back the deliveries of `take`, whose answer has not reached its worker (RESUME-3). Blocks.
+    ///
+    /// # Errors
+    /// Any error from reading one of the jobs, or from appending to the state topic.
+    pub(crate) fn undo_take(self: &Arc<Self>, take: TakeId) -> Result<()> {
+        self.follow_topics()?;
+        for partition in self.partitions().iter().filter(|_| !seeded_bug!("queue_counts_a_missed_take")) {
+            let offers =
+                partition.read_row(|row| Vec::from_iter(row.offers.iter().filter(|(_, offer)| offer.take == take)));
+            let Some(&(last, _)) = offers.last() else { continue };
+            partition.topic().catch_up_for(partition.name().partition, Start::Offset(last + 1))?;
+            partition.catch_up()?;
+            for (offset, Offer { delivery, .. }) in offers {
+                partition.table.note_running(partition.row, offset);
+                if let Some(taken) = partition.hold_again(offset, None, delivery, WHILE_HELD, &StopHandle::new())? {
+                    Delivery::new(self, Job { partition: Arc::clone(partition), taken }).give_back();
+                }
+            }
+        }
+        Ok(())
     }
 
     fn is_in(&self, job: &JobRef, partition: &QueuePartition) -> bool {

@@ -37,6 +37,7 @@ use crate::queue::partition::state::{Blocking, DeliveryId, QueuePartition, Rules
 use crate::queue::partition::state_machine::RetryOutcome;
 use crate::queue::partition::take::{Budget, Recipient, by_priority};
 use crate::queue::store::failure::Reason;
+use crate::queue::store::offers::TakeId;
 use crate::queue::suspects::{Isolation, Turn};
 use crate::queue::unsynced_acks::UnsyncedAcks;
 #[cfg(feature = "client")]
@@ -88,11 +89,13 @@ pub(crate) struct Want {
     /// Set by a channel, which gets [leases](crate::queue::partition::lease) where the broker has them: the number of further jobs
     /// that those may have.
     pub(crate) ahead: Option<usize>,
+    /// Set by the session of another process.
+    pub(crate) take: Option<TakeId>,
 }
 
 impl Want {
     pub(crate) fn jobs(max: usize, lock: Duration) -> Self {
-        Self { max, lock, ahead: None }
+        Self { max, lock, ahead: None, take: None }
     }
 
     /// Returns the budget for these jobs, if they may have `bytes`.
@@ -490,8 +493,8 @@ impl Shared {
     ) -> Result<Vec<Job>> {
         let partitions = self.partitions.active();
         let (budget, lock) = (want.budget(bytes), want.lock);
-        let for_channel = |ahead| Recipient::Channel { ahead, visibility: self.visibility() };
-        let recipient = want.ahead.map_or(isolation.recipient(), for_channel);
+        let for_channel = |ahead| Recipient::Channel { ahead, visibility: self.visibility(), take: want.take };
+        let recipient = want.ahead.map_or(want.take.map_or(Recipient::Worker, Recipient::RemoteWorker), for_channel);
         let mut jobs = Vec::new();
         // Reading can turn up suspects, so they get a second look if there is no other job.
         for is_first in [true, false].into_iter().filter(|_| budget.records > 0) {
@@ -853,13 +856,14 @@ impl Shared {
         self.announce_return(partition);
     }
 
-    /// Ends a delivery whose worker, in another process, has died.
+    /// Ends a delivery whose worker, in another process, has lost its session. See [`QueuePartition::interrupt_held`].
     #[cfg(feature = "listener")]
-    pub(crate) fn interrupt(&self, partition: &QueuePartition, answered: DeliveryId) {
+    pub(crate) fn interrupt(&self, partition: &QueuePartition, answered: DeliveryId, will_resume: bool) {
         if answered.is_lease {
+            // Later values would overtake reserved ones.
             return self.take_back_lease(partition, answered, Return::Interrupted);
         }
-        partition.interrupt(answered);
+        partition.interrupt(answered, will_resume);
         if answered.is_last {
             self.set_timer();
         }

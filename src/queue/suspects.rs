@@ -104,10 +104,6 @@ impl Isolation {
         })
     }
 
-    pub(super) fn recipient(&self) -> Recipient {
-        if self.process == Process::BROKER { Recipient::Worker } else { Recipient::RemoteWorker }
-    }
-
     pub(super) fn changed(&self) -> &Notify {
         &self.common.changed
     }

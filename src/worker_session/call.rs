@@ -18,6 +18,7 @@ use crate::queue::resume::{Resumed, Resumption};
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::Want;
 use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::offers::TakeId;
 use crate::ring::Notify;
 use crate::ring::stop::StopHandle;
 
@@ -55,6 +56,11 @@ pub(crate) trait QueueLink: Send + Sync {
     /// Returns for how long the broker has not confirmed the session.
     fn silence(&self) -> Duration {
         Duration::ZERO
+    }
+
+    /// Returns the take whose answer was still to come when the session was lost. No caller ever gets its jobs.
+    fn missed_take(&self) -> Option<TakeId> {
+        None
     }
 
     /// Returns whether the broker knows [`Call::Resume`]. A share group does not.
@@ -108,6 +114,8 @@ pub(crate) enum Call {
     CatchUp,
     /// Holds or acks the jobs that an earlier link has delivered. Each comes with its signal. Answer: `Resumed`.
     Resume(Vec<(Resumption, StopHandle)>),
+    /// Takes back the deliveries of an earlier link's [missed take](QueueLink::missed_take). Answer: `Done`.
+    UndoTake(TakeId),
 }
 
 #[derive(Debug)]

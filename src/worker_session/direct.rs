@@ -17,6 +17,7 @@ use crate::queue::open_queue::WorkerStatus;
 use crate::queue::resume::{JobsRef, Resumed, Resumption};
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::Shared;
+use crate::queue::store::offers::TakeId;
 use crate::ring::stop::StopHandle;
 use crate::wire::native::queue::CALLS_MAX;
 use crate::worker_session::acks::RemoteDelivery;
@@ -198,6 +199,18 @@ impl Direct {
 
     pub(super) fn unconfirmed_acks(&self) -> Vec<JobsRef> {
         self.remote().map(|remote| remote.unconfirmed_acks()).unwrap_or_default()
+    }
+
+    pub(super) fn missed_take(&self) -> Option<TakeId> {
+        self.remote()?.link.missed_take()
+    }
+
+    /// Takes back the deliveries of an earlier direct handle's missed take. Blocks.
+    pub(super) fn undo_take(&self, take: TakeId) -> Result<()> {
+        match self {
+            Self::Local { shared, .. } => shared.undo_take(take),
+            Self::Remote(remote) => remote.start(Call::UndoTake(take)).wait().map(drop),
+        }
     }
 
     /// Holds or acks jobs that an earlier direct handle has delivered. Blocks.

@@ -18,12 +18,12 @@ use crate::platform::timer::{Timed, Timer};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::partition::parking::TAKEOVER_GRACE;
 use crate::queue::pause;
-use crate::queue::resume::Resumed;
+use crate::queue::resume::{Resumed, Resumption};
 use crate::ring::stop::StopHandle;
 use crate::ring::{Notify, wait_any};
 use crate::wire::native::queue::SESSION_TIMEOUT;
 use crate::worker_session::call::Call;
-use crate::worker_session::direct::Direct;
+use crate::worker_session::direct::{Direct, DirectDelivery};
 use crate::worker_session::handle::pause_on;
 use crate::worker_session::held::HeldJobs;
 use crate::worker_session::transport::{CLOSED, RETRY_DELAY, RETRY_DELAY_MAX, THREAD, spawn};
@@ -102,6 +102,8 @@ struct State {
     /// `None` once the follower is dropped.
     direct: Option<Arc<Direct>>,
     held: Vec<Weak<HeldJobs>>,
+    /// The requests for the jobs that a lost handle has taken, but that the application has never seen.
+    unseen: Vec<Resumption>,
     /// The typed workers, which each new owner has to list.
     workers: Vec<Weak<WorkerStatus>>,
     is_watched: bool,
@@ -199,6 +201,12 @@ impl Follower {
         self.following.watch(&mut state);
     }
 
+    /// Gives `jobs` back to the next owner, because their direct handle was lost before the application has seen them.
+    pub(super) fn return_unseen(&self, jobs: &HeldJobs) {
+        let requests = jobs.resumptions();
+        self.following.state.lock().unseen.extend(requests);
+    }
+
     /// Blocks until there is a direct handle that is not lost. Returns `None` if one of `stops` is used first.
     ///
     /// # Errors
@@ -283,10 +291,11 @@ impl Follower {
 }
 
 impl State {
-    /// Returns whether the application holds jobs, or has acks in the background.
+    /// Returns whether the application holds jobs, has acks in the background, or has to give back jobs that it has missed.
     fn has_jobs(&mut self) -> bool {
         self.held.retain(|jobs| jobs.strong_count() > 0);
-        !self.held.is_empty() || self.direct.as_ref().is_some_and(|direct| !direct.unconfirmed_acks().is_empty())
+        let has_news = |direct: &Arc<Direct>| !direct.unconfirmed_acks().is_empty() || direct.missed_take().is_some();
+        !self.held.is_empty() || !self.unseen.is_empty() || self.direct.as_ref().is_some_and(has_news)
     }
 }
 
@@ -344,6 +353,7 @@ impl Following {
         let direct = connected.and_then(|()| search.attempt()).inspect_err(|miss| self.report_miss(context, miss))?;
         let mut direct = Some(Arc::new(direct));
         direct.iter().try_for_each(|direct| self.resume_jobs(context, direct))?;
+        direct.iter().try_for_each(|direct| self.return_missed_jobs(context, direct))?;
 
         let mut state = self.state.lock();
         if state.direct.is_some() {
@@ -423,6 +433,24 @@ impl Following {
             let problem = format!("{lost} jobs that this process has taken may be delivered again, because {cause}");
             report(context, &self.queue, problem);
         }
+        Ok(())
+    }
+
+    /// Gives the jobs that the application has never seen back to the new handle `direct` (RESUME-3). Blocks.
+    fn return_missed_jobs(&self, context: &BrokerContext, direct: &Direct) -> Result<(), Miss> {
+        let state = self.state.lock();
+        let take = state.direct.as_ref().and_then(|lost| lost.missed_take());
+        let unseen = Vec::from_iter(state.unseen.iter().map(|request| (*request, StopHandle::new())));
+        drop(state);
+        let undone = take.map_or(Ok(()), |take| direct.undo_take(take));
+        match undone.and_then(|()| if unseen.is_empty() { Ok(Vec::new()) } else { direct.resume(&unseen) }) {
+            Ok(results) => results.into_iter().for_each(|result| _ = result.map(DirectDelivery::give_back)),
+            Err(_) if direct.is_lost() => return Err(Miss::Moving),
+            Err(error) => {
+                report(context, &self.queue, format!("jobs that this process has missed may lose a delivery: {error}"));
+            }
+        }
+        self.state.lock().unseen.drain(..unseen.len());
         Ok(())
     }
 

@@ -7,7 +7,9 @@ use crate::platform::time::Deadline;
 use crate::queue::partition::records::Records;
 use crate::queue::resume::Resumed;
 use crate::ring::stop::StopHandle;
-use crate::wire::native::queue::{CALLS_MAX, DeliveredJob, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply};
+use crate::wire::native::queue::{
+    CALLS_MAX, DeliveredJob, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply, take_id,
+};
 use crate::worker_session::call::{Answer, Call, DeliveryKey, RemoteJob};
 use crate::worker_session::state::{Kind, Session, Stage, Submitted};
 use crate::worker_session::transport::{CLOSED, Channel, Failure, RETRY_DELAY};
@@ -89,9 +91,10 @@ impl Lane<'_> {
             }
             match self.exchange(&calls, deadline) {
                 Ok(Outcome::Answers(answers)) => {
+                    let is_late = has_take(&calls) && !self.accept_jobs();
                     let answered = std::mem::take(&mut calls).into_iter().zip(answers);
                     for (submitted, answer) in answered {
-                        match self.convert(&submitted.call, answer) {
+                        match self.convert(&submitted.call, answer, is_late) {
                             Some(answer) => submitted.pending.complete(answer),
                             None if submitted.deadline.left().is_none() => {
                                 submitted.pending.complete(Err(session.timed_out()))
@@ -148,9 +151,17 @@ impl Lane<'_> {
             Call::Metrics => WorkerCall::Metrics,
             Call::CatchUp => WorkerCall::CatchUp,
             Call::Resume(jobs) => WorkerCall::Resume(jobs.iter().map(|(request, _)| *request).collect()),
+            Call::UndoTake(take) => WorkerCall::UndoTake(*take),
             Call::Watch => unreachable!("the heartbeats serve watches"),
         };
         self.sequence += 1;
+        if has_take(calls) {
+            let mut state = session.state.lock();
+            if state.is_lost {
+                return Ok(Outcome::Lost { is_certain: true });
+            }
+            state.unanswered_take = Some(take_id(session.id, self.index, self.sequence));
+        }
         let (lane, sequence, count, calls) = (self.index as u8, self.sequence, calls.len(), calls.iter().map(encode));
         let request =
             session.request(WorkerOperation::Calls { session: session.id, lane, sequence, calls: calls.collect() });
@@ -176,9 +187,15 @@ impl Lane<'_> {
         }
     }
 
-    fn is_current(&self) -> bool {
-        let state = self.session.state.lock();
-        !state.is_lost && !state.has_expired()
+    /// Returns whether the callers may get the jobs of the answers that have just arrived. Those may have waited in a socket while this
+    /// process was paused, and others have run the jobs.
+    fn accept_jobs(&self) -> bool {
+        let mut state = self.session.state.lock();
+        let is_current = !state.is_lost && !state.has_expired();
+        if is_current {
+            state.unanswered_take = None;
+        }
+        is_current
     }
 
     /// Returns the key of the delivery with this `number`, and makes a cancellation of its job use `signal`.
@@ -194,8 +211,8 @@ impl Lane<'_> {
         key
     }
 
-    /// Converts the answer to `call`, or returns `None` if the call has to be sent again.
-    fn convert(&self, call: &Call, answer: WorkerAnswer) -> Option<Result<Answer>> {
+    /// Converts the answer to `call`, or returns `None` if the call has to be sent again. Its jobs are not used if it `is_late`.
+    fn convert(&self, call: &Call, answer: WorkerAnswer, is_late: bool) -> Option<Result<Answer>> {
         let are_leases = matches!(answer, WorkerAnswer::Leases(_));
         let job = |DeliveredJob { number, topic, partition, delivery, batch }| {
             let partition = TopicPartition { topic: self.session.topics.get(topic)?.clone(), partition };
@@ -216,8 +233,7 @@ impl Lane<'_> {
         Some(match answer {
             WorkerAnswer::Done => Ok(Answer::Done),
             WorkerAnswer::Expired => Ok(Answer::Expired),
-            // The answer may have waited in a socket while this process was paused, and others have run the jobs.
-            _ if !answer.delivered().is_empty() && !self.is_current() => {
+            _ if !answer.delivered().is_empty() && is_late => {
                 self.session.give_up("its session has timed out");
                 return None;
             }
@@ -237,12 +253,18 @@ impl Lane<'_> {
                     let hold = |(result, (_, signal)): (Resumed<u64>, &(_, _))| result.map(|it| self.hold(it, signal));
                     Ok(Answer::Resumed(results.into_iter().zip(jobs).map(hold).collect()))
                 }
+                // The previous release gets an empty `Resume` in its place.
+                Call::UndoTake(_) => Ok(Answer::Done),
                 _ => Err(unreadable("a reply that does not match the request")),
             },
             WorkerAnswer::Postponed => return None,
             WorkerAnswer::Failed(error) => Err(error.into_error()),
         })
     }
+}
+
+fn has_take(calls: &[Submitted]) -> bool {
+    calls.iter().any(|submitted| matches!(submitted.call, Call::Take(_)))
 }
 
 fn unreadable(what: &str) -> Error {

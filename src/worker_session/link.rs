@@ -12,6 +12,7 @@ use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::Settings;
+use crate::queue::store::offers::TakeId;
 use crate::wire::native::previous;
 use crate::wire::native::queue::{WorkerOperation, WorkerReply, WorkerRequest, WorkerSettings};
 use crate::worker_session::call::{Call, Pending, QueueLink, RemoteJob};
@@ -41,7 +42,8 @@ impl SessionLink {
         let operation = WorkerOperation::Open {
             client: transport.client,
             is_node: context.knowledge.is_of_node(),
-            channel: settings.is_channel.then_some(transport.handle),
+            is_channel: settings.is_channel,
+            handle: Some(transport.handle),
         };
         let request = WorkerRequest { queue: queue.into(), settings: WorkerSettings::new(settings), operation };
         let WorkerReply::Opened(id) = channel(&request)? else {
@@ -134,6 +136,11 @@ impl QueueLink for SessionLink {
 
     fn silence(&self) -> Duration {
         self.session.state.lock().confirmed.elapsed()
+    }
+
+    fn missed_take(&self) -> Option<TakeId> {
+        let state = self.session.state.lock();
+        state.unanswered_take.filter(|_| state.is_lost)
     }
 
     fn can_resume(&self) -> bool {

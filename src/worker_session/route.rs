@@ -119,8 +119,12 @@ impl Route {
         if !jobs.is_empty() {
             self.follower.hold(jobs.iter().map(|(origin, _)| &origin.jobs));
         }
+        let is_lost = direct.is_lost();
+        if is_lost {
+            jobs.iter().for_each(|(origin, _)| self.follower.return_unseen(&origin.jobs));
+        }
         let jobs = jobs.into_iter().map(|(origin, taken)| Delivery::from_elsewhere(Arc::new(origin), taken));
-        if direct.is_lost() {
+        if is_lost {
             // These jobs may have been finished elsewhere.
             jobs.for_each(Delivery::give_back);
             return Ok(None);

@@ -10,6 +10,7 @@ use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::time::{Deadline, LeaseAge};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::settlement::Settlement;
+use crate::queue::store::offers::TakeId;
 use crate::ring::stop::StopHandle;
 use crate::wire::native::queue::{LANES, SESSION_TIMEOUT, SessionId, WorkerOperation, WorkerRequest, WorkerSettings};
 use crate::worker_session::call::{Call, DeliveryKey, Pending};
@@ -32,7 +33,7 @@ impl Kind {
             Call::Settle(_, Settlement::Ack) => Self::Ack,
             Call::Settle(_, settlement) if settlement.rejects() => Self::Slow,
             Call::Settle(_, Settlement::AckWith(_)) | Call::Redrive(_) => Self::Slow,
-            Call::CatchUp | Call::Resume(_) => Self::Slow,
+            Call::CatchUp | Call::Resume(_) | Call::UndoTake(_) => Self::Slow,
             _ => Self::Quick,
         }
     }
@@ -94,6 +95,8 @@ pub(super) struct State {
     pub(super) has_new_worker: bool,
     /// The last sequence number in each lane whose answers have arrived.
     pub(super) received: [u64; LANES],
+    /// The request with takes that is in flight. It stays once the session is lost.
+    pub(super) unanswered_take: Option<TakeId>,
 }
 
 impl State {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use headwater::codec::Utf8;
 use headwater::fs::Simulated;
-use headwater::{Broker, JobOptions, Queue, Record, StopHandle};
+use headwater::{Broker, JobFilter, JobOptions, JobState, Queue, Record, StopHandle};
 
 use crate::anywhere::proxy::Proxy;
 use crate::ports::addresses;
@@ -80,6 +80,60 @@ fn worker_keeps_its_job_through_an_orderly_stop_of_any_length() -> Result<()> {
     assert!(other.take(Duration::from_millis(500))?.is_none(), "the job runs twice");
     let _listener = broker.listen(address.as_str())?;
     Ok(first.ack()?)
+}
+
+/// Kills a broker after it has counted a delivery, and before `receive` has the job. Returns what that then gets.
+fn delivery_after_a_lost_answer(receive: fn(&Broker) -> Result<u32>) -> Result<u32> {
+    let (fs, address) = (Simulated::new(1).with_threads(), addresses(1).remove(0));
+    let broker = open_on(&fs);
+    let listener = broker.listen(address.as_str())?;
+    broker.topic("payments").create()?.producer()?.produce(Record::new("19.90"))?;
+    let link = Proxy::start(listener.addr())?;
+    let client = link.connect()?;
+    let restart = || {
+        let broker = open_on(&fs.kill());
+        drop(listener);
+        broker.listen(address.as_str()).map(|listener| (listener, broker))
+    };
+    let (taking, restarted) =
+        link.while_withholding(b"19.90", || std::thread::spawn(move || receive(&client)), restart);
+    let _serving = restarted?;
+    join_thread("the worker", taking)
+}
+
+#[test]
+fn delivery_that_is_lost_with_its_broker_does_not_count() -> Result<()> {
+    let as_job = |client: &Broker| Ok(payers(client)?.take(TEST_TIMEOUT)?.context("no job")?.delivery_count());
+    assert_eq!(delivery_after_a_lost_answer(as_job)?, 1);
+    let as_value = |client: &Broker| {
+        let receiver =
+            client.channel::<String>("payments", Utf8).dead_letter("dead").max_deliveries(1).open_receiver()?;
+        Ok(receiver.recv_timeout(TEST_TIMEOUT)?.context("no value")?.delivery_count())
+    };
+    assert_eq!(delivery_after_a_lost_answer(as_value)?, 1);
+    Ok(())
+}
+
+#[test]
+fn last_delivery_outlasts_a_broken_connection() -> Result<()> {
+    for has_other_worker in [true, false] {
+        let broker = Broker::in_memory()?;
+        let listener = broker.listen("127.0.0.1:0")?;
+        pay(&broker)?;
+        let link = Proxy::start(listener.addr())?;
+        let queue = payers(&link.connect()?)?;
+        let job = queue.take(TEST_TIMEOUT)?.context("no job")?;
+        let _other = has_other_worker.then(|| payers(&broker)).transpose()?;
+        let taken = link.while_broken(|| {
+            // The broker ends the session within a second.
+            std::thread::sleep(Duration::from_secs(2));
+            anyhow::Ok(payers(&broker)?.take(Duration::from_millis(500))?.is_some())
+        })?;
+        assert!(!taken, "the job runs twice");
+        job.ack()?;
+        assert_eq!(queue.peek(JobFilter::new(JobState::Dead))?.len(), 0);
+    }
+    Ok(())
 }
 
 #[test]

@@ -53,6 +53,18 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica;
 }
 
+/// What a node knows about the releases that the members of its cluster run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(not(feature = "network"), allow(dead_code))]
+pub(crate) enum Releases {
+    /// A member runs the previous release, or none has been asked yet.
+    Mixed,
+    /// Those that have responded run this release, but a member has been down since this node started.
+    PartlyKnown,
+    /// All run this release or a later one, so stored data may have its newest form.
+    Current,
+}
+
 /// What a member of a cluster knows about it.
 pub(crate) trait NodeHooks: Replication {
     /// Returns the Raft term in which this node became the coordinator of groups, committed offsets and producer names.
@@ -71,8 +83,8 @@ pub(crate) trait NodeHooks: Replication {
     /// Returns whether this node's disk was full at the last check. Its replicas then fall behind until space is freed.
     fn is_disk_full(&self) -> bool;
 
-    /// Returns whether a member runs the previous release, or this node has yet to ask.
-    fn has_outdated_member(&self) -> bool;
+    /// Returns what this node knows about the releases of the members.
+    fn releases(&self) -> Releases;
 
     /// Returns whether this node can reach a quorum. Without one, its proposals cannot be committed.
     fn has_majority(&self) -> bool;
@@ -264,10 +276,10 @@ impl Role {
         self.node().is_some_and(NodeHooks::is_disk_full)
     }
 
-    /// Returns whether this is a node with an [outdated member](NodeHooks::has_outdated_member).
+    /// Returns the [releases](NodeHooks::releases) of the brokers that may read what this one stores.
     #[cfg(feature = "queues")]
-    pub(crate) fn has_outdated_member(&self) -> bool {
-        self.node().is_some_and(NodeHooks::has_outdated_member)
+    pub(crate) fn releases(&self) -> Releases {
+        self.node().map_or(Releases::Current, NodeHooks::releases)
     }
 
     /// Returns whether this is a node that [is stalled](NodeHooks::is_stalled).

@@ -70,9 +70,10 @@ impl Node {
                     let overtaken = self.shard_changes().until(|| self.leader_of(shard).and_then(is_other));
                     // A retry must be committed too. So each attempt waits longer than the last, or none might see its commit.
                     let slowness = since.elapsed().max(self.slow_fsync().unwrap_or_default() * FSYNCS_IN_A_COMMIT);
-                    let slowness =
-                        if slowness > PAUSE && disk.is_shard_full(shard) { Duration::ZERO } else { slowness };
-                    let patience = attempt_timeout(command.weight()) + slowness;
+                    // No wait helps if the disks are full, and that is reported between two attempts.
+                    let is_hopeless = slowness > PAUSE && disk.is_shard_full(shard);
+                    let patience =
+                        attempt_timeout(command.weight()) + if is_hopeless { Duration::ZERO } else { slowness };
                     let proposing = unless(overtaken, self.propose_to(leader, shard, command.clone(), patience));
                     timeout_at(late.max(Instant::now() + ATTEMPT_TIMEOUT), proposing).await.ok().flatten().flatten()
                 }

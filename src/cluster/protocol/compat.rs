@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use crate::broker::group::remote::member_messages::MemberOp;
+use crate::broker::partition::replication::Releases;
 use crate::cluster::compat::{FeatureLevels, PEER_LEVEL_MIN, outdated_node};
 use crate::cluster::protocol::node::{
     Applied, BootstrapConfig, NodeReport, PlainBootstrapConfig, Request, StorageReport, decode,
@@ -18,7 +19,7 @@ const START_AT_LATEST: MemberOp = MemberOp::Begin((TopicId(0), 0), 0);
 /// Returns `request` in a form that every member reads.
 pub(crate) fn encode_request<'r>(request: &'r Request, levels: &FeatureLevels) -> Cow<'r, Request> {
     // A queue's requests keep their form while a member is down, or its channels would lose their order during an outage.
-    if levels.are_current() || matches!(request, Request::Queue(_)) && !levels.has_outdated_member() {
+    if levels.are_current() || matches!(request, Request::Queue(_)) && levels.releases() != Releases::Mixed {
         return Cow::Borrowed(request);
     }
     let mut request = request.clone();

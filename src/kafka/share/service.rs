@@ -133,7 +133,7 @@ impl ShareService {
             beating.inspect(|id| drop(self.workers.lock().remove(id)));
             return WorkerReply::Unavailable("the node's tasks are not running".into());
         }
-        if let Some(WorkerOperation::Open { channel: Some(_), .. }) = opening {
+        if let Some(WorkerOperation::Open { is_channel: true, .. }) = opening {
             // A receiver that is started again must not overtake the values of its dead predecessor.
             session.blocking(|| self.end_disconnected_workers()).await;
         }

@@ -55,8 +55,8 @@ impl WorkerHost {
             WorkerOperation::PreviousOpen { .. } | WorkerOperation::PreviousHeartbeat { .. } => {
                 return WorkerReply::Failed(previous::too_old("the client").into());
             }
-            WorkerOperation::Open { client, is_node, channel } => {
-                let client = &Client { number: *client, is_node: *is_node, channel: *channel };
+            WorkerOperation::Open { client, is_node, is_channel, handle } => {
+                let client = &Client { number: *client, is_node: *is_node, is_channel: *is_channel, handle: *handle };
                 let broker = broker.for_caller(task.identity(broker, principal));
                 return task.block_on_work(|| self.open(&broker, principal, *client, request)).await;
             }
@@ -83,10 +83,10 @@ impl WorkerHost {
                 return WorkerReply::Ended;
             }
             WorkerOperation::Calls { lane, sequence, calls, .. } => {
-                session.run(task, usize::from(*lane), *sequence, calls).await
+                session.run(task, id, usize::from(*lane), *sequence, calls).await
             }
             WorkerOperation::End { is_orderly, .. } => {
-                self.end(id, if *is_orderly { Ending::ByClient } else { Ending::Interrupted });
+                self.end(id, if *is_orderly { Ending::ByClient } else { Ending::GivenUp });
                 // The client may open the queue with other settings next, so it has to be closed before the reply.
                 let deadline = Deadline::after(END_WAIT);
                 while Arc::strong_count(&session) > 1 && deadline.left().is_some() {
@@ -142,7 +142,7 @@ impl WorkerHost {
         let context = broker.registry().context();
         context.first_remote_worker.get_or_init(|| context.clock.uptime());
         let mut builder = request.settings.builder(broker, &request.queue);
-        builder.is_channel = client.channel.is_some();
+        builder.is_channel = client.is_channel;
         let shared = builder.find_or_open()?;
         self.end_predecessors(principal, client);
         let session =
@@ -154,15 +154,15 @@ impl WorkerHost {
         Ok(id)
     }
 
-    /// Ends the sessions that the channel of `client` has given up, and blocks until their values are ready again.
+    /// Ends the sessions that the handle of `client` has given up, and blocks until their jobs can be resumed.
     fn end_predecessors(&self, principal: &str, client: Client) {
         let is_earlier = |session: &WorkerSession| {
-            client.channel.is_some() && session.client == client && session.principal == principal
+            client.handle.is_some() && session.client == client && session.principal == principal
         };
         let earlier = Vec::from_iter(self.sessions.lock().extract_if(.., |_, session| is_earlier(session)));
         let deadline = Deadline::after(END_WAIT);
         for (_, session) in earlier {
-            session.end(Ending::ByClient);
+            session.end(if client.is_channel { Ending::ByClient } else { Ending::GivenUp });
             while Arc::strong_count(&session) > 1 && deadline.left().is_some() {
                 pause_between_polls(END_POLL);
             }

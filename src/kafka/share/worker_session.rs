@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::batch::BatchBuilder;
 use crate::broker::auth::caller::Caller;
+use crate::broker::partition::replication::Releases;
 use crate::broker::topic::knowledge::{FRESHNESS_CHECK, Freshness};
 use crate::common::error::{Error, Result};
 use crate::common::queue_metrics::QueueMetrics;
@@ -33,13 +34,14 @@ use crate::queue::resume::Resumption;
 use crate::queue::settlement::Settlement;
 use crate::queue::shared::{Shared, Taker, Want};
 use crate::queue::store::job_store::{encode_copy, take_at};
+use crate::queue::store::offers::TakeId;
 use crate::queue::store::ranges::Ranges;
 use crate::queue::suspects::Isolation;
 use crate::ring::stop::StopHandle;
 use crate::ring::{Waiting, arm_all};
 use crate::wire::native::queue::{
     Beat, CALLS_MAX, CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT,
-    WorkerAnswer, WorkerCall, WorkerReply, WorkerSettings,
+    SessionId, WorkerAnswer, WorkerCall, WorkerReply, WorkerSettings, take_id,
 };
 
 /// The size of the jobs in one reply, so that it fits into an RPC frame. A larger job comes alone.
@@ -89,8 +91,10 @@ struct State {
 /// The reason why a session ends.
 #[derive(Clone, Copy)]
 pub(super) enum Ending {
-    /// The client has died or fallen silent. Its deliveries count, like those of a crashed process.
+    /// The client has died, fallen silent or lost its connection. Its deliveries count, like those of a crashed process.
     Interrupted,
+    /// The client no longer trusts the session, and resumes its jobs in another.
+    GivenUp,
     ByClient,
     /// The broker or its listener stops, or the queue moves.
     ByBroker,
@@ -158,7 +162,8 @@ impl Drop for WorkerSession {
                 state.leases.values().flat_map(|(lease, unsettled)| unsettled.iter().map(|part| lease.part(part)));
             for job in std::mem::take(&mut state.held).into_values().chain(leased) {
                 match ending {
-                    Ending::Interrupted => job.interrupt(),
+                    Ending::Interrupted => job.interrupt(false),
+                    Ending::GivenUp => job.interrupt(true),
                     Ending::ByBroker => job.reserve(),
                     Ending::ByClient => job.give_back(),
                 }
@@ -294,6 +299,7 @@ impl WorkerSession {
     pub(super) async fn run(
         &self,
         task: &impl TaskContext,
+        id: SessionId,
         lane: usize,
         sequence: u64,
         calls: &[WorkerCall],
@@ -305,7 +311,7 @@ impl WorkerSession {
         }
         let busy = Arc::clone(&self.shared.queue.busy_sessions);
         let Some(Applied { mut answers, acks, end }) =
-            task.block_on_work(|| self.apply_once(lane, sequence, calls)).await
+            task.block_on_work(|| self.apply_once(id, lane, sequence, calls)).await
         else {
             return WorkerReply::Unavailable("an earlier copy of the request is still running".into());
         };
@@ -343,12 +349,12 @@ impl WorkerSession {
     }
 
     /// Runs `calls`, or returns the effect of their earlier copy. Returns `None` while that is running. Blocks.
-    fn apply_once(&self, lane: usize, sequence: u64, calls: &[WorkerCall]) -> Option<Applied> {
+    fn apply_once(&self, id: SessionId, lane: usize, sequence: u64, calls: &[WorkerCall]) -> Option<Applied> {
         match &mut self.state.lock().lanes[lane] {
             lane if lane.sequence < sequence => *lane = Lane { sequence, applied: None },
             lane => return lane.applied.clone().filter(|_| lane.sequence == sequence),
         }
-        let applied = self.apply(calls);
+        let applied = self.apply(take_id(id, lane, sequence), calls);
         let mut state = self.state.lock();
         state.busy = (state.held.len() + state.leases.len() > 0).then(|| Arc::clone(&self.shared.queue.busy_sessions));
         let lane = &mut state.lanes[lane];
@@ -378,7 +384,8 @@ impl WorkerSession {
         }
     }
 
-    fn apply(&self, calls: &[WorkerCall]) -> Applied {
+    fn apply(&self, take: TakeId, calls: &[WorkerCall]) -> Applied {
+        let want = |max: u64, lock| Want { take: Some(take), ..Want::jobs(count(max), lock) };
         let (mut answers, mut acked, mut acks, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
         let (mut postponed, mut postponed_end) = (Vec::new(), 0);
         for call in calls {
@@ -388,13 +395,10 @@ impl WorkerSession {
                 _ if call.is_take() && self.shared.queue.is_draining.load(Ordering::SeqCst) => {
                     Ok(WorkerAnswer::Postponed)
                 }
-                WorkerCall::Take { max, lock } => self.take(Want::jobs(count(*max), *lock), &mut bytes),
+                WorkerCall::Take { max, lock } => self.take(want(*max, *lock), &mut bytes),
                 WorkerCall::Lease { max, ahead } => {
-                    let has_leases = !self.shared.queue.context.role().has_outdated_member();
-                    self.take(
-                        Want { max: count(*max), lock: WHILE_HELD, ahead: has_leases.then(|| count(*ahead)) },
-                        &mut bytes,
-                    )
+                    let has_leases = self.shared.queue.context.role().releases() != Releases::Mixed;
+                    self.take(Want { ahead: has_leases.then(|| count(*ahead)), ..want(*max, WHILE_HELD) }, &mut bytes)
                 }
                 WorkerCall::SettleLeased(number, offsets, settlement) => {
                     match (self.leased(*number, offsets, settlement), settlement) {
@@ -435,6 +439,7 @@ impl WorkerSession {
                 WorkerCall::CatchUp => self.shared.catch_up().map(|()| WorkerAnswer::Done),
                 WorkerCall::AckMoved => Err(Error::Unsupported { what: "this call is reserved".into() }),
                 WorkerCall::Resume(requests) => self.resume(requests),
+                WorkerCall::UndoTake(missed) => self.shared.undo_take(*missed).map(|()| WorkerAnswer::Done),
                 WorkerCall::Refused(error) => Ok(WorkerAnswer::Failed(error.clone())),
             };
             answers.push(answer.unwrap_or_else(failure));
@@ -556,8 +561,9 @@ pub(super) struct Client {
     /// A random number that its sessions share.
     pub(super) number: u64,
     pub(super) is_node: bool,
-    /// Set for a channel: a random number that the sessions of its receiver share.
-    pub(super) channel: Option<u64>,
+    pub(super) is_channel: bool,
+    /// A random number that the sessions of one handle share.
+    pub(super) handle: Option<u64>,
 }
 
 fn count(number: u64) -> usize {

@@ -32,7 +32,7 @@ pub(crate) enum Return {
     Unused,
     /// A receiver has dropped them. They are ready again after this time, or when they are returned once more.
     Failed(Duration),
-    /// Their process has died.
+    /// Their session has ended without its client's consent.
     #[cfg(feature = "listener")]
     Interrupted,
 }
@@ -49,8 +49,8 @@ pub(crate) struct Returned {
 }
 
 impl QueuePartition {
-    /// Leases the first ready jobs that fit into `budget` and have at least the priority `floor`, and subtracts them from it. Nobody has
-    /// asked for the last `ahead` jobs of the budget. `problem` is an earlier read error, returned only if there is no job.
+    /// Leases the first ready jobs that fit into `budget` and have at least the priority `floor`, and subtracts them from it.
+    /// `problem` is an earlier read error, returned only if there is no job.
     ///
     /// # Errors
     /// Any error from storing the delivery counts.
@@ -59,10 +59,11 @@ impl QueuePartition {
         jobs: &mut Jobs,
         budget: &mut Budget,
         floor: i8,
-        ahead: usize,
+        recipient: Recipient,
         now: Duration,
         problem: Option<Error>,
     ) -> Result<Vec<Taken>> {
+        let ahead = if let Recipient::Channel { ahead, .. } = recipient { ahead } else { 0 };
         let asked = budget.records.saturating_sub(ahead);
         let mut left = *budget;
         let runs = choose_runs(jobs, &mut left, floor).unwrap_or_else(|| {
@@ -71,7 +72,7 @@ impl QueuePartition {
             left.records = if chosen.is_empty() { left.records } else { 0 };
             jobs.state.runs(&Vec::from_iter(chosen.into_iter().map(|(offset, _)| offset))).collect()
         });
-        let taken = self.lease_runs(jobs, runs, asked, now)?;
+        let taken = self.lease_runs(jobs, runs, asked, recipient, now)?;
         if taken.is_empty() {
             return problem.map_or(Ok(taken), Err);
         }
@@ -85,6 +86,7 @@ impl QueuePartition {
         jobs: &mut Jobs,
         runs: Vec<Range<Offset>>,
         asked: usize,
+        recipient: Recipient,
         now: Duration,
     ) -> Result<Vec<Taken>> {
         if runs.is_empty() || !self.may_deliver(jobs) {
@@ -96,7 +98,7 @@ impl QueuePartition {
             let counted = runs.iter().cloned().flatten().take(asked).filter(|offset| *offset < durable_end); // LEASE-1
             let counts =
                 Vec::from_iter(counted.filter_map(|offset| Some((offset, jobs.state.deliveries(offset)? + 1))));
-            self.store_counts(jobs, &counts, Recipient::Worker)?;
+            self.store_counts(jobs, &counts, recipient)?;
         }
         let lease = |offsets: Range<Offset>| {
             let signal = StopHandle::new();
@@ -151,7 +153,7 @@ impl QueuePartition {
             #[cfg(feature = "listener")]
             Return::Interrupted => {
                 let counted = Vec::from_iter(held.iter().flat_map(|offsets| self.counted_in(&jobs, offsets)));
-                counted.into_iter().for_each(|offset| jobs.state.interrupt(offset));
+                counted.into_iter().for_each(|offset| self.interrupt_held(&mut jobs, offset, false, now));
                 held.into_iter().for_each(|offsets| jobs.uncount(offsets)); // LEASE-2
             }
         }
@@ -347,7 +349,8 @@ impl Jobs {
 
     /// Makes the leased jobs at `offsets` ready again, as if they had not been delivered.
     fn uncount(&mut self, offsets: Range<Offset>) {
-        let held = self.state.runs_at(offsets).filter(|(_, run)| matches!(run.phase, Phase::Taken { .. }));
+        let is_held = |run: &Run| matches!(run.phase, Phase::Taken { .. }) && !run.is_interrupted;
+        let held = self.state.runs_at(offsets).filter(|(_, run)| is_held(run));
         for offsets in Vec::from_iter(held.map(|(offsets, _)| offsets)) {
             self.state.enter_all(offsets, Phase::Ready).deliveries -= 1;
         }
@@ -355,5 +358,5 @@ impl Jobs {
 }
 
 fn is_of(run: &Run, lease: DeliveryId) -> bool {
-    run.is_lease && (run.deliveries, run.since) == (lease.delivery, lease.since)
+    run.is_lease && !run.is_interrupted && (run.deliveries, run.since) == (lease.delivery, lease.since)
 }

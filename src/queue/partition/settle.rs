@@ -14,6 +14,7 @@ use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
 use crate::queue::store::state_record::StateUpdate;
+use crate::queue::store::stored_state::Row;
 use crate::ring::stop::StopHandle;
 
 /// The result of acking jobs in one partition.
@@ -218,15 +219,21 @@ impl QueuePartition {
         self.park(jobs, &Vec::from_iter(offsets.iter().map(wait)), now)
     }
 
-    /// Stores the end of the reservation of interrupted jobs, because the queue closes. The next open would otherwise start it
-    /// again, and programs that run only briefly would never get these jobs.
+    /// Stores the end of the reservation of interrupted jobs, because the queue closes. The next open reserves a job again only if
+    /// this one has not done so, because programs that run briefly would otherwise never get it.
     pub(in crate::queue) fn park_reserved(&self, jobs: &mut Jobs, now: Duration) {
-        let reserved = jobs.state.taken().map(Run::last).filter(|offset| jobs.state.is_reserved(*offset));
-        let waits = Vec::from_iter(reserved.map(|offset| Wait::new(offset, Some(jobs.state.reservation_left(now)))));
-        if !waits.is_empty() {
-            // If this cannot be stored, the queue is lost.
-            let _ = self.park(jobs, &waits, now);
+        let wait = |(offset, until, is_from_open): (Offset, Duration, bool)| Wait {
+            is_reserved: !is_from_open,
+            ..Wait::new(offset, Some(until.saturating_sub(now)))
+        };
+        let waits = Vec::from_iter(jobs.state.reserved().map(wait));
+        if waits.is_empty() {
+            return;
         }
+        let offer = |row: &Row, wait: &Wait<'_>| Some((wait.offset, row.offers.get(wait.offset)?));
+        let offers = self.read_row(|row| StateUpdate::offered(waits.iter().filter_map(|wait| offer(row, wait))));
+        // If this cannot be stored, the queue is lost.
+        let _ = self.park(jobs, &waits, now).and_then(|()| self.table.append(self.row, &offers));
     }
 
     pub(super) fn give_back(
@@ -321,13 +328,22 @@ impl QueuePartition {
         is_held
     }
 
-    /// Ends a delivery whose worker has died, unless it has timed out. The job is ready again at once.
+    /// Ends a delivery whose session has ended without its client's consent, unless it has timed out.
     #[cfg(feature = "listener")]
-    pub(crate) fn interrupt(&self, answered: DeliveryId) {
+    pub(crate) fn interrupt(&self, answered: DeliveryId, will_resume: bool) {
         let (mut jobs, now) = self.lock_and_tick();
         if jobs.holds(answered, now) {
-            jobs.state.interrupt(answered.offset);
+            self.interrupt_held(&mut jobs, answered.offset, will_resume, now);
         }
+    }
+
+    /// Ends the delivery of the job at `offset`. The job is reserved if its worker `will_resume` it. So is one that would die, because
+    /// a broken connection does not show that its worker is gone. Any other job is ready again at once.
+    #[cfg(feature = "listener")]
+    pub(super) fn interrupt_held(&self, jobs: &mut Jobs, offset: Offset, will_resume: bool, now: Duration) {
+        let would_die = jobs.state.is_used_up(offset) && !seeded_bug!("broken_connection_kills_a_job");
+        let grace = takeover_grace(self.topic().context()).filter(|_| will_resume || would_die);
+        jobs.state.interrupt(offset, grace.map(|grace| now.saturating_add(grace)));
     }
 
     /// Resets a delivery's visibility timeout to `by` from now. Returns `false` if the delivery has timed out.

@@ -261,9 +261,18 @@ impl State {
         self.reserved_until.unwrap_or_default().saturating_sub(now)
     }
 
-    /// Returns whether the job at `offset` counts as running only because the worker of an earlier owner may come back for it.
+    /// Returns whether the job at `offset` counts as running only because the worker of an earlier owner or session may come back for it.
     pub(crate) fn is_reserved(&self, offset: Offset) -> bool {
         self.get(offset).is_some_and(|job| job.is_interrupted && matches!(job.phase, Phase::Taken { .. }))
+    }
+
+    /// Returns the [reserved](Self::is_reserved) jobs. Each comes with the uptime at which that ends, and with whether it has begun
+    /// when the queue was opened.
+    pub(crate) fn reserved(&self) -> impl Iterator<Item = (Offset, Duration, bool)> {
+        self.taken().filter(|run| run.is_interrupted).filter_map(|run| match run.phase {
+            Phase::Taken { until } => Some((run.last(), until, Some(until) == self.reserved_until)),
+            _ => None,
+        })
     }
 
     /// Returns whether the window has a job at `offset`.
@@ -503,6 +512,7 @@ impl State {
     pub(crate) fn is_held(&self, offset: Offset, delivery: u32, since: Duration, now: Duration) -> bool {
         self.get(offset).is_some_and(|job| {
             (job.deliveries, job.since) == (delivery, since)
+                && !job.is_interrupted
                 && matches!(job.phase, Phase::Taken { until } if until > now)
         })
     }
@@ -734,11 +744,15 @@ impl State {
         self.enter(offset, phase).holder = None;
     }
 
-    /// Ends a delivery like a crash of the process does, so that the job can become a suspect.
+    /// Ends a delivery like a crash of the process does, so that the job can become a suspect. It is [reserved](Self::is_reserved)
+    /// until the uptime `reserved_until`, if there is one.
     #[cfg(feature = "listener")]
-    pub(crate) fn interrupt(&mut self, offset: Offset) {
+    pub(crate) fn interrupt(&mut self, offset: Offset, reserved_until: Option<Duration>) {
         self.get_mut(offset).is_interrupted = true;
-        self.release(offset, Reason::Interrupted);
+        match reserved_until {
+            Some(until) => self.extend(offset, until),
+            None => self.release(offset, Reason::Interrupted),
+        }
     }
 
     /// Returns whether the job at `offset` has reached the delivery limit.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alert::Alert;
+use crate::broker::partition::replication::Releases;
 use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
@@ -16,6 +17,7 @@ use crate::queue::partition::reader::{DELETED, Reach, wants_sync};
 use crate::queue::partition::run::Holder;
 use crate::queue::partition::state::{Blocking, IN_FLIGHT_DEFAULT, Jobs, QueuePartition, Rules, Taken};
 use crate::queue::partition::watched::Guard;
+use crate::queue::store::offers::{Offer, TakeId};
 use crate::queue::store::state_record::{Attempts, StateUpdate};
 
 /// The interval at which a waiting worker checks whether its node is still cut off.
@@ -28,16 +30,18 @@ const RUN_BYTES_MAX: usize = 8 << 10;
 /// Who gets a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Recipient {
-    /// A worker in this process, or any worker if the job is a suspect.
+    /// A worker in this process.
     Worker,
     /// A channel, which gets [leases](super::lease).
     Channel {
         /// The number of jobs in the take's budget that no receiver has asked for yet.
         ahead: usize,
         visibility: Visibility,
+        /// Set if it is in another process.
+        take: Option<TakeId>,
     },
     /// A worker in another process.
-    RemoteWorker,
+    RemoteWorker(TakeId),
     #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     ShareConsumer(Holder),
 }
@@ -46,6 +50,14 @@ impl Recipient {
     /// Returns the records that may be delivered. Only a channel can accept those that a power cut may take back.
     pub(in crate::queue) fn visibility(self) -> Visibility {
         if let Self::Channel { visibility, .. } = self { visibility } else { Visibility::Durable }
+    }
+
+    fn take(self) -> Option<TakeId> {
+        match self {
+            Self::Channel { take, .. } => take,
+            Self::RemoteWorker(take) => Some(take),
+            Self::Worker | Self::ShareConsumer(_) => None,
+        }
     }
 }
 
@@ -237,8 +249,8 @@ impl QueuePartition {
             problem = problem.take().or(self.load_parked(budget.records, budget.bytes, floor).err());
             self.lock_and_tick()
         });
-        if let Recipient::Channel { ahead, .. } = recipient {
-            let taken = self.lease(&mut jobs, budget, floor, ahead, now, problem)?;
+        if let Recipient::Channel { .. } = recipient {
+            let taken = self.lease(&mut jobs, budget, floor, recipient, now, problem)?;
             self.report_if_blocked(jobs, &taken);
             return Ok(taken);
         }
@@ -338,9 +350,10 @@ impl QueuePartition {
         let suspect = jobs.state.deliveries(offset).filter(|_| jobs.state.suspects().contains(&offset));
         let chosen = Vec::from_iter(suspect.map(|deliveries| (offset, deliveries + 1)));
         if let Recipient::Channel { .. } = recipient {
-            return Ok(self.lease_runs(&mut jobs, Vec::from_iter(suspect.map(|_| offset..offset + 1)), 1, now)?.pop());
+            let runs = Vec::from_iter(suspect.map(|_| offset..offset + 1));
+            return Ok(self.lease_runs(&mut jobs, runs, 1, recipient, now)?.pop());
         }
-        Ok(self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), Recipient::Worker, None)?.pop())
+        Ok(self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), recipient, None)?.pop())
     }
 
     /// Stores the new delivery counts of the `chosen` jobs, and then returns the jobs, which are held for the uptimes
@@ -384,12 +397,17 @@ impl QueuePartition {
 
     pub(super) fn store_counts(&self, jobs: &Jobs, chosen: &[(Offset, u32)], recipient: Recipient) -> Result<()> {
         let tried = |offset, deliveries| StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None });
+        let role = self.topic().context().role();
+        let offers = recipient.take().filter(|_| role.releases() == Releases::Current).map_or_else(Vec::new, |take| {
+            StateUpdate::offered(chosen.iter().map(|&(offset, delivery)| (offset, Offer { take, delivery })))
+        });
         // A job cannot crash this process from another one, so its first count need not be stored before it runs.
-        let may_wait = matches!(recipient, Recipient::RemoteWorker | Recipient::ShareConsumer(_))
+        let may_wait = matches!(recipient, Recipient::RemoteWorker(_) | Recipient::ShareConsumer(_))
             && chosen.iter().all(|(offset, deliveries)| *deliveries == 1 && jobs.state.is_in_order(*offset))
-            && self.topic().context().role().node().is_some();
+            && role.node().is_some();
         if may_wait {
-            self.table.append_first_counts(self.row, &Vec::from_iter(chosen.iter().map(|job| tried(job.0, 1))))?;
+            let counts = chosen.iter().map(|job| tried(job.0, 1));
+            self.table.append_first_counts(self.row, &Vec::from_iter(counts.chain(offers)))?;
         } else {
             self.table.update(self.row, |state| {
                 let count = |&(offset, deliveries): &(Offset, u32)| {
@@ -398,7 +416,7 @@ impl QueuePartition {
                         .flatten()
                         .map_or(tried(offset, deliveries), |job| StateUpdate::Parked(job.delivered(deliveries)))
                 };
-                chosen.iter().map(count).collect()
+                chosen.iter().map(count).chain(offers).collect()
             })?;
         }
         Ok(())

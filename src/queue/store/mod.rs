@@ -6,6 +6,7 @@ pub(crate) mod paged_set;
 pub(crate) mod endings;
 pub(crate) mod dead_jobs;
 pub(crate) mod job_ids;
+pub(crate) mod offers;
 pub(crate) mod parked;
 pub(crate) mod failure;
 pub(crate) mod state_record;

@@ -159,7 +159,11 @@ impl Row {
                     updates.push(StateUpdate::Parked(job));
                     updates.extend(self.failures.get(job.offset).map(|it| StateUpdate::Failed(job.offset, it.clone())));
                 }
-                Some(jobs.next().map_or((Kind::Endings, 0), |job| (kind, job.offset)))
+                let next = jobs.next().map(|job| (kind, job.offset));
+                if next.is_none() {
+                    updates.extend(StateUpdate::offered(self.offers.iter()));
+                }
+                next.or(Some((Kind::Endings, 0)))
             }
             Kind::Endings => {
                 let mut runs = self.endings.iter_from(from);

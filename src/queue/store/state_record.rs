@@ -1,4 +1,4 @@
-//! The persisted delivery state of one queue partition, and its encoding (F-21, F-51, F-74, F-81).
+//! The persisted delivery state of one queue partition, and its encoding (F-21, F-51, F-74, F-81, F-87).
 //!
 //! Each changelog record holds updates that are applied to the state in order. A full copy of the state can appear
 //! anywhere after the updates that it summarizes. `format.md` gives the bytes.
@@ -13,12 +13,15 @@ use crate::queue::store::dead_jobs::{DeadJob, LetterPlace};
 use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::{Claim, JobId};
+use crate::queue::store::offers::{Offer, TakeId};
 use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
 use crate::queue::store::ranges::Ranges;
 
 const KEY_VERSION: u16 = 1; // F-21
 /// Each earlier version has fewer kinds of updates.
-const VALUE_VERSION: u16 = 4; // F-21
+const VALUE_VERSION: u16 = 5; // F-21
+/// The version of a value without offers, which a node of the previous release can read.
+const VALUE_VERSION_PLAIN: u16 = 4; // F-87
 
 /// The partition in the key of a row that holds the settings of workers.
 pub(super) const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
@@ -43,11 +46,15 @@ const KIND_FORMER_ID: u8 = 16; // F-81
 const KIND_DEAD: u8 = 17; // F-81
 const KIND_NOT_DEAD: u8 = 18; // F-81
 const KIND_UNTRACKED: u8 = 19; // F-81
+const KIND_OFFERED: u8 = 20; // F-87
 
 /// Size in bytes of the largest encoded `StateUpdate` without a text: a parked job.
 const UPDATE_LEN_MAX: usize = 41;
 /// The size at which a stored record ends although it has room for more updates. Only texts make it that large.
 const VALUE_BYTES_MAX: usize = 48 << 10;
+
+/// The most jobs in one `StateUpdate::Offered`, each of which takes memory.
+const OFFERED_MAX: u64 = 1 << 16; // F-87
 
 const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid queue state record");
 
@@ -122,9 +129,27 @@ pub(crate) enum StateUpdate {
     NotDead(Range<Offset>),
     /// No letter outside this range counts without an entry.
     Untracked(Range<Offset>),
+    /// The running deliveries of the jobs in this range have gone to another process.
+    Offered(Range<Offset>, Offer),
 }
 
 impl StateUpdate {
+    /// Returns the updates that store `offers`, with one for each run of equal ones.
+    pub(crate) fn offered(offers: impl IntoIterator<Item = (Offset, Offer)>) -> Vec<Self> {
+        let mut updates = Vec::new();
+        for (offset, offer) in offers {
+            match updates.last_mut() {
+                Some(Self::Offered(jobs, last))
+                    if (jobs.end, *last) == (offset, offer) && jobs.end - jobs.start < OFFERED_MAX =>
+                {
+                    jobs.end += 1;
+                }
+                _ => updates.push(Self::Offered(offset..offset + 1, offer)),
+            }
+        }
+        updates
+    }
+
     /// Returns the update that stores `claim`.
     pub(crate) fn claim(claim: Claim) -> Self {
         if claim.offset.is_some() { Self::Named(claim) } else { Self::Claimed(claim.id) }
@@ -269,8 +294,11 @@ pub(crate) fn encode_values(notes: &[StateUpdate]) -> impl Iterator<Item = Vec<u
     let mut notes = notes.iter();
     std::iter::from_fn(move || {
         let mut bytes = Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len().min(UPDATES_PER_RECORD));
-        bytes.extend_from_slice(&VALUE_VERSION.to_le_bytes());
+        bytes.extend_from_slice(&VALUE_VERSION_PLAIN.to_le_bytes());
         for note in notes.by_ref().take(UPDATES_PER_RECORD) {
+            if matches!(note, StateUpdate::Offered(..)) {
+                bytes[..2].copy_from_slice(&VALUE_VERSION.to_le_bytes());
+            }
             encode_note(note, &mut bytes);
             if bytes.len() >= VALUE_BYTES_MAX {
                 break;
@@ -343,6 +371,9 @@ fn encode_note(note: &StateUpdate, bytes: &mut Vec<u8>) {
         }
         StateUpdate::NotDead(letters) => put(KIND_NOT_DEAD, letters.start, &[&letters.end.to_le_bytes()]),
         StateUpdate::Untracked(letters) => put(KIND_UNTRACKED, letters.start, &[&letters.end.to_le_bytes()]),
+        StateUpdate::Offered(jobs, Offer { take, delivery }) => {
+            put(KIND_OFFERED, jobs.start, &[&jobs.end.to_le_bytes(), &take.0.to_le_bytes(), &delivery.to_le_bytes()]);
+        }
     }
 }
 
@@ -431,6 +462,10 @@ fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
         }
         KIND_NOT_DEAD => StateUpdate::NotDead(offset..reader.u64()?),
         KIND_UNTRACKED => StateUpdate::Untracked(offset..reader.u64()?),
+        KIND_OFFERED => {
+            let end = reader.u64().filter(|end| offset < *end && end - offset <= OFFERED_MAX)?;
+            StateUpdate::Offered(offset..end, Offer { take: TakeId(reader.u64()?), delivery: reader.u32()? })
+        }
         _ => return None,
     })
 }
@@ -641,6 +676,19 @@ mod tests {
         let expected = [&[4, 0][..], &named, &failed, &[13], &number(1)].concat();
         assert_eq!(decode_value(&expected), Ok(notes.to_vec()));
         assert_eq!(Vec::from_iter(encode_values(&notes)), [expected]);
+    }
+
+    #[test]
+    fn offers_match_documented_format() {
+        // F-87
+        let offer = |take| Offer { take: TakeId(take), delivery: 3 };
+        let notes = StateUpdate::offered([(1, offer(7)), (2, offer(7)), (3, offer(8))]);
+        let entry =
+            |numbers: [u64; 3]| [&[20][..], numbers.map(u64::to_le_bytes).as_flattened(), &[3, 0, 0, 0]].concat();
+        let expected = [vec![5, 0], entry([1, 3, 7]), entry([3, 4, 8])].concat();
+        assert_eq!(decode_value(&expected), Ok(notes.clone()));
+        assert_eq!(Vec::from_iter(encode_values(&notes)), [expected]);
+        assert_eq!(decode_value(&[vec![5, 0], entry([0, 65_537, 7])].concat()), Err(MALFORMED));
     }
 
     #[test]

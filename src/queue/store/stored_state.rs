@@ -12,6 +12,7 @@ use crate::queue::store::dead_jobs::DeadJobs;
 use crate::queue::store::endings::{Ending, Endings, JobOutcome, KEPT_MINUTES, TRIM_FROM, oldest_kept};
 use crate::queue::store::failure::{ERRORS_BYTES_MAX, Failure, Failures};
 use crate::queue::store::job_ids::{Claim, Claimant, JobIds};
+use crate::queue::store::offers::Offers;
 use crate::queue::store::parked::{ParkedJob, ParkedJobs};
 use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key};
 
@@ -110,6 +111,7 @@ pub(crate) struct Row {
     /// The failures of parked jobs.
     pub(crate) failures: Failures,
     pub(crate) endings: Endings,
+    pub(crate) offers: Offers,
     /// The jobs that are [used up](super::used_up) under the limit of the open queue. This is not stored.
     used_up: SortedSet<Offset>,
     /// Only the rows of dead-letter topics have these.
@@ -175,6 +177,28 @@ impl Row {
         let failure = failure.filter(|new| new != self.failures.get(job.offset).unwrap_or(&Failure::default()));
         let parked = (self.parked.get(job.offset) != Some(job)).then_some(StateUpdate::Parked(job));
         parked.into_iter().chain(failure.map(|failure| StateUpdate::Failed(job.offset, failure)))
+    }
+
+    /// Applies an `update` that the rest of the row already has to its offers.
+    fn update_offers(&mut self, update: &StateUpdate) {
+        let Self { offers, saved, parked, .. } = self;
+        let is_finished = |offset| saved.is_done(offset) && parked.get(offset).is_none();
+        match *update {
+            StateUpdate::Offered(ref jobs, offer) => {
+                offers.insert(jobs.clone().filter(|job| !is_finished(*job)), offer)
+            }
+            StateUpdate::Tried(offset, attempts) => {
+                offers.note_delivery(offset, attempts.retry_delay.is_none().then_some(attempts.deliveries));
+            }
+            StateUpdate::Parked(job) => offers.note_delivery(job.offset, job.is_delivered.then_some(job.deliveries)),
+            StateUpdate::Done(ref jobs) | StateUpdate::Ended(ref jobs, _) => {
+                offers.remove_if(jobs.clone(), is_finished)
+            }
+            StateUpdate::Unparked(offset) => offers.note_delivery(offset, None),
+            StateUpdate::Base(end) => offers.remove_if(0..end, is_finished),
+            StateUpdate::Begin(_) | StateUpdate::Rewind(_) => *offers = Offers::default(),
+            _ => {}
+        }
     }
 
     fn unpark(&mut self, offset: Offset) {
@@ -287,8 +311,9 @@ impl StoredState {
                 row.endings = Endings::default();
                 row.dead = DeadJobs::default();
             }
-            StateUpdate::Base(_) | StateUpdate::Done(_) | StateUpdate::Tried(..) => {}
+            StateUpdate::Base(_) | StateUpdate::Done(_) | StateUpdate::Tried(..) | StateUpdate::Offered(..) => {}
         }
+        row.update_offers(update);
         self.chunks = self.chunks + row.chunks - chunks_before;
         *error_bytes = *error_bytes + row.failures.bytes() - error_bytes_before;
         *parked += row.parked.len();
@@ -326,6 +351,7 @@ impl StoredState {
             scanned: 0,
             failures: Failures::default(),
             endings: Endings::default(),
+            offers: Offers::default(),
             used_up: SortedSet::new(),
             dead: DeadJobs::default(),
             is_paused: false,

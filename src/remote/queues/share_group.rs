@@ -277,7 +277,7 @@ impl Consumer {
                 Call::Watch => self.watches.push(pending),
                 Call::Redrive(_) => pending.complete(Err(unsupported("`redrive`"))),
                 Call::Metrics => pending.complete(Err(unsupported("`metrics`"))),
-                Call::CatchUp | Call::Resume(_) => {
+                Call::CatchUp | Call::Resume(_) | Call::UndoTake(_) => {
                     pending.complete(Err(unsupported("following a queue to its next owner")))
                 }
                 Call::Settle(key, settlement) => match self.acknowledgement(key.number, &settlement) {

@@ -21,7 +21,9 @@ fn session_ends_only_with_the_connection_of_its_latest_heartbeats() {
             connection.ask(&NativeApiRequest { request: request.into(), ..Default::default() }, 1);
         postcard::from_bytes::<WorkerReply>(&response.reply).expect("a reply")
     };
-    let WorkerReply::Opened(session) = ask(WorkerOperation::Open { client: 1, is_node: false, channel: None }) else {
+    let WorkerReply::Opened(session) =
+        ask(WorkerOperation::Open { client: 1, is_node: false, is_channel: false, handle: None })
+    else {
         panic!("no session");
     };
     let heartbeat = |generation| WorkerOperation::Heartbeat { session, generation, beat: Beat::default() };

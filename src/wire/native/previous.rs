@@ -40,8 +40,11 @@ pub(crate) fn encode_request(request: &mut WorkerRequest) {
         _ => {}
     }
     for call in calls(request) {
-        if let WorkerCall::Lease { max, .. } = *call {
-            *call = WorkerCall::Take { max, lock: WHILE_HELD };
+        match *call {
+            WorkerCall::Lease { max, .. } => *call = WorkerCall::Take { max, lock: WHILE_HELD },
+            // That release stores no takes.
+            WorkerCall::UndoTake(_) => *call = WorkerCall::Resume(Vec::new()),
+            _ => {}
         }
     }
     for settlement in settlements(request) {
@@ -62,7 +65,7 @@ pub(crate) fn decode_request(request: &mut WorkerRequest) {
     match request.operation {
         WorkerOperation::PreviousOpen { client } if client >> 32 << 32 == CLIENT_MARK => {
             let is_node = client & NODE_MARK == NODE_MARK;
-            request.operation = WorkerOperation::Open { client, is_node, channel: None };
+            request.operation = WorkerOperation::Open { client, is_node, is_channel: false, handle: None };
         }
         WorkerOperation::PreviousHeartbeat { session, ref mut beat } => {
             request.operation = WorkerOperation::Heartbeat { session, generation: 0, beat: std::mem::take(beat) };
@@ -173,7 +176,7 @@ mod tests {
         assert_eq!(heartbeat, [1, 9, 1, 0, 1, 2, 3, 4, 5, 6]);
         for (is_node, number) in [(false, 0x4857_0003_7fff_ffff_u64), (true, 0x4857_0003_ffff_ffff)] {
             assert_eq!(
-                in_version_0(WorkerOperation::Open { client: u64::MAX, is_node, channel: None }),
+                in_version_0(WorkerOperation::Open { client: u64::MAX, is_node, is_channel: false, handle: None }),
                 encode(&(0_u8, number))
             );
         }

@@ -23,6 +23,7 @@ use crate::queue::partition::state::IN_FLIGHT_DEFAULT;
 use crate::queue::resume::{Resumed, Resumption};
 use crate::queue::settlement::{Settlement, bounded};
 use crate::queue::shared::Settings;
+use crate::queue::store::offers::TakeId;
 use crate::wire::native::error::RemoteError;
 use crate::wire::native::intern::TextPool;
 use crate::wire::protocol::error_code;
@@ -46,6 +47,11 @@ pub(crate) const NOT_STEERED: &str = "any queue, because it reaches no quorum";
 /// A random number that identifies a session.
 pub(crate) type SessionId = u128;
 
+/// Returns the ID of the takes in a session's request.
+pub(crate) fn take_id(session: SessionId, lane: usize, sequence: u64) -> TakeId {
+    TakeId((session as u64).wrapping_add(sequence.wrapping_mul(LANES as u64)).wrapping_add(lane as u64))
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct WorkerRequest {
     pub(crate) queue: String,
@@ -68,7 +74,7 @@ pub(crate) enum WorkerOperation {
         #[serde(deserialize_with = "calls")]
         calls: Vec<WorkerCall>,
     },
-    /// Ends a session. The deliveries that it holds count unless the end `is_orderly`. Reply: `Ended`.
+    /// Ends a session. Unless the end `is_orderly`, its deliveries count, and the client resumes them in another session. Reply: `Ended`.
     End { session: SessionId, is_orderly: bool },
     /// Opens the queue if needed, and starts a session that ends with this connection. Reply: `Opened`.
     Open {
@@ -76,8 +82,9 @@ pub(crate) enum WorkerOperation {
         client: u64,
         /// Whether the handle is on a node of the cluster.
         is_node: bool,
-        /// Set by a channel: a random number that the sessions of its receiver share. The earlier ones end before this one starts.
-        channel: Option<u64>,
+        is_channel: bool,
+        /// A random number that the sessions of one handle share. The earlier ones end before this one starts. Version 0 has none.
+        handle: Option<u64>,
     },
     /// Keeps a session alive, and moves it to this connection. Reply: `Alive`.
     Heartbeat {
@@ -150,6 +157,8 @@ pub(crate) enum WorkerCall {
     },
     /// Settles the jobs at these offsets of the lease with this number.
     SettleLeased(u64, Range<Offset>, Settlement),
+    /// Takes back the deliveries of an earlier session's request whose answers have not arrived.
+    UndoTake(TakeId),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use anyhow::Result;
 use headwater::Broker;
 
 use crate::ports::addresses;
-use crate::support::TEST_TIMEOUT;
+use crate::support::{TEST_TIMEOUT, wait_until};
 
 /// A proxy in front of a listener, through which a test breaks connections and watches requests.
 pub(crate) struct Proxy {
@@ -29,6 +29,11 @@ pub(super) struct ProxyState {
     pub(super) hides_native_api: bool,
     /// The next response that contains these bytes is lost with its connection.
     pub(super) loses: Option<&'static [u8]>,
+    /// All responses that contain these bytes are lost with their connections, and so many have been.
+    withholds: Option<&'static [u8]>,
+    withheld: usize,
+    /// Whether new connections are closed at once.
+    refuses: bool,
     /// Whether the broker appears to lack DescribeConfigs.
     pub(super) hides_settings: bool,
     /// Each response has the first bytes replaced with the second, which are as long.
@@ -70,6 +75,9 @@ impl Proxy {
                 }
                 if locked.is_down {
                     return;
+                }
+                if locked.refuses {
+                    continue;
                 }
                 let Ok(server) = TcpStream::connect(target) else { continue };
                 [&client, &server].iter().for_each(|stream| drop(stream.set_nodelay(true)));
@@ -121,6 +129,10 @@ impl Proxy {
             if state.loses.take_if(|part| find(&frame, part).is_some()).is_some() {
                 return Ok(());
             }
+            if state.withholds.is_some_and(|part| find(&frame, part).is_some()) {
+                state.withheld += 1;
+                return Ok(());
+            }
             if let Some(at) = find(&frame, NATIVE_API).filter(|_| state.hides_native_api && is_first) {
                 frame[at] = b'Z';
             }
@@ -170,6 +182,32 @@ impl Proxy {
     pub(super) fn while_paused<T>(&self, work: impl FnOnce() -> T) -> T {
         let _state = self.state.lock().expect("not poisoned");
         work()
+    }
+
+    /// Loses the responses that contain `part` during `work`, which starts once one is lost. `start` makes the request.
+    pub(crate) fn while_withholding<S, T>(
+        &self,
+        part: &'static [u8],
+        start: impl FnOnce() -> S,
+        work: impl FnOnce() -> T,
+    ) -> (S, T) {
+        self.set(|state| state.withholds = Some(part));
+        let started = start();
+        wait_until("a lost response", || self.state.lock().expect("not poisoned").withheld > 0);
+        let result = work();
+        self.set(|state| state.withholds = None);
+        (started, result)
+    }
+
+    /// Closes all connections, and accepts none during `work`.
+    pub(crate) fn while_broken<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.set(|state| {
+            state.refuses = true;
+            state.clients.iter().for_each(|client| drop(client.shutdown(Shutdown::Both)));
+        });
+        let result = work();
+        self.set(|state| state.refuses = false);
+        result
     }
 
     /// Closes all connections, and accepts no more.

@@ -92,7 +92,7 @@ fn authorize(
     for call in calls {
         let allowed = match call {
             WorkerCall::Take { .. } | WorkerCall::Lease { .. } => may_fetch.clone(),
-            WorkerCall::Metrics | WorkerCall::Resume(_) => may_take.clone(),
+            WorkerCall::Metrics | WorkerCall::Resume(_) | WorkerCall::UndoTake(_) => may_take.clone(),
             WorkerCall::Redrive(_) => may_take.clone().and_then(|()| may_redrive()),
             WorkerCall::Settle(_, Settlement::AckWith(batches)) => admit_output(session, batches),
             WorkerCall::Settle(..) | WorkerCall::SettleLeased(..) | WorkerCall::Refused(_) => Ok(()),
