@@ -1,6 +1,6 @@
 //! The part of housekeeping that concerns queues, whether or not one is open. It deletes the job store's copies of finished jobs
 //! and of deleted topics. On a standalone broker it also frees the rows of deleted
-//! queues, and finishes a compaction of their state.
+//! queues, and finishes a compaction of their state. In a cluster it deletes their topics.
 //!
 //! A broker with a job store has committed offsets, so its housekeeping passes run anyway. A standalone broker has one store,
 //! which any thread may collect. In a cluster only the node that has a queue open may write to its store, so the coordinator
@@ -12,11 +12,12 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
 use crate::broker::partition::Partition;
+use crate::broker::partition::replication::Releases;
 use crate::broker::state_store::changelog::{Changelog, look_up_offsets};
 use crate::broker::topic::maintenance::erasure::{Eraser, Pass};
 use crate::common::config::{OpenMode, TopicConfig};
-use crate::common::error::Result;
-use crate::common::sorted::SortedMap;
+use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{JOB_STORE_TOPIC, Offset, QUEUE_TOPIC, TopicName};
 use crate::log::Log;
 use crate::platform::sync::plain::Mutex;
@@ -39,6 +40,8 @@ struct QueueHousekeeping {
     is_node: bool,
     /// What the coordinator knows about the queues that are not open on it, by the suffix of their topics.
     watched: Mutex<SortedMap<String, Watch>>,
+    /// The queues without committed offsets whose state was found to be needed, each with the end of its changelog and the uptime then.
+    needed: Mutex<SortedMap<String, (Offset, Duration)>>,
     is_ended: AtomicBool,
 }
 
@@ -56,9 +59,10 @@ impl Broker {
     pub(crate) fn start_queue_housekeeping(&self, is_node: bool) {
         let broker = self.detached();
         let watched = Mutex::default();
+        let needed = Mutex::default();
         let is_ended = AtomicBool::new(false);
         let eraser: Weak<QueueHousekeeping> =
-            Arc::downgrade(&self.service(|| QueueHousekeeping { broker, is_node, watched, is_ended }));
+            Arc::downgrade(&self.service(|| QueueHousekeeping { broker, is_node, watched, needed, is_ended }));
         self.registry().context().maintenance.add_eraser(eraser);
     }
 }
@@ -109,10 +113,9 @@ impl QueueHousekeeping {
     /// Erases in the store of the cluster's queue whose topics end with `suffix`, if nobody has used that queue for a while.
     fn erase_if_unused(&self, suffix: &str) -> Result<()> {
         let registry = self.broker.registry();
-        let state_topic = format!("{QUEUE_TOPIC}{suffix}");
         let store = self.partition_if_used(&format!("{JOB_STORE_TOPIC}{suffix}"))?;
         let Some(store) = store.filter(|store| store.is_coordinated_here()) else { return Ok(()) };
-        let Some(changelog) = self.partition_if_used(&state_topic)? else { return Ok(()) };
+        let Some(changelog) = self.partition_if_used(&format!("{QUEUE_TOPIC}{suffix}"))? else { return Ok(()) };
         let changelog_end = changelog.log().end();
         let now = registry.context().clock.uptime();
         let mut watched = self.watched.lock();
@@ -127,18 +130,52 @@ impl QueueHousekeeping {
             return Ok(());
         }
         watch.since = now;
-        let mut state = StoredState::default();
-        Changelog::follow(registry, &state_topic, Duration::ZERO, |key, value| state.apply(key, value).map(drop))?;
-        // A name that does not fit into a topic name is hashed there, but the rows have it whole.
-        let row = state.rows_from("").map(|(_, row)| &row.key).find(|key| !key.is_of_settings());
-        let name = row.map_or_else(|| suffix[1..].to_owned(), |key| key.queue.clone());
-        state.retain_topics(&registry.ids());
+        let (name, state) = self.replay(suffix)?;
         if store.log().end().saturating_sub(store.log().start()) <= state.chunks() {
             watch.checked_with = Some(version);
             return Ok(());
         }
         let queue = self.queues().find_or_open(&self.broker, &name)?;
         self.erase_in(&queue.table)
+    }
+
+    /// Deletes the topics that end with `suffix`, if their queue has been deleted.
+    fn retire_if_deleted(&self, suffix: &str) -> Result<()> {
+        let (registry, groups) = (self.broker.registry(), self.broker.all_groups());
+        let changelog = self.partition_if_used(&format!("{QUEUE_TOPIC}{suffix}"))?;
+        let Some(changelog) = changelog.filter(|changelog| changelog.is_coordinated_here()) else { return Ok(()) };
+        let (end, now) = (changelog.log().end(), registry.context().clock.uptime());
+        let is_unchanged =
+            |(known_end, at): &(Offset, Duration)| *known_end == end && now.saturating_sub(*at) < UNUSED_FOR;
+        let topics = registry.ids();
+        let commits = groups.offsets_if_any()?.map(|offsets| offsets.of_group(&suffix[1..])).unwrap_or_default();
+        if commits.iter().any(|(topic, ..)| topics.contains(topic))
+            || self.needed.lock().get(suffix).is_some_and(is_unchanged)
+        {
+            return Ok(());
+        }
+        let (name, state) = self.replay(suffix)?;
+        if !state.is_vacant(registry) {
+            self.needed.lock().insert(suffix.into(), (end, now));
+            return Ok(());
+        }
+        match groups.take_any_name(&name) {
+            Ok(_reservation) => Table::retire(registry, &name),
+            Err(Error::GroupInUse { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the name and the state of the queue whose topics end with `suffix`, as far as this node has that.
+    fn replay(&self, suffix: &str) -> Result<(String, StoredState)> {
+        let registry = self.broker.registry();
+        let mut state = StoredState::default();
+        let topic = format!("{QUEUE_TOPIC}{suffix}");
+        Changelog::follow(registry, &topic, Duration::ZERO, |key, value| state.apply(key, value).map(drop))?;
+        // A name that does not fit into a topic name is hashed there, but the rows have it whole.
+        let name = state.rows_from("").next().map_or(&suffix[1..], |(_, row)| row.key.queue_name()).to_owned();
+        state.retain_topics(&registry.ids());
+        Ok((name, state))
     }
 }
 
@@ -168,8 +205,18 @@ impl Eraser for QueueHousekeeping {
         tables.iter().for_each(|table| table.forget_deleted_letters(registry));
         let mut results = Vec::from_iter(tables.into_iter().map(|table| self.erase_in(&table)));
         let names = registry.names();
-        let suffixes = names.iter().filter_map(|name| name.as_str().strip_prefix(JOB_STORE_TOPIC));
-        results.extend(suffixes.filter(|suffix| suffix.starts_with('.')).map(|suffix| self.erase_if_unused(suffix)));
+        let suffixes = |base| {
+            let suffixes = names.iter().filter_map(move |name| name.as_str().strip_prefix(base));
+            suffixes.filter(|suffix: &&str| suffix.starts_with('.'))
+        };
+        let queues = SortedSet::from_iter(suffixes(QUEUE_TOPIC));
+        self.watched.lock().retain(|suffix, _| queues.contains(&suffix.as_str()));
+        self.needed.lock().retain(|suffix, _| queues.contains(&suffix.as_str()));
+        // The previous release would go on using a retired changelog.
+        if registry.context().role().releases() == Releases::Current {
+            results.extend(queues.iter().map(|suffix| self.retire_if_deleted(suffix)));
+        }
+        results.extend(suffixes(JOB_STORE_TOPIC).map(|suffix| self.erase_if_unused(suffix)));
         results.into_iter().collect()
     }
 }

@@ -187,6 +187,27 @@ fn commit_outlasts_ten_seconds_without_a_quorum() -> Result<()> {
 }
 
 #[test]
+fn deleted_queue_leaves_no_topics_and_its_name_can_be_used_again() -> Result<()> {
+    let machines = Machines::new();
+    let nodes = machines.open_all(3);
+    let logs = || machines.disks[0].files().iter().filter(|file| file.ends_with("control")).count();
+    send(&nodes[0], 2)?;
+    take(&mailers(&nodes[0])?)?.ack()?;
+    let before = logs();
+    let auditors = || nodes[1].queue("auditors").topic("mails").build();
+    for _ in 0..2 {
+        let job = take(&auditors()?)?;
+        assert_eq!(job.offset(), 0);
+        job.ack()?;
+        assert!(logs() > before);
+        until("the deletion", || nodes[2].group("auditors").delete().is_ok());
+        until("its topics to go", || nodes.iter().all(|node| node.housekeep().is_ok()) && logs() == before);
+    }
+    assert_eq!(take(&mailers(&nodes[2])?)?.offset(), 1);
+    Ok(())
+}
+
+#[test]
 fn node_with_an_empty_disk_uses_the_queue_at_once() -> Result<()> {
     let mut machines = Machines::new();
     let mut nodes = machines.open_all(3);

@@ -528,12 +528,16 @@ impl Registry {
     pub(crate) fn delete(&self, name: &TopicName) -> Result<()> {
         self.refresh(Some(name))?;
         self.confirm_if_missing(name)?;
-        match (self.context.role().replication(), self.context.meta.find(name)) {
-            (Some(replication), Some(Entry { id, .. })) => {
-                replication.change(ShardKey::METADATA, ControlCommand::Delete { name: name.clone(), id }).map(drop)
-            }
-            _ => self.delete_local(name),
+        match self.context.meta.find(name) {
+            Some(Entry { id, .. }) => self.delete_replicated(name, id),
+            None => self.delete_local(name),
         }
+    }
+
+    /// Does [`delete`](Self::delete). In a cluster, it spares a topic that has replaced the one with this `id`.
+    pub(crate) fn delete_replicated(&self, name: &TopicName, id: TopicId) -> Result<()> {
+        let Some(replication) = self.context.role().replication() else { return self.delete_local(name) };
+        replication.change(ShardKey::METADATA, ControlCommand::Delete { name: name.clone(), id }).map(drop)
     }
 
     fn delete_local(&self, name: &TopicName) -> Result<()> {

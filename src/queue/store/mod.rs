@@ -22,3 +22,4 @@ pub(crate) mod ack_log;
 pub(crate) mod state_store;
 pub(crate) mod worker_settings;
 mod rewrite;
+mod retirement;

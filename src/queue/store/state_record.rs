@@ -1,4 +1,4 @@
-//! The persisted delivery state of one queue partition, and its encoding (F-21, F-51, F-74, F-81, F-87).
+//! The persisted delivery state of one queue partition, and its encoding (F-21, F-51, F-74, F-81, F-87, F-88).
 //!
 //! Each changelog record holds updates that are applied to the state in order. A full copy of the state can appear
 //! anywhere after the updates that it summarizes. `format.md` gives the bytes.
@@ -20,7 +20,7 @@ use crate::queue::store::ranges::Ranges;
 const KEY_VERSION: u16 = 1; // F-21
 /// Each earlier version has fewer kinds of updates.
 const VALUE_VERSION: u16 = 5; // F-21
-/// The version of a value without offers, which a node of the previous release can read.
+/// The version of a value without the kinds of the newest one, which a node of the previous release can read.
 const VALUE_VERSION_PLAIN: u16 = 4; // F-87
 
 /// The partition in the key of a row that holds the settings of workers.
@@ -47,6 +47,7 @@ const KIND_DEAD: u8 = 17; // F-81
 const KIND_NOT_DEAD: u8 = 18; // F-81
 const KIND_UNTRACKED: u8 = 19; // F-81
 const KIND_OFFERED: u8 = 20; // F-87
+const KIND_RETIRED: u8 = 21; // F-88
 
 /// Size in bytes of the largest encoded `StateUpdate` without a text: a parked job.
 const UPDATE_LEN_MAX: usize = 41;
@@ -131,6 +132,8 @@ pub(crate) enum StateUpdate {
     Untracked(Range<Offset>),
     /// The running deliveries of the jobs in this range have gone to another process.
     Offered(Range<Offset>, Offer),
+    /// The changelog is about to be deleted, and must not be written again.
+    Retired,
 }
 
 impl StateUpdate {
@@ -296,7 +299,7 @@ pub(crate) fn encode_values(notes: &[StateUpdate]) -> impl Iterator<Item = Vec<u
         let mut bytes = Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len().min(UPDATES_PER_RECORD));
         bytes.extend_from_slice(&VALUE_VERSION_PLAIN.to_le_bytes());
         for note in notes.by_ref().take(UPDATES_PER_RECORD) {
-            if matches!(note, StateUpdate::Offered(..)) {
+            if matches!(note, StateUpdate::Offered(..) | StateUpdate::Retired) {
                 bytes[..2].copy_from_slice(&VALUE_VERSION.to_le_bytes());
             }
             encode_note(note, &mut bytes);
@@ -371,6 +374,7 @@ fn encode_note(note: &StateUpdate, bytes: &mut Vec<u8>) {
         }
         StateUpdate::NotDead(letters) => put(KIND_NOT_DEAD, letters.start, &[&letters.end.to_le_bytes()]),
         StateUpdate::Untracked(letters) => put(KIND_UNTRACKED, letters.start, &[&letters.end.to_le_bytes()]),
+        StateUpdate::Retired => put(KIND_RETIRED, 0, &[]),
         StateUpdate::Offered(jobs, Offer { take, delivery }) => {
             put(KIND_OFFERED, jobs.start, &[&jobs.end.to_le_bytes(), &take.0.to_le_bytes(), &delivery.to_le_bytes()]);
         }
@@ -462,6 +466,7 @@ fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
         }
         KIND_NOT_DEAD => StateUpdate::NotDead(offset..reader.u64()?),
         KIND_UNTRACKED => StateUpdate::Untracked(offset..reader.u64()?),
+        KIND_RETIRED => StateUpdate::Retired,
         KIND_OFFERED => {
             let end = reader.u64().filter(|end| offset < *end && end - offset <= OFFERED_MAX)?;
             StateUpdate::Offered(offset..end, Offer { take: TakeId(reader.u64()?), delivery: reader.u32()? })
@@ -679,7 +684,7 @@ mod tests {
     }
 
     #[test]
-    fn offers_match_documented_format() {
+    fn updates_of_version_5_match_documented_format() {
         // F-87
         let offer = |take| Offer { take: TakeId(take), delivery: 3 };
         let notes = StateUpdate::offered([(1, offer(7)), (2, offer(7)), (3, offer(8))]);
@@ -689,6 +694,10 @@ mod tests {
         assert_eq!(decode_value(&expected), Ok(notes.clone()));
         assert_eq!(Vec::from_iter(encode_values(&notes)), [expected]);
         assert_eq!(decode_value(&[vec![5, 0], entry([0, 65_537, 7])].concat()), Err(MALFORMED));
+        // F-88
+        let retired = [&[5, 0, 21][..], &[0; 8]].concat();
+        assert_eq!(decode_value(&retired), Ok(vec![StateUpdate::Retired]));
+        assert_eq!(Vec::from_iter(encode_values(&[StateUpdate::Retired])), [retired]);
     }
 
     #[test]

@@ -122,11 +122,8 @@ impl OwnedTable for Rows {
 }
 
 impl Table {
-    /// Opens the internal topic (changelog) that stores the state of `queue`, and replays it into memory.
-    ///
-    /// # Errors
-    /// As [`Changelog::open`].
-    pub(crate) fn open(registry: &Registry, queue: &str) -> Result<Self> {
+    /// Does [`open`](Self::open), even if the changelog is [retired](super::retirement).
+    pub(super) fn load(registry: &Registry, queue: &str) -> Result<Self> {
         let store = OwnedStore::<Rows>::open(
             registry,
             &topic_of(registry, QUEUE_TOPIC, queue),

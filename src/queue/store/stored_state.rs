@@ -38,6 +38,8 @@ pub(crate) struct StoredState {
     chunks: u64,
     /// The ending that was applied last.
     pub(in crate::queue) last_ending: Option<Ending>,
+    /// Whether the changelog is [retired](super::retirement).
+    pub(super) is_retired: bool,
 }
 
 /// What the partitions of one queue in one topic share.
@@ -294,6 +296,7 @@ impl StoredState {
             }
             StateUpdate::Named(named) => claim(ids, row.key.partition, named),
             StateUpdate::Unclaimed(id) => ids.remove(&id),
+            StateUpdate::Retired => self.is_retired = true,
             StateUpdate::Paused(is_paused) => row.is_paused = is_paused,
             StateUpdate::Begin(_) | StateUpdate::Rewind(_) => {
                 let kept_before = if let StateUpdate::Rewind(offset) = *update { offset } else { 0 };
