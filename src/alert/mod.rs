@@ -575,7 +575,7 @@ impl fmt::Display for Alert {
             Self::ClusterProblem { problem } => f.write_str(problem),
             Self::NodeStopped { reason } => write!(f, "this node has stopped replicating: {reason}"),
             Self::QuorumLost { shards } => {
-                let remedy = "start the missing nodes or fix the network";
+                let remedy = "start the missing nodes, or check the network and the disks";
                 write!(f, "this node reaches no quorum in {}, so sends wait; {remedy}", Numbers("shard", shards))
             }
             Self::SendsAbandoned { records } => {

@@ -149,7 +149,7 @@ impl fmt::Display for NotReadyReason {
                 write!(f, "not enough disk space for the last request of {wanted_bytes} bytes")
             }
             Self::NoMajority => f.write_str(
-                "this node cannot reach a quorum of its cluster, so writes wait; start the missing nodes or fix the network, and see `headwater cluster health` for other causes",
+                "this node cannot reach a quorum of its cluster, so writes wait; start the missing nodes or check the network and the disks, and see `headwater cluster health` for other causes",
             ),
         }
     }

@@ -70,7 +70,12 @@ pub(crate) async fn sasl_authenticate(
         return refused(error_code::ILLEGAL_SASL_STATE, "send SaslHandshake before SaslAuthenticate");
     };
     let Some(answer) = step(session, proof, &request.auth_bytes).await else {
-        return refused(error_code::SASL_AUTHENTICATION_FAILED, "invalid user name or password");
+        let lacks_users = users::credential_store(session.broker()).is_ok_and(|store| store.table().is_empty());
+        let message = match lacks_users && session.broker().role().node().is_some() {
+            true => "this node knows no users yet; if its cluster has not formed, the logs of the nodes say why",
+            false => "invalid user name or password",
+        };
+        return refused(error_code::SASL_AUTHENTICATION_FAILED, message);
     };
     // Report the session lifetime only after the last step.
     let lifetime = session.sasl().and_then(|sasl| sasl.session_lifetime).filter(|_| session.is_served());

@@ -277,6 +277,11 @@ impl Credentials {
         self.credential(name, hash.unwrap_or(ScramHash::Sha256))
     }
 
+    #[cfg(feature = "listener")]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().by_name.is_empty()
+    }
+
     /// Returns the signal that ends a login with `credential`, or `None` if the user has lost it while the client was logging in.
     #[cfg_attr(not(feature = "listener"), allow(dead_code))]
     pub(crate) fn revocation(&self, name: &str, credential: &Credential) -> Option<Arc<Revocation>> {
