@@ -185,7 +185,7 @@ pub(crate) const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// A worker keeps its jobs when the queue moves. Its handle asks the next owner for them, and that reserves the jobs that were
 /// running for 10 s. Only then does it deliver those of dead workers again. A job that was taken in the last 200 ms before the owner
-/// crashed can be delivered again at once. A delivery that has not reached its worker before the crash does not count, if that
+/// crashed can be delivered again at once, unless `max_deliveries` is 1 and its worker is in another process. A delivery that has not reached its worker before the crash does not count, if that
 /// worker comes back in time. An orderly stop first gives the jobs of other processes up to 5 s to finish, and
 /// uses up no delivery.
 ///

@@ -105,10 +105,12 @@ fn delivery_after_a_lost_answer(receive: fn(&Broker) -> Result<u32>) -> Result<u
 fn delivery_that_is_lost_with_its_broker_does_not_count() -> Result<()> {
     let as_job = |client: &Broker| Ok(payers(client)?.take(TEST_TIMEOUT)?.context("no job")?.delivery_count());
     assert_eq!(delivery_after_a_lost_answer(as_job)?, 1);
+    // A value with one delivery comes only if the first has not counted.
     let as_value = |client: &Broker| {
-        let receiver =
-            client.channel::<String>("payments", Utf8).dead_letter("dead").max_deliveries(1).open_receiver()?;
-        Ok(receiver.recv_timeout(TEST_TIMEOUT)?.context("no value")?.delivery_count())
+        let channel = client.channel::<String>("payments", Utf8);
+        let receiver = channel.queue(|queue| queue.dead_letter("dead").max_deliveries(1)).open_receiver()?;
+        receiver.recv_timeout(TEST_TIMEOUT)?.context("no value")?.ack()?;
+        Ok(1)
     };
     assert_eq!(delivery_after_a_lost_answer(as_value)?, 1);
     Ok(())
@@ -133,6 +135,22 @@ fn last_delivery_outlasts_a_broken_connection() -> Result<()> {
         job.ack()?;
         assert_eq!(queue.peek(JobFilter::new(JobState::Dead))?.len(), 0);
     }
+    Ok(())
+}
+
+#[test]
+fn last_delivery_of_a_value_outlasts_a_broken_connection() -> Result<()> {
+    let broker = Broker::in_memory()?;
+    let listener = broker.listen("127.0.0.1:0")?;
+    let link = Proxy::start(listener.addr())?;
+    let channel = link.connect()?.channel::<String>("payments", Utf8);
+    let (sender, receiver) = channel.queue(|queue| queue.dead_letter("dead").max_deliveries(1)).open()?;
+    sender.send("19.90".into())?;
+    let value = receiver.recv()?;
+    // For 10 s after its first worker has connected, a broker reserves every interrupted job.
+    std::thread::sleep(Duration::from_secs(9));
+    link.while_broken(|| std::thread::sleep(Duration::from_secs(2)));
+    assert_eq!(value.ack()?, "19.90");
     Ok(())
 }
 

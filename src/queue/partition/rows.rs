@@ -64,7 +64,7 @@ impl QueuePartition {
                     match loaded {
                         Loaded::Record(record) => {
                             loaded_bytes += record.size();
-                            jobs.state.load(&job, rank, record.clone());
+                            jobs.state.load(&job, rank, record.clone(), now, self.clock.now());
                             // A redrive has brought back a job that would run too early without its options.
                             jobs.fail_if_invalid(&record);
                         }
@@ -123,7 +123,7 @@ impl QueuePartition {
         match loaded {
             Ok(Loaded::Record(record)) => {
                 jobs.parking.remove(&job);
-                jobs.state.load(&job, rank_of(&job), record);
+                jobs.state.load(&job, rank_of(&job), record, now, self.clock.now());
                 jobs.state.mark_failed(offset, failure.verdict.unwrap_or(Reason::Retried));
                 jobs.state.set_error(offset, failure.error());
             }

@@ -14,7 +14,6 @@ use crate::queue::store::endings::{Ending, JobOutcome};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
 use crate::queue::store::state_record::StateUpdate;
-use crate::queue::store::stored_state::Row;
 use crate::ring::stop::StopHandle;
 
 /// The result of acking jobs in one partition.
@@ -50,13 +49,15 @@ pub(super) struct Wait<'a> {
     is_counted: bool,
     /// Whether its worker may come back, so that the next owner reserves the job like one that a crash has interrupted.
     is_reserved: bool,
+    /// Whether its worker may never have seen it, and can still say so (RESUME-3).
+    keeps_offer: bool,
     /// The verdict and the error to store in place of the job's last ones.
     failure: Option<(Option<Reason>, Option<&'a str>)>,
 }
 
 impl<'a> Wait<'a> {
     fn new(offset: Offset, delay: Option<Duration>) -> Self {
-        Self { offset, delay, is_stored: true, is_counted: true, is_reserved: false, failure: None }
+        Self { offset, delay, is_stored: true, is_counted: true, is_reserved: false, keeps_offer: false, failure: None }
     }
 
     pub(super) fn failed(offset: Offset, verdict: Option<Reason>, error: Option<&'a str>) -> Self {
@@ -215,7 +216,12 @@ impl QueuePartition {
     /// Takes back deliveries without counting them. Their workers get time to come back: from now, and from the next open.
     fn reserve_for_workers(&self, jobs: &mut Jobs, offsets: &[Offset], now: Duration) -> Result<()> {
         let grace = takeover_grace(self.topic().context());
-        let wait = |&offset| Wait { is_counted: false, is_reserved: grace.is_some(), ..Wait::new(offset, grace) };
+        let wait = |&offset| Wait {
+            is_counted: false,
+            is_reserved: grace.is_some(),
+            keeps_offer: true,
+            ..Wait::new(offset, grace)
+        };
         self.park(jobs, &Vec::from_iter(offsets.iter().map(wait)), now)
     }
 
@@ -224,16 +230,14 @@ impl QueuePartition {
     pub(in crate::queue) fn park_reserved(&self, jobs: &mut Jobs, now: Duration) {
         let wait = |(offset, until, is_from_open): (Offset, Duration, bool)| Wait {
             is_reserved: !is_from_open,
+            keeps_offer: true,
             ..Wait::new(offset, Some(until.saturating_sub(now)))
         };
         let waits = Vec::from_iter(jobs.state.reserved().map(wait));
-        if waits.is_empty() {
-            return;
+        if !waits.is_empty() {
+            // If this cannot be stored, the queue is lost.
+            let _ = self.park(jobs, &waits, now);
         }
-        let offer = |row: &Row, wait: &Wait<'_>| Some((wait.offset, row.offers.get(wait.offset)?));
-        let offers = self.read_row(|row| StateUpdate::offered(waits.iter().filter_map(|wait| offer(row, wait))));
-        // If this cannot be stored, the queue is lost.
-        let _ = self.park(jobs, &waits, now).and_then(|()| self.table.append(self.row, &offers));
     }
 
     pub(super) fn give_back(
@@ -269,7 +273,7 @@ impl QueuePartition {
         self.table.update(self.row, |state| {
             let stored = state.at(self.row);
             let mut updates = Vec::new();
-            for &Wait { offset, delay, is_stored, is_counted, is_reserved, failure } in waits {
+            for &Wait { offset, delay, is_stored, is_counted, is_reserved, keeps_offer, failure } in waits {
                 let mut job = jobs.entry_of(offset, stored.parked.get(offset));
                 job.deliveries -= u32::from(!is_counted);
                 job.is_delivered = is_reserved;
@@ -281,6 +285,8 @@ impl QueuePartition {
                     ..Failure::new(verdict, error, state.room_for_errors(self.row))
                 });
                 updates.extend(stored.parking(job, failure));
+                let offer = stored.offers.get(offset).filter(|_| keeps_offer);
+                updates.extend(offer.map(|offer| StateUpdate::Offered(offset..offset + 1, offer)));
                 rows.push(job);
             }
             updates

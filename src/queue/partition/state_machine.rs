@@ -25,6 +25,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::common::types::{Offset, Timestamp};
+use crate::queue::partition::parking::TAKEOVER_GRACE;
 use crate::queue::partition::records::Records;
 use crate::queue::partition::run::{Holder, Phase, PhaseIndex, Process, Run};
 use crate::queue::partition::schedule::Rank;
@@ -212,7 +213,8 @@ impl State {
             };
             self.next_due = due;
             let rank = Rank::new(0, due, first.offset + count as u64 - 1);
-            let run = self.index(resumed(records.slice(start..start + count), rank, stored, now, wall));
+            let run =
+                self.index(resumed(records.slice(start..start + count), rank, stored, now, wall), self.reserved_until);
             if run.phase == Phase::Ready {
                 ready_bytes += run.records.size();
             }
@@ -227,10 +229,13 @@ impl State {
         self.is_channel = is_channel;
     }
 
-    /// Adds a parked job that is due, with its record.
-    pub(crate) fn load(&mut self, parked: &ParkedJob, rank: Rank, record: JobRecord) {
-        let job =
-            self.index(Run::new(Records::one(record), rank, parked.deliveries, Phase::Ready, parked.is_delivered));
+    /// Adds a parked job that is due, with its record. `now` is the uptime, and `wall` the time of the wall clock.
+    pub(crate) fn load(&mut self, parked: &ParkedJob, rank: Rank, record: JobRecord, now: Duration, wall: Timestamp) {
+        // A job has waited for the end of its stored reservation, but a channel's value is loaded at once.
+        let left = parked.wait.left(wall).min(TAKEOVER_GRACE);
+        let stored = (self.is_channel && !left.is_zero()).then(|| now.saturating_add(left));
+        let job = Run::new(Records::one(record), rank, parked.deliveries, Phase::Ready, parked.is_delivered);
+        let job = self.index(job, self.reserved_until.max(stored));
         self.loaded.insert(parked.offset, job);
     }
 
@@ -328,11 +333,12 @@ impl State {
         &mut self.loaded.entry(offset).or_insert(job).records
     }
 
-    /// Enters a new run into the phase index, as failed if its stored count has reached the delivery limit.
-    fn index(&mut self, mut run: Run) -> Run {
+    /// Enters a new run into the phase index, as failed if its stored count has reached the delivery limit. An interrupted one is
+    /// reserved until the uptime `reserved_until`.
+    fn index(&mut self, mut run: Run, reserved_until: Option<Duration>) -> Run {
         // Later values would overtake one that is reserved, so a channel reserves only those that it would not deliver anyway.
         let may_wait = !self.is_lenient && (!self.is_channel || run.deliveries >= self.deliveries_max);
-        if let Some(until) = self.reserved_until.filter(|_| run.is_interrupted && may_wait) {
+        if let Some(until) = reserved_until.filter(|_| run.is_interrupted && may_wait) {
             run.phase = Phase::Taken { until };
         } else if run.deliveries >= self.deliveries_max && !self.is_lenient {
             run.phase = run.used_up();

@@ -401,8 +401,10 @@ impl QueuePartition {
         let offers = recipient.take().filter(|_| role.releases() == Releases::Current).map_or_else(Vec::new, |take| {
             StateUpdate::offered(chosen.iter().map(|&(offset, delivery)| (offset, Offer { take, delivery })))
         });
-        // A job cannot crash this process from another one, so its first count need not be stored before it runs.
+        // A job cannot crash this process from another one, so its first count need not be stored before it runs. That of a
+        // job with only one delivery must be, or a takeover could run it again.
         let may_wait = matches!(recipient, Recipient::RemoteWorker(_) | Recipient::ShareConsumer(_))
+            && jobs.state.deliveries_max() > 1
             && chosen.iter().all(|(offset, deliveries)| *deliveries == 1 && jobs.state.is_in_order(*offset))
             && role.node().is_some();
         if may_wait {
