@@ -624,7 +624,7 @@ mod tests {
         .concat();
         let written: Vec<Vec<u8>> = encode_values(&notes).collect();
         assert_eq!(written, [expected]);
-        assert_eq!(decode_value(&[5, 0]), Err(RecordDecodeError::Version { found: 5, supported: 4 }));
+        assert_eq!(decode_value(&[6, 0]), Err(RecordDecodeError::Version { found: 6, supported: 5 }));
         assert_eq!(decode_value(&[1, 0, 20, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
     }
 
