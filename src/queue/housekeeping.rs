@@ -40,8 +40,8 @@ struct QueueHousekeeping {
     is_node: bool,
     /// What the coordinator knows about the queues that are not open on it, by the suffix of their topics.
     watched: Mutex<SortedMap<String, Watch>>,
-    /// The queues without committed offsets whose state was found to be needed, each with the end of its changelog and the uptime then.
-    needed: Mutex<SortedMap<String, (Offset, Duration)>>,
+    /// The queues that seemed to have no committed offsets, but whose state was needed, by the same suffix.
+    needed: Mutex<SortedMap<String, Needed>>,
     is_ended: AtomicBool,
 }
 
@@ -52,6 +52,15 @@ struct Watch {
     since: Duration,
     /// The version of the topic list with which this state was found to need every copy.
     checked_with: Option<u64>,
+}
+
+/// The last look at the state of a queue that may have been deleted.
+#[derive(Clone)]
+struct Needed {
+    /// The queue's name, of which its topics may have only a hash.
+    name: String,
+    changelog_end: Offset,
+    uptime: Duration,
 }
 
 impl Broker {
@@ -145,18 +154,17 @@ impl QueueHousekeeping {
         let changelog = self.partition_if_used(&format!("{QUEUE_TOPIC}{suffix}"))?;
         let Some(changelog) = changelog.filter(|changelog| changelog.is_coordinated_here()) else { return Ok(()) };
         let (end, now) = (changelog.log().end(), registry.context().clock.uptime());
-        let is_unchanged =
-            |(known_end, at): &(Offset, Duration)| *known_end == end && now.saturating_sub(*at) < UNUSED_FOR;
+        let last = self.needed.lock().get(suffix).cloned();
+        let is_unchanged = |last: &Needed| last.changelog_end == end && now.saturating_sub(last.uptime) < UNUSED_FOR;
+        let name = last.as_ref().map_or(&suffix[1..], |last| &last.name);
+        let commits = groups.offsets_if_any()?.map(|offsets| offsets.of_group(name)).unwrap_or_default();
         let topics = registry.ids();
-        let commits = groups.offsets_if_any()?.map(|offsets| offsets.of_group(&suffix[1..])).unwrap_or_default();
-        if commits.iter().any(|(topic, ..)| topics.contains(topic))
-            || self.needed.lock().get(suffix).is_some_and(is_unchanged)
-        {
+        if commits.iter().any(|(topic, ..)| topics.contains(topic)) || last.as_ref().is_some_and(is_unchanged) {
             return Ok(());
         }
         let (name, state) = self.replay(suffix)?;
         if !state.is_vacant(registry) {
-            self.needed.lock().insert(suffix.into(), (end, now));
+            self.needed.lock().insert(suffix.into(), Needed { name, changelog_end: end, uptime: now });
             return Ok(());
         }
         match groups.take_any_name(&name) {

@@ -348,6 +348,11 @@ impl Following {
     fn replace_direct(&self, search: &dyn OwnerSearch) -> Result<(), Miss> {
         let context = search.context();
         context.check_open()?;
+        let current = self.state.lock().direct.clone().filter(|direct| !direct.is_lost());
+        if let Some(current) = current {
+            // An earlier search has ended before a take has left its jobs here.
+            return self.return_missed_jobs(context, &current);
+        }
         self.begin_outage(context);
         let connected = context.knowledge.check_connected().map_err(Miss::from);
         let direct = connected.and_then(|()| search.attempt()).inspect_err(|miss| self.report_miss(context, miss))?;
@@ -465,7 +470,7 @@ impl Timed for Following {
     fn fire(self: Arc<Self>) -> Option<Duration> {
         let mut state = self.state.lock();
         let has_jobs = state.has_jobs();
-        if has_jobs && state.direct.as_ref().is_some_and(|direct| direct.is_lost()) {
+        if has_jobs && state.direct.as_ref().is_some_and(|direct| direct.is_lost() || !state.unseen.is_empty()) {
             // If no thread can be started, the next round tries again.
             let _ = self.start_search(&mut state);
         }

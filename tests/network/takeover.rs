@@ -154,6 +154,64 @@ fn last_delivery_of_a_value_outlasts_a_broken_connection() -> Result<()> {
     Ok(())
 }
 
+/// Breaks the connection of a worker during a job's last delivery, and sends the job again. Returns the offset that another worker then gets.
+fn duplicate_after_a_broken_connection(stays_open: bool, comes_back: bool) -> Result<Option<u64>> {
+    let broker = Broker::in_memory()?;
+    let listener = broker.listen("127.0.0.1:0")?;
+    pay(&broker)?;
+    let link = Proxy::start(listener.addr())?;
+    let first = payers(&link.connect()?)?.take(TEST_TIMEOUT)?.context("no job")?;
+    let _open = stays_open.then(|| payers(&broker)).transpose()?;
+    // For 10 s after its first worker has connected, a broker reserves every interrupted job.
+    std::thread::sleep(Duration::from_secs(9));
+    let (other, taken) = link.while_broken(|| {
+        std::thread::sleep(Duration::from_secs(2));
+        pay(&broker)?;
+        let other = payers(&broker)?;
+        let taken = other.take(if comes_back { Duration::from_millis(500) } else { TEST_TIMEOUT })?;
+        anyhow::Ok((other, taken.map(|job| job.offset())))
+    })?;
+    if comes_back {
+        first.ack()?;
+    }
+    Ok(taken.or(other.take(Duration::from_secs(1))?.map(|job| job.offset())))
+}
+
+#[test]
+fn duplicate_waits_for_the_worker_whose_connection_has_broken() -> Result<()> {
+    let cases = [(true, true), (true, false), (false, true), (false, false)].map(|(stays_open, comes_back)| {
+        (comes_back, std::thread::spawn(move || duplicate_after_a_broken_connection(stays_open, comes_back)))
+    });
+    for (comes_back, case) in cases {
+        assert_eq!(join_thread("a case", case)?, (!comes_back).then_some(1));
+    }
+    Ok(())
+}
+
+#[test]
+fn last_delivery_of_a_value_stays_reserved_while_other_receivers_come_and_go() -> Result<()> {
+    let open = |broker: &Broker| {
+        broker.channel::<String>("payments", Utf8).queue(|queue| queue.dead_letter("dead").max_deliveries(1)).open()
+    };
+    let (fs, address) = (Simulated::new(1).with_threads(), addresses(1).remove(0));
+    let broker = open_on(&fs);
+    let listener = broker.listen(address.as_str())?;
+    let (sender, receiver) = open(&connect(&address)?)?;
+    sender.send("19.90".into())?;
+    let value = receiver.recv()?;
+    let broker = open_on(&fs.kill());
+    drop(listener);
+
+    let other_port = broker.listen("127.0.0.1:0")?;
+    for _ in 0..3 {
+        let (_, other) = open(&connect(&other_port.addr().to_string())?)?;
+        assert!(other.recv_timeout(Duration::from_millis(200))?.is_none());
+    }
+    let _listener = broker.listen(address.as_str())?;
+    assert_eq!(value.ack()?, "19.90");
+    Ok(())
+}
+
 #[test]
 fn stop_ends_the_opening_of_a_receiver_during_an_outage() -> Result<()> {
     let broker = Broker::in_memory()?;

@@ -86,7 +86,13 @@ impl WorkerHost {
                 session.run(task, id, usize::from(*lane), *sequence, calls).await
             }
             WorkerOperation::End { is_orderly, .. } => {
-                self.end(id, if *is_orderly { Ending::ByClient } else { Ending::GivenUp });
+                let ending = match session.client.handle {
+                    _ if *is_orderly => Ending::ByClient,
+                    Some(_) => Ending::GivenUp,
+                    // In version 0, a node also reports a closed connection so.
+                    None => Ending::Interrupted,
+                };
+                self.end(id, ending);
                 // The client may open the queue with other settings next, so it has to be closed before the reply.
                 let deadline = Deadline::after(END_WAIT);
                 while Arc::strong_count(&session) > 1 && deadline.left().is_some() {

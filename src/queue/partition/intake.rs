@@ -370,7 +370,7 @@ impl QueuePartition {
         let options = options
             .filter(|(record, options)| *options != JobHeaders::default() && !jobs.state.is_done(record.offset()));
         let options = Vec::from_iter(options);
-        if self.awaits_rival(jobs, &options) {
+        if self.awaits_rival(&options) {
             jobs.parking.pause_loading(self.clock.uptime().saturating_add(LIMIT_PAUSE));
             return Ok(false);
         }
@@ -425,12 +425,13 @@ impl QueuePartition {
     }
 
     /// Returns whether one of these jobs is a duplicate only if the worker of a reserved job comes back (RESUME-1).
-    fn awaits_rival(&self, jobs: &Jobs, options: &[(&JobRecord, JobHeaders<'_>)]) -> bool {
+    fn awaits_rival(&self, options: &[(&JobRecord, JobHeaders<'_>)]) -> bool {
         let mut claims =
             options.iter().filter_map(|(record, options)| options.claim(self.topic().id(), &record.view()));
         !options.is_empty()
-            && !jobs.state.reservation_left(self.clock.uptime()).is_zero()
-            && self.table.read(|state| claims.any(|claim| state.has_used_up_rival(self.row, &claim)))
+            && self
+                .table
+                .read(|state| claims.any(|claim| state.has_reserved_rival(self.row, &claim, self.clock.uptime())))
     }
 
     /// Returns the updates that apply the `options` of records before `position`, at the time `now`.

@@ -349,7 +349,11 @@ impl QueuePartition {
     pub(super) fn interrupt_held(&self, jobs: &mut Jobs, offset: Offset, will_resume: bool, now: Duration) {
         let would_die = jobs.state.is_used_up(offset) && !seeded_bug!("broken_connection_kills_a_job");
         let grace = takeover_grace(self.topic().context()).filter(|_| will_resume || would_die);
-        jobs.state.interrupt(offset, grace.map(|grace| now.saturating_add(grace)));
+        let until = grace.map(|grace| now.saturating_add(grace));
+        if let Some(until) = until.filter(|_| would_die) {
+            self.table.note_used_up(self.row, offset, until);
+        }
+        jobs.state.interrupt(offset, until);
     }
 
     /// Resets a delivery's visibility timeout to `by` from now. Returns `false` if the delivery has timed out.

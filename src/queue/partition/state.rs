@@ -398,11 +398,13 @@ impl QueuePartition {
             Rules::Workers { dead_letters, .. } => {
                 let limit = dead_letters.as_ref().map(|(max, _)| *max);
                 jobs.state.set_worker_limit(limit);
-                self.table.note_limit(self.row, limit, |offset| jobs.state.contains(offset));
+                let (now, wall) = (self.clock.uptime(), self.clock.now());
+                self.table
+                    .note_limit(self.row, limit, |offset, parked| jobs.state.reserved_until(offset, parked, now, wall));
             }
             Rules::Share { delivery_limit, .. } => {
                 jobs.state.set_share_limit(*delivery_limit);
-                self.table.note_limit(self.row, None, |_| false);
+                self.table.note_limit(self.row, None, |_, _| None);
             }
         }
         jobs.parking.keeps_order = jobs.max_in_flight() == 1;

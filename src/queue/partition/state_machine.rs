@@ -232,10 +232,16 @@ impl State {
     /// Adds a parked job that is due, with its record. `now` is the uptime, and `wall` the time of the wall clock.
     pub(crate) fn load(&mut self, parked: &ParkedJob, rank: Rank, record: JobRecord, now: Duration, wall: Timestamp) {
         // A job has waited for the end of its stored reservation, but a channel's value is loaded at once.
-        let left = parked.wait.left(wall).min(TAKEOVER_GRACE);
-        let stored = (self.is_channel && !left.is_zero()).then(|| now.saturating_add(left));
-        let job = Run::new(Records::one(record), rank, parked.deliveries, Phase::Ready, parked.is_delivered);
-        let job = self.index(job, self.reserved_until.max(stored));
+        let stored = stored_reservation(parked, now, wall)
+            .filter(|_| self.is_channel && parked.deliveries >= self.deliveries_max);
+        let job = Run::new(
+            Records::one(record),
+            rank,
+            parked.deliveries,
+            Phase::Ready,
+            parked.is_delivered || stored.is_some(),
+        );
+        let job = self.index(job, self.reserved_until.filter(|_| parked.is_delivered).max(stored));
         self.loaded.insert(parked.offset, job);
     }
 
@@ -261,9 +267,22 @@ impl State {
         self.reserved_until = Some(until);
     }
 
-    /// Returns for how long after the uptime `now` that holds.
-    pub(crate) fn reservation_left(&self, now: Duration) -> Duration {
-        self.reserved_until.unwrap_or_default().saturating_sub(now)
+    /// Returns the uptime until which the worker of an interrupted delivery may come back for the job at `offset`, which may be
+    /// `parked`. Returns `None` if the window has the job, and it is not reserved.
+    pub(crate) fn reserved_until(
+        &self,
+        offset: Offset,
+        parked: Option<ParkedJob>,
+        now: Duration,
+        wall: Timestamp,
+    ) -> Option<Duration> {
+        match self.get(offset) {
+            Some(Run { is_interrupted: true, phase: Phase::Taken { until }, .. }) => Some(*until),
+            Some(_) => None,
+            None => Some(
+                self.reserved_until.max(parked.and_then(|job| stored_reservation(&job, now, wall))).unwrap_or_default(),
+            ),
+        }
     }
 
     /// Returns whether the job at `offset` counts as running only because the worker of an earlier owner or session may come back for it.
@@ -844,6 +863,12 @@ impl State {
         }
         run
     }
+}
+
+/// Returns the uptime at which the wait of a parked job ends, which is its reservation if the job has no delivery left.
+fn stored_reservation(job: &ParkedJob, now: Duration, wall: Timestamp) -> Option<Duration> {
+    let left = job.wait.left(wall).min(TAKEOVER_GRACE);
+    (!left.is_zero()).then(|| now.saturating_add(left))
 }
 
 /// Returns a job with the delivery count and the retry delay that were stored for it.

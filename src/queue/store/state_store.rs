@@ -23,6 +23,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::queue::store::ack_log::{self, AtomicAck};
 use crate::queue::store::collection::Collector;
 use crate::queue::store::job_store::JobStore;
+use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_copy::CopyCursor;
 use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, encode_values};
 use crate::queue::store::stored_state::{Row, RowId, StoredState};
@@ -477,8 +478,19 @@ impl Table {
     }
 
     /// See [`StoredState::note_limit`].
-    pub(in crate::queue) fn note_limit(&self, row: RowId, limit: Option<u32>, is_in_window: impl Fn(Offset) -> bool) {
-        self.store.table.lock().state.note_limit(row, limit, is_in_window);
+    pub(in crate::queue) fn note_limit(
+        &self,
+        row: RowId,
+        limit: Option<u32>,
+        reserved_until: impl Fn(Offset, Option<ParkedJob>) -> Option<Duration>,
+    ) {
+        self.store.table.lock().state.note_limit(row, limit, reserved_until);
+    }
+
+    /// See [`StoredState::note_used_up`].
+    #[cfg(feature = "listener")]
+    pub(in crate::queue) fn note_used_up(&self, row: RowId, offset: Offset, until: Duration) {
+        self.store.table.lock().state.note_used_up(row, offset, until);
     }
 
     /// Notes that the IDs of the row's unfinished jobs have their offsets.

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::sorted::{SortedMap, SortedSet};
@@ -114,8 +115,9 @@ pub(crate) struct Row {
     pub(crate) failures: Failures,
     pub(crate) endings: Endings,
     pub(crate) offers: Offers,
-    /// The jobs that are [used up](super::used_up) under the limit of the open queue. This is not stored.
-    used_up: SortedSet<Offset>,
+    /// The jobs that are [used up](super::used_up) under the limit of the open queue, each with the uptime until which its worker
+    /// may come back. This is not stored.
+    used_up: SortedMap<Offset, Duration>,
     /// Only the rows of dead-letter topics have these.
     pub(crate) dead: DeadJobs,
     /// Only the row with the key [`Key::of_queue`] has this set.
@@ -142,7 +144,7 @@ impl Row {
 
     /// Returns whether the job at `offset` can still run: it is unfinished, and waits neither for its death nor for its letter.
     pub(crate) fn is_live(&self, offset: Offset) -> bool {
-        self.is_unfinished(offset) && !self.has_verdict(offset) && !self.used_up.contains(&offset)
+        self.is_unfinished(offset) && !self.has_verdict(offset) && !self.used_up.contains_key(&offset)
     }
 
     fn claimant(&self, offset: Offset) -> Claimant {
@@ -264,7 +266,11 @@ impl StoredState {
         match *update {
             StateUpdate::Parked(job) => {
                 row.chunks += chunks_of(Some(job));
-                row.chunks -= chunks_of(row.parked.insert(job));
+                let before = row.parked.insert(job);
+                row.chunks -= chunks_of(before);
+                if before.is_some_and(|before| before.deliveries < job.deliveries) {
+                    row.offers.note_delivery(job.offset, None);
+                }
                 row.endings.remove(job.offset..job.offset.saturating_add(1));
             }
             StateUpdate::Unparked(offset) => row.unpark(offset),
@@ -310,7 +316,7 @@ impl StoredState {
                 });
                 ids.forget_partition(row.key.partition, |offset| row.parked.get(offset).is_some());
                 row.scanned = 0;
-                row.used_up = SortedSet::new();
+                row.used_up = SortedMap::new();
                 row.endings = Endings::default();
                 row.dead = DeadJobs::default();
             }
@@ -355,7 +361,7 @@ impl StoredState {
             failures: Failures::default(),
             endings: Endings::default(),
             offers: Offers::default(),
-            used_up: SortedSet::new(),
+            used_up: SortedMap::new(),
             dead: DeadJobs::default(),
             is_paused: false,
             has_ids_without_offsets: false,
@@ -424,12 +430,14 @@ impl StoredState {
         ids.is_duplicate(claim, Some(self.at(row).key.partition), claimants(&self.rows, rows))
     }
 
-    /// Returns whether a [used up](super::used_up) job would exclude `claim`, whose job is in `row`, if its worker came back.
-    pub(in crate::queue) fn has_used_up_rival(&self, row: RowId, claim: &Claim) -> bool {
+    /// Returns whether a [used up](super::used_up) job would exclude `claim`, whose job is in `row`, if its worker came back,
+    /// which that may still do at the uptime `now`.
+    pub(in crate::queue) fn has_reserved_rival(&self, row: RowId, claim: &Claim, now: Duration) -> bool {
         let TopicState { ids, rows, .. } = self.topic(row);
-        let is_used_up = |row: &Row, offset| row.used_up.contains(&offset) && row.is_unfinished(offset);
+        let is_reserved =
+            |row: &Row, offset| row.used_up.get(&offset).is_some_and(|until| now < *until) && row.is_unfinished(offset);
         let claimant = |partition, offset| match rows.get(&partition) {
-            Some(row) if is_used_up(self.at(*row), offset) => Claimant::Live,
+            Some(row) if is_reserved(self.at(*row), offset) => Claimant::Live,
             _ => Claimant::Dead,
         };
         ids.rivals(claim, Some(self.at(row).key.partition), claimant)
@@ -443,18 +451,28 @@ impl StoredState {
         rivals.any(|(other, claimant)| claimant != Claimant::Dead && other.id.is_unique_at(now))
     }
 
-    /// Notes which jobs of a row are [used up](super::used_up) under the delivery limit `limit`, from the time `from` on. A job that `is_in_window` is left
-    /// out, because the window knows whether it is running.
+    /// Notes which jobs of a row are [used up](super::used_up) under the delivery limit `limit`. `reserved_until` gets each with its
+    /// entry if it is parked. It returns the uptime until which its worker may come back, or `None` if the job is running.
     pub(in crate::queue) fn note_limit(
         &mut self,
         id: RowId,
         limit: Option<u32>,
-        is_in_window: impl Fn(Offset) -> bool,
+        reserved_until: impl Fn(Offset, Option<ParkedJob>) -> Option<Duration>,
     ) {
         let row = self.at(id);
         let jobs = limit.filter(|_| self.ids(id).len() > 0).into_iter().flat_map(|limit| row.delivered_at_least(limit));
-        let used_up = jobs.filter(|offset| !row.has_verdict(*offset) && !is_in_window(*offset)).collect();
+        let jobs = jobs.filter(|offset| !row.has_verdict(*offset));
+        let used_up =
+            jobs.filter_map(|offset| Some((offset, reserved_until(offset, row.parked.get(offset))?))).collect();
         self.rows[id.0].used_up = used_up;
+    }
+
+    /// Notes that the last delivery of the job at `offset` was interrupted, and that its worker may come back until the uptime `until`.
+    #[cfg(feature = "listener")]
+    pub(in crate::queue) fn note_used_up(&mut self, id: RowId, offset: Offset, until: Duration) {
+        if self.ids(id).len() > 0 {
+            self.rows[id.0].used_up.insert(offset, until);
+        }
     }
 
     pub(in crate::queue) fn note_ids_located(&mut self, id: RowId) {
