@@ -211,11 +211,11 @@ impl Budget {
         let mut futile_rounds = 0;
         while let Error::StorageFull { needed, budget, .. } = error {
             // Nothing is freed if another thread has just made room, and others may use that room up before this
-            // attempt. So one futile round does not show that the space is exhausted.
+            // attempt. So one futile round does not show that the space is exhausted. Another may only have deleted preallocated files.
             futile_rounds += u32::from(!reclaimer.reclaim(needed, budget.is_some()));
             let Err(next) = attempt() else { return Ok(()) };
             error = next;
-            if futile_rounds == 2 {
+            if futile_rounds == 3 {
                 reclaimer.give_up();
                 break;
             }

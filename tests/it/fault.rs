@@ -390,3 +390,14 @@ fn pages_dropped_after_fsync_enospc_fail_the_partition() {
     fs.open(&segments(&fs, &topic)[0]).and_then(|file| file.forget_cache()).expect("evicted");
     assert!(producer.produce(Record::new("v1")).expect_err("an earlier record was lost").is_partition_failed());
 }
+
+/// Each roll that fails leaves a preallocated file, whose deletion looks like freed space.
+#[test]
+fn roll_on_a_full_disk_fails_instead_of_trying_for_ever() {
+    let fs = Simulated::new(1).with_threads();
+    let broker = open_on(&fs);
+    let mut producer = unsynced_producer(&small_topic(&broker, "orders"));
+    fs.set_capacity(0);
+    let sending = thread::spawn(move || (0..20).find_map(|_| producer.produce(Record::new(&[7; 10_000][..])).err()));
+    assert!(join_thread("the producer", sending).is_some_and(|error| error.is_full()));
+}

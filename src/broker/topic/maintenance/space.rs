@@ -189,7 +189,7 @@ impl Maintenance {
     }
 
     /// Frees space for an allocation of `needed` bytes, without taking an append lock. The caller holds `space_lock`.
-    /// Returns whether any was freed.
+    /// Returns whether any segment was deleted. Preallocated files do not count, because each roll that fails leaves one.
     fn reclaim_locked(&self, needed: u64, is_over_budget: bool) -> bool {
         // Until the loader has run once, a topic of lower priority may be missing from `open`.
         let are_all_open = !self.is_first_load_due();
@@ -215,8 +215,7 @@ impl Maintenance {
             kept.count(expired_end(log, &check).and_then(|end| trim(partition, end).ok()).unwrap_or_default());
         }
         let partitions: Vec<_> = open.iter().map(Arc::downgrade).collect();
-        let had_preallocated = kept.segments_deleted == 0 && delete_preallocated(&partitions);
-        if had_preallocated {
+        if kept.segments_deleted == 0 && delete_preallocated(&partitions) {
             self.measure_locked();
         }
         // A full disk alone must not make the budget delete records early. If the budget has rejected the allocation,
@@ -227,7 +226,7 @@ impl Maintenance {
             let _ = self.evict(&partitions, now, Budget::mark(limit).min(limit - needed), &mut kept, trim);
         }
         self.unreported_add(Freed { segments: kept.segments_deleted, bytes: kept.bytes_deleted });
-        kept.segments_deleted > 0 || had_preallocated
+        kept.segments_deleted > 0
     }
 }
 
