@@ -17,6 +17,12 @@ pub(crate) trait BrokerService: Any + Send + Sync {
     fn always_drains(&self) -> bool {
         false
     }
+    /// Returns whether the service may have data that is lost unless it is [saved](Self::save) before the broker closes.
+    fn needs_saving(&self) -> bool {
+        false
+    }
+    /// Writes that data, and blocks for as long as that takes.
+    fn save(&self) {}
     /// Lets the service finish its work when the last clone of the broker is dropped, before any service is stopped.
     fn before_drop(&self) {}
     /// Signals the service to stop. Called when the broker starts to close, and when its last clone is dropped. It must

@@ -43,6 +43,7 @@ impl Broker {
     ///
     /// # Errors
     /// - [`Error::Timeout`] if closing takes longer than `timeout`. It continues in the background.
+    /// - [`Error::NotStored`] if a channel could not write the values that it had in memory.
     /// - [`Error::Fenced`] or [`Error::Io`] if a write failed.
     /// - The first error of a record that [`produce_nowait`](crate::Producer::produce_nowait) has accepted, unless a
     ///   [`SendFuture`](crate::SendFuture) of its batch or a [`flush`](crate::Producer::flush) of its producer has returned an
@@ -52,6 +53,7 @@ impl Broker {
     pub fn close(self, timeout: Duration) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let (deadline, drained_by) = (Deadline::after(timeout), Deadline::after((timeout / 2).min(DRAIN_MAX)));
+        self.save_within(timeout)?;
         self.services.services().iter().for_each(|service| service.drain(drained_by));
         housekeep_if_overdue(self.registry.context(), drained_by);
         let closing = self.begin_close();
@@ -60,6 +62,27 @@ impl Broker {
             let way_out = "acknowledged records are safe, and closing continues in the background";
             Err(Error::Timeout { what: "closing the broker", after: timeout, way_out })
         })
+    }
+
+    /// Lets the services write what they have only in memory. After `timeout`, leaves the rest of that and the close to other threads.
+    fn save_within(&self, timeout: Duration) -> Result<()> {
+        let mut services = self.services.services();
+        services.retain(|service| service.needs_saving());
+        if services.is_empty() {
+            return Ok(());
+        }
+        let threads = self.closing_threads();
+        let saving = threads.spawn(move || services.iter().for_each(|service| service.save()));
+        if saving.finishes_within(timeout) {
+            return Ok(());
+        }
+        let this = self.clone();
+        threads.spawn(move || {
+            saving.join();
+            this.begin_close();
+        });
+        let way_out = "closing continues in the background, and those values are lost if the process exits before they are written";
+        Err(Error::Timeout { what: "writing the values that channels have in memory", after: timeout, way_out })
     }
 
     /// Async variant of [`close`](Self::close). It has no timeout, so use your runtime's. If the future is dropped,
@@ -71,12 +94,13 @@ impl Broker {
     pub async fn close_async(self) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let mut to_drain = self.services.services();
-        to_drain.retain(|service| service.always_drains());
+        to_drain.retain(|service| service.always_drains() || service.needs_saving());
         if !to_drain.is_empty() || self.registry.context().maintenance.is_overdue() {
             let this = self.clone();
             let catch_up_and_close = move || {
                 // The caller may give up during the drain, and exit.
                 this.registry.submit_pending_batches();
+                to_drain.iter().for_each(|service| service.save());
                 let drained_by = Deadline::after(DRAIN_MAX);
                 to_drain.iter().for_each(|service| service.drain(drained_by));
                 housekeep_if_overdue(this.registry.context(), Deadline::never());
@@ -120,7 +144,11 @@ impl Broker {
                 }
                 let closed = registry.close();
                 services.services().iter().for_each(|service| service.wait_ended());
-                let closed = closed.and_then(|()| registry.context().unseen_errors.check());
+                let closed = match registry.context().unseen_errors.check() {
+                    // It has the cause too, and is the only report of what is lost.
+                    lost @ Err(Error::NotStored { .. }) => lost,
+                    unseen => closed.and(unseen),
+                };
                 registry.context().workers.wal.iter().for_each(|wal| wal.close());
                 registry.context().workers.close_activity();
                 registry.context().lock.lock().take();

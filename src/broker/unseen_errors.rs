@@ -52,7 +52,7 @@ impl State {
 
 impl UnseenErrors {
     /// Adds an error that only the close can return.
-    #[cfg(feature = "client")]
+    #[cfg(feature = "queues")]
     pub(crate) fn add(&self, error: Error) {
         let mut state = self.0.lock();
         let number = state.next_number();
@@ -72,7 +72,7 @@ impl Drop for UnseenErrors {
     fn drop(&mut self) {
         let state = self.0.get_mut();
         if let Some(error) = state.earliest().filter(|_| !state.is_checked) {
-            ::log::error!(target: "headwater", "records that `produce_nowait` had accepted were not stored: {error}");
+            ::log::error!(target: "headwater", "records that `produce_nowait` or a channel had accepted were not stored: {error}");
         }
     }
 }

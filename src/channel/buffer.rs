@@ -51,6 +51,8 @@ struct State {
     undecodable: VecDeque<(Delivery, Error)>,
     /// Used when values arrive, for the receivers that wait for the queue meanwhile.
     refilled: Option<StopHandle>,
+    /// Whether the queue was found to have nothing to deliver, and these receivers have neither leased nor returned a value since.
+    is_caught_up: bool,
 }
 
 /// The values of one lease that no receiver has got.
@@ -126,6 +128,7 @@ impl State {
         };
         let at = self.unread.len() - self.unread.iter().rev().take_while(|other| is_later(other)).count();
         self.unread_len += unread.records.len();
+        self.is_caught_up = false;
         self.unread.insert(at, unread);
     }
 
@@ -182,6 +185,7 @@ impl State {
 
     /// Returns the unread values that can keep their places to the queue (ORDER-2).
     fn return_unread(&mut self) {
+        self.is_caught_up = false;
         self.unread.retain(|unread| {
             let may_return = unread.lease().keeps_order() && !seeded_bug!("channel_keeps_unread_values");
             if may_return {
@@ -213,6 +217,7 @@ impl Buffer {
             backoffs: SortedMap::new(),
             undecodable: VecDeque::new(),
             refilled: None,
+            is_caught_up: false,
         };
         Arc::new(Self { queue, state: Mutex::new(state), acked: AtomicUsize::new(0) })
     }
@@ -246,6 +251,38 @@ impl Buffer {
     fn held_in(&self, state: &State) -> usize {
         // Relaxed: the count orders no other memory. Each of its values was handed out under the lock.
         state.handed_out.wrapping_sub(state.dropped).wrapping_sub(self.acked.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether `receiver` has no reason to wait, and no unread value.
+    pub(super) fn has_nothing_for(&self, receiver: ReceiverId) -> bool {
+        let state = self.state.lock();
+        state.unread.is_empty() && !state.holds_up(receiver)
+    }
+
+    /// Returns whether `receiver` may take the values that the channel has in memory without asking the queue.
+    #[inline]
+    pub(super) fn is_caught_up(&self, receiver: ReceiverId) -> bool {
+        let state = self.state.lock();
+        state.is_caught_up && !state.holds_up(receiver)
+    }
+
+    pub(super) fn set_caught_up(&self, is_caught_up: bool) {
+        let mut state = self.state.lock();
+        state.is_caught_up = is_caught_up && state.unread.is_empty();
+    }
+
+    /// Returns the claim for the values at `offsets` of `lease`, which `receiver` has got from memory.
+    pub(super) fn adopt(self: &Arc<Self>, lease: Arc<Lease>, offsets: Range<Offset>, receiver: ReceiverId) -> Claim {
+        let count = (offsets.end - offsets.start) as u32;
+        let mut state = self.state.lock();
+        state.handed_out = state.handed_out.wrapping_add(count as usize);
+        let held = Held { buffer: Arc::clone(self), first: Span { lease, offsets }, others: Vec::new() };
+        Claim { held: Arc::new(held), values: 0..count, receiver }
+    }
+
+    /// Starts the backoff of `receiver`, which has failed on a value that the queue does not know.
+    pub(super) fn back_off_without_lease(&self, receiver: ReceiverId) {
+        self.back_off_with(&mut self.state.lock(), receiver, &StopHandle::new(), 1);
     }
 
     /// Does [`ValueSource::take_small`](crate::channel::transport::ValueSource::take_small).
@@ -328,6 +365,7 @@ impl Buffer {
         let totals = Totals { handed_out: state.handed_out, acked: self.acked.load(Ordering::Relaxed) };
         let held = self.held_in(&state);
         let ahead = state.read_ahead.next(request.max, totals, held, now);
+        state.refilled.take_if(|refilled| refilled.is_stopped());
         Step::Lease { ahead, refilled: state.refilled.get_or_insert_default().clone() }
     }
 
@@ -384,6 +422,17 @@ impl Buffer {
 
     /// Starts or joins the backoff of `receiver`, which has failed on a value of `lease`. Returns `None` if the receiver is gone.
     fn back_off<'s>(&self, state: &'s mut State, receiver: ReceiverId, lease: &Lease) -> Option<&'s mut Backoff> {
+        self.back_off_with(state, receiver, lease.signal(), lease.delivery_count())
+    }
+
+    /// Does [`back_off`](Self::back_off) for the delivery with the number `delivery`. `signal` ends the backoff early.
+    fn back_off_with<'s>(
+        &self,
+        state: &'s mut State,
+        receiver: ReceiverId,
+        signal: &StopHandle,
+        delivery: u32,
+    ) -> Option<&'s mut Backoff> {
         state.return_unread();
         if !state.receivers.contains(&receiver) || seeded_bug!("channel_overtakes_dropped_value") {
             return None;
@@ -391,11 +440,11 @@ impl Buffer {
         let now = self.context().clock.uptime();
         let backoff = state.backoffs.entry(receiver).or_insert_with(|| Backoff {
             due: now,
-            signal: lease.signal().clone(),
+            signal: signal.clone(),
             dropped: Vec::new(),
         });
         if backoff.due <= now {
-            let delay = self.queue.settings().backoff.delay(lease.delivery_count(), self.context().fs.random());
+            let delay = self.queue.settings().backoff.delay(delivery, self.context().fs.random());
             backoff.due = now.saturating_add(delay);
         }
         Some(backoff)
@@ -523,7 +572,7 @@ impl HeldValues for Held {
         }
     }
 
-    fn note_undecodable(&self, index: u32, error: DecodeFailed, cause: &CodecError) {
+    fn note_undecodable(&self, index: u32, _: ReceiverId, error: DecodeFailed, cause: &CodecError) {
         let Span { lease, offsets } = &self.first;
         self.buffer.note_undecodable(lease, offsets.start + u64::from(index), error, cause);
     }

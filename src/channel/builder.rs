@@ -12,8 +12,12 @@ use crate::channel::sender::{self, Sender};
 use crate::channel::sink::Sink;
 use crate::channel::size_limit::{MAX_BYTES_MIN, SizeLimit, check_topic, segment_bytes};
 use crate::channel::source::Source;
+use crate::channel::tail::registry;
+use crate::channel::tail::sender::TailSender;
+use crate::channel::tail::store::{Limits, Tail};
+use crate::channel::transport::ByteSender;
 use crate::common::codec::{Bytes, Codec};
-use crate::common::config::{Acks, Retention};
+use crate::common::config::{Acks, OnFull, Retention};
 use crate::common::error::{Error, Result};
 use crate::queue::builder::IN_FLIGHT_MAX;
 use crate::queue::{Queue, QueueBuilder};
@@ -31,7 +35,9 @@ impl Broker {
             broker: self.clone(),
             name: name.into(),
             codec: Arc::new(codec),
-            acks: Acks::default(),
+            acks: None,
+            memory: None,
+            on_full: OnFull::Block,
             max_bytes: None,
             unsynced_acks_max: None,
             stop: None,
@@ -49,7 +55,9 @@ pub struct ChannelBuilder<T> {
     broker: Broker,
     name: String,
     codec: Arc<dyn Codec<T>>,
-    acks: Acks,
+    acks: Option<Acks>,
+    memory: Option<Limits>,
+    on_full: OnFull,
     max_bytes: Option<u64>,
     unsynced_acks_max: Option<usize>,
     stop: Option<StopHandle>,
@@ -57,12 +65,13 @@ pub struct ChannelBuilder<T> {
 }
 
 impl<T> ChannelBuilder<T> {
-    /// Sets how durable a value or an ack must be before its call returns. Default: [`Acks::Synced`].
+    /// Sets how durable a value or an ack must be before its call returns. Default: [`Acks::Synced`], or
+    /// [`Acks::Appended`] with [`memory_first`](Self::memory_first).
     ///
     /// With [`Acks::Appended`], no send, receive or ack waits for an fsync. Values and acks survive a killed process. A power cut can
     /// lose the latest values and repeat some, but never makes the channel skip one that is sent afterwards.
     pub fn acks(mut self, acks: Acks) -> Self {
-        self.acks = acks;
+        self.acks = Some(acks);
         self.queue = self.queue.ack_durability(acks);
         self
     }
@@ -100,6 +109,67 @@ impl<T> ChannelBuilder<T> {
         self
     }
 
+    /// Sets what a send does while the channel is [full](Self::max_bytes). Default: [`OnFull::Block`].
+    ///
+    /// With [`OnFull::Reject`], it fails with [`SendError::Full`](super::SendError::Full). With [`OnFull::DropOldest`], it deletes the
+    /// oldest values until a sixteenth of the limit is free, also for other consumer groups, and
+    /// [`Backlog::dropped`](super::Backlog::dropped) counts them. A value that a receiver holds is not dropped, and can still be
+    /// acked, but does not come again after a restart. The send that drops values waits for an fsync. That policy needs `max_bytes`, and
+    /// also drops values if the disk or its budget is full first.
+    ///
+    /// ```
+    /// # let broker = headwater::Broker::in_memory()?;
+    /// let channel = broker.channel("readings", headwater::codec::Utf8).max_bytes(2 << 20);
+    /// let (sender, receiver) = channel.on_full(headwater::OnFull::DropOldest).open()?;
+    /// for minute in 0..30 {
+    ///     sender.send(format!("{minute:<100000}"))?;
+    /// }
+    /// let dropped = receiver.backlog()?.dropped;
+    /// assert!(dropped > 0);
+    /// assert_eq!(receiver.recv()?.ack()?.trim_end(), dropped.to_string());
+    /// # anyhow::Ok(())
+    /// ```
+    pub fn on_full(mut self, on_full: OnFull) -> Self {
+        self.on_full = on_full;
+        self
+    }
+
+    /// Keeps values in memory while the receivers keep up, so that one that is acked in time is never written. **A crash loses up to
+    /// `max_bytes` of values, none older than `max_age`.**
+    ///
+    /// All unacked values are written, in order, when they exceed `max_bytes` or the oldest reaches `max_age`. Each counts with its
+    /// encoded size and 16 bytes. They are also written when a receiver drops one, at a [`flush`](super::Sender::flush), when the broker
+    /// is closed, when the last sender or the last receiver is dropped, and when a receive ends with a [stop](Self::until). While there is
+    /// no receiver, each send writes its value. Once the receivers have caught up with the disk, they read from memory again. The call or
+    /// the drop that causes a write blocks for it, and the channel's other calls wait.
+    ///
+    /// Only the halves with this option share the values in memory. Other receivers, other groups, Kafka's clients, backups and the
+    /// command line see only those that have been written. [`acks`](Self::acks) and [`max_bytes`](Self::max_bytes) apply to what is
+    /// written, which can exceed that limit by this one.
+    ///
+    /// If a write fails, the channel raises [`Alert::QueueProblem`](crate::Alert::QueueProblem), keeps the values and tries again. Receivers
+    /// go on, and [`on_full`](Self::on_full) applies once the memory is full. [`Broker::close`] then fails with [`Error::NotStored`].
+    ///
+    /// This needs a standalone broker in this process, and cannot be combined with [`QueueBuilder::max_in_flight`]. All halves that are
+    /// open must have the same limits.
+    ///
+    /// ```
+    /// # let broker = headwater::Broker::in_memory()?;
+    /// let channel = broker.channel("readings", headwater::codec::Utf8);
+    /// let (sender, receiver) = channel.memory_first(4 << 20, std::time::Duration::from_secs(10)).open()?;
+    /// sender.send("21.5".to_owned())?;
+    /// assert_eq!(sender.backlog()?.on_disk.values, 0);
+    /// assert_eq!(receiver.recv()?.ack()?, "21.5");
+    /// # anyhow::Ok(())
+    /// ```
+    pub fn memory_first(mut self, max_bytes: usize, max_age: Duration) -> Self {
+        self.memory = Some(Limits { bytes: max_bytes, age: max_age });
+        if self.acks.is_none() {
+            self = self.acks(Acks::Appended);
+        }
+        self
+    }
+
     /// Ends the receivers when `stop` is used, and leaves the remaining values on disk. From then on, a send to a full channel
     /// fails instead of waiting. A call that opens a receiver, and still waits for another host, fails with [`Error::Closed`]
     /// within two seconds.
@@ -118,12 +188,13 @@ impl<T> ChannelBuilder<T> {
     /// Opens both halves.
     ///
     /// # Errors
-    /// - [`Error::InvalidConfig`] or [`Error::Unsupported`] if [`max_bytes`](Self::max_bytes) cannot be enforced.
+    /// - [`Error::InvalidConfig`] or [`Error::Unsupported`] if [`max_bytes`](Self::max_bytes), [`on_full`](Self::on_full) or
+    ///   [`memory_first`](Self::memory_first) cannot be applied.
     /// - The errors of [`TopicBuilder::open_or_create`](crate::TopicBuilder::open_or_create), [`Topic::producer`] and
     ///   [`QueueBuilder::build`].
     pub fn open(self) -> Result<(Sender<T>, Receiver<T>)> {
         let (topic, queue) = self.open_queue_unless_stopped()?;
-        let receiver = self.receiver(topic.clone(), queue);
+        let receiver = self.receiver(topic.clone(), queue)?;
         Ok((self.sender(&topic)?, receiver))
     }
 
@@ -148,7 +219,7 @@ impl<T> ChannelBuilder<T> {
     /// As [`open`](Self::open).
     pub fn open_receiver(self) -> Result<Receiver<T>> {
         let (topic, queue) = self.open_queue_unless_stopped()?;
-        Ok(self.receiver(topic, queue))
+        self.receiver(topic, queue)
     }
 
     /// Checks that a caller that is about to create the topic may also [register the queue](Self::register_queue).
@@ -161,7 +232,28 @@ impl<T> ChannelBuilder<T> {
         Ok(())
     }
 
+    fn check_options(&self) -> Result<()> {
+        if self.on_full == OnFull::DropOldest && self.max_bytes.is_none() {
+            let limit = "set `max_bytes` too, at which the channel is full".into();
+            return Err(Error::InvalidConfig { setting: "on_full", value: "DropOldest".into(), limit });
+        }
+        if self.memory.is_some() && !self.broker.role().is_standalone() {
+            let what = "only a standalone broker in this process supports `memory_first`; open the channel without it";
+            return Err(Error::Unsupported { what: what.into() });
+        }
+        if let Some(max) = self.queue.max_in_flight.filter(|_| self.memory.is_some()) {
+            let limit = "a channel with `memory_first` cannot have that limit; remove one of the two".into();
+            return Err(Error::InvalidConfig { setting: "max_in_flight", value: max.to_string(), limit });
+        }
+        Ok(())
+    }
+
+    fn tail(&self, topic: &Topic) -> Result<Option<Arc<Tail>>> {
+        self.memory.map(|limits| registry::open(&self.broker, topic, limits, self.acks.unwrap_or_default())).transpose()
+    }
+
     fn topic(&self) -> Result<Topic> {
+        self.check_options()?;
         self.check_creator()?;
         let topic = self.broker.topic(&self.name).retention(Retention::UNTIL_CONSUMED);
         let Some(bytes) = self.max_bytes else {
@@ -200,24 +292,28 @@ impl<T> ChannelBuilder<T> {
     }
 
     fn sender(&self, topic: &Topic) -> Result<Sender<T>> {
-        let producer = topic.producer_builder().acks(self.acks).build()?;
-        if self.acks == Acks::Appended && self.broker.role().is_standalone() {
+        let acks = self.acks.unwrap_or_default();
+        let producer = topic.producer_builder().acks(acks).build()?;
+        if acks == Acks::Appended && self.broker.role().is_standalone() {
             // The first send would fsync this mark. It also reports a failure.
             let _ = topic.partition(0).map(|partition| partition.log().flush().mark_open(partition.log()));
         }
+        let stop = self.stop.clone().unwrap_or_default();
         let limit = match self.max_bytes {
             Some(bytes) => self
                 .queue
                 .clone()
                 .build()?
                 .local()
-                .map(|queue| SizeLimit::new(bytes, queue, self.stop.clone().unwrap_or_default())),
+                .map(|queue| SizeLimit::new(bytes, queue, stop.clone(), self.on_full)),
             None => None,
         };
-        let sender = DurableSender {
-            bytes: Box::new(Sink::new(self.broker.clone(), limit, producer)),
-            codec: Arc::clone(&self.codec),
+        let sink = Sink::new(self.broker.clone(), limit, self.on_full, self.queue.clone(), producer);
+        let bytes: Box<dyn ByteSender> = match self.tail(topic)? {
+            Some(tail) => Box::new(TailSender::new(tail, sink, stop)),
+            None => Box::new(sink),
         };
+        let sender = DurableSender { bytes, codec: Arc::clone(&self.codec) };
         Ok(Sender(sender::Flavor::Durable(Box::new(sender))))
     }
 
@@ -235,9 +331,17 @@ impl<T> ChannelBuilder<T> {
         let Some(stop) = self.stop.as_ref().filter(|_| !self.broker.role().is_standalone()) else {
             return self.open_queue();
         };
-        let Self { acks, max_bytes, unsynced_acks_max, .. } = *self;
+        let Self { acks, memory, on_full, max_bytes, unsynced_acks_max, .. } = *self;
         let channel = self.broker.channel(&self.name, Bytes);
-        let channel = ChannelBuilder { acks, max_bytes, unsynced_acks_max, queue: self.queue.clone(), ..channel };
+        let channel = ChannelBuilder {
+            acks,
+            memory,
+            on_full,
+            max_bytes,
+            unsynced_acks_max,
+            queue: self.queue.clone(),
+            ..channel
+        };
         let opening = self.broker.registry().context().threads().spawn(move || channel.open_queue());
         loop {
             let was_stopped = stop.is_stopped();
@@ -250,11 +354,12 @@ impl<T> ChannelBuilder<T> {
         }
     }
 
-    fn receiver(&self, topic: Topic, queue: Queue) -> Receiver<T> {
+    fn receiver(&self, topic: Topic, queue: Queue) -> Result<Receiver<T>> {
+        let tail = self.tail(&topic)?;
         let stop = self.stop.clone().unwrap_or_default();
-        let source = Source::new(queue, topic, stop, self.queue.max_in_flight, self.broker.clone());
+        let source = Source::new(queue, topic, stop, self.queue.max_in_flight, tail, self.broker.clone());
         let receiver = DurableReceiver::new(Arc::new(source), Arc::clone(&self.codec));
-        Receiver::new(receiver::Flavor::Durable(Arc::new(receiver)))
+        Ok(Receiver::new(receiver::Flavor::Durable(Arc::new(receiver))))
     }
 }
 

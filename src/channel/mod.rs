@@ -20,6 +20,7 @@
 //! ```
 
 mod error;
+mod backlog;
 #[cfg_attr(not(feature = "queues"), allow(dead_code))]
 mod transport;
 mod received;
@@ -32,6 +33,8 @@ mod read_ahead;
 #[cfg(feature = "queues")]
 mod buffer;
 #[cfg(feature = "queues")]
+mod tail;
+#[cfg(feature = "queues")]
 mod source;
 #[cfg_attr(not(feature = "queues"), allow(dead_code))]
 mod durable;
@@ -43,10 +46,11 @@ mod memory;
 mod builder;
 mod select;
 
+pub use backlog::{Amount, Backlog};
 #[cfg(feature = "queues")]
 pub use builder::ChannelBuilder;
 pub use error::{RecvError, SendError};
-pub use memory::{bounded, try_bounded, unbounded};
+pub use memory::{bounded, bounded_with, try_bounded, unbounded};
 pub use permit::Permit;
 pub use received::{Receipt, Received};
 pub use receiver::{Iter, Receiver};

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::channel::backlog::Backlog;
 use crate::channel::durable::DurableReceiver;
 use crate::channel::error::RecvError;
 use crate::channel::received::Received;
@@ -203,6 +204,18 @@ impl<T> Receiver<T> {
         match &self.flavor {
             Flavor::Memory(reader) => Ok(reader.len()),
             Flavor::Durable(receiver) => receiver.source.lag(),
+        }
+    }
+
+    /// Returns what the channel has in memory and on disk, and how many values it has dropped.
+    ///
+    /// # Errors
+    /// Those of [`Queue::metrics`](crate::Queue::metrics), and [`Error::Unsupported`] unless the broker is a standalone one in this
+    /// process. A memory channel has none.
+    pub fn backlog(&self) -> Result<Backlog> {
+        match &self.flavor {
+            Flavor::Memory(reader) => Ok(Backlog::of_ring::<T>(reader.len(), reader.dropped())),
+            Flavor::Durable(receiver) => receiver.source.backlog(),
         }
     }
 

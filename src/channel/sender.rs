@@ -2,16 +2,19 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::future::poll_fn;
+use std::future::{poll_fn, ready};
+use std::ops::ControlFlow;
 use std::time::Duration;
 
+use crate::channel::backlog::Backlog;
 use crate::channel::durable::DurableSender;
 use crate::channel::error::SendError;
 use crate::channel::permit::{self, Permit};
+use crate::common::config::OnFull;
 use crate::common::error::Error;
-use crate::platform::cooperative::within_budget;
+use crate::platform::cooperative::{cooperate, within_budget};
 use crate::ring::capacity::PushError;
-use crate::ring::mpmc::{Closed, Vacancy, Writer};
+use crate::ring::mpmc::{Closed, Overflow, Vacancy, Writer};
 
 /// The sending half of a [channel](crate::channel). Threads and tasks can share one, or have a clone each.
 ///
@@ -68,7 +71,7 @@ impl<T> Sender<T> {
     #[inline(never)]
     fn send_slowly(&self, value: T, timeout: Duration) -> Result<(), SendError<T>> {
         match &self.0 {
-            Flavor::Memory(writer) => writer.send(value, timeout).map_err(not_sent),
+            Flavor::Memory(writer) => send_to_ring(writer, value, timeout),
             Flavor::Durable(sender) => sender.send(&value, timeout).map_err(|error| error.map(|()| value)),
         }
     }
@@ -91,7 +94,11 @@ impl<T> Sender<T> {
     async fn send_slowly_async(&self, value: T) -> Result<(), SendError<T>> {
         match &self.0 {
             Flavor::Memory(writer) => {
-                let mut value = Some(value);
+                take_turn(writer).await;
+                let mut value = match send_by_policy(writer, value) {
+                    ControlFlow::Break(sent) => return sent,
+                    ControlFlow::Continue(value) => Some(value),
+                };
                 let mut sending = writer.sending();
                 let sent = poll_fn(|cx| sending.poll(cx, || value.take().expect("a value is sent once"))).await;
                 sent.map_err(|Closed| SendError::Closed(value.expect("a failed send keeps its value")))
@@ -128,8 +135,8 @@ impl<T> Sender<T> {
         };
         let mut unsent = Unsent::new(values);
         while let Some(value) = unsent.values.pop_front() {
-            let sent = writer.send(value, Duration::MAX);
-            sent.map_err(|error| not_sent(error).map(|value| unsent.values.push_front(value)))?;
+            let sent = send_to_ring(writer, value, Duration::MAX);
+            sent.map_err(|error| error.map(|value| unsent.values.push_front(value)))?;
             writer.send_more(&mut unsent.values);
         }
         Ok(())
@@ -147,11 +154,19 @@ impl<T> Sender<T> {
             Flavor::Memory(writer) => writer,
             Flavor::Durable(sender) => return sender.send_batch_async(values).await,
         };
+        take_turn(writer).await;
         let mut unsent = Unsent::new(values);
         let mut sending = writer.sending();
-        while !unsent.values.is_empty() {
-            let sent = poll_fn(|cx| sending.poll(cx, || unsent.values.pop_front().expect("a value is left"))).await;
-            sent.map_err(|Closed| SendError::Closed(()))?;
+        while let Some(value) = unsent.values.pop_front() {
+            match send_by_policy(writer, value) {
+                ControlFlow::Break(sent) => sent.map_err(|error| error.map(|value| unsent.values.push_front(value)))?,
+                ControlFlow::Continue(value) => {
+                    unsent.values.push_front(value);
+                    let sent =
+                        poll_fn(|cx| sending.poll(cx, || unsent.values.pop_front().expect("a value is left"))).await;
+                    sent.map_err(|Closed| SendError::Closed(()))?;
+                }
+            }
             writer.send_more(&mut unsent.values);
         }
         Ok(())
@@ -165,7 +180,14 @@ impl<T> Sender<T> {
     /// As [`send`](Self::send), but never [`SendError::Unconfirmed`].
     pub fn reserve(&self) -> Result<Permit<'_, T>, SendError<()>> {
         Ok(Permit(match &self.0 {
-            Flavor::Memory(writer) => permit::Flavor::Memory(writer.reserve().map_err(|Closed| SendError::Closed(()))?),
+            Flavor::Memory(writer) => {
+                let reserved = match writer.without_waiting(|| writer.reserve_at_once()) {
+                    Overflow::Done(reserved) => reserved,
+                    Overflow::Rejected | Overflow::AllReserved => return Err(SendError::Full(())),
+                    Overflow::Wait => writer.reserve(),
+                };
+                permit::Flavor::Memory(reserved.map_err(|Closed| SendError::Closed(()))?)
+            }
             Flavor::Durable(sender) => permit::Flavor::Durable(sender, sender.bytes.admit(&[], Duration::MAX)?),
         }))
     }
@@ -190,7 +212,13 @@ impl<T> Sender<T> {
     pub async fn reserve_async(&self) -> Result<Permit<'_, T>, SendError<()>> {
         Ok(Permit(match &self.0 {
             Flavor::Memory(writer) => {
-                permit::Flavor::Memory(writer.reserve_async().await.map_err(|Closed| SendError::Closed(()))?)
+                take_turn(writer).await;
+                let reserved = match writer.without_waiting(|| writer.reserve_at_once()) {
+                    Overflow::Done(reserved) => reserved,
+                    Overflow::Rejected | Overflow::AllReserved => return Err(SendError::Full(())),
+                    Overflow::Wait => writer.reserve_async().await,
+                };
+                permit::Flavor::Memory(reserved.map_err(|Closed| SendError::Closed(()))?)
             }
             Flavor::Durable(sender) => permit::Flavor::Durable(sender, sender.bytes.admit_async(&[]).await?),
         }))
@@ -206,6 +234,40 @@ impl<T> Sender<T> {
         match &self.0 {
             Flavor::Memory(writer) => Ok(writer.len()),
             Flavor::Durable(sender) => sender.bytes.lag(),
+        }
+    }
+
+    /// Returns what the channel has in memory and on disk, and how many values it has dropped.
+    ///
+    /// # Errors
+    /// As [`Receiver::backlog`](super::Receiver::backlog).
+    pub fn backlog(&self) -> Result<Backlog, Error> {
+        match &self.0 {
+            Flavor::Memory(writer) => Ok(Backlog::of_ring::<T>(writer.len(), writer.dropped())),
+            Flavor::Durable(sender) => sender.bytes.backlog(),
+        }
+    }
+
+    /// Writes the values that a channel with [`memory_first`](super::ChannelBuilder::memory_first) has in memory, and blocks until they are
+    /// as durable as its [`acks`](super::ChannelBuilder::acks) require. Any other channel has nothing to write.
+    ///
+    /// # Errors
+    /// Any error from writing the values. Those that are not written stay in memory.
+    pub fn flush(&self) -> Result<(), Error> {
+        match &self.0 {
+            Flavor::Memory(_) => Ok(()),
+            Flavor::Durable(sender) => sender.bytes.flush(),
+        }
+    }
+
+    /// Async form of [`flush`](Self::flush). The write goes on if the future is cancelled.
+    ///
+    /// # Errors
+    /// As that method.
+    pub async fn flush_async(&self) -> Result<(), Error> {
+        match &self.0 {
+            Flavor::Memory(_) => Ok(()),
+            Flavor::Durable(sender) => sender.bytes.flush_async().await,
         }
     }
 
@@ -240,6 +302,44 @@ impl<T> Sender<T> {
             Flavor::Memory(writer) => writer.until_closed().await,
             Flavor::Durable(sender) => sender.bytes.until_closed().await,
         }
+    }
+}
+
+/// Lets other tasks run now and then, if the sends of `writer` never wait.
+async fn take_turn<T>(writer: &Writer<T>) {
+    if writer.on_full() != OnFull::Block {
+        cooperate(ready(())).await;
+    }
+}
+
+#[inline]
+fn send_to_ring<T>(writer: &Writer<T>, value: T, timeout: Duration) -> Result<(), SendError<T>> {
+    match send_by_policy(writer, value) {
+        ControlFlow::Break(sent) => sent,
+        ControlFlow::Continue(value) => writer.send(value, timeout).map_err(not_sent),
+    }
+}
+
+/// Sends to a channel that rejects or drops values when it is full. Continues with `value` if the caller has to wait instead.
+#[inline]
+fn send_by_policy<T>(writer: &Writer<T>, value: T) -> ControlFlow<Result<(), SendError<T>>, T> {
+    let mut unsent = Some(value);
+    let outcome = writer.without_waiting(|| match writer.send(unsent.take()?, Duration::ZERO) {
+        Err((PushError::Full, value)) => {
+            unsent = Some(value);
+            None
+        }
+        sent => Some(sent.map_err(not_sent)),
+    });
+    let value = || unsent.expect("a failed attempt keeps its value");
+    match outcome {
+        Overflow::Done(sent) => ControlFlow::Break(sent),
+        Overflow::Rejected => ControlFlow::Break(Err(SendError::Full(value()))),
+        Overflow::AllReserved => {
+            writer.count_dropped();
+            ControlFlow::Break(Ok(()))
+        }
+        Overflow::Wait => ControlFlow::Continue(value()),
     }
 }
 

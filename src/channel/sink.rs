@@ -1,22 +1,29 @@
 //! The producers through which the senders of a durable channel store their values.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::broker::Broker;
+use crate::channel::backlog::Backlog;
 use crate::channel::error::SendError;
-use crate::channel::size_limit::{SizeLimit, stored_size};
+use crate::channel::size_limit::{SizeLimit, backlog_on_disk, stored_size};
 use crate::channel::transport::{BoxFuture, ByteSender, Room, Sent, Stored, rejected};
 use crate::clients::producer::{Producer, RecordMetadata, SendBatchError};
-use crate::common::config::Acks;
+use crate::common::config::{Acks, OnFull};
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
+use crate::queue::QueueBuilder;
+use crate::queue::shared::Shared;
 
 pub(super) struct Sink {
     /// Keeps the broker's housekeeping running, which deletes the acked values.
     broker: Broker,
     limit: Option<SizeLimit>,
+    on_full: OnFull,
+    /// The builder of the channel's queue, and that queue once it is needed. Clones share it.
+    queue: Arc<(QueueBuilder, OnceLock<Option<Arc<Shared>>>)>,
     /// The producer that is cloned when `idle` is empty.
     template: Producer,
     /// The producers that no send is using. The last one is used next, because it keeps a later send from overtaking one that
@@ -27,10 +34,64 @@ pub(super) struct Sink {
 }
 
 impl Sink {
-    pub(super) fn new(broker: Broker, limit: Option<SizeLimit>, template: Producer) -> Self {
+    pub(super) fn new(
+        broker: Broker,
+        limit: Option<SizeLimit>,
+        on_full: OnFull,
+        queue: QueueBuilder,
+        template: Producer,
+    ) -> Self {
         let only_appends = template.acks() == Acks::Appended && broker.role().is_standalone();
         let appending = only_appends.then(|| Mutex::new(template.clone()));
-        Self { broker, limit, template, idle: Mutex::default(), appending }
+        let queue = Arc::new((queue, OnceLock::new()));
+        Self { broker, limit, on_full, queue, template, idle: Mutex::default(), appending }
+    }
+
+    pub(super) fn with_own_order(&self) -> Self {
+        Self {
+            broker: self.broker.clone(),
+            limit: self.limit.clone(),
+            on_full: self.on_full,
+            queue: Arc::clone(&self.queue),
+            template: self.template.clone(),
+            idle: Mutex::default(),
+            appending: self.appending.as_ref().map(|_| Mutex::new(self.template.clone())),
+        }
+    }
+
+    pub(super) fn on_full(&self) -> OnFull {
+        self.on_full
+    }
+
+    /// Returns the channel's queue if the broker is a standalone one. Opens it at the first call.
+    fn local_queue(&self) -> Result<Option<&Arc<Shared>>> {
+        let (builder, queue) = &*self.queue;
+        if queue.get().is_none() && self.broker.role().is_standalone() {
+            let opened = builder.clone().build()?.local();
+            queue.get_or_init(|| opened);
+        }
+        Ok(queue.get().and_then(Option::as_ref))
+    }
+
+    /// Returns the limit that may drop values, and the bytes that are missing, if `error` says that the disk is full.
+    fn limit_to_drop(&self, error: &Error) -> Option<(&SizeLimit, u64)> {
+        let limit =
+            self.limit.as_ref().filter(|_| self.on_full == OnFull::DropOldest && is_refused_for_space(error))?;
+        let Error::StorageFull { free, needed, min_free, budget, .. } = error else { return None };
+        let reserve = if budget.is_some() { 0 } else { *min_free };
+        Some((limit, needed.saturating_add(reserve).saturating_sub(*free)))
+    }
+
+    /// Drops the oldest values if the policy says so, and a write has failed with `error` because the disk is full. Returns whether to
+    /// try again. Blocks.
+    pub(super) fn drop_for_space(&self, error: &Error) -> bool {
+        self.limit_to_drop(error).is_some_and(|(limit, missing)| limit.drop_segment(missing))
+    }
+
+    /// Counts values that were dropped before they were written.
+    pub(super) fn count_dropped(&self, count: u64) {
+        let partitions = self.local_queue().ok().flatten().map(|queue| queue.partitions());
+        partitions.iter().filter_map(|partitions| partitions.first()).for_each(|first| first.count_skipped(count));
     }
 
     fn lease(&self) -> Lease<'_> {
@@ -80,11 +141,17 @@ impl Sink {
 
     #[inline]
     fn store_one(&self, value: &[u8]) -> Sent {
-        let sent = match &self.appending {
-            Some(producer) => producer.lock().produce(record(value)),
-            None => self.lease().producer().produce(record(value)),
-        };
-        sent.map(drop).map_err(|error| self.failed(error))
+        loop {
+            let sent = match &self.appending {
+                Some(producer) => producer.lock().produce(record(value)),
+                None => self.lease().producer().produce(record(value)),
+            };
+            match sent {
+                Ok(_) => return Ok(()),
+                Err(error) if self.drop_for_space(&error) => {}
+                Err(error) => return Err(self.failed(error)),
+            }
+        }
     }
 }
 
@@ -100,11 +167,18 @@ impl ByteSender for Sink {
 
     fn send_without_waiting(&self, value: &[u8]) -> Option<Sent> {
         let producer = self.appending.as_ref()?;
-        let _room =
-            self.limit.as_ref().map(|limit| limit.admit(stored_size(&[value]), Duration::ZERO)).transpose().ok()?;
+        let _room = self
+            .limit
+            .as_ref()
+            .map(|limit| limit.wait_for_room(stored_size(&[value]), Duration::ZERO))
+            .transpose()
+            .ok()?;
         self.check_writable().ok()?;
         let sent = producer.try_lock()?.produce_without_waiting(0, Record::new(value))?;
-        Some(sent.map_err(|error| self.failed(error)))
+        match sent {
+            Err(error) if self.limit_to_drop(&error).is_some() => None,
+            sent => Some(sent.map_err(|error| self.failed(error))),
+        }
     }
 
     fn check_size(&self, value: &[u8]) -> Sent {
@@ -133,20 +207,51 @@ impl ByteSender for Sink {
     }
 
     fn store(&self, values: &[&[u8]]) -> Stored {
-        match self.check_writable() {
-            Ok(()) => self.stored(values.len(), self.lease().producer().send_batch(&records(values))),
-            Err(error) => (0, Err(error)),
+        if let Err(error) = self.check_writable() {
+            return (0, Err(error));
+        }
+        let mut count = 0;
+        loop {
+            let rest = &values[count..];
+            let (stored, sent) = self.stored(rest.len(), self.lease().producer().send_batch(&records(rest)));
+            count += stored;
+            if !matches!(&sent, Err(SendError::Rejected(_, error)) if self.drop_for_space(error)) {
+                return (count, sent);
+            }
         }
     }
 
     #[inline]
     fn store_async<'a>(&'a self, values: &'a [&'a [u8]]) -> BoxFuture<'a, Stored> {
         Box::pin(async move {
-            match self.check_writable() {
-                Ok(()) => self.stored(values.len(), self.lease().producer().send_batch_async(&records(values)).await),
-                Err(error) => (0, Err(error)),
+            if let Err(error) = self.check_writable() {
+                return (0, Err(error));
+            }
+            let mut count = 0;
+            loop {
+                let rest = &values[count..];
+                let (stored, sent) =
+                    self.stored(rest.len(), self.lease().producer().send_batch_async(&records(rest)).await);
+                count += stored;
+                let limit =
+                    if let Err(SendError::Rejected(_, error)) = &sent { self.limit_to_drop(error) } else { None };
+                let threads = self.broker.registry().context().threads();
+                match limit {
+                    Some((limit, missing)) if threads.unblock_with(limit, move |it| it.drop_segment(missing)).await => {
+                    }
+                    _ => return (count, sent),
+                }
             }
         })
+    }
+
+    fn flush(&self) -> Result<()> {
+        Ok(())
+    }
+
+    #[inline]
+    fn flush_async(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn topic(&self) -> &TopicName {
@@ -159,6 +264,10 @@ impl ByteSender for Sink {
         let what =
             "the channel's lag is unknown: it needs a Headwater broker on which a receiver has opened the channel";
         lags.reduce(|sum, lag| sum + lag).ok_or_else(|| Error::Unsupported { what: what.into() })
+    }
+
+    fn backlog(&self) -> Result<Backlog> {
+        backlog_on_disk(self.local_queue()?)
     }
 
     fn check_open(&self) -> Result<()> {
@@ -174,7 +283,7 @@ impl ByteSender for Sink {
     }
 
     fn duplicate(&self) -> Box<dyn ByteSender> {
-        Box::new(Self::new(self.broker.clone(), self.limit.clone(), self.template.clone()))
+        Box::new(self.with_own_order())
     }
 }
 

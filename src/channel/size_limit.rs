@@ -9,14 +9,16 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use crate::channel::backlog::{self, Amount};
 use crate::channel::error::SendError;
 use crate::channel::transport::rejected;
-use crate::common::config::{PAGE, Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
+use crate::common::config::{OnFull, PAGE, Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::Error;
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::platform::time::Deadline;
 use crate::queue::backlog::{Backlog, GroupProgress, Measurement, Usage};
+use crate::queue::ownership::IfLeaderless;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::Shared;
 use crate::ring::stop::StopHandle;
@@ -56,6 +58,7 @@ pub(super) struct SizeLimit {
     bytes: u64,
     queue: Arc<Shared>,
     stop: StopHandle,
+    on_full: OnFull,
 }
 
 /// The admission of one send, whose bytes count against the limit until this is dropped.
@@ -74,9 +77,9 @@ struct Laggard {
 type Admitted<'a> = Result<Admission<'a>, SendError<()>>;
 
 impl SizeLimit {
-    pub(super) fn new(bytes: u64, queue: Arc<Shared>, stop: StopHandle) -> Self {
+    pub(super) fn new(bytes: u64, queue: Arc<Shared>, stop: StopHandle, on_full: OnFull) -> Self {
         queue.queue.backlog.has_limit.get_or_init(|| ());
-        Self { bytes, queue, stop }
+        Self { bytes, queue, stop, on_full }
     }
 
     /// Returns the size of the parts in which a batch is admitted, and so by which it can exceed the limit.
@@ -86,6 +89,78 @@ impl SizeLimit {
 
     /// Admits a send of `bytes`, and blocks for up to `timeout` while the channel is full.
     pub(super) fn admit(&self, bytes: u64, timeout: Duration) -> Admitted<'_> {
+        match self.wait_for_room(bytes, timeout) {
+            Err(SendError::Full(())) if self.on_full == OnFull::DropOldest => {
+                self.admit_after(self.drop_oldest(), bytes)
+            }
+            admitted => admitted,
+        }
+    }
+
+    /// Waits asynchronously until it can admit a send of `bytes`. This is cancel-safe.
+    pub(super) async fn admit_async(&self, bytes: u64) -> Admitted<'_> {
+        match self.until_room(bytes).await {
+            Err(SendError::Full(())) if self.on_full == OnFull::DropOldest => {
+                let dropped = self.queue.queue.context.threads().unblock_with(self, Self::drop_oldest).await;
+                self.admit_after(dropped, bytes)
+            }
+            admitted => admitted,
+        }
+    }
+
+    /// Admits a send for which values have been `dropped`, even if the channel is still full, as it can be of dead values.
+    fn admit_after(&self, dropped: Result<(), Error>, bytes: u64) -> Admitted<'_> {
+        dropped.map_err(rejected)?;
+        self.backlog().usage.lock().sending += bytes;
+        Ok(Admission { backlog: self.backlog(), bytes })
+    }
+
+    /// Drops the oldest values until a sixteenth of the limit is free, so that the next sends need not. Blocks.
+    fn drop_oldest(&self) -> Result<(), Error> {
+        self.keep_newest(self.bytes - self.bytes / 16)
+    }
+
+    /// Drops about a segment of the oldest values, because the disk lacks `missing` bytes. Returns whether that has freed anything. It drops
+    /// nothing if all its values would not be enough. Blocks.
+    pub(super) fn drop_segment(&self, missing: u64) -> bool {
+        let stored = || self.queue.partitions().iter().map(|it| it.source().log().stored_bytes()).sum::<u64>();
+        let before = stored();
+        // Only whole segments are freed, and never the last one.
+        let kept = before.checked_sub(segment_bytes(self.bytes)).filter(|kept| *kept >= missing);
+        let has_freed = kept.is_some_and(|kept| self.keep_newest(kept).is_ok() && stored() < before);
+        if has_freed {
+            let maintenance = &self.queue.queue.context.maintenance;
+            maintenance.measure();
+            maintenance.budget().record_cleanup(false);
+        }
+        has_freed
+    }
+
+    /// Deletes the oldest records, acked or not, until those that are left have at most `bytes`.
+    fn keep_newest(&self, bytes: u64) -> Result<(), Error> {
+        let partitions = self.queue.partitions();
+        let size = |log: &Log| log.stored_bytes_from(log.start());
+        let total: u64 = partitions.iter().map(|partition| size(partition.source().log())).sum();
+        for partition in partitions.iter().filter(|_| total > bytes) {
+            let log = partition.source().log();
+            let share = (u128::from(size(log)) * u128::from(bytes) / u128::from(total)) as u64;
+            let (mut too_early, mut first_kept) = (log.start(), log.end());
+            while first_kept - too_early > 1 {
+                let middle = too_early.midpoint(first_kept);
+                if log.stored_bytes_from(middle) > share {
+                    too_early = middle;
+                } else {
+                    first_kept = middle;
+                }
+            }
+            partition.drop_before(first_kept)?;
+        }
+        self.backlog().usage.lock().measured = None;
+        Ok(())
+    }
+
+    /// Admits a send of `bytes` like [`admit`](Self::admit), but drops no values.
+    pub(super) fn wait_for_room(&self, bytes: u64, timeout: Duration) -> Admitted<'_> {
         let deadline = Deadline::after(timeout);
         let mut turn = self.turn();
         let mut admitted = self.try_admit(bytes, &turn);
@@ -100,8 +175,8 @@ impl SizeLimit {
         admitted.unwrap_or(Err(SendError::Full(())))
     }
 
-    /// Waits asynchronously until it can admit a send of `bytes`. This is cancel-safe.
-    pub(super) async fn admit_async(&self, bytes: u64) -> Admitted<'_> {
+    /// Async form of [`wait_for_room`](Self::wait_for_room).
+    async fn until_room(&self, bytes: u64) -> Admitted<'_> {
         let mut turn = self.turn();
         let mut stop = Waiting::new(self.stop.notifier());
         let admitted = poll_fn(|cx| {
@@ -150,6 +225,7 @@ impl SizeLimit {
                 None
             }
             Ok(true) => Some(Ok(Admission { backlog: self.backlog(), bytes })),
+            Ok(false) if self.on_full != OnFull::Block => Some(Err(SendError::Full(()))),
             Ok(false) => {
                 self.queue.hurry_copies();
                 let recheck = self.watch_other_groups().unwrap_or(RECHECK_INTERVAL);
@@ -250,4 +326,17 @@ impl Drop for Admission<'_> {
         self.backlog.usage.lock().sending -= self.bytes;
         self.backlog.shrunk.notify(1);
     }
+}
+
+/// Describes the values of a channel that have been written.
+pub(super) fn backlog_on_disk(queue: Option<&Arc<Shared>>) -> Result<backlog::Backlog, Error> {
+    let what = "only a standalone broker in this process knows the size of a channel's backlog; use `lag` instead";
+    let queue = queue.filter(|queue| queue.queue.context.role().is_standalone());
+    let queue = queue.ok_or_else(|| Error::Unsupported { what: what.into() })?;
+    let metrics = queue.confirmed_metrics(IfLeaderless::Fail)?;
+    let values = metrics.unfinished();
+    let bytes =
+        queue.partitions().iter().map(|partition| partition.backlog_bytes(Offset::MAX)).sum::<Result<_, _>>()?;
+    let on_disk = Amount { values, bytes: if values > 0 { bytes } else { 0 } };
+    Ok(backlog::Backlog { on_disk, oldest_age: metrics.oldest_age, dropped: metrics.skipped, ..Default::default() })
 }

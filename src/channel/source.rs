@@ -9,9 +9,13 @@ use futures_util::future::{Either, select};
 use crate::alert::Alert;
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
+use crate::channel::backlog::Backlog;
 use crate::channel::buffer::{Buffer, Step};
 use crate::channel::error::RecvError;
 use crate::channel::read_ahead::{LOCAL_MAX, REMOTE_MAX, ReadAhead, UNREAD_TIME_MAX};
+use crate::channel::size_limit::backlog_on_disk;
+use crate::channel::tail::reader::TailReader;
+use crate::channel::tail::store::Tail;
 use crate::channel::transport::{
     BoxFuture, Claim, Decoder, HeldValues, ReceiverId, Request, SmallValue, ValueSource, Waiter,
 };
@@ -31,6 +35,8 @@ use crate::ring::{Notify, wait_any};
 
 pub(super) struct Source {
     buffer: Arc<Buffer>,
+    /// Set if the channel keeps values in memory.
+    memory: Option<TailReader>,
     expiry: Arc<Expiry>,
     alarm: Arc<Alarm>,
     topic: Topic,
@@ -77,6 +83,7 @@ impl Source {
         topic: Topic,
         stop: StopHandle,
         max_in_flight: Option<usize>,
+        tail: Option<Arc<Tail>>,
         broker: Broker,
     ) -> Self {
         let context = broker.registry().context();
@@ -93,6 +100,7 @@ impl Source {
         Self {
             expiry: Arc::new(Expiry { buffer: Mutex::new(Some(Arc::clone(&buffer))), is_set: AtomicBool::new(false) }),
             alarm: Arc::new(Alarm(Notify::new())),
+            memory: tail.map(|tail| TailReader::new(tail, &buffer)),
             buffer,
             topic,
             stop,
@@ -106,7 +114,7 @@ impl Source {
     /// Returns what a receiver has to do for `request`, unless the channel has ended.
     fn next_step(&self, request: Request) -> Result<Step, RecvError> {
         if self.is_stopped() {
-            self.buffer.end();
+            self.end();
             return Err(RecvError::Closed);
         }
         let step = self.buffer.next_step(request);
@@ -118,9 +126,19 @@ impl Source {
         Ok(step)
     }
 
+    fn end(&self) {
+        self.buffer.end();
+        self.memory.iter().for_each(TailReader::leave);
+    }
+
+    /// Returns whether the receivers can go on with values in memory. Otherwise `refilled` is used once they may.
+    fn has_values_in_memory(&self, refilled: &StopHandle) -> bool {
+        self.memory.as_ref().is_some_and(|memory| memory.has_values_or_watch(refilled))
+    }
+
     /// Makes sure that a channel whose receivers hold all the values that they may does not look empty.
     fn check_held(&self) -> Result<(), RecvError> {
-        let held = self.buffer.held();
+        let held = self.buffer.held() + self.memory.as_ref().map_or(0, TailReader::held);
         match self.max_in_flight {
             None if held >= IN_FLIGHT_MAX => {
                 let limit = format!("the receivers of {} hold that many values; ack or drop some", self.topic.name());
@@ -196,14 +214,19 @@ impl ValueSource for Source {
     }
 
     fn take_small(&self, receiver: ReceiverId, copy: &mut SmallValue) -> Option<Arc<dyn HeldValues>> {
-        if self.is_stopped() { None } else { self.buffer.take_small(receiver, copy) }
+        match &self.memory {
+            _ if self.is_stopped() => None,
+            Some(memory) if self.buffer.is_caught_up(receiver) => memory.take_small(copy),
+            _ => self.buffer.take_small(receiver, copy),
+        }
     }
 
     fn take(&self, request: Request, decoder: &mut dyn Decoder) -> Option<Claim> {
         if self.is_stopped() {
             return None;
         }
-        self.buffer.take(request, decoder, &|| self.watch_unread())
+        let written = self.buffer.take(request, decoder, &|| self.watch_unread());
+        written.or_else(|| self.memory.as_ref()?.take(request, decoder))
     }
 
     fn fill(&self, request: Request, deadline: Deadline) -> Option<Result<(), RecvError>> {
@@ -219,6 +242,7 @@ impl ValueSource for Source {
                     let notifiers = [self.stop.notifier(), self.closed.notifier(), signal.notifier(), &self.alarm.0];
                     wait_any(&notifiers, deadline.earlier(left), || self.poll_backoff(due, &signal));
                 }
+                Ok(Step::Lease { refilled, .. }) if self.has_values_in_memory(&refilled) => return Some(Ok(())),
                 Ok(Step::Lease { ahead, refilled }) => {
                     match self.buffer.queue.take_until(
                         want(request, ahead),
@@ -231,7 +255,7 @@ impl ValueSource for Source {
                             return Some(Ok(()));
                         }
                         Ok(_) if refilled.is_stopped() || self.is_stopped() => {}
-                        Ok(_) => return None,
+                        Ok(_) => return self.has_values_in_memory(&refilled).then_some(Ok(())),
                     }
                 }
             }
@@ -258,6 +282,7 @@ impl ValueSource for Source {
                         let ended = pin!(self.alarm.0.until(|| self.poll_backoff(due, &signal)));
                         select(pin!(self.until_stopped_or(&signal)), ended).await;
                     }
+                    Step::Lease { refilled, .. } if self.has_values_in_memory(&refilled) => return Ok(()),
                     Step::Lease { ahead, refilled } => {
                         let take = pin!(self.buffer.queue.take_wanted_async(want(request, ahead), wake));
                         if let Either::Right((taken, _)) = select(pin!(self.until_stopped_or(&refilled)), take).await {
@@ -271,12 +296,20 @@ impl ValueSource for Source {
     }
 
     fn lag(&self) -> Result<u64> {
-        Ok(self.buffer.queue.metrics()?.unfinished())
+        // In this order, a value that is written meanwhile counts twice instead of never.
+        let in_memory = self.memory.as_ref().map_or(0, |memory| memory.in_memory().amount.values);
+        Ok(in_memory + self.buffer.queue.metrics()?.unfinished())
+    }
+
+    fn backlog(&self) -> Result<Backlog> {
+        let in_memory = self.memory.as_ref().map(TailReader::in_memory);
+        let on_disk = backlog_on_disk(self.buffer.queue.local().as_ref())?;
+        Ok(in_memory.map_or(on_disk, |in_memory| on_disk.with(in_memory)))
     }
 
     fn close(&self) {
         self.closed.stop();
-        self.buffer.end();
+        self.end();
     }
 
     fn is_closed(&self) -> bool {

@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::channel::backlog::Backlog;
 use crate::channel::error::{RecvError, SendError};
 use crate::common::codec::CodecError;
 use crate::common::error::{Error, Result};
@@ -41,8 +42,12 @@ pub(super) trait ByteSender: Send + Sync {
     /// Stores `values` with one fsync. Further ones than the result says can be stored only after [`SendError::Unconfirmed`].
     fn store(&self, values: &[&[u8]]) -> Stored;
     fn store_async<'a>(&'a self, values: &'a [&'a [u8]]) -> BoxFuture<'a, Stored>;
+    /// Writes the values that are only in memory.
+    fn flush(&self) -> Result<()>;
+    fn flush_async(&self) -> BoxFuture<'_, Result<()>>;
     fn topic(&self) -> &TopicName;
     fn lag(&self) -> Result<u64>;
+    fn backlog(&self) -> Result<Backlog>;
     fn check_open(&self) -> Result<()>;
     fn until_closed(&self) -> BoxFuture<'_, ()>;
     /// Returns a sender with an order of its own.
@@ -86,6 +91,7 @@ pub(super) trait ValueSource: Send + Sync {
     fn fill(&self, request: Request, deadline: Deadline) -> Option<Result<(), RecvError>>;
     fn fill_async(self: Arc<Self>, request: Request, waiter: Waiter) -> BoxFuture<'static, Result<(), RecvError>>;
     fn lag(&self) -> Result<u64>;
+    fn backlog(&self) -> Result<Backlog>;
     fn close(&self);
     fn is_closed(&self) -> bool;
 }
@@ -118,7 +124,7 @@ pub(super) trait HeldValues: Debug + Send + Sync {
     /// Makes the values come again.
     fn fail(&self, values: Range<u32>, receiver: ReceiverId);
     /// Makes the next receive report that a [`SmallValue`] cannot be decoded.
-    fn note_undecodable(&self, index: u32, error: DecodeFailed, cause: &CodecError);
+    fn note_undecodable(&self, index: u32, receiver: ReceiverId, error: DecodeFailed, cause: &CodecError);
 }
 
 /// The right to ack some values. They come again if it is dropped.
@@ -139,7 +145,7 @@ impl Claim {
 
     #[cold]
     pub(super) fn note_undecodable(mut self, error: DecodeFailed, cause: &CodecError) {
-        self.held.note_undecodable(std::mem::take(&mut self.values).start, error, cause);
+        self.held.note_undecodable(std::mem::take(&mut self.values).start, self.receiver, error, cause);
     }
 
     #[inline(never)]

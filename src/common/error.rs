@@ -255,6 +255,16 @@ pub enum Error {
         /// The topic or queue.
         topic: String,
     },
+    /// A channel with [`memory_first`](crate::channel::ChannelBuilder::memory_first) has ended with values that it could not write. They are lost.
+    #[error("{values} values of the channel {channel} are lost, because they could not be written: {cause}")]
+    NotStored {
+        /// The channel.
+        channel: String,
+        /// The number of values.
+        values: u64,
+        /// The error of the last write.
+        cause: Box<Self>,
+    },
     /// A memory topic or queue was closed.
     #[error("the ring buffer of {topic} is closed and accepts no more values")]
     TopicClosed {
@@ -758,6 +768,7 @@ impl Error {
             Self::NotCoordinator { .. } => "not_coordinator",
             Self::NoGroup => "no_group",
             Self::TopicFull { .. } => "topic_full",
+            Self::NotStored { .. } => "not_stored",
             Self::TopicClosed { .. } => "topic_closed",
             Self::ProducerInUse { .. } => "producer_in_use",
             Self::WrongType { .. } => "wrong_type",

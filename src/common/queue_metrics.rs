@@ -29,8 +29,8 @@ pub struct QueueMetrics {
     pub acked: u64,
     /// Deliveries that exceeded the visibility timeout since the queue was opened.
     pub expired: u64,
-    /// The number of jobs that were never delivered because retention deleted them or they were corrupt. The count
-    /// starts when the queue is opened, and includes losses detected during opening. Each skipped offset range also
+    /// The number of jobs that were never delivered because retention deleted them, they were corrupt, or a full channel has dropped them. The count
+    /// starts when the queue is opened, and includes losses detected during opening. Each range that was deleted or corrupt also
     /// raises an [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped).
     pub skipped: u64,
     /// Dead letters written since the queue was opened.

@@ -231,7 +231,7 @@ impl<R: Send + 'static> BlockingTask<R> {
     }
 
     /// Blocks for up to `time`, and returns whether the job has finished.
-    #[cfg(feature = "queues")]
+    #[cfg(feature = "broker")]
     pub(crate) fn finishes_within(&self, time: Duration) -> bool {
         let mut state = self.0.state.lock();
         if state.0.is_none() {

@@ -39,6 +39,7 @@ pub(crate) mod idle_taker;
 pub(crate) mod settlement;
 pub(crate) mod delivery;
 pub(crate) mod lease;
+pub(crate) mod in_memory;
 #[cfg(feature = "client")]
 pub(crate) mod resume;
 mod atomic;

@@ -77,6 +77,8 @@ pub(crate) struct OpenQueue {
     is_denial_reported: AtomicBool,
     /// Whether an alert has said that the dead-letter topic is compacted.
     is_compaction_reported: AtomicBool,
+    /// Whether the queue has been paused since it was opened, and not resumed.
+    was_paused: AtomicBool,
     /// Whether this node has begun to [give the queue up](Self::give_up).
     pub(super) is_given_up: AtomicBool,
     /// Whether this node is about to stop, and gives no more jobs to sessions.
@@ -162,6 +164,7 @@ impl OpenQueue {
             is_store_failing: AtomicBool::new(false),
             is_denial_reported: AtomicBool::new(false),
             is_compaction_reported: AtomicBool::new(false),
+            was_paused: AtomicBool::new(false),
             is_given_up: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             busy_sessions: Arc::default(),
@@ -392,12 +395,19 @@ impl OpenQueue {
         self.table.changelog().sync_to(self.table.changelog().end())
     }
 
+    /// Returns whether a caller that has found the queue running has to ask its partitions again.
+    #[inline]
+    pub(crate) fn may_be_paused(&self) -> bool {
+        self.was_paused.load(Ordering::Relaxed) // Relaxed: the partitions have the fact, under their locks.
+    }
+
     /// Stops or resumes the delivery of jobs, and blocks until that is durable.
     ///
     /// # Errors
     /// Any error from writing the queue's state topic.
     pub(crate) fn set_paused(&self, is_paused: bool) -> Result<()> {
         let _no_new_partition = self.opening.lock();
+        self.was_paused.store(is_paused, Ordering::Relaxed); // Relaxed: see `may_be_paused`.
         let end = self.table.set_paused(self.membership.group(), is_paused)?;
         self.partitions().iter().for_each(|partition| partition.jobs.lock().is_paused = is_paused);
         if is_paused {

@@ -51,7 +51,7 @@ const TIMER_DELAY: Duration = Duration::from_millis(250);
 /// The interval at which a node checks that it still has a queue whose jobs are running. Its workers may all be busy.
 const LOSS_CHECK: Duration = Duration::from_secs(1);
 /// The size of the jobs that one take returns at most, unless its first job is larger.
-const TAKE_BYTES_MAX: usize = 32 << 20;
+pub(crate) const TAKE_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of dead letters that one call of `write_due_dead_letters` writes per partition.
 const DEAD_LETTERS_PER_PASS: usize = 16;
 

@@ -15,6 +15,7 @@ mod broker;
 mod channel;
 mod channel_calls;
 mod channel_limits;
+mod channel_memory_first;
 mod channel_order;
 mod closing;
 mod codec;

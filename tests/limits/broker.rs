@@ -226,9 +226,16 @@ fn memory_settings() {
             ensure!(values == [1, 2]);
             Ok(())
         }),
-        row("::bounded, ::try_bounded", Fails("capacity"), Fails("capacity"), |v| Ok(channel::try_bounded::<u8>(v).map(drop)?)),
+        row("::bounded, ::bounded_with, ::try_bounded", Fails("capacity"), Fails("capacity"), |v| Ok(channel::try_bounded::<u8>(v).map(drop)?)),
         row("ChannelBuilder::max_bytes", Fails("max_bytes"), Works, |v| {
             Ok(Broker::in_memory()?.channel("c", headwater::codec::Bytes).max_bytes(v).open_sender()?.send(vec![1])?)
+        }),
+        row("ChannelBuilder::memory_first", Works, Works, |level| {
+            let channel = Broker::in_memory()?.channel("c", headwater::codec::Bytes);
+            let (sender, receiver) = channel.memory_first(Value::at(level), Value::at(level)).open()?;
+            sender.send_batch(&mut vec![vec![1], vec![2]])?;
+            ensure!(receiver.recv()?.ack()? == [1] && receiver.recv()?.ack()? == [2]);
+            Ok(())
         }),
         row("ChannelBuilder::background_acks", Works, Works, |v| {
             let (sender, receiver) = Broker::in_memory()?.channel("c", headwater::codec::Bytes).background_acks(v).open()?;

@@ -1,6 +1,6 @@
 //! Options of in-memory topics.
 
-/// The behaviour of a send to a full memory topic.
+/// The behaviour of a send to a full memory topic or [channel](crate::channel).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum OnFull {
@@ -10,7 +10,7 @@ pub enum OnFull {
     Block,
     /// The send fails and returns the value to the sender.
     Reject,
-    /// The oldest values are dropped, up to a sixteenth of the ring buffer at a time. A group that had not read them
+    /// The oldest values are dropped, up to a sixteenth of the capacity at a time. A channel counts them. A topic's group that had not read them
     /// receives the number of missed values, and then continues after the gap.
     DropOldest,
 }

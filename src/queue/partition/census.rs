@@ -6,9 +6,10 @@ use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
+use crate::queue::job_info::JobState;
 use crate::queue::partition::loader::Loaded;
 use crate::queue::partition::run::Holder;
-use crate::queue::partition::state::QueuePartition;
+use crate::queue::partition::state::{Jobs, QueuePartition};
 use crate::queue::partition::state_machine::Count;
 use crate::queue::store::job_store::CHUNK_BYTES;
 use crate::queue::store::stored_state::Row;
@@ -46,7 +47,7 @@ impl QueuePartition {
     /// earlier jobs count too.
     pub(crate) fn backlog_bytes(&self, kept: Offset) -> Result<u64> {
         self.topic().check_open()?;
-        let first = self.lock_and_tick().0.first_needed().min(kept);
+        let first = self.lock_and_tick().0.first_needed().min(kept).max(self.log().start());
         Ok(self.log().stored_bytes_from(first) + self.read_row(|row| row.chunks) * CHUNK_BYTES as u64)
     }
 
@@ -127,5 +128,24 @@ impl QueuePartition {
             times.extend(log.time_of_next(next, log.visible_end(Visibility::APPENDED))?);
         }
         Ok(times.into_iter().min())
+    }
+}
+
+impl Jobs {
+    /// Returns the sorted offsets of the jobs before `end` that are in `state`, except for the unread ones.
+    pub(super) fn in_state(&self, state: JobState, end: Offset) -> Vec<Offset> {
+        let window = &self.state;
+        let schedule = &self.parking.schedule;
+        let mut offsets = match state {
+            JobState::Ready => Vec::from_iter(window.ready().map(|job| job.rank.offset).chain(schedule.ready())),
+            JobState::Waiting => {
+                Vec::from_iter(window.delayed().flat_map(|(run, _)| run.offsets()).chain(schedule.waiting()))
+            }
+            JobState::Dead => self.dead(),
+            JobState::Running | JobState::Finished | JobState::Cancelled => Vec::new(),
+        };
+        offsets.retain(|offset| *offset < end);
+        offsets.sort_unstable();
+        offsets
     }
 }

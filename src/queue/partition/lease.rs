@@ -108,6 +108,29 @@ impl QueuePartition {
         Ok(runs.into_iter().map(lease).collect())
     }
 
+    /// Leases the unfinished jobs at `offsets` as their delivery with the number `delivery`. Returns `None` unless they are in the window,
+    /// and free.
+    pub(in crate::queue) fn lease_loaded(
+        &self,
+        offsets: Range<Offset>,
+        delivery: u32,
+        signal: &StopHandle,
+    ) -> Result<Option<Taken>> {
+        let (mut jobs, now) = self.lock_and_tick();
+        self.check_not_abandoned(&jobs)?;
+        let is_free =
+            |run: &Run| (run.phase == Phase::Ready || jobs.state.is_reserved(run.last())) && run.deliveries <= delivery;
+        let runs = jobs.state.runs_at(offsets.clone()).map(|(offsets, run)| is_free(run).then_some(offsets));
+        let Some(runs) = runs.collect::<Option<Vec<_>>>().filter(|_| delivery > 0 && jobs.state.next() >= offsets.end)
+        else {
+            return Ok(None);
+        };
+        for offsets in runs {
+            jobs.state.lease(offsets, now, signal).deliveries = delivery;
+        }
+        Ok(Some(lease_of(offsets, delivery, now, jobs.state.deliveries_max(), signal.clone())))
+    }
+
     /// Finishes the `leased` jobs, which are in the order of the log. Returns the offset up to which the queue's state topic must be
     /// fsynced, and the number of jobs whose acks are in it.
     pub(super) fn finish_leased(
@@ -253,19 +276,7 @@ impl QueuePartition {
         signal: &StopHandle,
     ) -> Result<Option<Taken>> {
         self.load_before(offsets.end)?;
-        let (mut jobs, now) = self.lock_and_tick();
-        self.check_not_abandoned(&jobs)?;
-        let is_free =
-            |run: &Run| (run.phase == Phase::Ready || jobs.state.is_reserved(run.last())) && run.deliveries <= delivery;
-        let runs = jobs.state.runs_at(offsets.clone()).map(|(offsets, run)| is_free(run).then_some(offsets));
-        let Some(runs) = runs.collect::<Option<Vec<_>>>().filter(|_| delivery > 0 && jobs.state.next() >= offsets.end)
-        else {
-            return Ok(None);
-        };
-        for offsets in runs {
-            jobs.state.lease(offsets, now, signal).deliveries = delivery;
-        }
-        Ok(Some(lease_of(offsets, delivery, now, jobs.state.deliveries_max(), signal.clone())))
+        self.lease_loaded(offsets, delivery, signal)
     }
 
     /// Finishes the jobs at `offsets` as successes, without an fsync, unless they have ended or died. Returns their number.

@@ -31,6 +31,7 @@ pub(crate) mod lease;
 #[cfg(feature = "listener")]
 pub(crate) mod acquire;
 pub(crate) mod census;
+mod overflow;
 #[cfg(feature = "listener")]
 pub(crate) mod purge;
 pub(crate) mod mover;

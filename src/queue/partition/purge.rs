@@ -10,7 +10,7 @@ use crate::queue::job_info::JobState;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::reader::{Reach, Read, Reader};
-use crate::queue::partition::state::{Jobs, QueuePartition};
+use crate::queue::partition::state::QueuePartition;
 use crate::queue::store::endings::JobOutcome;
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
@@ -131,24 +131,5 @@ impl QueuePartition {
             }
         }
         Ok((count, synced))
-    }
-}
-
-impl Jobs {
-    /// Returns the sorted offsets of the jobs before `end` that are in `state`, except for the unread ones.
-    fn in_state(&self, state: JobState, end: Offset) -> Vec<Offset> {
-        let window = &self.state;
-        let schedule = &self.parking.schedule;
-        let mut offsets = match state {
-            JobState::Ready => Vec::from_iter(window.ready().map(|job| job.rank.offset).chain(schedule.ready())),
-            JobState::Waiting => {
-                Vec::from_iter(window.delayed().flat_map(|(run, _)| run.offsets()).chain(schedule.waiting()))
-            }
-            JobState::Dead => self.dead(),
-            JobState::Running | JobState::Finished | JobState::Cancelled => Vec::new(),
-        };
-        offsets.retain(|offset| *offset < end);
-        offsets.sort_unstable();
-        offsets
     }
 }

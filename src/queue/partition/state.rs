@@ -131,6 +131,8 @@ pub(in crate::queue) struct Jobs {
     pub(super) has_reported_state_limit: bool,
     /// Whether the workers were told that their deliveries have ended.
     pub(super) is_abandoned: bool,
+    /// Whether a channel keeps takes away, because it is appending values that its receivers hold.
+    pub(in crate::queue) is_withheld: bool,
     /// Whether a handle or a share consumer has opened the partition, and not only a command.
     pub(in crate::queue) has_had_consumer: bool,
     /// The most parked jobs and job IDs that the queue keeps for the topic.
@@ -314,6 +316,7 @@ impl QueuePartition {
                 has_reported_full: false,
                 has_reported_state_limit: false,
                 is_abandoned: false,
+                is_withheld: false,
                 overruled: Overruled::default(),
                 has_had_consumer: false,
                 is_paused,
@@ -439,6 +442,11 @@ impl QueuePartition {
             let partition = self.partition.name().clone();
             self.topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
         }
+    }
+
+    /// Adds `count` to that metric without an alert, because the user has asked for dropping them.
+    pub(crate) fn count_skipped(&self, count: u64) {
+        self.skipped.add(count);
     }
 
     /// Calls `read` with the partition's stored state.

@@ -159,7 +159,7 @@ impl QueuePartition {
     }
 
     pub(super) fn may_deliver(&self, jobs: &Jobs) -> bool {
-        !jobs.is_paused && !jobs.is_abandoned && !self.is_cut_off()
+        !jobs.is_paused && !jobs.is_abandoned && !jobs.is_withheld && !self.is_cut_off()
     }
 
     /// Returns the earliest time at which a job may have to be dead-lettered, even if no worker acts.

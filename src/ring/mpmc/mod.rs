@@ -29,12 +29,13 @@ use std::sync::Arc;
 
 use crossbeam::queue::SegQueue;
 
+use crate::common::config::OnFull;
 #[cfg(feature = "stream")]
 pub(crate) use reader::StreamWait;
 pub(crate) use reader::{Next, Reader};
 use slots::Slots;
 use state::State;
-pub(crate) use writer::{Reservation, Vacancy, Writer};
+pub(crate) use writer::{Overflow, Reservation, Vacancy, Writer};
 
 /// The reason why a call that could have waited has failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,14 +43,19 @@ pub(crate) struct Closed;
 
 /// Creates a queue for `capacity` values, from 1 to 2^30. Returns `None` if its slots cannot be allocated.
 #[inline]
-pub(crate) fn bounded<T>(capacity: usize) -> Option<(Writer<T>, Reader<T>)> {
+pub(crate) fn bounded_with<T>(capacity: usize, on_full: OnFull) -> Option<(Writer<T>, Reader<T>)> {
     let slots = Slots::new(capacity)?;
-    Some(ends(State::new(Some(capacity as u64)), Buffer::Ring(slots)))
+    Some(ends(State::new(Some(capacity as u64), on_full), Buffer::Ring(slots)))
+}
+
+#[cfg(test)]
+pub(crate) fn bounded<T>(capacity: usize) -> Option<(Writer<T>, Reader<T>)> {
+    bounded_with(capacity, OnFull::Block)
 }
 
 /// Creates a queue that is never full. It frees each block of 31 values when that has been read.
 pub(crate) fn unbounded<T>() -> (Writer<T>, Reader<T>) {
-    ends(State::new(None), Buffer::List(Box::default()))
+    ends(State::new(None, OnFull::Block), Buffer::List(Box::default()))
 }
 
 #[inline]

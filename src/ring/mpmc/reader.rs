@@ -81,6 +81,10 @@ impl<T> Reader<T> {
         self.0.state.len()
     }
 
+    pub(crate) fn dropped(&self) -> u64 {
+        self.0.state.dropped()
+    }
+
     pub(crate) fn capacity(&self) -> Option<u64> {
         self.0.state.capacity
     }

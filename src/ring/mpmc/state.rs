@@ -2,6 +2,7 @@
 
 use std::mem::MaybeUninit;
 
+use crate::common::config::OnFull;
 use crate::platform::sync::plain::AtomicU32;
 use crate::platform::sync::{
     AtomicBool, AtomicU64, AtomicUsize, IS_MODEL, Mutex, Ordering, seq_cst_for_models, spin, yield_now,
@@ -40,6 +41,9 @@ pub(super) struct State {
     has_closed: AtomicBool,
     pub(super) capacity: Option<u64>,
     laps: Laps,
+    pub(super) on_full: OnFull,
+    /// The number of values that writers have dropped to make room.
+    pub(super) dropped: AtomicU64,
 }
 
 /// The end at which values enter a queue, or the one at which they leave it.
@@ -107,7 +111,7 @@ pub(super) fn step_aside() {
 
 impl State {
     #[inline]
-    pub(super) fn new(capacity: Option<u64>) -> Self {
+    pub(super) fn new(capacity: Option<u64>, on_full: OnFull) -> Self {
         Self {
             writer_handles: AtomicUsize::new(1),
             reader_handles: AtomicUsize::new(1),
@@ -120,6 +124,8 @@ impl State {
             has_closed: AtomicBool::new(false),
             capacity,
             laps: Laps::new(capacity.unwrap_or(1)),
+            on_full,
+            dropped: AtomicU64::new(0),
         }
     }
 
@@ -129,6 +135,10 @@ impl State {
         let head = self.laps.count(self.head.load());
         let tail = self.laps.count(self.tail.load());
         tail.saturating_sub(head).min(self.capacity.unwrap_or(u64::MAX))
+    }
+
+    pub(super) fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed) // Relaxed: a statistic.
     }
 
     /// Returns the number of slots that are neither full nor reserved. It can be too high, but 0 was true at some time.

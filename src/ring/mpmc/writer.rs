@@ -6,17 +6,28 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use crate::common::config::OnFull;
 use crate::platform::cooperative::Pacer;
 use crate::platform::sync::Ordering;
 use crate::ring::capacity::PushError;
 use crate::ring::mpmc::place::{Attempt, Look, Place, Side, Watch};
-use crate::ring::mpmc::position::{CLOSED, FREE, HAS_PERMITS, STEP};
+use crate::ring::mpmc::position::{CLOSED, FREE, FULL, HAS_PERMITS, STEP};
 use crate::ring::mpmc::slots::Claim;
 use crate::ring::mpmc::state::{State, step_aside};
 use crate::ring::mpmc::{Buffer, Closed, Queue};
 
 /// A handle of the end that sends. Dropping the last one closes the queue.
 pub(crate) struct Writer<T>(pub(super) Arc<Queue<T>>);
+
+/// The outcome of a queue's policy for being full.
+pub(crate) enum Overflow<R> {
+    Done(R),
+    Rejected,
+    /// Permits have all slots, so there is no value to drop.
+    AllReserved,
+    /// The caller has to wait for a slot.
+    Wait,
+}
 
 /// The right and the duty to add one value. It has a slot unless the queue is unbounded.
 type Claimed<'a, T> = Result<Option<Claim<'a, T, FREE>>, Closed>;
@@ -61,6 +72,44 @@ impl<T> Writer<T> {
         }
         place.finish();
         Ok(())
+    }
+
+    /// Applies a policy other than waiting. `attempt` tries to take a slot, and returns `None` if the queue is full.
+    #[inline]
+    pub(crate) fn without_waiting<R>(&self, mut attempt: impl FnMut() -> Option<R>) -> Overflow<R> {
+        let Queue { state, buffer: Buffer::Ring(slots), .. } = &*self.0 else { return Overflow::Wait };
+        if state.on_full == OnFull::Block {
+            return Overflow::Wait;
+        }
+        loop {
+            if let Some(result) = attempt() {
+                return Overflow::Done(result);
+            }
+            if state.on_full == OnFull::Reject {
+                return Overflow::Rejected;
+            }
+            match slots.claim::<FULL>(&state.head) {
+                Some(claim) => {
+                    let oldest = claim.take();
+                    self.count_dropped();
+                    // The value's destructor may panic, and leave the slot to another writer.
+                    state.writers.notify(1);
+                    drop(oldest);
+                }
+                None if state.len() == 0 && state.room() == 0 => return Overflow::AllReserved,
+                None => step_aside(),
+            }
+        }
+    }
+
+    /// Counts a value that no reader will get, because the queue was full.
+    pub(crate) fn count_dropped(&self) {
+        self.0.state.dropped.fetch_add(1, Ordering::Relaxed); // Relaxed: a statistic.
+    }
+
+    /// Reserves a slot unless the queue is full.
+    pub(crate) fn reserve_at_once(&self) -> Option<Result<Reservation<'_, T>, Closed>> {
+        self.try_reserve(Attempt { look: Look::Exact, gives_way: false })
     }
 
     /// Sends a value, and waits asynchronously while the queue is full. A cancelled call has sent nothing.
@@ -120,6 +169,14 @@ impl<T> Writer<T> {
 
     pub(crate) fn len(&self) -> u64 {
         self.0.state.len()
+    }
+
+    pub(crate) fn on_full(&self) -> OnFull {
+        self.0.state.on_full
+    }
+
+    pub(crate) fn dropped(&self) -> u64 {
+        self.0.state.dropped()
     }
 
     pub(crate) fn capacity(&self) -> Option<u64> {
