@@ -121,8 +121,8 @@ impl<T> ChannelBuilder<T> {
     /// # let broker = headwater::Broker::in_memory()?;
     /// let channel = broker.channel("readings", headwater::codec::Utf8).max_bytes(2 << 20);
     /// let (sender, receiver) = channel.on_full(headwater::OnFull::DropOldest).open()?;
-    /// for minute in 0..30 {
-    ///     sender.send(format!("{minute:<100000}"))?;
+    /// for minute in 0..60 {
+    ///     sender.send(format!("{minute:<50000}"))?;
     /// }
     /// let dropped = receiver.backlog()?.dropped;
     /// assert!(dropped > 0);
