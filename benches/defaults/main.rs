@@ -55,6 +55,7 @@ mod rounds;
 mod synced;
 mod tasks;
 mod threads;
+#[cfg_attr(not(feature = "channel"), allow(dead_code))]
 mod waiting;
 
 const VALUE_BYTES: usize = 100;
@@ -96,10 +97,7 @@ const ROWS: &[Row] = &[
     ("latency", "Median latency to a blocking reader at 20,000/s", CHANNELS, "µs", threads::latency),
     ("memory", "Memory topic, 1 to 1", "rtrb, spinning", "M/s", threads::memory),
     ("group", "Memory topic, 2 producers to 2 members of a group", CHANNELS, "M/s", group::compare),
-    ("idle32", "A value each millisecond to one of 32 threads", CHANNELS, "k/CPU s", waiting::idle_threads),
     ("idle1000", "A value each millisecond to 1,000 tasks", "tokio's broadcast", "k/CPU s", waiting::idle_tasks),
-    ("tasks4", "Memory queue, 4 tasks to 1", CHANNELS, "M/s", |options| waiting::busy_tasks(options, 4)),
-    ("tasks2000", "Memory queue, 2,000 tasks to 1", CHANNELS, "M/s", |it| waiting::busy_tasks(it, 2000)),
     #[cfg(feature = "channel")]
     ("channel11", "Channel, 1 thread to 1", CHANNELS, "M/s", |it| channel::threads::<4>(it, 1, 1, CAPACITY)),
     #[cfg(feature = "channel")]
@@ -122,6 +120,8 @@ const ROWS: &[Row] = &[
     ("channel-alone", "Channel, send and receive on one thread", CHANNELS, "M/s", channel::alone),
     #[cfg(feature = "channel")]
     ("channel-tasks", "Channel, 4 tasks to 1", CHANNELS, "M/s", |it| channel::tasks(it, 4, CAPACITY)),
+    #[cfg(feature = "channel")]
+    ("channel-tasks2000", "Channel, 2,000 tasks to 1", CHANNELS, "M/s", |it| channel::tasks(it, 2000, CAPACITY)),
     #[cfg(feature = "channel")]
     ("channel-crowd", "Channel, 100 tasks to 1, capacity 8", CHANNELS, "M/s", |it| channel::tasks(it, 100, 8)),
     #[cfg(feature = "channel")]

@@ -1,29 +1,22 @@
-//! Many threads or tasks that wait, on memory queues and topics with a capacity of 1,024. Tasks run on two threads of tokio.
+//! Many threads or tasks that wait, on channels and memory topics with a capacity of 1,024. Tasks run on two threads of tokio.
 //! The peers are those of the memory channel.
 //!
-//! - `idle32` and `idle1000`: a thread sends a `u64` and sleeps for a millisecond. One of 32 threads takes it, or each of 1,000
-//!   tasks receives it. The figure is the number of sends for each second of the process's CPU time.
-//! - `tasks4` and `tasks2000`: that many tasks send values of 32 B to one, as fast as they can.
+//! In `channel-idle` and `idle1000`, a thread sends a value and sleeps for a millisecond. One of 32 threads receives it, or each of
+//! 1,000 tasks. The figure is the number of sends for each second of the process's CPU time.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use headwater::Broker;
-use headwater::memory::Queue;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::broadcast;
 
-use crate::channel_peers::{Async, Blocking, Crossbeam, Crossfire, Flume, Kanal, Tokio, Value, fastest, highest};
+use crate::channel_peers::{Async, Blocking, Crossbeam, Crossfire, Flume, Kanal, Tokio, fastest, highest};
 use crate::rounds::{Options, per_second};
 use crate::{Rounds, scaled};
 
 const CAPACITY: usize = 1024;
-
-fn queue<T: Send + Sync + 'static>() -> Queue<T> {
-    let broker = Broker::in_memory().expect("cannot create a broker");
-    broker.memory_queue("values").capacity(CAPACITY).close_after_producers().create().expect("cannot create the queue")
-}
 
 pub(crate) fn runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(2).build().expect("cannot start tokio")
@@ -62,18 +55,6 @@ pub(crate) fn idle_peers(count: u64) -> f64 {
     fastest!(idle_channel::<1>(count), Crossbeam, Flume, Kanal, Crossfire)
 }
 
-pub(crate) fn idle_threads(options: &Options) -> Rounds {
-    let count = scaled(options, 2e3);
-    let ours = || {
-        let queue = queue::<u64>();
-        let mut producer = queue.producer().expect("closed");
-        // Consumers are iterators only since 0.1.4, and this code is also built against earlier releases.
-        let consumers = [(); 32].map(|()| queue.consumer()).map(|mut it| std::iter::from_fn(move || it.take().ok()));
-        idle_threads_with(count, consumers, move |value| producer.send(value).expect("closed"))
-    };
-    options.interleave(ours, || idle_peers(count))
-}
-
 pub(crate) fn idle_tasks(options: &Options) -> Rounds {
     let count = scaled(options, 1e3);
     let ours = || {
@@ -94,30 +75,6 @@ pub(crate) fn idle_tasks(options: &Options) -> Rounds {
         trickle(count, |value| assert_eq!(sender.send(value).ok(), Some(1000), "a receiver has lagged"))
     };
     options.interleave(ours, tokio)
-}
-
-pub(crate) fn busy_tasks(options: &Options, senders: u64) -> Rounds {
-    let each = scaled(options, 4e6 / senders as f64);
-    let ours = || {
-        let queue = queue::<Value<4>>();
-        let mut consumer = queue.consumer();
-        let send = || {
-            let mut producer = queue.producer().expect("closed");
-            async move {
-                for _ in 0..each {
-                    producer.send_async([1; 4]).await.expect("closed");
-                }
-            }
-        };
-        run_tasks(senders, each, send, async move {
-            let mut sum = 0;
-            for _ in 0..senders * each {
-                sum += consumer.take_async().await.expect("closed")[3];
-            }
-            sum
-        })
-    };
-    options.interleave(ours, || gather_peers(senders, each, CAPACITY))
 }
 
 pub(crate) fn gather_peers(senders: u64, each: u64, capacity: usize) -> f64 {

@@ -689,7 +689,7 @@ impl Alerts {
     pub(crate) fn subscribe(&self) -> Result<memory::Consumer<Alert>> {
         let mut listeners = self.listeners.lock();
         listeners.topics.retain(|topic| !topic.metrics().groups.is_empty());
-        let builder = memory::Builder::<memory::Topic<Alert>>::new(Arc::default(), "alerts", None);
+        let builder = memory::Builder::<Alert>::new(Arc::default(), "alerts", None);
         let topic = builder.capacity(CAPACITY + listeners.kept.len()).on_full(OnFull::DropOldest).create()?;
         let consumer = topic.consumer();
         listeners.kept.iter().for_each(|alert| send(&topic, alert));

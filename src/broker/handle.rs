@@ -258,15 +258,9 @@ impl Broker {
     /// Returns a builder that opens or creates a memory topic, which passes typed values between the threads and tasks
     /// of this process and stores nothing. See [`memory`].
     ///
-    /// Memory topics and memory queues share one namespace. It is separate from that of stored topics, so a memory
+    /// Memory topics have a namespace of their own, so a memory
     /// topic and a stored topic can both be called `ticks`.
-    pub fn memory_topic<T: Send + Sync + 'static>(&self, name: &str) -> memory::Builder<memory::Topic<T>> {
-        memory::Builder::new(Arc::clone(&self.memory), name, self.memory_access_error(name))
-    }
-
-    /// Returns a builder that opens or creates a memory queue, which moves each value to exactly one consumer. See
-    /// [`memory::Queue`].
-    pub fn memory_queue<T: Send + 'static>(&self, name: &str) -> memory::Builder<memory::Queue<T>> {
+    pub fn memory_topic<T: Send + Sync + 'static>(&self, name: &str) -> memory::Builder<T> {
         memory::Builder::new(Arc::clone(&self.memory), name, self.memory_access_error(name))
     }
 
@@ -277,7 +271,7 @@ impl Broker {
         needs.iter().find_map(|operation| self.caller.check(*operation, &Resource::topic(name)).err())
     }
 
-    /// Returns the sorted names of the open memory topics and queues that the caller may describe.
+    /// Returns the sorted names of the open memory topics that the caller may describe.
     pub fn memory_topics(&self) -> Vec<TopicName> {
         self.describable(self.memory.names())
     }

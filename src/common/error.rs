@@ -249,7 +249,7 @@ pub enum Error {
         "cannot commit offsets because this consumer has no group; create it with `broker.consumer(group, start)`, or store its positions yourself"
     )]
     NoGroup,
-    /// A memory topic or queue is full, and the call could not wait or timed out.
+    /// A memory topic is full, and the call could not wait or timed out.
     #[error("the ring buffer of {topic} is full; retry after its consumers catch up, or increase its capacity")]
     TopicFull {
         /// The topic or queue.
@@ -265,13 +265,13 @@ pub enum Error {
         /// The error of the last write.
         cause: Box<Self>,
     },
-    /// A memory topic or queue was closed.
+    /// A memory topic was closed.
     #[error("the ring buffer of {topic} is closed and accepts no more values")]
     TopicClosed {
         /// The topic or queue.
         topic: String,
     },
-    /// A single-producer memory topic or queue already has a producer.
+    /// A single-producer memory topic already has a producer.
     #[error(
         "{topic} allows a single producer and already has one; drop that producer first, or do not set `single_producer`"
     )]
@@ -279,12 +279,12 @@ pub enum Error {
         /// The topic or queue.
         topic: String,
     },
-    /// A memory topic or queue with this name exists, but has a different type.
+    /// A memory topic with this name exists, but has a different type.
     #[error("{topic} is a {is}, not a {asked}; open it with the type that it was created with, or choose another name")]
     WrongType {
         /// The topic.
         topic: String,
-        /// The kind (memory topic or queue) and value type that the name is already registered with.
+        /// A description of the existing topic, with its value type.
         is: String,
         /// The kind (topic or queue) and value type that the caller asked for.
         asked: String,

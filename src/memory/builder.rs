@@ -1,4 +1,4 @@
-//! The builder that opens or creates a memory topic or queue.
+//! The builder that opens or creates a memory topic.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -8,14 +8,13 @@ use crate::common::config::{self, MemoryRetention, OnFull, OpenMode, WaitStrateg
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
-use crate::memory::handle::Handle;
 use crate::memory::registry::MemoryRegistry;
 use crate::memory::topic::Topic;
 use crate::ring::capacity::CAPACITY_MAX;
 use crate::ring::multicast::{DropPolicy, Layout, RingConfig};
 
-/// A builder that opens or creates a memory topic or queue. The settings only apply on creation: an existing topic or
-/// queue keeps its own.
+/// A builder that opens or creates a memory topic. The settings only apply on creation: an existing topic
+/// keeps its own.
 ///
 /// ```
 /// use headwater::{Broker, OnFull};
@@ -32,7 +31,7 @@ use crate::ring::multicast::{DropPolicy, Layout, RingConfig};
 /// # }
 /// ```
 #[must_use = "a builder does nothing until `open`, `create` or `open_or_create`"]
-pub struct Builder<H> {
+pub struct Builder<T> {
     /// The authorization error, if the caller may not use this topic. Opening or creating the topic then fails with it.
     denied: Option<Error>,
     registry: Arc<MemoryRegistry>,
@@ -47,14 +46,14 @@ pub struct Builder<H> {
     wait: WaitStrategy,
     /// The names of the settings that the caller has set.
     chosen: Vec<&'static str>,
-    handle: PhantomData<fn() -> H>,
+    value: PhantomData<fn() -> T>,
 }
 
-/// The default capacity of a memory topic or queue, in values.
+/// The default capacity of a memory topic, in values.
 const CAPACITY_DEFAULT: usize = 1024;
 const CAPACITY_MIN: usize = 2;
 
-impl<H: Handle> Builder<H> {
+impl<T: Send + Sync + 'static> Builder<T> {
     pub(crate) fn new(directory: Arc<MemoryRegistry>, name: &str, rejection: Option<Error>) -> Self {
         Self {
             denied: rejection,
@@ -69,11 +68,11 @@ impl<H: Handle> Builder<H> {
             closes_after_consumers: false,
             wait: WaitStrategy::default(),
             chosen: Vec::new(),
-            handle: PhantomData,
+            value: PhantomData,
         }
     }
 
-    /// Sets the number of values that the topic or queue can hold: 2 to 2^30, rounded up to a power of two. Default:
+    /// Sets the number of values that the topic can hold: 2 to 2^30, rounded up to a power of two. Default:
     /// 1024.
     pub fn capacity(mut self, values: usize) -> Self {
         self.capacity = values;
@@ -81,10 +80,17 @@ impl<H: Handle> Builder<H> {
         self
     }
 
-    /// Sets what a send does when the topic or queue is full. Default: [`OnFull::Block`].
+    /// Sets what a send does when the topic is full. Default: [`OnFull::Block`].
     pub fn on_full(mut self, on_full: OnFull) -> Self {
         self.on_full = on_full;
         self.chosen.push("on_full");
+        self
+    }
+
+    /// Sets how long the topic keeps a value before dropping it. Default: [`MemoryRetention::UntilOverwritten`].
+    pub fn keep(mut self, keep: MemoryRetention) -> Self {
+        self.keep = keep;
+        self.chosen.push("keep");
         self
     }
 
@@ -111,7 +117,7 @@ impl<H: Handle> Builder<H> {
         self
     }
 
-    /// Closes the topic or queue permanently when its last producer is dropped, like a channel. It is open until then,
+    /// Closes the topic permanently when its last producer is dropped, like a channel. It is open until then,
     /// including before the first producer is created. A temporary producer, as in `topic.producer()?.send(value)?`,
     /// counts too.
     ///
@@ -122,7 +128,7 @@ impl<H: Handle> Builder<H> {
         self
     }
 
-    /// Closes the topic or queue permanently when its last consumer is dropped, so that sends fail. It is open before the
+    /// Closes the topic permanently when its last consumer is dropped, so that sends fail. It is open before the
     /// first consumer is created. A producer can wait for that with [`closed`](crate::memory::Producer::closed).
     pub fn close_after_consumers(mut self) -> Self {
         self.closes_after_consumers = true;
@@ -130,42 +136,42 @@ impl<H: Handle> Builder<H> {
         self
     }
 
-    /// Creates the topic or queue.
+    /// Creates the topic.
     ///
     /// # Errors
-    /// - [`Error::TopicExists`] if an open memory topic or queue has this name.
+    /// - [`Error::TopicExists`] if an open memory topic has this name.
     /// - [`Error::InvalidName`] if the name is invalid.
     /// - [`Error::InvalidConfig`] if the capacity is out of range or cannot be allocated.
     /// - [`Error::Closed`] if the broker is closed.
-    pub fn create(self) -> Result<H> {
+    pub fn create(self) -> Result<Topic<T>> {
         self.build(OpenMode::Create)
     }
 
-    /// Opens an existing topic or queue.
+    /// Opens an existing topic.
     ///
     /// # Errors
     /// - [`Error::UnknownTopic`] if it does not exist or has been closed.
-    /// - [`Error::WrongType`] if it has another value type, or if a queue is opened as a topic or the reverse.
+    /// - [`Error::WrongType`] if it has another value type.
     /// - [`Error::InvalidConfig`] if the capacity is out of range, even though opening does not use it.
     /// - [`Error::InvalidConfig`] if it has [`OnFull::DropOldest`], and this builder was given another policy or a larger
     ///   capacity.
     /// - [`Error::InvalidName`] if the name is invalid.
     /// - [`Error::Closed`] if the broker is closed.
-    pub fn open(self) -> Result<H> {
+    pub fn open(self) -> Result<Topic<T>> {
         self.build(OpenMode::Open)
     }
 
-    /// Opens the topic or queue, or creates it if it does not exist. An existing one keeps its settings, and the call
+    /// Opens the topic, or creates it if it does not exist. An existing one keeps its settings, and the call
     /// fails if they drop values that this builder's keep. [`open_or_create_strict`](Self::open_or_create_strict) compares all.
     ///
     /// # Errors
     /// The errors of [`open`](Self::open) and [`create`](Self::create), except [`Error::UnknownTopic`] and
     /// [`Error::TopicExists`].
-    pub fn open_or_create(self) -> Result<H> {
+    pub fn open_or_create(self) -> Result<Topic<T>> {
         self.build(OpenMode::OpenOrCreate)
     }
 
-    /// Opens or creates the topic or queue like [`open_or_create`](Self::open_or_create), but fails if an existing one
+    /// Opens or creates the topic like [`open_or_create`](Self::open_or_create), but fails if an existing one
     /// differs in a setting that was set on this builder. Capacities are compared after rounding.
     ///
     /// ```
@@ -181,11 +187,11 @@ impl<H: Handle> Builder<H> {
     /// # Errors
     /// [`Error::InvalidConfig`] with the first setting that differs and both its values, and the errors of
     /// [`open_or_create`](Self::open_or_create).
-    pub fn open_or_create_strict(self) -> Result<H> {
+    pub fn open_or_create_strict(self) -> Result<Topic<T>> {
         let channel = self.channel(OpenMode::OpenOrCreate)?;
         let (wanted, existing) = (settings(self.ring_config()?, self.wait), settings(channel.config, channel.wait));
         match wanted.into_iter().zip(existing).find(|(wanted, is)| wanted != is && self.chosen.contains(&wanted.0)) {
-            None => Ok(H::new(channel)),
+            None => Ok(Topic(channel)),
             Some(((setting, value), (_, existing))) => {
                 let limit =
                     format!("{} exists with {setting} = {existing}; use that value, or close it first", self.name);
@@ -194,7 +200,7 @@ impl<H: Handle> Builder<H> {
         }
     }
 
-    fn build(self, mode: OpenMode) -> Result<H> {
+    fn build(self, mode: OpenMode) -> Result<Topic<T>> {
         let channel = self.channel(mode)?;
         let (wanted, existing) = (self.ring_config()?, channel.config);
         let (setting, value) = match existing.on_full {
@@ -204,7 +210,7 @@ impl<H: Handle> Builder<H> {
             OnFull::DropOldest if self.chosen.contains(&"capacity") && wanted.capacity > existing.capacity => {
                 ("capacity", wanted.capacity.to_string())
             }
-            _ => return Ok(H::new(channel)),
+            _ => return Ok(Topic(channel)),
         };
         let limit = format!(
             "{} exists, and drops its oldest values beyond {}; omit the setting, or close it first",
@@ -213,7 +219,7 @@ impl<H: Handle> Builder<H> {
         Err(Error::InvalidConfig { setting, value, limit })
     }
 
-    fn channel(&self, mode: OpenMode) -> Result<Channel<H::Value>> {
+    fn channel(&self, mode: OpenMode) -> Result<Channel<T>> {
         if let Some(rejection) = &self.denied {
             return Err(rejection.clone());
         }
@@ -223,7 +229,7 @@ impl<H: Handle> Builder<H> {
             Channel::new(name, policy, self.wait, Arc::<MemoryRegistry>::downgrade(&self.registry))
                 .ok_or_else(|| self.invalid_capacity("there is no memory for this many values; use a smaller capacity"))
         };
-        self.registry.open::<H>(name, mode, make)
+        self.registry.open(name, mode, make)
     }
 
     fn invalid_capacity(&self, limit: impl Into<String>) -> Error {
@@ -243,10 +249,9 @@ impl<H: Handle> Builder<H> {
                 (false, config::SlotLayout::Stamped) => Layout::Stamped,
             },
             on_full: self.on_full,
-            drop_policy: match (H::TAKES, self.keep) {
-                (true, _) => DropPolicy::UntilTaken,
-                (false, MemoryRetention::UntilOverwritten) => DropPolicy::UntilOverwritten,
-                (false, MemoryRetention::UntilConsumed) => DropPolicy::UntilConsumed,
+            drop_policy: match self.keep {
+                MemoryRetention::UntilOverwritten => DropPolicy::UntilOverwritten,
+                MemoryRetention::UntilConsumed => DropPolicy::UntilConsumed,
             },
             closes_after_writers: self.closes_after_producers,
             closes_after_readers: self.closes_after_consumers,
@@ -268,16 +273,7 @@ fn settings(config: RingConfig, wait: WaitStrategy) -> [(&'static str, String); 
     ]
 }
 
-impl<T: Send + Sync + 'static> Builder<Topic<T>> {
-    /// Sets how long the topic keeps a value before dropping it. Default: [`MemoryRetention::UntilOverwritten`].
-    pub fn keep(mut self, keep: MemoryRetention) -> Self {
-        self.keep = keep;
-        self.chosen.push("keep");
-        self
-    }
-}
-
-impl<H> fmt::Debug for Builder<H> {
+impl<T> fmt::Debug for Builder<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder").field("name", &self.name).field("capacity", &self.capacity).finish_non_exhaustive()
     }

@@ -1,21 +1,21 @@
-//! The state that all handles of a memory topic or queue share.
+//! The state that all handles of a memory topic share.
 
 use std::sync::{Arc, LazyLock, Weak};
 use std::task::Waker;
 
-use crate::common::config::{OnFull, WaitStrategy};
+use crate::common::config::WaitStrategy;
 use crate::common::types::TopicName;
 use crate::platform::blocking::Threads;
 use crate::platform::time::Clock;
 use crate::platform::timer::Timer;
 use crate::platform::watchdog::Watchdog;
-use crate::ring::multicast::{DropPolicy, ReadError, Reader, Ring, RingConfig};
+use crate::ring::multicast::{ReadError, Reader, Ring, RingConfig};
 
 /// The timer of all watchdogs. It has a thread only while tasks that compete with others are being woken.
 static TIMER: LazyLock<Arc<Timer>> =
     LazyLock::new(|| Arc::new(Timer::new("headwater-wake", &Clock::system(), Threads::ALLOWED)));
 
-/// The shared state of a memory topic or queue: its ring buffer, name and wait strategy. Cloning it is cheap.
+/// The shared state of a memory topic: its ring buffer, name and wait strategy. Cloning it is cheap.
 #[derive(Debug)]
 pub(super) struct Channel<T> {
     pub(super) name: TopicName,
@@ -38,7 +38,7 @@ pub(super) trait ChannelList: Send + Sync {
 }
 
 impl<T> Channel<T> {
-    /// Creates the shared state of a new memory topic or queue. Returns `None` if its ring buffer cannot be allocated.
+    /// Creates the shared state of a new memory topic. Returns `None` if its ring buffer cannot be allocated.
     pub(super) fn new(
         name: TopicName,
         policy: RingConfig,
@@ -50,10 +50,8 @@ impl<T> Channel<T> {
     {
         let ring = Arc::new(Ring::new(policy)?);
         let guard = || Arc::new(CloseGuard(Arc::clone(&ring)));
-        // Other channels overwrite their values while they have no consumer, so they never block a producer for ever.
-        let keeps_values = policy.drop_policy == DropPolicy::UntilTaken && policy.on_full != OnFull::DropOldest;
         let send_guard = Some(guard());
-        let receive_guard = (keeps_values || policy.closes_after_readers).then(guard);
+        let receive_guard = policy.closes_after_readers.then(guard);
         let watched = Arc::downgrade(&ring);
         let watchdog = Watchdog::new(&TIMER, move || {
             if let Some(ring) = watched.upgrade() {

@@ -1,4 +1,4 @@
-//! Errors from sending to and receiving from memory topics and queues.
+//! Errors from sending to and receiving from memory topics.
 
 use std::fmt;
 
@@ -7,15 +7,14 @@ use crate::common::types::TopicName;
 use crate::ring::capacity::PushError;
 use crate::ring::multicast::ReadError;
 
-// The messages apply to topics and queues alike, so they avoid the word "topic".
-/// The reason why a memory topic or queue rejected a value.
+/// The reason why a memory topic rejected a value.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendErrorKind {
-    /// The topic or queue is full, and the call could not wait or timed out.
+    /// The topic is full, and the call could not wait or timed out.
     #[error("the ring buffer of {0} is full; retry after its consumers catch up, or increase its capacity")]
     Full(TopicName),
-    /// The topic or queue is closed.
+    /// The topic is closed.
     #[error("the ring buffer of {0} is closed and accepts no more values")]
     Closed(TopicName),
 }
@@ -98,7 +97,7 @@ impl<T> From<SendError<T>> for Error {
     }
 }
 
-/// A failed attempt to send a slice of values to a memory topic or queue, with the number of values that were sent and
+/// A failed attempt to send a slice of values to a memory topic, with the number of values that were sent and
 /// the reason. `?` converts it into an [`Error`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("sent only {sent} values of the slice: {refused}")]
@@ -146,7 +145,7 @@ impl From<Lagged> for Error {
     }
 }
 
-/// The reason why a consumer of a memory topic or queue received no value.
+/// The reason why a consumer of a memory topic received no value.
 ///
 /// The error does not name the topic, because it usually just ends a receive loop, and the consumer has the name. The
 /// enum is exhaustive, so that such a loop can handle both cases.
@@ -155,7 +154,7 @@ pub enum RecvError {
     /// The group missed some values. This is not fatal: the next read continues after the gap.
     #[error(transparent)]
     Lagged(#[from] Lagged),
-    /// The topic or queue is closed, and the group has read all of its values, including those that other members had
+    /// The topic is closed, and the group has read all of its values, including those that other members had
     /// prefetched.
     #[error("the ring buffer is closed, and all of its values have been read")]
     Closed,
@@ -171,7 +170,7 @@ pub(super) fn item<T>(answer: Result<T, RecvError>) -> Option<Result<T, Lagged>>
 }
 
 impl RecvError {
-    /// Returns whether the topic or queue is closed and drained, so that no more values will arrive.
+    /// Returns whether the topic is closed and drained, so that no more values will arrive.
     pub fn is_closed(&self) -> bool {
         matches!(self, Self::Closed)
     }

@@ -1,10 +1,10 @@
-//! Metrics of memory topics and queues.
+//! Metrics of memory topics.
 
 use std::time::Duration;
 
 use crate::memory::channel::Channel;
 
-/// A snapshot of the metrics of a memory topic or queue. Totals count from its creation.
+/// A snapshot of the metrics of a memory topic. Totals count from its creation.
 ///
 /// Collecting them adds no cost to sending or receiving: they are computed from positions, or updated on slow paths
 /// only.
@@ -17,7 +17,7 @@ pub struct Metrics {
     /// Number of values that the slowest consumer group has not read. If there is no group, this is the number of
     /// retained values that a new group could read.
     pub depth: u64,
-    /// Total time that producers have waited because the topic or queue was full.
+    /// Total time that producers have waited because the topic was full.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub blocked: Duration,
     /// Current number of producers.
@@ -26,12 +26,12 @@ pub struct Metrics {
     pub groups: Vec<GroupMetrics>,
 }
 
-/// A snapshot of the metrics of one group of a memory topic or queue.
+/// A snapshot of the metrics of one group of a memory topic.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GroupMetrics {
-    /// The group's name, or `None` for a standalone consumer and for a queue's group.
+    /// The group's name, or `None` for a standalone consumer.
     pub name: Option<String>,
     /// Current number of consumers in the group.
     pub members: usize,

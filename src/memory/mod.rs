@@ -4,8 +4,7 @@
 //! and the members of a group divide the values among themselves. A standalone consumer, created by
 //! [`Topic::consumer`], is a group of its own.
 //!
-//! A [`Queue`] is a topic with exactly one group, whose members take ownership of the values, so nothing is cloned.
-//! That group exists from the start, so a queue keeps values that are sent before the first consumer joins.
+//! If each value goes to one receiver, use a [channel](crate::channel), which moves the values instead of cloning them.
 //!
 //! ```
 //! use headwater::{Broker, memory::RecvError};
@@ -34,7 +33,7 @@
 //!
 //! A new group sees the values that are sent after it joins, so create consumers before you send. A topic without a
 //! group never applies backpressure and overwrites its oldest values. [`from_oldest`](ConsumerBuilder::from_oldest)
-//! starts a group at the oldest value that the ring still holds. A queue keeps every value until it is taken.
+//! starts a group at the oldest value that the ring still holds.
 //!
 //! `recv` clones each value. `recv_with` and `poll` pass a reference to a callback instead.
 //!
@@ -87,8 +86,7 @@
 //!
 //! A group exists only while it has members. When the last member leaves, the group's position is lost, along with its
 //! claim on unread values. A topic without a group always holds the latest values, which a new group can read with
-//! [`from_oldest`](ConsumerBuilder::from_oldest). A queue's group is permanent: values accumulate until the queue is
-//! full.
+//! [`from_oldest`](ConsumerBuilder::from_oldest).
 //!
 //! # When a producer stalls or leaves
 //!
@@ -107,9 +105,8 @@
 //!   panics, `send` panics, but the new value has been sent.
 //! - With [`MemoryRetention::UntilConsumed`](crate::MemoryRetention::UntilConsumed), a value is dropped once the last
 //!   group has read it, by the first consumer or producer that notices.
-//! - In a queue, the consumer that takes a value owns it.
-//! - A producer may drop values to free slots, with `UntilConsumed` or in a queue that drops its oldest values. If such
-//!   a destructor panics, `send` panics, and the new value has not been sent.
+//! - A producer may drop values to free slots, with `UntilConsumed`. If such a
+//!   destructor panics, `send` panics, and the new value has not been sent.
 //! - The remaining values are dropped with the topic's last handle, including the one that the broker holds.
 //!
 //! # Cancel safety
@@ -130,12 +127,11 @@
 //!
 //! # Closing
 //!
-//! A topic or queue closes in any of these cases:
-//! - You call [`Topic::close`], [`Queue::close`] or [`Broker::close`](crate::Broker::close).
+//! A topic closes in any of these cases:
+//! - You call [`Topic::close`] or [`Broker::close`](crate::Broker::close).
 //! - Its last producer is dropped, and it was created with [`close_after_producers`](Builder::close_after_producers).
 //! - Its last consumer is dropped, and it was created with [`close_after_consumers`](Builder::close_after_consumers).
-//! - Nothing can take a queue's values any more, because the broker, all queue handles and all consumers have been dropped. A
-//!   topic, or a queue that drops its oldest values, only closes then if it has `close_after_consumers`.
+//! - It was created with `close_after_consumers`, and the broker, all topic handles and all consumers have been dropped.
 //! - Nothing can send to it any more, because the broker, all topic handles and all producers have been dropped.
 //!
 //! After that, sends fail. Consumers read the remaining values and then receive [`RecvError::Closed`]. A value whose
@@ -153,8 +149,7 @@
 //! - All groups see one order, which preserves each producer's order, except [when consumers
 //!   leave](#when-consumers-leave).
 //! - With a lossy group or `OnFull::DropOldest`, each value is either received or counted in [`Lagged`]. For each
-//!   group, the two add up to the number of values sent since it joined. Only [`QueueConsumer::iter`] hides the count;
-//!   read it from [`Topic::metrics`].
+//!   group, the two add up to the number of values sent since it joined.
 //! - A panic in a receive callback, in `clone` or in the closure of `send_with` loses only that value. Each value is
 //!   dropped once.
 //!
@@ -167,23 +162,17 @@
 mod error;
 mod channel;
 mod metrics;
-mod handle;
 mod registry;
 mod topic;
-mod queue;
 mod producer;
 mod consumer;
-mod queue_consumer;
 mod builder;
 
 pub use builder::Builder;
 pub use consumer::{Consumer, ConsumerBuilder, IntoIter, Iter, TryIter};
 pub use error::{Lagged, RecvError, SendError, SendErrorKind, SendSliceError};
-pub use handle::Handle;
 pub use metrics::{GroupMetrics, Metrics};
 pub use producer::{Permit, Producer};
-pub use queue::Queue;
-pub use queue_consumer::{QueueConsumer, QueueIntoIter, QueueIter, QueueTryIter};
 pub use topic::Topic;
 
 pub(crate) use registry::MemoryRegistry;

@@ -1,4 +1,4 @@
-//! The producer of a memory topic or queue.
+//! The producer of a memory topic.
 
 use std::fmt;
 use std::pin::pin;
@@ -9,14 +9,13 @@ use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::memory::channel::{Channel, Endpoint};
 use crate::memory::error::{SendError, SendErrorKind, SendSliceError};
-use crate::memory::queue::Queue;
 use crate::memory::topic::Topic;
 use crate::platform::cooperative::cooperate;
 use crate::platform::time::Deadline;
 use crate::ring::capacity::PushError;
 use crate::ring::multicast::{BatchInput, SliceInput, VecInput, Writer};
 
-/// A producer that sends values to a memory topic or queue, in order. It is `Send`. Create one for each thread or task.
+/// A producer that sends values to a memory topic, in order. It is `Send`. Create one for each thread or task.
 ///
 /// It is not `Clone`, because creating another producer fails if the topic is closed or allows only a [single
 /// producer](crate::memory::Builder::single_producer). Use [`try_clone`](Self::try_clone) instead.
@@ -57,18 +56,6 @@ impl<T> Topic<T> {
     }
 }
 
-impl<T> Queue<T> {
-    /// Creates a producer for this queue.
-    ///
-    /// # Errors
-    /// - [`Error::ProducerInUse`] if the queue allows only a [single producer](crate::memory::Builder::single_producer)
-    ///   and already has one.
-    /// - [`Error::TopicClosed`] if the queue is closed.
-    pub fn producer(&self) -> Result<Producer<T>> {
-        Producer::new(&self.0)
-    }
-}
-
 impl<T> Producer<T> {
     fn new(channel: &Channel<T>) -> Result<Self> {
         let topic = || channel.name.as_str().into();
@@ -79,7 +66,7 @@ impl<T> Producer<T> {
         Ok(Self { writer, on_full: channel.ring.on_full(), channel: channel.for_producer() })
     }
 
-    /// Creates another producer for the same topic or queue.
+    /// Creates another producer for the same topic.
     ///
     /// # Errors
     /// [`Error::ProducerInUse`] if the topic allows only a single producer, or [`Error::TopicClosed`] if it is closed.
@@ -87,17 +74,17 @@ impl<T> Producer<T> {
         Self::new(&self.channel.0)
     }
 
-    /// Returns the name of the topic or queue.
+    /// Returns the name of the topic.
     pub fn topic(&self) -> &TopicName {
         &self.channel.0.name
     }
 
-    /// Returns whether the topic or queue is closed, in which case every send fails.
+    /// Returns whether the topic is closed, in which case every send fails.
     pub fn is_closed(&self) -> bool {
         self.channel.0.ring.is_closed()
     }
 
-    /// Waits until the topic or queue is [closed](crate::memory#closing). With
+    /// Waits until the topic is [closed](crate::memory#closing). With
     /// [`close_after_consumers`](crate::memory::Builder::close_after_consumers), this tells a producer to stop its work. It
     /// is cancel-safe.
     pub fn closed(&self) -> impl Future<Output = ()> {
@@ -362,7 +349,7 @@ impl<T> fmt::Debug for Producer<T> {
     }
 }
 
-/// A reservation of room (one ring buffer slot) for one value in a memory topic or queue, returned by
+/// A reservation of room (one ring buffer slot) for one value in a memory topic, returned by
 /// [`Producer::reserve_async`].
 ///
 /// Dropping an unused permit cancels the reservation. If the producer reserves several slots at a time, it keeps the

@@ -1,6 +1,6 @@
-//! The registry of a broker's memory topics and queues.
+//! The registry of a broker's memory topics.
 
-use std::any::{Any, TypeId, type_name};
+use std::any::{Any, type_name};
 use std::fmt;
 
 use crate::common::config::OpenMode;
@@ -8,14 +8,13 @@ use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
 use crate::memory::channel::{Channel, ChannelList};
-use crate::memory::handle::Handle;
 use crate::memory::metrics::Metrics;
 use crate::platform::sync::plain::Mutex;
 
-/// A broker's memory topics and queues by name, with their types.
+/// A broker's memory topics by name, with their types.
 #[derive(Default)]
 pub(crate) struct MemoryRegistry {
-    /// The registered topics and queues. Lock order: a thread that holds this mutex may lock the `groups` mutex of a
+    /// The registered topics. Lock order: a thread that holds this mutex may lock the `groups` mutex of a
     /// topic's ring buffer to read metrics, and takes no other lock.
     state: Mutex<State>,
 }
@@ -36,37 +35,33 @@ impl State {
 
 struct RegistryEntry {
     channel: Box<dyn AnyChannel>,
-    /// A description of the entry for error messages, such as "memory queue of u32".
+    /// A description of the entry for error messages, such as "memory topic of u32".
     description: String,
-    handle: TypeId,
 }
 
 impl RegistryEntry {
-    fn new<H: Handle>(channel: Channel<H::Value>) -> Self {
-        Self { channel: Box::new(channel), description: describe::<H>(), handle: TypeId::of::<H>() }
+    fn new<T: Send + 'static>(channel: Channel<T>) -> Self {
+        Self { channel: Box::new(channel), description: describe::<T>() }
     }
 
     fn is_closed(&self) -> bool {
         self.channel.is_closed()
     }
 
-    /// Returns the shared state of this topic or queue, or `None` if it was not created as an `H`, such as
-    /// `Topic<u32>`.
-    fn downcast<H: Handle>(&self) -> Option<Channel<H::Value>> {
-        let channel = self.channel.as_any().downcast_ref::<Channel<H::Value>>()?;
-        (self.handle == TypeId::of::<H>()).then(|| channel.clone())
+    /// Returns the shared state of this topic, or `None` if its values have another type.
+    fn downcast<T: 'static>(&self) -> Option<Channel<T>> {
+        self.channel.as_any().downcast_ref::<Channel<T>>().cloned()
     }
 }
 
 impl MemoryRegistry {
-    /// Opens or creates a topic or queue. An existing one must have the handle type `H`, so a topic cannot be opened as
-    /// a queue or with another value type.
-    pub(super) fn open<H: Handle>(
+    /// Opens or creates a topic. An existing one must have values of the type `T`.
+    pub(super) fn open<T: Send + 'static>(
         &self,
         name: TopicName,
         mode: OpenMode,
-        make: impl FnOnce(TopicName) -> Result<Channel<H::Value>>,
-    ) -> Result<Channel<H::Value>> {
+        make: impl FnOnce(TopicName) -> Result<Channel<T>>,
+    ) -> Result<Channel<T>> {
         // Declared before the guard, so that it is dropped after unlocking. Dropping a closed topic runs user
         // destructors.
         let _closed;
@@ -78,15 +73,15 @@ impl MemoryRegistry {
         let listed = state.topics.get(&name);
         match (listed, mode) {
             (Some(_), OpenMode::Create) => Err(Error::TopicExists { topic: name.as_str().into() }),
-            (Some(listed), _) => listed.downcast::<H>().ok_or_else(|| Error::WrongType {
+            (Some(listed), _) => listed.downcast::<T>().ok_or_else(|| Error::WrongType {
                 topic: name.as_str().into(),
                 is: listed.description.clone(),
-                asked: describe::<H>(),
+                asked: describe::<T>(),
             }),
             (None, OpenMode::Open) => Err(Error::UnknownTopic { topic: name.as_str().into() }),
             (None, _) => {
                 let channel = make(name.clone())?;
-                state.topics.insert(name, RegistryEntry::new::<H>(channel.clone()));
+                state.topics.insert(name, RegistryEntry::new::<T>(channel.clone()));
                 Ok(channel)
             }
         }
@@ -97,7 +92,7 @@ impl MemoryRegistry {
         state.topics.iter().filter(|(_, listed)| !listed.is_closed()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the metrics of each open topic and queue.
+    /// Returns the metrics of each open topic.
     #[cfg(feature = "queues")]
     pub(crate) fn metrics(&self) -> Vec<(TopicName, Metrics)> {
         let state = self.state.lock();
@@ -105,7 +100,7 @@ impl MemoryRegistry {
         open.map(|(name, listed)| (name.clone(), listed.channel.metrics())).collect()
     }
 
-    /// Closes and removes all topics and queues. Later calls to `open` fail.
+    /// Closes and removes all topics. Later calls to `open` fail.
     pub(crate) fn close(&self) {
         let topics = {
             let mut state = self.state.lock();
@@ -116,7 +111,7 @@ impl MemoryRegistry {
     }
 }
 
-/// The shared state of a memory topic or queue ([`Channel`]) with its value type erased, so that one map can hold all
+/// The shared state of a memory topic ([`Channel`]) with its value type erased, so that one map can hold all
 /// of them.
 trait AnyChannel: Any + Send + Sync {
     fn close(&self);
@@ -144,9 +139,9 @@ impl<T: Send + 'static> AnyChannel for Channel<T> {
     }
 }
 
-/// Describes a handle type for error messages, such as "memory queue of u32".
-fn describe<H: Handle>() -> String {
-    format!("memory {} of {}", if H::TAKES { "queue" } else { "topic" }, type_name::<H::Value>())
+/// Describes a topic for error messages, such as "memory topic of u32".
+fn describe<T>() -> String {
+    format!("memory topic of {}", type_name::<T>())
 }
 
 impl ChannelList for MemoryRegistry {

@@ -67,7 +67,7 @@ pub struct MetricsSnapshot {
     pub groups: Vec<GroupSnapshot>,
     /// The open work queues, sorted by name.
     pub queues: Vec<QueueSnapshot>,
-    /// The open memory topics and memory queues, which pass values between threads without a log on disk. Sorted by
+    /// The open memory topics, which pass values between threads without a log on disk. Sorted by
     /// name.
     pub memory_topics: Vec<MemoryTopicSnapshot>,
     /// The [pipelines](crate::connect) that were started since the broker was opened, sorted by name.
@@ -280,12 +280,12 @@ pub struct QueueSnapshot {
     pub metrics: QueueMetrics,
 }
 
-/// Metrics of one memory topic or memory queue, which passes values between threads without a log on disk.
+/// Metrics of one memory topic, which passes values between threads without a log on disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct MemoryTopicSnapshot {
-    /// The name of the memory topic or memory queue.
+    /// The name of the memory topic.
     pub topic: TopicName,
     /// The memory topic's throughput counters, and the lag of each of its consumer groups.
     pub metrics: memory::Metrics,

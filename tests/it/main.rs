@@ -41,7 +41,6 @@ mod memory_close;
 mod memory_drop;
 mod memory_group;
 mod memory_model;
-mod memory_queue;
 mod memory_support;
 mod memory_task;
 mod missing_files;

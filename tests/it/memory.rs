@@ -7,9 +7,7 @@ use std::time::Duration;
 use headwater::memory::{Lagged, RecvError, SendErrorKind, SendSliceError, Topic};
 use headwater::{Broker, Error, OnFull, Record, SlotLayout, WaitStrategy};
 
-use crate::memory_support::{
-    DropTracker, SHORT_TIMEOUT, broker, drain, new_queue, new_topic, poll_once, queue, spawn_asleep, topic,
-};
+use crate::memory_support::{DropTracker, SHORT_TIMEOUT, broker, drain, new_topic, poll_once, spawn_asleep, topic};
 use crate::support::{FOREVER, join_thread, unsynced_producer, wait_until};
 
 fn names(broker: &Broker) -> Vec<String> {
@@ -45,10 +43,7 @@ fn create_open_and_open_or_create_respect_existing_topic() {
     either.producer().expect("a producer").send(7).expect("sent");
     assert_eq!((reader.recv(), reader.topic().as_str()), (Ok(7), "t"));
     assert_eq!(made.metrics().sent, 1);
-
-    broker.memory_queue::<String>("q").open_or_create().expect("opened or created");
-    assert_eq!(names(&broker), ["q", "t"]);
-    assert_eq!(broker.memory_queue::<String>("q").open().expect("opened").name().as_str(), "q");
+    assert_eq!(names(&broker), ["t"]);
 }
 
 #[test]
@@ -70,7 +65,6 @@ fn invalid_name_is_rejected_and_nothing_is_created() {
             broker.memory_topic::<u32>(name).open_or_create().expect_err(name),
             broker.memory_topic::<u32>(name).create().expect_err(name),
             broker.memory_topic::<u32>(name).open().expect_err(name),
-            broker.memory_queue::<u32>(name).open_or_create().expect_err(name),
         ] {
             assert!(matches!(&refusal, Error::InvalidName(_)), "{name}: {refusal}");
         }
@@ -86,7 +80,6 @@ fn capacity_is_rounded_to_power_of_two_and_validated() {
     assert_eq!(new_topic::<u32>().create().expect("the default").capacity(), 1024);
     for (asked, given) in [(2, 2), (3, 4), (4, 4), (1000, 1024), (1025, 2048)] {
         assert_eq!(new_topic::<u32>().capacity(asked).create().expect("allowed").capacity(), given);
-        assert_eq!(new_queue::<u32>().capacity(asked).create().expect("allowed").capacity(), given);
     }
     let broker = broker();
     for capacity in [0, 1, (1 << 30) + 1, usize::MAX] {
@@ -96,7 +89,7 @@ fn capacity_is_rounded_to_power_of_two_and_validated() {
         assert!(refusal.to_string().contains("2 to 1073741824 values"), "{refusal}");
     }
     // 2^30 values of 16 GiB each.
-    let refusal = broker.memory_queue::<[u64; 1 << 31]>("q").capacity(1 << 30).create().expect_err("too large");
+    let refusal = broker.memory_topic::<[u64; 1 << 31]>("q").capacity(1 << 30).create().expect_err("too large");
     assert!(matches!(refusal, Error::InvalidConfig { setting: "capacity", .. }), "{refusal}");
     assert!(refusal.to_string().contains("no memory"), "{refusal}");
     assert_eq!(names(&broker), [""; 0]);
@@ -126,7 +119,6 @@ fn ring_holds_exactly_its_capacity_in_every_layout() {
 fn wrong_type_error_names_both_types() {
     let broker = broker();
     broker.memory_topic::<u32>("t").create().expect("created");
-    broker.memory_queue::<u32>("q").create().expect("created");
     let refusals = [
         (
             broker.memory_topic::<i32>("t").open().expect_err("another type"),
@@ -135,11 +127,6 @@ fn wrong_type_error_names_both_types() {
         (
             broker.memory_topic::<i32>("t").open_or_create().expect_err("another type"),
             ["memory topic of u32", "memory topic of i32"],
-        ),
-        (broker.memory_queue::<u32>("t").open().expect_err("no queue"), ["memory topic of u32", "memory queue of u32"]),
-        (
-            broker.memory_topic::<u32>("q").open_or_create().expect_err("no topic"),
-            ["memory queue of u32", "memory topic of u32"],
         ),
     ];
     for (refusal, [is, asked]) in refusals {
@@ -466,25 +453,16 @@ fn single_producer_topic_rejects_second_producer() {
     assert!(second.try_send(8).expect_err("full").is_full());
     topic.producer().expect_err("the second still exists");
     assert_eq!(drain(&mut reader), Vec::from_iter(0..8));
-
-    let queue = new_queue::<u32>().single_producer().create().expect("a queue");
-    let first = queue.producer().expect("the first");
-    assert!(matches!(queue.producer().expect_err("the second"), Error::ProducerInUse { .. }));
-    drop(first);
-    queue.producer().expect("the first has left");
 }
 
 #[test]
 fn closed_topic_rejects_new_producers() {
     let topic = topic::<u32>(2);
-    topic.close();
-    assert!(topic.producer().expect_err("closed").is_closed());
-    let queue = queue::<u32>(2);
-    let producer = queue.producer().expect("open");
+    let producer = topic.producer().expect("open");
     assert!(!producer.is_closed());
-    queue.close();
-    let refusal = queue.producer().expect_err("closed");
-    assert!(matches!(&refusal, Error::TopicClosed { topic } if topic == "q"), "{refusal}");
+    topic.close();
+    let refusal = topic.producer().expect_err("closed");
+    assert!(matches!(&refusal, Error::TopicClosed { topic } if topic == "t"), "{refusal}");
     assert!(producer.is_closed() && producer.try_clone().expect_err("closed").is_closed());
 }
 
@@ -506,27 +484,6 @@ fn cloned_producer_is_counted_and_keeps_topic_open() {
     let topic = new_topic::<u32>().single_producer().create().expect("a topic");
     let only = topic.producer().expect("the one");
     assert!(matches!(only.try_clone(), Err(Error::ProducerInUse { topic }) if topic == "t"));
-}
-
-#[test]
-fn queue_errors_never_mention_a_topic() {
-    let queue = new_queue().capacity(2).on_full(OnFull::Reject).single_producer().create().expect("a queue");
-    let mut producer = queue.producer().expect("the one");
-    let mut texts = vec![queue.producer().expect_err("a second").to_string()];
-    producer.send_slice(&[1, 2]).expect("capacity");
-    let full = producer.send(3).expect_err("full");
-    texts.extend([full.to_string(), Error::from(full).to_string()]);
-    queue.close();
-    let closed = producer.send(3).expect_err("closed");
-    texts.extend([closed.to_string(), Error::from(closed).to_string()]);
-    texts.push(queue.producer().expect_err("closed").to_string());
-    for text in &texts {
-        assert!(!text.contains("topic") && (text.contains("of q ") || text.starts_with("q ")), "{text}");
-    }
-    let mut taker = queue.consumer();
-    assert_eq!(taker.take_batch(&mut Vec::new(), 9, FOREVER), Ok(2));
-    let end = taker.take().expect_err("closed");
-    assert!(!end.to_string().contains("topic") && !Error::from(end).to_string().contains("topic"), "{end}");
 }
 
 // ── Reading with one consumer ──

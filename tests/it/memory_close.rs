@@ -7,12 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use headwater::memory::{Builder, Consumer, Producer, RecvError, Topic};
+use headwater::memory::{Builder, Consumer, Producer, RecvError};
 use headwater::{MemoryRetention, OnFull, SlotLayout, WaitStrategy};
 
-use crate::memory_support::{
-    DropTracker, broker, drain, new_queue, new_topic, queue, read_to_end, spawn_asleep, take_all, topic,
-};
+use crate::memory_support::{DropTracker, broker, drain, new_topic, read_to_end, spawn_asleep, topic};
 use crate::support::{FOREVER, TEST_TIMEOUT, block_on, join_progressing, join_thread, wait_until};
 
 // ── Closing ──
@@ -97,13 +95,12 @@ fn close_wakes_all_waiters_and_returns_unsent_values() {
 }
 
 #[test]
-fn closing_the_broker_closes_its_memory_topics_and_queues() {
+fn closing_the_broker_closes_its_memory_topics() {
     let broker = broker();
     let topic = broker.memory_topic::<u32>("t").create().expect("a topic");
-    let queue = broker.memory_queue::<u32>("q").create().expect("a queue");
-    let (mut reader, mut taker) = (topic.consumer(), queue.consumer());
-    let mut producers = [topic.producer().expect("a producer"), queue.producer().expect("a producer")];
-    producers.iter_mut().for_each(|producer| producer.send(1).expect("capacity"));
+    let mut reader = topic.consumer();
+    let mut producer = topic.producer().expect("a producer");
+    producer.send(1).expect("capacity");
     let waiting = thread::spawn({
         let mut waiting = topic.consumer();
         move || waiting.recv()
@@ -111,15 +108,14 @@ fn closing_the_broker_closes_its_memory_topics_and_queues() {
     let other = broker.clone();
     broker.close(TEST_TIMEOUT).expect("it closes");
     assert_eq!(join_thread("the waiter sees the close", waiting), Err(RecvError::Closed));
-    assert!(topic.is_closed() && queue.is_closed());
-    producers.iter_mut().for_each(|producer| assert!(producer.send(2).expect_err("closed").is_closed()));
+    assert!(topic.is_closed());
+    assert!(producer.send(2).expect_err("closed").is_closed());
     assert_eq!((reader.recv(), reader.recv()), (Ok(1), Err(RecvError::Closed)));
-    assert_eq!((taker.take(), taker.take()), (Ok(1), Err(RecvError::Closed)));
     assert_eq!(other.memory_topics(), []);
     for refusal in [
         other.memory_topic::<u32>("t").open().expect_err("closed"),
         other.memory_topic::<u32>("t").create().expect_err("closed"),
-        other.memory_queue::<u32>("new").open_or_create().expect_err("closed"),
+        other.memory_topic::<u32>("new").open_or_create().expect_err("closed"),
     ] {
         assert!(refusal.is_closed(), "{refusal}");
     }
@@ -140,11 +136,6 @@ fn close_after_producers_closes_when_last_producer_drops() {
     drop(two);
     assert_eq!(join_thread("the reader ends", reading), (vec![1], 0));
     assert!(topic.is_closed() && topic.producer().expect_err("closed").is_closed());
-
-    let queue = new_queue().close_after_producers().create().expect("a queue");
-    queue.producer().expect("a producer").send(1).expect("capacity");
-    assert!(queue.is_closed());
-    assert_eq!(take_all(&mut queue.consumer()), [1]);
 }
 
 #[test]
@@ -238,7 +229,7 @@ fn send_until_closed(producers: Vec<Producer<u64>>) -> (BTreeSet<u64>, BTreeSet<
     (accepted, refused)
 }
 
-fn with_layout(builder: Builder<Topic<u64>>, layout: Option<SlotLayout>) -> Builder<Topic<u64>> {
+fn with_layout(builder: Builder<u64>, layout: Option<SlotLayout>) -> Builder<u64> {
     match layout {
         Some(layout) => builder.layout(layout),
         None => builder.single_producer(),
@@ -308,21 +299,23 @@ fn close_under_load_delivers_exactly_accepted_values_to_each_group() {
 }
 
 #[test]
-fn queue_closed_under_load_delivers_exactly_accepted_values() {
+fn group_closed_under_load_gets_exactly_accepted_values() {
     for round in 0..16 {
         let on_full = if round % 2 == 0 { OnFull::Block } else { OnFull::DropOldest };
-        let queue = new_queue::<u64>().capacity([2, 8, 64, 256][round % 4]).on_full(on_full).create().expect("a queue");
+        let topic = new_topic::<u64>().capacity([2, 8, 64, 256][round % 4]).on_full(on_full).create().expect("a topic");
+        // The group outlasts its other members.
+        let idle = topic.group("g").join();
         let takers: Vec<_> = (0..3)
             .map(|taker| {
-                let mut consumer = queue.consumer_with_prefetch(1 + taker * 3);
-                let queue = queue.clone();
+                let mut consumer = topic.group("g").prefetch(1 + taker * 3).join();
+                let topic = topic.clone();
                 thread::spawn(move || {
                     let (mut values, mut missed) = (Vec::new(), 0);
                     loop {
                         let taken = match taker {
-                            0 => consumer.take().map(|value| values.push(value)),
-                            1 => consumer.take_batch(&mut values, 5, TEST_TIMEOUT).map(|_| ()),
-                            _ => block_on(consumer.take_async()).map(|value| values.push(value)),
+                            0 => consumer.recv().map(|value| values.push(value)),
+                            1 => consumer.recv_batch(&mut values, 5, TEST_TIMEOUT).map(|_| ()),
+                            _ => block_on(consumer.recv_async()).map(|value| values.push(value)),
                         };
                         match taken {
                             Ok(()) => {}
@@ -330,13 +323,13 @@ fn queue_closed_under_load_delivers_exactly_accepted_values() {
                             Err(RecvError::Closed) => return (values, missed),
                         }
                         if values.len() >= 30 + round * 10 {
-                            queue.close();
+                            topic.close();
                         }
                     }
                 })
             })
             .collect();
-        let (accepted, refused) = send_until_closed((0..4).map(|_| queue.producer().expect("a producer")).collect());
+        let (accepted, refused) = send_until_closed((0..4).map(|_| topic.producer().expect("a producer")).collect());
         let (mut taken, mut missed) = (Vec::new(), 0);
         for taker in takers {
             let (values, missed_by_one) = join_thread("a taker ends", taker);
@@ -347,45 +340,30 @@ fn queue_closed_under_load_delivers_exactly_accepted_values() {
         assert_eq!(once.len(), taken.len(), "round {round}: taken twice");
         assert!(once.is_subset(&accepted) && once.is_disjoint(&refused), "round {round}");
         assert_eq!(once.len() as u64 + missed, accepted.len() as u64, "round {round}: {on_full:?}");
-        assert_eq!(missed, queue.metrics().groups[0].dropped);
+        assert_eq!(missed, idle.missed());
         assert!(missed == 0 || on_full == OnFull::DropOldest);
     }
 }
 
 #[test]
 fn under_load_every_value_is_dropped_once() {
-    for keep in [None, Some(MemoryRetention::UntilOverwritten), Some(MemoryRetention::UntilConsumed)] {
+    for keep in [MemoryRetention::UntilOverwritten, MemoryRetention::UntilConsumed] {
         let scales = DropTracker::default();
         let sender = |mut producer: Producer<crate::memory_support::TrackedValue>, scales: &DropTracker| {
             let scales = scales.clone();
             thread::spawn(move || (0..).take_while(|number| producer.send(scales.value(*number)).is_ok()).count())
         };
-        match keep {
-            None => {
-                let queue = queue(8);
-                let senders = [(); 3].map(|()| sender(queue.producer().expect("a producer"), &scales));
-                let mut takers = [queue.consumer(), queue.consumer_with_prefetch(4)];
-                (0..500).for_each(|turn| drop(takers[turn % 2].take().expect("open")));
-                // The consumers leave, one of them with prefetched values, so the remaining values are never taken.
-                drop(takers);
-                queue.close();
-                let sent: usize = senders.into_iter().map(|sender| join_thread("a sender ends", sender)).sum();
-                assert_eq!(queue.metrics().sent, sent as u64);
-                assert_eq!(scales.alive(), sent as i64 - 500);
-            }
-            Some(keep) => {
-                let topic = new_topic().capacity(8).keep(keep).create().expect("a topic");
-                let mut readers = [topic.consumer(), topic.group("g").prefetch(4).join(), topic.consumer()];
-                let senders = [(); 3].map(|()| sender(topic.producer().expect("a producer"), &scales));
-                for turn in 0..500 {
-                    readers.iter_mut().for_each(|reader| drop(reader.recv().expect("open")));
-                    assert!(keep == MemoryRetention::UntilOverwritten || turn % 50 > 0 || scales.alive() <= 8 + 4);
-                }
-                topic.close();
-                let sent: usize = senders.into_iter().map(|sender| join_thread("a sender ends", sender)).sum();
-                assert!(sent >= 500);
-            }
+        let topic = new_topic().capacity(8).keep(keep).create().expect("a topic");
+        let mut readers = [topic.consumer(), topic.group("g").prefetch(4).join(), topic.consumer()];
+        let senders = [(); 3].map(|()| sender(topic.producer().expect("a producer"), &scales));
+        for turn in 0..500 {
+            readers.iter_mut().for_each(|reader| drop(reader.recv().expect("open")));
+            assert!(keep == MemoryRetention::UntilOverwritten || turn % 50 > 0 || scales.alive() <= 8 + 4);
         }
+        topic.close();
+        let sent: usize = senders.into_iter().map(|sender| join_thread("a sender ends", sender)).sum();
+        assert!(sent >= 500);
+        drop((readers, topic));
         assert_eq!(scales.alive(), 0, "{keep:?}");
     }
 }
@@ -447,21 +425,21 @@ fn ping_pong_loses_no_value_under_any_wait_strategy() {
     for (strategy, turns) in [(WaitStrategy::Park, 5_000), (WaitStrategy::Yield, 2_000), (WaitStrategy::BusySpin, 20)] {
         for single in [false, true] {
             let new = || {
-                let builder = new_queue::<u64>().capacity(2).wait_strategy(strategy);
-                if single { builder.single_producer() } else { builder }.create().expect("a queue")
+                let builder = new_topic::<u64>().capacity(2).wait_strategy(strategy);
+                if single { builder.single_producer() } else { builder }.create().expect("a topic")
             };
             let (there, back) = (new(), new());
             let (mut to, mut from) = (there.producer().expect("a producer"), back.consumer());
             let (mut their_from, mut their_to) = (there.consumer(), back.producer().expect("a producer"));
             let echo = thread::spawn(move || {
-                while let Ok(value) = their_from.take() {
+                while let Ok(value) = their_from.recv() {
                     their_to.send(value + 1).expect("open");
                 }
             });
             let asking = thread::spawn(move || {
                 for turn in 0..turns {
                     to.send(turn).expect("open");
-                    assert_eq!(from.take(), Ok(turn + 1));
+                    assert_eq!(from.recv(), Ok(turn + 1));
                 }
                 there.close();
             });
@@ -472,18 +450,9 @@ fn ping_pong_loses_no_value_under_any_wait_strategy() {
 }
 
 #[test]
-fn send_fails_once_no_consumer_can_come() -> anyhow::Result<()> {
-    let broker = headwater::Broker::in_memory()?;
-    let queue = broker.memory_queue("jobs").capacity(2).create()?;
-    let mut unread = broker.memory_topic("ticks").create()?.producer()?;
-    let mut producer = queue.producer()?;
-    let consumer = queue.consumer();
-    drop((broker, queue));
-    producer.send_slice(&[1, 2])?;
-    let blocked = spawn_asleep(move || producer.send(3));
-    drop(consumer);
-    assert!(join_thread("the producer", blocked).is_err_and(|error| error.is_closed()));
-    Ok(unread.send("a topic needs no consumer")?)
+fn send_needs_no_consumer() -> anyhow::Result<()> {
+    let mut producer = headwater::Broker::in_memory()?.memory_topic("ticks").capacity(2).create()?.producer()?;
+    Ok(producer.send_slice(&[1, 2, 3])?)
 }
 
 #[test]

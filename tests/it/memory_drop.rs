@@ -4,10 +4,10 @@
 use std::thread;
 use std::time::Duration;
 
-use headwater::memory::{Queue, RecvError};
+use headwater::memory::RecvError;
 use headwater::{MemoryRetention, OnFull, SlotLayout};
 
-use crate::memory_support::{DropTracker, broker, drain, expect_panic, new_queue, new_topic, poll_once, queue, topic};
+use crate::memory_support::{DropTracker, broker, drain, expect_panic, new_topic, poll_once, topic};
 use crate::support::{FOREVER, join_thread};
 
 #[test]
@@ -88,27 +88,6 @@ fn values_are_dropped_with_last_handle_in_any_order() {
             }
         }
         assert_eq!(scales.alive(), 0, "{order:?}, {keep:?}");
-
-        let scales = DropTracker::default();
-        let broker = self::broker();
-        let queue: Queue<_> = broker.memory_queue("q").capacity(8).create().expect("a queue");
-        let (mut taker, mut other) = (queue.consumer_with_prefetch(4), queue.consumer());
-        let mut producer = queue.producer().expect("a producer");
-        (0..8).for_each(|number| producer.send(scales.value(number)).expect("capacity"));
-        drop((taker.take().expect("a value"), other.take().expect("a value")));
-        assert_eq!(scales.alive(), 6);
-        let (mut broker, mut queue, mut producer) = (Some(broker), Some(queue), Some(producer));
-        let mut takers = Some((taker, other));
-        for part in order {
-            assert_eq!(scales.alive(), 6, "{order:?}: values dropped while a handle exists");
-            match part {
-                0 => drop(broker.take()),
-                1 => drop(queue.take()),
-                2 => drop(producer.take()),
-                _ => drop(takers.take()),
-            }
-        }
-        assert_eq!(scales.alive(), 0, "{order:?}");
     }
 }
 
@@ -129,18 +108,15 @@ fn topic_stays_open_while_any_handle_can_send() {
     let end = Err(RecvError::Closed);
     assert_eq!(join_thread("the reader sees the close", reading), (Ok(2), end, end));
 
-    // Either the queue handle or the broker is enough to keep the queue open.
+    // Either the topic's handle or the broker is enough to keep the topic open.
     let broker = self::broker();
-    let queue = broker.memory_queue::<u32>("q").create().expect("a queue");
-    let mut taker = queue.consumer();
-    assert_eq!(taker.queue().as_str(), "q");
-    drop(queue);
-    assert_eq!(taker.try_take(), Ok(None));
-    let queue = broker.memory_queue::<u32>("q").open().expect("it is open");
+    let mut reader = broker.memory_topic::<u32>("t").create().expect("a topic").consumer();
+    assert_eq!(reader.try_recv(), Ok(None));
+    let topic = broker.memory_topic::<u32>("t").open().expect("it is open");
     drop(broker);
-    queue.producer().expect("a producer").send(1).expect("open");
-    drop(queue);
-    assert_eq!((taker.take(), taker.take()), (Ok(1), end));
+    topic.producer().expect("a producer").send(1).expect("open");
+    drop(topic);
+    assert_eq!((reader.recv(), reader.recv()), (Ok(1), end));
 }
 
 // ── Panics ──
@@ -283,44 +259,14 @@ fn drop_panic_of_consumed_value_does_not_stall_topic() {
 #[test]
 fn ring_drops_remaining_values_after_a_drop_panics() {
     let scales = DropTracker::default();
-    let (topic, queue) = (topic(8), queue(8));
-    let (mut to_topic, mut to_queue) = (topic.producer().expect("a producer"), queue.producer().expect("a producer"));
+    let topic = topic(8);
+    let mut producer = topic.producer().expect("a producer");
     for number in 0..5 {
-        let load = |number| if number % 2 == 0 { scales.value(number) } else { scales.panicking_value(number) };
-        to_topic.send(load(number)).expect("capacity");
-        to_queue.send(load(number)).expect("capacity");
+        let value = if number % 2 == 0 { scales.value(number) } else { scales.panicking_value(number) };
+        producer.send(value).expect("capacity");
     }
-    drop((to_topic, to_queue));
-    assert_eq!(scales.alive(), 10);
-    expect_panic("a drop", || drop(topic));
+    drop(producer);
     assert_eq!(scales.alive(), 5);
-    expect_panic("a drop", || drop(queue));
+    expect_panic("a drop", || drop(topic));
     assert_eq!(scales.alive(), 0);
-}
-
-#[test]
-fn drop_panic_of_evicted_queue_value_loses_no_capacity() {
-    let scales = DropTracker::default();
-    let queue = new_queue().capacity(4).on_full(OnFull::DropOldest).create().expect("a queue");
-    let mut producer = queue.producer().expect("a producer");
-    (0..4).for_each(|number| producer.send(scales.panicking_value(number)).expect("capacity"));
-    for number in 0..4 {
-        // The panic aborts the send and drops its value. The slot stays available.
-        expect_panic("a drop", || producer.send(scales.value(100)));
-        assert_eq!(scales.alive(), 3);
-        producer.try_send(scales.value(4 + number)).expect("capacity");
-    }
-    queue.close();
-    let mut taker = queue.consumer();
-    let mut taken = 0;
-    let mut missed = 0;
-    loop {
-        match taker.take() {
-            Ok(_) => taken += 1,
-            Err(RecvError::Lagged(lagged)) => missed += lagged.missed,
-            Err(RecvError::Closed) => break,
-        }
-    }
-    assert_eq!(taken + missed, queue.metrics().sent);
-    assert_eq!((taken, missed, scales.alive()), (4, 4, 0));
 }

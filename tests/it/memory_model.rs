@@ -1,4 +1,4 @@
-//! Random operations on a memory topic or queue, checked against a simple model. The model tracks the values sent, the
+//! Random operations on a memory topic, checked against a simple model. The model tracks the values sent, the
 //! position of each group, and the values that each member has claimed.
 //!
 //! These tests find features that work separately and fail in combination. They use one thread, so every result is
@@ -23,26 +23,21 @@ const STEPS: usize = 120;
 
 #[test]
 fn blocking_topic_matches_model() {
-    check(0..6, Kind::Topic, &[OnFull::Block]);
+    check(0..6, &[OnFull::Block]);
 }
 
 #[test]
 fn rejecting_topic_matches_model() {
-    check(100..106, Kind::Topic, &[OnFull::Reject]);
+    check(100..106, &[OnFull::Reject]);
 }
 
 #[test]
 fn drop_oldest_topic_matches_model() {
-    check(200..206, Kind::Topic, &[OnFull::DropOldest]);
-}
-
-#[test]
-fn queue_matches_model() {
-    check(300..309, Kind::Queue, &[OnFull::Block, OnFull::Reject, OnFull::DropOldest]);
+    check(200..206, &[OnFull::DropOldest]);
 }
 
 #[allow(clippy::print_stdout, reason = "prints the seed, so that a failure can be reproduced")]
-fn check(usual: Range<u64>, kind: Kind, policies: &'static [OnFull]) {
+fn check(usual: Range<u64>, policies: &'static [OnFull]) {
     let seeds = match std::env::var("HEADWATER_MODEL_SEED") {
         Ok(seed) => vec![seed.parse().expect("HEADWATER_MODEL_SEED is a number")],
         Err(_) => usual.collect(),
@@ -53,7 +48,7 @@ fn check(usual: Range<u64>, kind: Kind, policies: &'static [OnFull]) {
         bytes[..8].copy_from_slice(&u64::to_le_bytes(seed));
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
         let config = Config { cases: CASES, failure_persistence: None, max_shrink_iters: 2_000, ..Config::default() };
-        let cases = (setting(kind, policies), vec(step(), 1..STEPS));
+        let cases = (setting(policies), vec(step(), 1..STEPS));
         let outcome = TestRunner::new_with_rng(config, rng).run(&cases, |(setting, steps)| {
             session::run(setting, &steps);
             Ok(())
@@ -62,16 +57,9 @@ fn check(usual: Range<u64>, kind: Kind, policies: &'static [OnFull]) {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
-    Topic,
-    Queue,
-}
-
-/// Configuration of the topic or queue under test.
+/// Configuration of the topic under test.
 #[derive(Clone, Copy, Debug)]
 struct Setting {
-    kind: Kind,
     capacity: u64,
     on_full: OnFull,
     keep: MemoryRetention,
@@ -162,11 +150,11 @@ enum BatchReadMethod {
     },
 }
 
-fn setting(kind: Kind, policies: &'static [OnFull]) -> impl Strategy<Value = Setting> {
+fn setting(policies: &'static [OnFull]) -> impl Strategy<Value = Setting> {
     let layouts = vec![None, Some(SlotLayout::Dense), Some(SlotLayout::Stamped)];
     let keeps = vec![MemoryRetention::UntilOverwritten, MemoryRetention::UntilConsumed];
     (select(vec![2, 4, 8, 16]), select(policies), select(keeps), select(layouts))
-        .prop_map(move |(capacity, on_full, keep, layout)| Setting { kind, capacity, on_full, keep, layout })
+        .prop_map(move |(capacity, on_full, keep, layout)| Setting { capacity, on_full, keep, layout })
 }
 
 fn step() -> impl Strategy<Value = Step> {

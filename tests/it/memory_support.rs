@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use headwater::Broker;
-use headwater::memory::{Builder, Consumer, Queue, QueueConsumer, RecvError, Topic};
+use headwater::memory::{Builder, Consumer, Topic};
 
 use crate::support::{TEST_TIMEOUT, wait_until};
 
@@ -20,38 +20,18 @@ pub(crate) fn broker() -> Broker {
 }
 
 /// Returns a builder for a topic on a new broker.
-pub(crate) fn new_topic<T: Send + Sync + 'static>() -> Builder<Topic<T>> {
+pub(crate) fn new_topic<T: Send + Sync + 'static>() -> Builder<T> {
     broker().memory_topic("t")
-}
-
-/// Returns a builder for a queue on a new broker.
-pub(crate) fn new_queue<T: Send + 'static>() -> Builder<Queue<T>> {
-    broker().memory_queue("q")
 }
 
 pub(crate) fn topic<T: Send + Sync + 'static>(capacity: usize) -> Topic<T> {
     new_topic().capacity(capacity).create().expect("a topic")
 }
 
-pub(crate) fn queue<T: Send + 'static>(capacity: usize) -> Queue<T> {
-    new_queue().capacity(capacity).create().expect("a queue")
-}
-
 /// Returns the values that the consumer can receive without waiting.
 #[track_caller]
 pub(crate) fn drain<T: Clone + Sync>(consumer: &mut Consumer<T>) -> Vec<T> {
     consumer.try_iter().map(|value| value.expect("nothing was missed")).collect()
-}
-
-/// Returns the values that the queue consumer can take without waiting.
-#[track_caller]
-pub(crate) fn take_all<T>(consumer: &mut QueueConsumer<T>) -> Vec<T> {
-    std::iter::from_fn(|| match consumer.try_take() {
-        Ok(value) => value,
-        Err(RecvError::Closed) => None,
-        Err(lagged) => panic!("unexpected lag: {lagged}"),
-    })
-    .collect()
 }
 
 /// Reads until the topic is closed. Returns the values, and the number of values missed.

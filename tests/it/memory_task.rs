@@ -10,7 +10,7 @@ use std::time::Duration;
 use headwater::OnFull;
 use headwater::memory::{Lagged, RecvError};
 
-use crate::memory_support::{DropTracker, drain, new_topic, poll_once, queue, topic};
+use crate::memory_support::{DropTracker, drain, new_topic, poll_once, topic};
 use crate::support::{CountingWaker, block_on, join_progressing, join_thread, wait_until};
 
 #[test]
@@ -69,13 +69,6 @@ fn poll_recv_wakes_only_the_latest_waker() {
     let held = Arc::strong_count(&new);
     drop(reader);
     assert_eq!(Arc::strong_count(&new), held - 1);
-
-    let queue = queue::<u32>(4);
-    let mut taker = queue.consumer();
-    assert_eq!(taker.poll_take(&mut Context::from_waker(&old_waker)), Poll::Pending);
-    queue.producer().expect("a producer").send(3).expect("capacity");
-    assert_eq!(old.times(), 1);
-    assert_eq!(taker.poll_take(&mut Context::from_waker(&old_waker)), Poll::Ready(Ok(3)));
 }
 
 #[test]
@@ -221,13 +214,6 @@ fn cancelled_receive_loses_no_value_or_wake_up() {
     assert_eq!(Arc::strong_count(&woken), 1);
     producer.send(20).expect("capacity");
     assert_eq!((woken.times(), members[0].try_recv()), (0, Ok(Some(20))));
-    let queue = queue::<u32>(8);
-    let mut takers = [queue.consumer(), queue.consumer()];
-    assert_eq!(poll_once(takers[0].take_async()), None);
-    queue.producer().expect("a producer").send(1).expect("capacity");
-    drop(takers[0].take_async());
-    assert_eq!(poll_once(takers[1].take_async()), Some(Ok(1)));
-    assert_eq!(poll_once(takers[0].take_async()), None);
 }
 
 #[test]
@@ -287,33 +273,20 @@ fn cancelled_batch_receive_consumes_nothing() {
     assert_eq!(values, Vec::from_iter(0..8));
     topic.close();
     assert_eq!(block_on(reader.recv_batch_async(&mut values, 1)), Err(RecvError::Closed));
-
-    let queue = queue::<u32>(64);
-    let mut taker = queue.consumer();
-    let mut values = Vec::new();
-    assert_eq!(poll_once(taker.take_batch_async(&mut values, 5)), None);
-    assert_eq!(poll_once(taker.take_batch_async(&mut values, 0)), Some(Ok(0)));
-    queue.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..8)).expect("capacity");
-    drop(taker.take_batch_async(&mut values, 5));
-    assert_eq!(poll_once(taker.take_batch_async(&mut values, 5)), Some(Ok(5)));
-    assert_eq!(block_on(taker.take_batch_async(&mut values, usize::MAX)), Ok(3));
-    assert_eq!(values, Vec::from_iter(0..8));
-    queue.close();
-    assert_eq!(block_on(taker.take_batch_async(&mut values, 1)), Err(RecvError::Closed));
 }
 
 #[test]
 fn repeatedly_cancelled_futures_lose_no_value() {
     const ALL: u64 = 4_000;
-    let queue = queue::<u64>(4);
+    let topic = topic::<u64>(4);
     let takers: Vec<_> = (0..3)
         .map(|_| {
-            let mut taker = queue.consumer_with_prefetch(2);
+            let mut taker = topic.group("g").prefetch(2).join();
             thread::spawn(move || {
                 let mut taken = Vec::new();
                 loop {
                     // Polls the future once and drops it, as `select!` does when another branch wins.
-                    match poll_once(taker.take_async()).unwrap_or_else(|| taker.take()) {
+                    match poll_once(taker.recv_async()).unwrap_or_else(|| taker.recv()) {
                         Ok(value) => taken.push(value),
                         Err(RecvError::Closed) => return taken,
                         Err(lagged) => panic!("{lagged}"),
@@ -324,7 +297,7 @@ fn repeatedly_cancelled_futures_lose_no_value() {
         .collect();
     let senders: Vec<_> = (0..2)
         .map(|sender| {
-            let mut producer = queue.producer().expect("a producer");
+            let mut producer = topic.producer().expect("a producer");
             thread::spawn(move || {
                 for value in (0..ALL).filter(|value| value % 2 == sender) {
                     while poll_once(producer.reserve_async()).is_none() {
@@ -335,9 +308,9 @@ fn repeatedly_cancelled_futures_lose_no_value() {
             })
         })
         .collect();
-    senders.into_iter().for_each(|sender| join_progressing("a sender ends", sender, || queue.metrics().sent));
-    wait_until("all is taken", || queue.metrics().depth == 0);
-    queue.close();
+    senders.into_iter().for_each(|sender| join_progressing("a sender ends", sender, || topic.metrics().sent));
+    wait_until("all is taken", || topic.metrics().depth == 0);
+    topic.close();
     let mut taken: Vec<_> = takers.into_iter().flat_map(|taker| join_thread("a taker ends", taker)).collect();
     taken.sort_unstable();
     assert_eq!(taken, Vec::from_iter(0..ALL));
@@ -404,31 +377,4 @@ fn consumer_stream_ends_when_topic_is_closed() {
         assert_eq!(block_on(next), Some(Ok(value)));
     }
     join_thread("all is sent", sending);
-}
-
-/// The stream skips dropped values, as the iterator does.
-#[cfg(feature = "stream")]
-#[test]
-fn queue_stream_ends_when_closed_and_empty() {
-    use futures_core::Stream;
-    use std::pin::Pin;
-
-    let queue = crate::memory_support::new_queue().capacity(2).on_full(OnFull::DropOldest).create().expect("a queue");
-    let mut taker = queue.consumer();
-    let woken = Arc::new(CountingWaker::default());
-    let waker = Waker::from(Arc::clone(&woken));
-    let mut cx = Context::from_waker(&waker);
-    // A poll with a no-op waker never yields, however long this thread is descheduled.
-    let mut no_task = Context::from_waker(Waker::noop());
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Pending);
-    let mut producer = queue.producer().expect("a producer");
-    (0..5).for_each(|value| producer.send(value).expect("never rejected"));
-    assert_eq!(woken.times(), 1);
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut no_task), Poll::Ready(Some(3)));
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut no_task), Poll::Ready(Some(4)));
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Pending);
-    queue.close();
-    assert_eq!(woken.times(), 2);
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut no_task), Poll::Ready(None));
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut no_task), Poll::Ready(None));
 }

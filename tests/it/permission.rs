@@ -134,7 +134,6 @@ fn queues_groups_and_memory_topics_are_authorized() {
     assert_denied(theirs.group("mailers").describe());
     assert_denied(theirs.group("mailers").reset(Start::Earliest, ["orders"]));
     assert_denied(theirs.memory_topic::<u8>("ticks").open_or_create().map(drop));
-    assert_denied(theirs.memory_queue::<u8>("jobs").open_or_create().map(drop));
 
     broker.acls().add([Acl::allow(user("alice"), Operation::Read, Resource::group("mailers"))]).expect("added");
     let queue = theirs.queue("mailers").topic("orders").build().expect("allowed");

@@ -187,7 +187,6 @@ fn topic_settings_as_text() {
 #[rustfmt::skip]
 fn memory_settings() {
     let topic = || Broker::in_memory().and_then(|broker| broker.memory_topic::<u64>("m").capacity(8).create());
-    let queue = || Broker::in_memory().and_then(|broker| broker.memory_queue::<u64>("m").capacity(8).create());
     check(&[
         row("Builder::capacity", Fails("capacity"), Fails("capacity"), |v| {
             Ok(Broker::in_memory()?.memory_topic::<u64>("m").capacity(v).create().map(drop)?)
@@ -197,13 +196,6 @@ fn memory_settings() {
             let mut consumer = topic.group("g").prefetch(v).join();
             topic.producer()?.send_slice(&[1, 2])?;
             ensure!([consumer.recv()?, consumer.recv()?] == [1, 2]);
-            Ok(())
-        }),
-        row("Queue::consumer_with_prefetch", Works, Works, move |v| {
-            let queue = queue()?;
-            let mut consumer = queue.consumer_with_prefetch(v);
-            queue.producer()?.send_slice(&[1, 2])?;
-            ensure!([consumer.take()?, consumer.take()?] == [1, 2]);
             Ok(())
         }),
         row("Producer::send_timeout, Producer::send_batch_timeout, Producer::send_slice_timeout, Consumer::recv_timeout", Works, Works, move |v| {
@@ -271,18 +263,6 @@ fn memory_settings() {
                 }
                 ensure!(count == 3 && receiver.is_empty()?);
             }
-            Ok(())
-        }),
-        row("QueueConsumer::take_timeout, QueueConsumer::take_batch, QueueConsumer::take_batch_async", Works, Works, move |level| {
-            let (queue, mut values) = (queue()?, Vec::new());
-            let (mut consumer, mut producer) = (queue.consumer(), queue.producer()?);
-            producer.send_slice(&[1, 2])?;
-            values.extend(consumer.take_timeout(Value::at(level))?);
-            consumer.take_batch(&mut values, Value::at(level), Value::at(level))?;
-            producer.send(3)?;
-            block_on(consumer.take_batch_async(&mut values, Value::at(level)))?;
-            values.extend(consumer.try_take()?.into_iter().chain(consumer.try_take()?));
-            ensure!(values == [1, 2, 3]);
             Ok(())
         }),
     ]);

@@ -206,13 +206,13 @@ fn dropped_listener_frees_its_address_before_the_drop_returns() {
 fn closed_memory_topic_drops_its_values_with_its_last_handle() {
     let (broker, value) = (Broker::in_memory().unwrap(), Arc::new(()));
     let topic = broker.memory_topic("topic").create().unwrap();
-    let queue = broker.memory_queue("queue").close_after_producers().create().unwrap();
+    let other = broker.memory_topic("other").close_after_producers().create().unwrap();
     let consumer = topic.consumer();
     topic.producer().unwrap().send(Arc::clone(&value)).unwrap();
-    queue.producer().unwrap().send(Arc::clone(&value)).unwrap();
+    other.producer().unwrap().send(Arc::clone(&value)).unwrap();
     topic.close();
     assert_eq!(Arc::strong_count(&value), 3);
-    drop((topic, consumer, queue));
+    drop((topic, consumer, other));
     assert_eq!(Arc::strong_count(&value), 1, "the broker keeps the values of closed topics");
 }
 

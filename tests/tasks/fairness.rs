@@ -148,12 +148,6 @@ fn timer_keeps_firing_while_memory_topics_and_queues_are_ready() {
         assert_fair!(producer.send_slice_async(&mut &[1][..]).await?);
         assert_fair!(producer.reserve_async().await?);
         assert_fair!((producer.send(1)?, consumer.poll_async(|_| ()).await?));
-
-        let queue = broker.memory_queue::<u64>("q").capacity(1 << 14).create()?;
-        queue.producer()?.send_slice(&[0; 2 * BACKLOG as usize]).expect("capacity");
-        let mut worker = queue.consumer();
-        assert_fair!(worker.take_async().await?);
-        assert_fair!(worker.take_batch_async(&mut values, 1).await?);
         Ok(())
     });
 }
@@ -169,16 +163,10 @@ fn timer_keeps_firing_while_streams_are_ready() {
         let mut jobs = broker.queue("q").topic("t").build()?.stream();
         assert_fair!(jobs.next().await.expect("a job")?);
 
-        let (topic, queue) = (
-            broker.memory_topic::<u64>("m").capacity(1 << 14).create()?,
-            broker.memory_queue::<u64>("w").capacity(1 << 14).create()?,
-        );
-        let (mut values, mut tasks) = (topic.consumer(), queue.consumer());
-        for mut producer in [topic.producer()?, queue.producer()?] {
-            producer.send_slice(&[0; BACKLOG as usize]).expect("capacity");
-        }
+        let topic = broker.memory_topic::<u64>("m").capacity(1 << 14).create()?;
+        let mut values = topic.consumer();
+        topic.producer()?.send_slice(&[0; BACKLOG as usize]).expect("capacity");
         assert_fair!(values.next().await.expect("a value"));
-        assert_fair!(tasks.next().await.expect("a value"));
         Ok(())
     });
 }
@@ -240,10 +228,11 @@ fn now_or_never_sees_the_records_and_jobs_of_new_handles() {
 }
 
 /// Returns a consumer with `BACKLOG` values, and a handle that has not been stopped.
-fn values_and_stop() -> anyhow::Result<(headwater::memory::QueueConsumer<u64>, headwater::StopHandle)> {
-    let queue = Broker::in_memory()?.memory_queue("values").capacity(1 << 14).create()?;
-    queue.producer()?.send_batch(&mut Vec::from_iter(0..BACKLOG))?;
-    Ok((queue.consumer(), headwater::StopHandle::new()))
+fn values_and_stop() -> anyhow::Result<(headwater::memory::Consumer<u64>, headwater::StopHandle)> {
+    let topic = Broker::in_memory()?.memory_topic("values").capacity(1 << 14).create()?;
+    let consumer = topic.consumer();
+    topic.producer()?.send_batch(&mut Vec::from_iter(0..BACKLOG))?;
+    Ok((consumer, headwater::StopHandle::new()))
 }
 
 #[tokio::test]
@@ -255,8 +244,8 @@ async fn biased_select_drains_before_it_stops() -> anyhow::Result<()> {
     loop {
         tokio::select! {
             biased;
-            Ok(_) = first.take_async() => work(),
-            Ok(_) = std::future::poll_fn(|cx| second.poll_take(cx)) => work(),
+            Ok(_) = first.recv_async() => work(),
+            Ok(_) = std::future::poll_fn(|cx| second.poll_recv(cx)) => work(),
             () = unused.stopped() => unreachable!(),
             () = stop.stopped() => break,
         }
@@ -275,7 +264,7 @@ async fn stop_in_the_first_branch_wins_at_once() -> anyhow::Result<()> {
         tokio::select! {
             biased;
             () = stop.stopped() => return Ok(()),
-            _ = values.take_async() => assert!(!stop.is_stopped()),
+            _ = values.recv_async() => assert!(!stop.is_stopped()),
         }
         work();
     }
@@ -287,7 +276,7 @@ async fn stop_ends_a_branch_that_is_a_busy_loop() -> anyhow::Result<()> {
     stop.stop();
     tokio::select! {
         biased;
-        () = async { while values.take_async().await.is_ok() { work() } } => panic!("the loop ran to its end"),
+        () = async { while values.recv_async().await.is_ok() { work() } } => panic!("the loop ran to its end"),
         () = stop.stopped() => Ok(()),
     }
 }
@@ -299,7 +288,7 @@ async fn finished_or_cancelled_call_does_not_delay_a_stop() -> anyhow::Result<()
     stop.stop();
     for _ in 0..BACKLOG {
         work();
-        tokio::select! { biased; _ = values.take_async() => {}, () = async {} => {} }
+        tokio::select! { biased; _ = values.recv_async() => {}, () = async {} => {} }
         producer.produce_nowait(headwater::Record::new(""))?.await?;
         assert!(tokio::select! { biased; () = stop.stopped() => true, () = async {} => false });
     }

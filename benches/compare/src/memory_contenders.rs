@@ -22,7 +22,6 @@ pub(crate) fn all() -> Vec<Box<dyn Contender>> {
         #[cfg(feature = "memory")]
         Box::new(InMemory(Headwater(Way::Prefetch))),
         #[cfg(feature = "memory")]
-        Box::new(InMemory(Headwater(Way::Queue))),
         Box::new(InMemory(crossbeam::Crossbeam)),
         Box::new(InMemory(crossfire::Crossfire)),
         Box::new(InMemory(crossfire::CrossfireAsync)),

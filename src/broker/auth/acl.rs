@@ -30,7 +30,7 @@ use crate::common::error::{Error, Result};
 /// | List quotas | `DescribeConfigs` on the cluster |
 /// | Change quotas | `AlterConfigs` on the cluster |
 /// | Change ACLs or users, run housekeeping, back up, open a listener, close the broker | `Alter` on the cluster |
-/// | Open a memory topic or memory queue | `Read` and `Write` on a topic of that name, checked only on opening |
+/// | Open a memory topic | `Read` and `Write` on a topic of that name, checked only on opening |
 ///
 /// Some operations [imply others](Operation). A principal without `Describe` on a topic gets the same error whether or
 /// not the topic exists. After a permission is revoked, the next send, poll or offset commit fails, but batches and

@@ -6,8 +6,7 @@ use crate::ring::multicast::slots::Layout;
 /// The settings of a ring, which are fixed when it is created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RingConfig {
-    /// Number of values at which the ring is full. The number of slots is a power of two of at least 2, and only a queue may
-    /// have a capacity that differs from it.
+    /// Number of slots, which is a power of two of at least 2.
     pub(crate) capacity: usize,
     pub(crate) layout: Layout,
     pub(crate) on_full: OnFull,
@@ -20,13 +19,9 @@ pub(crate) struct RingConfig {
 
 /// The rule for when a value is removed from a ring buffer, and which thread drops it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(clippy::enum_variant_names, reason = "each variant says how long a value is kept")]
 pub(crate) enum DropPolicy {
     /// A value stays in the ring buffer until a writer overwrites it with a newer one. That writer drops it.
     UntilOverwritten,
     /// A value is dropped once every reader group has read it, by the reader or writer that first notices.
     UntilConsumed,
-    /// A value stays in the ring buffer until a reader moves it out. The ring then acts as a queue, with one permanent
-    /// reader group.
-    UntilTaken,
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use crossbeam::utils::CachePadded;
 
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Barrier, Ordering};
-use crate::ring::multicast::config::DropPolicy;
 use crate::ring::multicast::prefetch::{IDLE, Prefetch};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
@@ -55,7 +54,7 @@ pub(super) struct Group {
 }
 
 /// All reader groups of a ring buffer, and its number of writers. The `Ring::groups` mutex guards them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Groups {
     entries: Vec<Entry>,
     pub(super) writers: usize,
@@ -66,8 +65,6 @@ pub(super) struct Groups {
 struct Entry {
     group: Arc<Group>,
     name: Option<Arc<str>>,
-    /// Whether the group continues to exist without members, as a queue's group does.
-    is_permanent: bool,
     prefetches: Vec<Arc<CachePadded<Prefetch>>>,
     /// The position ranges of prefetched values that readers gave back to the group unread, because they left or were
     /// asked to. Other readers of the group take these values next.
@@ -123,14 +120,6 @@ impl Group {
 }
 
 impl Groups {
-    pub(super) fn new(keeping: DropPolicy, misses_oldest: bool) -> Self {
-        let mut groups = Self { entries: Vec::new(), writers: 0 };
-        if keeping == DropPolicy::UntilTaken {
-            groups.entries.push(Entry::new(Group::new(0, true, misses_oldest), None, true));
-        }
-        groups
-    }
-
     /// Returns the position of the oldest value that any reader of the ring buffer may still read, or `None` if there
     /// is no reader group.
     pub(super) fn lowest(&self) -> Option<u64> {
@@ -154,11 +143,10 @@ impl Groups {
     /// unread values at positions below `want`.
     ///
     /// A group whose next position, `head`, is below `want` moves to `visible_end(head)`. Prefetched values below
-    /// `want` that readers gave back are skipped too. Skipped ranges are recorded, so that a reader can report them,
-    /// and `on_drop` is called for each skipped position.
-    pub(super) fn drop_oldest(&mut self, want: u64, visible_end: impl Fn(u64) -> u64, mut on_drop: impl FnMut(u64)) {
+    /// `want` that readers gave back are skipped too. Skipped ranges are recorded, so that a reader can report them.
+    pub(super) fn drop_oldest(&mut self, want: u64, visible_end: impl Fn(u64) -> u64) {
         for entry in self.entries.iter_mut().filter(|entry| entry.group.is_lossy) {
-            entry.drop_returned(want, &mut on_drop);
+            entry.drop_returned(want);
             let group = Arc::clone(&entry.group);
             loop {
                 let head = group.position();
@@ -172,7 +160,6 @@ impl Groups {
                 // AcqRel: pairs with the Acquire in `position`. Relaxed on failure: the head is loaded again.
                 if group.head.compare_exchange(head, end, Ordering::AcqRel, Ordering::Relaxed).is_ok() {
                     entry.add_gap(head..end);
-                    (head..end).for_each(&mut on_drop);
                     // Relaxed: only used for metrics.
                     group.dropped.fetch_add(end - head, Ordering::Relaxed);
                     break;
@@ -190,14 +177,11 @@ impl Groups {
         misses_oldest: bool,
         begin: impl FnOnce(&Self) -> u64,
     ) -> (Arc<Group>, Arc<CachePadded<Prefetch>>) {
-        let found = self
-            .entries
-            .iter()
-            .position(|entry| entry.is_permanent || (joining.group.is_some() && entry.name == joining.group));
+        let found = self.entries.iter().position(|entry| joining.group.is_some() && entry.name == joining.group);
         let index = found.unwrap_or_else(|| {
             let is_lossy = joining.is_lossy || misses_oldest;
             let group = Group::new(begin(self), is_lossy || joining.group.is_some(), is_lossy);
-            self.entries.push(Entry::new(group, joining.group.clone(), false));
+            self.entries.push(Entry::new(group, joining.group.clone()));
             self.entries.len() - 1
         });
         let entry = &mut self.entries[index];
@@ -209,13 +193,13 @@ impl Groups {
 
     /// Removes from `group` the reader whose prefetch state is `hold`. `run` is the range of positions that the reader
     /// claimed but did not read, which becomes available to the group's other readers. Removing the last reader also
-    /// removes the group, unless it is a queue's permanent group.
+    /// removes the group.
     pub(super) fn leave(&mut self, group: &Arc<Group>, hold: &Arc<CachePadded<Prefetch>>, run: Range<u64>) {
         let index = self.index_of(group);
         let entry = &mut self.entries[index];
         entry.prefetches.retain(|other| !Arc::ptr_eq(other, hold));
         entry.update_member_count();
-        if entry.prefetches.is_empty() && !entry.is_permanent {
+        if entry.prefetches.is_empty() {
             self.entries.swap_remove(index);
         } else if group.is_claimed && !is_seeded(Bug::RingLeavesWithRun) {
             // A member that misses the returned run is woken after the caller releases the lock.
@@ -297,13 +281,6 @@ impl Groups {
         self.entries.iter().map(state).collect()
     }
 
-    /// Returns the positions below `end` whose values are still in a queue: those that no member claimed, and those
-    /// that were given back unread. The queue must have no members left.
-    pub(super) fn untaken(&self, end: u64) -> Vec<Range<u64>> {
-        let unclaimed = |entry: &Entry| std::iter::once(entry.group.position()..end);
-        self.entries.iter().flat_map(|entry| entry.returned.iter().cloned().chain(unclaimed(entry))).collect()
-    }
-
     /// Returns the number of values that no reader in `group` has read. `sent` is the total number of values written to
     /// the ring buffer.
     pub(super) fn lag(&self, group: &Arc<Group>, sent: u64) -> u64 {
@@ -324,9 +301,9 @@ impl Groups {
 }
 
 impl Entry {
-    fn new(group: Group, name: Option<Arc<str>>, is_permanent: bool) -> Self {
+    fn new(group: Group, name: Option<Arc<str>>) -> Self {
         let (holds, returned, gaps) = (Vec::new(), Vec::new(), Vec::new());
-        Self { group: Arc::new(group), name, is_permanent, prefetches: holds, returned, gaps }
+        Self { group: Arc::new(group), name, prefetches: holds, returned, gaps }
     }
 
     fn lag(&self, sent: u64) -> u64 {
@@ -353,15 +330,14 @@ impl Entry {
     }
 
     /// Discards the prefetched values that the group's readers gave back unread, if their position is below `want`.
-    /// Records them as missed, and calls `on_drop` with each position.
-    fn drop_returned(&mut self, want: u64, mut on_drop: impl FnMut(u64)) {
+    /// Records them as missed.
+    fn drop_returned(&mut self, want: u64) {
         for index in 0..self.returned.len() {
             let range = self.returned[index].clone();
             let end = range.end.min(want);
             if range.start < end {
                 self.returned[index].start = end;
                 self.add_gap(range.start..end);
-                (range.start..end).for_each(&mut on_drop);
                 // Relaxed (all three): `drops` is stored under the lock, and a reader that sees the change takes the
                 // lock. `dropped` is only used for metrics.
                 self.group.drops.store(self.group.drops.load(Ordering::Relaxed) + 1, Ordering::Relaxed);

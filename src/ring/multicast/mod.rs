@@ -33,7 +33,7 @@
 //!    value.
 //! 6. Each group finds the value. A sole reader scans up to 256 marks at a time. A group member sets its mark, and
 //!    claims values with a compare-exchange on the group's head. It retries if another member was faster.
-//! 7. The reader gets the value by reference, as a clone or, in a queue, by move.
+//! 7. The reader gets the value by reference, or as a clone.
 //! 8. The reader releases the slot with a `Release` store to the head or its mark, even if its callback panicked. The
 //!    gate advances only when a writer needs space, and until then a new group can still read the value. With
 //!    `MemoryRetention::UntilConsumed`, the last reader drops the value here. Otherwise the next writer of the slot
@@ -83,8 +83,6 @@
 //! - **A member looks ahead, but by default does not claim ahead.** It remembers how far values are published, so a claim
 //!   of one value is one compare-exchange and touches nothing that writers store to. Claiming ahead would be faster,
 //!   but idle members would then have to take values back, and would receive them out of order.
-//! - **A queue is a separate drop policy** with one permanent group. Moving values out of any topic that happens to
-//!   have one group would change the meaning of `recv` when a second group joins.
 
 mod cache_hint;
 mod slots;

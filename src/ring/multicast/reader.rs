@@ -58,8 +58,6 @@ struct Run {
     unclaimed_end: u64,
     /// The position below which `claim_single` may claim values, or 0 if it must not.
     single_end: u64,
-    /// The value of `Group::members` at the last call of `claim`.
-    members_seen: usize,
     progress: Progress,
     /// The last value of `Group::recalls` that this member has acted on. A different value means that another thread
     /// has asked for the member's prefetched values.
@@ -136,26 +134,18 @@ impl<T> Ring<T> {
                 }
             });
             self.update_may_drop(&groups);
-            if self.config.drop_policy == DropPolicy::UntilTaken {
-                // A queue's only member prefetches long runs. Recall them, so that the new member gets some values.
-                groups.recall(&group, self.barrier);
-            }
             Run::new(group, hold, self.config.drop_policy)
         };
         // Wake blocked writers. The new group may start past the gate that they are waiting for, and publications may
         // no longer notify them.
         self.writers.notify_all();
-        // Relaxed: this thread has stored the flag if its recall found values.
-        if run.group.has_returned.load(Ordering::Relaxed) {
-            self.readers.notify_all();
-        }
         Reader { ring: Arc::clone(self), run, backoff: SpinBackoff::new(strategy), polled: None }
     }
 }
 
 impl<T> Reader<T> {
     /// Checks without blocking whether a value can be read, and returns `None` if not. A group member that has no
-    /// prefetched values left claims up to `max` new ones. A queue's only member may claim more.
+    /// prefetched values left claims up to `max` new ones.
     #[inline(always)]
     pub(crate) fn ready(&mut self, max: u64) -> Option<Result<(), ReadError>> {
         self.wait(max, Duration::ZERO)
@@ -260,65 +250,20 @@ impl<T> Reader<T> {
     pub(crate) fn delay(&self) -> u32 {
         self.run.delay
     }
-
-    /// Moves this reader's next value out of the ring buffer.
-    ///
-    /// # Panics
-    /// If the reader is not ready, or if the ring is not a queue (`DropPolicy::UntilTaken`).
-    #[inline(always)]
-    pub(crate) fn take(&mut self) -> T {
-        let value = self.move_out();
-        self.run.advance_member(&self.ring, 1);
-        value
-    }
-
-    #[inline(always)]
-    fn move_out(&mut self) -> T {
-        assert!(self.ring.config.drop_policy == DropPolicy::UntilTaken, "only a queue allows taking values");
-        let position = self.run.next;
-        assert!(position < self.run.end, "no value is ready; call `ready` or `wait` first");
-        // SAFETY: only this member has claimed the position, and it is busy, so the run cannot be recalled (RING-5).
-        // The value is published (RING-3). It is taken only once, because the run advances next.
-        let value = unsafe { self.ring.slots.take(position) };
-        self.run.next = position + 1;
-        value
-    }
-
-    /// Moves up to `max` of the values that this reader has prefetched into `values`, and returns their number.
-    ///
-    /// # Panics
-    /// If the reader is not ready, or if the ring is not a queue (`DropPolicy::UntilTaken`).
-    pub(crate) fn take_many(&mut self, max: u64, values: &mut Vec<T>) -> usize {
-        assert!(self.ring.config.drop_policy == DropPolicy::UntilTaken, "only a queue allows taking values");
-        let start = self.run.next;
-        assert!(start < self.run.end, "no value is ready; call `ready` or `wait` first");
-        let end = self.run.end.min(start.saturating_add(max));
-        // The cast cannot truncate: that many values are in memory.
-        let count = (end - start) as usize;
-        // Reserve first: nothing may panic between taking the first value and advancing the run.
-        values.reserve(count);
-        // SAFETY: this busy member has exclusive use of the run (RING-5), and the values are published (RING-3). Each is
-        // taken only once, because the run advances next.
-        values.extend((start..end).map(|position| unsafe { self.ring.slots.take(position) }));
-        self.run.advance_taken(&self.ring, end);
-        count
-    }
 }
 
 impl<T: Sync> Reader<T> {
     /// Calls `f` with a reference to the next value. The value counts as read when `f` returns or panics.
     ///
     /// # Panics
-    /// If the reader is not ready. In debug builds, also if the ring is a queue, where a value that is read in place
-    /// would never be dropped.
+    /// If the reader is not ready.
     #[inline(always)]
     pub(crate) fn read<R>(&mut self, f: impl FnOnce(&T) -> R) -> R {
-        debug_assert!(self.ring.config.drop_policy != DropPolicy::UntilTaken, "a queue's values cannot be borrowed");
         let position = self.run.next;
         assert!(position < self.run.end, "no value is ready; call `ready` or `wait` first");
         let progress = AdvanceGuard { ring: &self.ring, next: position + 1, run: &mut self.run };
         // SAFETY: the value is published (RING-3), and this reader's head or mark protects it until `progress` is
-        // dropped (RING-5). That also holds in a queue, where only the member that claimed a value may take it.
+        // dropped (RING-5).
         let answer = unsafe { progress.ring.slots.read(position, f) };
         progress.finish();
         answer
@@ -326,12 +271,8 @@ impl<T: Sync> Reader<T> {
 
     /// Calls `f` on up to `max` of the values that this reader has prefetched, and returns their number. If `f` panics,
     /// the value that it was given counts as read, and the later values remain unread.
-    ///
-    /// # Panics
-    /// In debug builds, if the ring is a queue.
     #[inline]
     pub(crate) fn visit(&mut self, max: u64, mut f: impl FnMut(&T)) -> u64 {
-        debug_assert!(self.ring.config.drop_policy != DropPolicy::UntilTaken, "a queue's values cannot be borrowed");
         let start = self.run.next;
         let end = self.run.end.min(start.saturating_add(max));
         let stride = (self.ring.capacity() / VISIT_DIVISOR).max(1);
@@ -392,7 +333,6 @@ impl Run {
             end: position,
             unclaimed_end: 0,
             single_end: 0,
-            members_seen: 0,
             progress: match (drop_policy, is_claimed) {
                 (DropPolicy::UntilConsumed, _) => Progress::Reclaim,
                 (_, true) => Progress::Mark,
@@ -525,13 +465,13 @@ impl Run {
     /// group gets them. Values that other readers gave back unread are taken first. Returns `None` if no value is
     /// available yet.
     fn claim<T>(&mut self, ring: &Ring<T>, max: u64, on_contention: OnContention) -> Option<Result<(), ReadError>> {
-        // Load this before the member count. Acquire: pairs with the Release in `Groups::recall`, so a member whose
-        // join caused a recall is included in that count.
+        // Acquire: pairs with the Release in `Groups::recall`.
         self.recalls_seen = self.group.recalls.load(Ordering::Acquire);
-        // Relaxed: a member that joins after `recalls` was loaded recalls the run that this member claims.
-        self.members_seen = self.group.members.load(Ordering::Relaxed);
         self.single_end = 0;
-        let (members, max) = (self.members_seen.max(1) as u64, self.claim_limit(ring, max));
+        // Relaxed: only a hint for how many values to leave to the others.
+        let members = self.group.members.load(Ordering::Relaxed).max(1) as u64;
+        // Writers cannot drop values that a member holds.
+        let max = if self.group.is_lossy { 1 } else { max };
         // Relaxed: only a hint. The thread that returns values wakes the members that miss it.
         if self.group.has_returned.load(Ordering::Relaxed) && self.take_returned(&mut ring.groups(), max) {
             return Some(Ok(()));
@@ -572,11 +512,8 @@ impl Run {
         }
         let group = &*self.group;
         let head = group.position();
-        // Relaxed (both): only hints, as in `claim`.
-        head < self.single_end
-            && !group.has_returned.load(Ordering::Relaxed)
-            && group.members.load(Ordering::Relaxed) == self.members_seen
-            && self.try_claim(ring, head, 1)
+        // Relaxed: only a hint, as in `claim`.
+        head < self.single_end && !group.has_returned.load(Ordering::Relaxed) && self.try_claim(ring, head, 1)
     }
 
     /// Tries to claim `count` published values from `head` on. Returns `false` if the group's head has moved.
@@ -606,17 +543,6 @@ impl Run {
         self.notify_if_closed(ring);
         // The winner owns the head's cache line, and retrying at once would only take it away again.
         spin(LOST_CLAIM_SPINS);
-    }
-
-    /// Returns the maximum number of values that this member claims at once when the caller asks for `max`.
-    #[inline]
-    fn claim_limit<T>(&self, ring: &Ring<T>, max: u64) -> u64 {
-        if self.group.is_lossy {
-            return 1; // Writers cannot drop values that a member holds.
-        }
-        // Only a queue's single member claims a full run. A member that borrows values may stay busy for a long time,
-        // during which its run cannot be recalled.
-        if self.members_seen == 1 && ring.config.drop_policy == DropPolicy::UntilTaken { RUN_MAX } else { max }
     }
 
     /// Claims up to `max` values that another member gave back unread. Returns whether there were any.
@@ -751,14 +677,6 @@ impl Run {
         if ring.config.drop_policy == DropPolicy::UntilConsumed {
             ring.reclaim();
         }
-    }
-
-    /// Records that this reader has moved its prefetched values before position `next` out of a queue, and wakes
-    /// blocked writers.
-    #[inline(always)]
-    fn advance_taken<T>(&mut self, ring: &Ring<T>, next: u64) {
-        let count = self.move_to(next);
-        self.advance_member(ring, count);
     }
 
     #[inline(always)]

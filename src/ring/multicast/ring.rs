@@ -16,8 +16,8 @@ use crate::ring::multicast::slots::Slots;
 use crate::ring::notify::Notify;
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// A bounded ring buffer in which every group of readers sees every value. It stores the values of a memory topic or
-/// queue. The parent module describes the algorithm and its invariants, RING-1 to RING-6.
+/// A bounded ring buffer in which every group of readers sees every value. It stores the values of a memory topic.
+/// The parent module describes the algorithm and its invariants, RING-1 to RING-6.
 pub(crate) struct Ring<T> {
     pub(super) slots: Slots<T>,
     pub(super) config: RingConfig,
@@ -77,12 +77,10 @@ impl<T> Ring<T> {
     /// Creates an empty ring. Returns `None` if the slots cannot be allocated.
     ///
     /// # Panics
-    /// If the ring is no queue, and its capacity is not a power of two of at least 2.
+    /// If the capacity is not a power of two of at least 2.
     pub(crate) fn new(policy: RingConfig) -> Option<Self> {
-        let is_queue = policy.drop_policy == DropPolicy::UntilTaken;
-        let slots = if is_queue { policy.capacity.next_power_of_two().max(2) } else { policy.capacity };
-        let slots = Slots::new(slots, policy.layout)?;
-        let groups = Groups::new(policy.drop_policy, policy.on_full == OnFull::DropOldest);
+        let slots = Slots::new(policy.capacity, policy.layout)?;
+        let groups = Groups::default();
         Some(Self {
             slots,
             config: policy,
@@ -266,15 +264,7 @@ impl<T> Ring<T> {
                 // Dropping would not help: a lossless group or a member's mark holds the gate below `want`.
                 Some(_) if groups.lowest_held() < want => {}
                 Some(_) => {
-                    groups.drop_oldest(want, visible_end, |position| {
-                        if self.config.drop_policy == DropPolicy::UntilTaken {
-                            // SAFETY: either this thread's compare-exchange has just moved the group's head past the
-                            // position, or a member returned the position under this lock. So no reader takes the
-                            // value. No writer accesses the slot either, because the gate has not passed it (RING-1,
-                            // RING-5).
-                            removed.push(unsafe { self.slots.take(position) });
-                        }
-                    });
+                    groups.drop_oldest(want, visible_end);
                     lowest = groups.lowest();
                 }
             }
@@ -286,7 +276,7 @@ impl<T> Ring<T> {
         // Do not move the gate further than is useful: a group that joins later can still read values above it.
         let enough = match self.config.drop_policy {
             DropPolicy::UntilOverwritten => want.max(gate + (self.capacity() / GATE_DIVISOR).max(1)),
-            DropPolicy::UntilConsumed | DropPolicy::UntilTaken => u64::MAX,
+            DropPolicy::UntilConsumed => u64::MAX,
         };
         let moved_to = lowest.unwrap_or(gate).min(enough);
         if moved_to <= gate {
@@ -461,16 +451,11 @@ impl<T> Drop for Ring<T> {
         let start = match self.config.drop_policy {
             DropPolicy::UntilOverwritten => tail.saturating_sub(self.capacity()),
             DropPolicy::UntilConsumed => gate,
-            DropPolicy::UntilTaken => end,
-        };
-        let untaken = match self.config.drop_policy {
-            DropPolicy::UntilOverwritten | DropPolicy::UntilConsumed => Vec::new(),
-            DropPolicy::UntilTaken => self.groups().untaken(end),
         };
         let mut panics = FirstPanic::default();
-        for position in (start..end).chain(untaken.into_iter().flatten()) {
+        for position in start..end {
             // SAFETY: `&mut self` gives exclusive access. No writer is left, so every claimed position was published.
-            // The ranges above exclude values that were overwritten, dropped when the gate moved, or taken by a reader.
+            // The range excludes values that were overwritten, or dropped when the gate moved.
             let value = unsafe { self.slots.take(position) };
             panics.run(|| drop(value));
         }

@@ -5,9 +5,9 @@ use std::ops::Range;
 
 use headwater::{MemoryRetention, OnFull};
 
-use super::{Join, Kind, Setting};
+use super::{Join, Setting};
 
-/// Expected state of a topic or queue. Readers and groups are numbered in the order in which they joined.
+/// Expected state of a topic. Readers and groups are numbered in the order in which they joined.
 pub(super) struct Model {
     pub(super) setting: Setting,
     /// The number of the value at each position.
@@ -60,11 +60,7 @@ const DROP_SHARE: u64 = 16;
 
 impl Model {
     pub(super) fn new(setting: Setting) -> Self {
-        let mut groups = BTreeMap::new();
-        if setting.kind == Kind::Queue {
-            groups.insert(0, Group::new(None, 0, setting.on_full == OnFull::DropOldest, true));
-        }
-        let (sent, members) = (Vec::new(), BTreeMap::new());
+        let (sent, groups, members) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
         Self { setting, sent, is_closed: false, groups, members, next_group: 1, consumed: 0 }
     }
 
@@ -153,14 +149,12 @@ impl Model {
 
     // ── Joining and leaving ──
 
-    /// Adds a member. `position` is the position that the real consumer reports.
-    pub(super) fn join(&mut self, reader: usize, join: Join, position: Option<u64>, kept: u64, what: &str) {
-        let is_queue = self.setting.kind == Kind::Queue;
-        let found = self.groups.iter().find(|(_, group)| is_queue || join.group.is_some() && group.name == join.group);
+    /// Adds a member. `begin` is the position that the real consumer reports.
+    pub(super) fn join(&mut self, reader: usize, join: Join, begin: u64, kept: u64, what: &str) {
+        let found = self.groups.iter().find(|(_, group)| join.group.is_some() && group.name == join.group);
         let id = match found {
             Some((id, _)) => *id,
             None => {
-                let begin = position.expect("a topic's reader has a position");
                 let lowest = self.lowest();
                 match (join.from_oldest, lowest) {
                     (false, _) => assert_eq!(begin, self.end(), "{what}: does not start at the end"),
@@ -177,9 +171,6 @@ impl Model {
                 self.next_group
             }
         };
-        if is_queue {
-            self.recall(id);
-        }
         let prefetch = (join.prefetch as u64).max(1);
         self.members.insert(reader, Member { group: id, run: 0..0, prefetch });
     }
@@ -187,7 +178,7 @@ impl Model {
     pub(super) fn leave(&mut self, reader: usize) {
         let Member { group, run, .. } = self.members.remove(&reader).expect("a member");
         let is_last = self.members.values().all(|other| other.group != group);
-        if is_last && self.setting.kind == Kind::Topic {
+        if is_last {
             self.groups.remove(&group);
         } else if !run.is_empty() {
             self.group_mut(group).returned.push(run);
@@ -209,11 +200,9 @@ impl Model {
     // ── Reading ──
 
     /// Returns the largest claim of a reader that requests `most` values. A member of a lossy group claims one value.
-    /// The only consumer of a queue claims up to `RUN_MAX`.
     fn claim_limit(&self, reader: usize, most: u64) -> u64 {
         let group = self.members[&reader].group;
-        let is_alone = self.setting.kind == Kind::Queue && self.members_of(group) == 1;
-        if self.groups[&group].is_lossy { 1 } else { [most, RUN_MAX][usize::from(is_alone)] }
+        if self.groups[&group].is_lossy { 1 } else { most }
     }
 
     fn members_of(&self, group: usize) -> u64 {
@@ -338,23 +327,19 @@ impl Model {
     /// Returns the allowed range for the number of values that are alive in the ring.
     pub(super) fn alive(&mut self, kept: u64) -> Range<u64> {
         let unread = self.lowest().map_or(0, |lowest| self.end() - lowest);
-        let (least, most) = match (self.setting.kind, self.setting.keep) {
-            (Kind::Queue, _) => {
-                let unread = self.lag(0);
-                (unread, unread)
-            }
-            (Kind::Topic, MemoryRetention::UntilOverwritten) => {
+        let (least, most) = match self.setting.keep {
+            MemoryRetention::UntilOverwritten => {
                 let all = self.end().min(self.setting.capacity);
                 // A send that a closed topic rejects may still drop the old value in its slot.
                 (if self.is_closed { unread } else { all }, all)
             }
-            (Kind::Topic, MemoryRetention::UntilConsumed) if self.groups.is_empty() => {
+            MemoryRetention::UntilConsumed if self.groups.is_empty() => {
                 // Without groups, the live values are those that a new reader could start with.
                 assert!(self.end() - kept >= self.consumed, "a consumed value was kept");
                 self.consumed = self.end() - kept;
                 (kept, kept)
             }
-            (Kind::Topic, _) => (unread, (self.end() - self.consumed).min(self.setting.capacity)),
+            MemoryRetention::UntilConsumed => (unread, (self.end() - self.consumed).min(self.setting.capacity)),
         };
         least..most + 1
     }

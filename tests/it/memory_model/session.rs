@@ -1,16 +1,14 @@
-//! Runs each step on a real topic or queue and on the model, and compares the two.
+//! Runs each step on a real topic and on the model, and compares the two.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use headwater::memory::{
-    Consumer, Metrics, Producer, Queue, QueueConsumer, RecvError, SendError, SendErrorKind, Topic,
-};
+use headwater::memory::{Consumer, Metrics, Producer, RecvError, SendError, SendErrorKind, Topic};
 use headwater::{Error, OnFull};
 
 use super::model::{ExpectedRead, Model};
-use super::{AT_ONCE, BatchReadMethod, Join, Kind, ReadMethod, SendMethod, Setting, Step};
-use crate::memory_support::{DropTracker, TrackedValue, expect_panic, new_queue, new_topic, poll_once};
+use super::{AT_ONCE, BatchReadMethod, Join, ReadMethod, SendMethod, Setting, Step};
+use crate::memory_support::{DropTracker, TrackedValue, expect_panic, new_topic, poll_once};
 
 const PRODUCERS_MAX: usize = 3;
 const READERS_MAX: usize = 6;
@@ -27,16 +25,6 @@ pub(super) fn run(setting: Setting, steps: &[Step]) {
     session.end();
 }
 
-enum Channel {
-    Topic(Topic<TrackedValue>),
-    Queue(Queue<TrackedValue>),
-}
-
-enum Reader {
-    Consumer(Consumer<TrackedValue>),
-    Taker(QueueConsumer<TrackedValue>),
-}
-
 /// Outcome of sending one value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SendResult {
@@ -50,73 +38,30 @@ enum SendResult {
 struct Session {
     model: Model,
     scales: DropTracker,
-    channel: Channel,
+    topic: Topic<TrackedValue>,
     producers: Vec<Producer<TrackedValue>>,
-    readers: BTreeMap<usize, Reader>,
+    readers: BTreeMap<usize, Consumer<TrackedValue>>,
     next_reader: usize,
     next_number: u64,
     /// Whether any send has waited for capacity.
     has_waited: bool,
 }
 
-impl Channel {
-    fn producer(&self) -> headwater::Result<Producer<TrackedValue>> {
-        match self {
-            Self::Topic(topic) => topic.producer(),
-            Self::Queue(queue) => queue.producer(),
-        }
-    }
-
-    fn metrics(&self) -> Metrics {
-        match self {
-            Self::Topic(topic) => topic.metrics(),
-            Self::Queue(queue) => queue.metrics(),
-        }
-    }
-
-    fn close(&self) {
-        match self {
-            Self::Topic(topic) => topic.close(),
-            Self::Queue(queue) => queue.close(),
-        }
-    }
-
-    fn is_closed(&self) -> bool {
-        match self {
-            Self::Topic(topic) => topic.is_closed(),
-            Self::Queue(queue) => queue.is_closed(),
-        }
-    }
-}
-
 impl Session {
     fn new(setting: Setting) -> Self {
-        let Setting { kind, capacity, on_full, keep, layout } = setting;
-        let capacity = capacity as usize;
-        let home = match kind {
-            Kind::Topic => {
-                let builder = new_topic().capacity(capacity).on_full(on_full).keep(keep);
-                let builder = match layout {
-                    Some(layout) => builder.layout(layout),
-                    None => builder.single_producer(),
-                };
-                Channel::Topic(builder.create().expect("a topic"))
-            }
-            Kind::Queue => {
-                let builder = new_queue().capacity(capacity).on_full(on_full);
-                let builder = match layout {
-                    Some(layout) => builder.layout(layout),
-                    None => builder.single_producer(),
-                };
-                Channel::Queue(builder.create().expect("a queue"))
-            }
+        let Setting { capacity, on_full, keep, layout } = setting;
+        let builder = new_topic().capacity(capacity as usize).on_full(on_full).keep(keep);
+        let builder = match layout {
+            Some(layout) => builder.layout(layout),
+            None => builder.single_producer(),
         };
-        let producers = vec![home.producer().expect("the first producer")];
+        let topic = builder.create().expect("a topic");
+        let producers = vec![topic.producer().expect("the first producer")];
         let (model, scales) = (Model::new(setting), DropTracker::default());
         Self {
             model,
             scales,
-            channel: home,
+            topic,
             producers,
             readers: BTreeMap::new(),
             next_reader: 0,
@@ -147,7 +92,7 @@ impl Session {
             Step::ReadMany { reader, way } => self.read_many(reader, way, what),
             Step::SendFromCallback { reader, producer } => self.send_from_callback(reader, producer, what),
             Step::Close => {
-                self.channel.close();
+                self.topic.close();
                 self.model.is_closed = true;
             }
         }
@@ -276,7 +221,7 @@ impl Session {
             return;
         }
         let is_single = self.model.setting.layout.is_none();
-        match self.channel.producer() {
+        match self.topic.producer() {
             Ok(producer) => {
                 assert!(!self.model.is_closed && (!is_single || self.producers.is_empty()), "{what}");
                 self.producers.push(producer);
@@ -292,21 +237,12 @@ impl Session {
         if self.readers.len() == READERS_MAX {
             return;
         }
-        let kept = self.channel.metrics().depth;
-        let reader = match &self.channel {
-            Channel::Topic(topic) => {
-                let builder = join.group.map_or_else(|| topic.consumer_builder(), |name| topic.group(name));
-                let builder = if join.from_oldest { builder.from_oldest() } else { builder };
-                let builder = if join.is_lossy { builder.lossy() } else { builder };
-                Reader::Consumer(builder.prefetch(join.prefetch).join())
-            }
-            Channel::Queue(queue) => Reader::Taker(queue.consumer_with_prefetch(join.prefetch)),
-        };
-        let position = match &reader {
-            Reader::Consumer(consumer) => Some(consumer.position()),
-            Reader::Taker(_) => None,
-        };
-        self.model.join(self.next_reader, join, position, kept, what);
+        let kept = self.topic.metrics().depth;
+        let builder = join.group.map_or_else(|| self.topic.consumer_builder(), |name| self.topic.group(name));
+        let builder = if join.from_oldest { builder.from_oldest() } else { builder };
+        let builder = if join.is_lossy { builder.lossy() } else { builder };
+        let reader = builder.prefetch(join.prefetch).join();
+        self.model.join(self.next_reader, join, reader.position(), kept, what);
         self.readers.insert(self.next_reader, reader);
         self.next_reader += 1;
     }
@@ -317,26 +253,19 @@ impl Session {
         let way = if would_wait && matches!(way, ReadMethod::Wait | ReadMethod::Lend) { ReadMethod::Try } else { way };
         let most = self.model.members[&id].prefetch;
         let number = |load: TrackedValue| load.number;
-        let got = match self.readers.get_mut(&id).expect("a reader") {
-            Reader::Consumer(consumer) => match way {
-                ReadMethod::Try => consumer.try_recv().map(|load| load.map(number)),
-                ReadMethod::Wait => consumer.recv().map(|load| Some(load.number)),
-                ReadMethod::Timeout => consumer.recv_timeout(AT_ONCE).map(|load| load.map(number)),
-                ReadMethod::Lend => consumer.recv_with(|load| Some(load.number)),
-                ReadMethod::Task => poll_once(consumer.recv_async()).transpose().map(|load| load.map(number)),
-                ReadMethod::Iter => match consumer.try_iter().next() {
-                    Some(value) => value.map(|load| Some(load.number)).map_err(RecvError::from),
-                    // The iterator returns `None` for both empty and closed. The other read methods check the
-                    // difference.
-                    None if self.model.is_closed => Err(RecvError::Closed),
-                    None => Ok(None),
-                },
-            },
-            Reader::Taker(taker) => match way {
-                ReadMethod::Try | ReadMethod::Iter => taker.try_take().map(|load| load.map(number)),
-                ReadMethod::Wait | ReadMethod::Lend => taker.take().map(|load| Some(load.number)),
-                ReadMethod::Timeout => taker.take_timeout(AT_ONCE).map(|load| load.map(number)),
-                ReadMethod::Task => poll_once(taker.take_async()).transpose().map(|load| load.map(number)),
+        let consumer = self.readers.get_mut(&id).expect("a reader");
+        let got = match way {
+            ReadMethod::Try => consumer.try_recv().map(|load| load.map(number)),
+            ReadMethod::Wait => consumer.recv().map(|load| Some(load.number)),
+            ReadMethod::Timeout => consumer.recv_timeout(AT_ONCE).map(|load| load.map(number)),
+            ReadMethod::Lend => consumer.recv_with(|load| Some(load.number)),
+            ReadMethod::Task => poll_once(consumer.recv_async()).transpose().map(|load| load.map(number)),
+            ReadMethod::Iter => match consumer.try_iter().next() {
+                Some(value) => value.map(|load| Some(load.number)).map_err(RecvError::from),
+                // The iterator returns `None` for both empty and closed. The other read methods check the
+                // difference.
+                None if self.model.is_closed => Err(RecvError::Closed),
+                None => Ok(None),
             },
         };
         let got = got.map(|number| number.into_iter().collect());
@@ -371,10 +300,7 @@ impl Session {
         let Some(id) = self.reader(reader) else { return };
         if let BatchReadMethod::Batch { max: 0 } = way {
             let mut none = Vec::new();
-            let got = match self.readers.get_mut(&id).expect("a reader") {
-                Reader::Consumer(consumer) => consumer.recv_batch(&mut none, 0, AT_ONCE),
-                Reader::Taker(taker) => taker.take_batch(&mut none, 0, AT_ONCE),
-            };
+            let got = self.readers.get_mut(&id).expect("a reader").recv_batch(&mut none, 0, AT_ONCE);
             assert_eq!((got, none.len()), (Ok(0), 0), "{what}");
             return;
         }
@@ -384,20 +310,19 @@ impl Session {
             BatchReadMethod::Fail { at } => (POLL_MAX, at as u64),
         };
         let mut numbers = Vec::new();
-        let got = match (self.readers.get_mut(&id).expect("a reader"), way) {
-            (Reader::Consumer(consumer), BatchReadMethod::Poll) => {
-                consumer.poll(AT_ONCE, |load| numbers.push(load.number))
-            }
-            (Reader::Consumer(consumer), BatchReadMethod::PollTask) => {
+        let consumer = self.readers.get_mut(&id).expect("a reader");
+        let got = match way {
+            BatchReadMethod::Poll => consumer.poll(AT_ONCE, |load| numbers.push(load.number)),
+            BatchReadMethod::PollTask => {
                 poll_once(consumer.poll_async(|load| numbers.push(load.number))).unwrap_or(Ok(0))
             }
-            (Reader::Consumer(consumer), BatchReadMethod::Batch { max }) => {
+            BatchReadMethod::Batch { max } => {
                 let mut loads = Vec::new();
                 let got = consumer.recv_batch(&mut loads, max, AT_ONCE);
                 numbers.extend(loads.iter().map(|load| load.number));
                 got
             }
-            (Reader::Consumer(consumer), BatchReadMethod::Fail { at }) => {
+            BatchReadMethod::Fail { at } => {
                 let visit = |load: &TrackedValue| {
                     numbers.push(load.number);
                     if numbers.len() == at {
@@ -408,22 +333,6 @@ impl Session {
                 let got = catch_unwind(polled).unwrap_or(Ok(at));
                 assert!(got.is_err() || got == Ok(numbers.len()), "{what}: {got:?}");
                 got
-            }
-            (
-                Reader::Taker(taker),
-                BatchReadMethod::Batch { .. }
-                | BatchReadMethod::Poll
-                | BatchReadMethod::PollTask
-                | BatchReadMethod::Fail { .. },
-            ) => {
-                let mut loads = Vec::new();
-                // A queue consumer never returns more values than the requested batch size.
-                let max = usize::try_from(most.min(wanted)).unwrap_or(usize::MAX);
-                let got = taker.take_batch(&mut loads, max, AT_ONCE);
-                numbers.extend(loads.iter().map(|load| load.number));
-                let most = max as u64;
-                self.check_read(id, got.map(|_| numbers), most, most, what);
-                return;
             }
         };
         if let Ok(count) = got {
@@ -439,7 +348,7 @@ impl Session {
         }
         let load = self.load();
         let number = load.number;
-        let Reader::Consumer(consumer) = self.readers.get_mut(&id).expect("a reader") else { return };
+        let consumer = self.readers.get_mut(&id).expect("a reader");
         let producer = &mut self.producers[producer];
         let seen = consumer.recv_with(|lent| (lent.number, outcome(producer.try_send(load), number)));
         let (lent, sent) = seen.expect("a value is there");
@@ -453,22 +362,14 @@ impl Session {
 
     /// Returns the number of values that each group has missed, as the real consumers report it.
     fn dropped(&self) -> BTreeMap<usize, u64> {
-        let of_queue = match &self.channel {
-            Channel::Queue(queue) => Some((0, queue.metrics().groups[0].dropped)),
-            Channel::Topic(_) => None,
-        };
-        let of = |(id, reader): (&usize, &Reader)| match reader {
-            Reader::Consumer(consumer) => Some((self.model.members[id].group, consumer.missed())),
-            Reader::Taker(_) => None,
-        };
-        self.readers.iter().filter_map(of).chain(of_queue).collect()
+        self.readers.iter().map(|(id, consumer)| (self.model.members[id].group, consumer.missed())).collect()
     }
 
     fn compare(&mut self, what: &str) {
-        let Metrics { sent, depth, blocked, producers, groups, .. } = self.channel.metrics();
+        let Metrics { sent, depth, blocked, producers, groups, .. } = self.topic.metrics();
         let model = &mut self.model;
         assert_eq!((sent, producers), (model.end(), self.producers.len()), "{what}");
-        assert_eq!((blocked > AT_ONCE, self.channel.is_closed()), (self.has_waited, model.is_closed), "{what}");
+        assert_eq!((blocked > AT_ONCE, self.topic.is_closed()), (self.has_waited, model.is_closed), "{what}");
         let mut rows: Vec<_> = groups.into_iter().map(|it| (it.name, it.members, it.lag, it.dropped)).collect();
         rows.sort_unstable();
         assert_eq!(rows, model.group_rows(), "{what}: name, members, lag, dropped");
@@ -482,22 +383,16 @@ impl Session {
             u64::try_from(alive).is_ok_and(|alive| expected.contains(&alive)),
             "{what}: {alive} alive of {expected:?}"
         );
-        for (id, reader) in &self.readers {
-            let lag = match reader {
-                Reader::Taker(taker) => taker.lag(),
-                Reader::Consumer(consumer) => {
-                    let stands = (consumer.position(), consumer.missed());
-                    assert_eq!(stands, (model.position(*id), model.dropped(*id)), "{what}: reader {id}");
-                    consumer.lag()
-                }
-            };
-            assert_eq!(lag, model.lag_of(*id), "{what}: lag of reader {id}");
+        for (id, consumer) in &self.readers {
+            let stands = (consumer.position(), consumer.missed());
+            assert_eq!(stands, (model.position(*id), model.dropped(*id)), "{what}: reader {id}");
+            assert_eq!(consumer.lag(), model.lag_of(*id), "{what}: lag of reader {id}");
         }
     }
 
-    /// Closes the channel, drains it with the remaining readers, and checks that the last handle drops all values.
+    /// Closes the topic, drains it with the remaining readers, and checks that the last handle drops all values.
     fn end(mut self) {
-        self.channel.close();
+        self.topic.close();
         self.model.is_closed = true;
         let ids: Vec<_> = self.readers.keys().copied().collect();
         for round in 0.. {
@@ -510,8 +405,8 @@ impl Session {
                 self.compare(&format!("at the end, {round}"));
             }
         }
-        let Self { scales, channel: home, producers, readers, .. } = self;
-        drop((producers, home));
+        let Self { scales, topic, producers, readers, .. } = self;
+        drop((producers, topic));
         drop(readers);
         assert_eq!(scales.alive(), 0, "at the end");
     }

@@ -1,8 +1,8 @@
-//! In-memory adapter for Headwater's memory topics and queues. It uses only the public API.
+//! In-memory adapter for Headwater's memory topics. It uses only the public API.
 
 use std::time::Duration;
 
-use headwater::memory::{Consumer as Reader, Producer as Writer, QueueConsumer, RecvError, Topic};
+use headwater::memory::{Consumer as Reader, Producer as Writer, RecvError, Topic};
 use headwater::{Broker, SlotLayout, WaitStrategy};
 
 use crate::figures::{Figures, HEADWATER};
@@ -23,8 +23,6 @@ pub(crate) enum Way {
     Stamped,
     /// A topic whose group members claim 32 values at a time.
     Prefetch,
-    /// A memory queue, which moves values out instead of lending references.
-    Queue,
 }
 
 const NAME: &str = "compare";
@@ -46,7 +44,6 @@ impl Peer for Headwater {
             ),
             Way::Stamped => ("Headwater stamped", &["`SlotLayout::Stamped`; ping-pong only"]),
             Way::Prefetch => ("Headwater prefetch 32", &["`prefetch(32)`; only for groups with several members"]),
-            Way::Queue => ("Headwater queue", &["a memory queue with `take` and `take_batch`; only for one group"]),
         };
         Card { name, package: "headwater", notes }
     }
@@ -56,7 +53,6 @@ impl Peer for Headwater {
             (Way::Default, _) => true,
             (Way::Stamped, cell) => matches!(cell, Cell::Rally(_)),
             (Way::Prefetch, cell) => matches!(cell, Cell::Stream(Stream { members: 2.., .. })),
-            (Way::Queue, cell) => matches!(cell, Cell::Stream(Stream { groups: 1, .. })),
         };
         let waits = if matches!(cell, Cell::Rally(Rally { pause: Pause::Yield, .. })) { "yields" } else { PARKS };
         has_row.then_some(Able { waits, batches: Batches::Both })
@@ -64,14 +60,6 @@ impl Peer for Headwater {
 
     fn stream<T: Payload>(&self, stream: &Stream) -> Result<Figures> {
         let broker = Broker::in_memory()?;
-        if self.0 == Way::Queue {
-            let builder = broker.memory_queue::<T>(NAME).capacity(stream.capacity).close_after_producers();
-            let queue = if stream.producers == 1 { builder.single_producer() } else { builder }.create()?;
-            let members = (0..stream.members).map(|_| Taking { consumer: queue.consumer(), taken: Vec::new() });
-            let members = members.collect();
-            let producers = (0..stream.producers).map(|_| queue.producer()).collect::<headwater::Result<_>>()?;
-            return stream.run(producers, vec![members]);
-        }
         let builder = broker.memory_topic::<T>(NAME).capacity(stream.capacity).close_after_producers();
         let topic = if stream.producers == 1 { builder.single_producer() } else { builder }.create()?;
         let groups = (0..stream.groups).map(|group| self.members(&topic, stream, group)).collect();
@@ -90,7 +78,7 @@ impl Peer for Headwater {
             // A single-producer topic always uses the dense slot layout.
             let builder = match self.0 {
                 Way::Stamped => builder.layout(SlotLayout::Stamped),
-                Way::Default | Way::Prefetch | Way::Queue => builder.single_producer(),
+                Way::Default | Way::Prefetch => builder.single_producer(),
             };
             let topic = builder.create()?;
             let consumer = topic.consumer();
@@ -172,29 +160,6 @@ impl<T: Payload> Consumer<T> for Reader<T> {
 
     fn lost(&self) -> u64 {
         self.missed()
-    }
-}
-
-struct Taking<T> {
-    consumer: QueueConsumer<T>,
-    taken: Vec<T>,
-}
-
-impl<T> Taking<T> {
-    /// Maximum values per `take_batch`, equal to the maximum of a topic's `poll`.
-    const MAX: usize = 256;
-}
-
-impl<T: Payload> Consumer<T> for Taking<T> {
-    fn receive(&mut self, see: &mut impl FnMut(&T)) -> Result<bool> {
-        goes_on(self.consumer.take().map(|value| see(&value)))
-    }
-
-    fn receive_batch(&mut self, see: &mut impl FnMut(&T)) -> Result<bool> {
-        let received = self.consumer.take_batch(&mut self.taken, Self::MAX, LONG);
-        self.taken.iter().for_each(see);
-        self.taken.clear();
-        goes_on(received)
     }
 }
 

@@ -83,11 +83,6 @@ fn read_what_is_there(reader: &mut Reader<u32>, questions: usize) -> Vec<u32> {
     seen
 }
 
-/// Tries `questions` times to take a value from a queue without blocking, and returns the values that were taken.
-fn take_what_is_there(reader: &mut Reader<u32>, questions: usize) -> Vec<u32> {
-    (0..questions).filter_map(|_| (reader.ready(1) == Some(Ok(()))).then(|| reader.take())).collect()
-}
-
 /// Reads `count` values, blocking for each.
 fn read(reader: &mut Reader<u32>, count: usize) -> Vec<u32> {
     let mut next = || {
@@ -252,20 +247,20 @@ fn claimed_value_is_not_overwritten_before_it_is_read() {
     explore_within(2, "ring: writer, two members", 1_000, writer_and_two_members);
 }
 
-/// In a queue, one member tries to take a value once. Another takes all available values and then blocks on a send.
+/// One member tries to read a value once. Another reads all available values and then blocks on a send.
 fn member_and_another_and_then_a_writer() {
-    let ring = ring(RingConfig { layout: Layout::Cursor, drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
+    let ring = ring(RingConfig { layout: Layout::Cursor, ..BLOCKING });
     let mut writer = writer(&ring);
-    let [mut asking, mut taking] = [(); 2].map(|()| reader(&ring));
+    let [mut asking, mut taking] = [(); 2].map(|()| member(&ring));
     fill(&mut writer);
-    let asking = spawn(move || (take_what_is_there(&mut asking, 1), asking));
+    let asking = spawn(move || (read_what_is_there(&mut asking, 1), asking));
     let taking = spawn(move || {
-        let taken = take_what_is_there(&mut taking, 2);
+        let taken = read_what_is_there(&mut taking, 2);
         send(&mut writer, [2]);
         (taken, taking)
     });
     let ((asked, mut asking), (taken, _taking)) = (join(asking), join(taking));
-    let rest = take_what_is_there(&mut asking, 3);
+    let rest = read_what_is_there(&mut asking, 3);
     assert_eq!(sorted([asked, taken, rest].concat()), [0, 1, 2], "every item once");
 }
 
@@ -274,52 +269,24 @@ fn lost_claim_duplicates_no_value_and_wakes_the_writer() {
     explore("ring: member, another and then a writer", 800, member_and_another_and_then_a_writer);
 }
 
-/// A queue's only member has prefetched all values and keeps taking them, while a second member joins and tries to take
-/// some.
-fn member_alone_and_another_that_comes() {
-    let ring = ring(RingConfig { layout: Layout::Cursor, drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
-    let mut writer = writer(&ring);
-    let mut alone = reader(&ring);
-    fill(&mut writer);
-    assert_eq!((alone.ready(1), alone.run_len()), (Some(Ok(())), 2));
-    let alone = spawn(move || (take_what_is_there(&mut alone, 2), alone));
-    let coming = spawn(move || {
-        let mut coming = reader(&ring);
-        (take_what_is_there(&mut coming, 2), coming)
-    });
-    let ((mut taken, mut alone), (others, _coming)) = (join(alone), join(coming));
-    taken.extend(others);
-    taken.extend(take_what_is_there(&mut alone, 2));
-    assert_eq!(sorted(taken), [0, 1], "every item once");
-}
-
-/// A queue's only member takes one value and pauses with another prefetched. A second member joins and blocks until it
-/// gets a value.
-fn member_alone_that_rests_and_another_that_waits() {
-    let ring = ring(RingConfig { drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
-    let mut writer = writer(&ring);
-    let mut alone = reader(&ring);
-    fill(&mut writer);
-    let alone = spawn(move || (take_what_is_there(&mut alone, 1), alone));
-    let waiting = spawn(move || {
-        let mut waiting = reader(&ring);
-        assert_eq!(waiting.wait(1, Duration::MAX), Some(Ok(())), "one value should remain");
-        waiting.take()
-    });
-    let (taken, (mut rest, _alone)) = (join(waiting), join(alone));
-    rest.push(taken);
-    assert_eq!(sorted(rest), [0, 1], "every item once");
+/// A member reads one value and pauses with another prefetched. A second member has reached the end of the closed ring, and
+/// blocks until it gets a value.
+fn member_that_pauses_and_another_that_waits() {
+    let ring = ring(BLOCKING);
+    let mut pausing = member(&ring);
+    fill(&mut writer(&ring));
+    assert_eq!((pausing.ready(2), pausing.run_len()), (Some(Ok(())), 2));
+    let mut waiting = member(&ring);
+    ring.close();
+    let pausing = spawn(move || (pausing.read(|value| *value), pausing));
+    let waiting = spawn(move || read(&mut waiting, 1));
+    let (second, (first, _pausing)) = (join(waiting), join(pausing));
+    assert_eq!((first, second), (0, vec![1]), "every item once");
 }
 
 #[test]
-fn prefetched_values_are_recalled_once_when_member_joins() {
-    explore("ring: member alone, another that comes", 300, member_alone_and_another_that_comes);
-    explore_within(
-        4,
-        "ring: member alone that rests, another that waits",
-        500,
-        member_alone_that_rests_and_another_that_waits,
-    );
+fn member_that_pauses_returns_its_recalled_values() {
+    explore_within(4, "ring: member that pauses, another that waits", 100, member_that_pauses_and_another_that_waits);
 }
 
 /// A member leaves with an unread run. Another member waits for the returned values, and a writer waits for a free
@@ -767,15 +734,9 @@ pub(in crate::ring) fn models_against(bug: Bug) -> Vec<Twin> {
             (writer_that_drops_and_a_reader_by_flags, "reported before the next value"),
             (writer_of_batches_that_drops_and_a_reader, "reported before the next value"),
         ],
-        Bug::RingResumesUnasked => vec![
-            (member_alone_and_another_that_comes, "every item once"),
-            (member_that_took_ahead_and_one_at_the_end, "every item once"),
-        ],
-        Bug::RingRecallsUnfenced => vec![
-            (member_alone_and_another_that_comes, "every item once"),
-            (member_that_took_ahead_and_one_at_the_end, "every item once"),
-        ],
-        Bug::RingRestsUnasked => vec![(member_alone_that_rests_and_another_that_waits, "deadlock")],
+        Bug::RingResumesUnasked => vec![(member_that_took_ahead_and_one_at_the_end, "every item once")],
+        Bug::RingRecallsUnfenced => vec![(member_that_took_ahead_and_one_at_the_end, "every item once")],
+        Bug::RingRestsUnasked => vec![(member_that_pauses_and_another_that_waits, "deadlock")],
         Bug::RingClosesUnfenced | Bug::RingKeepsLateValues => vec![
             (writer_reader_and_close_by_cursor, "every item once"),
             (writer_reader_and_close_by_flags, "every item once"),

@@ -23,7 +23,7 @@ use crate::ring::multicast::slots::Layout;
 use crate::ring::multicast::writer::Writer;
 
 const LAYOUTS: [Layout; 3] = [Layout::Cursor, Layout::Flags, Layout::Stamped];
-const KEEPINGS: [DropPolicy; 3] = [DropPolicy::UntilOverwritten, DropPolicy::UntilConsumed, DropPolicy::UntilTaken];
+const KEEPINGS: [DropPolicy; 2] = [DropPolicy::UntilOverwritten, DropPolicy::UntilConsumed];
 
 /// A ring with four slots that blocks writers when full and keeps values until they are overwritten.
 const BLOCKING: RingConfig = RingConfig {
@@ -136,14 +136,11 @@ impl Drop for Tracked {
     }
 }
 
-/// Reads or takes up to `count` values, depending on the drop policy, and returns their numbers.
-fn consume(reader: &mut Reader<Tracked>, keeping: DropPolicy, count: usize) -> Vec<usize> {
+/// Reads up to `count` values, and returns their numbers.
+fn consume(reader: &mut Reader<Tracked>, count: usize) -> Vec<usize> {
     let mut seen = Vec::new();
     while seen.len() < count && reader.ready(1) == Some(Ok(())) {
-        seen.push(match keeping {
-            DropPolicy::UntilTaken => reader.take().number,
-            DropPolicy::UntilOverwritten | DropPolicy::UntilConsumed => reader.read(|value| value.number),
-        });
+        seen.push(reader.read(|value| value.number));
     }
     seen
 }
@@ -158,10 +155,10 @@ fn each_value_is_dropped_once_whether_read_or_not() {
             let ring = new_ring(policy);
             let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
             assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
-            let mut seen = consume(&mut reader, policy.drop_policy, read.min(3));
+            let mut seen = consume(&mut reader, read.min(3));
             let rest = send(&mut writer, drops.values(4..7));
             assert_eq!(rest.len(), 3 - seen.len(), "{policy:?}: each read should free one slot");
-            seen.extend(consume(&mut reader, policy.drop_policy, read - seen.len()));
+            seen.extend(consume(&mut reader, read - seen.len()));
             assert!(seen.iter().copied().eq(0..read.min(4 + read.min(3))), "{policy:?}: {seen:?}");
             drop((rest, reader, writer, ring));
             assert_eq!(drops.counts(), [1; 7], "{policy:?}, {read} were read");
@@ -176,12 +173,12 @@ fn drop_policy_determines_when_value_is_dropped() {
         let ring = new_ring(policy);
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
         assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
-        assert_eq!(consume(&mut reader, policy.drop_policy, 2), [0, 1]);
+        assert_eq!(consume(&mut reader, 2), [0, 1]);
         let after_reading = drops.counts();
         assert_eq!(send(&mut writer, drops.values(4..5)).len(), 0);
         let (then, now) = match policy.drop_policy {
             DropPolicy::UntilOverwritten => ([0, 0, 0, 0, 0], [1, 0, 0, 0, 0]),
-            DropPolicy::UntilConsumed | DropPolicy::UntilTaken => ([1, 1, 0, 0, 0], [1, 1, 0, 0, 0]),
+            DropPolicy::UntilConsumed => ([1, 1, 0, 0, 0], [1, 1, 0, 0, 0]),
         };
         assert_eq!((after_reading, drops.counts()), (then.to_vec(), now.to_vec()), "{policy:?}");
     }
@@ -194,7 +191,7 @@ fn closed_ring_returns_late_values_without_double_drop() {
         let ring = new_ring(policy);
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
         assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
-        assert_eq!(consume(&mut reader, policy.drop_policy, 3), [0, 1, 2]);
+        assert_eq!(consume(&mut reader, 3), [0, 1, 2]);
         assert_eq!(writer.try_reserve(), Ok(()));
         ring.close();
         // The late value reuses the slot of a value that was already read. The old value is dropped and the late one is
@@ -204,23 +201,11 @@ fn closed_ring_returns_late_values_without_double_drop() {
         let mut rest = drops.values(5..8);
         assert_eq!(writer.try_put_all(&mut VecInput::new(&mut rest)), Err(PushError::Closed), "{policy:?}");
         assert!(rest.iter().map(|value| value.number).eq(5..8), "{policy:?}: all values should be returned in order");
-        assert_eq!(consume(&mut reader, policy.drop_policy, 9), [3]);
+        assert_eq!(consume(&mut reader, 9), [3]);
         assert_eq!((reader.ready(1), ring.sent(), reader.lag()), (Some(Err(ReadError::Closed)), 4, 0), "{policy:?}");
         drop((late, rest, reader, writer, ring));
         assert_eq!(drops.counts(), [1; 8], "{policy:?}");
     }
-}
-
-#[test]
-fn dropped_queue_drops_values_returned_by_members() {
-    let drops = Drops::of(4);
-    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
-    let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &alone()));
-    assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
-    assert_eq!(consume(&mut leaving, DropPolicy::UntilTaken, 1), [0]);
-    assert_eq!(leaving.run_len(), 3);
-    drop((leaving, ring, writer));
-    assert_eq!(drops.counts(), [1; 4]);
 }
 
 #[test]
@@ -231,7 +216,7 @@ fn unread_values_survive_last_reader_leaving() {
     assert_eq!(send(&mut writer, drops.values(0..3)).len(), 0);
     drop(leaving);
     assert_eq!((drops.counts(), ring.depth()), (vec![0; 3], 3));
-    assert_eq!(consume(&mut new_reader(&ring, &alone()), DropPolicy::UntilConsumed, 9), [0, 1, 2]);
+    assert_eq!(consume(&mut new_reader(&ring, &alone()), 9), [0, 1, 2]);
 }
 
 // ── Panics in user code ──
@@ -243,7 +228,7 @@ fn panic_dropping_overwritten_value_loses_no_slot_or_value() {
         let ring = new_ring(RingConfig { layout, ..BLOCKING });
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
         assert_eq!(send(&mut writer, drops.bombs(0..4)).len(), 0);
-        assert_eq!(consume(&mut reader, DropPolicy::UntilOverwritten, 4), [0, 1, 2, 3]);
+        assert_eq!(consume(&mut reader, 4), [0, 1, 2, 3]);
         assert_eq!(writer.try_reserve(), Ok(()), "all values were read, so a slot should be free");
         let next = drops.value(4);
         assert!(panics(|| writer.put(next).is_ok()), "the destructor's panic should propagate");
@@ -251,7 +236,7 @@ fn panic_dropping_overwritten_value_loses_no_slot_or_value() {
         while !batch.is_empty() {
             assert!(panics(|| writer.try_put_all(&mut VecInput::new(&mut batch))), "a batch should propagate it too");
         }
-        assert_eq!(consume(&mut reader, DropPolicy::UntilOverwritten, 9), [4, 5, 6, 7], "{layout:?}");
+        assert_eq!(consume(&mut reader, 9), [4, 5, 6, 7], "{layout:?}");
         drop((reader, writer, ring));
         assert_eq!(drops.counts(), [1; 8], "{layout:?}");
     }
@@ -275,17 +260,14 @@ fn panic_dropping_consumed_value_frees_slot_and_wakes_writer() {
 #[test]
 fn panic_dropping_oldest_value_loses_no_credit() {
     let drops = Drops::of(8);
-    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilTaken, on_full: OnFull::DropOldest, ..BLOCKING });
+    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilConsumed, on_full: OnFull::DropOldest, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
-    assert_eq!(send(&mut writer, drops.bombs(0..4)).len(), 0);
+    assert_eq!(send(&mut writer, drops.bombs(0..1).into_iter().chain(drops.values(1..4))).len(), 0);
     assert!(panics(|| writer.try_reserve()), "the destructor's panic should propagate");
     assert_eq!(reader.ready(1), Some(Err(ReadError::Lagged(1))));
-    for _ in 1..4 {
-        assert_eq!(reader.ready(1), Some(Ok(())));
-        std::mem::forget(reader.take());
-    }
+    assert_eq!(consume(&mut reader, 9), [1, 2, 3]);
     assert_eq!(send(&mut writer, drops.values(4..8)).len(), 0, "all slots should be free");
-    assert_eq!(consume(&mut reader, DropPolicy::UntilTaken, 9), [4, 5, 6, 7], "no value should be skipped");
+    assert_eq!(consume(&mut reader, 9), [4, 5, 6, 7], "no value should be skipped");
 }
 
 #[test]
@@ -379,31 +361,11 @@ fn leaving_member_does_not_return_recalled_values_again() {
 }
 
 #[test]
-fn sole_queue_member_prefetches_until_another_joins() {
-    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
-    let (mut writer, mut alone) = (new_writer(&ring), new_reader(&ring, &alone()));
-    assert_eq!(send(&mut writer, 0..4), [0; 0]);
-    assert_eq!((alone.ready(1), alone.run_len()), (Some(Ok(())), 4));
-    let mut other = new_reader(&ring, &self::alone());
-    assert_eq!(other.ready(1), None, "a busy member's run should not be recalled");
-    assert_eq!((alone.take(), alone.run_len()), (0, 0), "the member should return its run when it pauses");
-    assert_eq!(send(&mut writer, 4..9), [5, 6, 7, 8], "taking one value should free one slot");
-    assert_eq!((other.ready(9), other.take(), other.take()), (Some(Ok(())), 1, 2));
-    // A member that is not alone keeps its prefetched values until yet another member joins.
-    let third = new_reader(&ring, &self::alone());
-    assert_eq!((alone.ready(1), alone.take(), other.ready(1), other.take()), (Some(Ok(())), 3, Some(Ok(())), 4));
-    drop((third, alone));
-    assert_eq!(send(&mut writer, 5..9), [0; 0]);
-    let mut taken = Vec::new();
-    assert_eq!((other.ready(1), other.take_many(3, &mut taken), other.take_many(9, &mut taken)), (Some(Ok(())), 3, 1));
-    assert_eq!(taken, [5, 6, 7, 8]);
-}
-
-#[test]
-fn lossy_queue_drops_values_returned_by_member() {
+fn lossy_group_drops_values_returned_by_member() {
     let drops = Drops::of(6);
-    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilTaken, on_full: OnFull::DropOldest, ..BLOCKING });
-    let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &alone()));
+    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilConsumed, on_full: OnFull::DropOldest, ..BLOCKING });
+    let mut writer = new_writer(&ring);
+    let [mut leaving, mut staying] = [(); 2].map(|()| new_reader(&ring, &of_group("g")));
     assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
     assert_eq!((leaving.ready(1), leaving.run_len()), (Some(Ok(())), 1));
     assert_eq!(send(&mut writer, drops.values(4..5)).len(), 1, "a held value should not be dropped");
@@ -411,9 +373,8 @@ fn lossy_queue_drops_values_returned_by_member() {
     assert_eq!(drops.counts(), [0, 0, 0, 0, 1, 0]);
     assert_eq!(send(&mut writer, drops.values(5..6)).len(), 0, "the returned value should be droppable");
     assert_eq!(drops.counts(), [1, 0, 0, 0, 1, 0]);
-    let mut late = new_reader(&ring, &alone());
-    assert_eq!(late.ready(1), Some(Err(ReadError::Lagged(1))), "a new member should get the group's gap");
-    assert_eq!(consume(&mut late, DropPolicy::UntilTaken, 9), [1, 2, 3, 5]);
+    assert_eq!(staying.ready(1), Some(Err(ReadError::Lagged(1))), "another member should get the group's gap");
+    assert_eq!(consume(&mut staying, 9), [1, 2, 3, 5]);
 }
 
 #[test]
@@ -592,16 +553,6 @@ fn member_that_has_scanned_ahead_holds_nothing_and_reads_returned_values_first()
 }
 
 #[test]
-fn queue_member_that_has_scanned_ahead_prefetches_once_it_is_alone() {
-    let ring = new_ring(RingConfig { capacity: 16, drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
-    let [mut staying, leaving] = [(); 2].map(|()| new_reader(&ring, &alone()));
-    assert_eq!(send(&mut new_writer(&ring), 0..8), [0; 0]);
-    assert_eq!((staying.ready(1), staying.run_len(), staying.take()), (Some(Ok(())), 1, 0));
-    drop(leaving);
-    assert_eq!((staying.ready(1), staying.run_len()), (Some(Ok(())), 7));
-}
-
-#[test]
 fn delay_follows_the_number_of_new_values_and_ends_with_a_backlog() {
     let ring = new_ring(RingConfig { capacity: 1024, layout: Layout::Cursor, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
@@ -763,12 +714,7 @@ fn close_under_load_delivers_and_drops_accepted_values_once() {
                     scope.spawn(move || {
                         let mut count = 0;
                         while reader.wait(1, Duration::MAX).expect("there is no deadline").is_ok() {
-                            match policy.drop_policy {
-                                DropPolicy::UntilTaken => drop(reader.take()),
-                                DropPolicy::UntilOverwritten | DropPolicy::UntilConsumed => {
-                                    assert!(reader.read(|value| *value.1) < u64::MAX);
-                                }
-                            }
+                            assert!(reader.read(|value| *value.1) < u64::MAX);
                             count += 1;
                         }
                         count
@@ -788,8 +734,7 @@ fn close_under_load_delivers_and_drops_accepted_values_once() {
             let sent = writers.into_iter().map(|writer| writer.join().expect("no writer panics")).sum::<u64>();
             (sent, readers.into_iter().map(|reader| reader.join().expect("no reader panics")).sum::<u64>())
         });
-        let groups = if policy.drop_policy == DropPolicy::UntilTaken { 1 } else { 2 };
-        assert_eq!((read, ring.sent()), (sent * groups, sent), "{policy:?}");
+        assert_eq!((read, ring.sent()), (sent * 2, sent), "{policy:?}");
         drop(ring);
         assert_eq!(alive.load(Ordering::Relaxed), 0, "{policy:?}");
     }

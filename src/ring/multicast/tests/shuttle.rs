@@ -76,7 +76,7 @@ fn explore_each(name: &str, policies: impl IntoIterator<Item = RingConfig>, mode
 }
 
 const LAYOUTS: [Layout; 3] = [Layout::Cursor, Layout::Flags, Layout::Stamped];
-const KEEPINGS: [DropPolicy; 3] = [DropPolicy::UntilOverwritten, DropPolicy::UntilConsumed, DropPolicy::UntilTaken];
+const KEEPINGS: [DropPolicy; 2] = [DropPolicy::UntilOverwritten, DropPolicy::UntilConsumed];
 
 const BLOCKING: RingConfig = RingConfig {
     capacity: 2,
@@ -96,10 +96,6 @@ fn each_policy(on_full: OnFull) -> impl Iterator<Item = RingConfig> {
             KEEPINGS.map(|keeping| RingConfig { layout, drop_policy: keeping, on_full, ..BLOCKING })
         })
         .flat_map(small)
-}
-
-fn each_queue() -> impl Iterator<Item = RingConfig> {
-    each_policy(OnFull::Block).filter(|policy| policy.drop_policy == DropPolicy::UntilTaken)
 }
 
 fn new_ring(policy: RingConfig) -> Arc<Ring<u64>> {
@@ -136,8 +132,8 @@ fn spawn_writers(writers: Vec<Writer<u64>>) -> Vec<JoinHandle<()>> {
     writers.into_iter().enumerate().map(write).collect()
 }
 
-fn next(reader: &mut Reader<u64>, keeping: DropPolicy) -> u64 {
-    if keeping == DropPolicy::UntilTaken { reader.take() } else { reader.read(|value| *value) }
+fn next(reader: &mut Reader<u64>) -> u64 {
+    reader.read(|value| *value)
 }
 
 /// The values that one reader received, and the number of missed values that were reported to it.
@@ -148,11 +144,11 @@ struct Seen {
 }
 
 /// Reads until the ring is closed, claiming up to `max` values at a time.
-fn read_to_the_end(reader: &mut Reader<u64>, keeping: DropPolicy, max: u64) -> Seen {
+fn read_to_the_end(reader: &mut Reader<u64>, max: u64) -> Seen {
     let mut seen = Seen::default();
     loop {
         match reader.wait(max, Duration::MAX).expect("there is no deadline") {
-            Ok(()) => seen.values.push(next(reader, keeping)),
+            Ok(()) => seen.values.push(next(reader)),
             Err(ReadError::Lagged(missed)) => seen.missed += missed,
             Err(ReadError::Closed) => return seen,
         }
@@ -184,31 +180,27 @@ fn assert_all(writers: usize, members: Vec<Seen>) {
 fn writers_and_two_groups(policy: RingConfig) {
     let ring = new_ring(policy);
     let readers = ["g", "g", "h"].map(|group| member(&ring, group));
-    let reading = readers.map(|mut reader| spawn(move || read_to_the_end(&mut reader, policy.drop_policy, 2)));
+    let reading = readers.map(|mut reader| spawn(move || read_to_the_end(&mut reader, 2)));
     let writers = writers(&ring, policy);
     let count = writers.len();
     spawn_writers(writers).into_iter().for_each(join);
     let [one, two, other] = reading.map(join);
-    if policy.drop_policy == DropPolicy::UntilTaken {
-        assert_all(count, vec![one, two, other]);
-    } else {
-        assert_all(count, vec![one, two]);
-        assert_all(count, vec![other]);
-    }
+    assert_all(count, vec![one, two]);
+    assert_all(count, vec![other]);
 }
 
-/// A second member joins a queue, takes one value, and leaves.
-fn queue_with_short_lived_member(policy: RingConfig) {
+/// A second member joins a group, reads one value, and leaves.
+fn group_with_short_lived_member(policy: RingConfig) {
     let ring = new_ring(policy);
     let mut alone = member(&ring, "g");
     let writers = writers(&ring, policy);
     let count = writers.len();
-    let staying = spawn(move || read_to_the_end(&mut alone, policy.drop_policy, 1));
+    let staying = spawn(move || read_to_the_end(&mut alone, 1));
     let short_lived = spawn(move || {
         let mut short_lived = member(&ring, "g");
         let mut seen = Seen::default();
         if short_lived.wait(2, Duration::MAX) == Some(Ok(())) {
-            seen.values.push(next(&mut short_lived, policy.drop_policy));
+            seen.values.push(next(&mut short_lived));
         }
         seen // Dropping the reader returns its unread values.
     });
@@ -226,11 +218,11 @@ fn members_in_turn_at_the_end(policy: RingConfig) {
     let idling = spawn(move || {
         let mut seen = Seen::default();
         if idle.wait(2, Duration::MAX) == Some(Ok(())) {
-            seen.values.push(next(&mut idle, policy.drop_policy));
+            seen.values.push(next(&mut idle));
         }
         (seen, idle)
     });
-    let reading = spawn(move || read_to_the_end(&mut eager, policy.drop_policy, 2));
+    let reading = spawn(move || read_to_the_end(&mut eager, 2));
     let writing = spawn_writers(writers);
     let (first, idle) = join(idling);
     writing.into_iter().for_each(join);
@@ -249,12 +241,12 @@ fn cancelled_members_and_one_that_waits(policy: RingConfig) {
         for _ in 0..3 {
             let polled = pin!(fickle.wait_async(1, Waker::clone)).poll(&mut Context::from_waker(Waker::noop()));
             if polled == std::task::Poll::Ready(Ok(())) {
-                seen.values.push(next(&mut fickle, policy.drop_policy));
+                seen.values.push(next(&mut fickle));
             }
         }
         seen
     });
-    let reading = spawn(move || read_to_the_end(&mut waiting, policy.drop_policy, 1));
+    let reading = spawn(move || read_to_the_end(&mut waiting, 1));
     spawn_writers(writers).into_iter().for_each(join);
     assert_all(count, vec![join(cancelling), join(reading)]);
 }
@@ -270,8 +262,8 @@ fn drop_oldest_counts_every_missed_value() {
 }
 
 #[test]
-fn queue_loses_no_value_when_member_joins_and_leaves() {
-    explore_each("queue, guest", each_queue(), queue_with_short_lived_member);
+fn group_loses_no_value_when_member_joins_and_leaves() {
+    explore_each("short-lived member", each_policy(OnFull::Block), group_with_short_lived_member);
 }
 
 #[test]
@@ -289,15 +281,15 @@ fn cancelled_futures_lose_no_value_or_wakeup() {
 /// A seeded bug, the model and ring configuration that must detect it, and the text that the failure must contain.
 type Twin = (Bug, fn(RingConfig), RingConfig, &'static str);
 
-const QUEUE: RingConfig = RingConfig { drop_policy: DropPolicy::UntilTaken, capacity: 4, ..BLOCKING };
+const FOUR_SLOTS: RingConfig = RingConfig { capacity: 4, ..BLOCKING };
 
 const TWINS: [Twin; 7] = [
     (Bug::RingGrantsWithoutRoom, writers_and_two_groups, BLOCKING, "deadlock"),
     (Bug::RingReadsSilently, writers_and_two_groups, BLOCKING, "deadlock"),
-    (Bug::RingLosesClaimsSilently, writers_and_two_groups, QUEUE, "deadlock"),
-    (Bug::RingLeavesWithRun, queue_with_short_lived_member, QUEUE, "every value once"),
+    (Bug::RingLosesClaimsSilently, writers_and_two_groups, FOUR_SLOTS, "deadlock"),
+    (Bug::RingLeavesWithRun, group_with_short_lived_member, FOUR_SLOTS, "every value once"),
     (Bug::RingRestsUnasked, members_in_turn_at_the_end, BLOCKING, "deadlock"),
-    (Bug::RingResumesUnasked, queue_with_short_lived_member, QUEUE, "every value once"),
+    (Bug::RingResumesUnasked, writers_and_two_groups, FOUR_SLOTS, "every value once"),
     (Bug::RingReadsMarksFirst, writers_and_two_groups, BLOCKING, "every value once"),
 ];
 

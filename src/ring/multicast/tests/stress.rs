@@ -77,11 +77,10 @@ fn joining(group: Option<&str>, is_lossy: bool) -> JoinOptions {
 }
 
 /// Reads until the ring is closed, alternating between single values and runs.
-fn read(mut reader: Reader<Value>, keeping: DropPolicy, is_alone: bool) -> ReadTotals {
+fn read(mut reader: Reader<Value>, is_alone: bool) -> ReadTotals {
     let mut seen = ReadTotals { is_alone, ..ReadTotals::default() };
     loop {
         match reader.wait(1 + seen.values % 5, Duration::MAX).expect("no deadline") {
-            Ok(()) if keeping == DropPolicy::UntilTaken => seen.record(&reader.take()),
             Ok(()) if seen.values.is_multiple_of(3) => reader.read(|value| seen.record(value)),
             Ok(()) => drop(reader.visit(u64::MAX, |value| seen.record(value))),
             Err(ReadError::Lagged(missed)) => seen.missed += missed,
@@ -127,7 +126,7 @@ fn run(policy: RingConfig, writers: u64, groups: &[(bool, usize)]) {
             .into_iter()
             .map(|members| {
                 let is_alone = members.len() == 1;
-                members.into_iter().map(|it| scope.spawn(move || read(it, policy.drop_policy, is_alone))).collect()
+                members.into_iter().map(|it| scope.spawn(move || read(it, is_alone))).collect()
             })
             .collect();
         // Keep an extra writer until the others finish. Otherwise the ring could close before they have all started.
@@ -173,7 +172,6 @@ fn each_group_reads_or_counts_every_value_once() {
             for keeping in [DropPolicy::UntilOverwritten, DropPolicy::UntilConsumed] {
                 run(policy(layout, on_full, keeping), writers, &[(false, 1), (false, 2), (true, 1)]);
             }
-            run(policy(layout, on_full, DropPolicy::UntilTaken), writers, &[(false, 3)]);
         }
     }
 }
