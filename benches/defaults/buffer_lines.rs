@@ -3,12 +3,14 @@
 //! The channel has `Acks::Appended`, checksums each line, and gets an ack for each. disk-mpmc has no checksums or acks.
 
 use std::hint::black_box;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Instant;
 
 use disk_mpmc::GenReceiver;
 use disk_mpmc::manager::DataPagesManager;
+use headwater::channel::ChannelBuilder;
 use headwater::codec::{Postcard, Utf8};
 use headwater::{Acks, Broker};
 
@@ -35,19 +37,19 @@ pub(crate) enum Shape {
 
 /// The shape, the numbers of threads on each side, and the number of lines.
 #[derive(Clone, Copy)]
-struct Load {
+pub(crate) struct Load {
     shape: Shape,
     senders: u64,
     receivers: u64,
-    lines: u64,
+    pub(crate) lines: u64,
 }
 
-fn line() -> String {
+pub(crate) fn line() -> String {
     "x".repeat(VALUE_BYTES)
 }
 
 impl Load {
-    fn new(options: &Options, shape: Shape, senders: u64, receivers: u64) -> Self {
+    pub(crate) fn new(options: &Options, shape: Shape, senders: u64, receivers: u64) -> Self {
         Self {
             shape,
             senders,
@@ -57,7 +59,7 @@ impl Load {
     }
 
     /// Gives each thread a function from `sender` or `receiver`, and returns the lines per second.
-    fn run<S, R>(self, sender: impl Fn() -> S, receiver: impl Fn() -> R) -> f64
+    pub(crate) fn run<S, R>(self, sender: impl Fn() -> S, receiver: impl Fn() -> R) -> f64
     where
         S: FnMut(String) + Send,
         R: FnMut() -> String + Send,
@@ -65,8 +67,7 @@ impl Load {
         let (received, mut start) = (&AtomicU64::new(0), Instant::now());
         let send_all = move |mut send: S| {
             for sent in 0..self.lines / self.senders {
-                let looks = self.shape == Shape::Paced && sent % PACED_STEP == 0;
-                while looks && sent + PACED_STEP > received.load(Relaxed) + PACED_MAX {
+                while self.must_wait(sent, received) {
                     thread::yield_now();
                 }
                 send(line());
@@ -96,13 +97,46 @@ impl Load {
         per_second(self.lines, start.elapsed())
     }
 
-    fn on_channel(self, broker: &Broker) -> anyhow::Result<f64> {
-        let (sender, receiver) = broker.channel("lines", Utf8).acks(Acks::Appended).open()?;
+    pub(crate) fn on_channel(self, channel: ChannelBuilder<String>) -> anyhow::Result<f64> {
+        let (sender, receiver) = channel.open()?;
         let sender = || {
             let sender = sender.clone();
             move |line| sender.send(line).expect("send failed")
         };
         Ok(self.run(sender, || receiving(receiver.clone())))
+    }
+
+    /// Does [`on_channel`](Self::on_channel) with one task on each side.
+    pub(crate) fn on_tasks(self, channel: ChannelBuilder<String>) -> anyhow::Result<f64> {
+        let (sender, receiver) = channel.open()?;
+        let (runtime, received) = (tokio::runtime::Runtime::new()?, Arc::new(AtomicU64::new(0)));
+        let (progress, start) = (Arc::clone(&received), Instant::now());
+        let sending = runtime.spawn(async move {
+            for sent in 0..self.lines {
+                while self.must_wait(sent, &progress) {
+                    tokio::task::yield_now().await;
+                }
+                sender.send_async(line()).await.expect("send failed");
+            }
+            sender
+        });
+        let _sender = (self.shape == Shape::Backlog).then(|| runtime.block_on(sending));
+        runtime.block_on(runtime.spawn(async move {
+            for count in 1..=self.lines {
+                assert_eq!(black_box(receiver.recv_async().await?.ack_async().await?).len(), VALUE_BYTES);
+                if count % PACED_STEP == 0 {
+                    received.store(count, Relaxed);
+                }
+            }
+            anyhow::Ok(())
+        }))??;
+        Ok(per_second(self.lines, start.elapsed()))
+    }
+
+    /// Returns whether the sender has to wait for the receiver before the line with the number `sent`.
+    fn must_wait(self, sent: u64, received: &AtomicU64) -> bool {
+        let looks = self.shape == Shape::Paced && sent.is_multiple_of(PACED_STEP);
+        looks && sent + PACED_STEP > received.load(Relaxed) + PACED_MAX
     }
 
     /// Returns the rate of disk-mpmc in thousands. Its sides call `encode` and `decode`.
@@ -132,13 +166,17 @@ impl Load {
     }
 }
 
+pub(crate) fn appended(broker: &Broker) -> ChannelBuilder<String> {
+    broker.channel("lines", Utf8).acks(Acks::Appended)
+}
+
 fn receiving(receiver: headwater::channel::Receiver<String>) -> impl FnMut() -> String {
     move || receiver.recv().expect("closed").ack().expect("ack failed")
 }
 
 pub(crate) fn threads(options: &Options, shape: Shape, senders: u64, receivers: u64) -> Rounds {
     let load = Load::new(options, shape, senders, receivers);
-    options.interleave(|| on_disk(|broker| load.on_channel(broker)), || load.on_plain_peer())
+    options.interleave(|| on_disk(|broker| load.on_channel(appended(broker))), || load.on_plain_peer())
 }
 
 /// The receiver has the default `acks`, so its acks are fsynced, but in the background.
@@ -168,21 +206,5 @@ pub(crate) fn serde(options: &Options) -> Rounds {
 /// Two tasks use the channel. disk-mpmc has no async calls, and gets two threads.
 pub(crate) fn tasks(options: &Options) -> Rounds {
     let load = Load::new(options, Shape::Live, 1, 1);
-    let ours = |broker: &Broker| {
-        let (sender, receiver) = broker.channel("lines", Utf8).acks(Acks::Appended).open()?;
-        let (runtime, start) = (tokio::runtime::Runtime::new()?, Instant::now());
-        runtime.spawn(async move {
-            for _ in 0..load.lines {
-                sender.send_async(line()).await.expect("send failed");
-            }
-        });
-        runtime.block_on(runtime.spawn(async move {
-            for _ in 0..load.lines {
-                black_box(receiver.recv_async().await?.ack_async().await?);
-            }
-            anyhow::Ok(())
-        }))??;
-        Ok(per_second(load.lines, start.elapsed()))
-    };
-    options.interleave(|| on_disk(ours), || load.on_plain_peer())
+    options.interleave(|| on_disk(|broker| load.on_tasks(appended(broker))), || load.on_plain_peer())
 }

@@ -79,7 +79,7 @@ pub(crate) fn print_held(options: &Options) {
 }
 
 #[allow(unsafe_code, reason = "the C library has the allocator's statistics")]
-fn heap_bytes() -> f64 {
+pub(crate) fn heap_bytes() -> f64 {
     // SAFETY: the function has no preconditions.
     let heap = unsafe { libc::mallinfo2() };
     (heap.uordblks + heap.hblkhd) as f64

@@ -15,6 +15,8 @@ use std::time::Duration;
 use headwater::Broker;
 use tempfile::TempDir;
 
+#[cfg(feature = "memory-first")]
+use crate::buffer_lines::Load;
 #[cfg(feature = "unbounded")]
 use crate::buffer_lines::Shape;
 #[cfg(feature = "channel")]
@@ -29,6 +31,8 @@ mod buffer;
 mod buffer_batches;
 #[cfg(feature = "unbounded")]
 mod buffer_lines;
+#[cfg(feature = "memory-first")]
+mod buffer_memory;
 #[cfg(feature = "unbounded")]
 mod buffer_remote;
 mod bytes;
@@ -73,6 +77,8 @@ const LEAST: &str = "the least code";
 const MPMC: &str = "disk-mpmc";
 #[cfg(feature = "unbounded")]
 const COMMITS: &str = "a consumer that commits";
+#[cfg(feature = "memory-first")]
+const APPENDED: &str = "the channel with `Acks::Appended`";
 const CHANNELS: &str = "the fastest of four channels";
 
 const ROWS: &[Row] = &[
@@ -158,6 +164,18 @@ const ROWS: &[Row] = &[
     ("buffer-serde", "Durable channel, 1 thread to 1, postcard", MPMC, "k/s", buffer_lines::serde),
     #[cfg(feature = "unbounded")]
     ("buffer-tasks", "Durable channel, 1 task to 1", MPMC, "k/s", buffer_lines::tasks),
+    #[cfg(feature = "memory-first")]
+    ("first-paced", "Memory first, at most 512 under way", "hopper", "k/s", |it| {
+        buffer_memory::keeping_up(it, Load::on_channel)
+    }),
+    #[cfg(feature = "memory-first")]
+    ("first-tasks", "The same with tasks", "hopper", "k/s", |it| buffer_memory::keeping_up(it, Load::on_tasks)),
+    #[cfg(feature = "memory-first")]
+    ("first-backlog", "Memory first, all sent first", APPENDED, "k/s", |it| {
+        buffer_memory::backlog(it, Load::on_channel)
+    }),
+    #[cfg(feature = "memory-first")]
+    ("first-backlog-tasks", "The same with tasks", APPENDED, "k/s", |it| buffer_memory::backlog(it, Load::on_tasks)),
     #[cfg(feature = "unbounded")]
     ("buffer-link", "Remote channel, single values, 30 ms", "one per round trip", "k/s", buffer_remote::slow_link),
     #[cfg(feature = "unbounded")]
@@ -186,7 +204,7 @@ fn main() {
     if std::env::args().any(|word| word == "--list") {
         return println!("{}", names.join("\n"));
     }
-    let options = Options::parse(&[&names[..], &["bytes", "held", "idle"]].concat(), &["--scale"]);
+    let options = Options::parse(&[&names[..], &["bytes", "held", "first-costs", "idle"]].concat(), &["--scale"]);
     println!("| Row | Work | Headwater | Against | Baseline | Ratio |\n|---|---|--:|---|--:|--:|");
     for (name, work, against, unit, measure) in ROWS.iter().filter(|row| options.wants(row.0)) {
         let rounds = measure(&options);
@@ -204,6 +222,10 @@ fn main() {
     #[cfg(feature = "unbounded")]
     if options.wants("held") {
         buffer_remote::print_held(&options);
+    }
+    #[cfg(feature = "memory-first")]
+    if options.wants("first-costs") {
+        buffer_memory::print_costs(&options);
     }
     if options.wants("idle") {
         idle::print_from_child();

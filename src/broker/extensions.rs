@@ -1,7 +1,7 @@
 //! A map with one value per type, through which upper layers attach their state and services to a broker.
 
 use std::any::Any;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::platform::blocking::Threads;
 use crate::platform::runtime_thread;
@@ -55,7 +55,11 @@ pub(crate) trait UpperServices {
 ///
 /// A value is created under the map's lock, so its constructor must not use the same map.
 #[derive(Default)]
-pub(crate) struct Extensions(Mutex<Vec<Extension>>);
+pub(crate) struct Extensions {
+    all: Mutex<Vec<Extension>>,
+    /// Set once a close has asked for the services that need saving.
+    is_saving: OnceLock<()>,
+}
 
 struct Extension {
     value: Arc<dyn Any + Send + Sync>,
@@ -94,17 +98,29 @@ impl Extensions {
         let value = Arc::new(service);
         let guard = Arc::new(ServiceGuard(Arc::clone(&value) as _, threads));
         let service = Some(Arc::clone(&guard.0));
-        self.0.lock().push(Extension { value: Arc::clone(&value) as _, service, guard: Some(Arc::clone(&guard)) });
+        self.all.lock().push(Extension { value: Arc::clone(&value) as _, service, guard: Some(Arc::clone(&guard)) });
         (value, guard)
     }
 
+    /// Returns whether a close has [begun to save](Self::begin_saving). A service that gets new data checks this afterwards.
+    #[cfg(feature = "queues")]
+    pub(crate) fn is_saving(&self) -> bool {
+        self.is_saving.get().is_some()
+    }
+
     pub(crate) fn get<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
-        find(&self.0.lock())
+        find(&self.all.lock())
     }
 
     /// Returns all services, in the order in which they were started.
     pub(crate) fn services(&self) -> Vec<Arc<dyn BrokerService>> {
-        self.0.lock().iter().filter_map(|extension| extension.service.clone()).collect()
+        self.all.lock().iter().filter_map(|extension| extension.service.clone()).collect()
+    }
+
+    /// Returns the services that [need saving](BrokerService::needs_saving) for a close.
+    pub(crate) fn begin_saving(&self) -> Vec<Arc<dyn BrokerService>> {
+        self.is_saving.get_or_init(|| ());
+        self.services().into_iter().filter(|service| service.needs_saving()).collect()
     }
 
     /// Signals all services to stop, without waiting for them.
@@ -117,7 +133,7 @@ impl Extensions {
         create: impl FnOnce() -> T,
         service: impl FnOnce(&Arc<T>) -> Option<Arc<dyn BrokerService>>,
     ) -> Arc<T> {
-        let mut all = self.0.lock();
+        let mut all = self.all.lock();
         find(&all).unwrap_or_else(|| {
             let value = Arc::new(create());
             all.push(Extension { service: service(&value), value: Arc::clone(&value) as _, guard: None });
@@ -142,7 +158,7 @@ impl Drop for Extensions {
     /// its directory without finding it locked.
     fn drop(&mut self) {
         // Guarded services stop last, because the others may need them until they have stopped.
-        let _guarded: Vec<_> = self.0.lock().extract_if(.., |extension| extension.guard.is_some()).collect();
+        let _guarded: Vec<_> = self.all.lock().extract_if(.., |extension| extension.guard.is_some()).collect();
         self.services().iter().for_each(|service| service.before_drop());
         self.stop_services();
         self.services().iter().for_each(|service| runtime_thread::blocking(|| service.wait_ended()));

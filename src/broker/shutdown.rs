@@ -66,8 +66,7 @@ impl Broker {
 
     /// Lets the services write what they have only in memory. After `timeout`, leaves the rest of that and the close to other threads.
     fn save_within(&self, timeout: Duration) -> Result<()> {
-        let mut services = self.services.services();
-        services.retain(|service| service.needs_saving());
+        let services = self.services.begin_saving();
         if services.is_empty() {
             return Ok(());
         }
@@ -93,14 +92,15 @@ impl Broker {
     /// Returns the errors of [`close`](Self::close), except for the timeout.
     pub async fn close_async(self) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
+        let to_save = self.services.begin_saving();
         let mut to_drain = self.services.services();
-        to_drain.retain(|service| service.always_drains() || service.needs_saving());
-        if !to_drain.is_empty() || self.registry.context().maintenance.is_overdue() {
+        to_drain.retain(|service| service.always_drains());
+        if !to_save.is_empty() || !to_drain.is_empty() || self.registry.context().maintenance.is_overdue() {
             let this = self.clone();
             let catch_up_and_close = move || {
                 // The caller may give up during the drain, and exit.
                 this.registry.submit_pending_batches();
-                to_drain.iter().for_each(|service| service.save());
+                to_save.iter().for_each(|service| service.save());
                 let drained_by = Deadline::after(DRAIN_MAX);
                 to_drain.iter().for_each(|service| service.drain(drained_by));
                 housekeep_if_overdue(this.registry.context(), Deadline::never());
@@ -113,6 +113,12 @@ impl Broker {
         // Dropping the last handle joins the threads of the services.
         self.closing_threads().unblock(move || drop(self)).await;
         closed
+    }
+
+    /// Returns whether a close has begun to save what the services have only in memory.
+    #[cfg(feature = "queues")]
+    pub(crate) fn is_saving(&self) -> bool {
+        self.services.is_saving()
     }
 
     /// Returns the threads for closing. Listeners and pipelines can take a while also in an in-memory broker.
@@ -144,11 +150,9 @@ impl Broker {
                 }
                 let closed = registry.close();
                 services.services().iter().for_each(|service| service.wait_ended());
-                let closed = match registry.context().unseen_errors.check() {
-                    // It has the cause too, and is the only report of what is lost.
-                    lost @ Err(Error::NotStored { .. }) => lost,
-                    unseen => closed.and(unseen),
-                };
+                let unseen = &registry.context().unseen_errors;
+                // A loss has the cause too, and no other call reports it.
+                let closed = unseen.check_losses().and(closed).and_then(|()| unseen.check());
                 registry.context().workers.wal.iter().for_each(|wal| wal.close());
                 registry.context().workers.close_activity();
                 registry.context().lock.lock().take();

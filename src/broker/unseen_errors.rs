@@ -21,6 +21,8 @@ struct State {
     errors: SortedMap<Holder, (u64, Error)>,
     /// Whether a close has asked for the errors.
     is_checked: bool,
+    /// The first error about values that a channel had in memory. An alert has logged it.
+    loss: Option<Error>,
 }
 
 /// The owner of an unseen error. Producers and batches get their numbers when they first fail.
@@ -52,11 +54,22 @@ impl State {
 
 impl UnseenErrors {
     /// Adds an error that only the close can return.
-    #[cfg(feature = "queues")]
+    #[cfg(feature = "client")]
     pub(crate) fn add(&self, error: Error) {
         let mut state = self.0.lock();
         let number = state.next_number();
         state.errors.entry(Holder::Broker).or_insert((number, error));
+    }
+
+    /// Adds an error about lost values, which only the close can return.
+    #[cfg(feature = "queues")]
+    pub(crate) fn add_loss(&self, error: Error) {
+        self.0.lock().loss.get_or_insert(error);
+    }
+
+    /// Returns the first error about lost values.
+    pub(crate) fn check_losses(&self) -> Result<()> {
+        self.0.lock().loss.clone().map_or(Ok(()), Err)
     }
 
     /// Returns the earliest unseen error.
@@ -72,7 +85,7 @@ impl Drop for UnseenErrors {
     fn drop(&mut self) {
         let state = self.0.get_mut();
         if let Some(error) = state.earliest().filter(|_| !state.is_checked) {
-            ::log::error!(target: "headwater", "records that `produce_nowait` or a channel had accepted were not stored: {error}");
+            ::log::error!(target: "headwater", "records that `produce_nowait` had accepted were not stored: {error}");
         }
     }
 }

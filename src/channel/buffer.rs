@@ -27,6 +27,8 @@ use crate::ring::stop::StopHandle;
 
 /// The first failed delivery of a value that raises an alert. Each doubling raises another.
 const ALERT_FROM: u32 = 4;
+/// The interval at which a receiver that is [held up](Buffer::hold_up) looks whether it still is.
+const HOLD_UP_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) struct Buffer {
     pub(super) queue: Queue,
@@ -47,6 +49,9 @@ struct State {
     receivers: SortedSet<ReceiverId>,
     next_receiver: ReceiverId,
     backoffs: SortedMap<ReceiverId, Backoff>,
+    /// The receivers whose dropped values another thread has yet to pass to the queue, each with the number of those drops and the signal
+    /// for their end.
+    held_up: SortedMap<ReceiverId, (usize, StopHandle)>,
     /// The values that cannot be decoded, each with the error that a receiver has yet to get.
     undecodable: VecDeque<(Delivery, Error)>,
     /// Used when values arrive, for the receivers that wait for the queue meanwhile.
@@ -174,7 +179,7 @@ impl State {
     #[inline]
     fn holds_up(&self, receiver: ReceiverId) -> bool {
         let must_wait = !self.backoffs.is_empty() && self.backoffs.contains_key(&receiver); // ORDER-3
-        must_wait || !self.undecodable.is_empty()
+        must_wait || !self.undecodable.is_empty() || !self.held_up.is_empty() && self.held_up.contains_key(&receiver)
     }
 
     /// Returns whether the unread values are what the queue would give a call for `max`.
@@ -215,6 +220,7 @@ impl Buffer {
             receivers: SortedSet::new(),
             next_receiver: 0,
             backoffs: SortedMap::new(),
+            held_up: SortedMap::new(),
             undecodable: VecDeque::new(),
             refilled: None,
             is_caught_up: false,
@@ -285,6 +291,22 @@ impl Buffer {
         self.back_off_with(&mut self.state.lock(), receiver, &StopHandle::new(), 1);
     }
 
+    /// Keeps all values from `receiver` until a matching [`end_hold_up`](Self::end_hold_up) (ORDER-3).
+    pub(super) fn hold_up(&self, receiver: ReceiverId) {
+        self.state.lock().held_up.entry(receiver).or_default().0 += 1;
+    }
+
+    pub(super) fn end_hold_up(&self, receiver: ReceiverId) {
+        let mut state = self.state.lock();
+        let (count, signal) = state.held_up.remove(&receiver).expect("the receiver is held up");
+        if count > 1 {
+            state.held_up.insert(receiver, (count - 1, signal));
+            return;
+        }
+        drop(state);
+        signal.stop();
+    }
+
     /// Does [`ValueSource::take_small`](crate::channel::transport::ValueSource::take_small).
     #[inline]
     pub(super) fn take_small(&self, receiver: ReceiverId, copy: &mut SmallValue) -> Option<Arc<dyn HeldValues>> {
@@ -350,6 +372,9 @@ impl Buffer {
             return Step::Bury(Box::new(undecodable));
         }
         let now = self.context().clock.uptime();
+        if let Some((_, signal)) = state.held_up.get(&request.receiver) {
+            return Step::BackOff { due: now.saturating_add(HOLD_UP_CHECK), signal: signal.clone() };
+        }
         if let Some(Backoff { due, signal, .. }) = state.backoffs.get(&request.receiver)
             && *due > now
             && !signal.is_stopped()

@@ -1,15 +1,16 @@
 //! Opening a durable channel.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
+use crate::channel::disk_space::DiskSpace;
 use crate::channel::durable::{DurableReceiver, DurableSender};
 use crate::channel::receiver::{self, Receiver};
 use crate::channel::sender::{self, Sender};
-use crate::channel::sink::Sink;
+use crate::channel::sink::{Sink, SinkSettings};
 use crate::channel::size_limit::{MAX_BYTES_MIN, SizeLimit, check_topic, segment_bytes};
 use crate::channel::source::Source;
 use crate::channel::tail::registry;
@@ -37,7 +38,7 @@ impl Broker {
             codec: Arc::new(codec),
             acks: None,
             memory: None,
-            on_full: OnFull::Block,
+            on_full: None,
             max_bytes: None,
             unsynced_acks_max: None,
             stop: None,
@@ -57,7 +58,7 @@ pub struct ChannelBuilder<T> {
     codec: Arc<dyn Codec<T>>,
     acks: Option<Acks>,
     memory: Option<Limits>,
-    on_full: OnFull,
+    on_full: Option<OnFull>,
     max_bytes: Option<u64>,
     unsynced_acks_max: Option<usize>,
     stop: Option<StopHandle>,
@@ -103,7 +104,7 @@ impl<T> ChannelBuilder<T> {
     ///
     /// Only the senders from this builder wait, and only a standalone broker in this process
     /// supports a limit. The topic must have and keep [`Retention::UNTIL_CONSUMED`]. Its segments shrink to an eighth of the
-    /// limit, or to 2 MiB if that is more.
+    /// limit, the disk or its budget, but not below 2 MiB.
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = Some(bytes);
         self
@@ -113,9 +114,15 @@ impl<T> ChannelBuilder<T> {
     ///
     /// With [`OnFull::Reject`], it fails with [`SendError::Full`](super::SendError::Full). With [`OnFull::DropOldest`], it deletes the
     /// oldest values until a sixteenth of the limit is free, also for other consumer groups, and
-    /// [`Backlog::dropped`](super::Backlog::dropped) counts them. A value that a receiver holds is not dropped, and can still be
-    /// acked, but does not come again after a restart. The send that drops values waits for an fsync. That policy needs `max_bytes`, and
-    /// also drops values if the disk or its budget is full first.
+    /// [`Backlog::dropped`](super::Backlog::dropped) counts them. A value that a receiver holds is not dropped. It can still be
+    /// acked, and after a failure it comes again unless a later send drops it. A restart drops it. The send that drops values waits
+    /// for an fsync. That policy needs `max_bytes`.
+    ///
+    /// The policy also applies when the disk or its budget is full, and `DropOldest` then drops a whole segment at a time. Only in these
+    /// cases does such a send fail with [`SendError::Rejected`](super::SendError::Rejected):
+    /// - the channel has neither this setting nor a limit;
+    /// - dropping all its values would not make room, or an I/O error has stopped the topic. With
+    ///   [`memory_first`](Self::memory_first), the policy then applies to the values in memory, and those on disk stay.
     ///
     /// ```
     /// # let broker = headwater::Broker::in_memory()?;
@@ -130,7 +137,7 @@ impl<T> ChannelBuilder<T> {
     /// # anyhow::Ok(())
     /// ```
     pub fn on_full(mut self, on_full: OnFull) -> Self {
-        self.on_full = on_full;
+        self.on_full = Some(on_full);
         self
     }
 
@@ -138,13 +145,19 @@ impl<T> ChannelBuilder<T> {
     /// `max_bytes` of values, none older than `max_age`.**
     ///
     /// All unacked values are written, in order, when they exceed `max_bytes` or the oldest reaches `max_age`. Each counts with its
-    /// encoded size and 16 bytes. They are also written when a receiver drops one, at a [`flush`](super::Sender::flush), when the broker
-    /// is closed, when the last sender or the last receiver is dropped, and when a receive ends with a [stop](Self::until). While there is
-    /// no receiver, each send writes its value. Once the receivers have caught up with the disk, they read from memory again. The call or
-    /// the drop that causes a write blocks for it, and the channel's other calls wait.
+    /// encoded size and 16 bytes, and with 256 more if a receiver has collected it among many single values. They are also written when:
+    /// - a receiver drops one, or a sender calls [`flush`](super::Sender::flush);
+    /// - the last sender or the last receiver is dropped, the receivers are [stopped](Self::until), or the broker is closed;
+    /// - `main` ends, or a Unix process calls `exit`. That delays the exit by up to 10 s.
+    ///
+    /// While there is no receiver, each send writes its value. Once the receivers have caught up with the disk, they read from memory
+    /// again. A written value has the timestamp of its send, or of an earlier one that was in memory with it.
+    ///
+    /// A blocking call or a drop that causes a write blocks for it. In async code, only the drop of the last half of a kind and
+    /// [`Receiver::close`] do.
     ///
     /// Only the halves with this option share the values in memory. Other receivers, other groups, Kafka's clients, backups and the
-    /// command line see only those that have been written. [`acks`](Self::acks) and [`max_bytes`](Self::max_bytes) apply to what is
+    /// commands that read records see only those that have been written. [`acks`](Self::acks) and [`max_bytes`](Self::max_bytes) apply to what is
     /// written, which can exceed that limit by this one.
     ///
     /// If a write fails, the channel raises [`Alert::QueueProblem`](crate::Alert::QueueProblem), keeps the values and tries again. Receivers
@@ -233,7 +246,7 @@ impl<T> ChannelBuilder<T> {
     }
 
     fn check_options(&self) -> Result<()> {
-        if self.on_full == OnFull::DropOldest && self.max_bytes.is_none() {
+        if self.on_full == Some(OnFull::DropOldest) && self.max_bytes.is_none() {
             let limit = "set `max_bytes` too, at which the channel is full".into();
             return Err(Error::InvalidConfig { setting: "on_full", value: "DropOldest".into(), limit });
         }
@@ -248,8 +261,9 @@ impl<T> ChannelBuilder<T> {
         Ok(())
     }
 
-    fn tail(&self, topic: &Topic) -> Result<Option<Arc<Tail>>> {
-        self.memory.map(|limits| registry::open(&self.broker, topic, limits, self.acks.unwrap_or_default())).transpose()
+    fn tail(&self, topic: &Topic, queue: Option<&Queue>) -> Result<Option<Arc<Tail>>> {
+        let Some((limits, queue)) = self.memory.zip(queue.and_then(Queue::local)) else { return Ok(None) };
+        registry::open(&self.broker, topic, &queue, limits, self.acks.unwrap_or_default()).map(Some)
     }
 
     fn topic(&self) -> Result<Topic> {
@@ -272,7 +286,7 @@ impl<T> ChannelBuilder<T> {
             let what = "only a standalone broker in this process can enforce `max_bytes`; open the channel without it";
             return Err(Error::Unsupported { what: what.into() });
         }
-        let segment_bytes = segment_bytes(bytes);
+        let segment_bytes = segment_bytes(bytes, self.broker.registry().context());
         let topic = topic.segment_bytes(segment_bytes).open_or_create_with_defaults()?;
         check_topic(&topic.known_config(), bytes)?;
         // The topic may have been created with a higher limit, or by a receiver without one.
@@ -299,18 +313,24 @@ impl<T> ChannelBuilder<T> {
             let _ = topic.partition(0).map(|partition| partition.log().flush().mark_open(partition.log()));
         }
         let stop = self.stop.clone().unwrap_or_default();
-        let limit = match self.max_bytes {
-            Some(bytes) => self
-                .queue
-                .clone()
-                .build()?
-                .local()
-                .map(|queue| SizeLimit::new(bytes, queue, stop.clone(), self.on_full)),
-            None => None,
-        };
-        let sink = Sink::new(self.broker.clone(), limit, self.on_full, self.queue.clone(), producer);
-        let bytes: Box<dyn ByteSender> = match self.tail(topic)? {
-            Some(tail) => Box::new(TailSender::new(tail, sink, stop)),
+        let has_limit = self.max_bytes.is_some() || self.memory.is_some();
+        let queue = has_limit.then(|| self.queue.clone().build()).transpose()?;
+        let on_full = self.on_full.unwrap_or_default();
+        let space = queue.as_ref().and_then(Queue::local).map(|queue| DiskSpace { queue, on_full });
+        let limit = self.max_bytes.zip(space.clone());
+        let tail = self.tail(topic, queue.as_ref())?;
+        let sink = Sink::new(Arc::new(SinkSettings {
+            broker: self.broker.clone(),
+            limit: limit.map(|(bytes, space)| SizeLimit::new(bytes, space.queue, stop.clone(), on_full)),
+            space: space.clone(),
+            on_full: self.on_full.or(has_limit.then_some(on_full)),
+            stop,
+            queue: queue.map_or_else(OnceLock::new, OnceLock::from),
+            queue_builder: self.queue.clone(),
+            template: producer,
+        }));
+        let bytes: Box<dyn ByteSender> = match tail.zip(space) {
+            Some((tail, space)) => Box::new(TailSender::new(tail, sink, space)),
             None => Box::new(sink),
         };
         let sender = DurableSender { bytes, codec: Arc::clone(&self.codec) };
@@ -355,7 +375,7 @@ impl<T> ChannelBuilder<T> {
     }
 
     fn receiver(&self, topic: Topic, queue: Queue) -> Result<Receiver<T>> {
-        let tail = self.tail(&topic)?;
+        let tail = self.tail(&topic, Some(&queue))?;
         let stop = self.stop.clone().unwrap_or_default();
         let source = Source::new(queue, topic, stop, self.queue.max_in_flight, tail, self.broker.clone());
         let receiver = DurableReceiver::new(Arc::new(source), Arc::clone(&self.codec));

@@ -20,10 +20,13 @@
 //! ```
 
 mod error;
-mod backlog;
 #[cfg_attr(not(feature = "queues"), allow(dead_code))]
 mod transport;
 mod received;
+#[cfg(feature = "queues")]
+mod signal;
+#[cfg(feature = "queues")]
+mod disk_space;
 #[cfg(feature = "queues")]
 mod size_limit;
 #[cfg(feature = "queues")]
@@ -46,7 +49,7 @@ mod memory;
 mod builder;
 mod select;
 
-pub use backlog::{Amount, Backlog};
+pub use crate::common::backlog::{Amount, Backlog};
 #[cfg(feature = "queues")]
 pub use builder::ChannelBuilder;
 pub use error::{RecvError, SendError};

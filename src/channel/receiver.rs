@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::channel::backlog::Backlog;
 use crate::channel::durable::DurableReceiver;
 use crate::channel::error::RecvError;
 use crate::channel::received::Received;
+use crate::common::backlog::Backlog;
 use crate::common::error::{Error, Result};
 use crate::platform::cooperative::within_budget;
 use crate::platform::time::Deadline;
@@ -207,11 +207,12 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Returns what the channel has in memory and on disk, and how many values it has dropped.
+    /// Returns what the channel has in memory and on disk, and how many values it has dropped. On a remote broker, that
+    /// takes a round trip.
     ///
     /// # Errors
-    /// Those of [`Queue::metrics`](crate::Queue::metrics), and [`Error::Unsupported`] unless the broker is a standalone one in this
-    /// process. A memory channel has none.
+    /// Those of [`Queue::metrics`](crate::Queue::metrics), and [`Error::Unsupported`] on Apache Kafka, on release 0.1.5, and
+    /// if the node that has the queue open does not store the topic. A memory channel has none.
     pub fn backlog(&self) -> Result<Backlog> {
         match &self.flavor {
             Flavor::Memory(reader) => Ok(Backlog::of_ring::<T>(reader.len(), reader.dropped())),

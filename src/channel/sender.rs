@@ -6,10 +6,10 @@ use std::future::{poll_fn, ready};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use crate::channel::backlog::Backlog;
 use crate::channel::durable::DurableSender;
 use crate::channel::error::SendError;
 use crate::channel::permit::{self, Permit};
+use crate::common::backlog::Backlog;
 use crate::common::config::OnFull;
 use crate::common::error::Error;
 use crate::platform::cooperative::{cooperate, within_budget};
@@ -240,7 +240,7 @@ impl<T> Sender<T> {
     /// Returns what the channel has in memory and on disk, and how many values it has dropped.
     ///
     /// # Errors
-    /// As [`Receiver::backlog`](super::Receiver::backlog).
+    /// As [`Receiver::backlog`](super::Receiver::backlog). This also needs the permissions of a receiver.
     pub fn backlog(&self) -> Result<Backlog, Error> {
         match &self.0 {
             Flavor::Memory(writer) => Ok(Backlog::of_ring::<T>(writer.len(), writer.dropped())),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::channel::backlog::{self, Amount};
+use crate::broker::topic::context::BrokerContext;
 use crate::channel::error::SendError;
 use crate::channel::transport::rejected;
 use crate::common::config::{OnFull, PAGE, Retention, SEGMENT_BYTES_DEFAULT, TopicConfig};
@@ -18,7 +18,6 @@ use crate::common::types::Offset;
 use crate::log::Log;
 use crate::platform::time::Deadline;
 use crate::queue::backlog::{Backlog, GroupProgress, Measurement, Usage};
-use crate::queue::ownership::IfLeaderless;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::Shared;
 use crate::ring::stop::StopHandle;
@@ -35,9 +34,10 @@ const STALL: Duration = Duration::from_secs(10);
 /// The lowest size limit. It is also the lowest segment size, which has room for a value of the default maximum size.
 pub(super) const MAX_BYTES_MIN: u64 = 2 << 20;
 
-/// Returns the largest segment size for a channel with this `limit`. Space is freed in whole segments.
-pub(super) fn segment_bytes(limit: u64) -> u64 {
-    (limit / 8).clamp(MAX_BYTES_MIN, SEGMENT_BYTES_DEFAULT)
+/// Returns the largest segment size for a channel with this `limit`, or for a smaller disk or budget. Space is freed in whole segments.
+pub(super) fn segment_bytes(limit: u64, context: &BrokerContext) -> u64 {
+    let space = context.maintenance.budget().sizer().space().unwrap_or(u64::MAX);
+    (limit.min(space) / 8).clamp(MAX_BYTES_MIN, SEGMENT_BYTES_DEFAULT)
 }
 
 /// Checks that a topic deletes exactly the acked values. Any other setting either deletes values before the senders wait, or
@@ -56,6 +56,7 @@ pub(super) fn check_topic(config: &TopicConfig, limit: u64) -> Result<(), Error>
 #[derive(Clone)]
 pub(super) struct SizeLimit {
     bytes: u64,
+    segment_bytes: u64,
     queue: Arc<Shared>,
     stop: StopHandle,
     on_full: OnFull,
@@ -79,17 +80,17 @@ type Admitted<'a> = Result<Admission<'a>, SendError<()>>;
 impl SizeLimit {
     pub(super) fn new(bytes: u64, queue: Arc<Shared>, stop: StopHandle, on_full: OnFull) -> Self {
         queue.queue.backlog.has_limit.get_or_init(|| ());
-        Self { bytes, queue, stop, on_full }
+        Self { bytes, segment_bytes: segment_bytes(bytes, &queue.queue.context), queue, stop, on_full }
     }
 
     /// Returns the size of the parts in which a batch is admitted, and so by which it can exceed the limit.
     pub(super) fn admitted_bytes_max(&self) -> usize {
-        segment_bytes(self.bytes) as usize
+        self.segment_bytes as usize
     }
 
     /// Admits a send of `bytes`, and blocks for up to `timeout` while the channel is full.
     pub(super) fn admit(&self, bytes: u64, timeout: Duration) -> Admitted<'_> {
-        match self.wait_for_room(bytes, timeout) {
+        match self.wait_for_room(bytes, timeout).ok_or(SendError::Full(()))? {
             Err(SendError::Full(())) if self.on_full == OnFull::DropOldest => {
                 self.admit_after(self.drop_oldest(), bytes)
             }
@@ -117,27 +118,7 @@ impl SizeLimit {
 
     /// Drops the oldest values until a sixteenth of the limit is free, so that the next sends need not. Blocks.
     fn drop_oldest(&self) -> Result<(), Error> {
-        self.keep_newest(self.bytes - self.bytes / 16)
-    }
-
-    /// Drops about a segment of the oldest values, because the disk lacks `missing` bytes. Returns whether that has freed anything. It drops
-    /// nothing if all its values would not be enough. Blocks.
-    pub(super) fn drop_segment(&self, missing: u64) -> bool {
-        let stored = || self.queue.partitions().iter().map(|it| it.source().log().stored_bytes()).sum::<u64>();
-        let before = stored();
-        // Only whole segments are freed, and never the last one.
-        let kept = before.checked_sub(segment_bytes(self.bytes)).filter(|kept| *kept >= missing);
-        let has_freed = kept.is_some_and(|kept| self.keep_newest(kept).is_ok() && stored() < before);
-        if has_freed {
-            let maintenance = &self.queue.queue.context.maintenance;
-            maintenance.measure();
-            maintenance.budget().record_cleanup(false);
-        }
-        has_freed
-    }
-
-    /// Deletes the oldest records, acked or not, until those that are left have at most `bytes`.
-    fn keep_newest(&self, bytes: u64) -> Result<(), Error> {
+        let bytes = self.bytes - self.bytes / 16;
         let partitions = self.queue.partitions();
         let size = |log: &Log| log.stored_bytes_from(log.start());
         let total: u64 = partitions.iter().map(|partition| size(partition.source().log())).sum();
@@ -159,8 +140,8 @@ impl SizeLimit {
         Ok(())
     }
 
-    /// Admits a send of `bytes` like [`admit`](Self::admit), but drops no values.
-    pub(super) fn wait_for_room(&self, bytes: u64, timeout: Duration) -> Admitted<'_> {
+    /// Admits a send of `bytes` like [`admit`](Self::admit), but drops no values. Returns `None` at the timeout.
+    pub(super) fn wait_for_room(&self, bytes: u64, timeout: Duration) -> Option<Admitted<'_>> {
         let deadline = Deadline::after(timeout);
         let mut turn = self.turn();
         let mut admitted = self.try_admit(bytes, &turn);
@@ -172,7 +153,7 @@ impl SizeLimit {
                 turn.sleep(deadline.earlier(Deadline::after(RECHECK_INTERVAL)), |turn| self.try_admit(bytes, turn));
         }
         turn.leave(|| true);
-        admitted.unwrap_or(Err(SendError::Full(())))
+        admitted
     }
 
     /// Async form of [`wait_for_room`](Self::wait_for_room).
@@ -238,13 +219,13 @@ impl SizeLimit {
 
     /// Returns whether too many values wait for their background fsync. Retention keeps those even if they are acked.
     fn is_disk_behind(&self) -> bool {
-        let max = UNSYNCED_SEGMENTS_MAX * segment_bytes(self.bytes);
+        let max = UNSYNCED_SEGMENTS_MAX * self.segment_bytes;
         let is_behind = |log: &Log| log.failure().is_none() && log.stored_bytes_from(log.durable_end()) > max;
         self.queue.partitions().iter().any(|partition| is_behind(partition.source().log()))
     }
 
     fn segments_appended(&self, usage: &Usage) -> Option<u64> {
-        usage.measured.map(|last| last.appended / segment_bytes(self.bytes))
+        usage.measured.map(|last| last.appended / self.segment_bytes)
     }
 
     /// Measures the backlog unless it is far below `bytes`, because that competes with the receivers for their locks.
@@ -303,7 +284,7 @@ impl SizeLimit {
 
     /// Seals the segments that were started under a higher limit, or without one.
     fn roll_large_segments(&self) {
-        let max = segment_bytes(self.bytes).next_multiple_of(PAGE);
+        let max = self.segment_bytes.next_multiple_of(PAGE);
         for partition in self.queue.partitions().iter().map(|partition| partition.source()) {
             if partition.log().flush().last_segment().is_some_and(|active| active.header().bytes > max) {
                 // After a failure, the next segment's worth of values tries again.
@@ -326,17 +307,4 @@ impl Drop for Admission<'_> {
         self.backlog.usage.lock().sending -= self.bytes;
         self.backlog.shrunk.notify(1);
     }
-}
-
-/// Describes the values of a channel that have been written.
-pub(super) fn backlog_on_disk(queue: Option<&Arc<Shared>>) -> Result<backlog::Backlog, Error> {
-    let what = "only a standalone broker in this process knows the size of a channel's backlog; use `lag` instead";
-    let queue = queue.filter(|queue| queue.queue.context.role().is_standalone());
-    let queue = queue.ok_or_else(|| Error::Unsupported { what: what.into() })?;
-    let metrics = queue.confirmed_metrics(IfLeaderless::Fail)?;
-    let values = metrics.unfinished();
-    let bytes =
-        queue.partitions().iter().map(|partition| partition.backlog_bytes(Offset::MAX)).sum::<Result<_, _>>()?;
-    let on_disk = Amount { values, bytes: if values > 0 { bytes } else { 0 } };
-    Ok(backlog::Backlog { on_disk, oldest_age: metrics.oldest_age, dropped: metrics.skipped, ..Default::default() })
 }

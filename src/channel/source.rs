@@ -9,16 +9,16 @@ use futures_util::future::{Either, select};
 use crate::alert::Alert;
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
-use crate::channel::backlog::Backlog;
 use crate::channel::buffer::{Buffer, Step};
 use crate::channel::error::RecvError;
 use crate::channel::read_ahead::{LOCAL_MAX, REMOTE_MAX, ReadAhead, UNREAD_TIME_MAX};
-use crate::channel::size_limit::backlog_on_disk;
+use crate::channel::sink::backlog_of;
 use crate::channel::tail::reader::TailReader;
 use crate::channel::tail::store::Tail;
 use crate::channel::transport::{
     BoxFuture, Claim, Decoder, HeldValues, ReceiverId, Request, SmallValue, ValueSource, Waiter,
 };
+use crate::common::backlog::Backlog;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -100,7 +100,7 @@ impl Source {
         Self {
             expiry: Arc::new(Expiry { buffer: Mutex::new(Some(Arc::clone(&buffer))), is_set: AtomicBool::new(false) }),
             alarm: Arc::new(Alarm(Notify::new())),
-            memory: tail.map(|tail| TailReader::new(tail, &buffer)),
+            memory: tail.map(|tail| TailReader::new(tail, &buffer, &stop)),
             buffer,
             topic,
             stop,
@@ -231,6 +231,7 @@ impl ValueSource for Source {
 
     fn fill(&self, request: Request, deadline: Deadline) -> Option<Result<(), RecvError>> {
         loop {
+            let memory = self.memory.as_ref().map(|memory| (memory, memory.writes()));
             match self.next_step(request) {
                 Err(error) => return Some(Err(error)),
                 Ok(Step::Nothing) => return Some(Ok(())),
@@ -255,7 +256,9 @@ impl ValueSource for Source {
                             return Some(Ok(()));
                         }
                         Ok(_) if refilled.is_stopped() || self.is_stopped() => {}
-                        Ok(_) => return self.has_values_in_memory(&refilled).then_some(Ok(())),
+                        Ok(_) if self.has_values_in_memory(&refilled) => return Some(Ok(())),
+                        Ok(_) if memory.is_some_and(|(memory, writes)| memory.has_written_since(writes)) => {}
+                        Ok(_) => return None,
                     }
                 }
             }
@@ -273,6 +276,10 @@ impl ValueSource for Source {
             let threads = self.buffer.context().threads();
             threads.cooperate(std::future::ready(())).await;
             loop {
+                if self.memory.is_some() && self.is_stopped() {
+                    // That writes the values.
+                    threads.if_task_has_waker().await.unblock_with(&self, |source| source.end()).await;
+                }
                 match self.next_step(request)? {
                     Step::Nothing => return Ok(()),
                     Step::Bury(undecodable) => {
@@ -297,14 +304,12 @@ impl ValueSource for Source {
 
     fn lag(&self) -> Result<u64> {
         // In this order, a value that is written meanwhile counts twice instead of never.
-        let in_memory = self.memory.as_ref().map_or(0, |memory| memory.in_memory().amount.values);
+        let in_memory = self.memory.as_ref().map_or(0, TailReader::len);
         Ok(in_memory + self.buffer.queue.metrics()?.unfinished())
     }
 
     fn backlog(&self) -> Result<Backlog> {
-        let in_memory = self.memory.as_ref().map(TailReader::in_memory);
-        let on_disk = backlog_on_disk(self.buffer.queue.local().as_ref())?;
-        Ok(in_memory.map_or(on_disk, |in_memory| on_disk.with(in_memory)))
+        backlog_of(&self.buffer.queue)
     }
 
     fn close(&self) {

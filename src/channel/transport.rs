@@ -7,8 +7,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::channel::backlog::Backlog;
 use crate::channel::error::{RecvError, SendError};
+use crate::common::backlog::Backlog;
 use crate::common::codec::CodecError;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicName};

@@ -64,11 +64,18 @@ pub struct ListenerMetrics {
 }
 
 /// Serializes an optional duration as fractional seconds, the unit of all durations in JSON output.
-#[cfg(feature = "json")]
+#[cfg(any(feature = "json", feature = "client"))]
 pub(crate) fn seconds<S: serde::Serializer>(
     time: &(impl Into<Option<std::time::Duration>> + Copy),
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let time: Option<std::time::Duration> = (*time).into();
     serde::Serialize::serialize(&time.map(|time| time.as_secs_f64()), serializer)
+}
+
+/// Deserializes what [`seconds`] has written.
+#[cfg(feature = "client")]
+pub(crate) fn from_seconds<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<std::time::Duration>, D::Error> {
+    let seconds: Option<f64> = serde::Deserialize::deserialize(from)?;
+    seconds.map(std::time::Duration::try_from_secs_f64).transpose().map_err(serde::de::Error::custom)
 }

@@ -17,6 +17,7 @@ pub(crate) mod node_identity;
 pub(crate) mod record;
 #[cfg(feature = "broker")]
 pub(crate) mod metrics;
+pub(crate) mod backlog;
 #[cfg(feature = "queues")]
 pub(crate) mod queue_metrics;
 #[cfg(feature = "broker")]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::common::backlog::Backlog;
+
 /// The metrics of a work queue, summed over all its partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
@@ -48,6 +50,10 @@ pub struct QueueMetrics {
     pub cancelled: u64,
     /// Whether the queue is [paused](crate::Queue::set_paused).
     pub is_paused: bool,
+    /// What the queue has in it, if a [channel](crate::channel) has opened it. The other fields leave out the values that are only in
+    /// memory. On a remote broker, only a channel's own handles get this.
+    #[cfg_attr(feature = "json", serde(skip_serializing_if = "Option::is_none"))]
+    pub backlog: Option<Backlog>,
 }
 
 impl QueueMetrics {

@@ -12,6 +12,7 @@ use crate::admin::queues::messages::{
 };
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::common::backlog::Backlog;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicName};
@@ -152,6 +153,8 @@ impl Row {
 pub(super) struct Queue {
     #[serde(flatten)]
     row: Row,
+    /// Null unless a channel has the queue open.
+    backlog: Option<Backlog>,
     dead_letter_topics: Vec<String>,
     workers: Vec<WorkerDescription>,
     partition_count: usize,
@@ -240,7 +243,10 @@ impl Dashboard {
             .dead_letter_topics
             .retain(|name| broker.caller().may(Operation::Describe, &Resource::topic(name.as_str())));
         let partition = |(topic, partition, jobs)| Partition { topic, partition, jobs };
+        let measure = AuthorizedCommand::within_quota(broker, &queue.queue, QueueCommand::Backlog.into())?;
+        let QueueReply::Backlog(backlog) = measure.route(broker, &queue.queue)? else { return Err(unexpected_reply()) };
         Ok(Queue {
+            backlog,
             row: Row::new(&queue, &local::owner(broker, &queue.queue)?),
             dead_letter_topics: queue.dead_letter_topics,
             workers: queue.workers.into_iter().flatten().take(WORKERS_MAX).collect(),

@@ -37,6 +37,12 @@ impl SegmentSizer {
         Self { space, partitions: AtomicU64::new(0) }
     }
 
+    /// Returns the most disk space that the broker can use, if that is known.
+    #[cfg(feature = "queues")]
+    pub(crate) fn space(&self) -> Option<u64> {
+        self.space
+    }
+
     /// Sets the number of partitions with retention or compaction.
     pub(crate) fn set_partitions(&self, partitions: u64) {
         // Relaxed: using a stale count once more is harmless.

@@ -263,7 +263,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
     counter("headwater_queue_expired_total", "Deliveries that timed out", Queue(|it| Some(float(it.expired)))),
     counter(
         "headwater_queue_skipped_total",
-        "Jobs deleted or corrupt before delivery",
+        "Jobs that were deleted, corrupt or dropped by a full channel before delivery",
         Queue(|it| Some(float(it.skipped))),
     ),
     counter("headwater_queue_dead_lettered_total", "Dead letters written", Queue(|it| Some(float(it.dead_lettered)))),
@@ -276,6 +276,31 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         "headwater_queue_archived_total",
         "Jobs that have died without a dead letter, because the queue has no dead-letter topic",
         Queue(|it| Some(float(it.archived))),
+    ),
+    gauge(
+        "headwater_channel_memory_values",
+        "Unacked values that are only in memory",
+        Queue(|it| Some(float(it.backlog?.in_memory.values))),
+    ),
+    gauge(
+        "headwater_channel_memory_bytes",
+        "Size of the unacked values that are only in memory",
+        Queue(|it| Some(float(it.backlog?.in_memory.bytes))),
+    ),
+    gauge(
+        "headwater_channel_disk_values",
+        "Unacked values on disk",
+        Queue(|it| Some(float(it.backlog?.on_disk.values))),
+    ),
+    gauge(
+        "headwater_channel_disk_bytes",
+        "Size of the log from the oldest unacked value on",
+        Queue(|it| Some(float(it.backlog?.on_disk.bytes))),
+    ),
+    gauge(
+        "headwater_channel_oldest_seconds",
+        "Age of the oldest unacked value in memory or on disk, or 0 if there is none",
+        Queue(|it| Some(it.backlog?.oldest_age.map_or(0.0, |age| age.as_secs_f64()))),
     ),
     counter("headwater_memory_sent_total", "Values sent", MemoryTopic(|it| float(it.sent))),
     gauge("headwater_memory_depth", "Values that the slowest group has not read", MemoryTopic(|it| float(it.depth))),

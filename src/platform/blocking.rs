@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
@@ -127,10 +127,36 @@ impl Threads {
 /// The work that [`Threads::finish_drop`] has started, each with its process. Lock order: before a task's state.
 static UNFINISHED_DROPS: Mutex<Vec<(Process, BlockingTask<()>)>> = Mutex::new(Vec::new());
 
-/// Waits for the work of [`Threads::finish_drop`]. A remote broker registers this with `atexit`.
-#[cfg_attr(not(feature = "client"), allow(dead_code))]
+/// An object that has work to do if the process exits while it is alive.
+pub(crate) trait AtExit: Send + Sync {
+    fn run(&self);
+}
+
+/// The objects that [`run_at_exit`] has got, each with its process.
+static AT_EXIT: Mutex<Vec<(Process, Weak<dyn AtExit>)>> = Mutex::new(Vec::new());
+/// The longest time for which they delay the exit.
+const EXIT_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Makes [`wait_for_drops`] run `object` unless it has been dropped.
+#[cfg(feature = "queues")]
+pub(crate) fn run_at_exit(object: Weak<dyn AtExit>) {
+    let mut objects = AT_EXIT.lock();
+    objects.retain(|(_, earlier)| earlier.strong_count() > 0);
+    objects.push((Process::current(), object));
+}
+
+/// Runs the objects of [`run_at_exit`], and waits for the work of [`Threads::finish_drop`]. Their users register this with `atexit`.
+#[cfg_attr(not(feature = "queues"), allow(dead_code))]
 pub(crate) extern "C" fn wait_for_drops() {
     // A forked child has none of its parent's threads, which may have held the lock.
+    let objects = AT_EXIT.try_lock_for(Duration::from_secs(1)).map(|mut objects| std::mem::take(&mut *objects));
+    let own = objects.iter().flatten().filter(|(process, _)| process.is_current());
+    let alive = Vec::from_iter(own.filter_map(|(_, object)| object.upgrade()));
+    if !alive.is_empty() {
+        // This thread has already lost its thread-local values.
+        let task = Threads::ALLOWED.spawn(move || alive.iter().for_each(|object| object.run()));
+        task.0.finished.wait_while_for(&mut task.0.state.lock(), |(result, _)| result.is_none(), EXIT_WAIT_MAX);
+    }
     let drops = UNFINISHED_DROPS.try_lock_for(Duration::from_secs(1)).map(|mut drops| std::mem::take(&mut *drops));
     for (_, task) in drops.iter().flatten().filter(|(process, _)| process.is_current()) {
         task.0.finished.wait_while(&mut task.0.state.lock(), |(result, _)| result.is_none());

@@ -1,8 +1,9 @@
 //! The size of the records that a queue still needs, for senders that keep it below a limit.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use crate::common::backlog::InMemory;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timed;
 use crate::ring::Notify;
@@ -15,6 +16,15 @@ pub(crate) struct Backlog {
     pub(crate) shrunk: Notify,
     /// Set once a sender has a limit. Until then, an ack spares the fence of a notification.
     pub(crate) has_limit: OnceLock<()>,
+    /// Set once a channel has opened the queue.
+    pub(super) has_channel: OnceLock<()>,
+    /// No other lock is taken while this one is held.
+    pub(crate) memory_part: Mutex<Option<Weak<dyn MemoryPart>>>,
+}
+
+/// The values that a channel has not written yet.
+pub(crate) trait MemoryPart: Send + Sync {
+    fn in_memory(&self) -> InMemory;
 }
 
 #[derive(Default)]
@@ -59,7 +69,20 @@ impl Measurement {
 
 impl Backlog {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { usage: Mutex::default(), shrunk: Notify::new(), has_limit: OnceLock::new() })
+        Arc::new(Self {
+            usage: Mutex::default(),
+            shrunk: Notify::new(),
+            has_limit: OnceLock::new(),
+            has_channel: OnceLock::new(),
+            memory_part: Mutex::default(),
+        })
+    }
+
+    /// Returns what the channel has in memory, or `None` if the queue has no channel.
+    pub(super) fn in_memory(&self) -> Option<InMemory> {
+        self.has_channel.get()?;
+        let part = self.memory_part.lock().as_ref().and_then(Weak::upgrade);
+        Some(part.map(|part| part.in_memory()).unwrap_or_default())
     }
 
     /// Wakes a waiting sender for each of `count` acked jobs.

@@ -547,6 +547,9 @@ impl QueueBuilder {
         let dead = settings.dead_letter.clone().map(|name| queue.dead_letters(name, &sources, self.caller().clone()));
         dead.iter().try_for_each(|dead| queue.check_dead_letters(dead, &sources))?;
         let Settings { max_in_flight, max_deliveries, is_channel, .. } = *settings;
+        if is_channel {
+            queue.backlog.has_channel.get_or_init(|| ());
+        }
         let wish = Wish {
             topics: settings.topics.clone(),
             max_in_flight,

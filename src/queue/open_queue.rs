@@ -19,6 +19,7 @@ use crate::broker::state_store::changelog::REPAIR_WAIT;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
+use crate::common::backlog::{self, Amount};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::queue_metrics::QueueMetrics;
@@ -735,6 +736,7 @@ impl OpenQueue {
         Gauge {
             partitions: Arc::downgrade(&self.partitions),
             counters: Arc::clone(&self.counters),
+            backlog: Arc::clone(&self.backlog),
             workers: Arc::clone(&self.workers),
             clock: self.context.clock.clone(),
         }
@@ -766,6 +768,7 @@ impl Drop for OpenQueue {
 pub(crate) struct Gauge {
     partitions: Weak<Partitions>,
     counters: Arc<Counters>,
+    backlog: Arc<Backlog>,
     workers: Arc<Mutex<Vec<Weak<WorkerStatus>>>>,
     clock: Clock,
 }
@@ -804,6 +807,8 @@ impl Gauge {
             cancelled: self.counters.cancelled.value(),
             ..QueueMetrics::default()
         };
+        // This comes first, so that a value that is written meanwhile counts twice instead of never.
+        let in_memory = self.backlog.in_memory();
         let mut oldest = None;
         let partitions = self.partitions.upgrade()?.lock().clone();
         // A command also opens the topics that the queue has read only in the past. Its consumers must not wait for those jobs.
@@ -846,6 +851,17 @@ impl Gauge {
             metrics.ready = ends().saturating_sub(ends_before);
         }
         metrics.oldest_age = oldest.map(|at| self.clock.since(at));
+        metrics.backlog = in_memory.and_then(|in_memory| {
+            let values = metrics.unfinished();
+            let bytes = counted().map(|partition| partition.local_backlog_bytes()).sum::<Option<u64>>()?;
+            let age_in_memory = in_memory.since.map(|since| self.clock.uptime().saturating_sub(since));
+            Some(backlog::Backlog {
+                in_memory: in_memory.amount,
+                on_disk: Amount { values, bytes: if values > 0 { bytes } else { 0 } },
+                oldest_age: metrics.oldest_age.max(age_in_memory),
+                dropped: metrics.skipped,
+            })
+        });
         Some(metrics)
     }
 }

@@ -486,7 +486,7 @@ pub(crate) fn watch_forks() {
 
 /// Makes the process wait at its exit for the drops that [finish in the background](crate::platform::blocking::wait_for_drops).
 /// Thread-local destructors would not do: some C libraries skip those of the main thread.
-#[cfg(feature = "client")]
+#[cfg(feature = "queues")]
 pub(crate) fn wait_for_drops_at_exit() {
     #[cfg(not(miri))]
     {

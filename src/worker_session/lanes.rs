@@ -248,6 +248,11 @@ impl Lane<'_> {
             WorkerAnswer::AllMetrics { values, failed, cancelled, is_paused } => {
                 Ok(Answer::Metrics(Box::new(QueueMetrics { failed, cancelled, is_paused, ..values.metrics() })))
             }
+            WorkerAnswer::ChannelMetrics { values, failed, cancelled, is_paused, backlog } => {
+                let metrics =
+                    QueueMetrics { failed, cancelled, is_paused, backlog: Some(*backlog), ..values.metrics() };
+                Ok(Answer::Metrics(Box::new(metrics)))
+            }
             WorkerAnswer::Resumed(results) => match call {
                 Call::Resume(jobs) if jobs.len() == results.len() => {
                     let hold = |(result, (_, signal)): (Resumed<u64>, &(_, _))| result.map(|it| self.hold(it, signal));

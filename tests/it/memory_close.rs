@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use headwater::memory::{Builder, Consumer, Producer, RecvError};
+use headwater::memory::{Builder, Consumer, Producer, RecvError, Topic};
 use headwater::{MemoryRetention, OnFull, SlotLayout, WaitStrategy};
 
-use crate::memory_support::{DropTracker, broker, drain, new_topic, read_to_end, spawn_asleep, topic};
+use crate::memory_support::{DropTracker, broker, drain, new_topic, read_to_end, topic};
 use crate::support::{FOREVER, TEST_TIMEOUT, block_on, join_progressing, join_thread, wait_until};
 
 // ── Closing ──

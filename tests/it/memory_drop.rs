@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use headwater::memory::RecvError;
-use headwater::{MemoryRetention, OnFull, SlotLayout};
+use headwater::{MemoryRetention, SlotLayout};
 
 use crate::memory_support::{DropTracker, broker, drain, expect_panic, new_topic, poll_once, topic};
 use crate::support::{FOREVER, join_thread};

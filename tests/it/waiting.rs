@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use headwater::{Broker, Record, channel};
 
-use crate::memory_support::{queue, spawn_asleep, topic};
+use crate::memory_support::{spawn_asleep, topic};
 use crate::support::{CountingWaker, FOREVER, join_thread};
 
 /// A future that is waiting, and knows whether it has been woken since.
@@ -46,16 +46,16 @@ fn woken<R>(waiters: &[Waiter<'_, R>]) -> Vec<usize> {
 
 #[test]
 fn each_free_slot_wakes_the_next_producer() -> anyhow::Result<()> {
-    let queue = queue(4);
-    queue.producer()?.send_slice(&[0; 4])?;
-    let mut consumer = queue.consumer();
-    let mut producers = (0..5).map(|_| queue.producer()).collect::<Result<Vec<_>, _>>()?;
+    let topic = topic(4);
+    let mut consumer = topic.group("g").join();
+    topic.producer()?.send_slice(&[0; 4])?;
+    let mut producers = (0..5).map(|_| topic.producer()).collect::<Result<Vec<_>, _>>()?;
     let waiters = Vec::from_iter(producers.iter_mut().map(|producer| Waiter::new(producer.send_async(1))));
-    consumer.take()?;
+    consumer.recv()?;
     assert_eq!(woken(&waiters), [0]);
-    assert_eq!(consumer.take_batch(&mut Vec::new(), 2, Duration::ZERO)?, 2);
+    assert_eq!(consumer.recv_batch(&mut Vec::new(), 2, Duration::ZERO)?, 2);
     assert_eq!(woken(&waiters), [0, 1, 2]);
-    queue.close();
+    topic.close();
     assert_eq!(woken(&waiters), [0, 1, 2, 3, 4]);
     Ok(())
 }
@@ -101,11 +101,11 @@ fn waiter_keeps_its_place_until_it_is_cancelled() -> anyhow::Result<()> {
 
 #[test]
 fn stream_that_is_no_longer_polled_holds_up_no_value() -> anyhow::Result<()> {
-    let queue = queue(4);
-    let [mut stream, mut other] = [queue.consumer(), queue.consumer()];
-    assert!(stream.poll_take(&mut Context::from_waker(Waker::noop())).is_pending());
-    let waiter = Waiter::new(other.take_async());
-    queue.producer()?.send(1)?;
+    let topic = topic(4);
+    let [mut stream, mut other] = [(); 2].map(|()| topic.group("g").join());
+    assert!(stream.poll_recv(&mut Context::from_waker(Waker::noop())).is_pending());
+    let waiter = Waiter::new(other.recv_async());
+    topic.producer()?.send(1)?;
     assert!(waiter.is_woken());
     Ok(())
 }
@@ -132,11 +132,11 @@ fn each_job_wakes_one_taker_which_then_wakes_the_next() -> anyhow::Result<()> {
 
 #[test]
 fn member_that_is_no_longer_polled_holds_up_no_value() -> anyhow::Result<()> {
-    let queue = queue(4);
-    let [mut first, mut other] = [queue.consumer(), queue.consumer()];
-    let _first_in_line = Waiter::new(first.take_async());
-    let other = spawn_asleep(move || other.take());
-    queue.producer()?.send(1)?;
+    let topic = topic(4);
+    let [mut first, mut other] = [(); 2].map(|()| topic.group("g").join());
+    let _first_in_line = Waiter::new(first.recv_async());
+    let other = spawn_asleep(move || other.recv());
+    topic.producer()?.send(1)?;
     assert_eq!(join_thread("the other member", other)?, 1);
     Ok(())
 }
@@ -202,14 +202,14 @@ fn sent_value_is_never_hidden_behind_another_producers_send() -> anyhow::Result<
 
 #[test]
 fn producers_that_are_no_longer_polled_hold_up_no_slot() -> anyhow::Result<()> {
-    let queue = queue(2);
-    let [mut first, mut second, mut other] = [queue.producer()?, queue.producer()?, queue.producer()?];
+    let topic = topic(2);
+    let mut consumer = topic.group("g").join();
+    let [mut first, mut second, mut other] = [topic.producer()?, topic.producer()?, topic.producer()?];
     other.send_slice(&[0; 2])?;
     let _first_in_line = [Waiter::new(first.send_async(1)), Waiter::new(second.send_async(2))];
     let other = spawn_asleep(move || other.send(3));
-    let mut consumer = queue.consumer();
-    assert_eq!([consumer.take()?, consumer.take()?], [0; 2]);
+    assert_eq!([consumer.recv()?, consumer.recv()?], [0; 2]);
     join_thread("the other producer", other)?;
-    assert_eq!(consumer.take()?, 3);
+    assert_eq!(consumer.recv()?, 3);
     Ok(())
 }

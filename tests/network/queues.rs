@@ -79,6 +79,48 @@ fn assert_lag(broker: &Broker, dir: &std::path::Path, expected: u64) {
 }
 
 #[test]
+fn backlog_of_a_channel_is_the_same_everywhere() -> anyhow::Result<()> {
+    let (dir, clock) = (directory(), Clock::manual(Timestamp(1_000_000)));
+    let broker = Broker::builder().data_dir(dir.path()).clock(clock.clone()).open()?;
+    let (kafka, page) = (broker.listen("127.0.0.1:0")?, broker.dashboard("127.0.0.1:0")?);
+    let channel = broker.channel("q", headwater::codec::Utf8).memory_first(1 << 20, HOUR).max_bytes(2 << 20);
+    let (sender, receiver) = channel.on_full(headwater::OnFull::DropOldest).open()?;
+    (0..300).try_for_each(|_| sender.send("x".repeat(10_000)))?;
+    sender.flush()?;
+    sender.send_batch(&mut vec!["1234".into(); 3])?;
+    clock.advance(Duration::from_secs(7));
+
+    let backlog = receiver.backlog()?;
+    let (values, bytes, dropped) = (backlog.on_disk.values, backlog.on_disk.bytes, backlog.dropped);
+    assert!(values + dropped == 300 && dropped > 0 && bytes / values / 1000 == 10, "{backlog:?}");
+    let expected = json!({
+        "in_memory": {"values": 3, "bytes": 60},
+        "on_disk": {"values": values, "bytes": bytes},
+        "oldest_age": 7.0,
+        "dropped": dropped,
+    });
+    assert_eq!(rows(&at(kafka.addr()), "queues describe q")[0]["backlog"], expected);
+    assert_eq!(api_ok(page.addr(), "queue?name=q")["backlog"], expected);
+    let (_, table, _) = run(&["queues", "describe", "q", "--broker", &kafka.addr().to_string()]);
+    assert!(table.contains("in memory: 3 values, 60 bytes") && table.contains("oldest value: 7s"), "{table}");
+    let scraped = broker.snapshot()?.to_prometheus();
+    for (name, value) in [
+        ("channel_memory_values", 3),
+        ("channel_memory_bytes", 60),
+        ("channel_disk_values", values),
+        ("channel_disk_bytes", bytes),
+        ("channel_oldest_seconds", 7),
+        ("queue_skipped_total", dropped),
+    ] {
+        assert!(scraped.contains(&format!("headwater_{name}{{queue=\"q\"}} {value}\n")), "{name}: {scraped}");
+    }
+    let remote = Broker::connect([kafka.addr().to_string()]).insecure().open()?;
+    let (remote_sender, remote_receiver) = remote.channel("q", headwater::codec::Utf8).open()?;
+    assert_eq!([sender.backlog()?, remote_sender.backlog()?, remote_receiver.backlog()?], [backlog; 3]);
+    Ok(())
+}
+
+#[test]
 fn lag_is_the_number_of_unfinished_jobs_everywhere() {
     let dir = directory();
     let broker = Broker::open(dir.path()).unwrap();

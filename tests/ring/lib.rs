@@ -1,4 +1,6 @@
-//! Builds only the ring and the modules below it. Loom, shuttle and ThreadSanitizer each need a build of their own, which
+//! Builds only the ring, the modules below it, and the switch of a channel between memory and disk.
+//!
+//! Loom, shuttle and ThreadSanitizer each need a build of their own, which
 //! takes seconds for these files and minutes for the whole crate.
 
 #![allow(unused, unexpected_cfgs, reason = "the upper layers and the features are absent")]
@@ -9,6 +11,7 @@ mod common {
     pub(crate) mod types;
     pub(crate) mod error;
     pub(crate) mod config;
+    pub(crate) mod backlog;
 }
 #[path = "../../src/platform"]
 mod platform {
@@ -22,3 +25,15 @@ mod platform {
 }
 #[path = "../../src/ring/mod.rs"]
 mod ring;
+#[cfg(all(test, loom))]
+#[path = "../../src/channel"]
+mod channel {
+    mod tail {
+        mod values;
+        mod inbox;
+        mod run;
+        mod outbox;
+        mod sequence;
+        mod loom;
+    }
+}

@@ -182,6 +182,7 @@ impl StoredGroups {
             Command::Lag => view.lag(),
             Command::Describe => Ok(QueueReply::Description(view.describe())),
             Command::Workers => Ok(QueueReply::Workers(None)),
+            Command::Backlog => Ok(QueueReply::Backlog(None)),
             Command::Peek(status, max) => view.peek(&JobFilter::new(status.state()).limit(max)),
             Command::Steer(Steering::Peek(filter)) => view.peek(&filter),
             Command::Redrive(_) | Command::Purge(_) | Command::Steer(_) => {

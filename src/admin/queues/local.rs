@@ -118,7 +118,7 @@ pub(crate) fn has_members(broker: &Broker, queue: &str) -> bool {
     matches!(described, Ok(GroupAdminResponse::Described { live: Some(_), .. }))
 }
 
-/// A [`QueueCommand`], with the same encoding, or a [`Steering`].
+/// A [`QueueCommand`] or a [`Steering`]. It travels between nodes, so variants may only be added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Command {
     Lag,
@@ -128,6 +128,7 @@ pub(crate) enum Command {
     Purge(JobStatus),
     Workers,
     Steer(Steering),
+    Backlog,
 }
 
 impl From<QueueCommand> for Command {
@@ -139,6 +140,7 @@ impl From<QueueCommand> for Command {
             QueueCommand::Redrive(max) => Self::Redrive(max),
             QueueCommand::Purge(status) => Self::Purge(status),
             QueueCommand::Workers => Self::Workers,
+            QueueCommand::Backlog => Self::Backlog,
         }
     }
 }
@@ -148,7 +150,7 @@ impl Command {
     pub(crate) fn accesses(&self) -> Vec<Access> {
         vec![match self {
             Self::Lag | Self::Workers => Access::Count,
-            Self::Describe => Access::Describe,
+            Self::Describe | Self::Backlog => Access::Describe,
             Self::Peek(status, _) => Access::of_peek(status.state()),
             Self::Redrive(_) | Self::Steer(Steering::RedriveAsNew(..)) => Access::Redrive,
             Self::Purge(JobStatus::Dead) => Access::PurgeDead,
@@ -161,7 +163,7 @@ impl Command {
 
     /// Returns whether the command is a [view](outage), whose reply can say what is unknown or outdated.
     fn is_view(&self) -> bool {
-        matches!(self, Self::Describe | Self::Workers | Self::Peek(..))
+        matches!(self, Self::Describe | Self::Workers | Self::Peek(..) | Self::Backlog)
     }
 
     /// Reads the queue `name`. If the command can do without a state that is out of reach, also returns why that is missing.
@@ -302,6 +304,11 @@ impl AuthorizedCommand {
         self.command == Command::Lag
     }
 
+    /// Returns whether a node of the previous release cannot decode the command.
+    pub(crate) fn needs_this_release(&self) -> bool {
+        self.command == Command::Backlog
+    }
+
     /// Returns whether releases without steering cannot decode the command.
     pub(crate) fn is_steering(&self) -> bool {
         matches!(self.command, Command::Steer(_))
@@ -367,6 +374,10 @@ impl AuthorizedCommand {
                     description.warnings.push(warning.into());
                 }
                 Ok(QueueReply::Description(description))
+            }
+            Command::Backlog => {
+                let open = broker.extension(QueueRegistry::default).find(name);
+                Ok(QueueReply::Backlog(open.and_then(|open| open.gauge().read()?.backlog)))
             }
             Command::Workers => Ok(QueueReply::Workers(activity().map(|activity| activity.workers))),
             Command::Peek(status, max) => {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::job_log::{JobLog, Visit, offsets_in};
 use crate::admin::position::Position;
+use crate::common::backlog::Backlog;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
 use crate::queue::job_info::{JobInfo, JobState, Steering};
@@ -37,6 +38,8 @@ pub enum QueueCommand {
     Purge(JobStatus),
     /// Lists the workers, without reading any job. Reply: `Workers`.
     Workers,
+    /// Measures what a channel has in memory and on disk. Reply: `Backlog`.
+    Backlog,
 }
 
 /// A request to a broker or a data directory.
@@ -81,6 +84,8 @@ pub enum QueueReply {
     Owner(QueueOwner),
     /// One job after an action, or `None` if it is not known.
     Job(#[cfg_attr(feature = "client", serde(with = "with_outcome"))] Option<JobInfo>),
+    /// The backlog, or `None` unless a channel has the queue open and its broker knows the size.
+    Backlog(Option<Backlog>),
 }
 
 /// The broker that has a queue open, and so delivers its jobs.

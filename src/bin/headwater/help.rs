@@ -326,7 +326,9 @@ Permissions:
 JSON fields:
   Those of `queues list`, but workers is a list (name, type, concurrency, running). Also dead_letter_topics, \
   warnings, partitions (topic, partition, lag, ready, running, waiting), open (null if that is unknown), and owner (the \
-  name of the node that has the queue open, or null).";
+  name of the node that has the queue open, or null). While a channel has the queue open, also backlog: in_memory \
+  and on_disk (each with values and bytes), oldest_age (in seconds) and dropped. The other fields leave out the values \
+  that are only in memory.";
 
 pub(crate) const QUEUES_PEEK: &str = "\
 The command prints up to 4 MiB per state, and 1 MiB of each job. A filter reads at most 128 MiB of jobs.

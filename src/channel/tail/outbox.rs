@@ -1,207 +1,243 @@
-//! The values of a tail that its receivers may take, or hold. Each has a number, and the numbers rise in the order of the sends.
+//! The values of a tail that its receivers may take, or hold. `L` is the lease of held values that have been written.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
+use crate::channel::tail::inbox::Inbox;
+use crate::channel::tail::run::{Run, State};
 use crate::channel::tail::values::{Values, size_of};
 use crate::common::types::Offset;
-use crate::queue::lease::Lease;
 
-#[derive(Default)]
-pub(super) struct Outbox {
-    /// The values that have come from the inbox last, and the number of the first.
-    run: Values,
-    first: u64,
-    /// For each leading value of the run that is no longer unread, whether the run still keeps it for a receiver.
-    is_held: Vec<bool>,
-    /// The number and the size of those.
-    held: usize,
-    held_size: usize,
-    /// The unacked values that have outlasted their runs, their size, and how many of them no receiver holds.
-    older: BTreeMap<u64, Older>,
-    older_size: usize,
+/// The heap that an older run takes besides its values. It counts against the limit from this many runs on, which only a receiver
+/// that collects single values has.
+const RUN_OVERHEAD: usize = 256;
+const FREE_RUNS: usize = 64;
+
+pub(super) struct Outbox<L> {
+    /// The values that have come from the inbox last. Only this run can have unread ones.
+    run: Run,
+    /// The earlier runs that still have unacked values, by their first numbers.
+    older: BTreeMap<u64, Run>,
+    /// The numbers of the run that a write has taken out, and the uptime of its first send.
+    writing: Option<(Range<u64>, Duration)>,
+    /// The number and the size of the unacked values in all of those.
+    len: usize,
+    size: usize,
     returned: usize,
-    /// The held values that have been written.
-    written: BTreeMap<u64, Written>,
-}
-
-pub(super) struct Older {
-    pub(super) bytes: Box<[u8]>,
-    pub(super) is_held: bool,
-    since: Duration,
+    /// The number of values that receivers have taken from here and still hold, written or not.
+    held: usize,
+    /// The held values that have been written, by their first numbers.
+    written: BTreeMap<u64, Written<L>>,
 }
 
 /// The place of consecutive held values in the log.
-pub(super) struct Written {
+pub(super) struct Written<L> {
+    pub(super) number: u64,
     pub(super) offsets: Range<Offset>,
-    /// `None` if the queue could not lease them, so that they come again.
-    pub(super) lease: Option<Arc<Lease>>,
+    pub(super) lease: L,
 }
 
-impl Outbox {
+impl<L: Clone> Written<L> {
+    fn end(&self) -> u64 {
+        self.number + (self.offsets.end - self.offsets.start)
+    }
+
+    /// Removes and returns the values from `number` on.
+    fn split_off(&mut self, number: u64) -> Self {
+        let middle = self.offsets.start + (number - self.number);
+        Self { number, offsets: middle..std::mem::replace(&mut self.offsets.end, middle), lease: self.lease.clone() }
+    }
+}
+
+impl<L: Clone> Outbox<L> {
+    pub(super) fn new() -> Self {
+        let (older, written) = Default::default();
+        Self { run: Run::default(), older, writing: None, len: 0, size: 0, returned: 0, held: 0, written }
+    }
+
     /// Returns the number of unacked values that are only in memory.
     pub(super) fn len(&self) -> usize {
-        self.unread_len() + self.held + self.older.len()
+        self.len
     }
 
     /// Returns what those count against the limit.
     pub(super) fn size(&self) -> usize {
-        self.run.size_from(self.is_held.len()) + self.held_size + self.older_size
+        self.size + self.older.len().saturating_sub(FREE_RUNS) * RUN_OVERHEAD
     }
 
     /// Returns what the held ones among them count against the limit.
     pub(super) fn held_size(&self) -> usize {
-        self.held_size
-            + self.older.values().filter(|value| value.is_held).map(|value| size_of(&value.bytes)).sum::<usize>()
+        let free = self.older.values().filter(|_| self.returned > 0).chain([&self.run]).flat_map(Run::entries);
+        self.size() - free.filter(|entry| entry.state != State::Held).map(|entry| size_of(entry.bytes)).sum::<usize>()
     }
 
-    /// Returns the number of values that receivers have taken from memory and still hold, written or not.
     #[inline]
-    pub(super) fn held_len(&self) -> usize {
-        self.held + self.older.len() - self.returned + self.written.len()
+    pub(super) fn held(&self) -> usize {
+        self.held
     }
 
     /// Returns the uptime at which the oldest value in memory was sent, or an earlier one.
     pub(super) fn since(&self) -> Option<Duration> {
-        let older = self.older.first_key_value().map(|(_, value)| value.since);
-        older.or((self.len() > 0).then_some(self.run.since))
-    }
-
-    #[inline]
-    pub(super) fn unread_len(&self) -> usize {
-        self.run.len() - self.is_held.len()
+        let oldest = || self.older.values().next().unwrap_or(&self.run).values.since;
+        (self.len > 0).then(|| self.writing.as_ref().map_or_else(oldest, |(_, since)| *since))
     }
 
     pub(super) fn has_deliverable(&self) -> bool {
-        self.unread_len() + self.returned > 0
-    }
-
-    pub(super) fn unread(&self) -> impl Iterator<Item = &[u8]> {
-        self.run.iter_from(self.is_held.len())
-    }
-
-    /// Takes the next unread value if it has at most `bytes_max`, and returns it with its number. Returned values must go first.
-    #[inline]
-    pub(super) fn take(&mut self, bytes_max: usize) -> Option<(u64, &[u8])> {
-        let index = self.is_held.len();
-        let value = self.run.get(index).filter(|value| value.len() <= bytes_max && self.returned == 0)?;
-        self.is_held.push(true);
-        self.held += 1;
-        self.held_size += size_of(value);
-        Some((self.first + index as u64, value))
-    }
-
-    /// Copies up to `max` consecutive values that were put back to `copies`, and returns the number of the first.
-    pub(super) fn take_returned(&mut self, max: usize, copies: &mut Values) -> Option<u64> {
-        let mut returned = self.older.iter_mut().filter(|(_, value)| !value.is_held).peekable();
-        let first = *returned.peek().filter(|_| self.returned > 0)?.0;
-        for ((_, value), _) in returned.zip(first..).take_while(|((number, _), next)| *number == next).take(max) {
-            value.is_held = true;
-            copies.push(&value.bytes, usize::MAX);
-            self.returned -= 1;
-        }
-        Some(first)
+        self.run.has_unread() || self.has_returned()
     }
 
     pub(super) fn has_returned(&self) -> bool {
         self.returned > 0
     }
 
-    /// Removes the first `count` unread values, which have been written or dropped.
-    pub(super) fn skip(&mut self, count: usize) {
-        self.is_held.resize(self.is_held.len() + count, false);
-    }
-
-    /// Makes `inbox` the next run, and leaves an empty buffer in its place. No value of this run may be unread.
-    pub(super) fn rotate(&mut self, inbox: &mut Values) {
-        debug_assert_eq!(self.unread_len(), 0);
-        self.retire_held();
-        self.first += self.run.len() as u64;
-        self.is_held.clear();
-        self.run.clear();
-        std::mem::swap(&mut self.run, inbox);
-    }
-
-    /// Moves the held values out of the run, and returns all that are not in it.
-    pub(super) fn retire_held(&mut self) -> &BTreeMap<u64, Older> {
-        if self.held > 0 {
-            for ((is_held, bytes), number) in self.is_held.iter_mut().zip(self.run.iter_from(0)).zip(self.first..) {
-                if std::mem::take(is_held) {
-                    self.older.insert(number, Older { bytes: bytes.into(), is_held: true, since: self.run.since });
-                }
-            }
-            self.held = 0;
-            self.older_size += std::mem::take(&mut self.held_size);
-        }
-        &self.older
-    }
-
-    /// Removes a value that is not in the run.
-    pub(super) fn remove_older(&mut self, number: u64) {
-        if let Some(value) = self.older.remove(&number) {
-            self.older_size -= size_of(&value.bytes);
-            self.returned -= usize::from(!value.is_held);
-        }
-    }
-
-    /// Removes the oldest value that no receiver holds, and returns whether there was one.
-    pub(super) fn drop_oldest(&mut self) -> bool {
-        let returned = self.older.iter().take_while(|_| self.returned > 0).find(|(_, value)| !value.is_held);
-        match returned {
-            Some((&number, _)) => self.remove_older(number),
-            None if self.unread_len() > 0 => self.skip(1),
-            None => return false,
-        }
-        true
-    }
-
-    pub(super) fn note_written(&mut self, number: u64, offset: Offset, lease: Option<Arc<Lease>>) {
-        self.written.insert(number, Written { offsets: offset..offset + 1, lease });
-    }
-
+    /// Takes the next unread value if it has at most `bytes_max`, and returns it with its number. Returned values must go first.
     #[inline]
-    pub(super) fn has_written(&self, numbers: Range<u64>) -> bool {
-        !self.written.is_empty() && self.written.range(numbers).next().is_some()
+    pub(super) fn take(&mut self, bytes_max: usize) -> Option<(u64, &[u8])> {
+        let taken = if self.returned == 0 { self.run.advance(State::Held, bytes_max)? } else { return None };
+        self.held += 1;
+        Some(taken)
     }
 
-    /// Forgets the held values with these `numbers` that have been written, and returns their places.
-    pub(super) fn remove_written(&mut self, numbers: Range<u64>) -> Vec<Written> {
-        let lease_of = |written: &Written| written.lease.as_ref().map(Arc::as_ptr);
-        let mut runs = Vec::<Written>::new();
-        for (_, value) in self.written.extract_if(numbers, |_, _| true) {
-            match runs.last_mut() {
-                Some(run) if (run.offsets.end, lease_of(run)) == (value.offsets.start, lease_of(&value)) => {
-                    run.offsets.end = value.offsets.end;
-                }
-                _ => runs.push(value),
-            }
+    /// Takes up to `max` consecutive values that were put back, copies them to `copies`, and returns the number of the first.
+    pub(super) fn take_returned(&mut self, max: usize, copies: &mut Values) -> Option<u64> {
+        let entries = self.older.values().chain([&self.run]).flat_map(Run::entries);
+        let mut returned = entries.filter(|entry| entry.state == State::Returned).peekable();
+        let first = returned.peek()?.number;
+        let consecutive = returned.zip(first..).take_while(|(entry, number)| entry.number == *number);
+        consecutive.take(max).for_each(|(entry, _)| copies.push(entry.bytes, usize::MAX));
+        let count = self.change(first..first + copies.len() as u64, State::Returned, State::Held);
+        self.returned -= count;
+        self.held += count;
+        Some(first)
+    }
+
+    /// Makes the oldest run of `inbox` the current one. No value may be unread.
+    pub(super) fn refill(&mut self, inbox: &mut Inbox) {
+        debug_assert!(!self.run.has_unread());
+        if self.run.size() > 0 {
+            self.older.insert(self.run.numbers().start, self.run.compacted());
         }
-        runs
+        self.run.refill(|spare| inbox.pop(spare));
+        self.len += self.run.values.len();
+        self.size += self.run.size();
+    }
+
+    /// Does [`Run::change`] in all runs, and frees the memory of values that are gone.
+    #[inline]
+    fn change(&mut self, numbers: Range<u64>, from: State, to: State) -> usize {
+        let size_before = self.run.size();
+        let mut count = self.run.change(numbers.clone(), from, to);
+        self.size -= size_before - self.run.size();
+        if numbers.start < self.run.numbers().start {
+            count += self.change_older(numbers, from, to);
+        }
+        if to == State::Gone {
+            self.len -= count;
+        }
+        count
+    }
+
+    #[inline(never)]
+    fn change_older(&mut self, numbers: Range<u64>, from: State, to: State) -> usize {
+        let first = self.older.range(..=numbers.start).next_back().map_or(numbers.start, |(first, _)| *first);
+        let mut count = 0;
+        let is_emptied = |_: &u64, run: &mut Run| {
+            let size_before = run.size();
+            count += run.change(numbers.clone(), from, to);
+            self.size -= size_before - run.size();
+            if run.is_sparse() {
+                *run = run.compacted();
+            }
+            run.size() == 0
+        };
+        self.older.extract_if(first..numbers.end, is_emptied).for_each(drop);
+        count
     }
 
     /// Removes the held values with these `numbers` that are in memory.
     #[inline]
     pub(super) fn ack(&mut self, numbers: Range<u64>) {
-        for number in numbers {
-            let index = number.wrapping_sub(self.first) as usize;
-            match self.is_held.get_mut(index).filter(|is_held| **is_held && number >= self.first) {
-                Some(is_held) => {
-                    *is_held = false;
-                    self.held -= 1;
-                    self.held_size -= self.run.get(index).map_or(0, size_of);
-                }
-                None => self.remove_older(number),
-            }
-        }
+        self.held -= self.change(numbers, State::Held, State::Gone);
     }
 
     /// Makes the held values with these `numbers` that are in memory the next to be taken. Returns whether there were any.
     pub(super) fn put_back(&mut self, numbers: Range<u64>) -> bool {
-        self.retire_held();
-        let count = self.older.range_mut(numbers).map(|(_, value)| value.is_held = false).count();
+        let count = self.change(numbers, State::Held, State::Returned);
+        self.held -= count;
         self.returned += count;
         count > 0
+    }
+
+    /// Removes the oldest value that no receiver holds, and returns whether there was one.
+    pub(super) fn drop_oldest(&mut self) -> bool {
+        if self.returned > 0 {
+            let number = self.take_returned(1, &mut Values::default()).expect("a value is returned");
+            self.ack(number..number + 1);
+            return true;
+        }
+        let Some((_, value)) = self.run.advance(State::Gone, usize::MAX) else { return false };
+        self.size -= size_of(value);
+        self.len -= 1;
+        true
+    }
+
+    /// Takes the oldest run out for a write, unless there is no value. Its values still count until [`end_write`](Self::end_write).
+    pub(super) fn begin_write(&mut self) -> Option<Run> {
+        let run = match self.older.pop_first() {
+            Some((_, run)) => run,
+            None if self.run.size() == 0 => return None,
+            None => {
+                let successor = self.run.successor();
+                std::mem::replace(&mut self.run, successor)
+            }
+        };
+        self.writing = Some((run.numbers(), run.values.since));
+        Some(run)
+    }
+
+    /// Notes that the first `count` values of `run` have been written, and where the `held` ones are. Puts the others back.
+    pub(super) fn end_write(&mut self, mut run: Run, count: usize, held: Vec<Written<L>>) {
+        self.writing = None;
+        self.written.extend(held.into_iter().map(|written| (written.number, written)));
+        self.len -= count;
+        if self.returned > 0 {
+            self.returned -= run.entries().take(count).filter(|entry| entry.state == State::Returned).count();
+        }
+        self.size -= run.size();
+        let Some(end) = run.entries().nth(count).map(|entry| entry.number) else { return };
+        run.remove_before(end);
+        self.size += run.size();
+        if run.has_unread() {
+            self.run = run;
+        } else {
+            self.older.insert(run.numbers().start, run.compacted());
+        }
+    }
+
+    /// Returns whether a write has taken out some of the values with these `numbers`.
+    #[inline]
+    pub(super) fn is_writing(&self, numbers: &Range<u64>) -> bool {
+        self.writing.as_ref().is_some_and(|(writing, _)| writing.start < numbers.end && numbers.start < writing.end)
+    }
+
+    /// Returns whether some of the held values with these `numbers` have been written.
+    #[inline]
+    pub(super) fn has_written(&self, numbers: &Range<u64>) -> bool {
+        !self.written.is_empty()
+            && self.written.range(..numbers.end).next_back().is_some_and(|(_, last)| last.end() > numbers.start)
+    }
+
+    /// Forgets the held values with these `numbers` that have been written, and returns their places.
+    pub(super) fn remove_written(&mut self, numbers: Range<u64>) -> Vec<Written<L>> {
+        for bound in [numbers.start, numbers.end] {
+            if let Some((_, before)) = self.written.range_mut(..bound).next_back().filter(|(_, it)| it.end() > bound) {
+                let rest = before.split_off(bound);
+                self.written.insert(bound, rest);
+            }
+        }
+        let removed = Vec::from_iter(self.written.extract_if(numbers, |_, _| true).map(|(_, written)| written));
+        self.held -= removed.iter().map(|written| (written.end() - written.number) as usize).sum::<usize>();
+        removed
     }
 }

@@ -5,19 +5,21 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::channel::backlog::InMemory;
 use crate::channel::buffer::Buffer;
+use crate::channel::signal::{DelayedSignal, StopNotifier};
+use crate::channel::tail::appender::HeldLease;
 use crate::channel::tail::outbox::Written;
-use crate::channel::tail::store::{Half, Holder, State, Tail};
+use crate::channel::tail::sequence::{LogView, TakeLimits};
+use crate::channel::tail::store::{Half, Holder, Tail};
 use crate::channel::tail::values::Values;
 use crate::channel::transport::{BoxFuture, Claim, DecodeFailed, Decoder, HeldValues, ReceiverId, Request, SmallValue};
 use crate::common::codec::CodecError;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicPartition;
-use crate::platform::sync::plain::Mutex;
-use crate::platform::timer::Timed;
+use crate::platform::cooperative::runs_tasks;
 use crate::queue::builder::IN_FLIGHT_MAX;
 use crate::queue::shared::{Shared, TAKE_BYTES_MAX};
+use crate::ring::Waiting;
 use crate::ring::stop::StopHandle;
 
 /// The interval at which a waiting receiver looks whether the log still keeps it from the values in memory. Nothing wakes it if
@@ -30,56 +32,71 @@ pub(in crate::channel) struct TailReader {
     tail: Arc<Tail>,
     buffer: Arc<Buffer>,
     queue: Arc<Shared>,
-    recheck: Arc<Recheck>,
+    recheck: Arc<DelayedSignal>,
+    /// Makes a stop write the values, even if no receiver is waiting (TAIL-5).
+    _stop: Waiting<StopNotifier>,
     has_left: OnceLock<()>,
 }
 
-/// The timer target that wakes the waiting receivers.
-#[derive(Default)]
-struct Recheck(Mutex<Option<StopHandle>>);
-
-impl Timed for Recheck {
-    fn fire(self: Arc<Self>) -> Option<Duration> {
-        let signal = self.0.lock().take();
-        signal.inspect(|signal| signal.stop());
-        None
-    }
-}
-
 /// Values that the receivers of `buffer` have taken from `tail`. The index 0 stands for the number `base`.
+#[derive(Clone)]
 struct Held {
     tail: Arc<Tail>,
     buffer: Arc<Buffer>,
     base: u64,
 }
 
+impl LogView for TailReader {
+    fn end(&self) -> u64 {
+        self.tail.topic.partition(0).map_or(0, |partition| partition.log().end())
+    }
+
+    fn is_drained(&self) -> bool {
+        self.tail.topic.check_open().is_ok() && (self.queue.is_drained() || seeded_bug!("tail_overtakes_the_log"))
+    }
+}
+
 impl TailReader {
-    pub(in crate::channel) fn new(tail: Arc<Tail>, buffer: &Arc<Buffer>) -> Self {
-        tail.join(Half::Receiver);
-        let mut state = tail.state.lock();
-        state.buffers.retain(|buffer| buffer.strong_count() > 0);
-        state.buffers.push(Arc::downgrade(buffer));
-        drop(state);
-        let queue = buffer.queue.local().expect("only a standalone broker has tails");
-        Self { tail, buffer: Arc::clone(buffer), queue, recheck: Arc::default(), has_left: OnceLock::new() }
+    pub(in crate::channel) fn new(tail: Arc<Tail>, buffer: &Arc<Buffer>, stop: &StopHandle) -> Self {
+        let mut waiting = Waiting::new(StopNotifier(stop.clone()));
+        let waker = tail.add_receiver(buffer, stop);
+        waiting.arm(&waker);
+        if stop.is_stopped() {
+            waker.wake();
+        }
+        Self {
+            tail,
+            buffer: Arc::clone(buffer),
+            queue: buffer.queue.local().expect("only a standalone broker has tails"),
+            recheck: Arc::default(),
+            _stop: waiting,
+            has_left: OnceLock::new(),
+        }
     }
 
     /// Notes that the receivers have ended. That can write the values, and so block.
     pub(in crate::channel) fn leave(&self) {
-        self.has_left.get_or_init(|| self.tail.leave(Half::Receiver));
+        self.has_left.get_or_init(|| self.tail.leave(Half::Receiver(self.key())));
     }
 
-    pub(in crate::channel) fn in_memory(&self) -> InMemory {
-        self.tail.in_memory()
+    /// Returns the number of unacked values that are only in memory.
+    pub(in crate::channel) fn len(&self) -> u64 {
+        self.tail.sequence.in_memory().amount.values
     }
 
     /// Returns the number of values that receivers have taken from memory and still hold.
     pub(in crate::channel) fn held(&self) -> usize {
-        self.tail.state.lock().outbox.held_len()
+        self.tail.sequence.held()
     }
 
-    fn is_caught_up(&self) -> bool {
-        self.tail.topic.check_open().is_ok() && self.queue.is_drained()
+    /// Returns the number of writes that have ended.
+    pub(in crate::channel) fn writes(&self) -> u64 {
+        self.tail.sequence.writes().0
+    }
+
+    /// Returns whether more than `writes` have ended, so that the log may have new values. Blocks briefly for a running one.
+    pub(in crate::channel) fn has_written_since(&self, writes: u64) -> bool {
+        self.tail.wait_for_write() != writes
     }
 
     #[inline]
@@ -89,9 +106,9 @@ impl TailReader {
 
     /// Returns what holds the values from `number` on, and the index of that one in it.
     #[inline]
-    fn holder(&self, state: &mut State, number: u64) -> (Arc<dyn HeldValues>, u32) {
+    fn holder(&self, last: &mut Option<Holder>, number: u64) -> (Arc<dyn HeldValues>, u32) {
         let is_fit = |holder: &Holder| holder.buffer == self.key() && number.wrapping_sub(holder.base) <= INDEX_MAX;
-        let holder = match &mut state.holder {
+        let holder = match last {
             Some(holder) if is_fit(holder) => holder,
             // The reader that has made the former one still has its tail and its buffer, so this drops neither.
             other => {
@@ -106,17 +123,16 @@ impl TailReader {
     /// [is caught up](Buffer::is_caught_up).
     #[inline]
     pub(in crate::channel) fn take_small(&self, copy: &mut SmallValue) -> Option<Arc<dyn HeldValues>> {
-        let mut state = self.tail.state.lock();
-        if state.has_written || state.outbox.held_len() >= IN_FLIGHT_MAX || self.queue.queue.may_be_paused() {
+        if self.queue.queue.may_be_paused() || self.tail.topic.check_open().is_err() {
             return None;
         }
-        self.tail.topic.check_open().ok()?;
-        let (number, value) = state.outbox.take(copy.bytes.len())?;
-        copy.bytes[..value.len()].copy_from_slice(value);
-        copy.len = value.len();
-        let held;
-        (held, copy.index) = self.holder(&mut state, number);
-        Some(held)
+        self.tail.sequence.take_small(copy.bytes.len(), IN_FLIGHT_MAX, |last, number, value| {
+            copy.bytes[..value.len()].copy_from_slice(value);
+            copy.len = value.len();
+            let (held, index) = self.holder(last, number);
+            copy.index = index;
+            held
+        })
     }
 
     /// Does [`ValueSource::take`](crate::channel::transport::ValueSource::take), unless an older value is on disk.
@@ -124,29 +140,23 @@ impl TailReader {
         if !self.buffer.has_nothing_for(request.receiver) {
             return None;
         }
-        let may_hold = IN_FLIGHT_MAX.saturating_sub(self.buffer.held());
-        let mut copies = Values::default();
-        let mut state = self.tail.state.lock();
-        let log_end = self.tail.log().ok()?.end();
-        let is_caught_up = self.is_caught_up() || seeded_bug!("tail_overtakes_the_log");
-        state.has_written &= !is_caught_up;
         // The queue could not lease more.
-        let max = request.max.min(may_hold.saturating_sub(state.outbox.held_len()));
-        let first = (is_caught_up && max > 0).then(|| self.copy_next(&mut state, max, log_end, &mut copies)).flatten();
-        let holder = first.map(|first| self.holder(&mut state, first));
-        drop(state);
-        self.buffer.set_caught_up(is_caught_up);
-        let ((held, start), first) = holder.zip(first)?;
+        let held = IN_FLIGHT_MAX.saturating_sub(self.buffer.held());
+        let limits = TakeLimits { len: request.max, size: TAKE_BYTES_MAX, held };
+        let mut copies = Values::default();
+        let taken = self.tail.sequence.take(self, limits, &mut copies, |last, first| (self.holder(last, first), first));
+        self.buffer.set_caught_up(taken.is_some());
+        let ((held, start), first) = taken?;
 
         // If the codec panics, the values count as dropped.
         let mut claim = Claim { held, values: start..start + copies.len() as u32, receiver: request.receiver };
         decoder.reserve(copies.len());
-        let failure = copies.iter_from(0).enumerate().find_map(|(at, value)| Some((at, decoder.decode(value).err()?)));
+        let failure = copies.iter().enumerate().find_map(|(at, value)| Some((at, decoder.decode(value).err()?)));
         let Some((at, cause)) = failure else { return Some(claim) };
         // A later value gets its error from the next call.
         let kept = at.max(1);
         claim.values.end = start + kept as u32;
-        put_back(&self.tail, &self.buffer, first + kept as u64..first + copies.len() as u64);
+        self.put_back(first + kept as u64..first + copies.len() as u64);
         if at > 0 {
             return Some(claim);
         }
@@ -154,75 +164,36 @@ impl TailReader {
         None
     }
 
-    /// Takes up to `max` consecutive values, and returns the number of the first. The log had none to deliver when it ended at `log_end`.
-    fn copy_next(&self, state: &mut State, max: usize, log_end: u64, copies: &mut Values) -> Option<u64> {
-        if state.outbox.has_returned() {
-            return state.outbox.take_returned(max, copies);
+    /// Makes the held values with these `numbers` ready again, without counting their deliveries.
+    fn put_back(&self, numbers: Range<u64>) {
+        if numbers.is_empty() {
+            return;
         }
-        let mut first = None;
-        let mut may_rotate = true;
-        while copies.len() < max && copies.size() < TAKE_BYTES_MAX {
-            if let Some((number, value)) = state.outbox.take(usize::MAX) {
-                first.get_or_insert(number);
-                copies.push(value, usize::MAX);
-                continue;
-            }
-            let mut inbox = self.tail.inbox.lock();
-            // A sender that has stored a large value on disk may have sent the next one since (TAIL-2).
-            let is_in_order = self.tail.log().is_ok_and(|log| log.end() == log_end);
-            if !std::mem::take(&mut may_rotate) || inbox.values.len() == 0 || !is_in_order {
-                break;
-            }
-            state.outbox.rotate(&mut inbox.values);
-            self.tail.update_room(state, &mut inbox);
+        for Written { offsets, lease, .. } in self.tail.put_back(numbers, false).0 {
+            lease.inspect(|lease| lease.part(offsets).give_back());
+            self.buffer.set_caught_up(false);
         }
-        first
     }
 
     /// Returns whether a [`take`](Self::take) may find values. Otherwise it makes sure that `signal` is used when one may.
     pub(in crate::channel) fn has_values_or_watch(&self, signal: &StopHandle) -> bool {
-        let is_caught_up = self.is_caught_up();
-        let state = self.tail.state.lock();
-        let mut inbox = self.tail.inbox.lock();
-        let has_values = state.outbox.has_deliverable() || inbox.values.len() > 0;
-        if signal.is_stopped() {
-            // A clone may be waiting for its successor.
-        } else if !has_values {
-            inbox.waiting.insert(self.key(), signal.clone());
-        } else if !is_caught_up {
-            *self.recheck.0.lock() = Some(signal.clone());
-            self.tail.context().wake_timer.after(RECHECK, &self.recheck);
+        if !self.tail.sequence.has_values_or_watch(self.key(), signal) {
+            return false;
         }
-        has_values && is_caught_up
+        let is_drained = self.is_drained();
+        // A clone may be waiting for the successor of a used signal.
+        if !is_drained && !signal.is_stopped() {
+            self.recheck.set(&self.tail.context().wake_timer, RECHECK, signal);
+        }
+        is_drained
     }
 }
 
 impl Drop for TailReader {
     fn drop(&mut self) {
         self.leave();
-        let holder = self.tail.state.lock().holder.take_if(|holder| holder.buffer == self.key());
-        drop(holder);
-        self.tail.inbox.lock().waiting.remove(&self.key());
+        drop(self.tail.sequence.leave(self.key(), |last| last.take_if(|holder| holder.buffer == self.key())));
     }
-}
-
-/// Makes the held values with these `numbers` ready again, without counting their deliveries.
-fn put_back(tail: &Tail, buffer: &Buffer, numbers: Range<u64>) {
-    for Written { offsets, lease } in release(tail, numbers).0 {
-        lease.inspect(|lease| lease.part(offsets).give_back());
-        buffer.set_caught_up(false);
-    }
-}
-
-/// Puts back the held values with these `numbers` that are in memory. Returns the others, and whether there were any in memory.
-fn release(tail: &Tail, numbers: Range<u64>) -> (Vec<Written>, bool) {
-    let mut state = tail.state.lock();
-    let written = state.outbox.remove_written(numbers.clone());
-    let were_in_memory = state.outbox.put_back(numbers);
-    let waiting = were_in_memory.then(|| std::mem::take(&mut tail.inbox.lock().waiting));
-    drop(state);
-    waiting.iter().flat_map(|waiting| waiting.values()).for_each(StopHandle::stop);
-    (written, were_in_memory)
 }
 
 impl Held {
@@ -231,52 +202,44 @@ impl Held {
         self.base + u64::from(values.start)..self.base + u64::from(values.end)
     }
 
-    /// Acks those of `values` that are in memory, and returns the claims of the others.
-    fn start_ack(&self, values: Range<u32>, receiver: ReceiverId) -> Vec<Result<Claim>> {
-        let numbers = self.numbers(values);
-        let mut state = self.tail.state.lock();
-        let written = state.outbox.remove_written(numbers.clone());
-        state.outbox.ack(numbers);
-        drop(state);
-        written.into_iter().map(|written| self.claim(written, receiver)).collect()
-    }
-
-    /// Writes `values`, on which `receiver` has failed, and returns their claims (TAIL-4). If that fails, they stay in memory.
-    fn hand_over(&self, values: Range<u32>, receiver: ReceiverId) -> Vec<Claim> {
-        let numbers = self.numbers(values);
-        let mut state = self.tail.state.lock();
-        if !state.outbox.has_written(numbers.end - 1..numbers.end) {
-            // A failure has raised an alert.
-            let _ = self.tail.write(&mut state, &mut self.tail.inbox.lock());
-        }
-        drop(state);
-        let (written, were_in_memory) = release(&self.tail, numbers);
-        if were_in_memory || written.iter().any(|written| written.lease.is_none()) {
+    /// Writes the values with these `numbers`, on which `receiver` has failed, and returns their claims (TAIL-4). If that fails, they
+    /// stay in memory. Blocks.
+    fn hand_over(&self, numbers: Range<u64>, receiver: ReceiverId) -> Vec<Claim> {
+        let (written, were_in_memory) = self.tail.put_back(numbers, true);
+        if were_in_memory {
             self.buffer.back_off_without_lease(receiver);
         }
-        written.into_iter().filter_map(|written| self.claim(written, receiver).ok()).collect()
+        self.claims_to_fail(written, receiver)
     }
 
-    fn claim(&self, Written { offsets, lease }: Written, receiver: ReceiverId) -> Result<Claim> {
-        let partition = || TopicPartition { topic: self.tail.topic.name().clone(), partition: 0 };
-        let expired = || Error::DeliveryExpired {
-            queue: self.buffer.queue.name().into(),
-            partition: partition(),
-            offset: offsets.start,
+    fn claims_to_fail(&self, written: Vec<Written<HeldLease>>, receiver: ReceiverId) -> Vec<Claim> {
+        if written.iter().any(|written| written.lease.is_none()) {
+            self.buffer.back_off_without_lease(receiver);
+        }
+        self.claims(written, receiver).into_iter().flatten().collect()
+    }
+
+    fn claims(&self, written: Vec<Written<HeldLease>>, receiver: ReceiverId) -> Vec<Result<Claim>> {
+        let claim = |Written { offsets, lease, .. }: Written<HeldLease>| {
+            let expired = || Error::DeliveryExpired {
+                queue: self.buffer.queue.name().into(),
+                partition: TopicPartition { topic: self.tail.topic.name().clone(), partition: 0 },
+                offset: offsets.start,
+            };
+            Ok(self.buffer.adopt(lease.ok_or_else(expired)?, offsets, receiver))
         };
-        Ok(self.buffer.adopt(lease.ok_or_else(expired)?, offsets, receiver))
+        written.into_iter().map(claim).collect()
+    }
+
+    /// Acks those of `values` that are in memory, and returns the claims of the others. Blocks while they are being written.
+    fn start_ack(&self, values: Range<u32>, receiver: ReceiverId) -> Vec<Result<Claim>> {
+        self.claims(self.tail.ack(self.numbers(values)), receiver)
     }
 }
 
 impl HeldValues for Held {
     fn try_ack(&self, values: Range<u32>) -> bool {
-        let numbers = self.numbers(values);
-        let mut state = self.tail.state.lock();
-        let are_in_memory = !state.outbox.has_written(numbers.clone());
-        if are_in_memory {
-            state.outbox.ack(numbers);
-        }
-        are_in_memory
+        self.tail.sequence.try_ack(self.numbers(values))
     }
 
     fn ack(&self, values: Range<u32>, receiver: ReceiverId) -> Result<()> {
@@ -286,8 +249,13 @@ impl HeldValues for Held {
     // This is `inline`, so that only a program with a durable channel compiles its future.
     #[inline]
     fn ack_async(self: Arc<Self>, values: Range<u32>, receiver: ReceiverId) -> BoxFuture<'static, Result<()>> {
-        let claims = self.start_ack(values, receiver);
         Box::pin(async move {
+            let claims = match self.tail.sequence.ack(self.numbers(values.clone())) {
+                Some(written) => self.claims(written, receiver),
+                None => {
+                    self.tail.context().threads().unblock_with(&self, move |it| it.start_ack(values, receiver)).await
+                }
+            };
             for claim in claims {
                 claim?.ack_async().await?;
             }
@@ -296,11 +264,26 @@ impl HeldValues for Held {
     }
 
     fn fail(&self, values: Range<u32>, receiver: ReceiverId) {
-        drop(self.hand_over(values, receiver));
+        let numbers = self.numbers(values);
+        if let Some(written) = self.tail.sequence.remove_if_written(numbers.clone()) {
+            return drop(self.claims_to_fail(written, receiver));
+        }
+        let context = self.tail.context();
+        if !runs_tasks() || !context.threads().uses_pool() || context.clock.is_manual() {
+            return drop(self.hand_over(numbers, receiver));
+        }
+        // The write would block an executor.
+        self.buffer.hold_up(receiver);
+        let held = self.clone();
+        self.tail.defer(Box::new(move || {
+            drop(held.hand_over(numbers, receiver));
+            held.buffer.end_hold_up(receiver);
+        }));
     }
 
     fn note_undecodable(&self, index: u32, receiver: ReceiverId, error: DecodeFailed, cause: &CodecError) {
-        self.hand_over(index..index + 1, receiver).into_iter().for_each(|claim| claim.note_undecodable(error, cause));
+        let claims = self.hand_over(self.numbers(index..index + 1), receiver);
+        claims.into_iter().for_each(|claim| claim.note_undecodable(error, cause));
     }
 }
 

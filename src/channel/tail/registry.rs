@@ -11,16 +11,23 @@ use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::TopicId;
 use crate::platform::sync::plain::Mutex;
+use crate::queue::shared::Shared;
 
 /// No tail is dropped while the lock is held.
 #[derive(Default)]
 struct Tails(Mutex<SortedMap<TopicId, Weak<Tail>>>);
 
-/// Returns the tail of the channel with this `topic`, and creates it if it has none.
+/// Returns the tail of the channel with this `topic` and `queue`, and creates it if it has none.
 ///
 /// # Errors
 /// [`Error::InvalidConfig`] if it has other limits, and the errors of [`Topic::producer`].
-pub(in crate::channel) fn open(broker: &Broker, topic: &Topic, limits: Limits, acks: Acks) -> Result<Arc<Tail>> {
+pub(in crate::channel) fn open(
+    broker: &Broker,
+    topic: &Topic,
+    queue: &Shared,
+    limits: Limits,
+    acks: Acks,
+) -> Result<Arc<Tail>> {
     let new = Arc::new(Tail::new(broker, topic, limits)?);
     let service = broker.service(Tails::default);
     let mut tails = service.0.lock();
@@ -33,7 +40,13 @@ pub(in crate::channel) fn open(broker: &Broker, topic: &Topic, limits: Limits, a
         let limit = format!("the channel {} is open with {}", topic.name(), describe(tail.limits));
         return Err(Error::InvalidConfig { setting: "memory_first", value: describe(limits), limit });
     }
-    tail.require(acks);
+    tail.configure(acks, queue);
+    if broker.is_saving() {
+        tail.close();
+    } else if Arc::ptr_eq(&tail, &new) && tail.context().threads().uses_pool() {
+        crate::storage::mmap::wait_for_drops_at_exit();
+        crate::platform::blocking::run_at_exit(Arc::downgrade(&tail) as _);
+    }
     Ok(tail)
 }
 
@@ -44,7 +57,7 @@ impl BrokerService for Tails {
 
     fn save(&self) {
         let tails = Vec::from_iter(self.0.lock().values().filter_map(Weak::upgrade));
-        tails.iter().for_each(|tail| tail.close());
+        tails.iter().for_each(|tail| drop(tail.close()));
     }
 
     fn end(&self) {}

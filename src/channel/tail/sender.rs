@@ -1,30 +1,36 @@
 //! Sends values to a tail, and applies the channel's policy if that is full and cannot be written.
 
 use std::ops::ControlFlow;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select;
-
-use crate::channel::backlog::Backlog;
+use crate::channel::disk_space::DiskSpace;
 use crate::channel::error::SendError;
 use crate::channel::sink::Sink;
-use crate::channel::tail::store::{Half, Place, RETRY, Tail};
+use crate::channel::tail::store::{Half, Place, Tail};
 use crate::channel::tail::values::size_of;
 use crate::channel::transport::{BoxFuture, ByteSender, Room, Sent, Stored, rejected};
+use crate::common::backlog::Backlog;
 use crate::common::config::OnFull;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::platform::time::Deadline;
-use crate::ring::stop::StopHandle;
-use crate::ring::wait_any;
 
 pub(in crate::channel) struct TailSender {
     tail: Arc<Tail>,
     /// The size limit of the disk, and the way of the values that the tail does not take.
     sink: Arc<Sink>,
-    stop: StopHandle,
+    /// Clones share it.
+    membership: Arc<Membership>,
+}
+
+/// Counts a sender and its clones as one half of the tail.
+struct Membership(Arc<Tail>);
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        self.0.leave(Half::Sender);
+    }
 }
 
 /// What a send has to do with a value for which the inbox had no room.
@@ -38,9 +44,9 @@ enum Step {
 }
 
 impl TailSender {
-    pub(in crate::channel) fn new(tail: Arc<Tail>, sink: Sink, stop: StopHandle) -> Self {
-        tail.join(Half::Sender);
-        Self { tail, sink: Arc::new(sink), stop }
+    pub(in crate::channel) fn new(tail: Arc<Tail>, sink: Sink, space: DiskSpace) -> Self {
+        tail.add_sender(space);
+        Self { membership: Arc::new(Membership(Arc::clone(&tail))), tail, sink: Arc::new(sink) }
     }
 
     /// Does [`store`](ByteSender::store), and waits for a failing disk until `deadline`.
@@ -54,17 +60,14 @@ impl TailSender {
             match next_step(&self.tail, &self.sink, size_of(value)) {
                 Ok(Step::Repeat) => {}
                 Ok(Step::Skip) => count += 1,
-                Ok(Step::StoreOnDisk) => match self.sink.store(&[value]) {
+                Ok(Step::StoreOnDisk) => match self.sink.store_until(&[value], deadline) {
                     (_, Ok(())) => count += 1,
                     (stored, failed) => return (count + stored, failed),
                 },
-                Ok(Step::Wait) if self.stop.is_stopped() => return (count, Err(SendError::Closed(()))),
-                Ok(Step::Wait) if deadline.left().is_none() => return (count, Err(SendError::Full(()))),
-                // A thread does not rely on the timer, which a manual clock or a simulated disk can stop.
-                Ok(Step::Wait) => {
-                    let is_stopped = || self.stop.is_stopped().then_some(());
-                    wait_any(&[self.stop.notifier()], deadline.earlier(Deadline::after(RETRY)), is_stopped);
-                }
+                Ok(Step::Wait) => match self.sink.wait_for_disk(deadline) {
+                    Ok(()) => {}
+                    failed => return (count, failed),
+                },
                 Err(error) => return (count, Err(error)),
             }
         }
@@ -96,20 +99,16 @@ impl TailSender {
 
 /// Makes room for a value of `size`. Blocks.
 fn next_step(tail: &Tail, sink: &Sink, size: usize) -> Sent<Step> {
-    let error = match tail.make_room(size, true) {
+    match tail.make_room(size, true) {
         Ok(Place::Memory) => return Ok(Step::Repeat),
         Ok(Place::Disk) => return Ok(Step::StoreOnDisk),
-        Err(error) => error,
-    };
+        // An alert has reported it.
+        Err(_) => {}
+    }
     tail.topic.check_open().map_err(rejected)?;
     match sink.on_full() {
         OnFull::Block => Ok(Step::Wait),
         OnFull::Reject => Err(SendError::Full(())),
-        OnFull::DropOldest if sink.drop_for_space(&error) => {
-            // A failure is the next attempt's.
-            let _ = tail.flush();
-            Ok(Step::Repeat)
-        }
         OnFull::DropOldest => {
             let (dropped, fits) = tail.drop_oldest(size);
             sink.count_dropped(dropped as u64 + u64::from(!fits));
@@ -120,12 +119,6 @@ fn next_step(tail: &Tail, sink: &Sink, size: usize) -> Sent<Step> {
 
 fn total_size(values: &[&[u8]]) -> usize {
     values.iter().map(|value| size_of(value)).sum()
-}
-
-impl Drop for TailSender {
-    fn drop(&mut self) {
-        self.tail.leave(Half::Sender);
-    }
 }
 
 // The async methods are `inline`, so that only a program with a durable channel compiles their futures.
@@ -163,7 +156,7 @@ impl ByteSender for TailSender {
     fn admit_async<'a>(&'a self, values: &[&[u8]]) -> BoxFuture<'a, Sent<Room<'a>>> {
         let (size, admitting) = (total_size(values), self.sink.admit_async(values));
         Box::pin(async move {
-            if !self.tail.has_room_for(size) {
+            if !self.tail.sequence.has_room_for(size) {
                 // As in `admit`.
                 let _ = self.unblock(move |tail, _| tail.make_room(size, false).map(drop)).await;
             }
@@ -187,8 +180,8 @@ impl ByteSender for TailSender {
             }
             let mut count = 0;
             loop {
-                let (ticks, size) = match self.push(values, &mut count) {
-                    ControlFlow::Continue(value) => (self.tail.ticks(), size_of(value)),
+                let size = match self.push(values, &mut count) {
+                    ControlFlow::Continue(value) => size_of(value),
                     ControlFlow::Break(sent) => return (count, sent),
                 };
                 match self.unblock(move |tail, sink| next_step(tail, sink, size)).await {
@@ -198,11 +191,10 @@ impl ByteSender for TailSender {
                         (_, Ok(())) => count += 1,
                         (stored, failed) => return (count + stored, failed),
                     },
-                    Ok(Step::Wait) if self.stop.is_stopped() => return (count, Err(SendError::Closed(()))),
-                    Ok(Step::Wait) => {
-                        let ticked = pin!(self.tail.ticked.until(|| (self.tail.ticks() != ticks).then_some(())));
-                        select(ticked, pin!(self.stop.stopped())).await;
-                    }
+                    Ok(Step::Wait) => match self.sink.wait_for_disk_async().await {
+                        Ok(()) => {}
+                        failed => return (count, failed),
+                    },
                     Err(error) => return (count, Err(error)),
                 }
             }
@@ -224,12 +216,11 @@ impl ByteSender for TailSender {
 
     fn lag(&self) -> Result<u64> {
         // In this order, a value that is written meanwhile counts twice instead of never.
-        Ok(self.tail.in_memory().amount.values + self.sink.lag()?)
+        Ok(self.tail.sequence.in_memory().amount.values + self.sink.lag()?)
     }
 
     fn backlog(&self) -> Result<Backlog> {
-        let in_memory = self.tail.in_memory();
-        Ok(self.sink.backlog()?.with(in_memory))
+        self.sink.backlog()
     }
 
     fn check_open(&self) -> Result<()> {
@@ -242,6 +233,7 @@ impl ByteSender for TailSender {
     }
 
     fn duplicate(&self) -> Box<dyn ByteSender> {
-        Box::new(Self::new(Arc::clone(&self.tail), self.sink.with_own_order(), self.stop.clone()))
+        let sink = Arc::new(self.sink.with_own_order());
+        Box::new(Self { tail: Arc::clone(&self.tail), sink, membership: Arc::clone(&self.membership) })
     }
 }

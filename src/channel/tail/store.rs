@@ -1,38 +1,35 @@
-//! The two locks of a tail, its limits, and the write that empties it.
+//! Decides when a tail is written: at its limits, when its halves leave, and when the broker closes.
 
+use std::io::Write;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::task::{Wake, Waker};
 use std::time::Duration;
-
-use crossbeam::utils::CachePadded;
 
 use crate::alert::Alert;
 use crate::broker::Broker;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
-use crate::channel::backlog::{Amount, InMemory};
 use crate::channel::buffer::Buffer;
-use crate::channel::tail::outbox::Outbox;
-use crate::channel::tail::values::{Values, size_of};
+use crate::channel::disk_space::DiskSpace;
+use crate::channel::sink::RETRY;
+use crate::channel::tail::appender::{Appender, HeldLease};
+use crate::channel::tail::outbox::Written;
+use crate::channel::tail::sequence::Sequence;
 use crate::channel::transport::HeldValues;
-use crate::clients::producer::{Producer, SendBatchError};
+use crate::common::backlog::InMemory;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
-use crate::common::record::Record;
 use crate::common::sorted::SortedMap;
-use crate::common::types::Offset;
-use crate::log::Log;
+use crate::platform::blocking::AtExit;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::timer::{Timed, Timer};
-use crate::queue::in_memory::Withheld;
-use crate::ring::Notify;
+use crate::queue::backlog::MemoryPart;
+use crate::queue::shared::Shared;
 use crate::ring::stop::StopHandle;
 
-/// The time after which a write that has failed is tried again.
-pub(super) const RETRY: Duration = Duration::from_millis(100);
-/// The most values and bytes in one batch of a write.
-const BATCH_LEN: usize = 1024;
-const BATCH_BYTES: usize = 128 << 10;
+/// The longest time for which a receive without a timeout waits for a write, in order not to find the channel empty.
+const WRITE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The arguments of [`memory_first`](crate::channel::ChannelBuilder::memory_first).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,34 +41,29 @@ pub(in crate::channel) struct Limits {
 pub(in crate::channel) struct Tail {
     pub(super) limits: Limits,
     pub(super) topic: Topic,
-    /// Lock order: after `alarm`, and before `inbox` and every lock of the queue. It is never held with the lock of a [`Buffer`].
-    pub(super) state: CachePadded<Mutex<State>>,
-    pub(super) inbox: CachePadded<Mutex<Inbox>>,
+    pub(super) sequence: Arc<Sequence<HeldLease, Option<Holder>>>,
+    /// Held during a write. Lock order: after the alarm's `halves`, and before the locks of the sequence and of the queue. It is never
+    /// held with the lock of a [`Buffer`].
+    writer: Mutex<Writer>,
     alarm: Arc<Alarm>,
-    timer: Timer,
-    /// The number of times that the timer has fired. Tasks that wait for a failing disk try again at each.
-    ticks: AtomicU64,
-    pub(super) ticked: Notify,
+    /// Work for the timer's thread. It is `None` while there is no half, without which the timer does not find the tail.
+    deferred: Mutex<Option<Vec<Deferred>>>,
     broker: Broker,
 }
 
-pub(super) struct State {
-    pub(super) outbox: Outbox,
-    /// What the next values are handed out with.
-    pub(super) holder: Option<Holder>,
-    /// The buffers of the receivers, including those that have ended but still hold values.
-    pub(super) buffers: Vec<Weak<Buffer>>,
-    /// Whether values have been written since a receiver has found that the log has none to deliver (TAIL-2).
-    pub(super) has_written: bool,
-    producer: Producer,
+pub(super) type Deferred = Box<dyn FnOnce() + Send>;
+
+struct Writer {
+    appender: Appender,
     /// Whether any half has asked for an fsync of each write.
     needs_fsync: bool,
     senders: usize,
-    receivers: usize,
+    /// That of the sender that was opened last.
+    space: Option<DiskSpace>,
+    /// The stop handles of the receivers that have not left, by the address of their buffer.
+    receivers: SortedMap<usize, StopHandle>,
     is_closed: bool,
-    /// Whether a send has passed the size limit of the disk since the last write.
-    is_admitted: bool,
-    /// The error of the last write, and its uptime.
+    /// The error of the last write and its uptime, if that has left values in memory.
     failure: Option<(Error, Duration)>,
 }
 
@@ -82,76 +74,78 @@ pub(super) struct Holder {
     pub(super) held: Arc<dyn HeldValues>,
 }
 
-#[derive(Default)]
-pub(super) struct Inbox {
-    pub(super) values: Values,
-    /// The size up to which a send may add to the values without asking. It is too low once others have been acked.
-    room: usize,
-    /// The signals of the waiting receivers, by the address of their buffer.
-    pub(super) waiting: SortedMap<usize, StopHandle>,
-    is_timed: bool,
+/// The timer and its target. It holds its lock while it works, and loses the tail with the last half, so it cannot keep the broker's
+/// directory locked.
+struct Alarm {
+    timer: Timer,
+    halves: Mutex<(Weak<Tail>, usize)>,
 }
-
-/// The timer target, with the number of halves. It holds its lock while it works, and loses the tail with the last half, so it cannot
-/// keep the broker's directory locked.
-#[derive(Default)]
-struct Alarm(Mutex<(Weak<Tail>, usize)>);
 
 impl Timed for Alarm {
     fn fire(self: Arc<Self>) -> Option<Duration> {
-        let halves = self.0.lock();
+        let halves = self.halves.lock();
         halves.0.upgrade()?.tick()
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+impl Wake for Alarm {
+    fn wake(self: Arc<Self>) {
+        self.timer.after(Duration::ZERO, &self);
+    }
+}
+
+/// A sender with its clones, or the receivers of the buffer at this address.
+#[derive(Clone, Copy)]
 pub(super) enum Half {
     Sender,
-    Receiver,
+    Receiver(usize),
 }
 
 /// Where a value has to go.
 pub(super) enum Place {
     Memory,
-    /// The tail is empty, and does not take the value.
+    /// The tail has been written, and does not take the value.
     Disk,
 }
 
-impl State {
-    fn count(&mut self, half: Half) -> &mut usize {
-        if half == Half::Sender { &mut self.senders } else { &mut self.receivers }
-    }
-
+impl Writer {
     fn keeps_values(&self) -> bool {
-        self.receivers > 0 && !self.is_closed // TAIL-5
+        !self.is_closed && self.receivers.values().any(|stop| !stop.is_stopped()) // TAIL-5
+    }
+}
+
+impl MemoryPart for Sequence<HeldLease, Option<Holder>> {
+    fn in_memory(&self) -> InMemory {
+        self.in_memory()
+    }
+}
+
+impl AtExit for Tail {
+    fn run(&self) {
+        self.close_unobserved();
     }
 }
 
 impl Tail {
     pub(super) fn new(broker: &Broker, topic: &Topic, limits: Limits) -> Result<Self> {
         let context = broker.registry().context();
-        let state = State {
-            outbox: Outbox::default(),
-            holder: None,
-            buffers: Vec::new(),
-            producer: topic.producer_builder().acks(Acks::Appended).build()?,
-            has_written: false,
+        let writer = Writer {
+            appender: Appender::new(topic, context.clock.clone())?,
             needs_fsync: false,
             senders: 0,
-            receivers: 0,
+            space: None,
+            receivers: SortedMap::new(),
             is_closed: false,
-            is_admitted: false,
             failure: None,
         };
+        let timer = context.timers.create("headwater-tail", &context.clock);
         Ok(Self {
             limits,
             topic: topic.clone(),
-            state: CachePadded::new(Mutex::new(state)),
-            inbox: CachePadded::default(),
-            alarm: Arc::default(),
-            timer: context.timers.create("headwater-tail", &context.clock),
-            ticks: AtomicU64::new(0),
-            ticked: Notify::new(),
+            sequence: Arc::new(Sequence::new(limits.bytes)),
+            writer: Mutex::new(writer),
+            alarm: Arc::new(Alarm { timer, halves: Mutex::default() }),
+            deferred: Mutex::default(),
             broker: broker.clone(),
         })
     }
@@ -160,78 +154,88 @@ impl Tail {
         self.broker.registry().context()
     }
 
-    pub(super) fn log(&self) -> Result<&Arc<Log>> {
-        Ok(self.topic.partition(0)?.log())
+    /// Makes all later writes at least as durable as `acks`, and shows the values in the metrics of `queue`.
+    pub(super) fn configure(&self, acks: Acks, queue: &Shared) {
+        self.writer.lock().needs_fsync |= acks != Acks::Appended;
+        *queue.queue.backlog.memory_part.lock() = Some(Arc::downgrade(&self.sequence) as _);
     }
 
-    /// Makes all later writes at least as durable as `acks`.
-    pub(super) fn require(&self, acks: Acks) {
-        self.state.lock().needs_fsync |= acks != Acks::Appended;
+    pub(super) fn add_sender(self: &Arc<Self>, space: DiskSpace) {
+        self.join(|writer| {
+            writer.senders += 1;
+            writer.space = Some(space);
+        });
     }
 
-    pub(super) fn join(self: &Arc<Self>, half: Half) {
-        let mut halves = self.alarm.0.lock();
+    /// Adds the receivers of `buffer`, which end when `stop` is used. Returns the waker to call then.
+    pub(super) fn add_receiver(self: &Arc<Self>, buffer: &Arc<Buffer>, stop: &StopHandle) -> Waker {
+        self.join(|writer| {
+            writer.appender.add_buffer(buffer);
+            writer.receivers.insert(Arc::as_ptr(buffer).addr(), stop.clone());
+        });
+        Waker::from(Arc::clone(&self.alarm))
+    }
+
+    fn join(self: &Arc<Self>, add: impl FnOnce(&mut Writer)) {
+        let mut halves = self.alarm.halves.lock();
         *halves = (Arc::downgrade(self), halves.1 + 1);
-        *self.state.lock().count(half) += 1;
+        add(&mut self.writer.lock());
+        self.deferred.lock().get_or_insert_default();
         if halves.1 == 1 {
             // The timer may have fired while it had no tail.
-            self.inbox.lock().is_timed = false;
+            self.sequence.note_timer_fired();
+            if self.sequence.in_memory().since.is_some() {
+                Arc::clone(&self.alarm).wake();
+            }
         }
     }
 
-    /// Removes a half. The last of its kind writes the values, because the program may be about to exit.
+    /// Removes a half. The last of its kind writes the values, because the program may be about to exit. Blocks.
     pub(super) fn leave(&self, half: Half) {
-        let mut state = self.state.lock();
-        *state.count(half) -= 1;
-        if *state.count(half) == 0 {
-            // A failure has raised an alert, and the tail's drop tries again.
-            let _ = self.write(&mut state, &mut self.inbox.lock());
-        }
-        drop(state);
-        let mut halves = self.alarm.0.lock();
+        let mut halves = self.alarm.halves.lock();
         halves.1 -= 1;
         if halves.1 == 0 {
             halves.0 = Weak::new();
         }
+        // The next receiver must find the values that these have dropped.
+        self.run_deferred(halves.1 > 0);
+        let mut writer = self.writer.lock();
+        let was_last = match half {
+            Half::Sender => {
+                writer.senders -= 1;
+                writer.senders == 0
+            }
+            Half::Receiver(buffer) => {
+                writer.receivers.remove(&buffer);
+                !writer.keeps_values()
+            }
+        };
+        if was_last {
+            // A failure has raised an alert, and the tail's drop tries again.
+            let _ = self.write(&mut writer);
+        }
     }
 
-    /// Adds the leading `values` for which the inbox is known to have room, and returns their number.
+    /// Leaves `work` to the timer's thread, or runs it here if there is none.
+    pub(super) fn defer(&self, work: Deferred) {
+        let mut deferred = self.deferred.lock();
+        if let Some(deferred) = deferred.as_mut().filter(|_| self.alarm.timer.after(Duration::ZERO, &self.alarm)) {
+            return deferred.push(work);
+        }
+        drop(deferred);
+        work();
+    }
+
+    fn run_deferred(&self, accepts_more: bool) {
+        let deferred = std::mem::replace(&mut *self.deferred.lock(), accepts_more.then(Vec::new));
+        deferred.into_iter().flatten().for_each(|work| work());
+    }
+
+    /// Adds the leading `values` for which there is known to be room, and returns their number.
     #[inline]
     pub(super) fn try_push(&self, values: &[&[u8]]) -> usize {
-        let mut inbox = self.inbox.lock();
-        let was_empty = inbox.values.len() == 0;
-        let mut count = 0;
-        while let Some(value) = values.get(count).filter(|value| inbox.values.size() + size_of(value) <= inbox.room) {
-            inbox.values.push(value, self.limits.bytes);
-            count += 1;
-        }
-        if was_empty && count > 0 {
-            let waiting = self.note_first_value(&mut inbox);
-            drop(inbox);
-            waiting.values().for_each(StopHandle::stop);
-        }
-        count
-    }
-
-    pub(super) fn has_room_for(&self, size: usize) -> bool {
-        let inbox = self.inbox.lock();
-        inbox.values.size() + size <= inbox.room
-    }
-
-    /// Starts the age of the inbox, and returns the signals of the receivers to wake.
-    #[inline(never)]
-    fn note_first_value(&self, inbox: &mut Inbox) -> SortedMap<usize, StopHandle> {
-        inbox.values.since = self.timer.now();
-        if !inbox.is_timed {
-            inbox.is_timed = self.timer.at(inbox.values.since.saturating_add(self.limits.age), &self.alarm);
-        }
-        std::mem::take(&mut inbox.waiting)
-    }
-
-    /// Tells the senders how much room the outbox leaves them.
-    pub(super) fn update_room(&self, state: &State, inbox: &mut Inbox) {
-        let is_open = state.is_admitted && state.keeps_values();
-        inbox.room = if is_open { self.limits.bytes.saturating_sub(state.outbox.size()) } else { 0 };
+        let timer = &self.alarm.timer;
+        self.sequence.push(values, || timer.now(), |since| timer.at(since.saturating_add(self.limits.age), &self.alarm))
     }
 
     /// Writes the values unless they leave room for `size`. The senders may use the room if this one `is_admitted` by the size limit of
@@ -240,42 +244,53 @@ impl Tail {
     /// # Errors
     /// The error of that write, or of one just before.
     pub(super) fn make_room(&self, size: usize, is_admitted: bool) -> Result<Place> {
-        let mut state = self.state.lock();
-        let mut inbox = self.inbox.lock();
-        let is_kept = state.keeps_values() && size <= self.limits.bytes;
-        if !is_kept || state.outbox.size() + inbox.values.size() + size > self.limits.bytes {
-            match &state.failure {
-                Some((error, at)) if self.timer.now() < at.saturating_add(RETRY) => return Err(error.clone()),
-                _ => self.write(&mut state, &mut inbox)?,
+        let mut writer = self.writer.lock();
+        let is_kept = writer.keeps_values() && size <= self.limits.bytes;
+        if !is_kept || self.sequence.in_memory().amount.bytes as usize + size > self.limits.bytes {
+            match &writer.failure {
+                Some((error, at)) if self.alarm.timer.now() < at.saturating_add(RETRY) => return Err(error.clone()),
+                _ => self.write(&mut writer)?,
             }
         }
-        state.is_admitted |= is_admitted;
-        self.update_room(&state, &mut inbox);
+        if is_kept && is_admitted {
+            self.sequence.admit();
+        }
         Ok(if is_kept { Place::Memory } else { Place::Disk })
     }
 
-    /// Drops the oldest values that no receiver holds, to leave room for `size` and a sixteenth of the limit. Returns their number,
-    /// and whether `size` fits now. It drops none if that cannot help.
+    /// Does [`Sequence::drop_oldest`], unless the tail takes no values. Blocks.
     pub(super) fn drop_oldest(&self, size: usize) -> (usize, bool) {
-        let mut state = self.state.lock();
-        let mut inbox = self.inbox.lock();
-        let Some(kept) = self
-            .limits
-            .bytes
-            .checked_sub(size)
-            .filter(|kept| state.keeps_values() && state.outbox.held_size() <= *kept)
-        else {
-            return (0, false);
-        };
-        let target = kept.min(self.limits.bytes - self.limits.bytes / 16);
-        let mut of_outbox = 0;
-        while state.outbox.size() + inbox.values.size() > target && state.outbox.drop_oldest() {
-            of_outbox += 1;
+        let writer = self.writer.lock();
+        if writer.keeps_values() { self.sequence.drop_oldest(size) } else { (0, false) }
+    }
+
+    /// Does [`Sequence::ack`], and blocks while the values are being written.
+    pub(super) fn ack(&self, numbers: Range<u64>) -> Vec<Written<HeldLease>> {
+        self.sequence.ack(numbers.clone()).unwrap_or_else(|| {
+            let _writer = self.writer.lock();
+            self.sequence.ack(numbers).expect("no write is running")
+        })
+    }
+
+    /// Does [`Sequence::put_back`], after a write if the values `have_failed` (TAIL-4). Blocks.
+    pub(super) fn put_back(&self, numbers: Range<u64>, have_failed: bool) -> (Vec<Written<HeldLease>>, bool) {
+        let mut writer = self.writer.lock();
+        if let Some(written) = self.sequence.remove_if_written(numbers.clone()) {
+            return (written, false);
         }
-        let is_too_large = |index: &usize| state.outbox.size() + inbox.values.size_from(*index) > target;
-        let of_inbox = (0..inbox.values.len()).take_while(is_too_large).count();
-        inbox.values.remove_front(of_inbox);
-        (of_outbox + of_inbox, state.outbox.size() + inbox.values.size() <= kept)
+        if have_failed && writer.failure.is_none() {
+            // A failure has raised an alert.
+            let _ = self.write(&mut writer);
+        }
+        self.sequence.put_back(numbers)
+    }
+
+    /// Waits briefly for a running write, and returns the number of writes that have ended.
+    pub(super) fn wait_for_write(&self) -> u64 {
+        if self.sequence.writes().1 {
+            drop(self.writer.try_lock_for(WRITE_WAIT_MAX));
+        }
+        self.sequence.writes().0
     }
 
     /// Writes all values. Blocks.
@@ -283,121 +298,75 @@ impl Tail {
     /// # Errors
     /// Any error from the append or the fsync. The values that were not appended stay in memory.
     pub(super) fn flush(&self) -> Result<()> {
-        self.write(&mut self.state.lock(), &mut self.inbox.lock())
+        self.write(&mut self.writer.lock())
     }
 
-    /// Writes all values, and keeps none from now on. The broker's close reports those that cannot be written. Blocks.
-    pub(super) fn close(&self) {
-        let mut state = self.state.lock();
-        let mut inbox = self.inbox.lock();
-        if std::mem::replace(&mut state.is_closed, true) {
-            return;
+    /// Writes all values, and keeps none from now on. Returns the error for those that cannot be written, which the broker's close returns
+    /// too. Blocks.
+    pub(super) fn close(&self) -> Option<Error> {
+        let mut writer = self.writer.lock();
+        if std::mem::replace(&mut writer.is_closed, true) {
+            return None;
         }
-        match self.write(&mut state, &mut inbox) {
-            // The values have been deleted with their topic.
-            Ok(()) | Err(Error::TopicDeleted { .. }) => {}
-            Err(cause) => {
-                let values = (state.outbox.len() + inbox.values.len()) as u64;
-                let error = Error::NotStored { channel: self.topic.name().to_string(), values, cause: Box::new(cause) };
-                self.report(error.to_string());
-                self.context().unseen_errors.add(error);
-            }
+        // The values of a deleted topic go with it.
+        let cause = self.write(&mut writer).err().filter(|error| !matches!(error, Error::TopicDeleted { .. }))?;
+        let values = Some(self.sequence.in_memory().amount.values).filter(|values| *values > 0)?;
+        let error = Error::NotStored { channel: self.topic.name().to_string(), values, cause: Box::new(cause) };
+        self.report(error.to_string());
+        self.context().unseen_errors.add_loss(error.clone());
+        Some(error)
+    }
+
+    /// Does [`close`](Self::close) where no call is left that could return its error. Without a logger, that goes to stderr.
+    fn close_unobserved(&self) {
+        if let Some(error) = self.close().filter(|_| ::log::max_level() == ::log::LevelFilter::Off) {
+            let _ = writeln!(std::io::stderr(), "headwater: {error}");
         }
     }
 
-    pub(in crate::channel) fn in_memory(&self) -> InMemory {
-        let state = self.state.lock();
-        let inbox = self.inbox.lock();
-        let values = (state.outbox.len() + inbox.values.len()) as u64;
-        let amount = Amount { values, bytes: (state.outbox.size() + inbox.values.size()) as u64 };
-        InMemory { amount, oldest_age: since(&state, &inbox).map(|since| self.timer.now().saturating_sub(since)) }
-    }
-
-    pub(super) fn ticks(&self) -> u64 {
-        self.ticks.load(Ordering::Relaxed) // Relaxed: `ticked` orders it.
-    }
-
-    /// Writes the values if the oldest has reached its age, or the last write has failed. Returns when to look again.
+    /// Writes the values if the oldest has reached its age, the receivers have stopped, or the last write has failed. Returns when to
+    /// look again.
     fn tick(&self) -> Option<Duration> {
-        let mut state = self.state.lock();
-        let mut inbox = self.inbox.lock();
-        let due = |state: &State, inbox: &Inbox| match &state.failure {
-            _ if state.is_closed || self.topic.check_open().is_err() => None,
-            Some((_, at)) => Some(at.saturating_add(RETRY)),
-            None => since(state, inbox).map(|since| since.saturating_add(self.limits.age)),
-        };
-        if due(&state, &inbox).is_some_and(|due| due <= self.timer.now()) {
-            // A failure has raised an alert, and is due again.
-            let _ = self.write(&mut state, &mut inbox);
+        self.run_deferred(true);
+        let mut writer = self.writer.lock();
+        self.sequence.note_timer_fired();
+        if writer.is_closed || self.topic.check_open().is_err() {
+            return None;
         }
-        let next = due(&state, &inbox);
-        inbox.is_timed = next.is_some();
-        drop((inbox, state));
-        self.ticks.fetch_add(1, Ordering::Relaxed); // Relaxed: `ticked` orders it.
-        self.ticked.notify_all();
-        next
+        let due = |writer: &Writer| match &writer.failure {
+            Some((_, at)) => Some(at.saturating_add(RETRY)),
+            None => self.sequence.in_memory().since.map(|since| since.saturating_add(self.limits.age)),
+        };
+        if !writer.keeps_values() || due(&writer).is_some_and(|due| due <= self.alarm.timer.now()) {
+            // A failure has raised an alert, and is due again.
+            let _ = self.write(&mut writer);
+        }
+        due(&writer)
     }
 
-    /// Appends all values to the log (TAIL-1), and waits until they are as durable as the channel requires.
-    pub(super) fn write(&self, state: &mut State, inbox: &mut Inbox) -> Result<()> {
-        let has_values = since(state, inbox).is_some();
-        let written = if has_values { self.append_all(state, inbox) } else { Ok(()) };
-        state.is_admitted &= !has_values;
-        state.has_written |= has_values;
-        self.update_room(state, inbox);
-        let failure = written.as_ref().err().map(|error| (error.clone(), self.timer.now()));
-        let had_failed = std::mem::replace(&mut state.failure, failure).is_some();
-        if let Err(error) = &written {
-            self.timer.after(RETRY, &self.alarm);
+    /// Appends all values to the log, and waits until that is as durable as the channel requires.
+    fn write(&self, writer: &mut Writer) -> Result<()> {
+        let mut is_first = true;
+        let appended = loop {
+            match self.sequence.write(writer.keeps_values(), |run| writer.appender.append(run)) {
+                Err(error) if writer.space.as_ref().is_some_and(|space| space.free(&error, is_first)) => {
+                    is_first = false
+                }
+                appended => break appended,
+            }
+        };
+        let failure = appended.as_ref().err().map(|error| (error.clone(), self.alarm.timer.now()));
+        let had_failed = std::mem::replace(&mut writer.failure, failure).is_some();
+        if let Err(error) = &appended {
+            self.alarm.timer.after(RETRY, &self.alarm);
             if !had_failed && self.topic.check_open().is_ok() {
                 self.report(format!("it cannot write the values that it has in memory, and keeps trying: {error}"));
             }
         }
-        written
-    }
-
-    fn append_all(&self, state: &mut State, inbox: &mut Inbox) -> Result<()> {
-        self.append_older(state)?;
-        let State { outbox, producer, .. } = state;
-        let mut count = 0;
-        let appended = append(producer, outbox.unread(), |_| count += 1);
-        outbox.skip(count);
         appended?;
-        outbox.rotate(&mut Values::default());
-
-        let mut count = 0;
-        let appended = append(producer, inbox.values.iter_from(0), |_| count += 1);
-        inbox.values.remove_front(count);
-        appended?;
-        let log = self.log()?;
-        if state.needs_fsync { log.sync_to(log.end()) } else { Ok(()) }
-    }
-
-    /// Appends the values that receivers have taken, and leases those that they still hold (TAIL-3).
-    fn append_older(&self, state: &mut State) -> Result<()> {
-        let State { outbox, producer, buffers, .. } = state;
-        let older = outbox.retire_held();
-        if older.is_empty() {
-            return Ok(());
-        }
-        let queue = buffers.iter().filter_map(Weak::upgrade).find_map(|buffer| buffer.queue.local());
-        let withheld = queue.filter(|_| !seeded_bug!("tail_does_not_lease_held_values")).and_then(Withheld::new);
-        let mut offsets = Vec::new();
-        let appended = append(producer, older.values().map(|value| &*value.bytes), |offset| offsets.push(offset));
-        let written = older.iter().zip(offsets).map(|((number, value), offset)| (*number, offset, value.is_held));
-        let written = Vec::from_iter(written);
-        for run in written.chunk_by(|(_, offset, is_held), next| (offset + 1, *is_held) == (next.1, next.2)) {
-            let (_, first, is_held) = run[0];
-            let lease = withheld.as_ref().filter(|_| is_held).and_then(|it| it.lease(first..first + run.len() as u64));
-            let lease = lease.map(Arc::new);
-            for &(number, offset, _) in run {
-                outbox.remove_older(number);
-                if is_held {
-                    outbox.note_written(number, offset, lease.clone());
-                }
-            }
-        }
-        appended
+        // This also reports that the fsync of an earlier write has failed.
+        let log = self.topic.partition(0)?.log();
+        if writer.needs_fsync { log.sync_to(log.end()) } else { Ok(()) }
     }
 
     fn report(&self, problem: String) {
@@ -407,41 +376,6 @@ impl Tail {
 
 impl Drop for Tail {
     fn drop(&mut self) {
-        self.close();
-    }
-}
-
-/// Returns the uptime since which a tail has its oldest value.
-fn since(state: &State, inbox: &Inbox) -> Option<Duration> {
-    state.outbox.since().or((inbox.values.len() > 0).then_some(inbox.values.since))
-}
-
-/// Appends `values` in batches, and passes the offset of each to `note`.
-fn append<'v>(
-    producer: &mut Producer,
-    mut values: impl Iterator<Item = &'v [u8]>,
-    mut note: impl FnMut(Offset),
-) -> Result<()> {
-    let mut records = Vec::new();
-    loop {
-        let mut bytes = 0;
-        while records.len() < BATCH_LEN
-            && bytes < BATCH_BYTES
-            && let Some(value) = values.next()
-        {
-            bytes += value.len();
-            records.push(Record::new(value).partition(0));
-        }
-        if records.is_empty() {
-            return Ok(());
-        }
-        match producer.send_batch(&records) {
-            Ok(sent) => sent.iter().for_each(|record| note(record.offset)),
-            Err(SendBatchError { sent, error }) => {
-                sent.iter().map_while(Option::as_ref).for_each(|record| note(record.offset));
-                return Err(*error);
-            }
-        }
-        records.clear();
+        self.close_unobserved();
     }
 }

@@ -439,6 +439,17 @@ const jobColumns = (...states) => states.map((state) => ({ head: JOB_STATES[stat
 const topicLinks = (names) => names.map((name, at) => [at > 0 && ", ", topicLink(name)]);
 const warnings = (sentences) => sentences.map((words) => h("p", { class: "notice" }, words));
 
+const channelBacklog = ({ in_memory, on_disk, oldest_age, dropped }) =>
+  section("Channel",
+    figures(
+      ["In memory", plural(in_memory.values, "value"), bytes(in_memory.bytes)],
+      ["On disk", plural(on_disk.values, "value"), bytes(on_disk.bytes)],
+      ["Oldest value", oldest_age === null ? "none" : age(oldest_age)],
+      ["Dropped", count(dropped), "since the queue was opened"],
+    ),
+    in_memory.values > 0 && h("p", { class: "aside" }, "The rest of this page shows only the values that have been written."),
+  );
+
 export const queues = {
   title: () => "Queues",
   asks: (_path, question) => [`queues?${new URLSearchParams(question)}`],
@@ -464,6 +475,7 @@ export const queue = {
       h("h1", { tabindex: "-1" }, it.name),
       warnings(it.warnings),
       figures(["Lag", known(it.lag), "unfinished jobs"], ...Object.entries(JOB_STATES).map(([name, title]) => [title, known(it[name])]), ["Owner", queueOwner(it), it.open === false ? "the queue is not open" : null]),
+      it.backlog && channelBacklog(it.backlog),
       h("p", { class: "aside" }, it.dead_letter_topics.length ? ["Dead letters go to ", topicLinks(it.dead_letter_topics), "."] : "This queue has no dead-letter topic."),
       section("Workers",
         table("Workers", [

@@ -7,6 +7,7 @@ use crate::admin::outage;
 use crate::admin::queues::local::{self, AuthorizedCommand, Command};
 use crate::admin::queues::messages::{QueueReply, QueueRequest};
 use crate::broker::Broker;
+use crate::broker::partition::replication::Releases;
 use crate::common::error::{Error, Result};
 use crate::kafka::share::service::ShareService;
 use crate::platform::time::Deadline;
@@ -71,6 +72,7 @@ impl AuthorizedCommand {
         let transport = service.transport.get().and_then(Weak::upgrade);
         let is_elsewhere = !self.is_lag()
             && transport.is_some()
+            && !(self.needs_this_release() && broker.role().releases() == Releases::Mixed)
             && broker.extension(QueueRegistry::default).find(queue).is_none()
             && if self.is_view() { local::may_be_open_now(broker, queue) } else { local::may_be_open(broker, queue) };
         let has_quorum = || if self.is_view() { outage::has_quorum(broker) } else { !local::lacks_quorum(broker) };

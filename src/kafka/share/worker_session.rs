@@ -272,7 +272,10 @@ impl WorkerSession {
                 result => result?,
             };
         let values = Box::new(MetricValues::new(&metrics));
-        Ok(WorkerAnswer::AllMetrics { values, failed, cancelled, is_paused })
+        Ok(match metrics.backlog.filter(|_| self.shared.settings.is_channel).map(Box::new) {
+            Some(backlog) => WorkerAnswer::ChannelMetrics { values, failed, cancelled, is_paused, backlog },
+            None => WorkerAnswer::AllMetrics { values, failed, cancelled, is_paused },
+        })
     }
 
     /// Waits for at most one heartbeat interval, and returns whether a take may find a job or an error.

@@ -51,6 +51,11 @@ impl QueuePartition {
         Ok(self.log().stored_bytes_from(first) + self.read_row(|row| row.chunks) * CHUNK_BYTES as u64)
     }
 
+    /// Returns the size of the log from the first record that the queue needs, unless another node stores it.
+    pub(crate) fn local_backlog_bytes(&self) -> Option<u64> {
+        self.log().remote().is_none().then(|| self.backlog_bytes(Offset::MAX).ok())?
+    }
+
     /// Returns the offsets of the jobs that are held, each with the share group member that holds it.
     pub(crate) fn running_jobs(&self) -> Vec<(Range<Offset>, Option<Holder>)> {
         self.lock_and_tick().0.state.taken().map(|run| (run.offsets(), run.holder)).collect()

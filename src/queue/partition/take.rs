@@ -271,7 +271,7 @@ impl QueuePartition {
     }
 
     /// Drops the ready jobs that are before the log start, as Kafka does. Workers still get those of a batch that they have
-    /// begun. Returns the lock if there were none.
+    /// begun, and a channel those that a receiver has dropped. Returns the lock if there were none.
     pub(super) fn skip_deleted<'j>(&self, mut jobs: Guard<'j, Jobs>) -> Result<Option<Guard<'j, Jobs>>> {
         let start = self.log().start();
         if jobs.state.first_unfinished() >= start {
@@ -280,7 +280,10 @@ impl QueuePartition {
         let is_share_group = matches!(jobs.rules, Rules::Share { .. });
         let in_order = jobs.state.ready().filter(|job| jobs.state.is_in_order(job.rank.offset));
         let deleted = in_order.take_while(|job| job.rank.offset < start);
-        let deleted = deleted.filter(|job| is_share_group || job.record().is_read_ahead());
+        let deleted = deleted.filter(|job| match jobs.rules.is_channel() {
+            true => job.delivery == 1,
+            false => is_share_group || job.record().is_read_ahead(),
+        });
         let deleted = Vec::from_iter(deleted.map(|job| job.rank.offset));
         let Some(&first) = deleted.first() else { return Ok(Some(jobs)) };
         self.finish(&mut jobs, &deleted, None)?;

@@ -34,7 +34,7 @@ pub(in crate::ring) fn explore(name: &str, floor: usize, model: fn()) {
 
 /// Explores `model` like `explore`, but with the given bound on preemptions, for models that the default does not suit.
 #[allow(clippy::print_stderr, reason = "the execution count belongs in the test output")]
-pub(in crate::ring) fn explore_within(preemptions: usize, name: &str, floor: usize, model: fn()) {
+pub(crate) fn explore_within(preemptions: usize, name: &str, floor: usize, model: fn()) {
     let executions = StdArc::new(StdAtomicUsize::new(0));
     let counter = StdArc::clone(&executions);
     let mut builder = loom::model::Builder::new();

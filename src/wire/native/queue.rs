@@ -13,6 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::broker::Broker;
+use crate::common::backlog::Backlog;
 use crate::common::config::Acks;
 use crate::common::error::Error;
 use crate::common::queue_metrics::QueueMetrics;
@@ -182,6 +183,14 @@ pub(crate) enum WorkerAnswer {
     /// The result for each job of a `Resume`, with the number of its new delivery.
     Resumed(Vec<Resumed<u64>>),
     Leases(Vec<DeliveredJob>),
+    /// The answer to `Metrics` in the session of a channel, which a client of the previous release never opens.
+    ChannelMetrics {
+        values: Box<MetricValues>,
+        failed: u64,
+        cancelled: u64,
+        is_paused: bool,
+        backlog: Box<Backlog>,
+    },
 }
 
 #[cfg(feature = "listener")]

@@ -339,7 +339,7 @@ impl Model {
                 self.consumed = self.end() - kept;
                 (kept, kept)
             }
-            MemoryRetention::UntilConsumed => (unread, (self.end() - self.consumed).min(self.setting.capacity)),
+            _ => (unread, (self.end() - self.consumed).min(self.setting.capacity)),
         };
         least..most + 1
     }

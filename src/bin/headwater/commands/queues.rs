@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
+use headwater::channel::{Amount, Backlog};
 use headwater::client::{
     JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueOwner, QueueReply, QueueRequest, Steering,
     WorkerDescription,
@@ -162,7 +163,12 @@ pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Resu
                 let QueueReply::Owner(owner) = store.queue_admin(&QueueRequest::Owner(queue.queue.clone()))? else {
                     return Err(unexpected_reply());
                 };
-                print_description(queue, &owner, index == 0, output)?;
+                // A broker of the previous release does not know this command.
+                let backlog = match run(&mut store, &queue.queue, QueueCommand::Backlog) {
+                    Ok(QueueReply::Backlog(backlog)) => backlog,
+                    _ => None,
+                };
+                print_description(queue, &owner, backlog, index == 0, output)?;
             }
         }
         Command::Peek { queue, states, limit, id_prefix, error, value } => {
@@ -251,7 +257,7 @@ fn describe_all(store: &mut Opened, named: &[String]) -> Result<Vec<QueueDescrip
         warnings.iter().for_each(|warning| warn(&format!("queue {queue:?}: {warning}")));
     }
     if matches!(store, Opened::Files(_)) && !all.is_empty() {
-        warn("the files do not show running jobs or workers; to see them, pass --broker HOST:PORT");
+        warn("the files do not show running jobs, workers or a channel's memory; to see them, pass --broker HOST:PORT");
     }
     Ok(all)
 }
@@ -312,6 +318,7 @@ fn warn_of_invalid_options(store: &mut Opened, queue: &str, wanted: u64) {
 fn print_description(
     queue: &QueueDescription,
     owner: &QueueOwner,
+    backlog: Option<Backlog>,
     is_first: bool,
     output: &mut Output,
 ) -> Result<(), Failure> {
@@ -330,6 +337,7 @@ fn print_description(
         paused: queue.is_paused(),
         open: owner.is_open(),
         owner: owner.node(),
+        backlog,
         stale: queue.staleness(),
     };
     if output.is_json() {
@@ -346,11 +354,22 @@ fn print_description(
         QueueOwner::Node(name) => &format!("node {}", escape_control_chars(name)),
     };
     writeln!(output, "\nowner: {owner}")?;
+    if let Some(backlog) = backlog {
+        print_backlog(&backlog, output)?;
+    }
     writeln!(output, "dead-letter topic: {}\n", escape_control_chars(&list(&queue.dead_letter_topics)))?;
     output.table(&described.partitions)?;
     let Some(workers) = described.workers.filter(|workers| !workers.is_empty()) else { return Ok(()) };
     writeln!(output)?;
     output.table(workers)
+}
+
+fn print_backlog(backlog: &Backlog, output: &mut Output) -> Result<(), Failure> {
+    let amount = |Amount { values, bytes }| format!("{values} values, {bytes} bytes");
+    writeln!(output, "in memory: {} (not in the tables)", amount(backlog.in_memory))?;
+    writeln!(output, "on disk: {}", amount(backlog.on_disk))?;
+    writeln!(output, "oldest value: {}", seconds_cell(backlog.oldest_age.map(|age| age.as_secs_f64()), true))?;
+    Ok(writeln!(output, "dropped: {} values since the queue was opened", backlog.dropped)?)
 }
 
 fn list(names: &[String]) -> String {
@@ -396,6 +415,8 @@ struct Described<'a> {
     open: Option<bool>,
     /// The name of the node that has the queue open.
     owner: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backlog: Option<Backlog>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stale: Option<&'a str>,
 }

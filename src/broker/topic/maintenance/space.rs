@@ -44,7 +44,7 @@ impl Maintenance {
     }
 
     /// Applies retention to the partitions that have rolled a segment. Errors are left to the next pass.
-    pub(super) fn trim_rolled(&self) {
+    pub(crate) fn trim_rolled(&self) {
         let _passing = self.pass_lock.lock();
         let rolled = self.budget.take_rolled();
         let rolled =

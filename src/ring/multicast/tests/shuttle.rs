@@ -195,7 +195,8 @@ fn group_with_short_lived_member(policy: RingConfig) {
     let mut alone = member(&ring, "g");
     let writers = writers(&ring, policy);
     let count = writers.len();
-    let staying = spawn(move || read_to_the_end(&mut alone, 1));
+    // The reader outlives its thread, or a late member would start a new group.
+    let staying = spawn(move || (read_to_the_end(&mut alone, 1), alone));
     let short_lived = spawn(move || {
         let mut short_lived = member(&ring, "g");
         let mut seen = Seen::default();
@@ -205,7 +206,8 @@ fn group_with_short_lived_member(policy: RingConfig) {
         seen // Dropping the reader returns its unread values.
     });
     spawn_writers(writers).into_iter().for_each(join);
-    assert_all(count, vec![join(staying), join(short_lived)]);
+    let (seen, _alone) = join(staying);
+    assert_all(count, vec![seen, join(short_lived)]);
 }
 
 /// One member reads once and stays paused with a prefetched value, while another reads until the ring is closed. The
