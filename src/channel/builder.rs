@@ -163,8 +163,9 @@ impl<T> ChannelBuilder<T> {
     /// If a write fails, the channel raises [`Alert::QueueProblem`](crate::Alert::QueueProblem), keeps the values and tries again. Receivers
     /// go on, and [`on_full`](Self::on_full) applies once the memory is full. [`Broker::close`] then fails with [`Error::NotStored`].
     ///
-    /// This needs a standalone broker in this process, and cannot be combined with [`QueueBuilder::max_in_flight`]. All halves that are
-    /// open must have the same limits.
+    /// This needs a standalone broker in this process, and cannot be combined with [`QueueBuilder::max_in_flight`], a
+    /// [principal](Broker::as_principal) or a compacted topic. All halves that are open must have the same limits, and either all senders
+    /// or none must drop the oldest values.
     ///
     /// ```
     /// # let broker = headwater::Broker::in_memory()?;
@@ -254,6 +255,11 @@ impl<T> ChannelBuilder<T> {
             let what = "only a standalone broker in this process supports `memory_first`; open the channel without it";
             return Err(Error::Unsupported { what: what.into() });
         }
+        if self.memory.is_some() && self.broker.principal().is_some() {
+            let what =
+                "`memory_first` cannot check the permissions of a principal; open the channel without one of the two";
+            return Err(Error::Unsupported { what: what.into() });
+        }
         if let Some(max) = self.queue.max_in_flight.filter(|_| self.memory.is_some()) {
             let limit = "a channel with `memory_first` cannot have that limit; remove one of the two".into();
             return Err(Error::InvalidConfig { setting: "max_in_flight", value: max.to_string(), limit });
@@ -330,7 +336,7 @@ impl<T> ChannelBuilder<T> {
             template: producer,
         }));
         let bytes: Box<dyn ByteSender> = match tail.zip(space) {
-            Some((tail, space)) => Box::new(TailSender::new(tail, sink, space)),
+            Some((tail, space)) => Box::new(TailSender::new(tail, sink, space)?),
             None => Box::new(sink),
         };
         let sender = DurableSender { bytes, codec: Arc::clone(&self.codec) };

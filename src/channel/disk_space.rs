@@ -1,15 +1,21 @@
 //! Frees disk space for a durable channel whose write the disk or its budget has refused.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::common::config::OnFull;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
+use crate::queue::backlog::FutileDrops;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::shared::Shared;
 
 /// The least size of acked values that is worth an fsync, or a new segment.
 const FREED_BYTES_MIN: u64 = 256 << 10;
+/// The number of segments that are dropped although the disk gains no space by it. A reader may still have the first mapped.
+const FUTILE_DROPS_MAX: u32 = 2;
+/// The longest time for which a sender waits while another frees space.
+const OTHER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub(super) struct DiskSpace {
@@ -21,12 +27,20 @@ impl DiskSpace {
     /// Deletes the acked values after a write has failed with `error`, or else the oldest ones if the policy says so. Returns whether to
     /// write again. That is always so after the `first` refusal, because housekeeping may just have made room. Blocks.
     pub(super) fn free(&self, error: &Error, is_first: bool) -> bool {
-        let Some(missing) = missing_bytes(error) else { return false };
+        if !is_refused_for_space(error) {
+            return false;
+        }
+        let freeing = &self.queue.queue.backlog.freeing;
+        let Some(mut futile) = freeing.try_lock() else {
+            // What the other sender frees may be enough for both.
+            return freeing.try_lock_for(OTHER_WAIT_MAX).is_some();
+        };
         let before = self.stored_bytes();
         // After a failure, the write reports the state of the disk.
         let _ = self.delete_acked();
-        if !is_first && self.on_full == OnFull::DropOldest && self.stored_bytes() >= before && before >= missing {
-            let _ = self.drop_oldest_segment();
+        let may_drop = !is_first && self.on_full == OnFull::DropOldest && self.stored_bytes() >= before;
+        if may_drop && self.can_dropping_help(error, before, &mut futile) {
+            let _ = self.drop_oldest_segment(&mut futile);
         }
         let has_freed = self.stored_bytes() < before;
         if has_freed {
@@ -37,6 +51,21 @@ impl DiskSpace {
             context.maintenance.budget().record_cleanup(false);
         }
         has_freed || is_first
+    }
+
+    /// Returns whether deleting all `stored` bytes would make room for the write that has failed with `error`.
+    fn can_dropping_help(&self, error: &Error, stored: u64, futile: &mut FutileDrops) -> bool {
+        let Error::StorageFull { free, needed, min_free, budget, .. } = *error else { return false };
+        if let Some(budget) = budget {
+            let used = self.queue.queue.context.maintenance.measure();
+            return used.saturating_sub(stored).saturating_add(needed) <= budget;
+        }
+        // A disk does not tell how far it is below zero, as when root has used its reserve.
+        let appended = self.queue.partitions().iter().map(|partition| partition.source().bytes_appended()).sum();
+        if appended != futile.appended || free > futile.free {
+            *futile = FutileDrops { count: 0, appended, free };
+        }
+        futile.count < FUTILE_DROPS_MAX && free.saturating_add(stored) >= needed.saturating_add(min_free)
     }
 
     fn stored_bytes(&self) -> u64 {
@@ -65,7 +94,7 @@ impl DiskSpace {
     }
 
     /// Drops the oldest segment of the largest partition. If that has only one, it drops all its values.
-    fn drop_oldest_segment(&self) -> Result<()> {
+    fn drop_oldest_segment(&self, futile: &mut FutileDrops) -> Result<()> {
         let partitions = self.queue.partitions();
         let Some(partition) = partitions.iter().max_by_key(|it| it.source().log().stored_bytes()) else {
             return Ok(());
@@ -75,7 +104,11 @@ impl DiskSpace {
         if log.end_of_oldest().is_none() && log.active_bytes() >= FREED_BYTES_MIN {
             self.roll(partition)?;
         }
-        log.end_of_oldest().map_or(Ok(()), |end| partition.drop_before(end))?;
+        let Some(end) = log.end_of_oldest() else { return Ok(()) };
+        // A held value keeps the space of its segment, so that says nothing about the next.
+        let is_held = partition.running_jobs().iter().any(|(held, _)| held.start < end && log.start() < held.end);
+        futile.count += u32::from(!is_held);
+        partition.drop_before(end)?;
         self.queue.queue.backlog.usage.lock().measured = None;
         Ok(())
     }
@@ -89,11 +122,4 @@ impl DiskSpace {
 /// no sizes, and can also come from an fsync.
 pub(super) fn is_refused_for_space(error: &Error) -> bool {
     error.is_full() && !matches!(error, Error::StorageFull { free: 0, needed: 0, min_free: 0, budget: None, .. })
-}
-
-/// Returns the space that a write has lacked, if it was refused for that.
-fn missing_bytes(error: &Error) -> Option<u64> {
-    let Error::StorageFull { free, needed, min_free, budget, .. } = error else { return None };
-    let reserve = if budget.is_some() { 0 } else { *min_free };
-    is_refused_for_space(error).then(|| needed.saturating_add(reserve).saturating_sub(*free))
 }

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::common::backlog::InMemory;
+use crate::common::error::Result;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timed;
 use crate::ring::Notify;
@@ -16,15 +17,31 @@ pub(crate) struct Backlog {
     pub(crate) shrunk: Notify,
     /// Set once a sender has a limit. Until then, an ack spares the fence of a notification.
     pub(crate) has_limit: OnceLock<()>,
+    /// Held while a sender frees space on a full disk. Lock order: after a channel's write, and before all locks of the queue.
+    pub(crate) freeing: Mutex<FutileDrops>,
     /// Set once a channel has opened the queue.
     pub(super) has_channel: OnceLock<()>,
     /// No other lock is taken while this one is held.
     pub(crate) memory_part: Mutex<Option<Weak<dyn MemoryPart>>>,
 }
 
+/// The segments that were dropped in a row without letting a write through.
+#[derive(Default)]
+pub(crate) struct FutileDrops {
+    pub(crate) count: u32,
+    /// The bytes that had been appended to the queue's partitions, and the most that the disk has had free since.
+    pub(crate) appended: u64,
+    pub(crate) free: u64,
+}
+
 /// The values that a channel has not written yet.
 pub(crate) trait MemoryPart: Send + Sync {
     fn in_memory(&self) -> InMemory;
+    /// Writes the values. Blocks.
+    #[cfg_attr(not(feature = "listener"), allow(dead_code, reason = "only an operator can purge a queue"))]
+    fn flush(&self) -> Result<()>;
+    /// Wakes the receivers, because the queue has been resumed.
+    fn wake_receivers(&self);
 }
 
 #[derive(Default)]
@@ -73,6 +90,7 @@ impl Backlog {
             usage: Mutex::default(),
             shrunk: Notify::new(),
             has_limit: OnceLock::new(),
+            freeing: Mutex::default(),
             has_channel: OnceLock::new(),
             memory_part: Mutex::default(),
         })
@@ -81,8 +99,11 @@ impl Backlog {
     /// Returns what the channel has in memory, or `None` if the queue has no channel.
     pub(super) fn in_memory(&self) -> Option<InMemory> {
         self.has_channel.get()?;
-        let part = self.memory_part.lock().as_ref().and_then(Weak::upgrade);
-        Some(part.map(|part| part.in_memory()).unwrap_or_default())
+        Some(self.memory_part().map(|part| part.in_memory()).unwrap_or_default())
+    }
+
+    pub(super) fn memory_part(&self) -> Option<Arc<dyn MemoryPart>> {
+        self.memory_part.lock().as_ref().and_then(Weak::upgrade)
     }
 
     /// Wakes a waiting sender for each of `count` acked jobs.

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicId};
 use crate::queue::delivery::Delivery;
 use crate::queue::lease::Lease;
 use crate::queue::partition::reader::Reach;
@@ -18,8 +18,10 @@ pub(crate) struct Withheld {
 }
 
 impl Withheld {
-    pub(crate) fn new(queue: Arc<Shared>) -> Option<Self> {
-        let partition = Arc::clone(queue.partitions().first()?);
+    pub(crate) fn new(queue: Arc<Shared>, topic: TopicId) -> Option<Self> {
+        let is_own =
+            |partition: &&Arc<QueuePartition>| partition.topic().id() == topic && partition.name().partition == 0;
+        let partition = Arc::clone(queue.partitions().iter().find(is_own)?);
         partition.jobs.lock().is_withheld = true;
         Some(Self { queue, partition })
     }
@@ -48,6 +50,10 @@ impl Drop for Withheld {
 }
 
 impl Shared {
+    pub(crate) fn is_paused(&self) -> bool {
+        self.partitions().iter().any(|partition| partition.jobs.lock().is_paused)
+    }
+
     /// Returns whether the queue is not paused, and its log has no value that could be delivered now or after another is acked.
     pub(crate) fn is_drained(&self) -> bool {
         self.partitions().iter().all(|partition| {

@@ -408,12 +408,15 @@ impl OpenQueue {
     /// Any error from writing the queue's state topic.
     pub(crate) fn set_paused(&self, is_paused: bool) -> Result<()> {
         let _no_new_partition = self.opening.lock();
-        self.was_paused.store(is_paused, Ordering::Relaxed); // Relaxed: see `may_be_paused`.
+        self.was_paused.fetch_or(is_paused, Ordering::Relaxed); // Relaxed: see `may_be_paused`.
         let end = self.table.set_paused(self.membership.group(), is_paused)?;
         self.partitions().iter().for_each(|partition| partition.jobs.lock().is_paused = is_paused);
         if is_paused {
             self.partitions().iter().for_each(|partition| partition.recall_leases());
             self.counters.revocations.add(1);
+        } else {
+            self.was_paused.store(false, Ordering::Relaxed); // Relaxed: see `may_be_paused`.
+            self.backlog.memory_part().inspect(|part| part.wake_receivers());
         }
         self.changed.notify_all();
         self.table.changelog().sync_to(end)

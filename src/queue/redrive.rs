@@ -93,6 +93,9 @@ impl Control<'_> {
     /// Drops the jobs in `state`, and returns their number once that is durable.
     #[cfg(feature = "listener")]
     pub(crate) fn purge(&self, state: JobState) -> Result<u64> {
+        if state == JobState::Ready {
+            self.queue.backlog.memory_part().map_or(Ok(()), |part| part.flush())?;
+        }
         self.queue.catch_up(self.partitions)?;
         let caught_up = self.catch_up(None);
         let mut jobs = 0;

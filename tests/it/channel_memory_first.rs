@@ -11,7 +11,7 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::time::Clock;
 use headwater::{Acks, Backoff, Broker, Error, OnFull, Retention, Timestamp};
 
-use crate::memory_support::poll_once;
+use crate::memory_support::{poll_once, spawn_asleep};
 use crate::support::{
     FOREVER, Gate, SMALL, TEST_TIMEOUT, block_on, builder_on, directory, drain_channel, join_thread, numbered,
     open_dir, open_on, simulated_fs,
@@ -150,12 +150,18 @@ fn options_that_cannot_hold_are_refused() -> Result<()> {
         lines(&broker, 200),
         lines(&broker, 100).queue(|queue| queue.max_in_flight(5)),
         broker.channel("c", Utf8).on_full(OnFull::DropOldest),
+        lines(&broker, 100).max_bytes(2 * MIB).on_full(OnFull::DropOldest),
     ];
     let settings = refused.map(|channel| match channel.open() {
         Err(Error::InvalidConfig { setting, .. }) => setting,
         _ => "accepted",
     });
-    assert_eq!(settings, ["memory_first", "max_in_flight", "on_full"]);
+    assert_eq!(settings, ["memory_first", "max_in_flight", "on_full", "on_full"]);
+    broker.topic("keyed").cleanup_policy(headwater::CleanupPolicy::Compact).create()?;
+    let theirs = broker.as_principal(headwater::Principal::anonymous())?;
+    for channel in [broker.channel("keyed", Utf8), theirs.channel("c", Utf8)] {
+        assert!(matches!(channel.memory_first(100, AGE).open(), Err(Error::Unsupported { .. })));
+    }
     Ok(())
 }
 
@@ -348,5 +354,70 @@ fn values_that_are_collected_singly_count_with_their_heap() -> Result<()> {
     assert!(sender.backlog()?.on_disk.values > 200);
     held.into_iter().rev().try_for_each(|value| value.ack().map(drop))?;
     assert_eq!((receiver.lag()?, receiver.try_recv()?.is_none()), (0, true));
+    Ok(())
+}
+
+#[test]
+fn topic_that_limits_the_age_of_timestamps_takes_old_values() -> Result<()> {
+    let (broker, clock) = with_clock(&simulated_fs())?;
+    let (sender, _receiver) = lines(&broker, 1 << 20).open()?;
+    broker.topic("c").open()?.alter(|config| config.timestamp_before_max = Some(Duration::from_secs(1)))?;
+    sender.send("v0".into())?;
+    clock.advance(AGE / 2);
+    Ok(sender.flush()?)
+}
+
+#[test]
+fn value_that_a_departed_receiver_drops_comes_before_those_in_memory() -> Result<()> {
+    let (broker, _clock) = with_clock(&simulated_fs())?;
+    let (sender, receiver) = lines(&broker, 1 << 20).open()?;
+    let departing = lines(&broker, 1 << 20).open_receiver()?;
+    sender.send("v0".into())?;
+    let held = next(&departing)?;
+    sender.flush()?;
+    sender.send_batch(&mut numbered(1..4))?;
+    next(&receiver)?.ack()?;
+    drop((departing, held));
+    assert_eq!(drain_channel(&receiver)?, ["v0", "v2", "v3"]);
+    Ok(())
+}
+
+#[test]
+fn sender_without_a_receiver_is_like_one_without_memory() -> Result<()> {
+    let fs = simulated_fs();
+    let sender = lines(&open_on(&fs), 1 << 20).acks(Acks::Synced).on_full(OnFull::Reject).open_sender()?;
+    sender.send("first".into())?;
+    let before = fs.operations_of(OpKind::SyncData);
+    sender.send_batch(&mut numbered(0..100))?;
+    assert!(fs.operations_of(OpKind::SyncData) - before < 10, "each value has its own fsync");
+    fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
+    assert!(matches!(sender.send("v100".into()), Err(channel::SendError::Unconfirmed(..))));
+    assert!(matches!(sender.send("v101".into()), Err(channel::SendError::Rejected(..))));
+    Ok(())
+}
+
+#[test]
+fn resume_wakes_a_receiver_for_the_values_in_memory() -> Result<()> {
+    let (broker, _clock) = with_clock(&Simulated::new(1).with_threads())?;
+    let (sender, receiver) = lines(&broker, 1 << 20).open()?;
+    let queue = broker.queue("c").topic("c").build()?;
+    queue.set_paused(true)?;
+    sender.send("v0".into())?;
+    let receiving = spawn_asleep(move || anyhow::Ok(receiver.recv()?.ack()?));
+    queue.set_paused(false)?;
+    assert_eq!(join_thread("the receiver", receiving)?, "v0");
+    Ok(())
+}
+
+#[test]
+fn held_value_is_leased_in_the_topic_of_the_channel() -> Result<()> {
+    let broker = open_on(&simulated_fs());
+    broker.topic("a").create()?;
+    let (sender, receiver) = lines(&broker, 1 << 20).queue(|queue| queue.topic("a")).open()?;
+    sender.send("v0".into())?;
+    let held = next(&receiver)?;
+    sender.flush()?;
+    held.ack()?;
+    assert_eq!(drain_channel(&receiver)?.len(), 0);
     Ok(())
 }

@@ -4,11 +4,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
-use headwater::StopHandle;
-use headwater::channel::RecvError;
+use headwater::channel::{RecvError, SendError, Sender};
 use headwater::codec::Utf8;
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
+use headwater::{OnFull, StopHandle};
 
 use crate::channel_memory_first::{after_kill, large, lines, next};
 use crate::support::{
@@ -108,5 +108,34 @@ fn end_of_the_process_writes_the_values() -> Result<()> {
     let output = this_program().arg("end_of_the_process_writes").env(DIRECTORY, dir.path()).output()?;
     assert!(output.status.success(), "{output:?}");
     assert_eq!(drain_channel(&open_dir(dir.path()).channel("c", Utf8).open_receiver()?)?, numbered(1..4));
+    Ok(())
+}
+
+#[test]
+fn logger_that_sends_to_the_channel_does_not_wait_for_the_write_that_logs() -> Result<()> {
+    const IS_CHILD: &str = "HEADWATER_TEST_LOGGER";
+    struct Shipper(Sender<String>);
+    impl log::Log for Shipper {
+        fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+            true
+        }
+        fn log(&self, record: &log::Record<'_>) {
+            let _ = self.0.try_send(record.args().to_string());
+        }
+        fn flush(&self) {}
+    }
+    // A process has only one logger.
+    if std::env::var_os(IS_CHILD).is_none() {
+        let output = this_program().arg("logger_that_sends_to_the_channel").env(IS_CHILD, "1").output()?;
+        assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+        return Ok(());
+    }
+    let fs = Simulated::new(1).with_threads();
+    let (sender, _receiver) = lines(&open_on(&fs), 100_000).on_full(OnFull::Reject).open()?;
+    assert!(log::set_logger(Box::leak(Box::new(Shipper(sender.clone())))).is_ok());
+    log::set_max_level(log::LevelFilter::Warn);
+    fs.set_capacity(0);
+    let sending = thread::spawn(move || (0..).try_for_each(|number| sender.send(large(number))));
+    assert!(matches!(join_thread("the sender", sending), Err(SendError::Full(_))));
     Ok(())
 }

@@ -278,3 +278,36 @@ fn held_batch_that_fails_after_an_overflow_comes_again_whole() -> Result<()> {
     assert_eq!(numbers(&drain_channel(&receiver)?)?, Vec::from_iter(expected));
     Ok(())
 }
+
+#[test]
+fn values_stay_if_dropping_them_would_not_make_room() -> Result<()> {
+    let dir = directory();
+    let open = |budget| Broker::builder().data_dir(dir.path()).disk_budget(budget).open();
+    let channel = |broker: &Broker| {
+        broker.channel("c", Utf8).acks(Acks::Appended).max_bytes(16 * MIB).on_full(OnFull::DropOldest).open_sender()
+    };
+    let broker = open(100 * MIB)?;
+    broker
+        .channel("other", Utf8)
+        .acks(Acks::Appended)
+        .open_sender()?
+        .send_batch(&mut (0..2000).map(large).collect())?;
+    channel(&broker)?.send_batch(&mut (0..500).map(large).collect())?;
+    broker.close(TEST_TIMEOUT)?;
+    let sender = channel(&open(12 * MIB)?)?;
+    assert!((0..300).any(|number| sender.send(large(number)).is_err()));
+    assert_eq!(sender.backlog()?.dropped, 0);
+    Ok(())
+}
+
+#[test]
+fn dropping_ends_if_the_disk_gains_no_space_by_it() -> Result<()> {
+    let fs = simulated_fs();
+    let channel = open_on(&fs).channel("c", Utf8).acks(Acks::Appended).max_bytes(16 * MIB);
+    let sender = channel.on_full(OnFull::DropOldest).open_sender()?;
+    sender.send_batch(&mut (0..1200).map(large).collect())?;
+    fs.set_capacity(0);
+    assert!((0..300).filter(|number| sender.send(large(*number)).is_err()).take(5).count() == 5);
+    assert!(sender.backlog()?.dropped < 450);
+    Ok(())
+}

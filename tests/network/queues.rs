@@ -117,6 +117,9 @@ fn backlog_of_a_channel_is_the_same_everywhere() -> anyhow::Result<()> {
     let remote = Broker::connect([kafka.addr().to_string()]).insecure().open()?;
     let (remote_sender, remote_receiver) = remote.channel("q", headwater::codec::Utf8).open()?;
     assert_eq!([sender.backlog()?, remote_sender.backlog()?, remote_receiver.backlog()?], [backlog; 3]);
+
+    rows(&at(kafka.addr()), "queues purge q --state ready --yes");
+    assert_eq!(receiver.lag()?, 0, "a purge leaves the values in memory");
     Ok(())
 }
 

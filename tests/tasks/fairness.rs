@@ -152,6 +152,18 @@ fn timer_keeps_firing_while_memory_topics_and_queues_are_ready() {
     });
 }
 
+#[test]
+fn timer_keeps_firing_while_a_channel_has_room_in_memory() {
+    run(async {
+        let channel = Broker::in_memory()?.channel("c", headwater::codec::Bytes);
+        let (sender, receiver) = channel.memory_first(1 << 20, std::time::Duration::MAX).open()?;
+        sender.send_batch(&mut vec![Vec::new(); BACKLOG as usize])?;
+        assert_fair!(sender.send_async(Vec::new()).await?);
+        assert_fair!(receiver.recv_async().await?.ack_async().await?);
+        Ok(())
+    });
+}
+
 #[cfg(feature = "stream")]
 #[test]
 fn timer_keeps_firing_while_streams_are_ready() {

@@ -36,10 +36,9 @@ impl Appender {
         self.buffers.push(Arc::downgrade(buffer));
     }
 
-    /// Appends the values of `run`, and leases those that receivers hold (TAIL-3). All get the time of the first send as their timestamp.
+    /// Appends the values of `run`, and leases those that receivers hold (TAIL-3).
     pub(super) fn append(&mut self, run: &Run) -> Appended<HeldLease> {
-        let age = self.clock.uptime().saturating_sub(run.values.since);
-        let sent_at = Timestamp(self.clock.now().0.saturating_sub(age.as_millis() as i64));
+        let sent_at = self.timestamp(run);
         let mut records = Vec::with_capacity(run.values.len());
         let mut held = Vec::new();
         for entry in run.entries() {
@@ -66,8 +65,18 @@ impl Appender {
         Appended { count: offsets.len(), held, result }
     }
 
+    /// Returns the time of the first send in `run`, or the current one if the topic limits the age of timestamps.
+    fn timestamp(&self, run: &Run) -> Timestamp {
+        let config = self.producer.topic().known_config();
+        if config.timestamp_before_max.or(config.timestamp_difference_max).is_some() {
+            return self.clock.now();
+        }
+        let age = self.clock.uptime().saturating_sub(run.values.since);
+        Timestamp(self.clock.now().0.saturating_sub(age.as_millis() as i64))
+    }
+
     fn withhold(&self) -> Option<Withheld> {
         let queue = self.buffers.iter().filter_map(Weak::upgrade).find_map(|buffer| buffer.queue.local());
-        queue.filter(|_| !seeded_bug!("tail_does_not_lease_held_values")).and_then(Withheld::new)
+        Withheld::new(queue.filter(|_| !seeded_bug!("tail_does_not_lease_held_values"))?, self.producer.topic().id())
     }
 }

@@ -52,7 +52,7 @@ impl LogView for TailReader {
     }
 
     fn is_drained(&self) -> bool {
-        self.tail.topic.check_open().is_ok() && (self.queue.is_drained() || seeded_bug!("tail_overtakes_the_log"))
+        self.is_usable() && (self.queue.is_drained() || seeded_bug!("tail_overtakes_the_log"))
     }
 }
 
@@ -99,6 +99,12 @@ impl TailReader {
         self.tail.wait_for_write() != writes
     }
 
+    /// Returns whether values may be taken from memory at all. Otherwise the queue reports the reason.
+    #[inline]
+    fn is_usable(&self) -> bool {
+        self.tail.topic.check_open().is_ok() && self.tail.check_process().is_ok()
+    }
+
     #[inline]
     fn key(&self) -> usize {
         Arc::as_ptr(&self.buffer).addr()
@@ -123,7 +129,7 @@ impl TailReader {
     /// [is caught up](Buffer::is_caught_up).
     #[inline]
     pub(in crate::channel) fn take_small(&self, copy: &mut SmallValue) -> Option<Arc<dyn HeldValues>> {
-        if self.queue.queue.may_be_paused() || self.tail.topic.check_open().is_err() {
+        if self.queue.queue.may_be_paused() || !self.is_usable() {
             return None;
         }
         self.tail.sequence.take_small(copy.bytes.len(), IN_FLIGHT_MAX, |last, number, value| {
@@ -180,12 +186,15 @@ impl TailReader {
         if !self.tail.sequence.has_values_or_watch(self.key(), signal) {
             return false;
         }
-        let is_drained = self.is_drained();
-        // A clone may be waiting for the successor of a used signal.
-        if !is_drained && !signal.is_stopped() {
+        if self.is_drained() {
+            return true;
+        }
+        // This comes before the next check, because a resume uses the signal.
+        self.tail.sequence.watch(self.key(), signal);
+        if !self.queue.is_paused() && !signal.is_stopped() {
             self.recheck.set(&self.tail.context().wake_timer, RECHECK, signal);
         }
-        is_drained
+        self.is_drained()
     }
 }
 
@@ -210,6 +219,12 @@ impl Held {
             self.buffer.back_off_without_lease(receiver);
         }
         self.claims_to_fail(written, receiver)
+    }
+
+    /// Makes the values of `claims` come again. They are ready at once if their receiver has left, so the others have to look.
+    fn fail_all(&self, claims: Vec<Claim>) {
+        drop(claims);
+        self.tail.sequence.wake_receivers();
     }
 
     fn claims_to_fail(&self, written: Vec<Written<HeldLease>>, receiver: ReceiverId) -> Vec<Claim> {
@@ -266,17 +281,17 @@ impl HeldValues for Held {
     fn fail(&self, values: Range<u32>, receiver: ReceiverId) {
         let numbers = self.numbers(values);
         if let Some(written) = self.tail.sequence.remove_if_written(numbers.clone()) {
-            return drop(self.claims_to_fail(written, receiver));
+            return self.fail_all(self.claims_to_fail(written, receiver));
         }
         let context = self.tail.context();
         if !runs_tasks() || !context.threads().uses_pool() || context.clock.is_manual() {
-            return drop(self.hand_over(numbers, receiver));
+            return self.fail_all(self.hand_over(numbers, receiver));
         }
         // The write would block an executor.
         self.buffer.hold_up(receiver);
         let held = self.clone();
         self.tail.defer(Box::new(move || {
-            drop(held.hand_over(numbers, receiver));
+            held.fail_all(held.hand_over(numbers, receiver));
             held.buffer.end_hold_up(receiver);
         }));
     }

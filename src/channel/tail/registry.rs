@@ -20,7 +20,7 @@ struct Tails(Mutex<SortedMap<TopicId, Weak<Tail>>>);
 /// Returns the tail of the channel with this `topic` and `queue`, and creates it if it has none.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`] if it has other limits, and the errors of [`Topic::producer`].
+/// [`Error::InvalidConfig`] if it has other limits, [`Error::Unsupported`] for a compacted topic, and the errors of [`Topic::producer`].
 pub(in crate::channel) fn open(
     broker: &Broker,
     topic: &Topic,
@@ -28,6 +28,10 @@ pub(in crate::channel) fn open(
     limits: Limits,
     acks: Acks,
 ) -> Result<Arc<Tail>> {
+    if topic.known_config().cleanup_policy.compacts() {
+        let what = format!("the topic {} is compacted, and so cannot store the values of a channel", topic.name());
+        return Err(Error::Unsupported { what: what.into() });
+    }
     let new = Arc::new(Tail::new(broker, topic, limits)?);
     let service = broker.service(Tails::default);
     let mut tails = service.0.lock();

@@ -36,7 +36,8 @@ impl Drop for Membership {
 /// What a send has to do with a value for which the inbox had no room.
 enum Step {
     Repeat,
-    StoreOnDisk,
+    /// Store up to this many values on disk.
+    StoreOnDisk(usize),
     /// Go on with the next value, because this one counts as dropped.
     Skip,
     /// Wait for the disk or for the receivers.
@@ -44,9 +45,9 @@ enum Step {
 }
 
 impl TailSender {
-    pub(in crate::channel) fn new(tail: Arc<Tail>, sink: Sink, space: DiskSpace) -> Self {
-        tail.add_sender(space);
-        Self { membership: Arc::new(Membership(Arc::clone(&tail))), tail, sink: Arc::new(sink) }
+    pub(in crate::channel) fn new(tail: Arc<Tail>, sink: Sink, space: DiskSpace) -> Result<Self> {
+        tail.add_sender(space)?;
+        Ok(Self { membership: Arc::new(Membership(Arc::clone(&tail))), tail, sink: Arc::new(sink) })
     }
 
     /// Does [`store`](ByteSender::store), and waits for a failing disk until `deadline`.
@@ -60,8 +61,8 @@ impl TailSender {
             match next_step(&self.tail, &self.sink, size_of(value)) {
                 Ok(Step::Repeat) => {}
                 Ok(Step::Skip) => count += 1,
-                Ok(Step::StoreOnDisk) => match self.sink.store_until(&[value], deadline) {
-                    (_, Ok(())) => count += 1,
+                Ok(Step::StoreOnDisk(max)) => match self.sink.store_until(first(&values[count..], max), deadline) {
+                    (stored, Ok(())) => count += stored,
                     (stored, failed) => return (count + stored, failed),
                 },
                 Ok(Step::Wait) => match self.sink.wait_for_disk(deadline) {
@@ -99,9 +100,11 @@ impl TailSender {
 
 /// Makes room for a value of `size`. Blocks.
 fn next_step(tail: &Tail, sink: &Sink, size: usize) -> Sent<Step> {
+    tail.check_not_writing_here()?;
     match tail.make_room(size, true) {
         Ok(Place::Memory) => return Ok(Step::Repeat),
-        Ok(Place::Disk) => return Ok(Step::StoreOnDisk),
+        Ok(Place::DiskForOne) => return Ok(Step::StoreOnDisk(1)),
+        Ok(Place::DiskForAll) => return Ok(Step::StoreOnDisk(usize::MAX)),
         // An alert has reported it.
         Err(_) => {}
     }
@@ -115,6 +118,10 @@ fn next_step(tail: &Tail, sink: &Sink, size: usize) -> Sent<Step> {
             Ok(if fits { Step::Repeat } else { Step::Skip })
         }
     }
+}
+
+fn first<T>(values: &[T], max: usize) -> &[T] {
+    &values[..max.min(values.len())]
 }
 
 fn total_size(values: &[&[u8]]) -> usize {
@@ -147,6 +154,8 @@ impl ByteSender for TailSender {
     }
 
     fn admit(&self, values: &[&[u8]], timeout: Duration) -> Sent<Room<'_>> {
+        self.check_open().map_err(rejected)?;
+        self.tail.check_not_writing_here()?;
         // The size limit has to see what this writes. A failure is left to the store.
         let _ = self.tail.make_room(total_size(values), false);
         self.sink.admit(values, timeout)
@@ -156,6 +165,8 @@ impl ByteSender for TailSender {
     fn admit_async<'a>(&'a self, values: &[&[u8]]) -> BoxFuture<'a, Sent<Room<'a>>> {
         let (size, admitting) = (total_size(values), self.sink.admit_async(values));
         Box::pin(async move {
+            // Nothing else may make this task yield.
+            self.tail.context().threads().cooperate(std::future::ready(())).await;
             if !self.tail.sequence.has_room_for(size) {
                 // As in `admit`.
                 let _ = self.unblock(move |tail, _| tail.make_room(size, false).map(drop)).await;
@@ -187,8 +198,8 @@ impl ByteSender for TailSender {
                 match self.unblock(move |tail, sink| next_step(tail, sink, size)).await {
                     Ok(Step::Repeat) => {}
                     Ok(Step::Skip) => count += 1,
-                    Ok(Step::StoreOnDisk) => match self.sink.store_async(&values[count..=count]).await {
-                        (_, Ok(())) => count += 1,
+                    Ok(Step::StoreOnDisk(max)) => match self.sink.store_async(first(&values[count..], max)).await {
+                        (stored, Ok(())) => count += stored,
                         (stored, failed) => return (count + stored, failed),
                     },
                     Ok(Step::Wait) => match self.sink.wait_for_disk_async().await {
@@ -202,6 +213,7 @@ impl ByteSender for TailSender {
     }
 
     fn flush(&self) -> Result<()> {
+        self.tail.check_process()?;
         self.tail.flush()
     }
 
@@ -224,6 +236,7 @@ impl ByteSender for TailSender {
     }
 
     fn check_open(&self) -> Result<()> {
+        self.tail.check_process()?;
         self.sink.check_open()
     }
 

@@ -72,6 +72,15 @@ pub(super) struct TakeLimits {
     pub(super) held: usize,
 }
 
+impl Sending {
+    fn watch(&mut self, key: usize, signal: &StopHandle) {
+        // A clone of the receiver may be waiting for the successor of a used signal.
+        if !signal.is_stopped() {
+            self.waiting.insert(key, signal.clone());
+        }
+    }
+}
+
 fn wake(waiting: SortedMap<usize, StopHandle>) {
     waiting.values().for_each(StopHandle::stop);
 }
@@ -283,11 +292,22 @@ impl<L: Clone, H: Default> Sequence<L, H> {
         let receiving = self.receiving.lock();
         let mut sending = self.sending.lock();
         let has_values = !receiving.is_writing && (receiving.outbox.has_deliverable() || sending.inbox.len > 0);
-        // A clone of the receiver may be waiting for the successor of a used signal.
-        if !has_values && !signal.is_stopped() {
-            sending.waiting.insert(key, signal.clone());
+        if !has_values {
+            sending.watch(key, signal);
         }
         has_values
+    }
+
+    /// Makes sure that `signal` is used at the next send, write or [`wake_receivers`](Self::wake_receivers).
+    pub(super) fn watch(&self, key: usize, signal: &StopHandle) {
+        self.sending.lock().watch(key, signal);
+    }
+
+    /// Makes the receivers look at the log again, because it may have values to deliver, or may no longer be paused.
+    pub(super) fn wake_receivers(&self) {
+        self.receiving.lock().is_caught_up = false;
+        let waiting = std::mem::take(&mut self.sending.lock().waiting);
+        wake(waiting);
     }
 
     /// Forgets the signal of the receivers with this `key`, and lets `release` remove what they have kept.
@@ -336,8 +356,7 @@ impl<L: Clone, H: Default> Sequence<L, H> {
         let were_in_memory = receiving.outbox.put_back(numbers);
         drop(receiving);
         if were_in_memory {
-            let waiting = std::mem::take(&mut self.sending.lock().waiting);
-            wake(waiting);
+            self.wake_receivers();
         }
         (written, were_in_memory)
     }

@@ -1,5 +1,6 @@
 //! Decides when a tail is written: at its limits, when its halves leave, and when the broker closes.
 
+use std::cell::Cell;
 use std::io::Write;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -12,16 +13,18 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::channel::buffer::Buffer;
 use crate::channel::disk_space::DiskSpace;
+use crate::channel::error::SendError;
 use crate::channel::sink::RETRY;
 use crate::channel::tail::appender::{Appender, HeldLease};
 use crate::channel::tail::outbox::Written;
 use crate::channel::tail::sequence::Sequence;
-use crate::channel::transport::HeldValues;
+use crate::channel::transport::{HeldValues, Sent};
 use crate::common::backlog::InMemory;
-use crate::common::config::Acks;
+use crate::common::config::{Acks, OnFull};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::platform::blocking::AtExit;
+use crate::platform::fs::fork::Process;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::{Timed, Timer};
 use crate::queue::backlog::MemoryPart;
@@ -41,16 +44,19 @@ pub(in crate::channel) struct Limits {
 pub(in crate::channel) struct Tail {
     pub(super) limits: Limits,
     pub(super) topic: Topic,
-    pub(super) sequence: Arc<Sequence<HeldLease, Option<Holder>>>,
+    pub(super) sequence: Arc<TailSequence>,
     /// Held during a write. Lock order: after the alarm's `halves`, and before the locks of the sequence and of the queue. It is never
     /// held with the lock of a [`Buffer`].
     writer: Mutex<Writer>,
     alarm: Arc<Alarm>,
     /// Work for the timer's thread. It is `None` while there is no half, without which the timer does not find the tail.
     deferred: Mutex<Option<Vec<Deferred>>>,
+    /// A forked child must neither add nor take values, because it has only a copy of them.
+    process: Process,
     broker: Broker,
 }
 
+type TailSequence = Sequence<HeldLease, Option<Holder>>;
 pub(super) type Deferred = Box<dyn FnOnce() + Send>;
 
 struct Writer {
@@ -58,7 +64,7 @@ struct Writer {
     /// Whether any half has asked for an fsync of each write.
     needs_fsync: bool,
     senders: usize,
-    /// That of the sender that was opened last.
+    /// The senders agree on whether it drops values.
     space: Option<DiskSpace>,
     /// The stop handles of the receivers that have not left, by the address of their buffer.
     receivers: SortedMap<usize, StopHandle>,
@@ -74,10 +80,11 @@ pub(super) struct Holder {
     pub(super) held: Arc<dyn HeldValues>,
 }
 
-/// The timer and its target. It holds its lock while it works, and loses the tail with the last half, so it cannot keep the broker's
-/// directory locked.
+/// What the timer and the queue know of a tail. It holds its lock while it works, and loses the tail with the last half, so it cannot keep
+/// the broker's directory locked.
 struct Alarm {
     timer: Timer,
+    sequence: Arc<TailSequence>,
     halves: Mutex<(Weak<Tail>, usize)>,
 }
 
@@ -102,10 +109,13 @@ pub(super) enum Half {
 }
 
 /// Where a value has to go.
+#[derive(PartialEq, Eq)]
 pub(super) enum Place {
     Memory,
-    /// The tail has been written, and does not take the value.
-    Disk,
+    /// The tail has been written, and this value is too large for it.
+    DiskForOne,
+    /// The tail has been written, and takes no values.
+    DiskForAll,
 }
 
 impl Writer {
@@ -114,9 +124,39 @@ impl Writer {
     }
 }
 
-impl MemoryPart for Sequence<HeldLease, Option<Holder>> {
+impl MemoryPart for Alarm {
     fn in_memory(&self) -> InMemory {
-        self.in_memory()
+        self.sequence.in_memory()
+    }
+
+    fn flush(&self) -> Result<()> {
+        let halves = self.halves.lock();
+        halves.0.upgrade().map_or(Ok(()), |tail| tail.flush())
+    }
+
+    fn wake_receivers(&self) {
+        self.sequence.wake_receivers();
+    }
+}
+
+thread_local! {
+    /// The address of the tail that this thread is writing, or 0.
+    static WRITING: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Marks this thread as the writer of a tail until it is dropped. A write raises alerts, and the program's logger may send those to the
+/// same channel.
+struct WritingHere(usize);
+
+impl WritingHere {
+    fn new(tail: &Tail) -> Self {
+        Self(WRITING.replace(std::ptr::from_ref(tail).addr()))
+    }
+}
+
+impl Drop for WritingHere {
+    fn drop(&mut self) {
+        WRITING.set(self.0);
     }
 }
 
@@ -139,13 +179,15 @@ impl Tail {
             failure: None,
         };
         let timer = context.timers.create("headwater-tail", &context.clock);
+        let sequence = Arc::new(Sequence::new(limits.bytes));
         Ok(Self {
             limits,
             topic: topic.clone(),
-            sequence: Arc::new(Sequence::new(limits.bytes)),
+            sequence: Arc::clone(&sequence),
             writer: Mutex::new(writer),
-            alarm: Arc::new(Alarm { timer, halves: Mutex::default() }),
+            alarm: Arc::new(Alarm { timer, sequence, halves: Mutex::default() }),
             deferred: Mutex::default(),
+            process: Process::current(),
             broker: broker.clone(),
         })
     }
@@ -157,29 +199,47 @@ impl Tail {
     /// Makes all later writes at least as durable as `acks`, and shows the values in the metrics of `queue`.
     pub(super) fn configure(&self, acks: Acks, queue: &Shared) {
         self.writer.lock().needs_fsync |= acks != Acks::Appended;
-        *queue.queue.backlog.memory_part.lock() = Some(Arc::downgrade(&self.sequence) as _);
+        *queue.queue.backlog.memory_part.lock() = Some(Arc::downgrade(&self.alarm) as _);
     }
 
-    pub(super) fn add_sender(self: &Arc<Self>, space: DiskSpace) {
-        self.join(|writer| {
-            writer.senders += 1;
-            writer.space = Some(space);
-        });
+    #[inline]
+    pub(super) fn check_process(&self) -> Result<()> {
+        self.process.check_current().map_err(|error| Error::Unsupported { what: error.to_string().into() })
+    }
+
+    /// Fails a send that would wait for the write that has caused it.
+    pub(super) fn check_not_writing_here(&self) -> Sent {
+        if WRITING.get() == std::ptr::from_ref(self).addr() { Err(SendError::Full(())) } else { Ok(()) }
+    }
+
+    /// # Errors
+    /// [`Error::InvalidConfig`] if only one of this sender and the others drops the oldest values.
+    pub(super) fn add_sender(self: &Arc<Self>, space: DiskSpace) -> Result<()> {
+        let drops = |space: &DiskSpace| space.on_full == OnFull::DropOldest;
+        let mut halves = self.alarm.halves.lock();
+        let mut writer = self.writer.lock();
+        if let Some(other) = writer.space.as_ref().filter(|other| writer.senders > 0 && drops(other) != drops(&space)) {
+            let limit = format!("the channel {} has a sender with {:?}", self.topic.name(), other.on_full);
+            return Err(Error::InvalidConfig { setting: "on_full", value: format!("{:?}", space.on_full), limit });
+        }
+        writer.senders += 1;
+        writer.space = Some(space);
+        self.join(&mut halves);
+        Ok(())
     }
 
     /// Adds the receivers of `buffer`, which end when `stop` is used. Returns the waker to call then.
     pub(super) fn add_receiver(self: &Arc<Self>, buffer: &Arc<Buffer>, stop: &StopHandle) -> Waker {
-        self.join(|writer| {
-            writer.appender.add_buffer(buffer);
-            writer.receivers.insert(Arc::as_ptr(buffer).addr(), stop.clone());
-        });
+        let mut halves = self.alarm.halves.lock();
+        let mut writer = self.writer.lock();
+        writer.appender.add_buffer(buffer);
+        writer.receivers.insert(Arc::as_ptr(buffer).addr(), stop.clone());
+        self.join(&mut halves);
         Waker::from(Arc::clone(&self.alarm))
     }
 
-    fn join(self: &Arc<Self>, add: impl FnOnce(&mut Writer)) {
-        let mut halves = self.alarm.halves.lock();
+    fn join(self: &Arc<Self>, halves: &mut (Weak<Self>, usize)) {
         *halves = (Arc::downgrade(self), halves.1 + 1);
-        add(&mut self.writer.lock());
         self.deferred.lock().get_or_insert_default();
         if halves.1 == 1 {
             // The timer may have fired while it had no tail.
@@ -192,6 +252,9 @@ impl Tail {
 
     /// Removes a half. The last of its kind writes the values, because the program may be about to exit. Blocks.
     pub(super) fn leave(&self, half: Half) {
+        if !self.process.is_current() {
+            return;
+        }
         let mut halves = self.alarm.halves.lock();
         halves.1 -= 1;
         if halves.1 == 0 {
@@ -207,6 +270,8 @@ impl Tail {
             }
             Half::Receiver(buffer) => {
                 writer.receivers.remove(&buffer);
+                // The values that it has dropped or read ahead are ready again.
+                self.sequence.wake_receivers();
                 !writer.keeps_values()
             }
         };
@@ -245,17 +310,25 @@ impl Tail {
     /// The error of that write, or of one just before.
     pub(super) fn make_room(&self, size: usize, is_admitted: bool) -> Result<Place> {
         let mut writer = self.writer.lock();
-        let is_kept = writer.keeps_values() && size <= self.limits.bytes;
-        if !is_kept || self.sequence.in_memory().amount.bytes as usize + size > self.limits.bytes {
+        let place = match writer.keeps_values() {
+            false => Place::DiskForAll,
+            true if size > self.limits.bytes => Place::DiskForOne,
+            true => Place::Memory,
+        };
+        let used = || self.sequence.in_memory().amount.bytes as usize;
+        if place != Place::Memory || used() + size > self.limits.bytes {
             match &writer.failure {
                 Some((error, at)) if self.alarm.timer.now() < at.saturating_add(RETRY) => return Err(error.clone()),
-                _ => self.write(&mut writer)?,
+                // A failed fsync has stopped the topic, which the next append reports.
+                _ => self
+                    .write(&mut writer)
+                    .or_else(|error| if writer.failure.is_some() { Err(error) } else { Ok(()) })?,
             }
         }
-        if is_kept && is_admitted {
+        if place == Place::Memory && is_admitted {
             self.sequence.admit();
         }
-        Ok(if is_kept { Place::Memory } else { Place::Disk })
+        Ok(place)
     }
 
     /// Does [`Sequence::drop_oldest`], unless the tail takes no values. Blocks.
@@ -304,7 +377,9 @@ impl Tail {
     /// Writes all values, and keeps none from now on. Returns the error for those that cannot be written, which the broker's close returns
     /// too. Blocks.
     pub(super) fn close(&self) -> Option<Error> {
+        self.check_process().ok()?;
         let mut writer = self.writer.lock();
+        let _here = WritingHere::new(self);
         if std::mem::replace(&mut writer.is_closed, true) {
             return None;
         }
@@ -346,6 +421,7 @@ impl Tail {
 
     /// Appends all values to the log, and waits until that is as durable as the channel requires.
     fn write(&self, writer: &mut Writer) -> Result<()> {
+        let _here = WritingHere::new(self);
         let mut is_first = true;
         let appended = loop {
             match self.sequence.write(writer.keeps_values(), |run| writer.appender.append(run)) {

@@ -67,7 +67,7 @@ impl Process {
     }
 
     /// Fails with `PermissionDenied` if the caller runs in a forked child of the process that created this token.
-    pub(super) fn check_current(self) -> io::Result<()> {
+    pub(crate) fn check_current(self) -> io::Result<()> {
         if self.is_current() { Ok(()) } else { Err(inherited()) }
     }
 }
