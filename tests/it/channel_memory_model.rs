@@ -20,7 +20,7 @@ fn channel_agrees_with_a_model_through_switches_stops_and_kills() -> Result<()> 
 
 fn run_model(seed: u64) -> Result<()> {
     // The larger values make several runs in memory, and fill segments, which a failing disk cannot create.
-    let scale = if seed % 2 == 0 { 1 } else { 60 };
+    let scale = if seed.is_multiple_of(2) { 1 } else { 60 };
     let limit = 400 * scale;
     let mut state = seed;
     let mut random = |below: usize| {

@@ -30,7 +30,7 @@ pub(in crate::channel) fn open(
 ) -> Result<Arc<Tail>> {
     if topic.known_config().cleanup_policy.compacts() {
         let what = format!("the topic {} is compacted, and so cannot store the values of a channel", topic.name());
-        return Err(Error::Unsupported { what: what.into() });
+        return Err(Error::Unsupported { what });
     }
     let new = Arc::new(Tail::new(broker, topic, limits)?);
     let service = broker.service(Tails::default);

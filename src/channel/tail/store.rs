@@ -204,7 +204,7 @@ impl Tail {
 
     #[inline]
     pub(super) fn check_process(&self) -> Result<()> {
-        self.process.check_current().map_err(|error| Error::Unsupported { what: error.to_string().into() })
+        self.process.check_current().map_err(|error| Error::Unsupported { what: error.to_string() })
     }
 
     /// Fails a send that would wait for the write that has caused it.
