@@ -40,8 +40,7 @@ pub enum WaitStrategy {
     BusySpin,
     /// Spins for about 4 µs, and then yields to the scheduler between checks.
     Yield,
-    /// Spins for up to about 50 µs, which is the cost of a wake-up, and then parks the thread. After a long wait, it spins for
-    /// at most 4 µs. This is the default.
+    /// Spins for up to about 4 µs, and then parks the thread. This is the default.
     #[default]
     Park,
 }
