@@ -121,7 +121,7 @@ macro_rules! asynchronous {
 
             #[inline(always)]
             async fn recv(receiver: &mut Self::Receiver) -> Value<4> {
-                receiver.$recv().await.expect("closed")$(.$ack().expect("ack failed"))?
+                receiver.$recv().await.expect("closed")$(.$ack().await.expect("ack failed"))?
             }
         }
     };
@@ -135,7 +135,7 @@ asynchronous!(
     channel::bounded,
     send_async,
     recv_async,
-    ack
+    ack_async
 );
 asynchronous!(Flume, flume::Sender<Value<4>>, flume::Receiver<Value<4>>, flume::bounded, send_async, recv_async);
 asynchronous!(Kanal, kanal::AsyncSender<Value<4>>, kanal::AsyncReceiver<Value<4>>, kanal::bounded_async, send, recv);

@@ -1,8 +1,10 @@
 //! A value that a receiver holds until it acks it.
 
 use std::ops::{Deref, DerefMut};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 
-use crate::channel::transport::Claim;
+use crate::channel::transport::{BoxFuture, Claim};
 use crate::common::error::Result;
 
 /// A value from a [`Receiver`](super::Receiver), or the `Vec` of a batch. It dereferences to that.
@@ -46,8 +48,9 @@ impl<T> Received<T> {
     ///
     /// # Errors
     /// As [`ack`](Self::ack).
-    pub async fn ack_async(self) -> Result<T> {
-        self.receipt.ack_async().await.map(|()| self.value)
+    #[inline(always)]
+    pub fn ack_async(self) -> impl Future<Output = Result<T>> {
+        Acking { claim: self.receipt.0, wait: None, value: Some(self.value) }
     }
 
     /// Separates the value from the right to ack it, for work that consumes the value.
@@ -104,10 +107,34 @@ impl Receipt {
     ///
     /// # Errors
     /// As that method.
-    pub async fn ack_async(self) -> Result<()> {
-        match self.0 {
-            Some(claim) => claim.ack_async().await,
-            None => Ok(()),
+    #[inline]
+    pub fn ack_async(self) -> impl Future<Output = Result<()>> {
+        Acking { claim: self.0, wait: None, value: Some(()) }
+    }
+}
+
+/// An async ack, which starts at its first poll. The state machine of an `async fn` would cost more than a receive from memory.
+struct Acking<T> {
+    claim: Option<Claim>,
+    wait: Option<BoxFuture<'static, Result<()>>>,
+    value: Option<T>,
+}
+
+// The value is never pinned.
+impl<T> Unpin for Acking<T> {}
+
+impl<T> Future for Acking<T> {
+    type Output = Result<T>;
+
+    #[inline(always)]
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
+        let Self { claim, wait, value } = self.get_mut();
+        if let Some(claim) = claim.take() {
+            *wait = claim.start_ack();
         }
+        if let Some(wait) = wait {
+            ready!(wait.as_mut().poll(cx))?;
+        }
+        Poll::Ready(Ok(value.take().expect("an ack was polled after its end")))
     }
 }

@@ -153,11 +153,11 @@ impl Claim {
         self.take_unless_acked().map_or(Ok(()), |values| self.held.ack(values, self.receiver))
     }
 
-    pub(super) async fn ack_async(mut self) -> Result<()> {
-        match self.take_unless_acked() {
-            Some(values) => Arc::clone(&self.held).ack_async(values, self.receiver).await,
-            None => Ok(()),
-        }
+    /// Acks the values, or returns a future that does so. The caller must poll that at once.
+    #[inline(never)]
+    pub(super) fn start_ack(mut self) -> Option<BoxFuture<'static, Result<()>>> {
+        let values = self.take_unless_acked()?;
+        Some(Arc::clone(&self.held).ack_async(values, self.receiver))
     }
 
     #[inline]

@@ -272,7 +272,9 @@ impl HeldValues for Held {
                 }
             };
             for claim in claims {
-                claim?.ack_async().await?;
+                if let Some(acking) = claim?.start_ack() {
+                    acking.await?;
+                }
             }
             Ok(())
         })
