@@ -1,6 +1,7 @@
 //! The receiving half of a channel.
 
 use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use crate::platform::time::Deadline;
 use crate::ring::mpmc::{Closed, Next, Reader};
 
 /// The receiving half of a [channel](crate::channel). Threads and tasks can share one, or have a clone each. Each value goes
-/// to one of them.
+/// to one of them. On a memory channel, receivers that wait take turns.
 ///
 /// A `for` loop over a receiver blocks for each value. With the feature `stream`, a receiver is also a `Stream`. Both end when
 /// the channel is [closed](RecvError::Closed), and after the error for a deleted topic.
@@ -244,6 +245,10 @@ fn item<T>(received: Result<T, RecvError>, has_ended: &mut bool) -> Option<Resul
     }
     Some(received)
 }
+
+// A call that panics leaves the channel consistent.
+impl<T> UnwindSafe for Receiver<T> {}
+impl<T> RefUnwindSafe for Receiver<T> {}
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {

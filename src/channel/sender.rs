@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::future::{poll_fn, ready};
 use std::ops::ControlFlow;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
 use crate::channel::durable::DurableSender;
@@ -368,6 +369,10 @@ impl<T> Drop for Unsent<'_, T> {
         *self.origin = std::mem::take(&mut self.values).into();
     }
 }
+
+// A call that panics leaves the channel consistent.
+impl<T> UnwindSafe for Sender<T> {}
+impl<T> RefUnwindSafe for Sender<T> {}
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {

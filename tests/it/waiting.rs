@@ -213,3 +213,53 @@ fn producers_that_are_no_longer_polled_hold_up_no_slot() -> anyhow::Result<()> {
     assert_eq!(consumer.recv()?, 3);
     Ok(())
 }
+
+/// Each user of a pool takes its one item, and puts it back at its next turn. It then asks for the item again at once.
+#[test]
+fn every_receiver_gets_its_turn_at_a_value_that_is_put_back() -> anyhow::Result<()> {
+    for (sender, receiver) in [channel::bounded::<()>(4), channel::unbounded()] {
+        let turns = [(); 8].map(|()| std::cell::Cell::new(0));
+        let use_pool = async |turns: &std::cell::Cell<u32>| -> anyhow::Result<()> {
+            loop {
+                receiver.recv_async().await?.ack_async().await?;
+                turns.set(turns.get() + 1);
+                let mut has_paused = false;
+                std::future::poll_fn(|_| {
+                    if std::mem::replace(&mut has_paused, true) { Poll::Ready(()) } else { Poll::Pending }
+                })
+                .await;
+                sender.send_async(()).await?;
+            }
+        };
+        let mut users = Vec::from_iter(turns.iter().map(|turns| Box::pin(use_pool(turns))));
+        sender.send(())?;
+        for user in (0..800).map(|step| step % 8) {
+            assert!(users[user].as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        }
+        assert!(turns.iter().all(|turns| turns.get() >= 5), "{turns:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn senders_keep_their_order_when_others_give_up() -> anyhow::Result<()> {
+    let (sender, receiver) = channel::bounded(1);
+    sender.send(0)?;
+    let mut waiters = Vec::from_iter((1..=100).map(|value| Some(Waiter::new(sender.send_async(value)))));
+    (0..100).map(|step| step * 37 % 100).filter(|index| index % 10 != 9).for_each(|index| waiters[index] = None);
+    for (turn, waiter) in waiters.iter_mut().flatten().enumerate() {
+        assert!(!waiter.is_woken());
+        assert_eq!(receiver.recv()?.ack()?, turn * 10);
+        assert!(waiter.is_woken() && waiter.poll().is_some());
+    }
+    Ok(())
+}
+
+#[test]
+fn halves_can_be_used_after_a_panic() -> anyhow::Result<()> {
+    let (sender, receiver) = channel::bounded(2);
+    let panicked = std::panic::catch_unwind(|| assert!(sender.send(1).is_err() || receiver.is_closed()));
+    assert!(panicked.is_err());
+    assert_eq!(receiver.recv()?.ack()?, 1);
+    Ok(())
+}

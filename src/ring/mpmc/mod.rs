@@ -16,6 +16,7 @@
 //! a race [steps aside](state::step_aside), and a caller that has caught up with the other end [lingers](state::End::linger).
 
 mod position;
+mod sleepers;
 mod waiters;
 mod state;
 mod slots;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::platform::sync::{IS_MODEL, spin};
 use crate::platform::time::Deadline;
+use crate::ring::mpmc::sleepers::Ticket;
 use crate::ring::mpmc::state::{End, State};
-use crate::ring::mpmc::waiters::{Ticket, Waiters};
+use crate::ring::mpmc::waiters::Waiters;
 use crate::ring::notify::{park, thread_waker};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 use crate::ring::wakers::WakerKey;
@@ -34,9 +35,13 @@ pub(super) enum Look {
 #[derive(Clone, Copy)]
 pub(super) struct Attempt {
     pub(super) look: Look,
-    /// Whether the last item belongs to a waiter that was woken earlier. That keeps a writer from starving. Readers ignore it,
-    /// so that a value never waits for a future that is not polled while another reader asks for it.
+    /// Whether the last item belongs to a waiter that was woken earlier. That keeps a waiter from starving.
     pub(super) gives_way: bool,
+}
+
+impl Attempt {
+    /// The attempt of a call that does not wait, and so takes any item.
+    pub(super) const AT_ONCE: Self = Self { look: Look::Exact, gives_way: false };
 }
 
 /// A call's place in line, which it takes when it first has to sleep. Dropping it cancels the wait.
@@ -65,7 +70,7 @@ impl<'a> Place<'a> {
 
     #[inline(always)]
     pub(super) fn attempt(&self, look: Look) -> Attempt {
-        Attempt { look, gives_way: self.side == Side::Writers && self.waiters().must_give_way(self.ticket) }
+        Attempt { look, gives_way: self.waiters().must_give_way(self.ticket) }
     }
 
     /// Returns whether the call has had to sleep.

@@ -7,10 +7,10 @@ use std::time::Duration;
 use crate::platform::cooperative::Pacer;
 use crate::platform::sync::Ordering;
 use crate::ring::first_panic::drop_all;
-use crate::ring::mpmc::place::{Look, Place, Side};
+use crate::ring::mpmc::place::{Attempt, Look, Place, Side};
 use crate::ring::mpmc::position::{FULL, STEP};
 use crate::ring::mpmc::slots::Claim;
-use crate::ring::mpmc::state::{State, step_aside};
+use crate::ring::mpmc::state::{SlotWait, State};
 use crate::ring::mpmc::{Buffer, Closed, Queue};
 
 /// A handle of the end that receives. Dropping the last one closes the queue, and drops the values in it.
@@ -34,6 +34,9 @@ impl<T> Reader<T> {
     #[inline(always)]
     pub(crate) fn next(&self) -> Option<Next<'_, T>> {
         let Queue { state, buffer: Buffer::Ring(slots), .. } = &*self.0 else { return None };
+        if state.readers.must_give_way(None) && !slots.has_two::<FULL>(&state.head) {
+            return None;
+        }
         slots.claim_once(&state.head).map(|claim| Next(state, claim))
     }
 
@@ -43,13 +46,13 @@ impl<T> Reader<T> {
     pub(crate) fn take(&self, timeout: Duration) -> Option<Result<T, Closed>> {
         let queue = &*self.0;
         if timeout.is_zero() {
-            return queue.try_take(Look::Exact);
+            return queue.try_take(Attempt::AT_ONCE);
         }
         if let Some(value) = queue.take_or_linger() {
             return Some(Ok(value));
         }
         let mut place = Place::new(&queue.state, Side::Readers);
-        let taken = place.block(timeout, |attempt| queue.try_take(attempt.look))?;
+        let taken = place.block(timeout, |attempt| queue.try_take(attempt))?;
         place.finish();
         Some(taken)
     }
@@ -64,7 +67,8 @@ impl<T> Reader<T> {
     pub(crate) fn take_more(&self, first: T, max: usize) -> Vec<T> {
         let Queue { state, buffer, .. } = &*self.0;
         // The allocator is user code, so it runs before the slots are claimed (MPMC-1).
-        let more = (max - 1).min(usize::try_from(state.len()).unwrap_or(usize::MAX));
+        let available = state.len().saturating_sub(state.readers.must_give_way(None).into());
+        let more = (max - 1).min(usize::try_from(available).unwrap_or(usize::MAX));
         let mut values = Vec::with_capacity(1 + more);
         values.push(first);
         match buffer {
@@ -116,7 +120,7 @@ impl<T> Future for Taking<'_, T> {
             let first = if place.has_slept() { None } else { queue.take_or_linger() };
             let taken = match first {
                 Some(value) => Ok(value),
-                None => ready!(place.poll(cx.waker(), |attempt| queue.try_take(attempt.look))),
+                None => ready!(place.poll(cx.waker(), |attempt| queue.try_take(attempt))),
             };
             place.finish();
             Poll::Ready(taken)
@@ -133,34 +137,48 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Makes a quick attempt, and lingers if the queue is empty.
+    /// Returns whether the queue has at least two values. It can miss some.
+    #[inline]
+    fn has_two(&self) -> bool {
+        match &self.buffer {
+            Buffer::Ring(slots) => slots.has_two::<FULL>(&self.state.head),
+            Buffer::List(_) => self.state.len() > 1,
+        }
+    }
+
+    /// Makes a quick attempt, which leaves the last value to another reader if it `gives_way`.
+    #[inline(always)]
+    fn take_in_turn(&self, gives_way: bool) -> Option<T> {
+        if gives_way && !self.has_two() { None } else { self.take_at_once() }
+    }
+
+    /// Makes a quick attempt for a call that has no place in line, and lingers if the queue is empty.
     #[inline]
     fn take_or_linger(&self) -> Option<T> {
-        let State { head, capacity, .. } = &self.state;
-        self.take_at_once().or_else(|| {
-            head.linger(capacity.unwrap_or(u64::MAX), || match &self.buffer {
-                Buffer::Ring(slots) => slots.has_two::<FULL>(head),
-                Buffer::List(_) => self.state.len() > 1,
-            });
-            self.take_at_once()
+        let State { head, capacity, readers, .. } = &self.state;
+        self.take_in_turn(readers.must_give_way(None)).or_else(|| {
+            head.linger(capacity.unwrap_or(u64::MAX), || self.has_two());
+            self.take_in_turn(readers.must_give_way(None))
         })
     }
 
-    /// Returns `None` if the queue is empty and open.
-    fn try_take(&self, look: Look) -> Option<Result<T, Closed>> {
+    /// Returns `None` if the queue is open, and has no value for this attempt.
+    fn try_take(&self, Attempt { look, mut gives_way }: Attempt) -> Option<Result<T, Closed>> {
+        let mut wait = SlotWait::default();
         loop {
-            if let Some(value) = self.take_at_once() {
+            if let Some(value) = self.take_in_turn(gives_way) {
                 return Some(Ok(value));
             }
             if look == Look::Quick && !self.state.seems_closed() {
                 return None;
             }
-            // Once the queue is closed, its length can only fall (MPMC-3).
+            // Once the queue is closed, its length can only fall (MPMC-3), and nothing would wake a reader that has given way.
             let is_closed = self.state.is_closed();
-            if self.state.len() == 0 {
+            gives_way &= !is_closed;
+            if self.state.len() <= u64::from(gives_way) {
                 return is_closed.then_some(Err(Closed));
             }
-            step_aside();
+            wait.pause();
         }
     }
 }
@@ -185,7 +203,9 @@ impl StreamWait {
         self.pacer.poll(cx, |cx| {
             let taken = match queue.take_or_linger() {
                 Some(value) => Ok(value),
-                None => ready!(self.watch.poll(&queue.state.readers, cx.waker(), |look| queue.try_take(look))),
+                None => ready!(self.watch.poll(&queue.state.readers, cx.waker(), |look| {
+                    queue.try_take(Attempt { look, gives_way: false })
+                })),
             };
             self.watch.cancel(&queue.state.readers);
             Poll::Ready(taken)
@@ -212,7 +232,7 @@ impl<T> Drop for Reader<T> {
         if self.0.state.reader_handles.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.0.state.close();
             if self.0.state.len() > 0 {
-                drop_all(std::iter::from_fn(|| self.0.try_take(Look::Exact)?.ok()));
+                drop_all(std::iter::from_fn(|| self.0.try_take(Attempt::AT_ONCE)?.ok()));
             }
         }
     }

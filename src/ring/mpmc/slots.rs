@@ -5,7 +5,7 @@ use std::mem::MaybeUninit;
 
 use crate::platform::sync::{AtomicU64, IS_MODEL, Ordering, UnsafeCell};
 use crate::ring::mpmc::position::{FLAGS, FREE, FULL, Laps};
-use crate::ring::mpmc::state::{End, step_aside};
+use crate::ring::mpmc::state::{End, SlotWait, step_aside};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// The size from which the allocator zeroes the slots. It can then leave their pages untouched until they are used.
@@ -124,8 +124,9 @@ impl<T> Slots<T> {
     /// # Safety
     /// The caller must have moved the tail past `position`, and must call this only once for it.
     pub(super) unsafe fn claim_at(&self, position: u64) -> Claim<'_, T, FREE> {
+        let mut wait = SlotWait::default();
         while !self.is_ready::<FREE>(position) {
-            step_aside();
+            wait.pause();
         }
         Claim::new(self.find::<FREE>(position).0, self.laps, position)
     }

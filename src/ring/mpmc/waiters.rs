@@ -1,15 +1,16 @@
 //! The callers that wait at one end of a queue, in the order of their arrival.
 //!
 //! An item is a value for a reader, and a free slot for a writer. Each new item wakes the first sleeping waiter. One that is
-//! woken in vain keeps its place. Other writers leave the last slot to the earliest one that was woken, so none starves.
+//! woken in vain keeps its place. Other writers leave the last slot to the earliest one that was woken, so none starves. Other
+//! readers do so only for one that has been woken in vain before, so that a value seldom waits for a reader to be scheduled.
 //!
 //! A woken thread is sure to run, so nobody else is woken until it has left, and then it wakes others for the items that remain.
 //! A task can keep a future without polling it. A woken future therefore stands for only one item, which is all that it delays.
 
-use std::collections::VecDeque;
 use std::task::Waker;
 
 use crate::platform::sync::{AtomicU8, AtomicU64, Mutex, Ordering, seq_cst_for_models};
+use crate::ring::mpmc::sleepers::{Sleepers, Ticket};
 use crate::ring::notify::wake_each;
 use crate::ring::wakers::{WakerKey, WakerSlab};
 
@@ -22,8 +23,8 @@ const WANTS_CLOSE: u8 = 2;
 pub(super) struct Waiters {
     /// What the other end loads after each call. It is stored under the lock, like `owed_to`.
     signal: AtomicU8,
-    /// Whether items wake the watchers. A close always does.
-    shows_items: bool,
+    /// Whether the waiters are readers. Only then do items wake the watchers. A close always does.
+    are_readers: bool,
     /// No waker's code runs under this lock. Lock order: before the permits.
     line: Mutex<Line>,
     /// The ticket of a waiter that was woken and has yet to run, or 0. An earlier waiter replaces a later one.
@@ -32,8 +33,7 @@ pub(super) struct Waiters {
 
 #[derive(Default)]
 struct Line {
-    /// Sorted by ticket.
-    sleeping: VecDeque<(Ticket, Waker)>,
+    sleeping: Sleepers,
     /// Those that are woken all at once, and have no place in line.
     watchers: Option<Box<WakerSlab>>,
     last_ticket: u64,
@@ -42,23 +42,7 @@ struct Line {
     woken_threads: u32,
 }
 
-/// A waiter's place in line.
-#[derive(Clone, Copy)]
-pub(super) struct Ticket {
-    number: u64,
-    is_thread: bool,
-}
-
 impl Line {
-    fn find(&self, ticket: Ticket) -> Result<usize, usize> {
-        match self.sleeping.front() {
-            Some((first, _)) if first.number <= ticket.number => {
-                self.sleeping.binary_search_by_key(&ticket.number, |(other, _)| other.number)
-            }
-            _ => Err(0),
-        }
-    }
-
     fn has_watchers(&self) -> bool {
         self.watchers.as_ref().is_some_and(|watchers| watchers.count() > 0)
     }
@@ -66,8 +50,8 @@ impl Line {
 
 impl Waiters {
     #[inline]
-    pub(super) fn new(shows_items: bool) -> Self {
-        Self { signal: AtomicU8::new(0), shows_items, line: Mutex::default(), owed_to: AtomicU64::new(0) }
+    pub(super) fn new(are_readers: bool) -> Self {
+        Self { signal: AtomicU8::new(0), are_readers, line: Mutex::default(), owed_to: AtomicU64::new(0) }
     }
 
     /// Wakes a waiter for each of `count` new items. Call this after moving the other end.
@@ -111,7 +95,7 @@ impl Waiters {
         let result = change(&mut line);
         let has_sleepers = !line.sleeping.is_empty();
         let has_watchers = line.has_watchers();
-        let wants_item = (has_sleepers && line.woken_threads == 0) || (has_watchers && self.shows_items);
+        let wants_item = (has_sleepers && line.woken_threads == 0) || (has_watchers && self.are_readers);
         let signal = u8::from(wants_item) * WANTS_ITEM + u8::from(has_sleepers || has_watchers) * WANTS_CLOSE;
         let before = self.signal.load(Ordering::Relaxed); // Relaxed: ordered by the lock.
         if signal & !before != 0 {
@@ -129,25 +113,23 @@ impl Waiters {
         self.update(|line| {
             let Some(ticket) = ticket else {
                 line.last_ticket += 1;
-                let ticket = Ticket { number: line.last_ticket, is_thread };
-                line.sleeping.push_back((ticket, waker));
+                let ticket = Ticket { number: line.last_ticket, is_thread, was_passed: false };
+                line.sleeping.insert(ticket, waker);
                 return (ticket, None);
             };
-            match line.find(ticket) {
-                Ok(at) => (ticket, Some(std::mem::replace(&mut line.sleeping[at].1, waker))),
-                Err(at) => {
-                    self.forget_woken(line, ticket);
-                    line.sleeping.insert(at, (ticket, waker));
-                    (ticket, None)
-                }
+            if let Some(stored) = line.sleeping.waker_mut(ticket) {
+                return (ticket, Some(std::mem::replace(stored, waker)));
             }
+            self.forget_woken(line, ticket);
+            line.sleeping.insert(Ticket { was_passed: true, ..ticket }, waker);
+            (ticket, None)
         })
     }
 
     /// Removes a waiter, and wakes others for those of the `items` that it may have kept them from.
     pub(super) fn leave(&self, ticket: Ticket, is_done: bool, items: impl FnOnce() -> u64) {
         let (unused_waker, has_sleepers, woken) = self.update(|line| {
-            let removed = line.find(ticket).ok().and_then(|at| line.sleeping.remove(at));
+            let removed = line.sleeping.remove(ticket);
             if removed.is_none() {
                 self.forget_woken(line, ticket);
             }
@@ -179,7 +161,7 @@ impl Waiters {
         for _ in 0..count {
             let (first, watchers) = self.update(|line| {
                 let first = if line.woken_threads == 0 { self.take_first(line) } else { None };
-                (first, if self.shows_items { take_watchers(line) } else { None })
+                (first, if self.are_readers { take_watchers(line) } else { None })
             });
             let is_last = first.is_none();
             wake_each(first);
@@ -203,11 +185,12 @@ impl Waiters {
     }
 
     fn take_first(&self, line: &mut Line) -> Option<Waker> {
-        let (ticket, waker) = line.sleeping.pop_front()?;
+        let (ticket, waker) = line.sleeping.pop_first()?;
         line.woken += 1;
         line.woken_threads += u32::from(ticket.is_thread);
+        let is_owed = ticket.was_passed || !self.are_readers;
         // Relaxed (both): ordered by the lock.
-        if !(1..ticket.number).contains(&self.owed_to.load(Ordering::Relaxed)) {
+        if is_owed && !(1..ticket.number).contains(&self.owed_to.load(Ordering::Relaxed)) {
             self.owed_to.store(ticket.number, Ordering::Relaxed);
         }
         Some(waker)

@@ -13,7 +13,7 @@ use crate::ring::capacity::PushError;
 use crate::ring::mpmc::place::{Attempt, Look, Place, Side, Watch};
 use crate::ring::mpmc::position::{CLOSED, FREE, FULL, HAS_PERMITS, STEP};
 use crate::ring::mpmc::slots::Claim;
-use crate::ring::mpmc::state::{State, step_aside};
+use crate::ring::mpmc::state::{SlotWait, State, step_aside};
 use crate::ring::mpmc::{Buffer, Closed, Queue};
 
 /// A handle of the end that sends. Dropping the last one closes the queue.
@@ -61,7 +61,7 @@ impl<T> Writer<T> {
         let queue = &*self.0;
         let mut place = Place::new(&queue.state, Side::Writers);
         let claimed = if timeout.is_zero() {
-            queue.try_claim(Attempt { look: Look::Exact, gives_way: false })
+            queue.try_claim(Attempt::AT_ONCE)
         } else {
             queue.claim_or_linger(&place).or_else(|| place.block(timeout, |attempt| queue.try_claim(attempt)))
         };
@@ -81,6 +81,7 @@ impl<T> Writer<T> {
         if state.on_full == OnFull::Block {
             return Overflow::Wait;
         }
+        let mut wait = SlotWait::default();
         loop {
             if let Some(result) = attempt() {
                 return Overflow::Done(result);
@@ -97,7 +98,7 @@ impl<T> Writer<T> {
                     drop(oldest);
                 }
                 None if state.len() == 0 && state.room() == 0 => return Overflow::AllReserved,
-                None => step_aside(),
+                None => wait.pause(),
             }
         }
     }
@@ -109,7 +110,7 @@ impl<T> Writer<T> {
 
     /// Reserves a slot unless the queue is full.
     pub(crate) fn reserve_at_once(&self) -> Option<Result<Reservation<'_, T>, Closed>> {
-        self.try_reserve(Attempt { look: Look::Exact, gives_way: false })
+        self.try_reserve(Attempt::AT_ONCE)
     }
 
     /// Sends a value, and waits asynchronously while the queue is full. A cancelled call has sent nothing.
@@ -253,6 +254,7 @@ impl<T> Queue<T> {
     fn try_claim(&self, Attempt { look, gives_way }: Attempt) -> Option<Claimed<'_, T>> {
         let state = &self.state;
         let Buffer::Ring(slots) = &self.buffer else { return Some(claim_in_list(state, 1).map(|()| None)) };
+        let mut wait = SlotWait::default();
         loop {
             if (!gives_way || slots.has_two::<FREE>(&state.tail))
                 && let Some(claim) = slots.claim(&state.tail)
@@ -268,7 +270,7 @@ impl<T> Queue<T> {
             if look == Look::Quick || state.room() <= u64::from(gives_way) {
                 return None;
             }
-            step_aside();
+            wait.pause();
         }
     }
 

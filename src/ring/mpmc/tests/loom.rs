@@ -3,8 +3,10 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use loom::thread::{JoinHandle, spawn};
@@ -200,6 +202,24 @@ fn newcomer_that_gives_way_is_woken_for_the_next_slot() {
         let reading = spawn(move || [take(&reader), take(&reader)]);
         assert_eq!((join(woken), join(reading)), (Ok(()), [Some(1), Some(2)]));
         drop(join(newcomer));
+    });
+}
+
+#[test]
+fn reader_that_gives_way_is_woken_for_the_next_value() {
+    explore("channel: passed reader, newcomer, writer", 100, || {
+        let (writer, reader) = ring(2);
+        let (other, mut cx) = (reader.clone(), Context::from_waker(Waker::noop()));
+        let mut passed = other.taking();
+        assert!(Pin::new(&mut passed).poll(&mut cx).is_pending());
+        assert!(send(&writer, 0) && reader.take(Duration::ZERO) == Some(Ok(0)));
+        assert!(Pin::new(&mut passed).poll(&mut cx).is_pending());
+        assert!(send(&writer, 1));
+        let newcomer = spawn(move || take(&reader));
+        let writing = spawn(move || (send(&writer, 2), writer));
+        assert!(matches!(Pin::new(&mut passed).poll(&mut cx), Poll::Ready(Ok(1 | 2))));
+        assert!(join(newcomer).is_some());
+        drop(join(writing));
     });
 }
 
