@@ -135,3 +135,25 @@ fn poll_until<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>, mut 
         deadline.left()?;
     }
 }
+
+/// The wait for another caller that is inside its slot of a ring, and so only a few instructions from leaving it.
+#[derive(Default)]
+pub(super) struct SlotWait {
+    spins: u32,
+}
+
+impl SlotWait {
+    /// The spins after which the other caller counts as preempted.
+    const SPINS: u32 = 64;
+
+    /// Spins at first. If the other caller takes longer, it has probably lost its core, and is offered this one.
+    #[cold]
+    pub(super) fn pause(&mut self) {
+        if self.spins < Self::SPINS && !IS_MODEL {
+            self.spins += 1;
+            spin(1);
+        } else {
+            yield_now();
+        }
+    }
+}

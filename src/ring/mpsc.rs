@@ -3,12 +3,13 @@
 //! This is Dmitry Vyukov's bounded queue, restricted to one consumer. A stamp in each slot identifies the slot's owner.
 //! A producer that finds the queue full has modified nothing, so it can simply return the value.
 
+use std::fmt;
 use std::sync::Arc;
-use std::{fmt, hint};
 
 use crossbeam::utils::CachePadded;
 
-use crate::platform::sync::{AtomicU64, Ordering, spin_loop, yield_now};
+use crate::platform::sync::{AtomicU64, Ordering};
+use crate::ring::backoff::SlotWait;
 use crate::ring::first_panic::FirstPanic;
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 use crate::ring::slot::Slot;
@@ -178,13 +179,10 @@ impl<T> Drain<T> {
     /// If a producer has begun to push the next value, this spins and then yields until the push finishes. The wait is
     /// normally short, because the producer is only a few instructions from the end of `push`.
     pub(crate) fn pop_below(&mut self, end: u64) -> Option<T> {
-        /// Number of spins while waiting for a producer to finish its push. After that, the producer is assumed to be
-        /// preempted, and the consumer yields instead.
-        const SPINS: u32 = 64;
         if self.head >= end {
             return None;
         }
-        let mut turns = 0;
+        let mut wait = SlotWait::default();
         loop {
             if let Some(value) = self.pop() {
                 return Some(value);
@@ -192,9 +190,7 @@ impl<T> Drain<T> {
             if is_seeded(Bug::CombinerOvertakes) {
                 return None;
             }
-            hint::cold_path();
-            turns += 1;
-            if turns < SPINS { spin_loop() } else { yield_now() }
+            wait.pause();
         }
     }
 }
@@ -205,7 +201,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::platform::sync::AtomicUsize;
+    use crate::platform::sync::{AtomicUsize, yield_now};
 
     #[test]
     fn full_queue_returns_value_until_a_slot_is_free() {

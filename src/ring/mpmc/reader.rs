@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use crate::platform::cooperative::Pacer;
 use crate::platform::sync::Ordering;
+use crate::ring::backoff::SlotWait;
 use crate::ring::first_panic::drop_all;
 use crate::ring::mpmc::place::{Attempt, Look, Place, Side};
 use crate::ring::mpmc::position::{FULL, STEP};
 use crate::ring::mpmc::slots::Claim;
-use crate::ring::mpmc::state::{SlotWait, State};
+use crate::ring::mpmc::state::State;
 use crate::ring::mpmc::{Buffer, Closed, Queue};
 
 /// A handle of the end that receives. Dropping the last one closes the queue, and drops the values in it.

@@ -4,8 +4,9 @@ use std::alloc::{Layout, alloc_zeroed};
 use std::mem::MaybeUninit;
 
 use crate::platform::sync::{AtomicU64, IS_MODEL, Ordering, UnsafeCell};
+use crate::ring::backoff::SlotWait;
 use crate::ring::mpmc::position::{FLAGS, FREE, FULL, Laps};
-use crate::ring::mpmc::state::{End, SlotWait, step_aside};
+use crate::ring::mpmc::state::{End, step_aside};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// The size from which the allocator zeroes the slots. It can then leave their pages untouched until they are used.

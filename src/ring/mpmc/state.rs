@@ -24,8 +24,6 @@ const LINGER_TRIES: u32 = 4;
 /// The least capacity at which one end can get far enough ahead of the other.
 const LINGER_CAPACITY: u64 = 64;
 const LINGER_SPINS: u64 = 256;
-/// The spins after which a caller that is inside its slot counts as preempted.
-const SLOT_SPINS: u32 = 64;
 
 /// The order of the fields puts each end beside what its callers load, and a line of waiters between the two ends.
 #[repr(C)]
@@ -109,25 +107,6 @@ impl End {
 #[cold]
 pub(super) fn step_aside() {
     yield_now();
-}
-
-/// The wait for another caller that is inside its slot (MPMC-1).
-#[derive(Default)]
-pub(super) struct SlotWait {
-    spins: u32,
-}
-
-impl SlotWait {
-    /// Spins at first. If the other caller takes longer, it has probably lost its core, and is offered this one.
-    #[cold]
-    pub(super) fn pause(&mut self) {
-        if self.spins < SLOT_SPINS && !IS_MODEL {
-            self.spins += 1;
-            spin(1);
-        } else {
-            yield_now();
-        }
-    }
 }
 
 impl State {

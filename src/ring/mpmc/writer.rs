@@ -9,11 +9,12 @@ use std::time::Duration;
 use crate::common::config::OnFull;
 use crate::platform::cooperative::Pacer;
 use crate::platform::sync::Ordering;
+use crate::ring::backoff::SlotWait;
 use crate::ring::capacity::PushError;
 use crate::ring::mpmc::place::{Attempt, Look, Place, Side, Watch};
 use crate::ring::mpmc::position::{CLOSED, FREE, FULL, HAS_PERMITS, STEP};
 use crate::ring::mpmc::slots::Claim;
-use crate::ring::mpmc::state::{SlotWait, State, step_aside};
+use crate::ring::mpmc::state::{State, step_aside};
 use crate::ring::mpmc::{Buffer, Closed, Queue};
 
 /// A handle of the end that sends. Dropping the last one closes the queue.
