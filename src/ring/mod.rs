@@ -13,13 +13,13 @@
 mod seeded_bugs;
 pub(crate) mod capacity;
 mod first_panic;
+mod backoff;
 #[cfg(feature = "broker")]
 mod slot;
 #[cfg(feature = "broker")]
 mod mpsc;
 #[cfg(feature = "broker")]
 mod combiner;
-mod backoff;
 mod wakers;
 mod notify;
 pub(crate) mod stop;
