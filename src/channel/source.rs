@@ -274,7 +274,7 @@ impl ValueSource for Source {
         };
         Box::pin(async move {
             let threads = self.buffer.context().threads();
-            threads.cooperate(std::future::ready(())).await;
+            threads.yield_to_receive().await;
             loop {
                 if self.memory.is_some() && self.is_stopped() {
                     // That writes the values.

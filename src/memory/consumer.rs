@@ -10,7 +10,7 @@ use crate::common::types::TopicName;
 use crate::memory::channel::{Channel, Endpoint};
 use crate::memory::error::{Lagged, RecvError, item};
 use crate::memory::topic::Topic;
-use crate::platform::cooperative::{Pacer, cooperate};
+use crate::platform::cooperative::Pacer;
 use crate::ring::multicast::{JoinOptions, ReadError, Reader, Start};
 
 /// Maximum number of values that one [`Consumer::poll`] call takes when several consumers share a group.
@@ -207,7 +207,7 @@ impl<T: Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn poll_async(&mut self, f: impl FnMut(&T)) -> Result<usize, RecvError> {
-        cooperate(pin!(self.channel.until_ready(&mut self.reader, POLL_MAX))).await?;
+        Pacer::for_receive().run(pin!(self.channel.until_ready(&mut self.reader, POLL_MAX))).await?;
         Ok(as_usize(self.reader.visit(u64::MAX, f)))
     }
 }
@@ -267,7 +267,7 @@ impl<T: Clone + Sync> Consumer<T> {
         if max == 0 {
             return Ok(0);
         }
-        cooperate(pin!(self.channel.until_ready(&mut self.reader, max))).await?;
+        Pacer::for_receive().run(pin!(self.channel.until_ready(&mut self.reader, max))).await?;
         Ok(as_usize(self.reader.visit(max, |value| values.push(value.clone()))))
     }
 
@@ -277,7 +277,7 @@ impl<T: Clone + Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn recv_async(&mut self) -> Result<T, RecvError> {
-        cooperate(pin!(self.channel.until_ready(&mut self.reader, self.prefetch))).await?;
+        Pacer::for_receive().run(pin!(self.channel.until_ready(&mut self.reader, self.prefetch))).await?;
         Ok(self.reader.read(T::clone))
     }
 

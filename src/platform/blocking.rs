@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
-use crate::platform::cooperative::{cooperate, has_waker, runs_tasks};
+use crate::platform::cooperative::{Pacer, cooperate, has_waker, runs_tasks};
 use crate::platform::fs::Fs;
 use crate::platform::fs::fork::Process;
 use crate::platform::runtime_thread::assert_may_block;
@@ -109,6 +109,14 @@ impl Threads {
     pub(crate) async fn cooperate<F: Future>(self, future: F) -> F::Output {
         let future = pin!(future);
         if self.are_allowed { cooperate(future).await } else { future.await }
+    }
+
+    /// Yields before a receive if the thread's budget is used up, unless threads are forbidden.
+    #[inline]
+    pub(crate) async fn yield_to_receive(self) {
+        if self.are_allowed {
+            Pacer::for_receive().run(std::future::ready(())).await;
+        }
     }
 
     /// Runs `work` for an async call. Follow-up work that [`run_or_defer`] starts within it goes to the pool.

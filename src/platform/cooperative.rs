@@ -1,14 +1,17 @@
 //! Cooperative scheduling: makes a task yield to its executor even if its async calls are always ready.
 //!
-//! Each thread counts the calls that complete on it. After [`BUDGET`] of them, the next call starts a pause, and is its leader.
-//! During a pause, every new call on the thread returns `Pending` and wakes its task. The leader ends the pause. It comes first
-//! in its `select!`, so a later new call cannot overtake an earlier one that has a value.
+//! Only an executor knows which calls belong to one task. Equal wakers do, but merged streams give each member a waker of its own.
+//! So each thread counts the calls that complete on it. After [`BUDGET`] of them, the next call starts a pause, and is its leader.
 //!
-//! Two more rules keep every call from starving. A call that has already sat through a pause leads the next one, so busy tasks
+//! During a pause, every new receive on the thread returns `Pending` and wakes its task. The leader ends the pause. It comes first
+//! in its `select!`, so a later branch cannot overtake an earlier one that has a value. A count in each handle could not ensure
+//! that. A receive that has sat through a pause proceeds at its next poll, so a timeout around it does not fire.
+//!
+//! Any other call, such as a send, can lose its value if it is cancelled. It yields only for the calls of its own task: if that
+//! task has just yielded, or has made a whole budget of calls since the thread's ran out.
+//!
+//! Two more rules keep every call from starving. A task that has already sat through a pause leads the next one, so busy tasks
 //! take turns. And a pause also ends if one of its calls is cancelled, or if its leader is no longer polled on this thread.
-//!
-//! Only an executor knows which calls belong to one task. Merged streams hide their task's waker, so a stream in a later branch
-//! looks like another task, and gets its turn.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -43,13 +46,26 @@ struct Pause {
     /// The value of `polls` when a call last had its first poll since the leader's. Merged streams poll only two members each
     /// time, so the leader's turn can be far off.
     advance_poll: u32,
-    has_changed_leader: bool,
-    /// The data of the waker that has yielded last.
-    last_waker: *const (),
+    /// The task that has sat through an earlier pause, and leads this one from its next call on.
+    successor: Successor,
+    /// The task that has yielded last.
+    last_task: Task,
+}
+
+/// The data of a waker.
+type Task = *const ();
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Successor {
+    Vacant,
+    Chosen(Task),
+    Leading,
 }
 
 thread_local! {
     static CALLS_LEFT: Cell<u32> = const { Cell::new(0) };
+    /// The task that has sent last since `CALLS_LEFT` reached 0, and the calls that it has left.
+    static OWN_BUDGET: Cell<(Task, u32)> = const { Cell::new((std::ptr::null(), 0)) };
     static PAUSE: Cell<Option<Pause>> = const { Cell::new(None) };
     /// The time since the last pause began or ended, or since the thread's first call.
     static SINCE: Cell<Option<Stopwatch>> = const { Cell::new(None) };
@@ -61,7 +77,14 @@ thread_local! {
 #[derive(Debug)]
 pub(crate) struct Pacer {
     progress: Progress,
-    is_stream: bool,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Receive,
+    Stream,
+    Other,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -79,14 +102,27 @@ enum Progress {
 }
 
 impl Pacer {
+    /// Creates the pacer of a call that receives nothing.
     #[inline(always)]
     pub(crate) const fn for_call() -> Self {
-        Self { progress: Progress::New, is_stream: false }
+        Self { progress: Progress::New, kind: Kind::Other }
+    }
+
+    #[inline(always)]
+    pub(crate) const fn for_receive() -> Self {
+        Self { progress: Progress::New, kind: Kind::Receive }
     }
 
     #[cfg_attr(not(feature = "broker"), allow(dead_code))]
     pub(crate) const fn for_stream() -> Self {
-        Self { progress: Progress::New, is_stream: true }
+        Self { progress: Progress::New, kind: Kind::Stream }
+    }
+
+    /// Yields if the call has to, and then runs `future`. The caller pins it, because moving it into another async function would
+    /// cost more than receiving from a memory topic.
+    #[inline]
+    pub(crate) fn run<F: Future + Unpin>(mut self, mut future: F) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| self.poll(cx, |cx| Pin::new(&mut future).poll(cx)))
     }
 
     /// Returns `Pending` and wakes the task if it has to yield, and otherwise runs `poll`. A call yields only before its first
@@ -115,7 +151,17 @@ impl Pacer {
         if matches!(self.progress, Progress::Proceeded) || is_noop(waker) || IS_BLOCKING.get() {
             return Poll::Ready(());
         }
-        let Some(mut pause) = PAUSE.get().or_else(start_pause) else { return Poll::Ready(()) };
+        if PAUSE.get().is_none() && !is_interval_over() {
+            SINCE.set(SINCE.get().or_else(|| Some(Stopwatch::start())));
+            renew_budget();
+            return Poll::Ready(());
+        }
+        let task = waker.data();
+        let has_yielded = PAUSE.get().is_some_and(|pause| pause.last_task == task);
+        if self.kind == Kind::Other && matches!(self.progress, Progress::New) && !has_yielded && charge_task(task) {
+            return Poll::Ready(());
+        }
+        let mut pause = PAUSE.get().unwrap_or_else(start_pause);
         let mut leads = pause.polls == 0;
         let mut repeated = 0;
         let mut advances = true;
@@ -130,20 +176,27 @@ impl Pacer {
                 }
             }
             // A stream stays paused when its `select!` ends, so it has not starved if it is a later branch of the same task.
-            Progress::Paused { .. } if self.is_stream && pause.last_waker == waker.data() => {}
+            Progress::Paused { .. } if self.kind == Kind::Stream && has_yielded => {}
             // Others have taken it for gone. Tokio polls the future of `block_on` only once in 61 polls.
             Progress::Paused { has_led: true, .. } => {
                 end_pause();
                 return Poll::Ready(());
             }
-            Progress::Paused { .. } if !pause.has_changed_leader => {
+            Progress::Paused { .. } => {
+                if pause.successor != Successor::Leading {
+                    pause.successor = Successor::Chosen(task);
+                }
+                PAUSE.set(Some(pause));
+                return Poll::Ready(());
+            }
+            _ if pause.successor == Successor::Chosen(task) => {
                 leads = true;
-                pause.has_changed_leader = true;
+                pause.successor = Successor::Leading;
             }
             _ => {}
         }
         pause.polls = pause.polls.wrapping_add(1);
-        pause.last_waker = waker.data();
+        pause.last_task = task;
         if leads {
             pause.leader_poll = pause.polls;
         }
@@ -169,29 +222,40 @@ impl Drop for Pacer {
     }
 }
 
-/// Returns a new pause, or renews the budget if the last pause was too recent.
-fn start_pause() -> Option<Pause> {
-    if !is_interval_over() {
-        SINCE.set(SINCE.get().or_else(|| Some(Stopwatch::start())));
-        CALLS_LEFT.set(BUDGET);
-        return None;
-    }
+fn start_pause() -> Pause {
     SINCE.set(Some(Stopwatch::start()));
     let number = PAUSES.fetch_add(1, Ordering::Relaxed); // Relaxed: the number only has to be unique.
-    Some(Pause {
+    Pause {
         number,
         polls: 0,
         leader_poll: 0,
         advance_poll: 0,
-        has_changed_leader: false,
-        last_waker: std::ptr::null(),
-    })
+        successor: Successor::Vacant,
+        last_task: std::ptr::null(),
+    }
 }
 
 fn end_pause() {
     PAUSE.set(None);
     SINCE.set(Some(Stopwatch::start()));
+    renew_budget();
+}
+
+fn renew_budget() {
     CALLS_LEFT.set(BUDGET);
+    OWN_BUDGET.set((std::ptr::null(), 0));
+}
+
+/// Counts a call against the budget of `task`. Returns `false` if that is used up.
+fn charge_task(task: Task) -> bool {
+    let (owner, left) = OWN_BUDGET.get();
+    let Some(left) = (if owner == task { left } else { BUDGET }).checked_sub(1) else {
+        // The executor has had none of the time that those calls have taken.
+        SINCE.set(Some(Stopwatch::start()));
+        return false;
+    };
+    OWN_BUDGET.set((task, left));
+    true
 }
 
 fn is_interval_over() -> bool {
@@ -218,18 +282,16 @@ pub(crate) fn charge_fetch() {
     charge(FETCH_COST);
 }
 
-/// Yields if the thread's budget is used up, and then runs `future`. The caller pins it, because moving it into another async
-/// function would cost more than receiving from a memory topic.
+/// Runs a call that receives nothing, and yields first if its task has been busy.
 #[inline]
-pub(crate) fn cooperate<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
-    let mut pacer = Pacer::for_call();
-    poll_fn(move |cx| pacer.poll(cx, |cx| Pin::new(&mut future).poll(cx)))
+pub(crate) fn cooperate<F: Future + Unpin>(future: F) -> impl Future<Output = F::Output> {
+    Pacer::for_call().run(future)
 }
 
 /// Yields only if other calls on this thread do. A stop signal awaits this first, so that it overtakes none of them.
 pub(crate) async fn join_pause() {
     if PAUSE.get().is_some() {
-        cooperate(std::future::ready(())).await;
+        Pacer::for_receive().run(std::future::ready(())).await;
     }
 }
 

@@ -456,7 +456,8 @@ impl Queue {
                 shared.pause(throttle.min(THROTTLE_CHECK)).await;
                 continue;
             }
-            shared.threads().cooperate(Self::until_durable(shared)).await?;
+            shared.threads().yield_to_receive().await;
+            Self::until_durable(shared).await?;
             let jobs = shared.take_now_async(want).await?;
             if !jobs.is_empty() || want.max == 0 {
                 charge_fetch();

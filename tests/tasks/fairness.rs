@@ -93,6 +93,25 @@ fn timer_keeps_firing_while_a_channel_is_ready() {
 }
 
 #[test]
+fn timer_keeps_firing_beside_several_busy_senders() {
+    run(async {
+        let (ticks, (sender, receiver)) = (start_timer(), headwater::channel::unbounded());
+        let tasks = [(); 3].map(|()| {
+            let (ticks, sender) = (Arc::clone(&ticks), sender.clone());
+            tokio::spawn(async move {
+                while ticks.load(Ordering::SeqCst) < TICKS && sender.send_async(()).await.is_ok() {
+                    work();
+                }
+            })
+        });
+        futures_util::future::try_join_all(tasks).await?;
+        // A tick takes two turns of each task: one to fire the timer, and one to run the task that counts it.
+        assert!(receiver.lag()? < 3 * 2 * 2 * 128 * (TICKS + 1), "{:?} sends", receiver.lag());
+        Ok(())
+    });
+}
+
+#[test]
 fn timer_keeps_firing_while_a_task_selects_over_two_backlogs() {
     run(async {
         let (_broker, topic) = backlog(1, BACKLOG).await?;

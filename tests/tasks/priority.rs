@@ -78,6 +78,44 @@ async fn sleep_between_sends_is_no_work() {
 }
 
 #[tokio::test]
+async fn send_never_waits_for_the_budget_of_another_task() {
+    for _busy_tasks in 1..3 {
+        start_busy_task();
+        let (sender, _receiver) = channel::bounded(100);
+        let sending = tokio::spawn(async move {
+            for value in 0..30 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                tokio::select! { biased; _ = sender.send_async(value) => {}, () = async {} => panic!("send {value} has yielded") }
+            }
+        });
+        sending.await.expect("no panic");
+    }
+}
+
+#[tokio::test]
+async fn timeout_does_not_fire_around_a_channel_that_has_values() {
+    start_busy_task();
+    let values = filled(30);
+    let receiving = tokio::spawn(async move {
+        for _ in 0..30 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            // The busy task keeps the thread for longer than this.
+            let limit = Duration::from_millis(2);
+            assert!(tokio::time::timeout(limit, values.recv_async()).await.is_ok());
+        }
+    });
+    receiving.await.expect("no panic");
+}
+
+#[tokio::test]
+async fn later_send_never_overtakes_a_channel_that_has_values() {
+    let (values, (sender, _receiver)) = (filled(BACKLOG), channel::unbounded());
+    for _ in 0..BACKLOG {
+        tokio::select! { biased; _ = values.recv_async() => work(), _ = sender.send_async(()) => panic!("overtaken") }
+    }
+}
+
+#[tokio::test]
 async fn calls_that_are_cancelled_after_one_poll_get_their_values() {
     let values = filled(BACKLOG);
     for _ in 0..2 * BACKLOG {

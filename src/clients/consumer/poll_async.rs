@@ -1,6 +1,6 @@
 //! The consumer's async methods. The steps of an assignment update that can block run on the blocking pool.
 
-use std::future::{poll_fn, ready};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -55,7 +55,7 @@ impl Consumer {
     /// # Errors
     /// Returns the same errors as [`poll`](Self::poll).
     pub async fn poll_async(&mut self) -> Result<Batch<'_>> {
-        self.threads.cooperate(ready(())).await;
+        self.threads.yield_to_receive().await;
         loop {
             self.update_assignment_async().await?;
             if !self.changes.is_empty() {
@@ -81,7 +81,7 @@ impl Consumer {
     /// # Errors
     /// Returns the same errors as [`poll`](Self::poll).
     pub async fn poll_event_async(&mut self) -> Result<Event<'_>> {
-        self.threads.cooperate(ready(())).await;
+        self.threads.yield_to_receive().await;
         loop {
             let updated = self.update_assignment_async().await;
             if let Some(change) = self.pop_change(updated)? {
@@ -185,6 +185,6 @@ impl Consumer {
         })
         .await;
         // The wait may have ended at once, and the fetch may still find nothing.
-        self.threads.cooperate(ready(())).await;
+        self.threads.yield_to_receive().await;
     }
 }

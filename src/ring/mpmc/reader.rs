@@ -61,7 +61,7 @@ impl<T> Reader<T> {
     /// Waits asynchronously for the next value. This is cancel-safe.
     #[inline]
     pub(crate) fn taking(&self) -> Taking<'_, T> {
-        Taking { queue: &self.0, place: Place::new(&self.0.state, Side::Readers), pacer: Pacer::for_call() }
+        Taking { queue: &self.0, place: Place::new(&self.0.state, Side::Readers), pacer: Pacer::for_receive() }
     }
 
     /// Returns `first` and the values that can be taken without a wait, at most `max` in all.
