@@ -315,14 +315,13 @@ mod process {
         if !is_limited("unbounded_channel_frees_the_memory_of_a_burst", "-n 64") {
             return;
         }
+        let (sender, receiver) = headwater::channel::unbounded();
         let before = resident_bytes();
-        let channels = [(); 5].map(|()| headwater::channel::unbounded());
-        for (sender, receiver) in &channels {
-            (0..32 << 10).for_each(|_| sender.send([1_u8; 1024]).expect("sent"));
-            while receiver.try_recv().expect("open").is_some() {}
-        }
-        // The allocator may keep the memory of one burst for the next.
-        assert!(resident_bytes().saturating_sub(before) < 64 << 20);
+        (0..128 << 10).for_each(|_| sender.send([1_u8; 1024]).expect("sent"));
+        // An allocation that outlives the burst keeps the allocator from shrinking a heap of small blocks.
+        let _later = std::hint::black_box(vec![1_u8; 64 << 10]);
+        (0..128 << 10).for_each(|_| drop(receiver.recv().expect("a value")));
+        assert!(resident_bytes().saturating_sub(before) < 16 << 20);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The queue of a memory channel. Any number of threads and tasks send and receive through shared references.
 //!
-//! A bounded queue is a ring of [`Slots`], and an unbounded one is crossbeam's list of blocks. Both count their values with the
+//! A bounded queue is a ring of [`Slots`], and an unbounded one is a [`List`]. Both count their values with the
 //! same two positions, so they close and wait in the same way.
 //!
 //! - MPMC-1: a caller owns a slot from its compare-exchange on its end's position until it stores the slot's stamp. No user code
@@ -20,6 +20,7 @@ mod sleepers;
 mod waiters;
 mod state;
 mod slots;
+mod list;
 mod place;
 mod writer;
 mod reader;
@@ -28,9 +29,8 @@ pub(super) mod tests;
 
 use std::sync::Arc;
 
-use crossbeam::queue::SegQueue;
-
 use crate::common::config::OnFull;
+use list::List;
 #[cfg(feature = "stream")]
 pub(crate) use reader::StreamWait;
 pub(crate) use reader::{Next, Reader};
@@ -54,9 +54,9 @@ pub(crate) fn bounded<T>(capacity: usize) -> Option<(Writer<T>, Reader<T>)> {
     bounded_with(capacity, OnFull::Block)
 }
 
-/// Creates a queue that is never full. It frees each block of 31 values when that has been read.
+/// Creates a queue that is never full.
 pub(crate) fn unbounded<T>() -> (Writer<T>, Reader<T>) {
-    ends(State::new(None, OnFull::Block), Buffer::List(Box::default()))
+    ends(State::new(None, OnFull::Block), Buffer::List(Box::new(List::new())))
 }
 
 #[inline]
@@ -75,5 +75,5 @@ struct Queue<T> {
 
 enum Buffer<T> {
     Ring(Slots<T>),
-    List(Box<SegQueue<T>>),
+    List(Box<List<T>>),
 }

@@ -7,6 +7,8 @@
 pub(super) const CLOSED: u64 = 1;
 /// The flag of a tail for which some room is reserved.
 pub(super) const HAS_PERMITS: u64 = 2;
+/// The same flag in an unbounded queue, which has no need for permits. A reader is taking the writers' vector.
+pub(super) const SWAPPING: u64 = HAS_PERMITS;
 pub(super) const FLAGS: u64 = CLOSED | HAS_PERMITS;
 /// The bit of a stamp whose slot has a value.
 pub(super) const FULL: u64 = 4;

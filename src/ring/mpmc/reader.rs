@@ -9,7 +9,7 @@ use crate::platform::sync::Ordering;
 use crate::ring::backoff::SlotWait;
 use crate::ring::first_panic::drop_all;
 use crate::ring::mpmc::place::{Attempt, Look, Place, Side};
-use crate::ring::mpmc::position::{FULL, STEP};
+use crate::ring::mpmc::position::FULL;
 use crate::ring::mpmc::slots::Claim;
 use crate::ring::mpmc::state::State;
 use crate::ring::mpmc::{Buffer, Closed, Queue};
@@ -34,11 +34,15 @@ impl<T> Reader<T> {
     /// Makes the first attempt of a receive, which is small enough to be inlined. It can fail although the queue has values.
     #[inline(always)]
     pub(crate) fn next(&self) -> Option<Next<'_, T>> {
-        let Queue { state, buffer: Buffer::Ring(slots), .. } = &*self.0 else { return None };
-        if state.readers.must_give_way(None) && !slots.has_two::<FULL>(&state.head) {
+        let Queue { state, buffer, .. } = &*self.0;
+        if state.readers.must_give_way(None) && !self.0.has_two() {
             return None;
         }
-        slots.claim_once(&state.head).map(|claim| Next(state, claim))
+        let claim = match buffer {
+            Buffer::Ring(slots) => slots.claim_once(&state.head),
+            Buffer::List(list) => list.claim_one_full(state),
+        };
+        claim.map(|claim| Next(state, claim))
     }
 
     /// Takes the next value, and blocks for up to `timeout` while the queue is empty. Returns `None` only if every value whose
@@ -77,7 +81,13 @@ impl<T> Reader<T> {
                 values.extend(slots.claim_many::<FULL>(&state.head, more).map(Claim::take));
                 state.writers.notify(values.len() as u64 - 1);
             }
-            Buffer::List(_) => values.extend(std::iter::from_fn(|| self.0.take_at_once()).take(more)),
+            Buffer::List(list) => {
+                while values.len() <= more
+                    && let Some(claims) = list.claim_full(state, 1 + more - values.len())
+                {
+                    values.extend(claims.map(Claim::take));
+                }
+            }
         }
         values
     }
@@ -132,10 +142,11 @@ impl<T> Future for Taking<'_, T> {
 impl<T> Queue<T> {
     #[inline(always)]
     fn take_at_once(&self) -> Option<T> {
-        match &self.buffer {
-            Buffer::Ring(slots) => slots.claim(&self.state.head).map(|claim| Next(&self.state, claim).take()),
-            Buffer::List(list) => list.pop().inspect(|_| self.state.head.add(STEP)),
-        }
+        let claim = match &self.buffer {
+            Buffer::Ring(slots) => slots.claim(&self.state.head),
+            Buffer::List(list) => list.claim_one_full(&self.state),
+        };
+        claim.map(|claim| Next(&self.state, claim).take())
     }
 
     /// Returns whether the queue has at least two values. It can miss some.

@@ -5,16 +5,19 @@ use std::mem::MaybeUninit;
 
 use crate::platform::sync::{AtomicU64, IS_MODEL, Ordering, UnsafeCell};
 use crate::ring::backoff::SlotWait;
-use crate::ring::mpmc::position::{FLAGS, FREE, FULL, Laps};
+use crate::ring::mpmc::position::{FLAGS, FREE, FULL, Laps, STEP};
 use crate::ring::mpmc::state::{End, step_aside};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// The size from which the allocator zeroes the slots. It can then leave their pages untouched until they are used.
 const LAZY_BYTES: usize = 64 << 10;
 
+/// The memory of one value.
+pub(super) type Cell<T> = UnsafeCell<MaybeUninit<T>>;
+
 struct Slot<T> {
     stamp: AtomicU64,
-    value: UnsafeCell<MaybeUninit<T>>,
+    value: Cell<T>,
 }
 
 pub(super) struct Slots<T> {
@@ -144,16 +147,26 @@ impl<T> Slot<T> {
 /// The ownership of a slot that is `FREE` or `FULL`. The other end waits until this is used (MPMC-1).
 #[must_use]
 pub(super) struct Claim<'a, T, const STATE: u64> {
-    slot: &'a Slot<T>,
+    value: &'a Cell<T>,
+    stamp: &'a AtomicU64,
     /// The stamp that passes the slot on.
-    stamp: u64,
+    next_stamp: u64,
 }
 
 impl<'a, T, const STATE: u64> Claim<'a, T, STATE> {
     #[inline(always)]
     fn new(slot: &'a Slot<T>, laps: Laps, position: u64) -> Self {
-        let stamp = if STATE == FREE { laps.free_stamp(position) | FULL } else { laps.next_free_stamp(position) };
-        Self { slot, stamp }
+        let next_stamp = if STATE == FREE { laps.free_stamp(position) | FULL } else { laps.next_free_stamp(position) };
+        Self { value: &slot.value, stamp: &slot.stamp, next_stamp }
+    }
+
+    /// Returns the claims of `cells` that share a stamp, which each sets to the position after its own.
+    ///
+    /// # Safety
+    /// The cells must be in `STATE`. The caller must own them until the last claim is used, and must use the claims in order.
+    #[inline(always)]
+    pub(super) unsafe fn in_turn(cells: &'a [Cell<T>], stamp: &'a AtomicU64, first: u64) -> impl Iterator<Item = Self> {
+        cells.iter().zip(1..).map(move |(value, count)| Self { value, stamp, next_stamp: first + count * STEP })
     }
 }
 
@@ -162,10 +175,10 @@ impl<T> Claim<'_, T, FREE> {
     #[inline(always)]
     pub(super) fn put(self, value: T) {
         // SAFETY: this claim owns the slot, which has no value (MPMC-1).
-        self.slot.value.with_mut(|place| unsafe { place.cast::<T>().write(value) });
+        self.value.with_mut(|place| unsafe { place.cast::<T>().write(value) });
         // Release: pairs with the Acquire in `Slot::stamp`.
         let ordering = if is_seeded(Bug::ChannelPublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
-        self.slot.stamp.store(self.stamp, ordering);
+        self.stamp.store(self.next_stamp, ordering);
     }
 }
 
@@ -174,9 +187,9 @@ impl<T> Claim<'_, T, FULL> {
     #[inline(always)]
     pub(super) fn take(self) -> T {
         // SAFETY: this claim owns the slot, whose stamp has shown that it has a value (MPMC-1).
-        let value = self.slot.value.with(|place| unsafe { place.cast::<T>().read() });
+        let value = self.value.with(|place| unsafe { place.cast::<T>().read() });
         // Release: pairs with the Acquire in `Slot::stamp`.
-        self.slot.stamp.store(self.stamp, Ordering::Release);
+        self.stamp.store(self.next_stamp, Ordering::Release);
         value
     }
 }

@@ -75,10 +75,15 @@ impl End {
         self.position.compare_exchange(from, to, Ordering::SeqCst, Ordering::Relaxed).is_ok()
     }
 
-    /// Adds `amount` to the position.
+    /// Sets a flag, and returns the position before that.
     #[inline]
-    pub(super) fn add(&self, amount: u64) {
-        self.position.fetch_add(amount, Ordering::SeqCst); // SeqCst: pairs with `load` (MPMC-2).
+    pub(super) fn flag(&self, flag: u64) -> u64 {
+        self.position.fetch_or(flag, Ordering::SeqCst) // SeqCst: pairs with `load` and `advance` (MPMC-2).
+    }
+
+    #[inline]
+    pub(super) fn unflag(&self, flag: u64) {
+        self.position.fetch_and(!flag, Ordering::SeqCst); // SeqCst: pairs with `load` and `advance` (MPMC-2).
     }
 
     /// Pauses a caller that has found no slot, so that the other end gets ahead by many and the two stop sharing cache lines.
@@ -171,8 +176,7 @@ impl State {
     /// Makes every later send fail, and wakes all waiters.
     #[inline]
     pub(super) fn close(&self) {
-        // SeqCst: pairs with `End::load` (MPMC-2).
-        if !self.is_closed() && self.tail.position.fetch_or(CLOSED, Ordering::SeqCst) & CLOSED == 0 {
+        if !self.is_closed() && self.tail.flag(CLOSED) & CLOSED == 0 {
             self.has_closed.store(true, Ordering::Relaxed); // Relaxed: see `seems_closed`.
             self.writers.notify_closed();
             if !is_seeded(Bug::ChannelClosesSilently) {
@@ -184,8 +188,8 @@ impl State {
     /// Reserves a slot if more than `leave` are free.
     pub(super) fn reserve(&self, leave: u64) -> Option<Result<(), Closed>> {
         let mut permits = self.permits.lock();
-        // SeqCst: pairs with `End::advance`, which fails from now on for every caller without the lock (MPMC-4).
-        let tail = self.tail.position.fetch_or(HAS_PERMITS, Ordering::SeqCst);
+        // `End::advance` fails from now on for every caller without the lock (MPMC-4).
+        let tail = self.tail.flag(HAS_PERMITS);
         let reserved = match tail & CLOSED {
             0 => (self.room_at(tail, *permits) > leave).then_some(Ok(())),
             _ => Some(Err(Closed)),
@@ -222,7 +226,7 @@ impl State {
 
     fn unflag_unless(&self, has_permits: bool) {
         if !has_permits {
-            self.tail.position.fetch_and(!HAS_PERMITS, Ordering::SeqCst); // SeqCst: pairs with `End::load` (MPMC-2).
+            self.tail.unflag(HAS_PERMITS);
         }
     }
 }

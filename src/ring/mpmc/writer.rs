@@ -12,9 +12,9 @@ use crate::platform::sync::Ordering;
 use crate::ring::backoff::SlotWait;
 use crate::ring::capacity::PushError;
 use crate::ring::mpmc::place::{Attempt, Look, Place, Side, Watch};
-use crate::ring::mpmc::position::{CLOSED, FREE, FULL, HAS_PERMITS, STEP};
+use crate::ring::mpmc::position::{FREE, FULL, HAS_PERMITS};
 use crate::ring::mpmc::slots::Claim;
-use crate::ring::mpmc::state::{State, step_aside};
+use crate::ring::mpmc::state::State;
 use crate::ring::mpmc::{Buffer, Closed, Queue};
 
 /// A handle of the end that sends. Dropping the last one closes the queue.
@@ -30,8 +30,8 @@ pub(crate) enum Overflow<R> {
     Wait,
 }
 
-/// The right and the duty to add one value. It has a slot unless the queue is unbounded.
-type Claimed<'a, T> = Result<Option<Claim<'a, T, FREE>>, Closed>;
+/// The right and the duty to add one value.
+type Claimed<'a, T> = Result<Claim<'a, T, FREE>, Closed>;
 
 /// A free slot that this thread has claimed. Readers wait until it is filled (MPMC-1).
 #[must_use]
@@ -49,11 +49,13 @@ impl<T> Writer<T> {
     /// Makes the first attempt of a send, which is small enough to be inlined. It can fail although the queue has room.
     #[inline(always)]
     pub(crate) fn vacancy(&self) -> Option<Vacancy<'_, T>> {
-        let Queue { state, buffer: Buffer::Ring(slots), .. } = &*self.0 else { return None };
-        if state.writers.must_give_way(None) && !slots.has_two::<FREE>(&state.tail) {
-            return None;
-        }
-        slots.claim_once(&state.tail).map(|claim| Vacancy(state, claim))
+        let Queue { state, buffer, .. } = &*self.0;
+        let claim = match buffer {
+            Buffer::Ring(slots) if state.writers.must_give_way(None) && !slots.has_two::<FREE>(&state.tail) => None,
+            Buffer::Ring(slots) => slots.claim_once(&state.tail),
+            Buffer::List(list) => list.claim_one_free(state),
+        };
+        claim.map(|claim| Vacancy(state, claim))
     }
 
     /// Sends a value, and blocks for up to `timeout` while the queue is full.
@@ -132,10 +134,11 @@ impl<T> Writer<T> {
                 sent = claims.len();
                 claims.zip(values.drain(..sent)).for_each(|(claim, value)| claim.put(value));
             }
+            Buffer::List(_) if values.is_empty() => {}
             Buffer::List(list) => {
-                if claim_in_list(state, values.len() as u64).is_ok() {
+                if let Some(claims) = list.claim_free(state, values.len()) {
                     sent = values.len();
-                    values.drain(..).for_each(|value| list.push(value));
+                    claims.zip(values.drain(..)).for_each(|(claim, value)| claim.put(value));
                 }
             }
         }
@@ -230,13 +233,8 @@ impl<T> Sending<'_, T> {
 
 impl<T> Queue<T> {
     #[inline]
-    fn put(&self, claim: Option<Claim<'_, T, FREE>>, value: T) {
-        match (claim, &self.buffer) {
-            (Some(claim), _) => claim.put(value),
-            (None, Buffer::List(list)) => list.push(value),
-            (None, Buffer::Ring(_)) => unreachable!("a ring's claim has a slot"),
-        }
-        self.state.readers.notify(1);
+    fn put(&self, claim: Claim<'_, T, FREE>, value: T) {
+        Vacancy(&self.state, claim).put(value);
     }
 
     /// Makes a quick attempt, and lingers if the queue is full.
@@ -254,13 +252,13 @@ impl<T> Queue<T> {
     /// Returns `None` if the queue is full.
     fn try_claim(&self, Attempt { look, gives_way }: Attempt) -> Option<Claimed<'_, T>> {
         let state = &self.state;
-        let Buffer::Ring(slots) = &self.buffer else { return Some(claim_in_list(state, 1).map(|()| None)) };
+        let Buffer::Ring(slots) = &self.buffer else { return Some(self.redeem()) };
         let mut wait = SlotWait::default();
         loop {
             if (!gives_way || slots.has_two::<FREE>(&state.tail))
                 && let Some(claim) = slots.claim(&state.tail)
             {
-                return Some(Ok(Some(claim)));
+                return Some(Ok(claim));
             }
             if state.tail.peek() & HAS_PERMITS != 0 {
                 return Some(state.reserve(u64::from(gives_way))?.and_then(|()| self.redeem()));
@@ -275,27 +273,13 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Turns a reservation into a claim.
+    /// Turns a reservation into a claim. An unbounded queue needs none.
     fn redeem(&self) -> Claimed<'_, T> {
         match &self.buffer {
             // SAFETY: `State::redeem` has moved the tail past the position that it returns.
-            Buffer::Ring(slots) => self.state.redeem().map(|position| Some(unsafe { slots.claim_at(position) })),
-            Buffer::List(_) => claim_in_list(&self.state, 1).map(|()| None),
+            Buffer::Ring(slots) => self.state.redeem().map(|position| unsafe { slots.claim_at(position) }),
+            Buffer::List(list) => list.claim_one_free(&self.state).ok_or(Closed),
         }
-    }
-}
-
-#[inline]
-fn claim_in_list(state: &State, count: u64) -> Result<(), Closed> {
-    loop {
-        let tail = state.tail.peek();
-        if tail & CLOSED != 0 {
-            return Err(Closed);
-        }
-        if state.tail.advance(tail, tail + count * STEP) {
-            return Ok(());
-        }
-        step_aside();
     }
 }
 

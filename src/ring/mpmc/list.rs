@@ -1,0 +1,147 @@
+//! The buffer of an unbounded queue: writers fill one vector while readers empty another, and the two then change places.
+//!
+//! The ends meet once for each batch, and a steady flow allocates nothing. A burst takes one large allocation, which allocators
+//! return to the system, whereas they often keep a heap of small blocks.
+//!
+//! - MPMC-5: each end is like a ring of one slot. A caller moves it only while its stamp equals its position, and then owns that
+//!   end's vector until it stores the new position as the stamp. Only the allocator may run in between.
+//! - MPMC-6: the reader that owns the head also owns the writers' vector, once it has flagged the tail and the stamp has caught up.
+
+use std::mem::{MaybeUninit, swap};
+
+use crossbeam::utils::CachePadded;
+
+use crate::platform::sync::{AtomicU64, Ordering, UnsafeCell};
+use crate::ring::backoff::SlotWait;
+use crate::ring::mpmc::position::{FLAGS, FREE, FULL, STEP, SWAPPING};
+use crate::ring::mpmc::slots::{Cell, Claim};
+use crate::ring::mpmc::state::{State, step_aside};
+
+/// The largest vector that is used again once it is empty.
+const KEPT_BYTES: usize = 64 << 10;
+
+pub(super) struct List<T> {
+    incoming: CachePadded<Incoming<T>>,
+    outgoing: CachePadded<Outgoing<T>>,
+}
+
+struct Incoming<T> {
+    stamp: AtomicU64,
+    cells: UnsafeCell<Vec<Cell<T>>>,
+}
+
+struct Outgoing<T> {
+    stamp: AtomicU64,
+    /// The position after the last cell. Readers do not load the tail before they get there.
+    end: AtomicU64,
+    cells: UnsafeCell<Vec<Cell<T>>>,
+}
+
+// SAFETY: only the owner of an end accesses its vector (MPMC-5), so values move between threads and are never shared.
+unsafe impl<T: Send> Sync for List<T> {}
+
+impl<T> List<T> {
+    pub(super) fn new() -> Self {
+        let incoming = Incoming { stamp: AtomicU64::new(0), cells: UnsafeCell::new(Vec::new()) };
+        let outgoing =
+            Outgoing { stamp: AtomicU64::new(0), end: AtomicU64::new(0), cells: UnsafeCell::new(Vec::new()) };
+        Self { incoming: CachePadded::new(incoming), outgoing: CachePadded::new(outgoing) }
+    }
+
+    #[inline(never)]
+    pub(super) fn claim_one_free(&self, state: &State) -> Option<Claim<'_, T, FREE>> {
+        self.claim_free(state, 1)?.next()
+    }
+
+    #[inline(never)]
+    pub(super) fn claim_one_full(&self, state: &State) -> Option<Claim<'_, T, FULL>> {
+        self.claim_full(state, 1)?.next()
+    }
+
+    /// Adds `count` cells, which must not be 0, unless the queue is closed.
+    #[inline(always)]
+    pub(super) fn claim_free(&self, state: &State, count: usize) -> Option<impl Iterator<Item = Claim<'_, T, FREE>>> {
+        let Incoming { stamp, cells } = &*self.incoming;
+        let mut wait = SlotWait::default();
+        let position = loop {
+            let position = state.tail.peek();
+            // Acquire: pairs with the Release in `Claim::put`.
+            if stamp.load(Ordering::Acquire) == position && state.tail.advance(position, position + count as u64 * STEP)
+            {
+                break position;
+            }
+            match position & FLAGS {
+                0 => step_aside(),
+                SWAPPING => wait.pause(),
+                _ => return None,
+            }
+        };
+        let added = cells.with_mut(|cells| {
+            // SAFETY: this caller owns the vector until it has used the last claim (MPMC-5).
+            let cells = unsafe { &mut *cells };
+            let len = cells.len();
+            cells.resize_with(len + count, || UnsafeCell::new(MaybeUninit::uninit()));
+            &cells[len..]
+        });
+        // SAFETY: the cells are new, and the last claim gives up the vector (MPMC-5).
+        Some(unsafe { Claim::in_turn(added, stamp, position) })
+    }
+
+    /// Claims up to `max` of the oldest values, and at least one unless the queue seems empty. `max` must not be 0.
+    #[inline(always)]
+    pub(super) fn claim_full(&self, state: &State, max: usize) -> Option<impl Iterator<Item = Claim<'_, T, FULL>>> {
+        let Outgoing { stamp, end, cells } = &*self.outgoing;
+        let (position, count) = loop {
+            let position = state.head.peek();
+            // Acquire: pairs with the Release in `Claim::take`.
+            if stamp.load(Ordering::Acquire) == position {
+                // Relaxed: ordered by the stamp.
+                let left = end.load(Ordering::Relaxed) - position;
+                if left == 0 && state.tail.peek() & !FLAGS <= position {
+                    return None;
+                }
+                // The last cell is claimed alone, because a large vector is freed before it is read.
+                let count = (left / STEP).saturating_sub(1).clamp(1, max as u64);
+                if state.head.advance(position, position + count * STEP) {
+                    break (position, count as usize);
+                }
+            }
+            step_aside();
+        };
+        let claimed = cells.with_mut(|cells| {
+            // SAFETY: this caller owns the vector until it has used the last claim (MPMC-5).
+            let cells = unsafe { &mut *cells };
+            // Relaxed: ordered by the stamp.
+            let mut left = ((end.load(Ordering::Relaxed) - position) / STEP) as usize;
+            if left <= 1 {
+                left = self.finish_batch(state, cells, left);
+            }
+            &cells[cells.len() - left..][..count]
+        });
+        // SAFETY: the cells from `position` on have not been read, and the last claim gives up the vector (MPMC-5).
+        Some(unsafe { Claim::in_turn(claimed, stamp, position) })
+    }
+
+    /// Prepares the readers' `cells`, of which at most one is `left`, for the next value. Returns how many are left then.
+    #[inline(never)]
+    fn finish_batch(&self, state: &State, cells: &mut Vec<Cell<T>>, mut left: usize) -> usize {
+        if left == 0 {
+            cells.clear();
+            let end = state.tail.flag(SWAPPING) & !FLAGS;
+            let mut wait = SlotWait::default();
+            // Acquire: pairs with the Release in `Claim::put`.
+            while self.incoming.stamp.load(Ordering::Acquire) != end {
+                wait.pause();
+            }
+            // SAFETY: no writer is left inside, and none can enter (MPMC-6).
+            self.incoming.cells.with_mut(|incoming| swap(cells, unsafe { &mut *incoming }));
+            state.tail.unflag(SWAPPING);
+            self.outgoing.end.store(end, Ordering::Relaxed); // Relaxed: ordered by the stamp.
+            left = cells.len();
+        }
+        if left == 1 && cells.capacity() > 1 && cells.capacity() * size_of::<T>() > KEPT_BYTES {
+            *cells = cells.split_off(cells.len() - 1);
+        }
+        left
+    }
+}
