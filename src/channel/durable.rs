@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::channel::error::{RecvError, SendError};
@@ -16,6 +17,9 @@ use crate::platform::time::Deadline;
 
 /// The room with which the encoding of a value starts, so that a small one needs one allocation.
 const ENCODED_BYTES: usize = 256;
+
+/// The pending wait of an async receive.
+pub(super) type Fill = Option<BoxFuture<'static, Result<(), RecvError>>>;
 
 pub(super) struct DurableSender<T> {
     pub(super) bytes: Box<dyn ByteSender>,
@@ -52,12 +56,25 @@ impl<T> DurableSender<T> {
         self.bytes.send(&self.encode(value)?, timeout)
     }
 
-    pub(super) async fn send_encoded_async(&self, value: &[u8]) -> Sent {
-        match within_budget(|| self.bytes.send_without_waiting(value)) {
-            Some(sent) => sent,
-            // The box keeps this future small for a memory channel.
-            None => Box::pin(async { self.send_part_async(&[value]).await.1 }).await,
-        }
+    /// Polls the send of `value`. All polls of one send pass the same value and the same `wait`, which starts as `None`.
+    pub(super) fn poll_send<'a>(
+        &'a self,
+        value: &T,
+        wait: &mut Option<BoxFuture<'a, Sent>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Sent> {
+        let wait = match wait {
+            Some(wait) => wait,
+            None => {
+                let encoded = self.encode(value)?;
+                if let Some(sent) = within_budget(|| self.bytes.send_without_waiting(&encoded)) {
+                    return Poll::Ready(sent);
+                }
+                let encoded = encoded.into_owned();
+                wait.insert(Box::pin(async move { self.send_part_async(&[&encoded]).await.1 }))
+            }
+        };
+        wait.as_mut().poll(cx)
     }
 
     fn send_part(&self, values: &[&[u8]]) -> Stored {
@@ -293,20 +310,28 @@ impl<T> DurableReceiver<T> {
         Ok(None)
     }
 
-    pub(super) async fn recv_async<O: Output<T>>(&self, max: usize) -> Result<Received<O::Value>, RecvError> {
-        if let Some(received) = within_budget(|| self.take::<O>(max, false)) {
-            return Ok(received);
+    /// Polls for up to `max` values. `fill` keeps the wait between polls.
+    pub(super) fn poll_recv<O: Output<T>>(
+        &self,
+        max: usize,
+        waiter: Waiter,
+        fill: &mut Fill,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Received<O::Value>, RecvError>> {
+        if fill.is_none()
+            && let Some(received) = within_budget(|| self.take::<O>(max, false))
+        {
+            return Poll::Ready(Ok(received));
         }
         loop {
-            self.fill_async(max, Waiter::Call).await?;
+            let start = || Arc::clone(&self.source).fill_async(self.request(max), waiter);
+            let filled = ready!(fill.get_or_insert_with(start).as_mut().poll(cx));
+            *fill = None;
+            filled?;
             if let Some(received) = self.take::<O>(max, true) {
-                return Ok(received);
+                return Poll::Ready(Ok(received));
             }
         }
-    }
-
-    pub(super) fn fill_async(&self, max: usize, waiter: Waiter) -> BoxFuture<'static, Result<(), RecvError>> {
-        Arc::clone(&self.source).fill_async(self.request(max), waiter)
     }
 
     fn request(&self, max: usize) -> Request {

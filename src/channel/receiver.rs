@@ -1,18 +1,22 @@
 //! The receiving half of a channel.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use crate::channel::durable::DurableReceiver;
+use crate::channel::durable::{DurableReceiver, Fill};
 use crate::channel::error::RecvError;
 use crate::channel::received::Received;
+use crate::channel::transport::Waiter;
 use crate::common::backlog::Backlog;
 use crate::common::error::{Error, Result};
 use crate::platform::cooperative::within_budget;
 use crate::platform::time::Deadline;
-use crate::ring::mpmc::{Closed, Next, Reader};
+use crate::ring::mpmc::{Closed, Next, Reader, Taking};
 
 /// The receiving half of a [channel](crate::channel). Threads and tasks can share one, or have a clone each. Each value goes
 /// to one of them. On a memory channel, receivers that wait take turns.
@@ -107,18 +111,9 @@ impl<T> Receiver<T> {
     ///
     /// # Errors
     /// As [`recv`](Self::recv).
-    pub async fn recv_async(&self) -> Result<Received<T>, RecvError> {
-        if let Some(next) = within_budget(|| self.next_in_ring()) {
-            return Ok(Received::from_memory(next.take()));
-        }
-        self.recv_slowly_async().await
-    }
-
-    async fn recv_slowly_async(&self) -> Result<Received<T>, RecvError> {
-        match &self.flavor {
-            Flavor::Memory(reader) => from_ring(reader.taking().await),
-            Flavor::Durable(receiver) => receiver.recv_async::<Option<T>>(1).await,
-        }
+    #[inline(always)]
+    pub fn recv_async(&self) -> impl Future<Output = Result<Received<T>, RecvError>> {
+        RecvFuture { receiver: self, wait: None }
     }
 
     /// Blocks until a value is available, and returns it with those that need no further wait, at most `max` in all. With a
@@ -156,7 +151,10 @@ impl<T> Receiver<T> {
         match &self.flavor {
             _ if max == 0 => Ok(Received::from_memory(Vec::new())),
             Flavor::Memory(reader) => from_ring(reader.taking().await.map(|first| reader.take_more(first, max))),
-            Flavor::Durable(receiver) => receiver.recv_async::<Vec<T>>(max).await,
+            Flavor::Durable(receiver) => {
+                let mut fill = None;
+                poll_fn(|cx| receiver.poll_recv::<Vec<T>>(max, Waiter::Call, &mut fill, cx)).await
+            }
         }
     }
 
@@ -227,6 +225,49 @@ impl<T> Receiver<T> {
     /// As that method.
     pub fn is_empty(&self) -> Result<bool> {
         Ok(self.lag()? == 0)
+    }
+}
+
+/// An async receive of one value. The state machine of an `async fn` would copy the value several times.
+struct RecvFuture<'a, T> {
+    receiver: &'a Receiver<T>,
+    wait: Option<Wait<'a, T>>,
+}
+
+enum Wait<'a, T> {
+    Memory(Taking<'a, T>),
+    Durable(&'a DurableReceiver<T>, Fill),
+}
+
+impl<T> Future for RecvFuture<'_, T> {
+    type Output = Result<Received<T>, RecvError>;
+
+    #[inline(always)]
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.get_mut();
+        if this.wait.is_none()
+            && let Some(next) = within_budget(
+                #[inline(always)]
+                || this.receiver.next_in_ring(),
+            )
+        {
+            return Poll::Ready(Ok(Received::from_memory(next.take())));
+        }
+        this.poll_slowly(cx)
+    }
+}
+
+impl<T> RecvFuture<'_, T> {
+    #[inline(never)]
+    fn poll_slowly(&mut self, cx: &mut Context<'_>) -> Poll<Result<Received<T>, RecvError>> {
+        let start = || match &self.receiver.flavor {
+            Flavor::Memory(reader) => Wait::Memory(reader.taking()),
+            Flavor::Durable(receiver) => Wait::Durable(receiver, None),
+        };
+        match self.wait.get_or_insert_with(start) {
+            Wait::Memory(taking) => Pin::new(taking).poll(cx).map(from_ring),
+            Wait::Durable(receiver, fill) => receiver.poll_recv::<Option<T>>(1, Waiter::Call, fill, cx),
+        }
     }
 }
 
@@ -306,16 +347,14 @@ mod stream {
     use std::pin::Pin;
     use std::task::{Context, Poll, ready};
 
-    use super::{Flavor, Received, Receiver, RecvError, from_ring, item};
-    use crate::channel::transport::{BoxFuture, Waiter};
-    use crate::platform::cooperative::within_budget;
+    use super::{Fill, Flavor, Received, Receiver, RecvError, Waiter, from_ring, item};
     use crate::ring::mpmc::StreamWait;
 
     /// What a receiver keeps between two polls.
     pub(super) struct State {
         ring_wait: StreamWait,
         /// The pending wait of a durable channel.
-        fill: Option<BoxFuture<'static, Result<(), RecvError>>>,
+        fill: Fill,
         has_ended: bool,
     }
 
@@ -344,20 +383,7 @@ mod stream {
                 _ if stream.has_ended => Err(RecvError::Closed),
                 Flavor::Memory(reader) => from_ring(ready!(stream.ring_wait.poll(reader, cx))),
                 Flavor::Durable(receiver) => {
-                    let take = |is_filled| receiver.take::<Option<T>>(1, is_filled);
-                    let mut taken = if stream.fill.is_none() { within_budget(|| take(false)) } else { None };
-                    loop {
-                        if let Some(received) = taken {
-                            break Ok(received);
-                        }
-                        let fill = stream.fill.get_or_insert_with(|| receiver.fill_async(1, Waiter::Stream));
-                        let filled = ready!(fill.as_mut().poll(cx));
-                        stream.fill = None;
-                        if let Err(error) = filled {
-                            break Err(error);
-                        }
-                        taken = take(true);
-                    }
+                    ready!(receiver.poll_recv::<Option<T>>(1, Waiter::Stream, &mut stream.fill, cx))
                 }
             };
             Poll::Ready(item(received, &mut stream.has_ended))

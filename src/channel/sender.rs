@@ -3,19 +3,21 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::{poll_fn, ready};
-use std::ops::ControlFlow;
 use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::channel::durable::DurableSender;
 use crate::channel::error::SendError;
 use crate::channel::permit::{self, Permit};
+use crate::channel::transport::{BoxFuture, Sent};
 use crate::common::backlog::Backlog;
 use crate::common::config::OnFull;
 use crate::common::error::Error;
 use crate::platform::cooperative::{cooperate, within_budget};
 use crate::ring::capacity::PushError;
-use crate::ring::mpmc::{Closed, Overflow, Vacancy, Writer};
+use crate::ring::mpmc::{Closed, Overflow, Sending, Vacancy, Writer};
 
 /// The sending half of a [channel](crate::channel). Threads and tasks can share one, or have a clone each.
 ///
@@ -71,10 +73,12 @@ impl<T> Sender<T> {
 
     #[inline(never)]
     fn send_slowly(&self, value: T, timeout: Duration) -> Result<(), SendError<T>> {
-        match &self.0 {
-            Flavor::Memory(writer) => send_to_ring(writer, value, timeout),
-            Flavor::Durable(sender) => sender.send(&value, timeout).map_err(|error| error.map(|()| value)),
-        }
+        let mut unsent = Some(value);
+        let sent = match &self.0 {
+            Flavor::Memory(writer) => send_to_ring(writer, timeout, || unsent.take().expect(SENT_ONCE)),
+            Flavor::Durable(sender) => sender.send(unsent.as_ref().expect(SENT_ONCE), timeout),
+        };
+        sent.map_err(|error| error.map(|()| unsent.expect(SENT_ONCE)))
     }
 
     /// Async form of [`send`](Self::send), for any runtime.
@@ -84,34 +88,9 @@ impl<T> Sender<T> {
     ///
     /// # Errors
     /// As [`send`](Self::send).
-    pub async fn send_async(&self, value: T) -> Result<(), SendError<T>> {
-        if let Some(vacancy) = within_budget(|| self.vacancy()) {
-            vacancy.put(value);
-            return Ok(());
-        }
-        self.send_slowly_async(value).await
-    }
-
-    async fn send_slowly_async(&self, value: T) -> Result<(), SendError<T>> {
-        match &self.0 {
-            Flavor::Memory(writer) => {
-                take_turn(writer).await;
-                let mut value = match send_by_policy(writer, value) {
-                    ControlFlow::Break(sent) => return sent,
-                    ControlFlow::Continue(value) => Some(value),
-                };
-                let mut sending = writer.sending();
-                let sent = poll_fn(|cx| sending.poll(cx, || value.take().expect("a value is sent once"))).await;
-                sent.map_err(|Closed| SendError::Closed(value.expect("a failed send keeps its value")))
-            }
-            Flavor::Durable(sender) => {
-                let sent = match sender.encode(&value) {
-                    Ok(encoded) => sender.send_encoded_async(&encoded).await,
-                    Err(error) => Err(error),
-                };
-                sent.map_err(|error| error.map(|()| value))
-            }
-        }
+    #[inline(always)]
+    pub fn send_async(&self, value: T) -> impl Future<Output = Result<(), SendError<T>>> {
+        SendFuture { sender: self, value: Some(value), wait: None }
     }
 
     /// Sends all `values` in order, and removes each from the vector once it is sent. Blocks while the channel is full.
@@ -135,9 +114,8 @@ impl<T> Sender<T> {
             Flavor::Durable(sender) => return sender.send_batch(values),
         };
         let mut unsent = Unsent::new(values);
-        while let Some(value) = unsent.values.pop_front() {
-            let sent = send_to_ring(writer, value, Duration::MAX);
-            sent.map_err(|error| error.map(|value| unsent.values.push_front(value)))?;
+        while !unsent.values.is_empty() {
+            send_to_ring(writer, Duration::MAX, || unsent.take_first())?;
             writer.send_more(&mut unsent.values);
         }
         Ok(())
@@ -155,19 +133,10 @@ impl<T> Sender<T> {
             Flavor::Memory(writer) => writer,
             Flavor::Durable(sender) => return sender.send_batch_async(values).await,
         };
-        take_turn(writer).await;
         let mut unsent = Unsent::new(values);
         let mut sending = writer.sending();
-        while let Some(value) = unsent.values.pop_front() {
-            match send_by_policy(writer, value) {
-                ControlFlow::Break(sent) => sent.map_err(|error| error.map(|value| unsent.values.push_front(value)))?,
-                ControlFlow::Continue(value) => {
-                    unsent.values.push_front(value);
-                    let sent =
-                        poll_fn(|cx| sending.poll(cx, || unsent.values.pop_front().expect("a value is left"))).await;
-                    sent.map_err(|Closed| SendError::Closed(()))?;
-                }
-            }
+        while !unsent.values.is_empty() {
+            poll_fn(|cx| poll_send(writer, &mut sending, cx, || unsent.take_first())).await?;
             writer.send_more(&mut unsent.values);
         }
         Ok(())
@@ -306,6 +275,63 @@ impl<T> Sender<T> {
     }
 }
 
+/// An async send of one value. The state machine of an `async fn` would copy the value several times.
+struct SendFuture<'a, T> {
+    sender: &'a Sender<T>,
+    wait: Option<Wait<'a, T>>,
+    value: Option<T>,
+}
+
+enum Wait<'a, T> {
+    Memory(&'a Writer<T>, Sending<'a, T>),
+    Durable(&'a DurableSender<T>, Option<BoxFuture<'a, Sent>>),
+}
+
+const SENT_ONCE: &str = "a value is sent only once";
+
+// The value is never pinned.
+impl<T> Unpin for SendFuture<'_, T> {}
+
+impl<T> Future for SendFuture<'_, T> {
+    type Output = Result<(), SendError<T>>;
+
+    #[inline(always)]
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.get_mut();
+        assert!(this.value.is_some(), "{SENT_ONCE}");
+        if this.wait.is_none()
+            && let Some(vacancy) = within_budget(
+                #[inline(always)]
+                || this.sender.vacancy(),
+            )
+        {
+            vacancy.put(this.value.take().expect(SENT_ONCE));
+            return Poll::Ready(Ok(()));
+        }
+        this.poll_slowly(cx).map_err(|error| error.map(|()| this.value.take().expect(SENT_ONCE)))
+    }
+}
+
+impl<T> SendFuture<'_, T> {
+    /// Leaves the value in place unless it has been sent.
+    #[inline(never)]
+    fn poll_slowly(&mut self, cx: &mut Context<'_>) -> Poll<Sent> {
+        let Self { sender, wait, value } = self;
+        let start = || match &sender.0 {
+            Flavor::Memory(writer) => Wait::Memory(writer, writer.sending()),
+            Flavor::Durable(sender) => Wait::Durable(sender, None),
+        };
+        match wait.get_or_insert_with(start) {
+            Wait::Memory(writer, sending) => poll_send(writer, sending, cx, || value.take().expect(SENT_ONCE)),
+            Wait::Durable(sender, wait) => {
+                ready!(sender.poll_send(value.as_ref().expect(SENT_ONCE), wait, cx))?;
+                *value = None;
+                Poll::Ready(Ok(()))
+            }
+        }
+    }
+}
+
 /// Lets other tasks run now and then, if the sends of `writer` never wait.
 async fn take_turn<T>(writer: &Writer<T>) {
     if writer.on_full() != OnFull::Block {
@@ -313,43 +339,39 @@ async fn take_turn<T>(writer: &Writer<T>) {
     }
 }
 
+/// Sends the value that `take` returns, as the channel's policy says. `take` runs once, unless the send fails.
 #[inline]
-fn send_to_ring<T>(writer: &Writer<T>, value: T, timeout: Duration) -> Result<(), SendError<T>> {
-    match send_by_policy(writer, value) {
-        ControlFlow::Break(sent) => sent,
-        ControlFlow::Continue(value) => writer.send(value, timeout).map_err(not_sent),
-    }
-}
-
-/// Sends to a channel that rejects or drops values when it is full. Continues with `value` if the caller has to wait instead.
-#[inline]
-fn send_by_policy<T>(writer: &Writer<T>, value: T) -> ControlFlow<Result<(), SendError<T>>, T> {
-    let mut unsent = Some(value);
-    let outcome = writer.without_waiting(|| match writer.send(unsent.take()?, Duration::ZERO) {
-        Err((PushError::Full, value)) => {
-            unsent = Some(value);
-            None
-        }
-        sent => Some(sent.map_err(not_sent)),
-    });
-    let value = || unsent.expect("a failed attempt keeps its value");
-    match outcome {
-        Overflow::Done(sent) => ControlFlow::Break(sent),
-        Overflow::Rejected => ControlFlow::Break(Err(SendError::Full(value()))),
+fn send_to_ring<T>(writer: &Writer<T>, timeout: Duration, mut take: impl FnMut() -> T) -> Sent {
+    let attempt = || Some(writer.send(Duration::ZERO, &mut take)).filter(|sent| *sent != Err(PushError::Full));
+    let sent = match writer.without_waiting(attempt) {
+        Overflow::Done(sent) => sent,
+        Overflow::Rejected => Err(PushError::Full),
         Overflow::AllReserved => {
             writer.count_dropped();
-            ControlFlow::Break(Ok(()))
+            drop(take());
+            Ok(())
         }
-        Overflow::Wait => ControlFlow::Continue(value()),
-    }
+        Overflow::Wait => writer.send(timeout, take),
+    };
+    sent.map_err(|error| match error {
+        PushError::Full => SendError::Full(()),
+        PushError::Closed => SendError::Closed(()),
+    })
 }
 
-#[cold]
-fn not_sent<T>((error, value): (PushError, T)) -> SendError<T> {
-    match error {
-        PushError::Full => SendError::Full(value),
-        PushError::Closed => SendError::Closed(value),
+/// Does [`send_to_ring`] in a task.
+#[inline]
+fn poll_send<T>(
+    writer: &Writer<T>,
+    sending: &mut Sending<'_, T>,
+    cx: &mut Context<'_>,
+    take: impl FnMut() -> T,
+) -> Poll<Sent> {
+    if writer.on_full() == OnFull::Block {
+        return sending.poll(cx, take).map_err(|Closed| SendError::Closed(()));
     }
+    ready!(sending.poll_turn(cx));
+    Poll::Ready(send_to_ring(writer, Duration::ZERO, take))
 }
 
 /// The values of a batch that are left to send. They go back into the caller's vector, however the call ends.
@@ -361,6 +383,10 @@ struct Unsent<'a, T> {
 impl<'a, T> Unsent<'a, T> {
     fn new(origin: &'a mut Vec<T>) -> Self {
         Self { values: std::mem::take(origin).into(), origin }
+    }
+
+    fn take_first(&mut self) -> T {
+        self.values.pop_front().expect("a value is left")
     }
 }
 

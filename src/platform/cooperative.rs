@@ -141,7 +141,6 @@ impl Pacer {
 
     /// Yields like [`poll`](Self::poll). Call this before a step that does not wait.
     #[inline]
-    #[cfg(feature = "broker")]
     pub(crate) fn poll_proceed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll(cx, |_| Poll::Ready(()))
     }

@@ -112,6 +112,10 @@ mod imp {
             self.0.lock().expect("a model should not panic while holding a lock")
         }
 
+        pub(crate) fn is_locked(&self) -> bool {
+            self.try_lock().is_none()
+        }
+
         pub(crate) fn try_lock(&self) -> Option<checker::sync::MutexGuard<'_, T>> {
             self.0.try_lock().ok()
         }
@@ -153,6 +157,13 @@ pub(crate) fn spin(count: u32) {
     if !IS_MODEL {
         (0..count).for_each(|_| spin_loop());
     }
+}
+
+/// Makes Loom finish this execution without looking for others. It would otherwise let two threads that spin take turns for ever.
+#[inline(always)]
+pub(crate) fn stop_branching_in_models() {
+    #[cfg(loom)]
+    loom::skip_branch();
 }
 
 /// Runs a SeqCst fence in the models, and nothing otherwise. Loom treats SeqCst loads and stores as Acquire and Release, so code

@@ -6,7 +6,7 @@
 use crate::common::config::WaitStrategy;
 use crate::platform::runtime_thread::assert_may_block;
 use crate::platform::sync::plain::AtomicU32;
-use crate::platform::sync::{IS_MODEL, Ordering, spin, yield_now};
+use crate::platform::sync::{IS_MODEL, Ordering, spin, stop_branching_in_models, yield_now};
 use crate::platform::time::Deadline;
 
 /// Adaptive policy for how long a waiter spins before it parks.
@@ -48,9 +48,19 @@ impl SpinBackoff {
 
     /// Spins at most `spins` times, and polls `ready` after every `interval` spins. The argument of `ready` says whether
     /// the poll is the last. Doubles `spins` for the next wait if `ready` returned a value, and halves it otherwise.
-    pub(crate) fn poll_spinning<R>(&mut self, interval: u32, mut ready: impl FnMut(bool) -> Option<R>) -> Option<R> {
+    pub(crate) fn poll_spinning<R>(&mut self, interval: u32, ready: impl FnMut(bool) -> Option<R>) -> Option<R> {
+        self.spin_for(self.spins, interval, ready)
+    }
+
+    /// Spins like [`poll_spinning`](Self::poll_spinning) for a task, which is cheaper to suspend than a thread. It spins half as
+    /// long, and not at all while spinning is in vain, as it always is if one thread runs both ends.
+    pub(super) fn poll_in_task<R>(&mut self, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
+        self.spin_for((self.spins - Self::SPINS_MIN) / 2, 2, |_| ready())
+    }
+
+    fn spin_for<R>(&mut self, spins: u32, interval: u32, mut ready: impl FnMut(bool) -> Option<R>) -> Option<R> {
         // The models test parking and waking. Spinning would only enlarge their state space.
-        let mut left = if IS_MODEL { 0 } else { self.spins };
+        let mut left = if IS_MODEL { 0 } else { spins };
         while left > 0 {
             let step = interval.min(left);
             spin(step);
@@ -149,11 +159,16 @@ impl SlotWait {
     /// Spins at first. If the other caller takes longer, it has probably lost its core, and is offered this one.
     #[cold]
     pub(super) fn pause(&mut self) {
-        if self.spins < Self::SPINS && !IS_MODEL {
-            self.spins += 1;
-            spin(1);
-        } else {
-            yield_now();
+        self.pause_for(1);
+    }
+
+    /// Pauses like [`pause`](Self::pause), for as long as `spins` calls of that.
+    pub(super) fn pause_for(&mut self, spins: u32) {
+        let has_spun = self.spins >= Self::SPINS;
+        self.spins = self.spins.saturating_add(if IS_MODEL { Self::SPINS / 2 } else { spins });
+        if has_spun {
+            stop_branching_in_models();
         }
+        if has_spun || IS_MODEL { yield_now() } else { spin(spins) }
     }
 }

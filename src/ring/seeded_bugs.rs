@@ -98,6 +98,8 @@ pub(crate) enum Bug {
     ChannelWaiterLeavesSilently,
     /// Deliberate bug: closing a channel does not wake its readers.
     ChannelClosesSilently,
+    /// Deliberate bug: a reader of an unbounded channel takes the writers' vector without waiting for the writer inside it.
+    ChannelSwapsBesideAWriter,
 }
 
 /// Returns whether the running model has enabled the given bug. Always `false` outside the loom and shuttle tests.
@@ -140,7 +142,7 @@ mod planting {
 
     #[cfg(loom)]
     impl Bug {
-        pub(crate) const ALL: [Self; 35] = [
+        pub(crate) const ALL: [Self; 36] = [
             Self::QueueClaimsWithoutRoom,
             Self::QueuePublishesRelaxed,
             Self::CombinerLeavesUnseen,
@@ -176,6 +178,7 @@ mod planting {
             Self::ChannelSleepsAfterAQuickLook,
             Self::ChannelWaiterLeavesSilently,
             Self::ChannelClosesSilently,
+            Self::ChannelSwapsBesideAWriter,
         ];
     }
 }

@@ -219,6 +219,18 @@ fn first_sender_in_line_keeps_a_slot_although_others_run_before_it() -> Result<(
 }
 
 #[test]
+fn values_of_256_kib_fit_the_stack_of_a_main_thread() -> Result<()> {
+    let thread = || std::thread::Builder::new().stack_size(8 << 20);
+    for (sender, receiver) in [channel::bounded(4), channel::unbounded()] {
+        let sending = thread().spawn(move || (0..40).all(|byte| sender.send([byte; 256 << 10]).is_ok()))?;
+        let receiving =
+            thread().spawn(move || (0..40_u8).all(|byte| receiver.recv().is_ok_and(|value| value[9] == byte)))?;
+        assert!(sending.join().is_ok_and(|all| all) && receiving.join().is_ok_and(|all| all));
+    }
+    Ok(())
+}
+
+#[test]
 fn futures_are_send_and_sync() -> Result<()> {
     fn finish<F: Future + Send + Sync>(future: F) -> F::Output {
         block_on(future)

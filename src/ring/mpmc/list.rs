@@ -13,9 +13,10 @@ use crossbeam::utils::CachePadded;
 
 use crate::platform::sync::{AtomicU64, Ordering, UnsafeCell};
 use crate::ring::backoff::SlotWait;
-use crate::ring::mpmc::position::{FLAGS, FREE, FULL, STEP, SWAPPING};
+use crate::ring::mpmc::position::{CLOSED, FLAGS, FREE, FULL, STEP, SWAPPING};
 use crate::ring::mpmc::slots::{Cell, Claim};
 use crate::ring::mpmc::state::{State, step_aside};
+use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// The largest vector that is used again once it is empty.
 const KEPT_BYTES: usize = 64 << 10;
@@ -58,31 +59,40 @@ impl<T> List<T> {
         self.claim_full(state, 1)?.next()
     }
 
+    /// Returns whether the readers' vector seems to be used up.
+    #[inline(always)]
+    pub(super) fn is_between_batches(&self, state: &State) -> bool {
+        self.outgoing.end.load(Ordering::Relaxed) == state.head.peek() // Relaxed: the answer only affects speed.
+    }
+
     /// Adds `count` cells, which must not be 0, unless the queue is closed.
     #[inline(always)]
     pub(super) fn claim_free(&self, state: &State, count: usize) -> Option<impl Iterator<Item = Claim<'_, T, FREE>>> {
         let Incoming { stamp, cells } = &*self.incoming;
         let mut wait = SlotWait::default();
         let position = loop {
-            let position = state.tail.peek();
             // Acquire: pairs with the Release in `Claim::put`.
-            if stamp.load(Ordering::Acquire) == position && state.tail.advance(position, position + count as u64 * STEP)
-            {
+            let position = stamp.load(Ordering::Acquire);
+            if state.tail.peek() == position && state.tail.advance(position, position + count as u64 * STEP) {
                 break position;
             }
-            match position & FLAGS {
-                0 => step_aside(),
-                SWAPPING => wait.pause(),
-                _ => return None,
+            match state.tail.peek() {
+                tail if tail & CLOSED != 0 => return None,
+                tail if tail & !SWAPPING == position => wait.pause(),
+                _ => lose_race(&mut wait),
             }
         };
-        let added = cells.with_mut(|cells| {
-            // SAFETY: this caller owns the vector until it has used the last claim (MPMC-5).
-            let cells = unsafe { &mut *cells };
-            let len = cells.len();
-            cells.resize_with(len + count, || UnsafeCell::new(MaybeUninit::uninit()));
-            &cells[len..]
-        });
+        let added = cells.with_mut(
+            #[inline(always)]
+            |cells| {
+                // SAFETY: this caller owns the vector until it has used the last claim (MPMC-5).
+                let cells = unsafe { &mut *cells };
+                let len = cells.len();
+                cells.reserve(count);
+                (0..count).for_each(|_| cells.push(UnsafeCell::new(MaybeUninit::uninit())));
+                &cells[len..]
+            },
+        );
         // SAFETY: the cells are new, and the last claim gives up the vector (MPMC-5).
         Some(unsafe { Claim::in_turn(added, stamp, position) })
     }
@@ -91,6 +101,7 @@ impl<T> List<T> {
     #[inline(always)]
     pub(super) fn claim_full(&self, state: &State, max: usize) -> Option<impl Iterator<Item = Claim<'_, T, FULL>>> {
         let Outgoing { stamp, end, cells } = &*self.outgoing;
+        let mut wait = SlotWait::default();
         let (position, count) = loop {
             let position = state.head.peek();
             // Acquire: pairs with the Release in `Claim::take`.
@@ -106,7 +117,7 @@ impl<T> List<T> {
                     break (position, count as usize);
                 }
             }
-            step_aside();
+            lose_race(&mut wait);
         };
         let claimed = cells.with_mut(|cells| {
             // SAFETY: this caller owns the vector until it has used the last claim (MPMC-5).
@@ -126,11 +137,13 @@ impl<T> List<T> {
     #[inline(never)]
     fn finish_batch(&self, state: &State, cells: &mut Vec<Cell<T>>, mut left: usize) -> usize {
         if left == 0 {
+            // Writing to the lines makes this core give them up whole. Lines that both cores share cost a writer one stall each.
+            cells.fill_with(|| UnsafeCell::new(MaybeUninit::zeroed()));
             cells.clear();
             let end = state.tail.flag(SWAPPING) & !FLAGS;
             let mut wait = SlotWait::default();
             // Acquire: pairs with the Release in `Claim::put`.
-            while self.incoming.stamp.load(Ordering::Acquire) != end {
+            while self.incoming.stamp.load(Ordering::Acquire) != end && !is_seeded(Bug::ChannelSwapsBesideAWriter) {
                 wait.pause();
             }
             // SAFETY: no writer is left inside, and none can enter (MPMC-6).
@@ -144,4 +157,11 @@ impl<T> List<T> {
         }
         left
     }
+}
+
+/// Steps aside for the caller that owns an end, and offers it this core if it seems to have lost its own.
+#[cold]
+fn lose_race(wait: &mut SlotWait) {
+    step_aside();
+    wait.pause_for(8);
 }

@@ -33,10 +33,10 @@ use crate::common::config::OnFull;
 use list::List;
 #[cfg(feature = "stream")]
 pub(crate) use reader::StreamWait;
-pub(crate) use reader::{Next, Reader};
+pub(crate) use reader::{Next, Reader, Taking};
 use slots::Slots;
 use state::State;
-pub(crate) use writer::{Overflow, Reservation, Vacancy, Writer};
+pub(crate) use writer::{Overflow, Reservation, Sending, Vacancy, Writer};
 
 /// The reason why a call that could have waited has failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

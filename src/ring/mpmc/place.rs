@@ -6,14 +6,14 @@ use std::time::Duration;
 use crate::platform::sync::{IS_MODEL, spin};
 use crate::platform::time::Deadline;
 use crate::ring::mpmc::sleepers::Ticket;
-use crate::ring::mpmc::state::{End, State};
+use crate::ring::mpmc::state::{End, LINGER_CAPACITY, State};
 use crate::ring::mpmc::waiters::Waiters;
 use crate::ring::notify::{park, thread_waker};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 use crate::ring::wakers::WakerKey;
 
-/// How long a sending task that is polled again in vain steps aside if it finds the line in use. Its thread would otherwise poll
-/// one such task after another, and take the line away from the thread that moves the values.
+/// How long a task steps aside if it finds the line in use. Its thread would otherwise poll one waiting task after another, and
+/// take the line away from the thread that moves the values.
 const CROWD_SPINS: u32 = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl Attempt {
 
 /// A call's place in line, which it takes when it first has to sleep. Dropping it cancels the wait.
 ///
-/// Leaving the line runs wakers, so a writer must fill its slot first (MPMC-1).
+/// Leaving the line runs wakers, so a call must first fill or empty its slot (MPMC-1).
 pub(super) struct Place<'a> {
     state: &'a State,
     side: Side,
@@ -81,14 +81,20 @@ impl<'a> Place<'a> {
 
     /// Makes an attempt, and arranges for `waker` to be woken if that fails.
     pub(super) fn poll<R>(&mut self, waker: &Waker, attempt: impl Fn(Attempt) -> Option<R>) -> Poll<R> {
+        // The ends of a small queue meet every few values, so it pays to wait a moment for an end that runs on another thread.
+        if !self.has_slept() && self.state.capacity.is_some_and(|capacity| capacity < LINGER_CAPACITY) {
+            let quick = || attempt(self.attempt(Look::Quick));
+            if let Some(answer) = self.end().backoff.with(|backoff| backoff.poll_in_task(quick)) {
+                return Poll::Ready(answer);
+            }
+        }
         self.poll_as(waker, false, attempt).map_or(Poll::Pending, Poll::Ready)
     }
 
     #[inline]
     fn poll_as<R>(&mut self, waker: &Waker, is_thread: bool, attempt: impl Fn(Attempt) -> Option<R>) -> Option<R> {
         attempt(self.attempt(Look::Quick)).or_else(|| {
-            let is_sending_task = self.side == Side::Writers && !is_thread;
-            if is_sending_task && self.has_slept() && !IS_MODEL && self.waiters().is_in_use() {
+            if !is_thread && !IS_MODEL && self.waiters().is_in_use() {
                 spin(CROWD_SPINS);
             }
             let (ticket, previous_waker) = self.waiters().sleep(self.ticket, waker, is_thread);

@@ -11,7 +11,7 @@ use crate::ring::first_panic::drop_all;
 use crate::ring::mpmc::place::{Attempt, Look, Place, Side};
 use crate::ring::mpmc::position::FULL;
 use crate::ring::mpmc::slots::Claim;
-use crate::ring::mpmc::state::State;
+use crate::ring::mpmc::state::{LINGER_CAPACITY, State};
 use crate::ring::mpmc::{Buffer, Closed, Queue};
 
 /// A handle of the end that receives. Dropping the last one closes the queue, and drops the values in it.
@@ -40,6 +40,7 @@ impl<T> Reader<T> {
         }
         let claim = match buffer {
             Buffer::Ring(slots) => slots.claim_once(&state.head),
+            Buffer::List(list) if list.is_between_batches(state) => None,
             Buffer::List(list) => list.claim_one_full(state),
         };
         claim.map(|claim| Next(state, claim))
@@ -49,15 +50,8 @@ impl<T> Reader<T> {
     /// send had returned is gone.
     #[inline]
     pub(crate) fn take(&self, timeout: Duration) -> Option<Result<T, Closed>> {
-        let queue = &*self.0;
-        if timeout.is_zero() {
-            return queue.try_take(Attempt::AT_ONCE);
-        }
-        if let Some(value) = queue.take_or_linger() {
-            return Some(Ok(value));
-        }
-        let mut place = Place::new(&queue.state, Side::Readers);
-        let taken = place.block(timeout, |attempt| queue.try_take(attempt))?;
+        let mut place = Place::new(&self.0.state, Side::Readers);
+        let taken = self.0.next_within(timeout, &mut place)?.map(Next::take);
         place.finish();
         Some(taken)
     }
@@ -128,25 +122,34 @@ impl<T> Future for Taking<'_, T> {
     fn poll(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { queue, place, pacer } = self.get_mut();
         pacer.poll(cx, |cx| {
-            let first = if place.has_slept() { None } else { queue.take_or_linger() };
-            let taken = match first {
-                Some(value) => Ok(value),
-                None => ready!(place.poll(cx.waker(), |attempt| queue.try_take(attempt))),
+            let first = if place.has_slept() { None } else { queue.next_or_linger() };
+            let next = match first {
+                Some(next) => Ok(next),
+                None => ready!(place.poll(cx.waker(), |attempt| queue.try_next(attempt))),
             };
+            let taken = next.map(Next::take);
             place.finish();
             Poll::Ready(taken)
         })
     }
 }
 
+/// These calls return a claim, so that a large value is not copied through the frames of a wait.
 impl<T> Queue<T> {
+    fn next_within(&self, timeout: Duration, place: &mut Place<'_>) -> Option<Result<Next<'_, T>, Closed>> {
+        if timeout.is_zero() {
+            return self.try_next(Attempt::AT_ONCE);
+        }
+        self.next_or_linger().map(Ok).or_else(|| place.block(timeout, |attempt| self.try_next(attempt)))
+    }
+
     #[inline(always)]
-    fn take_at_once(&self) -> Option<T> {
+    fn next_at_once(&self) -> Option<Next<'_, T>> {
         let claim = match &self.buffer {
             Buffer::Ring(slots) => slots.claim(&self.state.head),
             Buffer::List(list) => list.claim_one_full(&self.state),
         };
-        claim.map(|claim| Next(&self.state, claim).take())
+        claim.map(|claim| Next(&self.state, claim))
     }
 
     /// Returns whether the queue has at least two values. It can miss some.
@@ -160,26 +163,37 @@ impl<T> Queue<T> {
 
     /// Makes a quick attempt, which leaves the last value to another reader if it `gives_way`.
     #[inline(always)]
-    fn take_in_turn(&self, gives_way: bool) -> Option<T> {
-        if gives_way && !self.has_two() { None } else { self.take_at_once() }
+    fn next_in_turn(&self, gives_way: bool) -> Option<Next<'_, T>> {
+        if gives_way && !self.has_two() { None } else { self.next_at_once() }
     }
 
-    /// Makes a quick attempt for a call that has no place in line, and lingers if the queue is empty.
+    /// Makes a quick attempt for a call that has no place in line. It lingers if the queue is empty, or before a short batch.
     #[inline]
-    fn take_or_linger(&self) -> Option<T> {
-        let State { head, capacity, readers, .. } = &self.state;
-        self.take_in_turn(readers.must_give_way(None)).or_else(|| {
-            head.linger(capacity.unwrap_or(u64::MAX), || self.has_two());
-            self.take_in_turn(readers.must_give_way(None))
-        })
+    fn next_or_linger(&self) -> Option<Next<'_, T>> {
+        let state = &self.state;
+        let attempt = || self.next_in_turn(state.readers.must_give_way(None));
+        match (&self.buffer, state.capacity) {
+            (Buffer::Ring(_), Some(capacity)) => match attempt() {
+                Some(next) => return Some(next),
+                None => state.head.linger(capacity, || self.has_two()),
+            },
+            (Buffer::List(list), _) if list.is_between_batches(state) => {
+                let before = state.len();
+                if before < LINGER_CAPACITY {
+                    state.head.linger(u64::MAX, || state.len() > before + 1);
+                }
+            }
+            _ => {}
+        }
+        attempt()
     }
 
     /// Returns `None` if the queue is open, and has no value for this attempt.
-    fn try_take(&self, Attempt { look, mut gives_way }: Attempt) -> Option<Result<T, Closed>> {
+    fn try_next(&self, Attempt { look, mut gives_way }: Attempt) -> Option<Result<Next<'_, T>, Closed>> {
         let mut wait = SlotWait::default();
         loop {
-            if let Some(value) = self.take_in_turn(gives_way) {
-                return Some(Ok(value));
+            if let Some(next) = self.next_in_turn(gives_way) {
+                return Some(Ok(next));
             }
             if look == Look::Quick && !self.state.seems_closed() {
                 return None;
@@ -213,12 +227,13 @@ impl StreamWait {
     pub(crate) fn poll<T>(&mut self, reader: &Reader<T>, cx: &mut Context<'_>) -> Poll<Result<T, Closed>> {
         let queue = &*reader.0;
         self.pacer.poll(cx, |cx| {
-            let taken = match queue.take_or_linger() {
-                Some(value) => Ok(value),
+            let next = match queue.next_or_linger() {
+                Some(next) => Ok(next),
                 None => ready!(self.watch.poll(&queue.state.readers, cx.waker(), |look| {
-                    queue.try_take(Attempt { look, gives_way: false })
+                    queue.try_next(Attempt { look, gives_way: false })
                 })),
             };
+            let taken = next.map(Next::take);
             self.watch.cancel(&queue.state.readers);
             Poll::Ready(taken)
         })
@@ -244,7 +259,7 @@ impl<T> Drop for Reader<T> {
         if self.0.state.reader_handles.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.0.state.close();
             if self.0.state.len() > 0 {
-                drop_all(std::iter::from_fn(|| self.0.try_take(Attempt::AT_ONCE)?.ok()));
+                drop_all(std::iter::from_fn(|| self.0.try_next(Attempt::AT_ONCE)?.ok().map(Next::take)));
             }
         }
     }

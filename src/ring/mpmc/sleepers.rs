@@ -24,11 +24,16 @@ impl Sleepers {
         self.places.len() == self.gaps
     }
 
-    /// Returns the number of places before that of `ticket`. As a rule, it is the first or the last.
+    /// Returns the number of places before that of `ticket`.
     fn index_of(&self, ticket: Ticket) -> usize {
-        match (self.places.front(), self.places.back()) {
-            (Some((first, _)), _) if ticket.number <= first.number => 0,
-            (_, Some((last, _))) if ticket.number > last.number => self.places.len(),
+        let (Some((first, _)), Some((last, _))) = (self.places.front(), self.places.back()) else { return 0 };
+        if ticket.number > last.number {
+            return self.places.len();
+        }
+        // As a rule, the tickets in line are consecutive.
+        let guess = ticket.number.saturating_sub(first.number) as usize;
+        match self.places.get(guess) {
+            Some((other, _)) if other.number == ticket.number.max(first.number) => guess,
             _ => self.places.partition_point(|(other, _)| other.number < ticket.number),
         }
     }
@@ -40,6 +45,10 @@ impl Sleepers {
 
     /// Adds a waiter that is not asleep.
     pub(super) fn insert(&mut self, ticket: Ticket, waker: Waker) {
+        if self.gaps > self.places.len() / 2 {
+            self.places.retain(|(_, waker)| waker.is_some());
+            self.gaps = 0;
+        }
         self.places.insert(self.index_of(ticket), (ticket, Some(waker)));
     }
 
@@ -52,10 +61,6 @@ impl Sleepers {
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<Waker> {
         let waker = self.find(ticket)?.take()?;
         self.gaps += 1;
-        if self.gaps > self.places.len() / 2 {
-            self.places.retain(|(_, waker)| waker.is_some());
-            self.gaps = 0;
-        }
         Some(waker)
     }
 

@@ -22,8 +22,9 @@ const LINGER_INTERVAL: u32 = 512;
 /// The times in a row that a caller lingers in vain before it gives that up.
 const LINGER_TRIES: u32 = 4;
 /// The least capacity at which one end can get far enough ahead of the other.
-const LINGER_CAPACITY: u64 = 64;
+pub(super) const LINGER_CAPACITY: u64 = 64;
 const LINGER_SPINS: u64 = 256;
+const STEP_ASIDE_SPINS: u32 = 128;
 
 /// The order of the fields puts each end beside what its callers load, and a line of waiters between the two ends.
 #[repr(C)]
@@ -108,10 +109,10 @@ impl End {
     }
 }
 
-/// Leaves a cache line to the winner of a race for a while.
+/// Leaves a cache line to the winner of a race for a few microseconds. A yield would cost a time slice beside a busy thread.
 #[cold]
 pub(super) fn step_aside() {
-    yield_now();
+    if IS_MODEL { yield_now() } else { spin(STEP_ASIDE_SPINS) }
 }
 
 impl State {

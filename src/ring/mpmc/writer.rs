@@ -58,9 +58,10 @@ impl<T> Writer<T> {
         claim.map(|claim| Vacancy(state, claim))
     }
 
-    /// Sends a value, and blocks for up to `timeout` while the queue is full.
+    /// Sends the value that `take` returns, and blocks for up to `timeout` while the queue is full. `take` must only move the value.
+    /// It runs only if the send succeeds, so a large value is not copied through the frames of a wait.
     #[inline]
-    pub(crate) fn send(&self, value: T, timeout: Duration) -> Result<(), (PushError, T)> {
+    pub(crate) fn send(&self, timeout: Duration, take: impl FnOnce() -> T) -> Result<(), PushError> {
         let queue = &*self.0;
         let mut place = Place::new(&queue.state, Side::Writers);
         let claimed = if timeout.is_zero() {
@@ -68,11 +69,7 @@ impl<T> Writer<T> {
         } else {
             queue.claim_or_linger(&place).or_else(|| place.block(timeout, |attempt| queue.try_claim(attempt)))
         };
-        match claimed {
-            Some(Ok(claim)) => queue.put(claim, value),
-            Some(Err(Closed)) => return Err((PushError::Closed, value)),
-            None => return Err((PushError::Full, value)),
-        }
+        queue.put(claimed.ok_or(PushError::Full)?.map_err(|Closed| PushError::Closed)?, take());
         place.finish();
         Ok(())
     }
@@ -214,6 +211,12 @@ pub(crate) struct Sending<'a, T> {
 }
 
 impl<T> Sending<'_, T> {
+    /// Lets other tasks run now and then. Call this before a send that never waits.
+    #[inline]
+    pub(crate) fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.pacer.poll_proceed(cx)
+    }
+
     /// Sends the value that `take` returns, as soon as there is a slot for it. `take` must only move the value.
     #[inline]
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, take: impl FnOnce() -> T) -> Poll<Result<(), Closed>> {

@@ -28,7 +28,7 @@ fn join<R>(thread: JoinHandle<R>) -> R {
 }
 
 fn send<T>(writer: &Writer<T>, value: T) -> bool {
-    writer.send(value, Duration::MAX).is_ok()
+    writer.send(Duration::MAX, || value).is_ok()
 }
 
 fn take(reader: &Reader<u32>) -> Option<u32> {
@@ -244,20 +244,38 @@ fn reservation_keeps_its_slot_and_frees_it_when_dropped() {
 
 #[test]
 fn batches_pass_each_value_once() {
-    explore("channel: batches", 10, || {
-        let (writer, reader) = ring(2);
+    fn model((writer, reader): (Writer<u32>, Reader<u32>)) {
         let writing = spawn(move || {
-            let mut values = VecDeque::from([1, 2, 3]);
+            let mut values = VecDeque::from([1, 2, 3, 4]);
             while let Some(value) = values.pop_front() {
                 assert!(send(&writer, value));
                 writer.send_more(&mut values);
             }
         });
-        let batches = move || take(&reader).map(|first| reader.take_more(first, 2));
+        let batches = move || take(&reader).map(|first| reader.take_more(first, 3));
         let reading = spawn(move || Vec::from_iter(std::iter::from_fn(batches).flatten()));
         join(writing);
-        assert_eq!(join(reading), [1, 2, 3]);
-    });
+        assert_eq!(join(reading), [1, 2, 3, 4]);
+    }
+    explore("channel: batches", 10, || model(ring(2)));
+    explore("channel: batches, unbounded", 10, || model(unbounded()));
+}
+
+/// One reader can take the writer's vector while the other reads, and while the writer is inside it.
+fn writer_and_two_readers_of_a_list() {
+    let (writer, reader) = unbounded();
+    assert!(send(&writer, 1));
+    let readers = [reader.clone(), reader].map(|reader| spawn(move || (take(&reader), reader)));
+    let writing = spawn(move || send(&writer, 2));
+    assert!(join(writing));
+    let mut taken = readers.map(join).map(|(value, _)| value);
+    taken.sort_unstable();
+    assert_eq!(taken, [Some(1), Some(2)]);
+}
+
+#[test]
+fn vectors_of_a_list_have_one_owner() {
+    explore("channel: writer, two readers, unbounded", 100, writer_and_two_readers_of_a_list);
 }
 
 #[test]
@@ -289,6 +307,7 @@ pub(in crate::ring) fn models_against(bug: Bug) -> Option<Twin> {
         Bug::ChannelPublishesRelaxed => (two_writers_and_a_reader_of_one_slot, "Causality violation"),
         Bug::ChannelSleepsAfterAQuickLook => (|| without_pauses(two_writers_and_one_poll), "the value is hidden"),
         Bug::ChannelWaiterLeavesSilently => (|| without_pauses(writer_and_a_cancelled_reader), "never woken"),
+        Bug::ChannelSwapsBesideAWriter => (writer_and_two_readers_of_a_list, "Causality violation"),
         Bug::ChannelClosesSilently => (two_writers_and_a_reader_of_one_slot, "deadlock"),
         _ => return None,
     })

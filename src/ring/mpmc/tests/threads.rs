@@ -32,7 +32,7 @@ fn send_all(writer: &Writer<Value>, way: u32) {
     while !values.is_empty() {
         let mut next = || values.pop_front().expect("a value is left");
         match way {
-            0 => writer.send(next(), Duration::MAX).expect("an open queue"),
+            0 => writer.send(Duration::MAX, || next()).expect("an open queue"),
             1 => {
                 drop(writer.reserve());
                 writer.reserve().expect("an open queue").put(next()).expect("an open queue");
@@ -44,7 +44,7 @@ fn send_all(writer: &Writer<Value>, way: u32) {
                 }
             }
             _ => {
-                writer.send(next(), Duration::MAX).expect("an open queue");
+                writer.send(Duration::MAX, || next()).expect("an open queue");
                 writer.send_more(&mut values);
             }
         }
@@ -98,7 +98,7 @@ fn close_keeps_exactly_the_values_whose_sends_succeeded() {
     for (writer, reader) in queues() {
         thread::scope(|scope| {
             let send_until_closed =
-                || (0..VALUES).take_while(|it| writer.send(Box::new(*it), Duration::MAX).is_ok()).count();
+                || (0..VALUES).take_while(|it| writer.send(Duration::MAX, || Box::new(*it)).is_ok()).count();
             let senders = [scope.spawn(send_until_closed), scope.spawn(send_until_closed)];
             let mut values = std::iter::from_fn(|| reader.take(Duration::MAX)?.ok());
             let before = values.by_ref().take(VALUES as usize / 2).count();
@@ -119,7 +119,7 @@ fn last_reader_drops_each_value_although_all_of_them_panic() {
     for (writer, reader) in queues() {
         let alive = Arc::new(());
         for _ in 0..writer.capacity().unwrap_or(40) {
-            assert!(writer.send(Panicking(Arc::clone(&alive)), Duration::ZERO).is_ok());
+            assert!(writer.send(Duration::ZERO, || Panicking(Arc::clone(&alive))).is_ok());
         }
         assert!(catch_unwind(AssertUnwindSafe(|| drop(reader))).is_err());
         assert_eq!((Arc::strong_count(&alive), writer.is_closed()), (1, true));
@@ -133,7 +133,7 @@ fn forgotten_future_delays_one_value() {
     assert!(poll_once(&mut unpolled).is_pending());
     thread::scope(|scope| {
         let other = scope.spawn(|| reader.take(Duration::MAX));
-        [1, 2].into_iter().for_each(|value| writer.send(Box::new(value), Duration::ZERO).expect("room"));
+        [1, 2].into_iter().for_each(|value| writer.send(Duration::ZERO, || Box::new(value)).expect("room"));
         assert_eq!(other.join().ok(), Some(Some(Ok(Box::new(1)))));
     });
 }
@@ -142,7 +142,7 @@ fn forgotten_future_delays_one_value() {
 fn zeroed_slots_are_free() {
     let (writer, reader) = bounded(20).expect("a small queue");
     for lap in 0..3 {
-        assert_eq!((0..21).take_while(|_| writer.send([lap; 4096], Duration::ZERO).is_ok()).count(), 20);
+        assert_eq!((0..21).take_while(|_| writer.send(Duration::ZERO, || [lap; 4096]).is_ok()).count(), 20);
         assert!((0..20).all(|_| reader.take(Duration::ZERO) == Some(Ok([lap; 4096]))));
     }
 }
