@@ -63,13 +63,33 @@ pub(crate) fn threads<const N: usize>(options: &Options, senders: u64, receivers
     )
 }
 
+/// Has std's channel as a fifth peer.
 #[cfg(feature = "unbounded")]
-pub(crate) fn unbounded(options: &Options) -> Rounds {
-    let load = Load::<4>::new(options, 4, 1, usize::MAX);
+pub(crate) fn unbounded(options: &Options, senders: u64) -> Rounds {
+    let load = Load::<4>::new(options, senders, 1, usize::MAX);
     options.interleave(
         || pass::<Unbounded<Headwater>, 4>(load),
-        || fastest!(pass(load), Unbounded<Crossbeam>, Unbounded<Flume>, Unbounded<Kanal>, Unbounded<Crossfire>),
+        || {
+            let others =
+                fastest!(pass(load), Unbounded<Crossbeam>, Unbounded<Flume>, Unbounded<Kanal>, Unbounded<Crossfire>);
+            others.max(pass_through_std(load))
+        },
     )
+}
+
+/// Does [`pass`] with a receiver that cannot be cloned.
+#[cfg(feature = "unbounded")]
+fn pass_through_std(load: Load<4>) -> f64 {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let start = Instant::now();
+    let sum: u64 = thread::scope(|scope| {
+        for sender in vec![sender; load.senders as usize] {
+            scope.spawn(move || (0..load.values / load.senders).try_for_each(|_| sender.send([1_u64; 4])));
+        }
+        receiver.iter().map(|value| value[3]).sum()
+    });
+    assert_eq!(sum, load.values, "a value was lost");
+    load.rate(start)
 }
 
 /// Defines a row that compares `$work` on the blocking channels.

@@ -35,6 +35,8 @@ mod buffer_lines;
 mod buffer_memory;
 #[cfg(feature = "unbounded")]
 mod buffer_remote;
+#[cfg(feature = "unbounded")]
+mod busy;
 mod bytes;
 #[cfg(feature = "channel")]
 #[cfg_attr(not(feature = "unbounded"), allow(unused_imports))]
@@ -56,6 +58,8 @@ mod replay;
 #[path = "../common/rounds.rs"]
 #[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 mod rounds;
+#[cfg(feature = "unbounded")]
+mod shapes;
 mod synced;
 mod tasks;
 mod threads;
@@ -80,6 +84,10 @@ const COMMITS: &str = "a consumer that commits";
 #[cfg(feature = "memory-first")]
 const APPENDED: &str = "the channel with `Acks::Appended`";
 const CHANNELS: &str = "the fastest of four channels";
+#[cfg(feature = "unbounded")]
+const UNBOUNDED: &str = "the fastest of five channels";
+#[cfg(feature = "unbounded")]
+const STD: &str = "std's channel";
 
 const ROWS: &[Row] = &[
     ("loop", "Poll a backlog, read every byte, commit", MAPPED, "M/s", replay::with_commits),
@@ -137,7 +145,15 @@ const ROWS: &[Row] = &[
     #[cfg(feature = "channel")]
     ("channel-mailboxes", "Channel, mailboxes of 16", CHANNELS, "per MB", channel::mailboxes),
     #[cfg(feature = "unbounded")]
-    ("channel-unbounded", "Unbounded channel, 4 threads to 1", CHANNELS, "M/s", channel::unbounded),
+    ("channel-unbounded11", "Unbounded channel, 1 thread to 1", UNBOUNDED, "M/s", |it| channel::unbounded(it, 1)),
+    #[cfg(feature = "unbounded")]
+    ("channel-unbounded", "Unbounded channel, 4 threads to 1", UNBOUNDED, "M/s", |it| channel::unbounded(it, 4)),
+    #[cfg(feature = "unbounded")]
+    ("busy-channel", "A request and its reply beside busy threads", STD, "k/s", busy::memory_channel),
+    #[cfg(feature = "unbounded")]
+    ("busy-topic", "The same through topics", STD, "k/s", busy::topic),
+    #[cfg(feature = "unbounded")]
+    ("busy-buffer", "The same through durable channels", STD, "k/s", busy::durable_channel),
     #[cfg(feature = "channel")]
     ("channel-idle", "Channel, a value each millisecond to one of 32 threads", CHANNELS, "k/CPU s", channel::idle),
     #[cfg(feature = "channel")]
@@ -204,7 +220,8 @@ fn main() {
     if std::env::args().any(|word| word == "--list") {
         return println!("{}", names.join("\n"));
     }
-    let options = Options::parse(&[&names[..], &["bytes", "held", "first-costs", "idle"]].concat(), &["--scale"]);
+    let tables = ["shapes", "bytes", "held", "first-costs", "idle"];
+    let options = Options::parse(&[&names[..], &tables].concat(), &["--scale", "--seed", "--shapes"]);
     println!("| Row | Work | Headwater | Against | Baseline | Ratio |\n|---|---|--:|---|--:|--:|");
     for (name, work, against, unit, measure) in ROWS.iter().filter(|row| options.wants(row.0)) {
         let rounds = measure(&options);
@@ -215,6 +232,10 @@ fn main() {
         let theirs = spread(1, rounds.iter().map(|round| round.1));
         let ratio = spread(2, rounds.iter().map(|round| round.0 / round.1));
         println!("| `{name}` | {work} | {ours} {unit} | {against} | {theirs} {unit} | {ratio} |");
+    }
+    #[cfg(feature = "unbounded")]
+    if options.wants("shapes") {
+        shapes::print(&options);
     }
     if options.wants("bytes") {
         bytes::print(&options);
