@@ -32,7 +32,7 @@ fn send_all(writer: &Writer<Value>, way: u32) {
     while !values.is_empty() {
         let mut next = || values.pop_front().expect("a value is left");
         match way {
-            0 => writer.send(Duration::MAX, || next()).expect("an open queue"),
+            0 => writer.send(Duration::MAX, &mut next).expect("an open queue"),
             1 => {
                 drop(writer.reserve());
                 writer.reserve().expect("an open queue").put(next()).expect("an open queue");
@@ -44,7 +44,7 @@ fn send_all(writer: &Writer<Value>, way: u32) {
                 }
             }
             _ => {
-                writer.send(Duration::MAX, || next()).expect("an open queue");
+                writer.send(Duration::MAX, next).expect("an open queue");
                 writer.send_more(&mut values);
             }
         }
