@@ -8,7 +8,7 @@
 //! that. A receive that has sat through a pause proceeds at its next poll, so a timeout around it does not fire.
 //!
 //! Any other call, such as a send, can lose its value if it is cancelled. It yields only for the calls of its own task: if that
-//! task has just yielded, or has made a whole budget of calls since the thread's ran out.
+//! task has just yielded, or has made [`TASK_BUDGET`] calls since the thread's budget ran out.
 //!
 //! Two more rules keep every call from starving. A task that has already sat through a pause leads the next one, so busy tasks
 //! take turns. And a pause also ends if one of its calls is cancelled, or if its leader is no longer polled on this thread.
@@ -23,6 +23,8 @@ use crate::platform::time::Stopwatch;
 
 /// The calls that complete between two pauses, as in tokio.
 const BUDGET: u32 = 128;
+/// The further calls that a task gets, other than receives. They show that the task itself is busy.
+const TASK_BUDGET: u32 = 32;
 /// The calls for which a poll of a log or of a job queue counts, because far more work follows it than a value in memory.
 #[cfg(feature = "broker")]
 const FETCH_COST: u32 = 32;
@@ -248,7 +250,7 @@ fn renew_budget() {
 /// Counts a call against the budget of `task`. Returns `false` if that is used up.
 fn charge_task(task: Task) -> bool {
     let (owner, left) = OWN_BUDGET.get();
-    let Some(left) = (if owner == task { left } else { BUDGET }).checked_sub(1) else {
+    let Some(left) = (if owner == task { left } else { TASK_BUDGET }).checked_sub(1) else {
         // The executor has had none of the time that those calls have taken.
         SINCE.set(Some(Stopwatch::start()));
         return false;
