@@ -15,7 +15,7 @@ use crate::channel::transport::{BoxFuture, Sent};
 use crate::common::backlog::Backlog;
 use crate::common::config::OnFull;
 use crate::common::error::Error;
-use crate::platform::cooperative::{cooperate, within_budget};
+use crate::platform::cooperative::{cooperate, join_pause, within_budget};
 use crate::ring::capacity::PushError;
 use crate::ring::mpmc::{Closed, Overflow, Sending, Vacancy, Writer};
 
@@ -268,6 +268,7 @@ impl<T> Sender<T> {
 
     /// Waits until the channel [is closed](Self::is_closed). This is cancel-safe.
     pub async fn closed(&self) {
+        join_pause().await;
         match &self.0 {
             Flavor::Memory(writer) => writer.until_closed().await,
             Flavor::Durable(sender) => sender.bytes.until_closed().await,

@@ -8,7 +8,7 @@
 //! that. A receive that has sat through a pause proceeds at its next poll, so a timeout around it does not fire.
 //!
 //! Any other call, such as a send, can lose its value if it is cancelled. It yields only for the calls of its own task: if that
-//! task has just yielded, or has made [`TASK_BUDGET`] calls since the thread's budget ran out.
+//! task has just yielded, or has made [`TASK_BUDGET`] calls since the thread's budget ran out. It proceeds after [`DELAY_MAX_NS`].
 //!
 //! Two more rules keep every call from starving. A task that has already sat through a pause leads the next one, so busy tasks
 //! take turns. And a pause also ends if one of its calls is cancelled, or if its leader is no longer polled on this thread.
@@ -32,6 +32,8 @@ const FETCH_COST: u32 = 32;
 const PAUSE_POLLS: u32 = 64;
 /// The least time between two pauses, which limits their cost. A pause that has lasted this long needs no further polls.
 const INTERVAL_NS: u64 = 1_000_000;
+/// The time after which a call other than a receive stops yielding. It is less than the shortest timeout of a runtime's timer.
+const DELAY_MAX_NS: u64 = 500_000;
 /// The polls of one call, while the leader's turn comes no closer, after which the leader counts as gone. One is not enough,
 /// because merged streams can poll a member twice in a row.
 const LEADER_PATIENCE: u32 = 8;
@@ -86,6 +88,8 @@ pub(crate) struct Pacer {
 enum Kind {
     Receive,
     Stream,
+    /// The wait for a stop or a close.
+    Signal,
     Other,
 }
 
@@ -93,12 +97,13 @@ enum Kind {
 enum Progress {
     New,
     /// The call has yielded in this `pause`, last as its poll number `poll`, and `repeats` times since the pause has advanced.
-    /// It has led the pause at that poll if `has_led`.
+    /// It has led the pause at that poll if `has_led`, and has first yielded at `start`.
     Paused {
         pause: usize,
         poll: u32,
         repeats: u32,
         has_led: bool,
+        start: Stopwatch,
     },
     Proceeded,
 }
@@ -167,13 +172,32 @@ impl Pacer {
         let mut repeated = 0;
         let mut advances = true;
         match self.progress {
-            Progress::Paused { pause: number, poll, repeats, .. } if number == pause.number => {
+            Progress::Paused { pause: number, poll, repeats, start, .. } if number == pause.number => {
                 leads = poll == pause.leader_poll;
                 advances = poll <= pause.leader_poll;
-                repeated = if !advances && poll >= pause.advance_poll { repeats + 1 } else { 0 };
-                if repeated >= LEADER_PATIENCE || (leads && (pause.polls >= PAUSE_POLLS || is_interval_over())) {
+                // The branches of one `select!` get equal counts, so the first loses its patience first.
+                repeated = if !advances && poll > pause.advance_poll { repeats + 1 } else { 0 };
+                if leads && (pause.polls >= PAUSE_POLLS || is_interval_over()) {
                     end_pause();
                     return Poll::Ready(());
+                }
+                let has_other_branches = has_yielded && poll != pause.polls;
+                if self.kind == Kind::Other && !has_other_branches && start.elapsed_ns() >= DELAY_MAX_NS {
+                    // The task's next call takes the place of this one.
+                    OWN_BUDGET.set((task, 0));
+                    if leads {
+                        PAUSE.set(Some(Pause { successor: Successor::Chosen(task), ..pause }));
+                    }
+                    return Poll::Ready(());
+                }
+                if repeated >= LEADER_PATIENCE {
+                    end_pause();
+                    if self.kind != Kind::Signal {
+                        return Poll::Ready(());
+                    }
+                    // Earlier merged streams count more slowly, so the task starts again from its first branch.
+                    waker.wake_by_ref();
+                    return Poll::Pending;
                 }
             }
             // A stream stays paused when its `select!` ends, so it has not starved if it is a later branch of the same task.
@@ -205,7 +229,9 @@ impl Pacer {
             pause.advance_poll = pause.polls;
         }
         PAUSE.set(Some(pause));
-        self.progress = Progress::Paused { pause: pause.number, poll: pause.polls, repeats: repeated, has_led: leads };
+        let start = if let Progress::Paused { start, .. } = self.progress { start } else { Stopwatch::start() };
+        self.progress =
+            Progress::Paused { pause: pause.number, poll: pause.polls, repeats: repeated, has_led: leads, start };
         waker.wake_by_ref();
         Poll::Pending
     }
@@ -289,10 +315,10 @@ pub(crate) fn cooperate<F: Future + Unpin>(future: F) -> impl Future<Output = F:
     Pacer::for_call().run(future)
 }
 
-/// Yields only if other calls on this thread do. A stop signal awaits this first, so that it overtakes none of them.
+/// Yields only if other calls on this thread do. A wait for a stop or a close awaits this first, so that it overtakes none of them.
 pub(crate) async fn join_pause() {
     if PAUSE.get().is_some() {
-        Pacer::for_receive().run(std::future::ready(())).await;
+        Pacer { progress: Progress::New, kind: Kind::Signal }.run(std::future::ready(())).await;
     }
 }
 

@@ -1,8 +1,11 @@
 //! Tests that a yield to the executor changes neither the order of a biased `select!` nor an occasional call.
 
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use headwater::StopHandle;
 use headwater::channel::{self, Receiver};
 
@@ -92,19 +95,73 @@ async fn send_never_waits_for_the_budget_of_another_task() {
     }
 }
 
+/// Polls a call with the waker of a task of its own.
+fn poll<F: Future>(call: &mut Pin<Box<F>>, task: &Waker) -> Poll<F::Output> {
+    call.as_mut().poll(&mut Context::from_waker(task))
+}
+
+fn new_task() -> Waker {
+    struct Task;
+    impl Wake for Task {
+        fn wake(self: Arc<Self>) {}
+    }
+    Waker::from(Arc::new(Task))
+}
+
+/// Repeats a call in `task` until it yields, and returns that call.
+fn until_it_yields<F: Future>(task: &Waker, mut call: impl FnMut() -> F) -> Pin<Box<F>> {
+    let mut calls = std::iter::repeat_with(|| Box::pin(call())).inspect(|_| work()).take(BACKLOG as usize);
+    calls.find_map(|mut call| poll(&mut call, task).is_pending().then_some(call)).expect("a call yields")
+}
+
+/// A timeout polls its call once more before it fires.
+#[test]
+fn receive_that_has_sat_through_a_pause_is_ready_in_the_next() {
+    let (backlog, values, [busy, other]) = (filled(2 * BACKLOG), filled(1), [new_task(), new_task()]);
+    let mut leader = until_it_yields(&busy, || backlog.recv_async());
+    let mut call = Box::pin(values.recv_async());
+    assert!(poll(&mut call, &other).is_pending());
+    while poll(&mut leader, &busy).is_pending() {}
+    let _next_leader = until_it_yields(&busy, || backlog.recv_async());
+    assert!(poll(&mut call, &other).is_ready());
+}
+
+#[test]
+fn send_that_has_yielded_is_ready_after_a_millisecond() {
+    let (backlog, (sender, _receiver), [busy, other]) =
+        (filled(BACKLOG), channel::unbounded(), [new_task(), new_task()]);
+    let _leader = until_it_yields(&busy, || backlog.recv_async());
+    let mut send = until_it_yields(&other, || sender.send_async(()));
+    std::thread::sleep(Duration::from_millis(1));
+    assert!(poll(&mut send, &other).is_ready());
+}
+
+#[test]
+fn first_branch_wins_if_the_leader_of_a_pause_has_left_the_thread() {
+    for members in [1, 5] {
+        let (backlog, stop, task) = (filled(BACKLOG), StopHandle::new(), new_task());
+        stop.stop();
+        let _leader = until_it_yields(&new_task(), || backlog.recv_async());
+        let mut merged = FuturesUnordered::from_iter((0..members).map(|_| backlog.recv_async()));
+        let mut select = Box::pin(async {
+            tokio::select! { biased; _ = merged.next() => {}, () = stop.stopped() => panic!("the stop has won") }
+        });
+        while poll(&mut select, &task).is_pending() {}
+
+        let _leader = until_it_yields(&new_task(), || backlog.recv_async());
+        let mut select = Box::pin(async {
+            tokio::select! { biased; _ = backlog.recv_async() => {}, _ = backlog.recv_async() => panic!("overtaken") }
+        });
+        while poll(&mut select, &task).is_pending() {}
+    }
+}
+
 #[tokio::test]
-async fn timeout_does_not_fire_around_a_channel_that_has_values() {
-    start_busy_task();
-    let values = filled(30);
-    let receiving = tokio::spawn(async move {
-        for _ in 0..30 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            // The busy task keeps the thread for longer than this.
-            let limit = Duration::from_millis(2);
-            assert!(tokio::time::timeout(limit, values.recv_async()).await.is_ok());
-        }
-    });
-    receiving.await.expect("no panic");
+async fn wait_for_a_close_never_overtakes_a_channel_that_has_values() {
+    let (values, (closed, _)) = (filled(BACKLOG), channel::unbounded::<()>());
+    for _ in 0..BACKLOG {
+        tokio::select! { biased; _ = values.recv_async() => work(), () = closed.closed() => panic!("overtaken") }
+    }
 }
 
 #[tokio::test]
