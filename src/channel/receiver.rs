@@ -90,7 +90,11 @@ impl<T> Receiver<T> {
     #[inline(never)]
     fn recv_slowly(&self, timeout: Duration) -> Result<Option<Received<T>>, RecvError> {
         match &self.flavor {
-            Flavor::Memory(reader) => reader.take(timeout).map(from_ring).transpose(),
+            Flavor::Memory(reader) => match reader.wait_for_next(timeout) {
+                Some(Ok(next)) => Ok(Some(Received::from_memory(next.take()))),
+                Some(Err(Closed)) => Err(RecvError::Closed),
+                None => Ok(None),
+            },
             Flavor::Durable(receiver) => receiver.recv::<Option<T>>(1, timeout),
         }
     }

@@ -11,7 +11,7 @@ use std::mem::{MaybeUninit, swap};
 
 use crossbeam::utils::CachePadded;
 
-use crate::platform::sync::{AtomicU64, Ordering, UnsafeCell};
+use crate::platform::sync::{AtomicU64, IS_MODEL, Ordering, UnsafeCell};
 use crate::ring::backoff::SlotWait;
 use crate::ring::mpmc::position::{CLOSED, FLAGS, FREE, FULL, STEP, SWAPPING};
 use crate::ring::mpmc::slots::{Cell, Claim};
@@ -89,7 +89,11 @@ impl<T> List<T> {
                 let cells = unsafe { &mut *cells };
                 let len = cells.len();
                 cells.reserve(count);
-                (0..count).for_each(|_| cells.push(UnsafeCell::new(MaybeUninit::uninit())));
+                if IS_MODEL {
+                    cells.resize_with(len + count, || UnsafeCell::new(MaybeUninit::uninit()));
+                }
+                // SAFETY: the room is reserved, and only a model's cell needs initializing. A push would build each on the stack.
+                unsafe { cells.set_len(len + count) };
                 &cells[len..]
             },
         );
@@ -138,7 +142,8 @@ impl<T> List<T> {
     fn finish_batch(&self, state: &State, cells: &mut Vec<Cell<T>>, mut left: usize) -> usize {
         if left == 0 {
             // Writing to the lines makes this core give them up whole. Lines that both cores share cost a writer one stall each.
-            cells.fill_with(|| UnsafeCell::new(MaybeUninit::zeroed()));
+            // SAFETY: this caller owns the cells, and they have been read.
+            cells.iter().for_each(|cell| cell.with_mut(|place| unsafe { place.write_bytes(0, 1) }));
             cells.clear();
             let end = state.tail.flag(SWAPPING) & !FLAGS;
             let mut wait = SlotWait::default();

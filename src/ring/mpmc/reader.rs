@@ -30,6 +30,19 @@ impl<T> Next<'_, T> {
     }
 }
 
+/// A claimed value, and the place in line that its call gives up with it.
+#[must_use]
+pub(crate) struct Awaited<'a, T>(Next<'a, T>, Place<'a>);
+
+impl<T> Awaited<'_, T> {
+    #[inline(always)]
+    pub(crate) fn take(mut self) -> T {
+        let value = self.0.take();
+        self.1.finish();
+        value
+    }
+}
+
 impl<T> Reader<T> {
     /// Makes the first attempt of a receive, which is small enough to be inlined. It can fail although the queue has values.
     #[inline(always)]
@@ -50,10 +63,20 @@ impl<T> Reader<T> {
     /// send had returned is gone.
     #[inline]
     pub(crate) fn take(&self, timeout: Duration) -> Option<Result<T, Closed>> {
-        let mut place = Place::new(&self.0.state, Side::Readers);
-        let taken = self.0.next_within(timeout, &mut place)?.map(Next::take);
-        place.finish();
-        Some(taken)
+        Some(self.wait_for_next(timeout)?.map(Awaited::take))
+    }
+
+    /// Waits like [`take`](Self::take), and leaves the value in its slot.
+    #[inline]
+    pub(crate) fn wait_for_next(&self, timeout: Duration) -> Option<Result<Awaited<'_, T>, Closed>> {
+        let queue = &*self.0;
+        let mut place = Place::new(&queue.state, Side::Readers);
+        let next = if timeout.is_zero() {
+            queue.try_next(Attempt::AT_ONCE)
+        } else {
+            queue.next_or_linger().map(Ok).or_else(|| place.block(timeout, |attempt| queue.try_next(attempt)))
+        };
+        Some(next?.map(|next| Awaited(next, place)))
     }
 
     /// Waits asynchronously for the next value. This is cancel-safe.
@@ -136,13 +159,6 @@ impl<T> Future for Taking<'_, T> {
 
 /// These calls return a claim, so that a large value is not copied through the frames of a wait.
 impl<T> Queue<T> {
-    fn next_within(&self, timeout: Duration, place: &mut Place<'_>) -> Option<Result<Next<'_, T>, Closed>> {
-        if timeout.is_zero() {
-            return self.try_next(Attempt::AT_ONCE);
-        }
-        self.next_or_linger().map(Ok).or_else(|| place.block(timeout, |attempt| self.try_next(attempt)))
-    }
-
     #[inline(always)]
     fn next_at_once(&self) -> Option<Next<'_, T>> {
         let claim = match &self.buffer {
