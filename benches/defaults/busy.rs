@@ -4,6 +4,7 @@
 //! channel. The topics and the durable channels have `Acks::Appended`, and values of 100 B.
 
 use std::hint::black_box;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::sync_channel;
 use std::thread;
@@ -36,9 +37,9 @@ pub(crate) fn beside_busy_threads<R>(count: usize, measure: impl FnOnce() -> R) 
                 }
             });
         }
-        let result = measure();
+        let result = catch_unwind(AssertUnwindSafe(measure));
         is_over.store(true, Relaxed);
-        result
+        result.unwrap_or_else(|panic| resume_unwind(panic))
     })
 }
 
