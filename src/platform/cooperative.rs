@@ -25,6 +25,8 @@ use crate::platform::time::Stopwatch;
 const BUDGET: u32 = 128;
 /// The further calls that a task gets, other than receives. They show that the task itself is busy.
 const TASK_BUDGET: u32 = 32;
+/// The most such calls of all tasks. Each member of merged futures looks like a new task, and so would never yield.
+const OVERDRAFT_MAX: u32 = 1024;
 /// The calls for which a poll of a log or of a job queue counts, because far more work follows it than a value in memory.
 #[cfg(feature = "broker")]
 const FETCH_COST: u32 = 32;
@@ -70,6 +72,8 @@ thread_local! {
     static CALLS_LEFT: Cell<u32> = const { Cell::new(0) };
     /// The task that has sent last since `CALLS_LEFT` reached 0, and the calls that it has left.
     static OWN_BUDGET: Cell<(Task, u32)> = const { Cell::new((std::ptr::null(), 0)) };
+    /// The calls that all tasks together have made since then.
+    static OVERDRAFT: Cell<u32> = const { Cell::new(0) };
     static PAUSE: Cell<Option<Pause>> = const { Cell::new(None) };
     /// The time since the last pause began or ended, or since the thread's first call.
     static SINCE: Cell<Option<Stopwatch>> = const { Cell::new(None) };
@@ -183,9 +187,9 @@ impl Pacer {
                 }
                 let has_other_branches = has_yielded && poll != pause.polls;
                 if self.kind == Kind::Other && !has_other_branches && start.elapsed_ns() >= DELAY_MAX_NS {
-                    // The task's next call takes the place of this one.
+                    // The task's next call takes the place of this one, or of a leader that has not been polled since.
                     OWN_BUDGET.set((task, 0));
-                    if leads {
+                    if leads || !advances {
                         PAUSE.set(Some(Pause { successor: Successor::Chosen(task), ..pause }));
                     }
                     return Poll::Ready(());
@@ -270,11 +274,16 @@ fn end_pause() {
 
 fn renew_budget() {
     CALLS_LEFT.set(BUDGET);
+    OVERDRAFT.set(0);
     OWN_BUDGET.set((std::ptr::null(), 0));
 }
 
 /// Counts a call against the budget of `task`. Returns `false` if that is used up.
 fn charge_task(task: Task) -> bool {
+    if OVERDRAFT.get() == OVERDRAFT_MAX {
+        return false;
+    }
+    OVERDRAFT.set(OVERDRAFT.get() + 1);
     let (owner, left) = OWN_BUDGET.get();
     let Some(left) = (if owner == task { left } else { TASK_BUDGET }).checked_sub(1) else {
         // The executor has had none of the time that those calls have taken.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, StreamExt};
 use headwater::{Acks, Broker, OnFull, Record, Start, codec::Utf8};
 
 use crate::support::{backlog, run};
@@ -88,6 +88,21 @@ fn timer_keeps_firing_while_a_channel_is_ready() {
         assert_fair!(receiver.recv_batch_async(1).await?);
         let (_open, empty) = headwater::channel::bounded::<u8>(1);
         assert_fair!(tokio::select! { biased; _ = empty.recv_async() => {}, _ = receiver.recv_async() => {} });
+        Ok(())
+    });
+}
+
+#[test]
+fn timer_keeps_firing_while_merged_sends_are_ready() {
+    run(async {
+        let (ticks, (sender, _receiver)) = (start_timer(), headwater::channel::unbounded());
+        let send = |number| {
+            work();
+            assert!(number < 10 * BACKLOG, "the sends starved the timer");
+            sender.send_async(())
+        };
+        let numbers = (0..).take_while(|_| ticks.load(Ordering::SeqCst) < TICKS);
+        futures_util::stream::iter(numbers.map(send)).buffer_unordered(8).count().await;
         Ok(())
     });
 }
@@ -186,7 +201,6 @@ fn timer_keeps_firing_while_a_channel_has_room_in_memory() {
 #[cfg(feature = "stream")]
 #[test]
 fn timer_keeps_firing_while_streams_are_ready() {
-    use futures_util::StreamExt;
     run(async {
         let (broker, topic) = backlog(1, BACKLOG).await?;
         let mut records = topic.consumer(Start::Earliest).build()?.into_stream();

@@ -137,6 +137,21 @@ fn send_that_has_yielded_is_ready_after_a_millisecond() {
 }
 
 #[test]
+fn slow_sender_does_not_prolong_a_pause_whose_leader_has_left() {
+    let (backlog, (sender, _receiver), [sending, receiving]) =
+        (filled(BACKLOG), channel::unbounded(), [new_task(), new_task()]);
+    let _leader = until_it_yields(&new_task(), || backlog.recv_async());
+    let mut sends = Box::pin(async { while sender.send_async(()).await.is_ok() {} });
+    let mut receive = Box::pin(backlog.recv_async());
+    let is_ready = |_| {
+        assert!(poll(&mut sends, &sending).is_pending());
+        std::thread::sleep(Duration::from_micros(600));
+        poll(&mut receive, &receiving).is_ready()
+    };
+    assert!((0..200).any(is_ready));
+}
+
+#[test]
 fn first_branch_wins_if_the_leader_of_a_pause_has_left_the_thread() {
     for members in [1, 5] {
         let (backlog, stop, task) = (filled(BACKLOG), StopHandle::new(), new_task());
